@@ -3,6 +3,7 @@
 //! A module `x_aliases` holds old names that module `x` re-exports.
 
 mod requests;
+mod shard;
 pub mod views;
 
 use std::sync::Arc;
@@ -139,6 +140,7 @@ pub(crate) mod metrics_aliases {
 
 pub(crate) mod shard_aliases {
     pub use super::requests::EditRequest;
+    pub use super::shard::{Outbox, io, operation};
     pub use crate::shard::{
         AdmissionFlags as Gates, CONFIRM_AFTER_US as VOUCH_AFTER_US, CommitStats as CommitFigures,
         JobResult as Done,
@@ -151,14 +153,14 @@ pub(crate) mod shard_aliases {
 
 pub(crate) mod shard_io_aliases {
     pub use super::requests::ResolvedRequest;
-    pub use crate::shard::io::{
+    pub use crate::shard::internal::{
         AppendedBatch as Fresh, BodyRef as Elsewhere, DeliveryRun as Handout,
         ShardResponse as Answer,
     };
 }
 
 pub(crate) mod shard_operation_aliases {
-    pub use crate::shard::operation::AckAndPublish as Step;
+    pub use super::shard::operation::AckAndPublish as Step;
 }
 
 pub(crate) mod tls_aliases {

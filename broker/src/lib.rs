@@ -83,8 +83,8 @@ pub mod internal {
     pub use crate::shard::records::subject::Subject;
     pub use crate::shard::recovery::cut::{Tail, TailRecords};
     pub use crate::shard::requests::direct::{
-        WorkerRequest, ack_with_groups, input_with_ids, register_worker, save_values,
-        settle_with_report, start_group, submit, take_as_worker,
+        WorkerRequest, ack_with_groups, register_worker, save_values, settle_with_report,
+        start_group, submit, take_as_worker,
     };
     pub use crate::shard::time::clock_steps::ClockStep;
 

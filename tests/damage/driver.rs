@@ -5,9 +5,10 @@ use std::sync::mpsc;
 use millpond_broker::clock::ManualClock;
 use millpond_broker::internal::command::{AnyReply, Command, Typed};
 use millpond_broker::internal::submit;
-use millpond_broker::shard::io::{AppendedBatch, DeliveryRun, Input, Output, StreamId};
-use millpond_broker::shard::operation::Done;
-use millpond_broker::shard::{OpenShardError, Outbox, Recovered, Shard, ShardOptions};
+use millpond_broker::shard::internal::{
+    AppendedBatch, DeliveryRun, Done, Input, Outbox, Output, StreamId,
+};
+use millpond_broker::shard::{OpenShardError, Recovered, Shard, ShardOptions};
 use millpond_protocol::control::{LeaseName, OpenConsumer, OpenProducer, SettleItem};
 use millpond_protocol::hot::{AckRun, Behind, ConsumerCredit, Credit};
 use millpond_protocol::{
@@ -293,7 +294,11 @@ impl Driver {
 
     /// Runs rounds of the shard's loop, the first with these inputs, until it is idle.
     pub fn run_until_idle(&mut self, inputs: Vec<Input<()>>) -> Vec<(StreamId, Output)> {
-        self.run_after(|shard, out| inputs.into_iter().for_each(|it| shard.input(it, out)))
+        self.run_after(|shard, out| {
+            inputs
+                .into_iter()
+                .for_each(|it| shard.handle_input(it, out))
+        })
     }
 
     /// Like `run_until_idle`, with the inputs that `feed` passes to the shard.
@@ -306,14 +311,14 @@ impl Driver {
         loop {
             let mut out = std::mem::take(&mut first);
             self.shard
-                .commit(&mut out)
+                .commit_group(&mut out)
                 .expect("the in-memory disk never fails");
-            self.shard.dispatch(&mut out);
+            self.shard.dispatch_due(&mut out);
             self.shard
-                .commit(&mut out)
+                .commit_group(&mut out)
                 .expect("the in-memory disk never fails");
             self.shard
-                .maintain(&mut out)
+                .plan_maintenance(&mut out)
                 .expect("the in-memory disk never fails");
             let idle = out.replies.is_empty() && out.jobs.is_empty();
             for job in out.jobs {

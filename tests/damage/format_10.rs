@@ -4,7 +4,7 @@
 //! `MILLPOND_BLESS=1` regenerates its copy in the newest format.
 
 use millpond_broker::internal::command::StateTasks;
-use millpond_broker::shard::operation::Done;
+use millpond_broker::shard::internal::Done;
 use millpond_protocol::Message;
 use millpond_protocol::call::{ControlTask, TaskStatus};
 use millpond_protocol::control::RejectKind;

@@ -4,8 +4,7 @@
 
 use bytes::BytesMut;
 use millpond_broker::internal::command::{CreateQueue, DescribeQueue, StartMove, StoreToken};
-use millpond_broker::shard::io::{Input, Output};
-use millpond_broker::shard::operation::{Done, Operation, TakeOptions};
+use millpond_broker::shard::internal::{Done, Input, Operation, Output, TakeOptions};
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Message, Sequence};

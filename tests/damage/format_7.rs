@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use millpond_broker::shard::io::{Input, Output};
-use millpond_broker::shard::operation::{
-    AckAndPublish, Done, Holder, Operation, Stored, TakeOptions,
+use millpond_broker::shard::internal::{
+    AckAndPublish, Done, Holder, Input, Operation, Output, Stored, TakeOptions,
 };
 use millpond_protocol::call::{CreateSchedule, ScheduleSettings};
 use millpond_protocol::rules::SubscriptionRules;
@@ -100,6 +99,8 @@ fn fill(driver: &mut Driver, name: &str) {
         lease: second.1,
         topics: vec![(topic.clone(), 1)],
         messages: encode(&[keyed("b")]),
+        report: None,
+        roles: Vec::new(),
     };
     operate(driver, Operation::Step(Box::new(request)));
     let settings = ScheduleSettings::new()

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use millpond_broker::shard::operation::{Done, Operation};
+use millpond_broker::shard::internal::{Done, Operation};
 use millpond_protocol::call::{CreateSchedule, RunSchedule, ScheduleName, ScheduleSettings};
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::filter::Filter;

@@ -10,8 +10,7 @@ use millpond_broker::internal::command::{
     CreateTopic, Declare, Mutation, ShowSubscription, UpdateSubscription,
 };
 use millpond_broker::internal::{DeclaredName, DeclaredPart, observe_declared, settle_with_report};
-use millpond_broker::shard::io::{Input, Output};
-use millpond_broker::shard::operation::{Done, Operation, TakeOptions};
+use millpond_broker::shard::internal::{Done, Input, Operation, Output, TakeOptions};
 use millpond_protocol::call::{CreateSchedule, Explanation, MessageOutcome, ScheduleSettings};
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::policy::SubscriptionPatch;

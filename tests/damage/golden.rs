@@ -24,7 +24,7 @@ const FILLER_BYTES: u64 = 4_800;
 /// The store, and the messages that were acknowledged while it was built.
 pub struct Golden {
     pub contents: Contents,
-    pub accepted: Vec<millpond_broker::shard::io::AppendedBatch>,
+    pub accepted: Vec<millpond_broker::shard::internal::AppendedBatch>,
 }
 
 /// The minute at which the tests next open the store.

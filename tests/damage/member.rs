@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use millpond_broker::clock::ManualClock;
+use millpond_broker::shard::internal::Outbox;
 use millpond_broker::shard::member::{
     self, Addresses, ClusterId, EntryId, MemberId, MemberState, Membership, Vote,
 };
 use millpond_broker::shard::replica::{Entry, Proposal};
-use millpond_broker::shard::{Outbox, Shard, ShardOptions};
+use millpond_broker::shard::{Shard, ShardOptions};
 use millpond_queue::internal::Level;
 use millpond_wal::storage::{DirStorage, Mapping};
 use millpond_wal::{LogIndex, Payload};
@@ -75,7 +76,7 @@ fn make(path: &Path) {
         Payload::membership(&member::encode(&two_members())),
     );
     shard
-        .apply_entry(&joined, &mut Outbox::default())
+        .apply_committed(&joined, &mut Outbox::default())
         .expect("the entry is applied");
     shard.lead(VOTE.term);
     let Some(Proposal::Commit(start)) = shard.take_proposal() else {
@@ -83,7 +84,9 @@ fn make(path: &Path) {
     };
     append(&mut shard, start);
     shard.step_down();
-    shard.close(&mut Outbox::default()).expect("the log closes");
+    shard
+        .shut_down(&mut Outbox::default())
+        .expect("the log closes");
 }
 
 fn copy_log(from: &Path, to: &Path) {
@@ -135,7 +138,7 @@ fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
             .expect("the entry is readable");
         let id = EntryId { term, index };
         shard
-            .apply_entry(&Entry { id, payload }, &mut Outbox::default())
+            .apply_committed(&Entry { id, payload }, &mut Outbox::default())
             .expect("the entry is applied");
         assert_eq!((term, shard.engine().recovery_epoch()), (VOTE.term, 2));
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
-use millpond_broker::shard::io::AppendedBatch;
+use millpond_broker::shard::internal::AppendedBatch;
 use millpond_protocol::{LogIndex, MessageView, Offset, Timestamp, TopicId};
 use millpond_queue::internal::{Queue, Record, RecordId};
 use millpond_wal::{DumpItem, Log, Replayed};

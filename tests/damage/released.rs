@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use millpond_broker::shard::io::AppendedBatch;
+use millpond_broker::shard::internal::AppendedBatch;
 use millpond_protocol::MessageView;
 use millpond_protocol::message::{FIXED_BYTES, PLAIN_BYTES};
 use millpond_queue::internal::Level;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use millpond_broker::bodies::{BodyError, read_log};
 use millpond_broker::internal::command::Typed;
-use millpond_broker::shard::Outbox;
+use millpond_broker::shard::internal::Outbox;
 use millpond_protocol::{Message, Offset, TopicId};
 use millpond_queue::internal::{Options, Queue};
 
@@ -50,7 +50,7 @@ fn fixture(shutdown: Shutdown) -> Fixture {
     driver.write_commit_marker();
     let messages = oracle::messages(&std::mem::take(&mut driver.accepted), driver.shard.engine());
     if shutdown == Shutdown::Closed {
-        let closed = driver.shard.close(&mut Outbox::default());
+        let closed = driver.shard.shut_down(&mut Outbox::default());
         closed.expect("the in-memory disk never fails");
     }
     let (entries, ..) = oracle::inspect(&disk);

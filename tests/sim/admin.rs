@@ -8,7 +8,7 @@ use millpond_broker::internal::command::{
     CreateQueue, CreateSubscription, CreateTopic, PauseSubscription, PurgeDeadLetters, PurgeTopic,
     ResumeSubscription, SeekSubscription, StartMove, Target, UpdateTopic,
 };
-use millpond_broker::shard::io::{Output, ShardResponse};
+use millpond_broker::shard::internal::{Output, ShardResponse};
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::{ErrorCode, Offset, StartAt};
 use millpond_queue::internal::{DeadLetterLink, QueueChange};

@@ -2,8 +2,7 @@
 //! edits, their results and the progress of jobs in the history.
 
 use millpond_broker::internal::command::{Command, Kind, Mutation};
-use millpond_broker::shard::io::{Input, Output, ShardResponse, StreamId};
-use millpond_broker::shard::operation::Operation;
+use millpond_broker::shard::internal::{Input, Operation, Output, ShardResponse, StreamId};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
     self, EditAction, EditResult, Edited, JobState, JobStatus, UnknownTags, Value,

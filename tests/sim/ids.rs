@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use millpond_broker::shard::operation::Done;
+use millpond_broker::shard::internal::Done;
 use millpond_protocol::call::Explanation;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::message_id::MessageId;
@@ -46,24 +46,28 @@ impl World {
     /// Notes the IDs in a response, and the result that its request has stored.
     pub(crate) fn note_jobs(&mut self, shard: &SimShard, call: &OpenCall, done: &Done) {
         let queue = shard.engine();
-        let ids = || {
-            call.ids
-                .get()
-                .expect("a result with messages has their IDs")
-        };
         match (&call.note, done) {
             (
                 _,
                 Done::Appended {
-                    topic, messages, ..
+                    topic,
+                    messages,
+                    ids,
+                    ..
                 },
             ) => {
-                for (message, id) in messages.iter().zip(ids()) {
+                assert_eq!(ids.len(), messages.len(), "each message has an ID");
+                for (message, id) in messages.iter().zip(ids) {
                     self.jobs.note_id(queue, (*topic, message.offset), *id);
                 }
             }
             (_, Done::Taken(Some(leased))) => {
-                for ((message, body), id) in leased.messages.iter().zip(ids()) {
+                assert_eq!(
+                    leased.ids.len(),
+                    leased.messages.len(),
+                    "each message has an ID"
+                );
+                for ((message, body), (id, _)) in leased.messages.iter().zip(&leased.ids) {
                     let own = (leased.topic, message.lease.offset);
                     let place = body.as_ref().map_or(own, |body| (body.topic, body.offset));
                     self.jobs.note_id(queue, place, *id);

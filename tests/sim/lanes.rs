@@ -3,8 +3,7 @@
 
 use millpond_api::settings::TopicChange;
 use millpond_broker::internal::command::UpdateTopic;
-use millpond_broker::shard::io::{Input, StreamId};
-use millpond_broker::shard::operation::Operation;
+use millpond_broker::shard::internal::{Input, Operation, StreamId};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::policy::{OnLimit, TopicPatch};

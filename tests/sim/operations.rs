@@ -1,16 +1,12 @@
 //! The broker's side of the requests that need no session. It does the work of the service layer: a take whose client
 //! has gone is cancelled, and its messages are given back. Requests and results are recorded in the history.
 
-use std::sync::{Arc, OnceLock};
-
 use bytes::Bytes;
-use millpond_broker::shard::io::{Input, Output, StreamId};
-use millpond_broker::shard::operation::{
-    AckAndPublish, Done, Holder, Leased, Operation, Stored, TakeOptions,
+use millpond_broker::shard::internal::{
+    AckAndPublish, Done, Holder, Input, Leased, Operation, Output, Stored, StreamId, TakeOptions,
 };
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::control::{LeaseName, RejectKind};
-use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{Offset, SubscriptionId};
 use millpond_queue::internal::{LeaseKind, Settlement};
 
@@ -62,8 +58,6 @@ pub enum CallNote {
 #[derive(Debug)]
 pub struct OpenCall {
     pub note: CallNote,
-    /// The IDs of the messages in its result.
-    pub ids: Arc<OnceLock<Vec<MessageId>>>,
     asked_at: u64,
     is_cancelled: bool,
 }
@@ -132,6 +126,8 @@ impl World {
                     holder: Holder::Take(sent.subscription),
                     lease: lease_of(&sent.ack),
                     messages: sent.messages.clone(),
+                    report: None,
+                    roles: Vec::new(),
                 };
                 (
                     operate(Operation::Step(Box::new(publishing_ack))),
@@ -176,7 +172,6 @@ impl World {
         });
         let open = OpenCall {
             note,
-            ids: Arc::default(),
             asked_at: at,
             is_cancelled: false,
         };

@@ -2,7 +2,7 @@
 //! delays and log options.
 
 use millpond_broker::shard::ShardOptions;
-use millpond_broker::shard::operation::Target;
+use millpond_broker::shard::internal::Target;
 use millpond_protocol::policy::{Backoff, Jitter, OnLimit};
 use millpond_protocol::{SubscriptionConfig, SubscriptionMode, TopicConfig};
 use millpond_queue::internal::LeaseKind;

@@ -1,11 +1,8 @@
 //! Administrative commands on their way to the shard, and the responses that they get.
 
-use std::collections::BTreeMap;
-
 use millpond_broker::internal::command::{AnyReply, Command, Redrive, Target, Typed};
-use millpond_broker::internal::{input_with_ids, settle_with_report, submit};
-use millpond_broker::shard::Outbox;
-use millpond_broker::shard::io::{Input, Output, ShardResponse, StreamId};
+use millpond_broker::internal::{settle_with_report, submit};
+use millpond_broker::shard::internal::{Input, Outbox, Output, ShardResponse, StreamId};
 use millpond_protocol::call::{BulkEdit, EditAction, Selection, Value};
 use millpond_protocol::control::{LeaseName, RedriveTarget, Response};
 use millpond_protocol::{SubscriptionId, WireError};
@@ -14,7 +11,6 @@ use millpond_queue::internal::{Report, Settlement};
 use crate::disk::Disk;
 use crate::ids::result_of;
 use crate::observe::SimShard;
-use crate::operations::OpenCall;
 use crate::tasks::TaskCall;
 
 /// A command, and the form of its response.
@@ -74,25 +70,9 @@ impl Request {
 }
 
 impl ShardInput {
-    pub fn pass_to(
-        self,
-        shard: &mut SimShard,
-        calls: &BTreeMap<StreamId, OpenCall>,
-        out: &mut Outbox<Disk>,
-    ) {
+    pub fn pass_to(self, shard: &mut SimShard, out: &mut Outbox<Disk>) {
         match self {
-            Self::Input(input) => {
-                let call = match &*input {
-                    Input::Append { stream, .. } | Input::Operation { stream, .. } => {
-                        calls.get(stream)
-                    }
-                    _ => None,
-                };
-                match call {
-                    Some(call) => input_with_ids(shard, *input, call.ids.clone(), out),
-                    None => shard.input(*input, out),
-                }
-            }
+            Self::Input(input) => shard.handle_input(*input, out),
             Self::AckWithResult(stream, target, id, lease) => {
                 let (ack, result) = (
                     (id, lease, Settlement::Ack),

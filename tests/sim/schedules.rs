@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use millpond_broker::calendar::CronCalendar;
 use millpond_broker::internal::command::CreateTopic;
-use millpond_broker::shard::io::{Output, ShardResponse};
+use millpond_broker::shard::internal::{Output, ShardResponse};
 use millpond_protocol::call::{
     CreateSchedule, MissedSlots, Overlap, RunSchedule, ScheduleDetails, ScheduleName,
     ScheduleSettings, ShowSchedule, UnknownTags, UpdateSchedule, Value,

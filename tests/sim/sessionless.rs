@@ -2,8 +2,7 @@
 //! and only ack-and-publish requests are repeated. They all use the plan's first topic and subscription.
 
 use bytes::BytesMut;
-use millpond_broker::shard::io::Output;
-use millpond_broker::shard::operation::{Done, Leased, TakeOptions};
+use millpond_broker::shard::internal::{Done, Leased, Output, TakeOptions};
 use millpond_protocol::{Message, Sequence, SubscriptionId};
 use millpond_queue::internal::LeaseKind;
 

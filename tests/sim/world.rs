@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 
-use millpond_broker::shard::io::{Input, StreamId};
+use millpond_broker::shard::internal::{Input, StreamId};
 use millpond_broker::shard::{Job, JobResult};
 
 use self::cluster::{Cluster, Step};
@@ -563,8 +563,7 @@ impl World {
             match message {
                 InboxEntry::Input(input, note) => {
                     self.record_input(note, shard);
-                    let machine = &mut *self.machine;
-                    input.pass_to(shard, &machine.calls, &mut machine.out);
+                    input.pass_to(shard, &mut self.machine.out);
                 }
                 InboxEntry::JobDone(failed, done) => {
                     if failed {
@@ -578,9 +577,9 @@ impl World {
             }
         }
         // Send deliveries that need not wait for the sync, then append, sync and apply the group.
-        shard.dispatch_early(&mut self.machine.out);
+        shard.dispatch_before_commit(&mut self.machine.out);
         self.flush(shard);
-        shard.commit_if_due(&mut self.machine.out)?;
+        shard.commit_group_if_due(&mut self.machine.out)?;
         shard.detect_stall();
         self.is_powered()?;
         let is_committed = !self.machine.out.commits.is_empty();
@@ -590,8 +589,8 @@ impl World {
         }
         self.record_initial_floors(shard);
         // Dispatch whatever the commit made ready, then run maintenance.
-        shard.dispatch(&mut self.machine.out);
-        shard.maintain(&mut self.machine.out)?;
+        shard.dispatch_due(&mut self.machine.out);
+        shard.plan_maintenance(&mut self.machine.out)?;
         self.is_powered()?;
         self.flush(shard);
         shard.confirm_if_due()?;

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::keys::{KeyIndex, MessageKeys};
 use super::{Run, measure};
-use crate::shard::io::AppendedBatch;
+use crate::shard::internal::AppendedBatch;
 
 /// The minimum charge for a cached run, which covers its bookkeeping.
 const RUN_BYTES_MIN: usize = 128;

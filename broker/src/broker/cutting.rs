@@ -25,11 +25,12 @@ use super::{BrokerBuilder, LOG_FOLDER, Store, clock_step, shard_options};
 use crate::clock::{SystemClock, load_anchor};
 use crate::cluster_state::LEVEL_MAX;
 use crate::config::Config;
+use crate::shard::Shard;
+use crate::shard::internal::Outbox;
 use crate::shard::records::applying::Position;
 use crate::shard::recovery::cut::{MessageSink, Tail, read_tail};
 use crate::shard::recovery::undo::{Undo, no_step};
 use crate::shard::time::clock_steps::ClockStep;
-use crate::shard::{Outbox, Shard};
 use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 use crate::start_error::StartError;
 
@@ -254,7 +255,7 @@ impl Directory {
                 true => shard.mark_recovered(LEVEL_MAX),
                 false => shard.mark_restored(),
             });
-        let closed = left.and_then(|()| shard.close(&mut Outbox::default()));
+        let closed = left.and_then(|()| shard.shut_down(&mut Outbox::default()));
         closed.map(drop).map_err(io::Error::other)
     }
 

@@ -15,8 +15,9 @@ use super::{Store, shard_options};
 use crate::clock::{SystemClock, load_anchor};
 use crate::cluster::former;
 use crate::config::Config;
+use crate::shard::Shard;
+use crate::shard::internal::Outbox;
 use crate::shard::member::MemberState;
-use crate::shard::{Outbox, Shard};
 use crate::small_file::{Readers, replace};
 use crate::start_error::StartError;
 
@@ -35,7 +36,7 @@ pub(super) fn leave_history(
     let leave = move || {
         former::remember(data, old)?;
         shard.mark_recovered(level_max).map_err(io::Error::other)?;
-        let closed = shard.close(&mut Outbox::default());
+        let closed = shard.shut_down(&mut Outbox::default());
         closed.map_err(io::Error::other)?;
         replace(&recovery_marker(data), &[], Readers::Everyone)?;
         finish_changing_store_id(data, storage)

@@ -20,7 +20,8 @@ use crate::backup::{
 };
 use crate::clock::SystemClock;
 use crate::config::Config;
-use crate::shard::{Outbox, Shard};
+use crate::shard::Shard;
+use crate::shard::internal::Outbox;
 use crate::small_file::{Readers, replace};
 use crate::start_error::StartError;
 use crate::tls;
@@ -196,7 +197,7 @@ fn adopt(config: &Config, storage: &Store) -> Result<([u8; 16], usize), BackupEr
     shard.mark_restored().map_err(io::Error::other)?;
     let paused = shard.engine().push_subscriptions().len();
     shard
-        .close(&mut Outbox::default())
+        .shut_down(&mut Outbox::default())
         .map_err(io::Error::other)?;
     millpond_wal::set_store_id(storage, store_id)?;
     Ok((store_id, paused))

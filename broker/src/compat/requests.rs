@@ -7,13 +7,13 @@ use millpond_protocol::{Offset, StartAt, TopicId, WireError};
 use millpond_queue::internal::{DeadPage, Queue, QueueRules, StartPosition};
 use millpond_wal::storage::Storage;
 
+use super::shard::operation::Operation;
 use crate::clock::Clock;
 use crate::service::admin::wire::{WireRequest, WireResponse};
+use crate::shard::Shard;
 use crate::shard::admin::command::*;
 use crate::shard::admin::{Operator, Respond, Submission, dead_letters, messages};
-use crate::shard::io::{Output, ShardResponse, StreamId};
-use crate::shard::operation::{Done, Operation};
-use crate::shard::{Outbox, Shard};
+use crate::shard::internal::{Done, Outbox, Output, ShardResponse, StreamId};
 
 /// A control request, after the session has done the work that the shard cannot do itself.
 #[derive(Debug)]
@@ -68,13 +68,16 @@ pub enum EditRequest {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    pub(crate) fn released_request(
+    pub(super) fn released_request(
         &mut self,
         stream: StreamId,
         id: u64,
         request: ResolvedRequest,
         out: &mut Outbox<S>,
     ) {
+        if self.is_follower() {
+            return;
+        }
         let mut operator = Operator::default();
         let WireRequest { command, encode } = convert(request, &mut operator);
         let output = move |answer| Output::Response {
@@ -83,11 +86,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         if let Some(page) = unread_page(self.engine(), &command) {
             let page = page.unwrap_or_else(|error| response(encode(Err(error))));
-            return out.replies.push((stream, output(page)));
+            let responses = out.replies.len();
+            out.replies.push((stream, output(page)));
+            return self.note_local_responses(responses, out);
         }
         let respond: Respond = Box::new(move |result| output(response(encode(result))));
         let command = *command;
-        self.run_command(
+        self.command(
             Submission {
                 command,
                 operator,
@@ -98,7 +103,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         );
     }
 
-    pub(crate) fn released_operation(
+    pub(super) fn released_operation(
         &mut self,
         stream: StreamId,
         operation: Operation,
@@ -106,7 +111,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) {
         let (command, respond) = convert_operation(operation);
         let operator = Operator::default();
-        self.run_command(
+        self.command(
             Submission {
                 command,
                 operator,

@@ -28,7 +28,7 @@ use crate::bodies::readahead::ReadAhead;
 use crate::mailbox::Mailbox;
 use crate::memory::Class;
 use crate::service::{Context, Registration, consume};
-use crate::shard::io::{DeliveryRun, Input, Output, StreamId};
+use crate::shard::internal::{DeliveryRun, Input, Output, StreamId};
 
 /// How long read-ahead data is kept for a consumer that is sent nothing.
 const READAHEAD_IDLE_MAX: Duration = Duration::from_secs(1);

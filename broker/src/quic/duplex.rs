@@ -2,7 +2,7 @@
 
 use super::frames::StreamError;
 use crate::mailbox;
-use crate::shard::io::Output;
+use crate::shard::internal::Output;
 
 /// Runs both halves until one of them ends.
 ///

@@ -24,7 +24,7 @@ use super::{inbound, jobs};
 use crate::mailbox::Mailbox;
 use crate::memory::Permit;
 use crate::service::{Context, Registration, consume};
-use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::internal::{Input, Output, StreamId};
 
 /// The frame types that a client may send once the stream is open.
 const EXPECTED_FRAMES: [FrameType; 5] = [

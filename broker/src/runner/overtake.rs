@@ -13,7 +13,7 @@ use millpond_wal::storage::Storage;
 use super::thread::{EventLoop, Message, Question};
 use crate::clock::Clock;
 use crate::shard::GROUP_WORK_MAX;
-use crate::shard::io::{Input, StreamId};
+use crate::shard::internal::{Input, StreamId};
 
 /// Maximum number of waiting messages that are searched in one round.
 const SEARCHED_MAX: usize = 1_024;
@@ -39,7 +39,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 self.received.extend(self.messages.try_recv());
             }
             let input = match self.received.get(at) {
-                Some(Message::Input(input) | Message::Ask(.., Question::Input(input, _))) => input,
+                Some(Message::Input(input) | Message::Ask(.., Question::Input(input))) => input,
                 Some(Message::Ask(..)) => {
                     at += 1;
                     continue;

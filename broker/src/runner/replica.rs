@@ -202,7 +202,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             // 3. Do the maintenance, which every member does for its own log.
             //    It pauses so that a copy can be installed, unless a write is waiting for it to free space.
             if self.replica.install.is_none() || !self.replica.writes.is_empty() {
-                self.shard.maintain(&mut self.out)?;
+                self.shard.plan_maintenance(&mut self.out)?;
             }
             self.flush();
             self.shard.confirm_if_due()?;
@@ -253,7 +253,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 self.shard.lead(term);
                 (self.replica.events, self.replica.is_serving) = (Some(events), false);
             }
-            ReplicaRequest::LeadershipConfirmed => self.shard.leadership_confirmed(&mut self.out),
+            ReplicaRequest::LeadershipConfirmed => self.shard.finish_confirmation(&mut self.out),
             ReplicaRequest::StepDown => self.shard.step_down(),
             ReplicaRequest::FoundCorruption(cause) => {
                 if !self.shard.note_corruption(Corruption::Other, &cause) {
@@ -314,10 +314,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         self.drain_inbox();
         self.shard.check_intact()?;
         if !self.shard.has_unconfirmed_responses() {
-            self.shard.dispatch_early(&mut self.out);
+            self.shard.dispatch_before_commit(&mut self.out);
         }
-        self.shard.commit_if_due(&mut self.out)?;
-        self.shard.confirm_leadership_if_needed(&mut self.out);
+        self.shard.commit_group_if_due(&mut self.out)?;
+        self.shard.request_confirmation_if_needed(&mut self.out);
         if !self.shard.is_waiting() {
             self.dispatch_and_flush();
         }
@@ -327,7 +327,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     /// Sends the responses, which also fills the body cache, and then the deliveries that have become possible.
     fn dispatch_and_flush(&mut self) {
         self.flush();
-        self.shard.dispatch(&mut self.out);
+        self.shard.dispatch_due(&mut self.out);
         self.shard.log_reclaim_requests();
         self.flush();
     }
@@ -426,7 +426,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 if entry.id.index > self.shard.log().durable() {
                     return Ok(());
                 }
-                self.shard.apply_entry(entry, &mut self.out)?;
+                self.shard.apply_committed(entry, &mut self.out)?;
                 entries.pop_front();
             }
             if let Some((_, done)) = self.replica.applies.pop_front() {

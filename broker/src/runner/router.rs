@@ -14,8 +14,8 @@ use crate::bodies::keys::MessageKeys;
 use crate::bodies::{Cache, CacheMode};
 use crate::mailbox;
 use crate::metrics::BrokerMetrics;
-use crate::shard::io::{Output, StreamId};
-use crate::shard::{Job, Outbox};
+use crate::shard::Job;
+use crate::shard::internal::{Outbox, Output, StreamId};
 
 /// Holds the destinations of the shard's outputs.
 pub struct Router<S: Storage> {

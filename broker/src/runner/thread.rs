@@ -33,13 +33,11 @@ use crate::runner::tokens::{TokenMirror, TokenTable};
 use crate::runner::view::ShardView;
 use crate::runner::waiters::Waiters;
 use crate::shard::admin::Submission;
-use crate::shard::io::{IdSlot, Input, Output, StreamId};
-use crate::shard::operation::AckAndPublish;
-use crate::shard::requests::ack_and_publish::AckExtras;
+use crate::shard::internal::{AckAndPublish, Input, Outbox, Output, StreamId};
 use crate::shard::requests::exchange::{Exchange, Respond};
 use crate::shard::requests::groups::NewMessages;
 use crate::shard::requests::saved_values::Save;
-use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Outbox, Shard};
+use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Shard};
 use crate::trace::Recorder;
 
 /// Capacity of the inbox. Each slot takes about 200 bytes, allocated at startup. Message bodies are accounted for
@@ -72,16 +70,16 @@ pub enum Message {
     Command(Box<Submission>, Option<oneshot::Sender<Output>>),
 }
 
-/// A request that has exactly one output. `Input` and its operations are public and closed, so they cannot hold them all.
+/// A request that has exactly one output.
 pub enum Question {
-    /// An input, and for an append the place for its IDs.
-    Input(Input<Option<Permit>>, Option<IdSlot>),
+    /// An input that has a response.
+    Input(Input<Option<Permit>>),
     /// A take and settlements.
     Exchange(Box<Exchange>, Respond),
     /// An ack-and-publish request.
-    AckAndPublish(Box<AckAndPublish>, AckExtras),
-    /// A follow-up with its parts, and the place for its ID.
-    StartGroup(NewMessages, IdSlot),
+    AckAndPublish(Box<AckAndPublish>),
+    /// A follow-up with its parts.
+    StartGroup(NewMessages),
     /// Values for a running job.
     Save(Box<Save>),
 }
@@ -111,17 +109,12 @@ impl Message {
             Self::Input(Input::Publish { messages, .. })
             | Self::Ask(
                 ..,
-                Question::Input(
-                    Input::Append { messages, .. } | Input::Publish { messages, .. },
-                    _,
-                ),
+                Question::Input(Input::Append { messages, .. } | Input::Publish { messages, .. }),
             ) => messages.len() + PUBLISH_OVERHEAD_BYTES,
-            Self::Ask(.., Question::AckAndPublish(request, _)) => {
+            Self::Ask(.., Question::AckAndPublish(request)) => {
                 request.messages.len() + PUBLISH_OVERHEAD_BYTES
             }
-            Self::Ask(.., Question::StartGroup(new, _)) => {
-                new.messages.len() + PUBLISH_OVERHEAD_BYTES
-            }
+            Self::Ask(.., Question::StartGroup(new)) => new.messages.len() + PUBLISH_OVERHEAD_BYTES,
             _ => 0,
         }
     }
@@ -448,10 +441,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 return Ok(self.stop.take());
             }
             // 3. Send deliveries for new credit, and responses that need no commit, before blocking on the disk.
-            self.shard.dispatch_early(&mut self.out);
+            self.shard.dispatch_before_commit(&mut self.out);
             self.flush();
             // 4. Write and sync the group, apply it, and send its acknowledgements.
-            self.shard.commit_if_due(&mut self.out)?;
+            self.shard.commit_group_if_due(&mut self.out)?;
             for commit in &self.out.commits {
                 let took = Duration::from_micros(commit.sync_us);
                 self.router.observe_sync(commit.bytes, took);
@@ -460,8 +453,8 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             self.flush();
             // 5. Deliver the messages that the commit made available, and plan maintenance. The records that this adds
             //    go into the next group.
-            self.shard.dispatch(&mut self.out);
-            self.shard.maintain(&mut self.out)?;
+            self.shard.dispatch_due(&mut self.out);
+            self.shard.plan_maintenance(&mut self.out)?;
             self.flush();
             // 6. If the last commit is still the end of the log after a while, confirm it.
             self.shard.confirm_if_due()?;
@@ -583,20 +576,18 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
 
     pub(super) fn handle(&mut self, message: Message) {
         match message {
-            Message::Input(input) => self.shard.input(input, &mut self.out),
+            Message::Input(input) => self.shard.handle_input(input, &mut self.out),
             Message::Ask(stream, reply, question) => {
                 self.router.add_once(stream, reply);
                 let (shard, out) = (&mut self.shard, &mut self.out);
                 match question {
-                    Question::Input(input, ids) => shard.input_with_ids(input, ids, out),
+                    Question::Input(input) => shard.handle_input(input, out),
                     Question::Exchange(exchange, respond) => {
                         shard.exchange(stream, *exchange, respond, out)
                     }
                     Question::Save(save) => shard.save(stream, *save, out),
-                    Question::AckAndPublish(request, extras) => {
-                        shard.ack_and_publish(stream, request, extras, out)
-                    }
-                    Question::StartGroup(new, slot) => shard.start_group(stream, &new, slot, out),
+                    Question::AckAndPublish(request) => shard.ack_and_publish(stream, request, out),
+                    Question::StartGroup(new) => shard.start_group(stream, &new, out),
                 }
             }
             Message::Command(submission, reply) => {
@@ -627,9 +618,9 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     }
 
     fn close(mut self, reply: Option<StopReply>) {
-        let committed = self.shard.commit(&mut self.out);
+        let committed = self.shard.commit_group(&mut self.out);
         self.flush();
-        let result = committed.and_then(|()| self.shard.close(&mut Outbox::default()));
+        let result = committed.and_then(|()| self.shard.shut_down(&mut Outbox::default()));
         if let Some(reply) = reply {
             // The caller may have timed out. The log is closed either way.
             let _ = reply.send(result);

@@ -12,8 +12,7 @@ use super::auth::{Action, Caller};
 use super::publish::validate_batch;
 use super::take::receipt::Receipts;
 use super::take::reports;
-use crate::shard::operation::{AckAndPublish, Done, Holder, Target};
-use crate::shard::requests::ack_and_publish::AckExtras;
+use crate::shard::internal::{AckAndPublish, Done, Holder, Target};
 pub use crate::shard::requests::groups::NewMessages;
 
 /// The way in which a client names the lease of a request.
@@ -54,21 +53,19 @@ pub async fn ack_and_publish(
         topic,
         subscription,
     };
+    if let Some(report) = &report {
+        reports::wait_for_memory(context, report.text().len()).await;
+    }
     let request = AckAndPublish {
         target,
         holder,
         lease,
         topics: new.topics,
         messages: new.messages,
+        report,
+        roles: new.roles,
     };
-    if let Some(report) = &report {
-        reports::wait_for_memory(context, report.text().len()).await;
-    }
-    let roles = new.roles;
-    match ask
-        .ack_and_publish(request, AckExtras { report, roles })
-        .await?
-    {
+    match ask.ack_and_publish(request).await? {
         Done::Step(result) => Ok(result),
         other => Err(unexpected(&other)),
     }

@@ -11,9 +11,7 @@ use crate::cluster_state::Serving;
 use crate::memory::Permit;
 use crate::runner::thread::{Message, Question};
 use crate::shard::admin::Submission;
-use crate::shard::io::{IdSlot, Input, Output, StreamId};
-use crate::shard::operation::{AckAndPublish, Done, Operation};
-use crate::shard::requests::ack_and_publish::AckExtras;
+use crate::shard::internal::{AckAndPublish, Done, Input, Operation, Output, StreamId};
 use crate::shard::requests::exchange::{Exchange, Exchanged};
 use crate::shard::requests::groups::NewMessages;
 use crate::shard::requests::saved_values::Save;
@@ -50,29 +48,20 @@ impl<'a> Ask<'a> {
 
     pub async fn operate(&self, operation: Operation) -> Result<Done, WireError> {
         let (stream, operation) = (self.stream, Box::new(operation));
-        self.send(Input::Operation { stream, operation }, None)
-            .await
+        self.send(Input::Operation { stream, operation }).await
     }
 
-    pub async fn send(
-        &self,
-        input: Input<Option<Permit>>,
-        ids: Option<IdSlot>,
-    ) -> Result<Done, WireError> {
-        done(self.ask(Question::Input(input, ids)).await?)
+    pub async fn send(&self, input: Input<Option<Permit>>) -> Result<Done, WireError> {
+        done(self.ask(Question::Input(input)).await?)
     }
 
-    pub async fn ack_and_publish(
-        &self,
-        request: AckAndPublish,
-        extras: AckExtras,
-    ) -> Result<Done, WireError> {
-        let question = Question::AckAndPublish(Box::new(request), extras);
+    pub async fn ack_and_publish(&self, request: AckAndPublish) -> Result<Done, WireError> {
+        let question = Question::AckAndPublish(Box::new(request));
         done(self.ask(question).await?)
     }
 
-    pub async fn start_group(&self, new: NewMessages, slot: IdSlot) -> Result<Done, WireError> {
-        done(self.ask(Question::StartGroup(new, slot)).await?)
+    pub async fn start_group(&self, new: NewMessages) -> Result<Done, WireError> {
+        done(self.ask(Question::StartGroup(new)).await?)
     }
 
     pub async fn exchange(&self, exchange: Exchange) -> Result<Exchanged, WireError> {

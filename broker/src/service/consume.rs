@@ -13,7 +13,7 @@ use super::rights::{self, Need};
 use super::{Context, Registration, ServiceError};
 use crate::shard::admin::properties::HasProperties;
 use crate::shard::admin::subscriptions::position;
-use crate::shard::io::{Input, Output};
+use crate::shard::internal::{Input, Output};
 
 /// Opens or resumes a session, whose deliveries then arrive in the mailbox of `registration`.
 ///

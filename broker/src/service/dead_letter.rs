@@ -19,7 +19,7 @@ use millpond_wal::RecordBytes;
 use millpond_wal::storage::DirStorage;
 
 use crate::bodies::{Bodies, Run};
-use crate::shard::io::BodyRef;
+use crate::shard::internal::BodyRef;
 
 /// A dead letter's final error, and the failures that led to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

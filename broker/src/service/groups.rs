@@ -7,8 +7,7 @@ use super::Context;
 use super::ack_and_publish::{NewMessages, check_messages};
 use super::ask::{Ask, unexpected};
 use super::auth::Caller;
-use crate::shard::io::IdSlot;
-use crate::shard::operation::Done;
+use crate::shard::internal::Done;
 
 /// Stores a group, and describes its follow-up. Cancel-safe, but a cancelled request may still take effect.
 pub async fn start_group(
@@ -20,14 +19,14 @@ pub async fn start_group(
     check_one_tree(&new.roles, count)?;
     let ask = Ask::new(context).await?;
     caller.charge_publish(count)?;
-    let slot = IdSlot::default();
-    let done = ask.start_group(new, slot.clone()).await?;
-    match (&done, slot.get().and_then(|ids| ids.first())) {
-        (Done::Appended { messages, at, .. }, Some(id)) if messages.len() == 1 => {
+    match ask.start_group(new).await? {
+        Done::Appended {
+            messages, ids, at, ..
+        } if messages.len() == 1 => {
             let mut started = GroupStarted::default();
-            (started.id, started.offset) = (id.to_string(), messages[0].offset);
+            (started.id, started.offset) = (ids[0].to_string(), messages[0].offset);
             started.duplicate = messages[0].is_repeat;
-            started.published_at = (!started.duplicate).then_some(*at);
+            started.published_at = (!started.duplicate).then_some(at);
             Ok(started)
         }
         other => Err(unexpected(&other)),

@@ -86,7 +86,7 @@ use crate::memory::{Class, MemoryBudget, Permit, Share};
 use crate::metrics::BrokerMetrics;
 use crate::outbound::push::Origins;
 use crate::runner::thread::{Message, ShardHandle, Stopped};
-use crate::shard::io::{Output, StreamId};
+use crate::shard::internal::{Output, StreamId};
 use crate::trace::Tracer;
 
 /// The state shared by all clients of one broker.

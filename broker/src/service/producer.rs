@@ -13,7 +13,7 @@ use super::ask::{Ask, outcome_unknown, stopped};
 use super::auth::{Action, Caller};
 use super::publish::validate_batch;
 use crate::runner::thread::Question;
-use crate::shard::io::{Input, Output};
+use crate::shard::internal::{Input, Output};
 
 /// The client can fill one batch while another is in flight.
 const WINDOW_MESSAGES: u32 = 2 * BATCH_MESSAGES_MAX;
@@ -30,7 +30,7 @@ pub async fn open(
     let ask = Ask::new(context).await?;
     let stream = ask.stream;
     match ask
-        .ask(Question::Input(Input::OpenProducer { stream, open }, None))
+        .ask(Question::Input(Input::OpenProducer { stream, open }))
         .await?
     {
         Output::ProducerOpened {
@@ -95,7 +95,7 @@ pub async fn publish(
         messages: batch.messages,
         keep: None,
     };
-    match ask.ask(Question::Input(input, None)).await? {
+    match ask.ask(Question::Input(input)).await? {
         Output::Published { rows, .. } => Ok(rows),
         Output::PublishRefused { error, .. } => Err(error),
         _ => Err(outcome_unknown()),

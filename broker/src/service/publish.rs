@@ -1,8 +1,6 @@
 //! Validates published batches, and publishes for clients that have no producer. The shard trusts its input, so every
 //! API must validate a batch before submitting it.
 
-use std::sync::Arc;
-
 use bytes::BytesMut;
 use millpond_protocol::limits::{BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX};
 use millpond_protocol::message::{MessageError, MessageView};
@@ -13,8 +11,7 @@ use super::ask::{Ask, unexpected};
 use super::auth::{Action, Caller};
 use super::message_id::MessageId;
 use crate::memory::charged;
-use crate::shard::io::{IdSlot, Input};
-use crate::shard::operation::{Done, Stored};
+use crate::shard::internal::{Done, Input, Stored};
 
 /// A durable batch.
 #[derive(Clone, Debug)]
@@ -64,11 +61,10 @@ pub async fn publish(
         },
         keep: None,
     };
-    let slot = IdSlot::default();
-    let sent = ask.send(input, Some(slot.clone())).await;
-    let done = sent.inspect_err(refused)?;
-    match (done, Arc::unwrap_or_clone(slot).into_inner()) {
-        (Done::Appended { messages, at, .. }, Some(ids)) => Ok(Published { messages, at, ids }),
+    match ask.send(input).await.inspect_err(refused)? {
+        Done::Appended {
+            messages, ids, at, ..
+        } => Ok(Published { messages, at, ids }),
         other => Err(unexpected(&other)),
     }
 }

@@ -21,7 +21,7 @@ use super::dead_letter::{self, FailureReader};
 use super::warnings::Warnings;
 use crate::bodies::BodyError;
 use crate::memory::Class;
-use crate::shard::operation::Operation;
+use crate::shard::internal::Operation;
 
 /// The pause after a step that failed, or after the end of a period of serving.
 const RETRY_AFTER: Duration = Duration::from_millis(100);

@@ -36,11 +36,11 @@ use super::handover::Pass;
 use super::message_id::MessageId;
 use crate::cluster_state::Serving;
 use crate::memory::Permit;
-use crate::shard::io::Input;
-use crate::shard::operation::Operation;
-pub use crate::shard::operation::{NotSettled, TakeOptions, Target};
-pub(crate) use crate::shard::requests::exchange::{Budget, Membership, Want};
-use crate::shard::requests::exchange::{Exchange, Exchanged, Granted};
+pub(crate) use crate::shard::internal::Membership;
+use crate::shard::internal::{Input, Leased, Operation};
+pub use crate::shard::internal::{NotSettled, TakeOptions, Target};
+pub(crate) use crate::shard::requests::exchange::{Budget, Want};
+use crate::shard::requests::exchange::{Exchange, Exchanged};
 
 /// The memory for one more subscription of a waiting take, apart from its names.
 const WANT_BYTES: usize = 320;
@@ -325,7 +325,7 @@ async fn lease(
     mut request: Request,
     turn: &Turn<'_>,
     reply: &mut Reply,
-) -> Result<(Serving, Response, PerSubscription<Granted>), WireError> {
+) -> Result<(Serving, Response, PerSubscription<Leased>), WireError> {
     if turn.is_repeat {
         // After an empty response, the worker would report the first one's messages as received.
         let text = "a take with this sequence has already arrived; send the next one";
@@ -421,7 +421,7 @@ async fn read_all(
     context: &Context,
     caller: &Caller,
     serving: &Serving,
-    leased: &PerSubscription<Granted>,
+    leased: &PerSubscription<Leased>,
 ) -> PerSubscription<Taken> {
     let (mut all, mut bytes) = (Vec::with_capacity(leased.len()), 0);
     for (target, leased) in leased {
@@ -443,12 +443,12 @@ async fn read_all(
 
 /// Divides the leases into those whose messages were read, and the rest.
 fn split_leases(
-    leased: &PerSubscription<Granted>,
+    leased: &PerSubscription<Leased>,
     taken: &PerSubscription<Taken>,
 ) -> (Vec<Leases>, Vec<Leases>) {
     let (mut read, mut unread) = (Vec::new(), Vec::new());
     for (index, (target, leased)) in leased.iter().enumerate() {
-        let Ok(Granted { leased, .. }) = leased else {
+        let Ok(leased) = leased else {
             continue;
         };
         // The messages are in the order of their leases.

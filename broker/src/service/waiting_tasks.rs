@@ -7,7 +7,7 @@ use millpond_queue::internal::Collection;
 use super::Context;
 use crate::health::problems::Release;
 use crate::shard::admin::messages;
-use crate::shard::operation::Target;
+use crate::shard::internal::Target;
 
 const REASON_BYTES_MAX: usize = 256;
 

@@ -6,9 +6,8 @@ use millpond_protocol::control::SubscriptionView;
 use millpond_queue::internal::{Queue, SortStep};
 use millpond_wal::storage::Storage;
 
-use super::io::done;
-use super::operation::Done;
-use super::{Outbox, Shard};
+use super::Shard;
+use super::internal::{Done, Outbox, done};
 use crate::clock::Clock;
 
 /// The number of filters without a match that the status names.

@@ -1,6 +1,6 @@
 //! The shard connects the log to the queue's state machine. It is synchronous, and generic over storage and clock.
 //!
-//! Inputs become records in the open commit group. [`Shard::commit`] appends and syncs the group, then applies its
+//! Inputs become records in the open commit group. [`Shard::commit_group`] appends and syncs the group, then applies its
 //! records, and only then produces the responses. So at all times:
 //!
 //! ```text
@@ -11,7 +11,8 @@
 //! The shard knows nothing of sockets or threads and never sleeps. Its caller, `runner::thread` or the simulator,
 //! decides when each step runs.
 //!
-//! - `io` and `operation` define the inputs and outputs, and `refusals` the common errors.
+//! - `internal` defines the inputs and outputs, and `refusals` the common errors. The released `io`, `operation` and
+//!   `Outbox`, and the methods that take them, are adapters in `compat/shard.rs`.
 //! - `requests` turns inputs into records, and `respond` turns their outcomes into responses.
 //! - `admin` runs administrative commands, and fires schedules.
 //! - `propose` dispatches deliveries and runs timers, and `lanes` gives the sorter its work.
@@ -22,10 +23,9 @@
 //! - `tables` lets the queue read the pages of its tables from the snapshots.
 
 pub(crate) mod admin;
-pub mod io;
+pub mod internal;
 pub(crate) mod lanes;
 pub(crate) mod maintain;
-pub mod operation;
 mod propose;
 pub(crate) mod records;
 pub(crate) mod recovery;
@@ -48,7 +48,7 @@ use millpond_wal::{Group, Log};
 
 use self::admin::bulk_actions::BulkActionWaiters;
 use self::admin::counting::Counting;
-use self::io::{AppendedBatch, Output, StreamId};
+use self::internal::StreamId;
 use self::maintain::history;
 pub use self::maintain::{Job, JobResult};
 pub(crate) use self::records::messages::{RecordMessages, skip_messages};
@@ -91,31 +91,6 @@ pub enum Fatal {
     Table(String),
     #[error(transparent)]
     Member(#[from] member::MemberError),
-}
-
-/// The results of one round of the shard, in order.
-pub struct Outbox<S: Storage> {
-    pub replies: Vec<(StreamId, Output)>,
-    /// Batches that were just appended. The cache of recent bodies takes those marked `is_wanted`.
-    pub fresh: Vec<AppendedBatch>,
-    /// Slow work for the maintenance thread. Each result comes back through [`Shard::job_done`].
-    pub jobs: Vec<Job<S>>,
-    /// Names of tokens that have just been revoked.
-    pub revoked: Vec<String>,
-    /// Sizes and sync times of the groups committed in this round.
-    pub commits: Vec<CommitStats>,
-}
-
-impl<S: Storage> Default for Outbox<S> {
-    fn default() -> Self {
-        Self {
-            replies: Vec::new(),
-            fresh: Vec::new(),
-            jobs: Vec::new(),
-            revoked: Vec::new(),
-            commits: Vec::new(),
-        }
-    }
 }
 
 /// Measurements of one committed group.
@@ -226,8 +201,8 @@ pub struct AdmissionFlags {
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Commits the open group and seals the log. Returns the clock's anchor for the caller to save.
-    pub fn close(mut self, out: &mut Outbox<S>) -> Result<[u8; ANCHOR_BYTES], Fatal> {
-        self.commit(out)?;
+    pub fn shut_down(mut self, out: &mut internal::Outbox<S>) -> Result<[u8; ANCHOR_BYTES], Fatal> {
+        self.commit_group(out)?;
         self.report_drops();
         let anchor = self.timestamper.anchor();
         if self.admission.read_only {
@@ -245,7 +220,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Adds and commits an API token. Used at startup, before clients can connect.
     pub fn add_token(&mut self, name: &str, hash: [u8; 32]) -> Result<(), Fatal> {
         self.push(&Record::TokenAdd { name, hash }, Origin::Own);
-        self.commit(&mut Outbox::default())
+        self.commit_group(&mut internal::Outbox::default())
     }
 
     /// Returns the current broker time.

@@ -10,10 +10,10 @@ use millpond_protocol::{Offset, SessionId, TopicId};
 use millpond_queue::internal::{DeliveryRange, Effect, LeaseRange, Proposal, Record};
 use millpond_wal::storage::Storage;
 
+use super::Shard;
 use super::admin::messages::body_ref;
-use super::io::{DeliveryRun, Output, StreamId};
+use super::internal::{DeliveryRun, Outbox, Output, StreamId};
 use super::respond::Origin;
-use super::{Outbox, Shard};
 use crate::clock::Clock;
 
 /// Maximum number of proposals taken from the queue in one round.
@@ -34,7 +34,7 @@ pub(super) struct HeldDeliveries {
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Asks the queue for new leases, expirations and other timed work, and sends the resulting deliveries.
-    pub fn dispatch(&mut self, out: &mut Outbox<S>) {
+    pub fn dispatch_due(&mut self, out: &mut Outbox<S>) {
         if self.admission.read_only || self.blocked_until_us.is_some() || self.is_follower() {
             return;
         }
@@ -93,12 +93,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// their leases join this group. Takes also get the messages that this group publishes or unblocks.
     ///
     /// Does nothing if a record in the group might invalidate those leases, or if it has enough proposals.
-    pub fn dispatch_early(&mut self, out: &mut Outbox<S>) {
+    pub fn dispatch_before_commit(&mut self, out: &mut Outbox<S>) {
         if self.is_commit_wanted()
             && !self.invalidates_leases
             && !self.group_work.is_full_of_proposals()
         {
-            self.dispatch(out);
+            self.dispatch_due(out);
         }
     }
 

@@ -10,11 +10,11 @@ use millpond_wal::Row;
 use millpond_wal::storage::Storage;
 
 use super::admin::PendingCommand;
-use super::io::{AppendedBatch, IdSlot, Output, StreamId};
+use super::internal::{AppendedBatch, Outbox, Output, StreamId};
 use super::propose::HeldDeliveries;
 use super::records::messages::RecordMessages;
 use super::requests::groups::FollowUp;
-use super::{Outbox, PendingSeek, Shard};
+use super::{PendingSeek, Shard};
 use crate::clock::Clock;
 
 /// For a topic without consumers, only this many bytes at the start of the backlog are cached. A new consumer reads
@@ -25,9 +25,7 @@ const CACHED_BACKLOG_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug)]
 pub(super) enum Then {
     Report,
-    /// Like `Report`, for an append whose sender wants the IDs.
-    Identify(IdSlot),
-    /// Like `Identify`, for the follow-up of a request that starts a group of jobs.
+    /// Like `Report`, for the follow-up of a request that starts a group of jobs.
     Group(FollowUp),
     Take(SubscriptionId),
     /// For each settlement of the request, whether it is in the record.

@@ -44,7 +44,7 @@ use millpond_wal::storage::Storage as _;
 use parking_lot::Mutex;
 
 use super::admin::command::{self, AnyReply, Target, Typed};
-use super::io::Input;
+use super::internal::{Done, Input, Outbox, Output, done};
 use super::requests::direct;
 use super::rounds::commit::DISK_FULL_RETRY_US;
 use super::rounds::sleep::STALL_US;
@@ -83,7 +83,7 @@ impl Rig {
 
     fn ask(&mut self, input: Input<()>) -> Vec<(StreamId, Output)> {
         let mut out = Outbox::default();
-        self.shard.input(input, &mut out);
+        self.shard.handle_input(input, &mut out);
         self.commit_twice(out)
     }
 
@@ -101,7 +101,7 @@ impl Rig {
         let respond = move |result: Result<AnyReply, WireError>| {
             // Most tests do not keep the receiver.
             let _ = sender.send(result.map(AnyReply::into_value::<C>));
-            io::done(Ok(operation::Done::Nothing))
+            done(Ok(Done::Nothing))
         };
         let (stream, command) = (StreamId(0), command.into_command());
         direct::submit(&mut self.shard, stream, command, "", respond, out);
@@ -110,8 +110,8 @@ impl Rig {
 
     /// A subscription that is created for a consumer needs the second commit.
     fn commit_twice(&mut self, mut out: Outbox<SimStorage>) -> Vec<(StreamId, Output)> {
-        self.shard.commit(&mut out).unwrap();
-        self.shard.commit(&mut out).unwrap();
+        self.shard.commit_group(&mut out).unwrap();
+        self.shard.commit_group(&mut out).unwrap();
         out.replies
     }
 
@@ -230,16 +230,16 @@ impl Rig {
     fn grant(&mut self, session: SessionId, stream: StreamId) -> usize {
         self.ask(credit(session, stream));
         let mut out = Outbox::default();
-        self.shard.dispatch(&mut out);
+        self.shard.dispatch_due(&mut out);
         deliveries(&out)
     }
 
     /// Like `grant`, but after `first` in the same group. Counts only the deliveries sent before the commit.
     fn grant_behind(&mut self, first: Input<()>, session: SessionId, stream: StreamId) -> usize {
         let mut out = Outbox::default();
-        self.shard.input(first, &mut out);
-        self.shard.input(credit(session, stream), &mut out);
-        self.shard.dispatch_early(&mut out);
+        self.shard.handle_input(first, &mut out);
+        self.shard.handle_input(credit(session, stream), &mut out);
+        self.shard.dispatch_before_commit(&mut out);
         deliveries(&out)
     }
 
@@ -247,9 +247,9 @@ impl Rig {
     fn round(&mut self) {
         let mut out = Outbox::default();
         self.shard.detect_stall();
-        self.shard.dispatch(&mut out);
-        self.shard.commit(&mut out).unwrap();
-        self.shard.maintain(&mut out).unwrap();
+        self.shard.dispatch_due(&mut out);
+        self.shard.commit_group(&mut out).unwrap();
+        self.shard.plan_maintenance(&mut out).unwrap();
         self.shard.confirm_if_due().unwrap();
     }
 
@@ -258,10 +258,10 @@ impl Rig {
         let mut out = Outbox::default();
         let begun = self.clock.boottime_us();
         while out.commits.is_empty() {
-            self.shard.dispatch(&mut out);
-            self.shard.maintain(&mut out).unwrap();
+            self.shard.dispatch_due(&mut out);
+            self.shard.plan_maintenance(&mut out).unwrap();
             self.clock.advance_us(self.shard.wait_us());
-            self.shard.commit_if_due(&mut out).unwrap();
+            self.shard.commit_group_if_due(&mut out).unwrap();
         }
         assert!(!out.replies.is_empty(), "the commit produces responses");
         self.clock.boottime_us() - begun
@@ -385,7 +385,7 @@ fn creates(rig: &mut Rig, number: u64) -> bool {
 fn start_creating(rig: &mut Rig, number: u64) -> Reply<command::CreateTopic> {
     let mut out = Outbox::default();
     let reply = rig.submit(create(number), &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     reply
 }
 
@@ -526,7 +526,7 @@ fn a_truncated_status_is_still_ready() {
     let mut rig = Rig::new();
     let mut out = Outbox::default();
     (1..=5_000).for_each(|number| drop(rig.submit(create(number), &mut out)));
-    rig.shard.commit(&mut out).unwrap();
+    rig.shard.commit_group(&mut out).unwrap();
     let status = rig.shard.status();
     assert_eq!(status.topics.len(), 5_000, "one topic is omitted");
     assert_eq!(status.remarks.len(), 1, "{:?}", status.remarks);
@@ -588,7 +588,7 @@ fn a_read_only_shard_sleeps() {
         assert!(rig.shard.wait_us() >= SECOND_US / 10, "it does not spin");
         rig.clock.advance_us(SECOND_US);
         rig.round();
-        rig.shard.maintain(&mut Outbox::default()).unwrap();
+        rig.shard.plan_maintenance(&mut Outbox::default()).unwrap();
     }
 }
 

@@ -16,7 +16,7 @@ use super::{ATTEMPTS_MAX, TracedDelivery, Tracer, stored_in, wall_ns};
 use crate::bodies::Run;
 use crate::metrics::SpanLoss;
 use crate::shard::Round;
-use crate::shard::io::AppendedBatch;
+use crate::shard::internal::AppendedBatch;
 
 /// How often attempts are checked for a lease that has ended without an entry in the journal, in nanoseconds. Younger
 /// attempts are not checked, because a delivery is sent before its lease is applied.

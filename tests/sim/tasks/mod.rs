@@ -26,9 +26,7 @@ use millpond_broker::internal::command::Ping;
 use millpond_broker::internal::{
     WorkerRequest, ack_with_groups, register_worker, save_values, start_group, take_as_worker,
 };
-use millpond_broker::shard::Outbox;
-use millpond_broker::shard::io::{Input, Output, StreamId};
-use millpond_broker::shard::operation::Operation;
+use millpond_broker::shard::internal::{Input, Operation, Outbox, Output, StreamId};
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::group::GroupOutputs;
@@ -200,7 +198,7 @@ impl TaskCall {
     pub fn pass_to(self, shard: &mut SimShard, stream: StreamId, out: &mut Outbox<Disk>) {
         match self {
             Self::Send(count, messages) => {
-                shard.input(
+                shard.handle_input(
                     Input::Append {
                         stream,
                         topic: target().topic,
@@ -242,7 +240,7 @@ impl TaskCall {
             Self::Take(request) => take_as_worker(shard, stream, *request, out),
             Self::Settle(items) => {
                 let operation = Box::new(Operation::Settle(target(), items));
-                shard.input(Input::<()>::Operation { stream, operation }, out);
+                shard.handle_input(Input::<()>::Operation { stream, operation }, out);
             }
             Self::Command(request) => request.submit(shard, stream, 0, out),
         }

@@ -10,8 +10,7 @@ use millpond_broker::internal::command::{
     CreateSubscription, CreateTopic, DeleteSubscription, DeleteTopic, EraseFinished, PurgeMatches,
     PurgeTopic, Redrive, RewindSubscription, SeekSubscription, StoreCopy, UpdateSubscription,
 };
-use millpond_broker::shard::io::Output;
-use millpond_broker::shard::operation::Target;
+use millpond_broker::shard::internal::{Output, Target};
 use millpond_protocol::call::{
     BulkEdit, Edit, EditAction, EditMessages, MessageOutcome, PurgeFinished, Selection,
 };

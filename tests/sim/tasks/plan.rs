@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use millpond_broker::shard::operation::Target;
+use millpond_broker::shard::internal::Target;
 use millpond_protocol::SubscriptionConfig;
 use millpond_protocol::policy::Jitter;
 use millpond_protocol::rules::{SubscriptionRules, TaskOrder};

@@ -6,8 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use millpond_broker::shard::io::Output;
-use millpond_broker::shard::operation::{Done, Stored};
+use millpond_broker::shard::internal::{Done, Output, Stored};
 use millpond_protocol::{Message, Sequence};
 use millpond_queue::internal::Level;
 

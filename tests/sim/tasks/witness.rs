@@ -8,7 +8,7 @@ mod groups;
 
 use std::collections::BTreeMap;
 
-use millpond_broker::shard::operation::Target;
+use millpond_broker::shard::internal::Target;
 use millpond_protocol::call::{EditResult, Explanation, MessageOutcome, PartCounts, SavedValue};
 use millpond_protocol::control::{LeaseName, MessageState};
 use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp, TopicId};

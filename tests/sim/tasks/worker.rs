@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_broker::internal::WorkerRequest;
-use millpond_broker::shard::io::{Output, ShardResponse};
-use millpond_broker::shard::operation::{Done, NotSettled, TakeOptions};
+use millpond_broker::shard::internal::{Done, NotSettled, Output, ShardResponse, TakeOptions};
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::call::SavedValue;

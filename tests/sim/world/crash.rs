@@ -4,7 +4,8 @@
 use std::fmt;
 
 use millpond_broker::clock::Clock;
-use millpond_broker::shard::{Fatal, Outbox, Recovered, Shard};
+use millpond_broker::shard::internal::Outbox;
+use millpond_broker::shard::{Fatal, Recovered, Shard};
 use millpond_wal::sim::{Call, Failure, Fault};
 
 use super::{Scheduled, World};
@@ -391,7 +392,7 @@ impl World {
     /// Closes the log and saves the clock's anchor, as a graceful shutdown does.
     pub(super) fn close_shard(&mut self, shard: SimShard) {
         let mut out = Outbox::default();
-        match shard.close(&mut out) {
+        match shard.shut_down(&mut out) {
             Ok(anchor) => {
                 self.machine.anchor = Some(anchor.to_vec());
                 self.stats.counts.clean_stops += 1;

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut};
 
 use millpond_broker::clock::ManualClock;
-use millpond_broker::shard::Outbox;
-use millpond_broker::shard::io::StreamId;
+use millpond_broker::shard::internal::{Outbox, StreamId};
 use millpond_wal::sim::Failure;
 
 use super::InboxEntry;

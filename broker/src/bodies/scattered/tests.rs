@@ -14,7 +14,7 @@ use crate::bodies::readahead::ReadAhead;
 use crate::bodies::resolve::DeliveryReader;
 use crate::config::MemoryConfig;
 use crate::memory::MemoryBudget;
-use crate::shard::io::DeliveryRun;
+use crate::shard::internal::DeliveryRun;
 
 const TOPIC: TopicId = TopicId(3);
 const BATCH: u64 = 300;

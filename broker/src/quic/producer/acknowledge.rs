@@ -15,7 +15,7 @@ use super::response_budget::response_bytes;
 use super::table::{OpenOutcome, ProducerIdentity, ProducerTable};
 use crate::health::Pressure;
 use crate::mailbox::Mailbox;
-use crate::shard::io::Output;
+use crate::shard::internal::Output;
 
 /// The maximum number of outputs coalesced into one write.
 const COALESCE_MAX: usize = 1_024;

@@ -38,7 +38,7 @@ use crate::rate_limit::RateLimit;
 use crate::service::auth::Action;
 use crate::service::publish::validate_batch;
 use crate::service::{Context, Registration};
-use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::internal::{Input, Output, StreamId};
 
 /// The frame types that a client may send on a publish stream.
 const EXPECTED_FRAMES: [FrameType; 3] = [

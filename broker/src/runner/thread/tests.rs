@@ -9,8 +9,8 @@ use crate::clock::ManualClock;
 use crate::finding::Finding;
 use crate::shard::ShardOptions;
 use crate::shard::admin::command::{CreateTopic, Typed};
+use crate::shard::internal::Done;
 use crate::shard::member::{Addresses, ClusterId, MemberId, MemberState};
-use crate::shard::operation::Done;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -127,7 +127,7 @@ fn a_cheap_publish_passes_the_costly_ones_of_other_streams_only() {
         }
         event_loop.drain_inbox();
         let mut out = Outbox::default();
-        event_loop.shard.commit(&mut out).unwrap();
+        event_loop.shard.commit_group(&mut out).unwrap();
         Vec::from_iter(out.replies.iter().map(|(stream, _)| stream.0))
     };
     let costly = || append(1, 1, 3_000, 1_000);
@@ -242,7 +242,7 @@ fn a_new_topic_wakes_no_request_that_waits_for_another() {
         inbox.try_send(message).unwrap();
         event_loop.drain_inbox();
         let mut out = Outbox::default();
-        event_loop.shard.commit(&mut out).unwrap();
+        event_loop.shard.commit_group(&mut out).unwrap();
         waiters.wake(event_loop.shard.round(&out));
     };
     round(&mut event_loop, create(1));

@@ -28,7 +28,7 @@ use crate::shard::admin::messages::{self, PEEK_HOLES_MAX};
 use crate::shard::admin::properties::properties;
 use crate::shard::admin::push::refusal;
 use crate::shard::admin::topics;
-use crate::shard::io::{BodyRef, PeekPage};
+use crate::shard::internal::{BodyRef, PeekPage};
 
 properties! {
     Peek(c) => query("topic.peek", &[&c.topic], On(Read, &c.topic)).reads_log();

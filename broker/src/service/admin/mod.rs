@@ -61,7 +61,7 @@ pub(crate) use crate::shard::admin::command;
 use crate::shard::admin::properties::{HasProperties, Properties};
 use crate::shard::admin::status::StatusScan;
 use crate::shard::admin::{Operator, Respond, Submission};
-use crate::shard::io::{Output, ShardResponse, StreamId};
+use crate::shard::internal::{Output, ShardResponse, StreamId};
 
 /// The maximum size of a page of messages. A larger message gets a page to itself.
 const PAGE_BYTES: usize = CONTROL_BYTES_MAX / 2;

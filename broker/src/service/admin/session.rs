@@ -17,7 +17,7 @@ use crate::runner::thread::{Message, Stopped};
 use crate::service::Context;
 use crate::service::auth::Caller;
 use crate::shard::admin::properties::HasProperties;
-use crate::shard::io::StreamId;
+use crate::shard::internal::StreamId;
 
 /// The maximum number of requests in flight per session.
 const REQUESTS_MAX: usize = 8;
@@ -135,7 +135,7 @@ mod tests {
     use crate::EmbeddedBroker;
     use crate::service::ServiceError;
     use crate::service::auth::{Revocable, authenticate};
-    use crate::shard::io::Output;
+    use crate::shard::internal::Output;
 
     /// A connection that is nothing but a "closed" flag.
     impl Revocable for CancellationToken {

@@ -23,8 +23,8 @@ use crate::service::ask::Ask;
 use crate::service::take::bodies::{self, Place};
 use crate::service::take::{TAKE_BYTES_MAX, Taken, TakenMessage, give_back, wait_for_leases};
 use crate::service::warnings::Warnings;
-use crate::shard::operation::TakeOptions;
-use crate::shard::requests::exchange::{Exchange, Granted};
+use crate::shard::internal::{Leased, TakeOptions};
+use crate::shard::requests::exchange::Exchange;
 
 /// How long a take waits for messages. A consumer that is silent for a minute is no longer listed.
 const WAIT_MS: u64 = 30_000;
@@ -60,7 +60,7 @@ pub(super) struct Intake {
 }
 
 /// The period of serving and the leases of a take, if it got any.
-type Grant = Option<(Serving, Granted)>;
+type Grant = Option<(Serving, Leased)>;
 
 enum Stage {
     Idle,
@@ -100,7 +100,7 @@ impl Intake {
                 let (result, is_wanted) = (result.await, wanted.is_some());
                 self.stage = Stage::Idle;
                 match result {
-                    Ok(Some((serving, granted))) => self.start_reading(serving, granted),
+                    Ok(Some((serving, leased))) => self.start_reading(serving, leased),
                     Ok(None) => {}
                     Err(error) => self.failed(&error),
                 }
@@ -157,14 +157,13 @@ impl Intake {
         self.is_idle() && now >= self.retry_at
     }
 
-    fn start_reading(&mut self, serving: Serving, granted: Granted) {
-        let leased = &granted.leased;
+    fn start_reading(&mut self, serving: Serving, leased: Leased) {
         let leases = leased.messages.iter().map(|(message, _)| message.lease);
-        let placed = leases.zip(bodies::places(leased));
+        let placed = leases.zip(bodies::places(&leased));
         self.leased = placed.map(|held| (held.0.offset, held)).collect();
         let shared = Arc::clone(&self.source.shared);
         self.stage = Stage::Reading(Box::pin(async move {
-            bodies::read(&shared.context, &shared.caller, &serving, &granted, 0).await
+            bodies::read(&shared.context, &shared.caller, &serving, &leased, 0).await
         }));
     }
 
@@ -236,11 +235,11 @@ async fn lease(
     let take = Exchange::take(requester(), source.target.clone(), options);
     match wait_for_leases(context, &ask, take, cancel.closed())
         .await?
-        .into_granted()?
+        .into_leased()?
     {
-        Some(it) if it.leased.subscription == source.id => Ok(Some((ask.serving, it))),
+        Some(it) if it.subscription == source.id => Ok(Some((ask.serving, it))),
         // The name now belongs to a new subscription.
-        Some(Granted { leased, .. }) => {
+        Some(leased) => {
             let leases = leased.messages.iter().map(|(message, _)| message.lease);
             let leases: Vec<_> = leases.collect();
             give_back(context, source.target.clone(), leased.subscription, leases).await;

@@ -57,7 +57,7 @@ use self::pusher::Pusher;
 use super::Context;
 use super::auth::Caller;
 use crate::runner::push::PushList;
-use crate::shard::operation::Target;
+use crate::shard::internal::Target;
 
 /// The length of a lease. A longer one would outlast the grace period after a failover, and so cost an attempt.
 const LEASE_MS: u64 = 9_000;

@@ -15,7 +15,7 @@ use super::intake::is_deleted;
 use super::{Source, requester};
 use crate::service::ask::{Ask, unexpected};
 use crate::service::warnings::Warnings;
-use crate::shard::operation::{Done, NotSettled, Operation};
+use crate::shard::internal::{Done, NotSettled, Operation};
 
 const BATCH_MAX: usize = TAKE_MESSAGES_MAX as usize;
 /// The pause after a batch that failed.

@@ -18,9 +18,7 @@ use crate::service::Context;
 use crate::service::auth::Caller;
 use crate::service::dead_letter::FailureReader;
 use crate::service::take::receipt;
-use crate::shard::io::Input;
-use crate::shard::operation::Leased;
-use crate::shard::requests::exchange::Granted;
+use crate::shard::internal::{Input, Leased};
 use crate::trace::Sending;
 
 /// The bytes read ahead at once. Most takes need one read.
@@ -44,12 +42,7 @@ pub(in crate::service) async fn read(
     context: &Context,
     caller: &Caller,
     serving: &Serving,
-    Granted {
-        leased,
-        ids,
-        groups,
-        saved,
-    }: &Granted,
+    leased: &Leased,
     earlier_bytes: usize,
 ) -> Result<Taken, WireError> {
     let mut reader = Reader {
@@ -65,12 +58,12 @@ pub(in crate::service) async fn read(
     let expected = places.len().min(READ_MESSAGES_MAX);
     taken.messages.reserve_exact(expected);
     reader.permits.reserve_exact(expected);
-    let mut saved = saved.iter().peekable();
+    let mut saved = leased.saved.iter().peekable();
     for (index, (message, reference)) in leased.messages.iter().enumerate() {
         let offset = message.lease.offset;
-        let ((topic, _), (id, identity)) = (places[index], ids[index]);
+        let ((topic, _), (id, identity)) = (places[index], leased.ids[index]);
         let letter = reference.as_ref().and_then(|body| body.letter.as_ref());
-        let group = groups.get(&offset);
+        let group = leased.groups.get(&offset);
         let size = saved
             .next_if(|(of, _)| *of == offset)
             .map(|(_, size)| *size);

@@ -20,7 +20,7 @@ use crate::service::Context;
 use crate::service::ask::{Ask, outcome_unknown, stopped, unexpected};
 use crate::service::auth::{Action, Caller};
 use crate::shard::admin::subscriptions;
-use crate::shard::operation::Done;
+use crate::shard::internal::Done;
 use crate::shard::requests::saved_values::Save;
 
 /// The fields of a value in a response, other than its name and its text.

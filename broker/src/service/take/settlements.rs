@@ -15,7 +15,7 @@ use crate::service::Context;
 use crate::service::ask::{Ask, outcome_unknown, unexpected};
 use crate::service::auth::{Action, Caller};
 use crate::service::waiting_tasks::Report;
-use crate::shard::operation::{Done, NotSettled, Operation, Target};
+use crate::shard::internal::{Done, NotSettled, Operation, Target};
 use crate::shard::requests::exchange::{Exchange, Items, Settled};
 use crate::shard::requests::registration::Unrunnable;
 

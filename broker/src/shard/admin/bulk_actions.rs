@@ -17,10 +17,9 @@ use super::command::StepBulkAction;
 use super::properties::properties;
 use super::{PendingCommand, Plan, Planned, dead_letters, messages, unexpected};
 use crate::clock::Clock;
-use crate::shard::io::{StreamId, done};
-use crate::shard::operation::Done;
+use crate::shard::Shard;
+use crate::shard::internal::{Done, Outbox, StreamId, done};
 use crate::shard::refusals::disk_full;
-use crate::shard::{Outbox, Shard};
 
 properties! {
     BulkEdit(c) => bulk_edit(c);

@@ -20,7 +20,7 @@ use millpond_queue::internal::{
 };
 
 use super::declared::DeclaredPart;
-pub use crate::shard::operation::Target;
+pub use crate::shard::internal::Target;
 
 /// Any command.
 #[derive(Debug)]

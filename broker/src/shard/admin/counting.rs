@@ -9,7 +9,8 @@ use millpond_wal::storage::Storage;
 
 use super::Submission;
 use crate::clock::Clock;
-use crate::shard::{GROUP_WORK_MAX, Outbox, Shard};
+use crate::shard::internal::Outbox;
+use crate::shard::{GROUP_WORK_MAX, Shard};
 
 /// Maximum number of commands that wait for their counts.
 const COUNTING_MAX: usize = 256;

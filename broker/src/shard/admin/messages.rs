@@ -15,7 +15,7 @@ use millpond_queue::internal::{Change, Collection, Erasure, Level, Outcome, Queu
 
 use super::properties::properties;
 use super::{Plan, Planned, dead_letters, purged, subscriptions, topics, unexpected};
-use crate::shard::io::{BodyRef, PeekPage};
+use crate::shard::internal::{BodyRef, PeekPage};
 
 properties! {
     EditMessages(c) => {

@@ -37,10 +37,10 @@ use millpond_wal::storage::Storage;
 use self::command::{AnyReply, Command, Effects, Kind, Mutation, Query, Typed};
 use self::counting::Counts;
 use self::status::StatusScan;
-use super::io::{Output, StreamId};
+use super::Shard;
+use super::internal::{Outbox, Output, StreamId};
 use super::refusals::read_only;
 use super::respond::Origin;
-use super::{Outbox, Shard};
 use crate::clock::Clock;
 use crate::outbound::push::Origins;
 

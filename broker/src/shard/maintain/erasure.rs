@@ -23,7 +23,8 @@ use self::segments::Segments;
 use super::{ReclaimRequest, SCAN_INTERVAL_US};
 use crate::clock::Clock;
 use crate::finding::{Finding, Kind};
-use crate::shard::{Fatal, Outbox, Shard, tables};
+use crate::shard::internal::Outbox;
+use crate::shard::{Fatal, Shard, tables};
 
 /// The pause between two steps that each take a part of a round, in microseconds.
 const STEP_PAUSE_US: u64 = 1_000;

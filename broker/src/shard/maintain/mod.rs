@@ -39,7 +39,8 @@ use self::erasure::Erasure;
 use self::reclaim::Packing;
 use self::room::Room;
 use self::space::Space;
-use super::{Fatal, Outbox, Shard, tables};
+use super::internal::Outbox;
+use super::{Fatal, Shard, tables};
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
 
@@ -267,7 +268,7 @@ impl Maintenance {
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Plans any maintenance that is due, and puts the work items in `out`. Cheap when nothing is due.
-    pub fn maintain(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
+    pub fn plan_maintenance(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         tables::check(&self.queue)?;
         if self.admission.read_only {
             return Ok(());
@@ -477,7 +478,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
-    /// Begins a snapshot of the current state, unless one is running. [`Self::maintain`] completes it.
+    /// Begins a snapshot of the current state, unless one is running. [`Self::plan_maintenance`] completes it.
     ///
     /// This also closes the current segment, so that a work item can seal the log up to the snapshot's index.
     pub fn begin_snapshot(&mut self) -> Result<(), Fatal> {

@@ -17,7 +17,8 @@ use millpond_wal::{
 use super::space::{Live, offsets_in, shrunk_bytes_max};
 use super::{Bodies, Job, RECLAIM_RUNS_MAX, SCAN_INTERVAL_US};
 use crate::clock::Clock;
-use crate::shard::{Fatal, Outbox, Shard, tables};
+use crate::shard::internal::Outbox;
+use crate::shard::{Fatal, Shard, tables};
 
 /// Below feature level 3, a segment is compacted once, when at most this percentage of its messages is live.
 const COMPACT_LIVE_PERCENT: u64 = 25;

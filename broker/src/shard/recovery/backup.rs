@@ -8,8 +8,9 @@ use millpond_wal::CaptureJob;
 use millpond_wal::storage::Storage;
 
 use crate::clock::Clock;
+use crate::shard::internal::Outbox;
 use crate::shard::respond::Origin;
-use crate::shard::{Fatal, Outbox, Shard};
+use crate::shard::{Fatal, Shard};
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Pins the files that restore the applied state, and returns them with the time up to which it is complete.
@@ -27,7 +28,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub fn mark_restored(&mut self) -> Result<(), Fatal> {
         self.snapshot_now(self.log.durable())?;
         self.push(&Record::Restored, Origin::Own);
-        self.commit(&mut Outbox::default())?;
+        self.commit_group(&mut Outbox::default())?;
         self.snapshot_now(self.log.durable())
     }
 }

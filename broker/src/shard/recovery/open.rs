@@ -221,7 +221,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 shard.push(&Record::Level(level), Origin::Own);
             }
             shard.push_identity(level.max(shard.queue.level()));
-            shard.commit(&mut crate::shard::Outbox::default())?;
+            shard.commit_group(&mut crate::shard::internal::Outbox::default())?;
         }
         Ok(shard)
     }

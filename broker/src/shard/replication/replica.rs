@@ -1,8 +1,8 @@
 //! The shard as a member of a cluster. Like the rest of the shard, this is synchronous and knows no consensus
 //! protocol: the caller says which entries to append, which are committed, and when to lead.
 //!
-//! On a single broker, `commit` writes the open group and applies it. On a leader it only hands the group out as a
-//! [`Proposal`]. The shard then takes no input until that entry comes back through [`Shard::apply_entry`], exactly as
+//! On a single broker, `commit_group` writes the open group and applies it. On a leader it only hands the group out as a
+//! [`Proposal`]. The shard then takes no input until that entry comes back through [`Shard::apply_committed`], exactly as
 //! a single broker takes none during its sync. So at most one group is in flight, and every rule about the open group
 //! holds unchanged. A follower applies the same entries without responding to anyone.
 //!
@@ -23,11 +23,11 @@ use super::member::{self, Corruption, EntryId, MemberError, MemberState, Members
 use crate::clock::Clock;
 use crate::cluster_state::LEVEL_MAX;
 use crate::planted::{self, Bug};
-use crate::shard::io::{Output, StreamId};
+use crate::shard::internal::{Outbox, Output, StreamId};
 pub use crate::shard::maintain::ReclaimRequest;
 use crate::shard::maintain::{RECLAIM_RUNS_MAX, place_of};
 use crate::shard::respond::{Origin, rows_of};
-use crate::shard::{CommitStats, Fatal, Outbox, Shard, tables};
+use crate::shard::{CommitStats, Fatal, Shard, tables};
 
 /// A log entry on its way to or from other members.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ pub struct Entry {
 pub enum Proposal {
     /// Append this payload in the leader's term, and apply it once it is committed.
     Commit(Payload),
-    /// Check that this member still leads, then call [`Shard::leadership_confirmed`].
+    /// Check that this member still leads, then call [`Shard::finish_confirmation`].
     Confirm,
 }
 
@@ -174,7 +174,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Holds back the responses in `out` if they came from local state, and asks for leadership to be confirmed.
     /// A commit confirms it too, so an open group is proposed instead.
-    pub fn confirm_leadership_if_needed(&mut self, out: &mut Outbox<S>) {
+    pub fn request_confirmation_if_needed(&mut self, out: &mut Outbox<S>) {
         let has_empty_takes = !self.takes.unconfirmed.is_empty() && !self.is_waiting();
         if !self.has_unconfirmed_responses() && !has_empty_takes {
             return;
@@ -186,7 +186,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Completes a [`Proposal::Confirm`].
-    pub fn leadership_confirmed(&mut self, out: &mut Outbox<S>) {
+    pub fn finish_confirmation(&mut self, out: &mut Outbox<S>) {
         let confirming = |waiting: &mut Waiting| waiting.group.is_none();
         if let Some(waiting) = self
             .epoch_mut()
@@ -419,7 +419,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Applies the next entry, which must be both committed and durable here.
-    pub fn apply_entry(&mut self, entry: &Entry, out: &mut Outbox<S>) -> Result<(), Fatal> {
+    pub fn apply_committed(&mut self, entry: &Entry, out: &mut Outbox<S>) -> Result<(), Fatal> {
         let EntryId { term, index } = entry.id;
         assert_eq!(
             index,

@@ -8,32 +8,21 @@
 use std::collections::BTreeSet;
 
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
-use millpond_protocol::call::GroupRole;
 use millpond_protocol::control::MessageState;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, WireError};
-use millpond_queue::internal::{LeaseKind, PublishingAck, Record, Report};
+use millpond_queue::internal::{LeaseKind, PublishingAck, Record};
 use millpond_wal::storage::Storage;
 
 use super::groups::topic_ids;
 use crate::clock::Clock;
+use crate::shard::Shard;
 use crate::shard::admin::subscriptions;
-use crate::shard::io::{StreamId, done};
-use crate::shard::operation::{AckAndPublish, Done, Holder};
+use crate::shard::internal::{AckAndPublish, Done, Holder, Outbox, StreamId, done};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
-use crate::shard::{Outbox, Shard};
 
 /// A request that waits for the next group.
-pub(in crate::shard) type Deferred = (StreamId, Box<AckAndPublish>, AckExtras);
-
-/// The parts of a request that [`AckAndPublish`], which is public and closed, cannot hold.
-#[derive(Debug, Default)]
-pub struct AckExtras {
-    /// The result of its ack.
-    pub report: Option<Report>,
-    /// One for each output that is a follow-up or a part.
-    pub roles: Vec<GroupRole>,
-}
+pub(in crate::shard) type Deferred = (StreamId, Box<AckAndPublish>);
 
 /// The records of the open group that decide whether a request may join it.
 #[derive(Debug, Default)]
@@ -70,23 +59,22 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         request: Box<AckAndPublish>,
-        extras: AckExtras,
         out: &mut Outbox<S>,
     ) {
         if !self.is_follower() {
             let responses = out.replies.len();
-            self.try_ack_and_publish((stream, request, extras), out);
+            self.try_ack_and_publish((stream, request), out);
             self.note_local_responses(responses, out);
         }
     }
 
-    fn try_ack_and_publish(&mut self, (stream, request, extras): Deferred, out: &mut Outbox<S>) {
+    fn try_ack_and_publish(&mut self, (stream, request): Deferred, out: &mut Outbox<S>) {
         let started = if self.admission.read_only {
             Err(read_only())
         } else if self.is_blocked_on_disk() {
             Err(disk_full())
         } else {
-            self.start_ack_and_publish(stream, request, extras)
+            self.start_ack_and_publish(stream, request)
         };
         out.replies
             .extend(started.transpose().map(|result| (stream, done(result))));
@@ -97,7 +85,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         request: Box<AckAndPublish>,
-        extras: AckExtras,
     ) -> Result<Option<Done>, WireError> {
         let subscription = subscriptions::id(&self.queue, &request.target)?;
         let group = &self.group_acks;
@@ -107,7 +94,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 .contains(&(subscription, request.lease.offset))
             || self.is_group_full()
         {
-            self.deferred_acks.push((stream, request, extras));
+            self.deferred_acks.push((stream, request));
             self.awaited = true;
             return Ok(None);
         }
@@ -147,13 +134,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.refuse_writes().map_or(Ok(()), Err)?;
         let topics = topic_ids(&self.queue, &request.topics)?;
         let (queue, finishing) = (&mut self.queue, &self.group_acks.finishing);
-        let record = match &extras.roles[..] {
+        let record = match &request.roles[..] {
             [] => queue.admit_ack_and_publish(ack, &topics, &request.messages, finishing, now),
             roles => {
                 queue.admit_group(Some(ack), &topics, &request.messages, roles, finishing, now)
             }
         }?;
-        let report = extras
+        let report = request
             .report
             .map(|report| (subscription, ack.lease, report));
         self.push_reports(subscription, &mut Vec::from_iter(report));

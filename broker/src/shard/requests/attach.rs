@@ -10,8 +10,8 @@ use millpond_protocol::{ErrorCode, SessionId, SubscriptionId, SubscriptionMode, 
 use millpond_wal::storage::Storage;
 
 use crate::clock::Clock;
-use crate::shard::io::{Output, StreamId};
-use crate::shard::{GROUP_WORK_MAX, Outbox, PendingSeek, Shard};
+use crate::shard::internal::{Outbox, Output, StreamId};
+use crate::shard::{GROUP_WORK_MAX, PendingSeek, Shard};
 
 /// The streams that are connected to a consumer session.
 #[derive(Debug)]

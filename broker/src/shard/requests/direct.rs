@@ -9,17 +9,17 @@ use millpond_queue::internal::{
 };
 use millpond_wal::storage::Storage;
 
-use super::ack_and_publish::AckExtras;
 use super::exchange::{Budget, Exchange, Exchanged, Want};
 use super::groups::NewMessages;
 use super::registration::{Presence, WorkerQueue};
 use super::saved_values::Save;
 use crate::clock::Clock;
+use crate::shard::Shard;
 use crate::shard::admin::command::{AnyReply, Command, StateTasks};
 use crate::shard::admin::{Operator, Submission};
-use crate::shard::io::{IdSlot, Input, Output, StreamId, done};
-use crate::shard::operation::{AckAndPublish, Done, Holder, TakeOptions, Target};
-use crate::shard::{Outbox, Shard};
+use crate::shard::internal::{
+    AckAndPublish, Done, Holder, Outbox, Output, StreamId, TakeOptions, Target, done,
+};
 
 /// Handles a command of the named operator, like an input. `respond` turns its result into its one output.
 pub fn submit<S: Storage, C: Clock>(
@@ -139,18 +139,8 @@ pub fn take_as_worker<S: Storage, C: Clock>(
         }),
     };
     let respond =
-        |result: Result<Exchanged, WireError>| done(result.and_then(|all| all.into_taken(None)));
+        |result: Result<Exchanged, WireError>| done(result.and_then(Exchanged::into_taken));
     shard.exchange(stream, exchange, Box::new(respond), out);
-}
-
-/// Handles an input. If it is an append or a take, `slot` gets the IDs that a client would.
-pub fn input_with_ids<S: Storage, C: Clock>(
-    shard: &mut Shard<S, C>,
-    input: Input<()>,
-    slot: IdSlot,
-    out: &mut Outbox<S>,
-) {
-    shard.input_with_ids(input, Some(slot), out);
 }
 
 /// A timed lease, with its subscription's name and ID.
@@ -168,7 +158,7 @@ pub fn start_group<S: Storage, C: Clock>(
         messages: group.outputs.messages,
         roles: group.roles,
     };
-    shard.start_group(stream, &new, IdSlot::default(), out);
+    shard.start_group(stream, &new, out);
 }
 
 /// Acknowledges a job, and publishes messages that start or join groups. The output is [`Done::Step`].
@@ -185,12 +175,10 @@ pub fn ack_with_groups<S: Storage, C: Clock>(
         lease,
         topics: groups.outputs.topics,
         messages: groups.outputs.messages,
-    };
-    let extras = AckExtras {
         report: None,
         roles: groups.roles,
     };
-    shard.ack_and_publish(stream, Box::new(request), extras, out);
+    shard.ack_and_publish(stream, Box::new(request), out);
 }
 
 /// Saves values for a running job, and renews its lease. The output is [`Done::Settled`].

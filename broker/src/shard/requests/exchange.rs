@@ -1,18 +1,14 @@
 //! An exchange: settlements and a take, over any number of subscriptions, that share one commit and one response.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use millpond_protocol::call::{PartCounts, PartOf};
 use millpond_protocol::control::LeaseName;
-use millpond_protocol::message_id::MessageId;
-use millpond_protocol::{Offset, SubscriptionId, WireError};
-use millpond_queue::internal::{Identity, Requester, SavedSize, Settlement, TaskChoice};
+use millpond_protocol::{SubscriptionId, WireError};
+use millpond_queue::internal::{Requester, Settlement, TaskChoice};
 
 use super::registration::Unrunnable;
 use super::reports::Reports;
-use crate::shard::io::{IdSlot, Output};
-use crate::shard::operation::{Done, Leased, NotSettled, TakeOptions, Target};
+use crate::shard::internal::{Done, Leased, NotSettled, Output, TakeOptions, Target};
 
 /// Settlements, each with the id of the subscription that granted its lease.
 pub(crate) type Items = Vec<(SubscriptionId, LeaseName, Settlement)>;
@@ -59,28 +55,9 @@ pub(crate) struct Exchanged {
     /// The settlements whose messages are now dead letters, by their two indexes in `settled`.
     pub dead: BTreeSet<(usize, usize)>,
     /// The subscriptions that have leased messages or failed, each once.
-    pub taken: Vec<(Target, Result<Granted, WireError>)>,
+    pub taken: Vec<(Target, Result<Leased, WireError>)>,
     /// A queue of tasks does not know the registration that the take names.
     pub is_unregistered: bool,
-}
-
-/// The messages that one subscription has leased. `Leased` is public and closed, so it cannot hold their IDs.
-#[derive(Debug)]
-pub(crate) struct Granted {
-    pub leased: Leased,
-    /// Each message's ID, and the identity under which it got its offset in this topic.
-    pub ids: Vec<(MessageId, Identity)>,
-    /// The sizes of the saved values of those messages that have some.
-    pub saved: Vec<(Offset, SavedSize)>,
-    /// Only the follow-ups and the parts are in it.
-    pub groups: BTreeMap<Offset, Arc<Membership>>,
-}
-
-/// The place of a leased job in groups. The parts of one follow-up share it.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Membership {
-    pub parts: Option<PartCounts>,
-    pub part_of: Option<PartOf>,
 }
 
 impl Exchange {
@@ -104,16 +81,12 @@ impl Exchange {
 
 impl Exchanged {
     /// Returns the result of a take from one subscription.
-    pub fn into_granted(mut self) -> Result<Option<Granted>, WireError> {
-        self.taken.pop().map(|(_, granted)| granted).transpose()
+    pub fn into_leased(mut self) -> Result<Option<Leased>, WireError> {
+        self.taken.pop().map(|(_, leased)| leased).transpose()
     }
 
-    /// Returns the same as the result of an operation, and puts the messages' IDs into `slot`.
-    pub fn into_taken(self, slot: Option<IdSlot>) -> Result<Done, WireError> {
-        let granted = self.into_granted()?;
-        if let Some((slot, granted)) = slot.zip(granted.as_ref()) {
-            slot.get_or_init(|| granted.ids.iter().map(|(id, _)| *id).collect());
-        }
-        Ok(Done::Taken(granted.map(|granted| granted.leased)))
+    /// Returns the same as the result of an operation.
+    pub fn into_taken(self) -> Result<Done, WireError> {
+        self.into_leased().map(Done::Taken)
     }
 }

@@ -10,13 +10,11 @@ use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId, WireError};
 use millpond_queue::internal::Queue;
 use millpond_wal::storage::Storage;
 
-use super::exchange::Membership;
 use crate::clock::Clock;
+use crate::shard::Shard;
 use crate::shard::admin::topics;
-use crate::shard::io::{IdSlot, StreamId, done};
-use crate::shard::operation::Stored;
+use crate::shard::internal::{Membership, Outbox, Stored, StreamId, done};
 use crate::shard::respond::{Origin, Then};
-use crate::shard::{Outbox, Shard};
 
 /// Messages to many topics that are stored together or not at all.
 #[derive(Debug)]
@@ -43,7 +41,6 @@ pub(in crate::shard) struct FollowUp {
     pub topic: TopicId,
     /// Its position among the request's messages.
     output: u32,
-    pub slot: IdSlot,
 }
 
 impl FollowUp {
@@ -59,30 +56,19 @@ impl FollowUp {
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Handles a request like an input. Its messages have been verified, and its first role is the follow-up's. The result
-    /// is that of an append of the follow-up, whose ID goes into `slot`.
-    pub(crate) fn start_group(
-        &mut self,
-        stream: StreamId,
-        new: &NewMessages,
-        slot: IdSlot,
-        out: &mut Outbox<S>,
-    ) {
+    /// is that of an append of the follow-up.
+    pub(crate) fn start_group(&mut self, stream: StreamId, new: &NewMessages, out: &mut Outbox<S>) {
         if self.is_follower() {
             return;
         }
         let responses = out.replies.len();
-        if let Err(error) = self.log_group(stream, new, slot) {
+        if let Err(error) = self.log_group(stream, new) {
             out.replies.push((stream, done(Err(error))));
         }
         self.note_local_responses(responses, out);
     }
 
-    fn log_group(
-        &mut self,
-        stream: StreamId,
-        new: &NewMessages,
-        slot: IdSlot,
-    ) -> Result<(), WireError> {
+    fn log_group(&mut self, stream: StreamId, new: &NewMessages) -> Result<(), WireError> {
         self.refuse_writes().map_or(Ok(()), Err)?;
         let topics = topic_ids(&self.queue, &new.topics)?;
         let output = new.roles.first().map_or(u32::MAX, |role| role.output);
@@ -93,11 +79,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let (finishing, now) = (BTreeSet::new(), self.timestamper.now());
         let record =
             (self.queue).admit_group(None, &topics, &new.messages, &new.roles, &finishing, now)?;
-        let follow_up = FollowUp {
-            topic,
-            output,
-            slot,
-        };
+        let follow_up = FollowUp { topic, output };
         self.push(&record, Origin::Operation(stream, Then::Group(follow_up)));
         Ok(())
     }

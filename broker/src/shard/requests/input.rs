@@ -14,10 +14,10 @@ use millpond_wal::storage::Storage;
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
 use crate::shard::admin::Submission;
-use crate::shard::io::{IdSlot, Input, Output, StreamId};
+use crate::shard::internal::{Input, Outbox, Output, StreamId};
 use crate::shard::refusals::{DISK_RETRY_MS, read_only, unknown_subscription, unknown_topic};
 use crate::shard::respond::{Origin, SettlePlan};
-use crate::shard::{Outbox, PUBLISH_COMMIT_US, PendingSeek, Shard};
+use crate::shard::{PUBLISH_COMMIT_US, PendingSeek, Shard};
 
 /// Maximum commit delay for acks that no client is waiting for, in microseconds. Most of them then share the sync of
 /// the next publish.
@@ -38,24 +38,14 @@ pub(in crate::shard) struct RefusedPublish {
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Handles one input. Its response is produced either now or by the commit that includes its record.
-    pub fn input<K>(&mut self, input: Input<K>, out: &mut Outbox<S>) {
-        self.input_with_ids(input, None, out);
-    }
-
-    /// Like [`Self::input`]. An append or a take that succeeds also fills `ids`.
-    pub(crate) fn input_with_ids<K>(
-        &mut self,
-        input: Input<K>,
-        ids: Option<IdSlot>,
-        out: &mut Outbox<S>,
-    ) {
+    pub fn handle_input<K>(&mut self, input: Input<K>, out: &mut Outbox<S>) {
         // A follower's input comes from connections that are being closed. It only checks the tokens of new ones, to
         // decide whether they may be told the leader's address.
         if self.is_follower() && !matches!(input, Input::Authenticate { .. }) {
             return;
         }
         let responses = out.replies.len();
-        self.handle(input, ids, out);
+        self.handle(input, out);
         self.note_local_responses(responses, out);
     }
 
@@ -69,13 +59,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Makes a leader hold back the responses that follow the first `responses` until its leadership is confirmed.
-    pub(in crate::shard) fn note_local_responses(&mut self, responses: usize, out: &Outbox<S>) {
+    pub(crate) fn note_local_responses(&mut self, responses: usize, out: &Outbox<S>) {
         if let Some(epoch) = self.epoch_mut() {
             epoch.has_unconfirmed_responses |= out.replies.len() > responses;
         }
     }
 
-    fn handle<K>(&mut self, input: Input<K>, ids: Option<IdSlot>, out: &mut Outbox<S>) {
+    fn handle<K>(&mut self, input: Input<K>, out: &mut Outbox<S>) {
         match input {
             Input::Publish {
                 stream,
@@ -202,11 +192,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             } => self.open_settlements(stream, session, token, out),
             Input::Detach { session, stream } => self.detach(session, stream),
             Input::CloseSession { stream, session } => self.close_session(stream, session, out),
-            Input::Request {
-                stream,
-                id,
-                request,
-            } => self.released_request(stream, id, request, out),
             Input::Authenticate { stream, hash } => self.authenticate(stream, hash, out),
             Input::Damaged { topic, first, next } => self.damaged(topic, first, next),
             Input::Append {
@@ -215,8 +200,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 count,
                 messages,
                 keep: _,
-            } => self.append(stream, &topic, count, &messages, ids, out),
-            Input::Operation { stream, operation } => self.operate(stream, *operation, ids, out),
+            } => self.append(stream, &topic, count, &messages, out),
+            Input::Operation { stream, operation } => self.operate(stream, *operation, out),
             Input::CancelTake { stream } => self.cancel_take(stream, out),
         }
     }

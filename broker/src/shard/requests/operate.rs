@@ -1,4 +1,4 @@
-//! Carries out appends and [operations](crate::shard::operation): turns them into records, and their outcomes
+//! Carries out appends and [operations](Operation): turns them into records, and their outcomes
 //! into results.
 
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
@@ -6,15 +6,13 @@ use millpond_protocol::{ErrorCode, Offset, TopicId, WireError};
 use millpond_queue::internal::{Outcome, PublishRecord, Refusal, Requester, Settlement};
 use millpond_wal::storage::Storage;
 
-use super::ack_and_publish::AckExtras;
 use super::exchange::{Exchange, Exchanged, Items};
 use crate::clock::Clock;
+use crate::shard::Shard;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::io::{IdSlot, StreamId, done};
-use crate::shard::operation::{Done, NotSettled, Operation, Stored, Target};
+use crate::shard::internal::{Done, NotSettled, Operation, Outbox, Stored, StreamId, Target, done};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
-use crate::shard::{Outbox, Shard};
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     pub(in crate::shard) fn append(
@@ -23,7 +21,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         topic: &str,
         count: u32,
         messages: &[u8],
-        ids: Option<IdSlot>,
         out: &mut Outbox<S>,
     ) {
         let admitted = self.refuse_writes().map_or(Ok(()), Err).and_then(|()| {
@@ -38,9 +35,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 self.queue.note_refusal(id, size, error, now);
             })
         });
-        let then = ids.map_or(Then::Report, Then::Identify);
         match admitted {
-            Ok(record) => self.push(&record, Origin::Operation(stream, then)),
+            Ok(record) => self.push(&record, Origin::Operation(stream, Then::Report)),
             Err(error) => out.replies.push((stream, done(Err(error)))),
         }
     }
@@ -49,10 +45,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         operation: Operation,
-        ids: Option<IdSlot>,
         out: &mut Outbox<S>,
     ) {
-        let started = self.start_operation(stream, operation, ids, out);
+        let started = self.start_operation(stream, operation, out);
         if let Some(result) = started.transpose() {
             out.replies.push((stream, done(result)));
         }
@@ -63,7 +58,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         operation: Operation,
-        ids: Option<IdSlot>,
         out: &mut Outbox<S>,
     ) -> Result<Option<Done>, WireError> {
         match operation {
@@ -73,28 +67,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Operation::AwaitJob => self.bulk_action_waiters.driver = Some(stream),
             // The dispatch that ends this round responds if there is work already.
             Operation::AwaitUnsorted => self.idle_sorter = Some(stream),
-            Operation::CreateQueue(..)
-            | Operation::CreateQueueWithRules(..)
-            | Operation::UpdateQueue(..)
-            | Operation::ShareFairly(..)
-            | Operation::DeleteQueue(_)
-            | Operation::ClearClaims(_)
-            | Operation::DescribeQueue(_)
-            | Operation::ListQueues { .. }
-            | Operation::StartMove { .. }
-            | Operation::CancelMove(..)
-            | Operation::ListMoves(_) => self.released_operation(stream, operation, out),
             _ if self.admission.read_only => return Err(read_only()),
             // Otherwise these would wait in the blocked group, and fill it until the inbox stops.
             _ if self.is_blocked_on_disk() && !is_give_back(&operation) => return Err(disk_full()),
             Operation::Take(target, options) => self.start_take(
                 stream,
                 Exchange::take(Requester::default(), target, options),
-                ids,
                 out,
             ),
             Operation::TakeAs(by, target, options) => {
-                self.start_take(stream, Exchange::take(by, target, options), ids, out)
+                self.start_take(stream, Exchange::take(by, target, options), out)
             }
             Operation::Settle(target, items) => {
                 self.settle_taken(stream, Requester::default(), &target, items, Then::Settle)?
@@ -103,7 +85,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 self.settle_taken(stream, by, &target, items, Then::Settle)?
             }
             Operation::Step(request) => {
-                return self.start_ack_and_publish(stream, request, AckExtras::default());
+                return self.start_ack_and_publish(stream, request);
             }
             Operation::JobStep { job, offsets, next } => {
                 let record = self
@@ -125,14 +107,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(None)
     }
 
-    fn start_take(
-        &mut self,
-        stream: StreamId,
-        take: Exchange,
-        ids: Option<IdSlot>,
-        out: &mut Outbox<S>,
-    ) {
-        let respond = |result: Result<Exchanged, _>| done(result.and_then(|it| it.into_taken(ids)));
+    fn start_take(&mut self, stream: StreamId, take: Exchange, out: &mut Outbox<S>) {
+        let respond = |result: Result<Exchanged, _>| done(result.and_then(Exchanged::into_taken));
         self.start_exchange(stream, take, Box::new(respond), out);
     }
 
@@ -182,7 +158,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 Ok(Done::Settled(results(is_logged, refused)))
             }
             (
-                then,
+                _,
                 Outcome::Published {
                     appended: Some(run),
                     ..
@@ -193,10 +169,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     offset: Offset(offset),
                     is_repeat: false,
                 });
-                Ok(self.appended(then, run.topic, messages.collect()))
+                Ok(self.appended(run.topic, messages.collect()))
             }
-            (then, Outcome::Keyed { topic, rows, .. }) => {
-                Ok(self.appended(then, topic, Stored::all(&rows).collect()))
+            (_, Outcome::Keyed { topic, rows, .. }) => {
+                Ok(self.appended(topic, Stored::all(&rows).collect()))
             }
             (
                 Then::Group(follow_up),
@@ -206,7 +182,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 },
             ) => {
                 let stored = Vec::from_iter(follow_up.stored(&runs));
-                Ok(self.appended(Then::Identify(follow_up.slot), follow_up.topic, stored))
+                Ok(self.appended(follow_up.topic, stored))
             }
             (_, Outcome::Step { result, .. }) => Ok(Done::Step(result)),
             _ => Ok(Done::Nothing),
@@ -214,14 +190,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out.replies.push((stream, done(result)));
     }
 
-    fn appended(&self, then: Then, topic: TopicId, messages: Vec<Stored>) -> Done {
-        if let Then::Identify(slot) = then {
-            let mut maker = self.queue.id_maker();
-            let ids = messages.iter().map(|it| maker.id((topic, it.offset)));
-            slot.get_or_init(|| ids.collect());
-        }
+    fn appended(&self, topic: TopicId, messages: Vec<Stored>) -> Done {
+        let mut maker = self.queue.id_maker();
+        let ids = messages.iter().map(|it| maker.id((topic, it.offset)));
         Done::Appended {
             topic,
+            ids: ids.collect(),
             messages,
             at: self.queue.last_timestamp(),
         }

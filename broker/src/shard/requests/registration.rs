@@ -10,7 +10,7 @@ use millpond_wal::storage::Storage;
 use crate::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::{declared, subscriptions};
-use crate::shard::operation::Target;
+use crate::shard::internal::Target;
 use crate::shard::respond::Origin;
 
 /// The number of missing tasks of which a worker is told.

@@ -10,12 +10,11 @@ use millpond_queue::internal::{Record, Report, SaveRoom};
 use millpond_wal::storage::Storage;
 
 use crate::clock::Clock;
+use crate::shard::Shard;
 use crate::shard::admin::subscriptions;
-use crate::shard::io::{StreamId, done};
-use crate::shard::operation::{Done, NotSettled, Target};
+use crate::shard::internal::{Done, NotSettled, Outbox, StreamId, Target, done};
 use crate::shard::refusals::{DISK_RETRY_MS, disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
-use crate::shard::{Outbox, Shard};
 
 /// Beyond this many bytes of values for each byte of the tables' memory, no job begins to save. Beyond twice as many, no
 /// job's values grow. Each of their pages has an entry in memory.

@@ -11,17 +11,16 @@ use millpond_queue::internal::{
 };
 use millpond_wal::storage::Storage;
 
-use super::exchange::{Budget, Exchange, Exchanged, Granted, Respond, Settled, Want};
+use super::exchange::{Budget, Exchange, Exchanged, Respond, Settled, Want};
 use super::groups::memberships;
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
+use crate::shard::Shard;
 use crate::shard::admin::messages::body_ref;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::io::{BodyRef, Output, StreamId};
-use crate::shard::operation::{Leased, Target};
+use crate::shard::internal::{BodyRef, Leased, Outbox, Output, StreamId, Target};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
-use crate::shard::{Outbox, Shard};
 
 /// The takes that have no response yet. A take's id is that of its stream.
 #[derive(Default)]
@@ -373,29 +372,26 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     None => (of_offsets.id(own), identity),
                 }
             };
-            let granted = taken.map(|taken| {
+            let leased = taken.map(|taken| {
                 let flags = taken.iter().map(flags).collect();
                 let saved = queue.saved_sizes(id, taken.iter().map(|it| it.lease.offset));
                 let messages = Vec::from_iter(taken.into_iter().map(located));
                 let ids = messages.iter().map(ids).collect();
                 let offsets = messages.iter().map(|(message, _)| message.lease.offset);
                 let groups = memberships(queue, id, offsets);
-                let leased = Leased {
-                    flags,
-                    lease_ms: source.part.taker.lease_ms,
-                    processing_timeout_ms: config.map_or(0, |config| config.processing_timeout_ms),
+                Leased {
                     topic: source.topic,
                     subscription: id,
                     messages,
-                };
-                Granted {
-                    leased,
+                    flags,
                     ids,
                     saved,
                     groups,
+                    lease_ms: source.part.taker.lease_ms,
+                    processing_timeout_ms: config.map_or(0, |config| config.processing_timeout_ms),
                 }
             });
-            add_taken(&mut open.result, &source.target, granted);
+            add_taken(&mut open.result, &source.target, leased);
         }
         if open.records == 0 && open.result.taken.is_empty() {
             // Its messages were finished or leased after they were proposed, so it waits for others.
@@ -424,17 +420,17 @@ impl Takes {
 }
 
 /// Adds one record's leases to those that the take has from the same subscription.
-fn add_taken(result: &mut Exchanged, target: &Target, granted: Result<Granted, WireError>) {
+fn add_taken(result: &mut Exchanged, target: &Target, leased: Result<Leased, WireError>) {
     let earlier = result.taken.iter_mut().find(|(of, _)| of == target);
-    match (earlier, granted) {
+    match (earlier, leased) {
         (Some((_, Ok(earlier))), Ok(later)) => {
-            earlier.leased.messages.extend(later.leased.messages);
-            earlier.leased.flags.extend(later.leased.flags);
+            earlier.messages.extend(later.messages);
+            earlier.flags.extend(later.flags);
             earlier.ids.extend(later.ids);
             earlier.saved.extend(later.saved);
             earlier.groups.extend(later.groups);
         }
-        (Some((_, earlier)), granted) => *earlier = granted,
-        (None, granted) => result.taken.push((target.clone(), granted)),
+        (Some((_, earlier)), leased) => *earlier = leased,
+        (None, leased) => result.taken.push((target.clone(), leased)),
     }
 }

@@ -7,9 +7,10 @@ use millpond_wal::storage::Storage;
 
 use super::group::Pending;
 use crate::clock::Clock;
+use crate::shard::internal::Outbox;
 use crate::shard::records::applying;
 use crate::shard::respond::Origin;
-use crate::shard::{CommitStats, Fatal, Outbox, Shard, tables};
+use crate::shard::{CommitStats, Fatal, Shard, tables};
 
 /// Interval between attempts to commit while the disk is full, in microseconds.
 pub(in crate::shard) const DISK_FULL_RETRY_US: u64 = 20_000;
@@ -39,7 +40,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// # Errors
     /// Every error is fatal, including a full disk. The log is then poisoned and no record of the group has been
     /// acknowledged.
-    pub fn commit(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
+    pub fn commit_group(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         if self.pending.is_empty() {
             return Ok(());
         }
@@ -81,7 +82,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Commits the open group if a client is waiting for it, it is full, or its deadline has passed. Before that, the
     /// sessions that resume and a command that waits for its counts take their steps for this round.
-    pub fn commit_if_due(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
+    pub fn commit_group_if_due(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         self.continue_resumes(out);
         self.continue_counting(out);
         let is_due = |by_us| self.timestamper.clock().boottime_us() >= by_us;
@@ -98,7 +99,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn commit_if_space(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         if self.replica.is_some() {
             // A member finds out about its disk when it appends the entry.
-            return self.commit(out);
+            return self.commit_group(out);
         }
         let now = self.timestamper.clock().boottime_us();
         if self.blocked_until_us.is_some_and(|until| now < until) {
@@ -125,7 +126,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     // credited with time from before they existed.
                     self.detect_stall();
                 }
-                self.commit(out)
+                self.commit_group(out)
             }
         }
     }

@@ -5,8 +5,8 @@ use millpond_queue::internal::Queue;
 use millpond_wal::storage::Storage;
 
 use crate::clock::Clock;
-use crate::shard::io::AppendedBatch;
-use crate::shard::{Outbox, Shard};
+use crate::shard::Shard;
+use crate::shard::internal::{AppendedBatch, Outbox};
 
 /// The state of the shard at the end of a round.
 pub(crate) struct Round<'a> {

@@ -5,8 +5,7 @@ use millpond_queue::internal::{LeaseKind, Level, Report, Settlement};
 
 use super::*;
 use crate::bodies::read_log;
-use crate::shard::io::IdSlot;
-use crate::shard::operation::{Done, Operation, TakeOptions};
+use crate::shard::internal::{Done, Operation, TakeOptions};
 
 const DAY_US: u64 = 86_400 * SECOND_US;
 const DAY_MS: u64 = DAY_US / 1_000;
@@ -64,8 +63,8 @@ impl Rig {
         let (session, stream) = (worker.session, worker.stream);
         let mut replies = self.ask(cumulative_credit(session, stream, worker.jobs, worker.jobs));
         let mut out = Outbox::default();
-        self.shard.dispatch(&mut out);
-        self.shard.commit(&mut out).unwrap();
+        self.shard.dispatch_due(&mut out);
+        self.shard.commit_group(&mut out).unwrap();
         replies.append(&mut out.replies);
         let offset = replies.into_iter().find_map(|(_, output)| match output {
             Output::Deliver(run) => Some(run.offset.0),
@@ -95,9 +94,9 @@ impl Rig {
         };
         let operation = Box::new(Operation::Take(target.clone(), options));
         let mut out = Outbox::default();
-        let (take, ids) = (Input::Operation { stream, operation }, IdSlot::default());
-        direct::input_with_ids(&mut self.shard, take, ids.clone(), &mut out);
-        self.shard.dispatch(&mut out);
+        let take = Input::<()>::Operation { stream, operation };
+        self.shard.handle_input(take, &mut out);
+        self.shard.dispatch_due(&mut out);
         let taken = |(_, output)| match output {
             Output::Done(result) => match *result {
                 Ok(Done::Taken(leased)) => leased,
@@ -114,7 +113,7 @@ impl Rig {
         let (report, mut out) = (Report::Result(result), Outbox::default());
         direct::settle_with_report(&mut self.shard, stream, target, ack, report, &mut out);
         self.commit_twice(out);
-        ids.get().unwrap()[0]
+        leased.ids[0].0
     }
 
     fn result_of(&self, id: MessageId) -> Option<String> {
@@ -136,10 +135,10 @@ impl Rig {
         let mut idle_rounds = 0;
         for _ in 0..500 {
             let mut out = Outbox::default();
-            self.shard.dispatch(&mut out);
-            self.shard.commit(&mut out).unwrap();
-            self.shard.maintain(&mut out).unwrap();
-            self.shard.commit(&mut out).unwrap();
+            self.shard.dispatch_due(&mut out);
+            self.shard.commit_group(&mut out).unwrap();
+            self.shard.plan_maintenance(&mut out).unwrap();
+            self.shard.commit_group(&mut out).unwrap();
             let is_idle = out.jobs.is_empty() && !self.shard.is_snapshot_progressing();
             idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
             for work in out.jobs {

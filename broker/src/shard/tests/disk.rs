@@ -8,8 +8,8 @@ use millpond_wal::storage::StorageFile as _;
 
 use super::*;
 use crate::finding::Kind;
+use crate::shard::internal::{Operation, TakeOptions};
 use crate::shard::maintain::account::{COPY_MARGIN_BYTES, DirectorySizes, DiskReading};
-use crate::shard::operation::{Operation, TakeOptions};
 use crate::shard::replication::member::{Addresses, ClusterId, EntryId, MemberId, MemberState};
 use crate::shard::replication::replica::{Entry, Proposal};
 
@@ -92,7 +92,7 @@ impl Machine {
     }
 
     fn input(&mut self, input: Input<()>) {
-        self.rig.shard.input(input, &mut Outbox::default());
+        self.rig.shard.handle_input(input, &mut Outbox::default());
         self.commit();
     }
 
@@ -101,7 +101,7 @@ impl Machine {
         let (shard, mut out) = (&mut self.rig.shard, Outbox::default());
         for _ in 0..3 {
             if !shard.is_waiting() {
-                shard.commit(&mut out).unwrap();
+                shard.commit_group(&mut out).unwrap();
             }
             match shard.take_proposal() {
                 Some(Proposal::Commit(payload)) => {
@@ -111,12 +111,12 @@ impl Machine {
                         payload,
                     };
                     assert!(shard.append_entry(&entry).unwrap());
-                    shard.apply_entry(&entry, &mut out).unwrap();
+                    shard.apply_committed(&entry, &mut out).unwrap();
                 }
-                Some(Proposal::Confirm) => shard.leadership_confirmed(&mut out),
+                Some(Proposal::Confirm) => shard.finish_confirmation(&mut out),
                 None => {}
             }
-            shard.dispatch(&mut out);
+            shard.dispatch_due(&mut out);
         }
     }
 
@@ -222,7 +222,7 @@ impl Machine {
         self.measure();
         for _ in 0..8 {
             let (shard, mut out) = (&mut self.rig.shard, Outbox::default());
-            shard.maintain(&mut out).unwrap();
+            shard.plan_maintenance(&mut out).unwrap();
             let is_idle = out.jobs.is_empty() && !shard.is_snapshot_progressing();
             for work in out.jobs {
                 shard.job_done(work.run()).unwrap();

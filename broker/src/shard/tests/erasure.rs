@@ -115,7 +115,7 @@ impl Rig {
         for record in records {
             self.shard.push(record, Origin::Own);
         }
-        self.shard.commit(&mut Outbox::default()).unwrap();
+        self.shard.commit_group(&mut Outbox::default()).unwrap();
     }
 
     /// Creates a topic with the subscription `billing`, and publishes one batch.
@@ -186,9 +186,9 @@ impl Rig {
         let until = self.clock.boottime_us() + us;
         while self.clock.boottime_us() < until {
             let mut out = Outbox::default();
-            self.shard.dispatch(&mut out);
-            self.shard.commit(&mut out)?;
-            self.shard.maintain(&mut out)?;
+            self.shard.dispatch_due(&mut out);
+            self.shard.commit_group(&mut out)?;
+            self.shard.plan_maintenance(&mut out)?;
             self.shard.confirm_if_due()?;
             let is_idle = out.jobs.is_empty();
             for work in out.jobs {

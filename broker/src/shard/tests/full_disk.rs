@@ -3,7 +3,7 @@
 use millpond_queue::internal::{LeaseKind, QueueChange};
 
 use super::*;
-use crate::shard::operation::{Operation, TakeOptions};
+use crate::shard::internal::{Operation, TakeOptions};
 
 /// Fills the disk and creates topics until a group is blocked. Returns the disk's previous capacity, and the number and
 /// the awaited reply of the topic in the blocked group.
@@ -24,7 +24,7 @@ fn a_full_disk_refuses_a_publish_at_once() {
     rig.publish();
     fill_disk(&mut rig);
     let (publish, mut out) = (second_publish(&rig), Outbox::default());
-    rig.shard.input(publish, &mut out);
+    rig.shard.handle_input(publish, &mut out);
     let refused = out.replies.iter().find_map(|(_, output)| match output {
         Output::PublishRefused { error, .. } => Some(error.code),
         _ => None,
@@ -65,7 +65,7 @@ fn a_full_disk_refuses_the_takes_that_are_waiting() {
     for number in 2..300 {
         if !rig.shard.is_blocked_on_disk() {
             rig.submit(create(number), &mut out);
-            rig.shard.commit_if_due(&mut out).unwrap();
+            rig.shard.commit_group_if_due(&mut out).unwrap();
         }
     }
     let refused = out.replies.iter().find_map(|reply| match reply {
@@ -84,7 +84,7 @@ fn a_full_disk_refuses_settlements_and_queue_changes_at_once() {
     let operation = Box::new(Operation::Settle(billing_target(), Vec::new()));
     let stream = StreamId(99);
     rig.shard
-        .input(Input::<()>::Operation { stream, operation }, &mut out);
+        .handle_input(Input::<()>::Operation { stream, operation }, &mut out);
     let Some((_, Output::Done(settled))) = out.replies.pop() else {
         panic!("the settlement gets its result");
     };
@@ -109,7 +109,7 @@ fn a_full_disk_blocks_a_commit_until_there_is_space() {
     rig.storage.set_capacity(capacity);
     rig.clock.advance_us(DISK_FULL_RETRY_US);
     let mut out = Outbox::default();
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     assert!(
         reply.try_recv().is_ok_and(|it| it.is_ok()),
         "the blocked group is committed"
@@ -132,7 +132,7 @@ fn block_full_group(
     let (capacity, ..) = fill_disk(rig);
     let mut out = Outbox::default();
     if let Some(input) = with {
-        rig.shard.input(input, &mut out);
+        rig.shard.handle_input(input, &mut out);
     }
     while rig.shard.accepts_input() {
         let never_leased = AckRun {
@@ -147,21 +147,21 @@ fn block_full_group(
             items: Vec::new(),
             awaited: true,
         };
-        rig.shard.input(settle, &mut out);
+        rig.shard.handle_input(settle, &mut out);
     }
     let until = rig.clock.boottime_us() + 40 * SECOND_US;
     while rig.clock.boottime_us() < until {
         let wait = rig.shard.wait_us();
         rig.clock.advance_us(wait.max(1));
         rig.shard.detect_stall();
-        rig.shard.commit_if_due(&mut out).unwrap();
+        rig.shard.commit_group_if_due(&mut out).unwrap();
     }
     assert!(!rig.shard.accepts_input());
 
     rig.storage.set_capacity(capacity);
     rig.clock.advance_us(DISK_FULL_RETRY_US);
     rig.shard.detect_stall();
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     assert!(rig.shard.accepts_input());
     out
 }
@@ -195,14 +195,15 @@ fn prefetched_messages_are_not_recalled_because_of_a_full_disk() {
         let wait = rig.shard.wait_us();
         rig.clock.advance_us(wait.max(1));
         rig.shard.detect_stall();
-        rig.shard.input(Input::<()>::Renew { session }, &mut out);
-        rig.shard.commit_if_due(&mut out).unwrap();
+        rig.shard
+            .handle_input(Input::<()>::Renew { session }, &mut out);
+        rig.shard.commit_group_if_due(&mut out).unwrap();
     }
     assert!(rig.shard.accepts_input(), "renewals were handled");
 
     rig.storage.set_capacity(capacity);
     rig.clock.advance_us(DISK_FULL_RETRY_US);
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     rig.round();
     assert_eq!(rig.shard.engine().leases_held(), 2);
 }

@@ -38,9 +38,10 @@ fn an_ack_that_the_next_message_waits_for_is_committed_at_once() {
     assert_eq!(rig.grant(session, stream), 1);
     rig.round();
     let mut out = Outbox::default();
-    rig.shard.input(ack(stream, session, 0, false), &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
-    rig.shard.dispatch(&mut out);
+    rig.shard
+        .handle_input(ack(stream, session, 0, false), &mut out);
+    rig.shard.commit_group_if_due(&mut out).unwrap();
+    rig.shard.dispatch_due(&mut out);
     assert_eq!((out.commits.len(), deliveries(&out)), (1, 1));
 }
 
@@ -73,10 +74,11 @@ fn an_ack_and_the_next_lease_of_its_key_share_a_commit() {
     rig.round();
     rig.round();
     let mut out = Outbox::default();
-    rig.shard.input(ack(stream, session, 0, true), &mut out);
-    rig.shard.dispatch_early(&mut out);
+    rig.shard
+        .handle_input(ack(stream, session, 0, true), &mut out);
+    rig.shard.dispatch_before_commit(&mut out);
     assert_eq!(deliveries(&out), 0, "the ack is not durable yet");
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     assert_eq!((out.commits.len(), deliveries(&out)), (1, 1));
 }
 
@@ -101,9 +103,9 @@ fn an_ack_of_a_suspect_is_committed_at_once() {
     if let Input::Settle { acks, .. } = &mut isolated {
         acks[0].delivery = Delivery(3);
     }
-    rig.shard.input(isolated, &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
-    rig.shard.dispatch(&mut out);
+    rig.shard.handle_input(isolated, &mut out);
+    rig.shard.commit_group_if_due(&mut out).unwrap();
+    rig.shard.dispatch_due(&mut out);
     assert_eq!((out.commits.len(), deliveries(&out)), (1, 1));
 }
 
@@ -124,14 +126,14 @@ fn unawaited_acks_share_the_next_commit_or_time_out() {
             .count()
     };
     let mut out = Outbox::default();
-    rig.shard.input(ack(0, false), &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.handle_input(ack(0, false), &mut out);
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     assert_eq!((out.commits.len(), settled(&out)), (0, 0));
-    rig.shard.input(ack(1, true), &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.handle_input(ack(1, true), &mut out);
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     assert_eq!((out.commits.len(), settled(&out)), (1, 2));
 
-    rig.shard.input(ack(0, false), &mut out);
+    rig.shard.handle_input(ack(0, false), &mut out);
     let waited = rig.wait_for_commit();
     assert!((1..=300).contains(&waited), "{waited}");
 }
@@ -146,7 +148,7 @@ fn the_delay_of_many_acks_counts_from_the_last_commit() {
         let mut out = Outbox::default();
         for offset in 0..count {
             rig.shard
-                .input(ack(stream, session, offset, false), &mut out);
+                .handle_input(ack(stream, session, offset, false), &mut out);
         }
         rig.wait_for_commit()
     };
@@ -161,8 +163,9 @@ fn a_batch_with_more_following_shares_the_next_commit_or_times_out() {
     rig.publish();
     let mut take = |nth, behind| {
         let mut out = Outbox::default();
-        rig.shard.input(nth_publish(&rig, nth, behind), &mut out);
-        rig.shard.commit_if_due(&mut out).unwrap();
+        rig.shard
+            .handle_input(nth_publish(&rig, nth, behind), &mut out);
+        rig.shard.commit_group_if_due(&mut out).unwrap();
         (out.commits.len(), out.replies.len())
     };
     assert_eq!(take(2, Behind::Much), (0, 0));
@@ -178,9 +181,9 @@ fn a_delayed_batch_is_committed_at_once_on_shutdown() {
     rig.publish();
     let mut out = Outbox::default();
     let publish = nth_publish(&rig, 2, Behind::Much);
-    rig.shard.input(publish, &mut out);
+    rig.shard.handle_input(publish, &mut out);
     rig.shard.drain();
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     assert_eq!((out.commits.len(), out.replies.len()), (1, 1));
 }
 
@@ -226,10 +229,10 @@ fn a_group_is_full_of_acknowledgements_that_cover_many_offsets() {
     };
     let mut out = Outbox::default();
     for full in [false, false, false, true] {
-        rig.shard.input(never_leased(), &mut out);
+        rig.shard.handle_input(never_leased(), &mut out);
         assert_eq!(rig.shard.is_group_full(), full);
     }
-    rig.shard.commit(&mut out).unwrap();
+    rig.shard.commit_group(&mut out).unwrap();
     assert!(!rig.shard.is_group_full());
 }
 
@@ -239,8 +242,9 @@ fn a_batch_with_more_following_reserves_a_whole_group() {
     rig.publish();
     let mut buffer_bytes = |nth, behind| {
         let mut out = Outbox::default();
-        rig.shard.input(nth_publish(&rig, nth, behind), &mut out);
-        rig.shard.commit(&mut out).unwrap();
+        rig.shard
+            .handle_input(nth_publish(&rig, nth, behind), &mut out);
+        rig.shard.commit_group(&mut out).unwrap();
         out.commits[0].buffer_bytes
     };
     assert!(buffer_bytes(2, Behind::Little) < BATCH_BYTES_TARGET);

@@ -10,7 +10,7 @@ fn spare_segments_are_preallocated_back_to_back() {
     let mut made = 0;
     loop {
         let mut out = Outbox::default();
-        shard.maintain(&mut out).unwrap();
+        shard.plan_maintenance(&mut out).unwrap();
         let Some(Job::Spare(work)) = out.jobs.pop() else {
             break;
         };
@@ -165,7 +165,7 @@ fn paused_scans_reach_every_segment() {
 /// Runs maintenance and its work items. Returns the number of snapshot work items.
 fn run_maintenance(rig: &mut Rig) -> usize {
     let mut out = Outbox::default();
-    rig.shard.maintain(&mut out).unwrap();
+    rig.shard.plan_maintenance(&mut out).unwrap();
     let mut snapshots = 0;
     for work in out.jobs {
         snapshots += usize::from(matches!(work, Job::Snapshot(_)));
@@ -239,7 +239,7 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
     let mut rig = Rig::new();
     let sealing = |shard: &mut Shard<_, _>| {
         let mut out = Outbox::default();
-        shard.maintain(&mut out).unwrap();
+        shard.plan_maintenance(&mut out).unwrap();
         out.jobs.iter().any(|work| matches!(work, Job::Seal(_)))
     };
     rig.shard.log.roll().unwrap();
@@ -326,7 +326,7 @@ fn file_deletion_pauses_between_steps() {
             rig.clock.advance_us(SECOND_US);
         }
         let mut out = Outbox::default();
-        rig.shard.maintain(&mut out).unwrap();
+        rig.shard.plan_maintenance(&mut out).unwrap();
         for work in out.jobs {
             let is_step = matches!(work, Job::Unlink(_));
             if is_step && let Some(before) = ended.last() {

@@ -13,8 +13,8 @@ fn a_refusal_precedes_the_acks_of_later_publishes() {
     for disk_low in [true, false] {
         rig.shard.set_admission(disk_low, false);
         let publish = second_publish(&rig);
-        rig.shard.input(publish, &mut out);
-        rig.shard.commit_if_due(&mut out).unwrap();
+        rig.shard.handle_input(publish, &mut out);
+        rig.shard.commit_group_if_due(&mut out).unwrap();
     }
     let responses = out.replies.iter().map(|(_, output)| output);
     let are_refused = responses.map(|output| matches!(output, Output::PublishRefused { .. }));
@@ -93,7 +93,7 @@ fn resuming_a_producer_is_idempotent_until_it_has_a_successor() {
 fn a_successor_is_two_epochs_ahead_in_the_same_group_too() {
     let mut rig = Rig::new();
     let mut out = Outbox::default();
-    rig.shard.input(ledger(None), &mut out);
+    rig.shard.handle_input(ledger(None), &mut out);
     let replies = rig.ask(ledger(None));
     let epochs = replies.iter().map(|(_, output)| match output {
         Output::ProducerOpened { epoch, .. } => epoch.0,

@@ -1,15 +1,27 @@
-//! Tests the adapter for the inputs by which programs of earlier releases administer a shard.
+//! Tests the adapters by which programs of earlier releases drive and administer a shard.
 
 use millpond_protocol::call::{
     BulkActionStatus, Call, Configure, EditMessages, Edited, UnknownTags, Value,
 };
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::QueueChange;
+use millpond_queue::{LeaseKind, QueueChange, Settlement};
 
 use super::*;
-use crate::shard::io::{ResolvedRequest, ShardResponse};
-use crate::shard::operation::{Done, Operation};
+use crate::shard::Outbox;
+use crate::shard::io::{Input, Output, ResolvedRequest, ShardResponse};
+use crate::shard::operation::{Done, Operation, TakeOptions};
+
+/// Runs an input and one round, through the released methods only.
+fn ask(rig: &mut Rig, input: Input<()>) -> Vec<(StreamId, Output)> {
+    let (shard, mut out) = (&mut rig.shard, Outbox::default());
+    shard.input(input, &mut out);
+    shard.dispatch_early(&mut out);
+    shard.commit_if_due(&mut out).unwrap();
+    shard.dispatch(&mut out);
+    shard.commit(&mut out).unwrap();
+    out.replies
+}
 
 fn request(rig: &mut Rig, request: ResolvedRequest) -> ShardResponse {
     let (stream, id) = (StreamId(3), 8);
@@ -18,7 +30,7 @@ fn request(rig: &mut Rig, request: ResolvedRequest) -> ShardResponse {
         id,
         request,
     };
-    match rig.ask(input).pop() {
+    match ask(rig, input).pop() {
         Some((StreamId(3), Output::Response { id: 8, answer })) => *answer,
         other => panic!("{other:?}"),
     }
@@ -40,7 +52,7 @@ fn steer<R: Value>(rig: &mut Rig, edit: EditRequest) -> R {
 
 fn run(rig: &mut Rig, operation: Operation) -> Result<Done, WireError> {
     let (stream, operation) = (StreamId(3), Box::new(operation));
-    match rig.ask(Input::Operation { stream, operation }).pop() {
+    match ask(rig, Input::Operation { stream, operation }).pop() {
         Some((_, Output::Done(result))) => *result,
         other => panic!("{other:?}"),
     }
@@ -125,4 +137,57 @@ fn released_requests_and_operations_run_as_commands() {
     );
     run(rig, Operation::DeleteQueue(at())).unwrap();
     assert!(rig.shard.engine().topic_id("mail").is_none());
+}
+
+#[test]
+fn released_inputs_append_take_and_settle() {
+    let rig = &mut Rig::new();
+    let at = || Target {
+        topic: "mail".to_owned(),
+        subscription: "sqs".to_owned(),
+    };
+    run(rig, Operation::CreateQueue(at(), QueueChange::default())).unwrap();
+
+    let mut messages = BytesMut::new();
+    millpond_protocol::Message::new("x").encode(millpond_protocol::Sequence(1), &mut messages);
+    let append = Input::Append {
+        stream: StreamId(3),
+        topic: at().topic,
+        count: 1,
+        messages: messages.freeze(),
+        keep: (),
+    };
+    let Some((_, Output::Done(appended))) = ask(rig, append).pop() else {
+        panic!("the append has no result")
+    };
+    assert!(
+        matches!(&*appended, Ok(Done::Appended { messages, .. }) if messages.len() == 1),
+        "{appended:?}"
+    );
+
+    let options = TakeOptions {
+        count: 1,
+        bytes: u64::MAX,
+        wait_ms: 1_000,
+        lease_ms: None,
+        kind: LeaseKind::Native,
+    };
+    let Ok(Done::Taken(Some(leased))) = run(rig, Operation::Take(at(), options)) else {
+        panic!("nothing was taken")
+    };
+    let (id, lease) = (leased.subscription, leased.messages[0].0.lease);
+    let settled = run(
+        rig,
+        Operation::Settle(at(), vec![(id, lease, Settlement::Ack)]),
+    );
+    assert!(
+        matches!(&settled, Ok(Done::Settled(all)) if all == &[Ok(())]),
+        "{settled:?}"
+    );
+    let extend = Settlement::Extend { lease_ms: None };
+    let late = run(rig, Operation::Settle(at(), vec![(id, lease, extend)]));
+    assert!(
+        matches!(&late, Ok(Done::Settled(all)) if all[0].is_err()),
+        "{late:?}"
+    );
 }

@@ -45,8 +45,8 @@ pub(super) fn resume(session: SessionId, stream: StreamId, token: u64) -> Input<
 fn run_busy(rig: &mut Rig, out: &mut Outbox<SimStorage>) -> usize {
     let mut rounds = 0;
     while rig.shard.wait_us() == 0 {
-        rig.shard.commit_if_due(out).unwrap();
-        rig.shard.dispatch(out);
+        rig.shard.commit_group_if_due(out).unwrap();
+        rig.shard.dispatch_due(out);
         rounds += 1;
     }
     rounds
@@ -66,7 +66,7 @@ fn a_long_list_takes_several_rounds_and_precedes_the_notices_of_those_rounds() {
     let (mut rig, count) = (Rig::new(), 5 * GROUP_WORK_MAX);
     let session = holding(&mut rig, count);
     let (stream, mut out) = (StreamId(50), Outbox::default());
-    rig.shard.input(resume(session, stream, 7), &mut out);
+    rig.shard.handle_input(resume(session, stream, 7), &mut out);
     assert!(out.replies.is_empty());
     let name = "orders".to_owned();
     rig.submit(command::PurgeTopic { name }, &mut out);
@@ -93,9 +93,9 @@ fn sessions_that_resume_together_share_the_work_of_a_round() {
     let mut out = Outbox::default();
     for (session, stream) in sessions.into_iter().zip(50..) {
         rig.shard
-            .input(resume(session, StreamId(stream), 7), &mut out);
+            .handle_input(resume(session, StreamId(stream), 7), &mut out);
     }
-    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.commit_group_if_due(&mut out).unwrap();
     assert_eq!(listed(&out), [count; 2]);
     run_busy(&mut rig, &mut out);
     assert_eq!(listed(&out), [count; 5]);

@@ -5,7 +5,7 @@ use millpond_protocol::call::SavedValue;
 use millpond_queue::internal::{LeaseKind, LeaseRange, TakeRecord};
 
 use super::*;
-use crate::shard::operation::{Done, NotSettled};
+use crate::shard::internal::{Done, NotSettled};
 use crate::shard::requests::saved_values::Save;
 
 /// Returns a shard whose subscription `billing` has leased its only message.

@@ -120,7 +120,7 @@ fn a_seek_right_after_a_redrive_step_drops_nothing() {
     assert_eq!(rig.grant(session, stream), 1);
     rig.ask(reject(stream, session, 0));
     rig.command(redrive(RedriveTarget::Subscription));
-    rig.shard.dispatch(&mut Outbox::default());
+    rig.shard.dispatch_due(&mut Outbox::default());
     rig.command(seek(StartAt::Earliest));
     let billing = rig.billing();
     assert_eq!((billing.backlog, billing.dead), (1, 0));

@@ -50,12 +50,13 @@ fn a_message_is_not_redelivered_after_a_late_ack() {
     rig.rest(SECOND_US / 5);
     assert_eq!(rig.shard.engine().leases_held(), 0, "the handler timed out");
     let mut out = Outbox::default();
-    rig.shard.input(ack(stream, session, 0, false), &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
     rig.shard
-        .input(cumulative_credit(session, stream, 2, 1), &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
-    rig.shard.dispatch(&mut out);
+        .handle_input(ack(stream, session, 0, false), &mut out);
+    rig.shard.commit_group_if_due(&mut out).unwrap();
+    rig.shard
+        .handle_input(cumulative_credit(session, stream, 2, 1), &mut out);
+    rig.shard.commit_group_if_due(&mut out).unwrap();
+    rig.shard.dispatch_due(&mut out);
     assert_eq!(deliveries(&out), 0);
 }
 
@@ -73,7 +74,7 @@ fn log_after_losing_consumers(subscriptions: &[&str]) -> Vec<String> {
         rig.ask(Input::Detach { session, stream });
     }
     rig.clock.advance_us(11 * SECOND_US);
-    capture_log(|| rig.shard.dispatch(&mut Outbox::default()))
+    capture_log(|| rig.shard.dispatch_due(&mut Outbox::default()))
 }
 
 #[test]

@@ -70,8 +70,8 @@ fn a_corrupt_page_without_a_copy_stops_the_shard_and_a_restart_recovers_its_rows
     rig.submit(redrive(RedriveTarget::Subscription), &mut out);
     let failed = rig
         .shard
-        .commit(&mut out)
-        .and_then(|()| rig.shard.maintain(&mut out));
+        .commit_group(&mut out)
+        .and_then(|()| rig.shard.plan_maintenance(&mut out));
     let error = failed.unwrap_err().to_string();
     assert!(
         error.contains("fails its checksum") && error.contains("restart"),

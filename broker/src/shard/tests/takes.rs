@@ -8,8 +8,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_queue::internal::{LeaseKind, Requester, Rules, Settlement};
 
 use super::*;
-use crate::shard::io::done;
-use crate::shard::operation::{AckAndPublish, Done, Holder, Operation, TakeOptions, Target};
+use crate::shard::internal::{AckAndPublish, Done, Holder, Operation, TakeOptions, Target, done};
 use crate::shard::requests::exchange::{Budget, Exchange, Exchanged, Items, Want};
 
 const NATIVE: LeaseKind = LeaseKind::Native;
@@ -62,11 +61,11 @@ impl Jobs {
     fn run(&mut self) -> (usize, Vec<Vec<u64>>) {
         let (shard, mut out) = (&mut self.rig.shard, std::mem::take(&mut self.out));
         let replies = out.replies.len();
-        shard.dispatch_early(&mut out);
+        shard.dispatch_before_commit(&mut out);
         assert_eq!(out.replies.len(), replies, "no take precedes its sync");
         loop {
-            shard.commit_if_due(&mut out).unwrap();
-            shard.dispatch(&mut out);
+            shard.commit_group_if_due(&mut out).unwrap();
+            shard.dispatch_due(&mut out);
             if !shard.is_commit_wanted() {
                 break;
             }
@@ -90,7 +89,7 @@ impl Jobs {
     fn operate(&mut self, operation: Operation) {
         let (stream, operation) = (self.stream(), Box::new(operation));
         let input = Input::<()>::Operation { stream, operation };
-        self.rig.shard.input(input, &mut self.out);
+        self.rig.shard.handle_input(input, &mut self.out);
     }
 
     fn take(&mut self, kind: LeaseKind, count: u32) {
@@ -115,7 +114,7 @@ impl Jobs {
             messages: encode(messages),
             keep: (),
         };
-        self.rig.shard.input(input, &mut self.out);
+        self.rig.shard.handle_input(input, &mut self.out);
     }
 
     fn id(&self) -> SubscriptionId {
@@ -154,8 +153,7 @@ impl Jobs {
                 suspects: 1,
             }),
         };
-        let respond =
-            |result: Result<Exchanged, _>| done(result.and_then(|it| it.into_taken(None)));
+        let respond = |result: Result<Exchanged, _>| done(result.and_then(Exchanged::into_taken));
         let stream = self.stream();
         let shard = &mut self.rig.shard;
         shard.exchange(stream, exchange, Box::new(respond), &mut self.out);
@@ -447,6 +445,8 @@ fn the_next_step_of_a_chain_is_leased_in_the_entry_of_its_ack_and_publish() {
         lease: first_lease(0),
         topics: vec![("jobs".to_owned(), 1)],
         messages: encode(&[keyed("a")]),
+        report: None,
+        roles: Vec::new(),
     })));
     assert_eq!(jobs.run(), (1, vec![vec![1]]));
 }
@@ -462,7 +462,7 @@ fn a_producers_message_is_leased_in_its_entry_unless_a_session_has_credit() {
     let publish = |jobs: &mut Jobs, nth| {
         jobs.operate(take());
         let publish = nth_publish(&jobs.rig, nth, Behind::Little);
-        jobs.rig.shard.input(publish, &mut jobs.out);
+        jobs.rig.shard.handle_input(publish, &mut jobs.out);
         jobs.run()
     };
     jobs.operate(take());

@@ -27,8 +27,8 @@ fn run_busy(rig: &mut Rig) -> Vec<u64> {
     let (mut rounds, mut out) = (Vec::new(), Outbox::default());
     while rig.shard.wait_us() == 0 {
         let before = rig.shard.engine().work();
-        rig.shard.commit_if_due(&mut out).unwrap();
-        rig.shard.dispatch(&mut out);
+        rig.shard.commit_group_if_due(&mut out).unwrap();
+        rig.shard.dispatch_due(&mut out);
         rounds.push(rig.shard.engine().work() - before);
     }
     rounds
@@ -40,10 +40,10 @@ fn a_group_is_full_of_few_costly_publishes() {
     rig.ask(delayed(100));
     let mut out = Outbox::default();
     while !rig.shard.is_group_full() {
-        rig.shard.input(delayed(100), &mut out);
+        rig.shard.handle_input(delayed(100), &mut out);
     }
     let before = rig.shard.engine().work();
-    rig.shard.commit(&mut out).unwrap();
+    rig.shard.commit_group(&mut out).unwrap();
     let work = rig.shard.engine().work() - before;
     assert!((GROUP_WORK_MAX / 2..2 * GROUP_WORK_MAX).contains(&work));
     assert!(!rig.shard.is_group_full());
@@ -104,14 +104,14 @@ fn a_session_with_many_leases_is_reported_closed_after_its_last_step() {
     let stream = StreamId(77);
     let mut out = Outbox::default();
     rig.shard
-        .input(Input::<()>::CloseSession { stream, session }, &mut out);
+        .handle_input(Input::<()>::CloseSession { stream, session }, &mut out);
     let is_closed = |(to, output): &(StreamId, Output)| {
         *to == stream && matches!(output, Output::SessionClosed)
     };
     let mut in_flight = Vec::new();
     while !out.replies.iter().any(is_closed) && in_flight.len() < 10 {
-        rig.shard.dispatch(&mut out);
-        rig.shard.commit_if_due(&mut out).unwrap();
+        rig.shard.dispatch_due(&mut out);
+        rig.shard.commit_group_if_due(&mut out).unwrap();
         in_flight.push(rig.billing().in_flight);
     }
     assert_eq!(in_flight, [3_976, 2_952, 1_928, 904, 0]);

@@ -11,7 +11,7 @@ use millpond_wal::storage::Storage;
 
 use crate::clock::Clock;
 use crate::shard::Shard;
-use crate::shard::operation::Target;
+use crate::shard::internal::Target;
 
 /// Whether time may pass while consumers hold messages.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

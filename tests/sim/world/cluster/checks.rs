@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use millpond_broker::shard::io::{Input, Output};
+use millpond_broker::shard::internal::{Done, Input, Operation, Output};
 use millpond_broker::shard::member::EntryId;
-use millpond_broker::shard::operation::{Done, Operation};
 use millpond_broker::shard::replica::Entry;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_queue::internal::{PublishRecord, Queue};

@@ -52,7 +52,7 @@ impl World {
         if let Some(epoch) = &mut self.process().epoch {
             if std::mem::take(&mut epoch.is_confirmed) {
                 self.stats.cluster.confirmations += 1;
-                shard.leadership_confirmed(&mut self.machine.out);
+                shard.finish_confirmation(&mut self.machine.out);
             }
             return;
         }

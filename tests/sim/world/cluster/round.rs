@@ -65,7 +65,7 @@ impl World {
         // 3. Do the maintenance.
         if self.process().staged.is_none() {
             let segments = shard.log().stats().segments;
-            shard.maintain(&mut self.machine.out)?;
+            shard.plan_maintenance(&mut self.machine.out)?;
             let has_removed = shard.is_follower() && shard.log().stats().segments < segments;
             self.stats.cluster.follower_removals += u64::from(has_removed);
         }
@@ -111,7 +111,7 @@ impl World {
         let last = self.process().committed.min(shard.log().durable().0);
         for index in shard.log().applied().0 + 1..=last {
             let entry = self.read_entry(shard, index)?;
-            shard.apply_entry(&entry, &mut self.machine.out)?;
+            shard.apply_committed(&entry, &mut self.machine.out)?;
             self.follow_tasks(shard);
             if !self.cluster.states.contains_key(&entry.id.index)
                 || self.rng.percent(COMPARE_PERCENT)
@@ -137,18 +137,17 @@ impl World {
                 }
                 self.record_input(note, shard);
             }
-            let machine = &mut *self.machine;
-            input.pass_to(shard, &machine.calls, &mut machine.out);
+            input.pass_to(shard, &mut self.machine.out);
             if shard.is_group_full() {
                 break;
             }
         }
         shard.check_intact()?;
         if !shard.has_unconfirmed_responses() {
-            shard.dispatch_early(&mut self.machine.out);
+            shard.dispatch_before_commit(&mut self.machine.out);
         }
-        shard.commit_if_due(&mut self.machine.out)?;
-        shard.confirm_leadership_if_needed(&mut self.machine.out);
+        shard.commit_group_if_due(&mut self.machine.out)?;
+        shard.request_confirmation_if_needed(&mut self.machine.out);
         if !shard.is_waiting() {
             self.dispatch_and_flush(shard)?;
         }
@@ -157,7 +156,7 @@ impl World {
 
     fn dispatch_and_flush(&mut self, shard: &mut SimShard) -> Result<(), Abort> {
         self.flush_checked(shard)?;
-        shard.dispatch(&mut self.machine.out);
+        shard.dispatch_due(&mut self.machine.out);
         shard.raise_level(self.level());
         shard.log_reclaim_requests();
         self.flush_checked(shard)

@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 
 use super::{Obstacle, POLL_US, STEP_PAUSE_US, Step};
 use crate::clock::Clock;
-use crate::shard::{Fatal, Outbox, Shard};
+use crate::shard::internal::Outbox;
+use crate::shard::{Fatal, Shard};
 
 /// The number of failures that one step checks.
 const FAILURES_PER_STEP: usize = 512;

@@ -6,9 +6,10 @@ use millpond_wal::{Log, LogError, LogIndex, Options, Payload, ReplayError};
 
 use super::{EntryId, MemberState, Membership, Vote};
 use crate::clock::Clock;
+use crate::shard::internal::Outbox;
 use crate::shard::replication::replica::{Entry, Replica};
 use crate::shard::respond::Origin;
-use crate::shard::{Fatal, OpenShardError, Outbox, Shard};
+use crate::shard::{Fatal, OpenShardError, Shard};
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Makes this shard the only member of a new cluster, with all of its data.
@@ -65,7 +66,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Result<(), Fatal> {
         if self.replica.is_none() {
             self.push(record, Origin::Own);
-            return self.commit(&mut Outbox::default());
+            return self.commit_group(&mut Outbox::default());
         }
         // Drop any record that maintenance has added meanwhile.
         self.step_down();
@@ -82,7 +83,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.append_entry(&entry)? {
             return Err(LogError::DiskFull.into());
         }
-        self.apply_entry(&entry, &mut Outbox::default())
+        self.apply_committed(&entry, &mut Outbox::default())
     }
 
     /// Retires a member and applies its whole log. Returns the term of the last entry, which is 0 on a single broker.
@@ -104,7 +105,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let index = self.log.applied().next();
             let (term, payload) = read(index)?;
             let id = EntryId { term, index };
-            self.apply_entry(&Entry { id, payload }, &mut Outbox::default())?;
+            self.apply_committed(&Entry { id, payload }, &mut Outbox::default())?;
         }
         let (last, purged) = (
             self.log.durable(),
@@ -124,7 +125,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.begin_snapshot()?;
         let mut out = Outbox::default();
         while self.is_snapshot_progressing() {
-            self.maintain(&mut out)?;
+            self.plan_maintenance(&mut out)?;
             for work in std::mem::take(&mut out.jobs) {
                 self.job_done(work.run())?;
             }

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::http::native::delivery::consume;
 use crate::service::take::NotSettled;
-use crate::shard::operation::Stored;
+use crate::shard::internal::Stored;
 
 #[track_caller]
 fn assert_same(direct: &impl Serialize, documented: &impl Serialize) {

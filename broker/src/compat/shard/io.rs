@@ -1,27 +1,21 @@
-//! The shard's inputs and outputs. They are plain data without runtime types, so that a deterministic simulation can
-//! drive the shard.
-
-use std::sync::{Arc, OnceLock};
+//! The shard's inputs and outputs as they were released. The public path of this module is `shard::io`.
 
 use bytes::Bytes;
 use millpond_protocol::control::{
-    ConsumerNotice, ConsumerOpened, OpenConsumer, OpenProducer, Response, SettleItem,
+    ConsumerNotice, ConsumerOpened, OpenConsumer, OpenProducer, SettleItem,
 };
 use millpond_protocol::hot::{AckRow, AckRun, Behind, ConsumerCredit};
-use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{
-    Delivery, Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
-    Timestamp, TopicId, WireError,
+    Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId, WireError,
 };
-use millpond_queue::internal::{DeadLetter, LeaseRange, RecordId, StartPosition};
+use millpond_queue::internal::{LeaseRange, StartPosition};
 
 use super::operation::{Done, Operation};
 #[doc(hidden)]
 pub use crate::compat::shard_io_aliases::*;
-
-/// Identifies the stream that sent an input, so that the response can be routed back. Unique within a process.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct StreamId(pub u64);
+pub use crate::shard::internal::{
+    AppendedBatch, BodyRef, DeliveryRun, PeekPage, ShardResponse, StreamId,
+};
 
 /// A request or event for the shard.
 ///
@@ -148,10 +142,6 @@ pub enum Input<K> {
     },
 }
 
-/// Receives the IDs of the messages in an input's result, because `Done` is public and closed. No client may learn them
-/// before that result arrives.
-pub(crate) type IdSlot = Arc<OnceLock<Vec<MessageId>>>;
-
 /// A message from the shard to one stream.
 #[derive(Debug)]
 pub enum Output {
@@ -209,75 +199,4 @@ pub enum Output {
     End(WireError),
     /// The result of an append or an operation.
     Done(Box<Result<Done, WireError>>),
-}
-
-/// Consecutive messages of one topic to be delivered to one consumer. The session reads their bodies.
-#[derive(Clone, Debug)]
-pub struct DeliveryRun {
-    pub topic: TopicId,
-    pub offset: Offset,
-    pub count: u32,
-    /// The delivery number, or 0 in stream mode.
-    pub delivery: Delivery,
-    pub attempt: u32,
-    /// Set if the body is stored at another offset. `count` is then 1.
-    pub elsewhere: Option<Box<BodyRef>>,
-}
-
-/// The location of a body that is stored at another offset. Dead letters, and messages redriven to their topic, refer
-/// to the original message instead of copying it.
-#[derive(Clone, Debug)]
-pub struct BodyRef {
-    pub topic: TopicId,
-    pub offset: Offset,
-    /// The failure details, if the message is a dead letter.
-    pub letter: Option<DeadLetter>,
-}
-
-/// The shard's part of the response to an `Input::Request`. For some variants the caller still has to read bodies.
-#[derive(Debug)]
-pub enum ShardResponse {
-    Ready(Box<Result<Response, WireError>>),
-    /// The encoded reply to a call.
-    Reply(Result<Bytes, WireError>),
-    Peek(PeekPage),
-    DeadLetters {
-        letters: Vec<(Offset, DeadLetter)>,
-        next: Offset,
-        more: bool,
-    },
-}
-
-/// The range of offsets that the session must read for one page of a peek.
-#[derive(Debug)]
-pub struct PeekPage {
-    pub topic: TopicId,
-    pub first: Offset,
-    /// The end of the range, exclusive.
-    pub end: Offset,
-    /// The topic's next offset.
-    pub next: Offset,
-    /// The offsets in the range whose bodies are stored at another offset, at most `limit` of them.
-    pub elsewhere: Vec<(Offset, BodyRef)>,
-    pub limit: u32,
-}
-
-/// A batch that was just appended, offered to the cache of recent bodies.
-#[derive(Clone, Debug)]
-pub struct AppendedBatch {
-    pub topic: TopicId,
-    pub base: Offset,
-    pub count: u32,
-    /// The publish time.
-    pub stamp: Timestamp,
-    /// The log record that holds the batch.
-    pub place: RecordId,
-    /// The accepted messages.
-    pub messages: Bytes,
-    /// Whether a consumer is likely to read the bodies before the cache evicts them.
-    pub is_wanted: bool,
-}
-
-pub(super) fn done(result: Result<Done, WireError>) -> Output {
-    Output::Done(Box::new(result))
 }

@@ -1,28 +1,18 @@
-//! Operations: the inputs of clients that make one request at a time and keep no session, and their results.
-//!
-//! Each [`Operation`] gets exactly one [`Output::Done`](super::io::Output::Done), unless the shard stops or loses the
-//! lead first.
+//! The shard's operations and their results as they were released. The public path of this module is `shard::operation`.
 
 use bytes::Bytes;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
-use millpond_protocol::control::{LeaseName, MessageState, SessionResume};
-use millpond_protocol::hot::{AckKind, AckRow};
+use millpond_protocol::control::LeaseName;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+use millpond_queue::Settlement;
 use millpond_queue::internal::{
-    AttemptFlags, LeaseKind, MoveView, QueueChange, QueueInfo, QueueRules, Requester, Settlement,
-    SortStep, TakenMessage,
+    AttemptFlags, MoveView, QueueChange, QueueInfo, QueueRules, Requester, SortStep, TakenMessage,
 };
 
 use super::io::BodyRef;
 #[doc(hidden)]
 pub use crate::compat::shard_operation_aliases::*;
-
-/// A subscription, by name.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Target {
-    pub topic: String,
-    pub subscription: String,
-}
+pub use crate::shard::internal::{Holder, NotSettled, Stored, TakeOptions, Target};
 
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "an input boxes it whole")]
@@ -93,25 +83,6 @@ pub struct AckAndPublish {
     pub messages: Bytes,
 }
 
-/// The holder of the lease of an [`AckAndPublish`].
-#[derive(Copy, Clone, Debug)]
-pub enum Holder {
-    Session(SessionResume),
-    /// A native take from the subscription with this id.
-    Take(SubscriptionId),
-}
-
-#[derive(Copy, Clone, Debug)]
-pub struct TakeOptions {
-    pub count: u32,
-    /// The approximate maximum size of the messages.
-    pub bytes: u64,
-    pub wait_ms: u64,
-    /// `None` stands for the subscription's lease duration.
-    pub lease_ms: Option<u64>,
-    pub kind: LeaseKind,
-}
-
 /// The result of an operation or of an append.
 #[derive(Debug)]
 pub enum Done {
@@ -131,28 +102,6 @@ pub enum Done {
     Moves(Vec<MoveView>),
 }
 
-/// The result of publishing one message.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
-    pub offset: Offset,
-    /// The message was not stored, because the one at `offset` had claimed its idempotency key or unique key.
-    pub is_repeat: bool,
-}
-
-impl Stored {
-    /// Returns the result of each message that these acks cover.
-    pub(crate) fn all(rows: &[AckRow]) -> impl Iterator<Item = Self> {
-        rows.iter().flat_map(|row| {
-            (row.offset.0..)
-                .take(row.count as usize)
-                .map(|offset| Self {
-                    offset: Offset(offset),
-                    is_repeat: row.kind == AckKind::Repeat,
-                })
-        })
-    }
-}
-
 /// The messages of a take, whose leases are durable. Their bodies have yet to be read.
 #[derive(Debug)]
 pub struct Leased {
@@ -164,15 +113,4 @@ pub struct Leased {
     pub flags: Vec<AttemptFlags>,
     pub lease_ms: u64,
     pub processing_timeout_ms: u64,
-}
-
-/// Why one settlement changed nothing.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum NotSettled {
-    /// The receipt is malformed, or belongs to another subscription.
-    InvalidReceipt,
-    /// The lease has ended. The message is in this state.
-    LeaseLost(MessageState),
-    /// The lease would end more than 12 hours after the take.
-    TooLong,
 }

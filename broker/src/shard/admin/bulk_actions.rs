@@ -235,7 +235,7 @@ pub fn plan_bulk_action(
         return Err(WireError::new(ErrorCode::InvalidPolicy, text));
     }
     if bulk_action.selection.failing_for_ms.is_some() && !queue.has_level(Level::Outages) {
-        let text = "selecting bulk_actions by how long they have been failing needs feature level 5; upgrade every member, and run \
+        let text = "selecting jobs by how long they have been failing needs feature level 5; upgrade every member, and run \
                     `millpond cluster upgrade`";
         return Err(WireError::new(ErrorCode::InvalidPolicy, text));
     }

@@ -22,6 +22,8 @@ pub enum LogCommand {
     /// Read the whole log and check every checksum. Exits with 4 if anything is corrupt or unreadable.
     Verify(DirArgs),
     /// Print every record in the log.
+    ///
+    /// Scripts may rely on the `kind` of a record. Its `detail` is for people, and can differ between versions.
     Dump(DumpArgs),
     /// List the corrupt entries after the latest snapshot, or accept their loss so that the broker takes writes again.
     ///

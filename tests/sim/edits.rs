@@ -74,7 +74,11 @@ impl World {
             offsets: offsets.clone(),
         };
         let next = selected.next;
-        let operation = Box::new(Operation::JobStep { job, offsets, next });
+        let operation = Box::new(Operation::BulkActionStep {
+            bulk_action: job,
+            offsets,
+            next,
+        });
         self.enqueue(
             Input::Operation { stream, operation },
             InputNote::Edit(stream, note),

@@ -24,6 +24,10 @@ macro_rules! convert {
 }
 
 /// A released input, by the way in which the shard handles it.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is matched at once, and never stored"
+)]
 pub(super) enum Converted<K> {
     Input(internal::Input<K>),
     /// A request with its ID, which runs as a command.
@@ -69,13 +73,13 @@ fn own_operation(operation: Operation) -> Result<internal::Operation, Box<Operat
     Ok(convert!(operation, Operation => Own {
         Take(target, options),
         TakeAs(by, target, options),
-        AwaitJob,
-        JobStep { job, offsets, next },
         AwaitUnsorted,
         Sort(step),
     } else {
         Operation::Settle(target, items) => Own::Settle(target, own_items(items)),
         Operation::SettleAs(by, target, items) => Own::SettleAs(by, target, own_items(items)),
+        Operation::AwaitJob => Own::AwaitBulkAction,
+        Operation::JobStep { job, offsets, next } => Own::BulkActionStep { bulk_action: job, offsets, next },
         Operation::Step(request) => Own::Step(Box::new((*request).into())),
         other => return Err(Box::new(other)),
     }))

@@ -28,6 +28,7 @@ pub struct Target {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "an input boxes it whole")]
 pub enum Operation {
     /// Waits for messages and leases them. The result is [`Done::Taken`].
     Take(Target, TakeOptions),
@@ -45,10 +46,10 @@ pub enum Operation {
     /// Acknowledges a message and publishes others. The result is [`Done::Step`].
     Step(Box<AckAndPublish>),
     /// Waits until a bulk action needs messages to be read. Only one stream may wait at a time.
-    AwaitJob,
+    AwaitBulkAction,
     /// Changes a bulk action's next matches, and makes it continue at `next`.
-    JobStep {
-        job: u64,
+    BulkActionStep {
+        bulk_action: u64,
         offsets: Vec<Offset>,
         next: Offset,
     },

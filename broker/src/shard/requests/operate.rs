@@ -61,10 +61,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) -> Result<Option<Done>, WireError> {
         match operation {
-            Operation::AwaitJob if self.needs_bulk_action_driver() => {
+            Operation::AwaitBulkAction if self.needs_bulk_action_driver() => {
                 return Ok(Some(Done::Nothing));
             }
-            Operation::AwaitJob => self.bulk_action_waiters.driver = Some(stream),
+            Operation::AwaitBulkAction => self.bulk_action_waiters.driver = Some(stream),
             // The dispatch that ends this round responds if there is work already.
             Operation::AwaitUnsorted => self.idle_sorter = Some(stream),
             _ if self.admission.read_only => return Err(read_only()),
@@ -87,10 +87,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Operation::Step(request) => {
                 return self.start_ack_and_publish(stream, request);
             }
-            Operation::JobStep { job, offsets, next } => {
-                let record = self
-                    .queue
-                    .step_record(job, &offsets, next, self.timestamper.now())?;
+            Operation::BulkActionStep {
+                bulk_action,
+                offsets,
+                next,
+            } => {
+                let record =
+                    self.queue
+                        .step_record(bulk_action, &offsets, next, self.timestamper.now())?;
                 self.push(&record, Origin::Operation(stream, Then::Report));
             }
             Operation::Sort(step) => {

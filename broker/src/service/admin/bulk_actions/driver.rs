@@ -51,7 +51,7 @@ async fn drive(context: &Context) -> Result<Infallible, WireError> {
         .await?;
         if waiting.is_empty() {
             let ask = Ask::new(context).await?;
-            ask.operate(Operation::AwaitJob).await?;
+            ask.operate(Operation::AwaitBulkAction).await?;
         }
         let mut has_failed = false;
         for bulk_action in waiting {

@@ -138,7 +138,7 @@ fn check_copies(driver: &mut Driver, topic: &str) {
 
 fn copy_dead_letter(driver: &mut Driver, topic: &str) {
     let mut command = redrive(&target(topic), Some(1));
-    command.job.edit.action = EditAction::redrive_to(RedriveTarget::Topic);
+    command.bulk_action.edit.action = EditAction::redrive_to(RedriveTarget::Topic);
     driver.run(command);
     driver.advance(1_000_000);
 }

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::{TryStreamExt, stream};
+use millpond_api::timestamp::rfc3339;
 use millpond_protocol::Timestamp;
 use millpond_wal::storage::{Storage, StorageFile};
 use millpond_wal::{ExtendEnd, LaterSegment, Rebuild};
@@ -139,7 +140,10 @@ impl Repository {
         let later = numbers.split_off(count.max(1));
         let base = self.backup(numbers.pop().unwrap_or_default()).await?;
         match count {
-            0 => Err(BackupError::TooEarly { oldest: base.time }),
+            0 => Err(BackupError::Location(format!(
+                "the oldest backup is of {}; choose that time or a later one",
+                rfc3339(base.time)
+            ))),
             _ => Ok((base, later)),
         }
     }

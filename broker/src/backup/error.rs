@@ -12,7 +12,7 @@ use millpond_api::timestamp::rfc3339;
 /// The reason why a backup could not be written, read or restored. No variant holds a credential.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The URL or the environment cannot be used.
+    /// The URL or the environment cannot be used, or the backups there lack the chosen time or topic.
     #[error("{0}")]
     Location(String),
     #[error("cannot {doing} {object}: {source}")]
@@ -67,14 +67,6 @@ pub enum BackupError {
         wanted: Timestamp,
         before: Option<(u64, Timestamp)>,
         after: Option<(u64, Timestamp)>,
-    },
-    #[error("the oldest backup is of {}; choose that time or a later one", rfc3339(*.oldest))]
-    TooEarly { oldest: Timestamp },
-    #[error("at {}, topic {topic} {reason}", rfc3339(*.time))]
-    Topic {
-        topic: String,
-        time: Timestamp,
-        reason: &'static str,
     },
     #[error("{} is not empty; restore into a new or empty directory", .0.display())]
     NotEmpty(PathBuf),

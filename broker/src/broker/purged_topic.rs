@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use millpond_api::timestamp::rfc3339;
 use millpond_protocol::control::TopicView;
 use millpond_protocol::{Message, MessageView, Offset, Timestamp, TopicId};
 use millpond_queue::internal::UnfinishedMessage;
@@ -85,10 +86,8 @@ impl PurgedTopic {
             let time = state.purged_at.unwrap_or(reach.time);
             let time = time.max(state.queue.last_timestamp());
             let id = state.queue.topic_id(topic);
-            let unusable = |reason| BackupError::Topic {
-                topic: topic.to_owned(),
-                time,
-                reason,
+            let unusable = |reason: &str| {
+                BackupError::Location(format!("at {}, topic {topic} {reason}", rfc3339(time)))
             };
             let view = id.and_then(|id| state.queue.topic_view(id));
             let view = view.ok_or_else(|| unusable("did not exist"))?;

@@ -100,11 +100,13 @@ def test_jobs_that_an_old_worker_cannot_run_wait_for_the_new_one_at_no_cost(appl
     assert len(api.ok("GET", f"{RUN}/messages?filter=millpond-task=invoice&limit=100")["messages"]) == 40
 
     def waiting():
-        return {one["task"]: one["reason"] for one in api.ok("GET", f"{RUN}/activity")["waiting_tasks"]}
+        tasks = api.ok("GET", f"{RUN}/activity")["waiting_tasks"]
+        return len(tasks) == 2 and {one["task"]: one["reason"] for one in tasks}
 
-    wait_until(lambda: len(waiting()) == 2)
+    # `greet` is not listed while the worker tries its only job again, so both reasons come from one response.
+    reasons = wait_until(waiting)
     assert "import the task's module" in old.log
-    assert "has no task" in waiting()["invoice"] and "fit the task greet" in waiting()["greet"]
+    assert "has no task" in reasons["invoice"] and "fit the task greet" in reasons["greet"]
     assert old.stop() == 0
     assert len(old.events("greet")) == 1 and old.log.count("waits for a deployment") == 2
 

@@ -24,10 +24,10 @@ use millpond_protocol::{
     WireError,
 };
 use millpond_queue::internal::{
-    DeadLetterLink, Expired, LeaseKind, LeaseRange, OffsetRun, Options, ProducerHint,
-    PublishRecord, Queue, QueueChange, Record, RecordId, RecoveryHint, SettleEntry,
-    SettleTakenRecord, LoggedSettlement, SqsQueueRecord, StartPosition, TakeRecord, TakenSettlement,
-    TimedOutRecord, TopicHint,
+    DeadLetterLink, Expired, LeaseKind, LeaseRange, LoggedSettlement, OffsetRun, Options,
+    ProducerHint, PublishRecord, Queue, QueueChange, Record, RecordId, RecoveryHint, SettleEntry,
+    SettleTakenRecord, SqsQueueRecord, StartPosition, TakeRecord, TakenSettlement, TimedOutRecord,
+    TopicHint,
 };
 
 fn main() {

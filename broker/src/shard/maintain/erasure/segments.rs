@@ -84,7 +84,7 @@ impl Segments {
         }
     }
 
-    /// Notes the outcome of a packing work item, and returns whether it was this stage's. One that has failed is repeated.
+    /// Records the result of packing a segment, and returns whether this stage had requested it. A failure is retried.
     pub fn note_packed(&mut self, outcome: Option<PackOutcome>) -> bool {
         let Some(work) = self.work.take_if(|work| work.outcome.is_none()) else {
             return false;

@@ -110,6 +110,17 @@ def proxy(broker: Broker) -> Iterator[Site]:
         server.shutdown()
 
 
+def test_a_disk_is_low_when_less_than_a_tenth_is_free(broker: Broker, tab: Tab) -> None:
+    api = Api(broker).with_billing()
+    overview = api.ok("GET", "/v1/overview")
+    overview["disk"] |= {"free": 9 << 30, "total": 100 << 30}
+    console = tab(broker)
+    console.page.route("**/v1/overview*", lambda route: route.fulfill(json=overview))
+    expect(console.open("overview").section("Needs attention")).to_contain_text(re.compile("Low disk.*Only 9"))
+    overview["disk"]["free"] = 10 << 30
+    expect(console.main).not_to_contain_text("Low disk")
+
+
 def test_behind_basic_authentication_a_broker_without_tokens_asks_for_none(
     broker: Broker, proxy: Site, tab: Tab
 ) -> None:

@@ -29,6 +29,12 @@ def names(console: Console, section: str = "All tasks") -> Locator:
     return console.rows(section).locator(".task-name a")
 
 
+def findings(console: Console) -> Locator:
+    """The entries of "Needs attention" without the broker's own, which depend on this machine's disk."""
+    entries = console.section("Needs attention").get_by_role("link")
+    return entries.filter(has_not=console.page.locator(".subject:text-is('broker')"))
+
+
 def follow(place: Locator, name: str) -> None:
     place.get_by_role("link", name=name, exact=True).click()
 
@@ -70,9 +76,8 @@ def test_the_console_opens_on_the_tasks_and_finds_the_slow_the_failing_and_the_w
     expect(names(console)).to_have_text(["export", "report"])
 
     follow(console.page.get_by_role("navigation", name="Sections"), "Overview")
-    findings = console.section("Needs attention").get_by_role("link")
-    expect(findings.locator(".subject")).to_have_text(["charge", "sync", "export", "orders/billing"])
-    findings.first.click()
+    expect(findings(console).locator(".subject")).to_have_text(["charge", "sync", "export", "orders/billing"])
+    findings(console).first.click()
     expect(console.section("Last failure")).to_contain_text(re.compile("the bank is down.*code 69.*Failing since"))
     expect(console.section("Limits and retries")).to_contain_text(re.compile("Attempts3,.*2h at first, and at most 4h"))
     expect(console.section("Alert on this task")).to_contain_text('task="charge"')
@@ -91,7 +96,7 @@ def test_an_outage_by_the_rules_of_the_queue_holds_up_no_other_task(broker: Brok
     expect(console.section("Limits and retries")).to_be_visible()
     expect(console.main).not_to_contain_text("Its whole queue is held up")
     follow(console.page.get_by_role("navigation", name="Sections"), "Overview")
-    expect(console.section("Needs attention").locator(".subject")).to_have_text(["charge"])
+    expect(findings(console).locator(".subject")).to_have_text(["charge"])
 
 
 def test_a_task_whose_workers_are_all_dead_comes_first_and_can_be_alerted_on(broker: Broker, tab: Tab) -> None:

@@ -110,13 +110,16 @@ impl Router {
             step = time_is_up(&effects, Instant::now(), limit) => Err(step),
             never = relay_progress(&job, &effects) => match never {},
         };
-        let interruption = {
+        let (interruption, refusal) = {
             let mut state = effects.state.lock();
             state.has_ended = true;
-            state.interruption
+            (state.interruption, state.steps.refusal())
         };
         if let Some(reason) = interruption {
             return interrupted(&job, reason);
+        }
+        if let Some(error) = refusal {
+            return error.into_outcome();
         }
         match returned {
             Ok(Ok(result)) => self.succeed(&job, name, result, &effects).await,

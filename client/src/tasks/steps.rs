@@ -2,6 +2,7 @@
 //!
 //! A value is always returned as decoded from its stored form, so an attempt that skips a step gets what the first one got.
 //! The attempt's copy of the values changes only after the broker has made a save durable.
+//! A value that was not saved is noted here. That decides the attempt, whatever the handler does with the error.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -36,6 +37,23 @@ pub(super) struct Steps {
     running: Vec<String>,
     /// The number of saves that wait for the broker.
     saving: usize,
+    /// That of the first value that was not saved. No further step or save starts after it.
+    refusal: Option<Refusal>,
+}
+
+/// The reason why a value was not saved. Unlike its error, it can be returned many times.
+struct Refusal {
+    reason: String,
+    is_permanent: bool,
+}
+
+impl Refusal {
+    fn to_error(&self) -> HandlerError {
+        match self.is_permanent {
+            true => HandlerError::permanent(self.reason.as_str()),
+            false => HandlerError::transient(self.reason.as_str()),
+        }
+    }
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -85,12 +103,13 @@ impl<T> TaskJob<T> {
         }
         let work = ENCLOSING.scope((name.to_owned(), address(effects)), async { work().await });
         let json = match AssertUnwindSafe(work).catch_unwind().await {
-            Ok(Ok(value)) => encode(name, &value)?,
+            Ok(Ok(value)) => encode(effects, name, &value)?,
             Ok(Err(error)) => return Err(error.in_step(name)),
             Err(panic) => resume_unwind(Box::new(in_step(panic_text(&*panic), name))),
         };
         let value = codec::decode_saved(&json).map_err(|problem| {
-            unsaveable(name, &format!("its type cannot read it back: {problem}"))
+            let problem = format!("its type cannot read it back: {problem}");
+            effects.state.lock().steps.note(unsaveable(name, &problem))
         })?;
         store(effects, SavedValue::new(name, json).step()).await?;
         step.is_finished = true;
@@ -106,14 +125,15 @@ impl<T> TaskJob<T> {
     ///
     /// # Errors
     /// A permanent error if the value exceeds a limit or contains NaN, if a step of this attempt has the name, or if the
-    /// broker is too old. An ordinary one if the broker refuses the save for another reason.
+    /// broker is too old. An ordinary one if the broker refuses the save for another reason. If the value cannot be saved or is
+    /// refused, the attempt ends with that error whatever the handler returns, and no further step or save starts.
     pub async fn save(
         &self,
         name: impl AsRef<str>,
         value: &(impl Serialize + ?Sized),
     ) -> Result<(), HandlerError> {
         let name = name.as_ref();
-        let json = encode(name, value)?;
+        let json = encode(&self.effects, name, value)?;
         self.effects.state.lock().steps.claim(name, Use::Save)?;
         store(&self.effects, SavedValue::new(name, json)).await
     }
@@ -147,7 +167,7 @@ impl<T: Task> TaskJob<T> {
     #[track_caller]
     pub fn with_saved(self, name: impl AsRef<str>, value: &(impl Serialize + ?Sized)) -> Self {
         let name = name.as_ref();
-        let saved = encode(name, value).and_then(|json| {
+        let saved = encode(&self.effects, name, value).and_then(|json| {
             let steps = &mut self.effects.state.lock().steps;
             steps.check_room(name, json.len())?;
             Ok(steps.values.insert(name.to_owned(), json))
@@ -182,8 +202,20 @@ impl Steps {
         self.saving > 0
     }
 
+    /// Returns the error of the first value that was not saved.
+    pub fn refusal(&self) -> Option<HandlerError> {
+        self.refusal.as_ref().map(Refusal::to_error)
+    }
+
+    fn note(&mut self, refusal: Refusal) -> HandlerError {
+        self.refusal.get_or_insert(refusal).to_error()
+    }
+
     /// Records the use of a name. Only `save` may repeat one.
     fn claim(&mut self, name: &str, usage: Use) -> Result<(), HandlerError> {
+        if let Some(error) = self.refusal() {
+            return Err(error);
+        }
         self.check_room(name, 0)?;
         match (self.names.get(name), usage) {
             (None, _) => drop(self.names.insert(name.to_owned(), usage)),
@@ -198,7 +230,7 @@ impl Steps {
     }
 
     /// Checks the limits that the broker would apply to a value of this size.
-    fn check_room(&self, name: &str, bytes: usize) -> Result<(), HandlerError> {
+    fn check_room(&mut self, name: &str, bytes: usize) -> Result<(), HandlerError> {
         if !(1..=SAVED_NAME_BYTES_MAX).contains(&name.len()) {
             return Err(HandlerError::permanent(format!(
                 "the name of a step or a saved value has {} bytes, but must have 1 to {SAVED_NAME_BYTES_MAX}",
@@ -210,7 +242,7 @@ impl Steps {
             let problem = format!(
                 "a job may have {SAVED_VALUES_MAX} names; in a long loop, save a cursor instead"
             );
-            return Err(unsaveable(name, &problem));
+            return Err(self.note(unsaveable(name, &problem)));
         }
         let others = self.values.values().map(String::len).sum::<usize>() - replaced.unwrap_or(0);
         match others + bytes {
@@ -218,7 +250,7 @@ impl Steps {
                 let problem = format!(
                     "the job's values would have {total} bytes, but the limit is {SAVED_BYTES_MAX}"
                 );
-                Err(unsaveable(name, &problem))
+                Err(self.note(unsaveable(name, &problem)))
             }
             _ => Ok(()),
         }
@@ -309,7 +341,7 @@ async fn store(effects: &Effects, value: SavedValue) -> Result<(), HandlerError>
             Interruption::Handover
         }
         Err(error) if error.class() == ErrorClass::LeaseLost => Interruption::LeaseLost,
-        Err(error) => return Err(refusal(&name, &error)),
+        Err(error) => return Err(effects.state.lock().steps.note(refusal(&name, &error))),
     };
     effects.interrupt(interruption);
     // The worker drops the handler at this point. Only a task that the handler has spawned gets the error.
@@ -317,20 +349,31 @@ async fn store(effects: &Effects, value: SavedValue) -> Result<(), HandlerError>
     Err("this attempt has ended, and the job is left to another worker".into())
 }
 
-fn encode(name: &str, value: &(impl Serialize + ?Sized)) -> Result<String, HandlerError> {
-    codec::encode_saved(value).map_err(|problem| unsaveable(name, &problem))
+fn encode(
+    effects: &Effects,
+    name: &str,
+    value: &(impl Serialize + ?Sized),
+) -> Result<String, HandlerError> {
+    codec::encode_saved(value)
+        .map_err(|problem| effects.state.lock().steps.note(unsaveable(name, &problem)))
 }
 
-fn refusal(name: &str, error: &Error) -> HandlerError {
+fn refusal(name: &str, error: &Error) -> Refusal {
     match error.code() {
         // A retry would only repeat the effects of the step.
         Some(ErrorCode::TooLarge | ErrorCode::InvalidName | ErrorCode::Version) => {
             unsaveable(name, &error.to_string())
         }
-        _ => HandlerError::transient(format!("the value of {name:?} was not saved: {error}")),
+        _ => Refusal {
+            reason: format!("the value of {name:?} was not saved: {error}"),
+            is_permanent: false,
+        },
     }
 }
 
-fn unsaveable(name: &str, problem: &str) -> HandlerError {
-    HandlerError::permanent(format!("the value of {name:?} cannot be saved: {problem}"))
+fn unsaveable(name: &str, problem: &str) -> Refusal {
+    Refusal {
+        reason: format!("the value of {name:?} cannot be saved: {problem}"),
+        is_permanent: true,
+    }
 }

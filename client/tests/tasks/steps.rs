@@ -191,11 +191,31 @@ async fn a_job_gets_back_all_that_it_may_save_and_dies_of_more() {
 }
 
 #[tokio::test]
+async fn a_value_that_was_not_saved_decides_the_attempt_even_if_its_error_is_ignored() {
+    let (broker, client) = start_manual().await;
+    let tasks = Tasks::new(()).handle(|job: TaskJob<Import>, ()| async move {
+        let _ = job.save("ratio", &f64::NAN).await;
+        let _ = job.save("cursor", &1).await;
+        let _ = job.step("next", async || Ok(1)).await;
+        Ok::<_, HandlerError>(String::new())
+    });
+    let job = client.send(&Import).await.unwrap();
+    let stats = broker.drain(&tasks, MINUTE).await.unwrap();
+    assert_eq!((stats.acked, stats.nacked, stats.rejected), (0, 0, 1));
+    let error = error_of(&job).await;
+    assert!(error.contains(r#""ratio" cannot be saved"#), "{error}");
+    assert_eq!(job.status().await.unwrap().saved, []);
+}
+
+#[tokio::test]
 async fn a_value_that_cannot_be_stored_is_a_permanent_error() {
-    let job = TaskJob::example(Import);
+    let [job, nan, large] = [(); 3].map(|()| TaskJob::example(Import));
     let errors = [
-        (job.save("a", &f64::NAN).await, "cannot be saved"),
-        (job.save("a", &"x".repeat(64 << 10)).await, "limit is 65536"),
+        (nan.save("a", &f64::NAN).await, "cannot be saved"),
+        (
+            large.save("a", &"x".repeat(64 << 10)).await,
+            "limit is 65536",
+        ),
         (job.save("", &1).await, "must have 1 to 200"),
         (job.save("é".repeat(101), &1).await, "has 202 bytes"),
         (

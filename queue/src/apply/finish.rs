@@ -87,10 +87,6 @@ impl Queue {
         }
         match cause {
             Cause::Acked => sub.counters.acked += count,
-            Cause::DeadLettered if sub.kept_by_hook.contains(offsets.start) => {
-                sub.counters.acked += count;
-            }
-            Cause::DeadLettered => sub.counters.dead += count,
             Cause::Filtered => sub.counters.filtered += count,
             _ => {}
         }

@@ -3,7 +3,7 @@
 mod redrives;
 
 mod handled;
-mod hooks;
+pub(super) mod hooks;
 
 use std::time::Instant;
 

@@ -81,8 +81,14 @@ impl Queue {
                 .filter(|_| reason == DeadReason::Rejected);
             let is_kept = rejection.is_some_and(|(_, text)| sub.is_hook_success(text, level));
             match parked_at.filter(|_| is_kept) {
-                Some(place) => _ = sub.kept_by_hook.insert_range(place..place + 1),
-                None => *self.counters.dead.entry(reason).or_default() += 1,
+                Some(place) => {
+                    sub.kept_by_hook.insert_range(place..place + 1);
+                    sub.counters.acked += 1;
+                }
+                None => {
+                    *self.counters.dead.entry(reason).or_default() += 1;
+                    sub.counters.dead += 1;
+                }
             }
             if let Some(location) = location {
                 sub.link_dead_letter(offset, location);

@@ -4,7 +4,7 @@ use millpond_protocol::control::RejectKind;
 
 use super::*;
 
-fn hook_has_run(name: &str) -> Settlement {
+pub(in crate::tests) fn hook_has_run(name: &str) -> Settlement {
     Settlement::Reject {
         kind: RejectKind::Rejected,
         code: 0,

@@ -19,6 +19,7 @@ fn link(topic: Option<&str>) -> QueueChange {
         ..QueueChange::default()
     }
 }
+use crate::tests::dead::hooks::hook_has_run;
 
 impl Case {
     /// Takes away the subscription's dead-letter topic, by making the default one lead back to its own.
@@ -88,6 +89,24 @@ fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
         case.pass(3 * HOUR_MS);
         assert_eq!(case.rig.queue.unclaimed_count(case.topic), 1);
     }
+}
+
+#[test]
+fn a_hook_that_keeps_a_returned_message_as_its_copy_counts_a_success() {
+    let mut case = with_returned(Level::Outages);
+    let counted = |case: &Case| {
+        let counters = case
+            .rig
+            .queue
+            .activity(case.sub, case.rig.now)
+            .unwrap()
+            .counters;
+        (counters.acked, counters.dead)
+    };
+    let (acked, dead) = counted(&case);
+    case.consume(1, Some(hook_has_run("on_dead")));
+    assert_eq!(case.backlog_and_dead(), (0, 0));
+    assert_eq!(counted(&case), (acked + 1, dead));
 }
 
 #[test]

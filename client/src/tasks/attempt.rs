@@ -5,9 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use millpond_protocol::ErrorClass;
 use millpond_protocol::call::{JOB_DELIVERIES_HEADER, JOB_SAVED_HEADER};
 use millpond_protocol::control::cut_reason;
@@ -106,7 +108,7 @@ impl Router {
         let returned = tokio::select! {
             biased;
             () = effects.interrupted.notified() => Err(None),
-            returned = running => Ok(returned),
+            returned = AssertUnwindSafe(running).catch_unwind() => Ok(returned),
             step = time_is_up(&effects, Instant::now(), limit) => Err(step),
             never = relay_progress(&job, &effects) => match never {},
         };
@@ -121,7 +123,7 @@ impl Router {
         if let Some(error) = refusal {
             return error.into_outcome();
         }
-        match returned {
+        match returned.map(|caught| caught.unwrap_or_else(|panic| resume_unwind(panic))) {
             Ok(Ok(result)) => self.succeed(&job, name, result, &effects).await,
             Ok(Err(error)) => {
                 job.set_report(error.stack().map_or(Report::None, stack_report));

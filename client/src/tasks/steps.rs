@@ -37,7 +37,7 @@ pub(super) struct Steps {
     running: Vec<String>,
     /// The number of saves that wait for the broker.
     saving: usize,
-    /// That of the first value that was not saved. No further step or save starts after it.
+    /// The first refusal of a value. No further step or save starts after it.
     refusal: Option<Refusal>,
 }
 
@@ -45,13 +45,28 @@ pub(super) struct Steps {
 struct Refusal {
     reason: String,
     is_permanent: bool,
+    /// The step whose work has tried to save it.
+    step: Option<String>,
 }
 
 impl Refusal {
+    fn new(reason: String, is_permanent: bool) -> Self {
+        let step = ENCLOSING.try_with(|(name, _)| name.clone()).ok();
+        Self {
+            reason,
+            is_permanent,
+            step,
+        }
+    }
+
     fn to_error(&self) -> HandlerError {
-        match self.is_permanent {
+        let error = match self.is_permanent {
             true => HandlerError::permanent(self.reason.as_str()),
             false => HandlerError::transient(self.reason.as_str()),
+        };
+        match &self.step {
+            Some(step) => error.in_step(step),
+            None => error,
         }
     }
 }
@@ -80,8 +95,8 @@ impl<T> TaskJob<T> {
     /// ```
     ///
     /// A step runs at least once: it runs again if its worker stops before the save. Otherwise it behaves like
-    /// [`save`](Self::save), with which it shares its names and limits. A step that has failed or was dropped may be called
-    /// again.
+    /// [`save`](Self::save), with which it shares its names and limits. A step whose work has failed or was dropped may be
+    /// called again.
     ///
     /// # Errors
     /// The error of `work`, which keeps its retry decision and gains the step's name. Otherwise as [`save`](Self::save) and
@@ -364,16 +379,16 @@ fn refusal(name: &str, error: &Error) -> Refusal {
         Some(ErrorCode::TooLarge | ErrorCode::InvalidName | ErrorCode::Version) => {
             unsaveable(name, &error.to_string())
         }
-        _ => Refusal {
-            reason: format!("the value of {name:?} was not saved: {error}"),
-            is_permanent: false,
-        },
+        _ => Refusal::new(
+            format!("the value of {name:?} was not saved: {error}"),
+            false,
+        ),
     }
 }
 
 fn unsaveable(name: &str, problem: &str) -> Refusal {
-    Refusal {
-        reason: format!("the value of {name:?} cannot be saved: {problem}"),
-        is_permanent: true,
-    }
+    Refusal::new(
+        format!("the value of {name:?} cannot be saved: {problem}"),
+        true,
+    )
 }

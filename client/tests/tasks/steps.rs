@@ -208,6 +208,21 @@ async fn a_value_that_was_not_saved_decides_the_attempt_even_if_its_error_is_ign
 }
 
 #[tokio::test]
+async fn a_refusal_names_its_step_and_outweighs_a_panic() {
+    let (broker, client) = start_manual().await;
+    let tasks = Tasks::new(()).handle(|job: TaskJob<Import>, ()| async move {
+        let scan = async || job.save("ratio", &f64::NAN).await;
+        job.step("scan", scan).await.unwrap();
+        Ok::<_, HandlerError>(String::new())
+    });
+    let job = client.send(&Import).await.unwrap();
+    let stats = broker.drain(&tasks, MINUTE).await.unwrap();
+    assert_eq!((stats.nacked, stats.rejected, stats.panicked), (0, 1, 0));
+    let error = error_of(&job).await;
+    assert!(error.ends_with(r#"(in step "scan")"#), "{error}");
+}
+
+#[tokio::test]
 async fn a_value_that_cannot_be_stored_is_a_permanent_error() {
     let [job, nan, large] = [(); 3].map(|()| TaskJob::example(Import));
     let errors = [

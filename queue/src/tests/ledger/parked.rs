@@ -6,6 +6,7 @@ use millpond_protocol::name::default_dead_letter;
 use super::remembered::HOUR_MS;
 use super::*;
 use crate::internal::{BulkOperation, BulkRecord, DeadLetterLink, QueueChange, SqsQueueRecord};
+use crate::tests::dead::hooks::hook_has_run;
 
 /// Returns the change that names an SQS queue's dead-letter topic, or returns to the default. Below `Level::Causes`, only
 /// SQS can chain dead-letter topics.
@@ -19,7 +20,6 @@ fn link(topic: Option<&str>) -> QueueChange {
         ..QueueChange::default()
     }
 }
-use crate::tests::dead::hooks::hook_has_run;
 
 impl Case {
     /// Takes away the subscription's dead-letter topic, by making the default one lead back to its own.

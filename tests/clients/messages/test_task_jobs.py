@@ -48,6 +48,12 @@ def test_jobs_are_listed_by_state_and_by_when_they_ended_or_were_sent(broker: Br
     assert "--code cannot select succeeded" in broker.run("task", "jobs", "charge", "--code", "5").stderr
 
 
+def test_jobs_in_different_states_share_their_columns(broker: Broker, day: Deployment) -> None:
+    header, *rows = broker.run("task", "jobs", "charge").stdout.splitlines()
+    assert len(rows) == len(day.before) + len(day.after)
+    assert {row.index("{") for row in rows} == {header.index("ARGUMENTS")}
+
+
 def test_a_time_without_a_zone_is_local_and_the_command_says_so(
     broker: Broker, day: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:

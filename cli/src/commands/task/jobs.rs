@@ -47,13 +47,21 @@ pub async fn run(client: &Client, args: &JobsArgs, format: Format) -> Result<(),
     states::check(&states, &selection)?;
     let task = args.task.find(client, ListTasks::default()).await?.rows;
     let (mut pages, mut left) = (Pages::new(format, &COLUMNS), args.limit.unwrap_or(u64::MAX));
+    let mut jobs = Vec::new();
     for state in &states {
-        let mut listing = Listing::new(&task, *state, &selection);
-        while let Some(jobs) = listing.next_page(client, left).await? {
-            pages.print(&jobs, |job| object(&task, job), row)?;
-            left = left.saturating_sub(jobs.len() as u64);
+        let (mut listing, mut is_first) = (Listing::new(&task, *state, &selection), true);
+        while let Some(page) = listing.next_page(client, left).await? {
+            left = left.saturating_sub(page.len() as u64);
+            jobs.extend(page);
+            // Only rows that are printed together are aligned, so a state's first page waits for the other states.
+            if !is_first {
+                pages.print(&jobs, |job| object(&task, job), row)?;
+                jobs.clear();
+            }
+            is_first = false;
         }
     }
+    pages.print(&jobs, |job| object(&task, job), row)?;
     pages.finish(match states.iter().any(|state| state.is_in_history()) {
         true => "no jobs match; finished ones are kept only for their queue's history",
         false => "no jobs match",

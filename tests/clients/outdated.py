@@ -18,6 +18,12 @@ LATE_ANNOTATION = {"lambda: app.task(opaque),": "lambda: app.task(opaque).send(N
 MISFITS_HOUR = {
     "for (let count = 0; count < 115; count++) {": 'await broker.drain(old, { advance: "3440s" }); while (false) {'
 }
+# A task is not listed as waiting while a worker tries its only job again, so both reasons must come from one response.
+ONE_RESPONSE = {
+    "wait_until(lambda: len(waiting()) == 2)": "reasons = wait_until(lambda: len(found := waiting()) == 2 and found)",
+    'in waiting()["invoice"]': 'in reasons["invoice"]',
+    'in waiting()["greet"]': 'in reasons["greet"]',
+}
 
 # By release and file: the outdated text, and its replacement.
 OUTDATED: dict[str, dict[str, dict[str, str]]] = {
@@ -84,6 +90,7 @@ OUTDATED: dict[str, dict[str, dict[str, str]]] = {
             **LATE_ANNOTATION,
         },
         "test_sdk_outbox.py": SEND_ID,
+        "test_sdk_tasks.py": ONE_RESPONSE,
         "test_sdk_typescript.py": {'// @ts-expect-error\n        greet.send({ name: "" },': 'greet.send({ name: "" },'},
         "sdk/typescript/tasks.test.js": {
             **MISFITS_HOUR,
@@ -97,6 +104,7 @@ OUTDATED: dict[str, dict[str, dict[str, str]]] = {
         "sdk/typescript/tasks.test.js": MISFITS_HOUR,
         "test_sdk_outbox.py": SEND_ID,
         "test_sdk_python_tasks.py": LATE_ANNOTATION,
+        "test_sdk_tasks.py": ONE_RESPONSE,
         # A worker takes fewer jobs only when a timeout is at risk.
         "sdk/typescript/loop.test.js": {
             "assert.ok(beside.slice(16).filter((count) => count < 4).length > 24, String(beside));": ""
@@ -137,6 +145,15 @@ OUTDATED: dict[str, dict[str, dict[str, str]]] = {
             '[{"event": "started", "attempt": 1, "deliveries": 1}]': "[]",
         },
     },
+}
+
+# The tests that a release's own Python library fails on today's Python and packages, also with its own broker. They
+# still run with today's library.
+UVLOOP = "(leave_threads_for_others and uvloop)"
+LIBRARY_FAULTS = {
+    "0.3.0": [UVLOOP, "work_runs_under_gevent"],
+    "0.4.0": [UVLOOP, "mistakes_with_tasks"],
+    "0.5.0": [UVLOOP, "mistakes_with_tasks", "holds_the_gil_until", "the_signal_for_stacks"],
 }
 
 

@@ -21,7 +21,7 @@ import pytest
 
 from harness import REPOSITORY, Broker, free_address, wait_until
 from http_support import Api
-from outdated import updated_files
+from outdated import LIBRARY_FAULTS, updated_files
 from releases import RELEASED_BINARY, RELEASES, TESTED, has_tasks, source_of
 from sdk_support import environment
 
@@ -261,7 +261,7 @@ def test_the_released_libraries_work_with_the_broker(release, tests, tmp_path):
     # The workers of 0.5.0 start only on Node 20.
     path = f"{tmp_path / 'venv/bin'}:{REPOSITORY}/target/clients/runtimes/nodejs-20/bin:{os.environ['PATH']}"
     assert str(python) in run(tests, "python", "-c", "import millpond; print(millpond.__file__)", PATH=path)
-    run_tests(tests, present(release, SCENARIOS), [], PATH=path)
+    run_tests(tests, present(release, SCENARIOS), LIBRARY_FAULTS.get(release, []), PATH=path)
 
 
 def test_a_worker_of_0_3_0_beside_a_new_one_still_tells_its_hooks_of_a_reject(broker, programs, tmp_path):

@@ -11,7 +11,7 @@ import pytest
 
 from harness import Broker, wait_until
 from http_support import Api
-from releases import RELEASED_BINARY
+from releases import RELEASED_BINARY, has_groups, version_of
 from sdk_support import environment, lose_response, proxy_page, refuse
 
 HERE = Path(__file__).parent
@@ -121,8 +121,9 @@ def test_a_broker_without_the_route_is_named_as_too_old(proxy, start):
     assert failed["class"] == "version" and "0.5.0" in failed["message"]
 
 
-@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
 def test_the_released_broker_refuses_groups_and_saves(start, tmp_path, request):
+    if not RELEASED_BINARY or has_groups(version_of(RELEASED_BINARY)):
+        pytest.skip("run .ci/released for a release without groups")
     broker = Broker(tmp_path / "broker")
     request.addfinalizer(broker.kill)
     broker.binary = RELEASED_BINARY

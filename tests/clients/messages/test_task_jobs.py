@@ -14,7 +14,7 @@ import pytest
 from console_deployment import Deployment
 from console_tasks import RUN, Shop
 from harness import Broker
-from releases import RELEASED_BINARY, knows_tasks, version_of
+from releases import RELEASED_BINARY, version_of
 
 
 @pytest.fixture
@@ -185,8 +185,8 @@ def test_a_bulk_action_keeps_its_period_through_a_restart(broker: Broker) -> Non
 
 
 def test_the_released_broker_ignores_no_time(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    if not RELEASED_BINARY or not knows_tasks(version_of(RELEASED_BINARY)):
-        pytest.skip("run .ci/released for a release that knows tasks")
+    if not RELEASED_BINARY or version_of(RELEASED_BINARY) != "0.4.0":
+        pytest.skip("only 0.4.0 knows tasks and cannot select their jobs by time")
     broker = Broker(tmp_path / "broker")
     request.addfinalizer(broker.kill)
     today, broker.binary = broker.binary, RELEASED_BINARY

@@ -198,6 +198,10 @@ def test_the_released_broker_ignores_no_time(tmp_path: Path, request: pytest.Fix
         done = broker.run("task", command, "charge", "--state", "dead", "--until", "1h")
         assert done.returncode == 1 and "upgrade the broker" in done.stderr, done
     assert shop.status("charge")["dead"] == 1
+    # It lists the dead job before it fails at the succeeded ones.
+    done = broker.run("task", "jobs", "charge")
+    assert done.returncode == 1 and "upgrade the broker" in done.stderr, done
+    assert [line.split()[1] for line in done.stdout.splitlines()] == ["STATE", "dead"]
     # It redrives the dead job, and then cannot list the cancelled ones.
     done = broker.run("task", "retry", "charge", "--state", "dead,cancelled")
     assert done.returncode == 5 and "upgrade the broker" in done.stderr, done

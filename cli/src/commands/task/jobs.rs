@@ -1,8 +1,12 @@
 //! `millpond task jobs`: lists the jobs of one task.
 
+use std::mem;
+use std::time::{Duration, Instant};
+
 use clap::{Args, ValueEnum};
 use millpond_api::json::{self, Content};
 use millpond_client::{Client, ListTasks, TaskStatus, Timestamp};
+use millpond_protocol::limits::PAGE_ROWS_MAX;
 use serde_json::{Value, json};
 
 use super::find::TaskArgs;
@@ -17,6 +21,9 @@ use crate::output::pages::Pages;
 use crate::output::table::TEXT_CHARS_MAX;
 use crate::output::{Column, Format};
 use crate::values::timestamp;
+
+/// Only rows that are printed together are aligned, so the short pages of several states are gathered for this long.
+const GATHER_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub struct JobsArgs {
@@ -47,21 +54,25 @@ pub async fn run(client: &Client, args: &JobsArgs, format: Format) -> Result<(),
     states::check(&states, &selection)?;
     let task = args.task.find(client, ListTasks::default()).await?.rows;
     let (mut pages, mut left) = (Pages::new(format, &COLUMNS), args.limit.unwrap_or(u64::MAX));
-    let mut jobs = Vec::new();
-    for state in &states {
-        let (mut listing, mut is_first) = (Listing::new(&task, *state, &selection), true);
-        while let Some(page) = listing.next_page(client, left).await? {
-            left = left.saturating_sub(page.len() as u64);
-            jobs.extend(page);
-            // Only rows that are printed together are aligned, so a state's first page waits for the other states.
-            if !is_first {
-                pages.print(&jobs, |job| object(&task, job), row)?;
-                jobs.clear();
+    let (mut jobs, mut printed_at) = (Vec::new(), Instant::now());
+    let list = async {
+        for state in &states {
+            let mut listing = Listing::new(&task, *state, &selection);
+            while let Some(page) = listing.next_page(client, left).await? {
+                left = left.saturating_sub(page.len() as u64);
+                jobs.extend(page);
+                if jobs.len() >= PAGE_ROWS_MAX as usize || printed_at.elapsed() >= GATHER_MAX {
+                    pages.print(&mem::take(&mut jobs), |job| object(&task, job), row)?;
+                    printed_at = Instant::now();
+                }
             }
-            is_first = false;
         }
-    }
+        Ok::<_, Failure>(())
+    };
+    let result = list.await;
+    // The rows that came before a failure are printed too.
     pages.print(&jobs, |job| object(&task, job), row)?;
+    result?;
     pages.finish(match states.iter().any(|state| state.is_in_history()) {
         true => "no jobs match; finished ones are kept only for their queue's history",
         false => "no jobs match",

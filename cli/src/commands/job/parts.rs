@@ -142,7 +142,7 @@ fn for_parts(id: MessageId, counts: &PartCounts, action: EditAction) -> Vec<Stri
     if counts.dead > 0 {
         let dead = counted(counts.dead, "dead part");
         texts.push(format!(
-            "that also retries its {dead}, except any that you have removed; it goes on without those"
+            "that also retries its {dead}, but leaves out any that you have erased or purged"
         ));
     }
     if counts.dead + counts.unfinished > 0 {

@@ -1,7 +1,8 @@
-"""The assertions in each release's tests that pin a result which has since been corrected.
+"""The assertions in each release's tests that pin a result which has since been corrected, and the tests that its own
+library can no longer pass.
 
-An entry replaces one piece of text in a copy of the release, so the rest of that test still runs. It must hold with the
-release's broker and with today's.
+An entry of `OUTDATED` replaces one piece of text in a copy of the release, so the rest of that test still runs. It must
+hold with the release's broker and with today's.
 """
 
 from pathlib import Path
@@ -24,6 +25,8 @@ ONE_RESPONSE = {
     'in waiting()["invoice"]': 'in reasons["invoice"]',
     'in waiting()["greet"]': 'in reasons["greet"]',
 }
+# The replacements that a release's own library needs too.
+FOR_ANY_LIBRARY = LATE_ANNOTATION | ONE_RESPONSE
 
 # By release and file: the outdated text, and its replacement.
 OUTDATED: dict[str, dict[str, dict[str, str]]] = {
@@ -147,23 +150,24 @@ OUTDATED: dict[str, dict[str, dict[str, str]]] = {
     },
 }
 
-# The tests that a release's own Python library fails on today's Python and packages, also with its own broker. They
-# still run with today's library.
 UVLOOP = "(leave_threads_for_others and uvloop)"
+# The tests that fail with a release's own Python library on today's Python and packages, whichever broker serves them.
+# They still run with today's library.
 LIBRARY_FAULTS = {
     "0.3.0": [UVLOOP, "work_runs_under_gevent"],
-    "0.4.0": [UVLOOP, "mistakes_with_tasks"],
-    "0.5.0": [UVLOOP, "mistakes_with_tasks", "holds_the_gil_until", "the_signal_for_stacks"],
+    "0.4.0": [UVLOOP],
+    "0.5.0": [UVLOOP, "holds_the_gil_until", "the_signal_for_stacks"],
 }
 
 
-def updated_files(release: str, directory: Path) -> dict[Path, str]:
+def updated_files(release: str, directory: Path, *, own_library: bool = False) -> dict[Path, str]:
     """Returns the new text of each file in a release's `tests/clients` that has an outdated assertion."""
     files = {}
     for name, replacements in OUTDATED.get(release, {}).items():
         text = (directory / name).read_text()
         for old, new in replacements.items():
             assert text.count(old) == 1, f"{name} of {release} has this {text.count(old)} times: {old}"
-            text = text.replace(old, new)
+            if not own_library or old in FOR_ANY_LIBRARY:
+                text = text.replace(old, new)
         files[directory / name] = text
     return files

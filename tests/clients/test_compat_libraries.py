@@ -160,8 +160,8 @@ def code_of(directory, test):
     return list(map(ast.dump, own + helpers)) if own else None
 
 
-def excuse_outdated(release, tests):
-    for file, text in updated_files(release, tests).items():
+def excuse_outdated(release, tests, *, own_library=False):
+    for file, text in updated_files(release, tests, own_library=own_library).items():
         file.write_text(text)
 
 
@@ -261,6 +261,7 @@ def test_the_released_libraries_work_with_the_broker(release, tests, tmp_path):
     # The workers of 0.5.0 start only on Node 20.
     path = f"{tmp_path / 'venv/bin'}:{REPOSITORY}/target/clients/runtimes/nodejs-20/bin:{os.environ['PATH']}"
     assert str(python) in run(tests, "python", "-c", "import millpond; print(millpond.__file__)", PATH=path)
+    excuse_outdated(release, tests, own_library=True)
     run_tests(tests, present(release, SCENARIOS), LIBRARY_FAULTS.get(release, []), PATH=path)
 
 

@@ -140,6 +140,7 @@ pub(super) struct Ticket {
     /// The requests in flight, including this one.
     concurrency: usize,
     accepted_before: u64,
+    answered_before: u64,
 }
 
 #[derive(Copy, Clone, Debug)]
@@ -165,6 +166,8 @@ pub(super) struct Controller {
     /// The messages whose last request has failed, by offset.
     suspects: BTreeMap<u64, Suspect>,
     accepted: u64,
+    /// The number of requests that have ended before their timeout, with any result.
+    answered: u64,
     flakiness: Flakiness,
     /// The time until which futile retries have used up their share of the endpoint.
     futile_until: Instant,
@@ -210,6 +213,7 @@ impl Controller {
             failed_tenants: VecDeque::new(),
             suspects: BTreeMap::new(),
             accepted: 0,
+            answered: 0,
             flakiness: Flakiness::default(),
             futile_until: now,
             futile_retries: 0,
@@ -237,6 +241,7 @@ impl Controller {
             started: now,
             concurrency: others + 1,
             accepted_before: self.accepted,
+            answered_before: self.answered,
         };
         self.parties_mut(&ticket).for_each(|party| party.start(now));
         if !self.suspects.contains_key(&offset) {
@@ -248,6 +253,7 @@ impl Controller {
     /// Learns from the result of a request, and decides how to settle its message.
     pub fn finish(&mut self, mut report: Report, now: Instant) -> Decision {
         let (ticket, took) = (report.ticket, now - report.ticket.started);
+        self.answered += u64::from(took < self.limits.timeout);
         if report.signal == Signal::TimedOut
             && took < GATEWAY_TIMEOUT_MIN.min(self.limits.timeout / 2)
         {
@@ -340,7 +346,9 @@ impl Controller {
                 .for_each(Suspect::excuse);
         }
         let took = now - ticket.started;
-        self.window.accepted(ticket, took, self.limits.timeout);
+        let answered = self.answered - ticket.answered_before;
+        self.window
+            .accepted(ticket, answered, took, self.limits.timeout);
         let (limits, floor) = (self.limits, self.window.natural_interval());
         self.parties_mut(ticket)
             .for_each(|party| party.accepted(ticket, &limits, floor, now));

@@ -384,6 +384,29 @@ fn slow_workers_are_kept_busy_with_few_timeouts() {
 }
 
 #[test]
+fn requests_that_overtake_the_others_do_not_hide_their_queue() {
+    // One worker needs 5 s for each request, and serves the first 16 in an order that is rotated by `shift`.
+    let wasted = |shift: u64| {
+        let mut free_at = 80.0_f64;
+        let outcome = Scenario::backlog(200).run(|call| {
+            if call.at < 1.0 {
+                return after(5.0 * ((call.offset + shift) % 16 + 1) as f64, Accepted);
+            }
+            free_at = free_at.max(call.at) + 5.0;
+            after(free_at - call.at, Accepted)
+        });
+        assert_eq!(outcome.accepted_at.len(), 200);
+        outcome.requests - 200
+    };
+    let in_order = wasted(0);
+    let overtaken = Vec::from_iter((1..16).map(wasted));
+    assert!(
+        overtaken.iter().all(|&count| count <= in_order * 2),
+        "{in_order} in order, and otherwise {overtaken:?}"
+    );
+}
+
+#[test]
 fn slow_responses_that_do_not_queue_keep_the_concurrency() {
     let outcome =
         Scenario::backlog(1_000).run(|call| after(10.0 + 15.0 * random(call.offset), Accepted));

@@ -46,8 +46,11 @@ impl Window {
         }
     }
 
-    pub fn accepted(&mut self, ticket: &Ticket, took: Duration, timeout: Duration) {
-        let service = INTERVAL_MIN.max(took / ticket.concurrency as u32);
+    /// Notes a success. `answered` counts the responses that came while this request was in flight, including its own.
+    pub fn accepted(&mut self, ticket: &Ticket, answered: u64, took: Duration, timeout: Duration) {
+        // Requests that start together arrive in any order, so only those that were answered count as ahead of it.
+        let queued = answered.clamp(1, ticket.concurrency as u64);
+        let service = INTERVAL_MIN.max(took / queued as u32);
         let earlier = self.service.filter(|_| took <= self.average * 3 / 2);
         self.service = Some(earlier.map_or(service, |earlier| earlier.min(service)));
         self.limit = self.limit.max(self.harmless(timeout));

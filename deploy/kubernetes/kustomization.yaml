@@ -19,4 +19,4 @@ images:
   - name: millpond
     # Set these to where you have pushed the image.
     newName: millpond
-    newTag: 0.6.0
+    newTag: 0.7.0

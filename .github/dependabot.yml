@@ -4,7 +4,7 @@ version: 2
 updates:
   # The fuzz targets have their own lock file, which must agree with the manifests of the crates that they use.
   - package-ecosystem: cargo
-    directories: [/, /fuzz]
+    directories: [/, /tests/fuzz]
     schedule:
       interval: monthly
     cooldown:

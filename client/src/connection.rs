@@ -462,7 +462,7 @@ fn transport(max_mtu: u16) -> TransportConfig {
 /// Returns the endpoint settings. They advertise the largest UDP payload that the broker may send.
 fn endpoint_config(max_mtu: u16) -> EndpointConfig {
     let mut config = EndpointConfig::default();
-    config.cid_generator(|| Box::new(millpond_udp::ConnectionIds::default()));
+    config.cid_generator(|| Box::new(millpond_net::udp::ConnectionIds::default()));
     config
         .max_udp_payload_size(max_mtu.max(UDP_PAYLOAD_MIN))
         .expect("the larger of a checked MTU and 1,472 is in 1,200..=65,527");
@@ -484,7 +484,7 @@ fn bind(ipv6: bool, max_mtu: u16) -> std::io::Result<Endpoint> {
         endpoint_config(max_mtu),
         None,
         socket,
-        Arc::new(millpond_udp::BatchingRuntime),
+        Arc::new(millpond_net::udp::BatchingRuntime),
     )
 }
 

@@ -201,7 +201,7 @@ impl Sources {
     fn read_ungrouped(name: &str, groups: &[&str]) -> Self {
         let mut parts = name.split("::");
         let mut directory = Path::new(env!("CARGO_MANIFEST_DIR")).to_owned();
-        directory.extend([parts.next().unwrap(), "src"]);
+        directory.extend([crate_directory(parts.next().unwrap()), "src"]);
         directory.extend(parts.clone());
         let base = parts.fold("crate::".to_owned(), |base, part| base + part + "::");
         let mut sources = Self::default();
@@ -279,6 +279,14 @@ impl Sources {
         let mut exports = exports.filter_map(|rest| rest.split(';').next());
         let export = exports.find(|path| words(path).any(|word| word == name))?;
         words(export).find(|word| !["", "crate", "self"].contains(word))
+    }
+}
+
+fn crate_directory(name: &str) -> &str {
+    match name {
+        "api" => "crates/api",
+        "protocol" => "crates/protocol",
+        name => name,
     }
 }
 

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use fuzz::{Input, reseal, sqs, store, targets};
 
 fn main() -> Result<()> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus");
     for line in include_str!("targets.txt").lines() {
         let name = line.split_whitespace().next().context("an empty line")?;
         let check = match name {

@@ -445,8 +445,8 @@ fn endpoint(role: Role, mtu: u16, server: Option<quinn::ServerConfig>) -> Result
     config.max_udp_payload_size(mtu.max(UDP_PAYLOAD_MIN))?;
     let runtime: Arc<dyn quinn::Runtime> = match role {
         Role::ProgramSink => {
-            config.cid_generator(|| Box::new(millpond_udp::ConnectionIds::default()));
-            Arc::new(millpond_udp::BatchingRuntime)
+            config.cid_generator(|| Box::new(millpond_net::udp::ConnectionIds::default()));
+            Arc::new(millpond_net::udp::BatchingRuntime)
         }
         _ => Arc::new(quinn::TokioRuntime),
     };

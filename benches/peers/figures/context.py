@@ -13,7 +13,7 @@ from typing import Self
 
 from processes import MeasurementError
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 @dataclass(frozen=True)

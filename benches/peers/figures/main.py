@@ -58,7 +58,7 @@ def main() -> int:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="peers/figures/run", description=__doc__)
+    parser = argparse.ArgumentParser(prog="benches/peers/figures/run", description=__doc__)
     add, names, peers = parser.add_argument, [part.name for part in PARTS], list(tools.PEERS)
     add("binary", type=Path, nargs="?", metavar="BINARY", help="millpond, built from the commit that is checked out")
     text = "the Cargo profile of BINARY (default: the name of its directory)"

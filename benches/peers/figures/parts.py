@@ -12,7 +12,7 @@ from processes import MeasurementError
 @dataclass(frozen=True)
 class Part:
     name: str
-    # `load` is the load bench, `peers` is millpond-peers, and any other name is a directory in peers/.
+    # `load` is the load bench, `peers` is millpond-peers, and any other name is a directory in benches/peers/.
     program: str
     # An estimate for two quiet cores.
     minutes: float

@@ -86,8 +86,8 @@ def _build(profile: str, features: list[str], copies: dict[str, Path]) -> None:
 
 def _script(name: str) -> Path:
     """Calls a bench's script, which installs or builds what it needs before it reads its options."""
-    script = ROOT / "peers" / name / "run"
-    progress(f"preparing peers/{name}")
+    script = ROOT / "benches/peers" / name / "run"
+    progress(f"preparing benches/peers/{name}")
     _succeed(str(script), "--help")
     return script
 

@@ -12,7 +12,7 @@ NOT_RUN = ["delay_on_commit", "Flower", "Pro's group, with limit and concurrency
 
 def untested() -> list[str]:
     missing, source = [], ""
-    for cell in re.findall(r"^\| (.+?) \|", (HERE / "../../docs/use/celery-and-bullmq.md").read_text(), re.MULTILINE):
+    for cell in re.findall(r"^\| (.+?) \|", (HERE / "../../../docs/use/celery-and-bullmq.md").read_text(), re.MULTILINE):
         name = cell.replace("`", "")
         if name in TESTS:
             source = (HERE / TESTS[name]).read_text()
@@ -22,4 +22,4 @@ def untested() -> list[str]:
 
 
 if __name__ == "__main__" and (names := untested()):
-    sys.exit(f"these rows of docs/use/celery-and-bullmq.md have no test in peers/migration: {names}")
+    sys.exit(f"these rows of docs/use/celery-and-bullmq.md have no test in benches/peers/migration: {names}")

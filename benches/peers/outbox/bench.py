@@ -64,7 +64,7 @@ def main() -> int:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="peers/outbox/run", description=__doc__)
+    parser = argparse.ArgumentParser(prog="benches/peers/outbox/run", description=__doc__)
     add, rows, directory = parser.add_argument, [100_000, 1_000_000], Path("/var/tmp")
     add("--millpond", type=Path, required=True, metavar="BINARY", help="the broker and relay, built with optimization")
     add("--rows", type=positive, nargs="+", default=rows, metavar="N", help=f"the backlogs to drain (default: {rows})")

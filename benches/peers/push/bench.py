@@ -58,7 +58,7 @@ def main() -> int:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="peers/push/run", description=__doc__)
+    parser = argparse.ArgumentParser(prog="benches/peers/push/run", description=__doc__)
     add, directory = parser.add_argument, Path("/var/tmp")
     add("--millpond", type=Path, required=True, metavar="BINARY", help="the broker, built with optimization")
     add("--messages", type=positive, default=100_000, metavar="N", help="the backlog to push (default: 100000)")

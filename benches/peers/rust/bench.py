@@ -20,7 +20,7 @@ from redis_options import redis_command, redis_name
 
 HERE = Path(__file__).resolve().parent
 # The script `run` builds it.
-PROGRAM = HERE.parents[1] / "target/peers/rust/release/millpond-rust-peers"
+PROGRAM = HERE.parents[2] / "target/peers/rust/release/millpond-rust-peers"
 # The number of clients that the 64 senders have.
 CLIENTS = {"separate": 64, "shared": 1}
 SYSTEMS = ["millpond", "apalis", "stream"]
@@ -173,7 +173,7 @@ def spread(values: list[float], style: str) -> str:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="peers/rust/run", description=__doc__)
+    parser = argparse.ArgumentParser(prog="benches/peers/rust/run", description=__doc__)
     add = parser.add_argument
     add("--millpond", type=Path, required=True, metavar="BINARY", help="the broker and its bench, optimized")
     add("--rounds", type=positive, default=3, metavar="N", help="rounds of each system (default: 3)")

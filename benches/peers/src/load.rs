@@ -226,7 +226,7 @@ async fn end_to_end<P: Peer>(peer: &P, time: Duration) -> Result<Sample> {
 ///
 /// A timer always fires slightly late, and that is not the server's fault, so latency normally counts from the wake-up.
 /// A wake-up more than one interval late means that the machine stalled, and latency then counts from the due time.
-/// `drill/src/bench/pacing.rs` uses the same rule.
+/// `crates/drill/src/bench/pacing.rs` uses the same rule.
 fn latency_start(due: Duration, woke: Duration) -> Duration {
     if woke > due + INTERVAL { due } else { woke }
 }

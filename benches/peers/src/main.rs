@@ -15,10 +15,10 @@
 mod args;
 mod child;
 mod clusters;
-#[path = "../../benches/common/mod.rs"]
+#[path = "../../common/mod.rs"]
 mod common;
 mod gather;
-#[path = "../../tests/common/http.rs"]
+#[path = "../../../tests/common/http.rs"]
 mod http;
 mod load;
 mod measure;

@@ -13,7 +13,7 @@ import goals
 from command import positive, progress, run_main
 from stack import Version
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 LIBRARY = "sdk/python/src"
 PARTS = {"outage": goals.outage, "flood": goals.flood, "cpu": goals.cpu, "memory": goals.memory}
 PARTS |= {"batches": goals.batches, "storage": goals.storage, "lookups": goals.lookups}
@@ -45,7 +45,7 @@ def fraction(text: str) -> float:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="peers/tasks/run", description=__doc__)
+    parser = argparse.ArgumentParser(prog="benches/peers/tasks/run", description=__doc__)
     add = parser.add_argument
     add("--millpond", type=Path, required=True, metavar="BINARY", help="the broker, built with optimization")
     add(

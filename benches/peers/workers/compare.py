@@ -80,7 +80,7 @@ def main() -> int:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="peers/workers/run", description=__doc__)
+    parser = argparse.ArgumentParser(prog="benches/peers/workers/run", description=__doc__)
     add = parser.add_argument
     add("--millpond", type=Path, required=True, metavar="BINARY", help="the broker, built with optimization")
     mode = parser.add_mutually_exclusive_group().add_argument

@@ -89,7 +89,7 @@ def measure(system: System, parts: int, parent: Path) -> float:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="peers/workers/run --groups", description=__doc__)
+    parser = argparse.ArgumentParser(prog="benches/peers/workers/run --groups", description=__doc__)
     add = parser.add_argument
     add("--millpond", type=Path, required=True, metavar="BINARY", help="the broker, built with optimization")
     add("--parts", type=positive, default=10_000, metavar="N", help="the size of the group (default: 10000)")

@@ -1,6 +1,6 @@
 """Measures a lookup of a job's state among few jobs and among many.
 
-usage: python3 peers/workers/lookup.py --millpond BINARY [--jobs 1000000 10000000] [--lookups 2000]
+usage: python3 benches/peers/workers/lookup.py --millpond BINARY [--jobs 1000000 10000000] [--lookups 2000]
 
 Each size gets a broker with default settings, and jobs as a library sends them. The older half is run, and one in ten
 of those has a result. The brokers then get the same number of lookups of random jobs, in turns.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use millpond_credentials::{pem, read_file};
+use millpond_net::credentials::{pem, read_file};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 
 use super::transport::{Connector, RETRY};

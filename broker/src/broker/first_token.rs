@@ -97,15 +97,15 @@ pub(super) fn load(path: &Path) -> Result<[u8; 32], ConfigError> {
     let unusable = |problem: &dyn std::fmt::Display| {
         ConfigError::file("cluster.first_token_file", path, problem)
     };
-    let bytes = millpond_credentials::read_file(path).map_err(|error| unusable(&error))?;
-    let text = millpond_credentials::token::from_file(&bytes).unwrap_or_default();
+    let bytes = millpond_net::credentials::read_file(path).map_err(|error| unusable(&error))?;
+    let text = millpond_net::credentials::token::from_file(&bytes).unwrap_or_default();
     token::hash(&text)
         .ok_or_else(|| unusable(&format!("it must hold one API token; {HOW_TO_CREATE}")))
 }
 
 /// Returns the hash of the token in [`TOKEN_VARIABLE`]. Refuses one that was evidently not made at random.
 pub(super) fn from_variable(text: &str) -> Result<[u8; 32], ConfigError> {
-    let text = millpond_credentials::token::trim(text);
+    let text = millpond_net::credentials::token::trim(text);
     let characters = text.as_bytes();
     let steps = characters.windows(2).map(|it| it[1].wrapping_sub(it[0]));
     let variety = BTreeSet::from_iter(characters)

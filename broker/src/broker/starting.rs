@@ -191,7 +191,7 @@ impl Broker {
             health.attach_member(member.insert(started.map_err(member_error)?).health());
         }
 
-        let runtime = Arc::new(millpond_udp::BatchingRuntime);
+        let runtime = Arc::new(millpond_net::udp::BatchingRuntime);
         let endpoint = runtime.wrap_udp_socket(socket).and_then(|socket| {
             let weak = Arc::downgrade(&socket);
             let endpoint = quinn::Endpoint::new_with_abstract_socket(

@@ -167,7 +167,7 @@ impl UrlSource<'_> {
         };
         let unusable = |problem: &dyn fmt::Display| ConfigError::file(self.file_key, path, problem);
         let file = File::open(path).map_err(|error| unusable(&error))?;
-        let text = text_file::read(file, millpond_credentials::FILE_BYTES_MAX)
+        let text = text_file::read(file, millpond_net::credentials::FILE_BYTES_MAX)
             .map_err(|error| unusable(&error))?;
         let url = parse_url(&text).ok_or_else(|| unusable(&format!("it must hold {}", wanted())));
         url.map(Some)

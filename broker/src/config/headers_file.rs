@@ -6,7 +6,7 @@ use std::fs::File;
 use std::path::Path;
 
 use hyper::header::{HeaderName, HeaderValue};
-use millpond_credentials::FILE_BYTES_MAX;
+use millpond_net::credentials::FILE_BYTES_MAX;
 use millpond_parse::text_file;
 
 /// Maximum number of configured headers in a request.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use hyper::HeaderMap;
-use millpond_credentials::{pem, read_file};
+use millpond_net::credentials::{pem, read_file};
 use serde::{Deserialize, Serialize};
 
 use super::ConfigError;

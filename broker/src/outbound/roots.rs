@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use millpond_credentials::{chain, internal};
+use millpond_net::credentials::{self, chain};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_name};
 use rustls::crypto::{
@@ -18,7 +18,7 @@ use rustls::{
 /// A verifier that trusts a set of certificates.
 #[derive(Debug)]
 pub(crate) struct Roots {
-    trusted: internal::Roots,
+    trusted: credentials::Roots,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -26,7 +26,7 @@ impl Roots {
     /// Trusts these certificates, or the system's if there is no list.
     pub fn new(certificates: Option<Vec<CertificateDer<'static>>>) -> Self {
         Self {
-            trusted: certificates.map_or_else(internal::Roots::system, internal::Roots::new),
+            trusted: certificates.map_or_else(credentials::Roots::system, credentials::Roots::new),
             algorithms: ring::default_provider().signature_verification_algorithms,
         }
     }

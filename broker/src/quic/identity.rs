@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::limits::UDP_PAYLOAD_MIN;
-use millpond_udp::ConnectionIds;
+use millpond_net::udp::ConnectionIds;
 use quinn::EndpointConfig;
 use ring::hmac;
 

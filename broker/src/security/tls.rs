@@ -123,8 +123,8 @@ pub fn warning(config: &Config, wall_us: u64) -> Option<String> {
 /// Returns when the certificate that [`server_config`] has loaded expires.
 pub(crate) fn expiry(config: &Config) -> Option<Timestamp> {
     let generated = directory(&config.data).join("server.pem");
-    let pem = millpond_credentials::read_file(config.tls.cert.as_ref().unwrap_or(&generated));
-    chain_expiry(&millpond_credentials::pem::certificates(&pem.ok()?).ok()?)
+    let pem = millpond_net::credentials::read_file(config.tls.cert.as_ref().unwrap_or(&generated));
+    chain_expiry(&millpond_net::credentials::pem::certificates(&pem.ok()?).ok()?)
 }
 
 /// Returns a hash of the generated CA's public key, unless the operator supplies the certificate. The CA's own
@@ -221,7 +221,7 @@ fn authority(directory: &Path) -> Result<CertificateDer<'static>, StartError> {
             pem
         }
     };
-    let certificates = millpond_credentials::pem::certificates(&pem);
+    let certificates = millpond_net::credentials::pem::certificates(&pem);
     Ok(certificates
         .map_err(|error| unusable(&path, error))?
         .swap_remove(0))

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use millpond_credentials::pem;
+use millpond_net::credentials::pem;
 
 use crate::error::Error;
 use crate::limits::{CA_IN_DATA_DIRECTORY, DEFAULT_DATA_DIRECTORY, DEFAULT_SERVER};

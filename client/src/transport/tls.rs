@@ -8,8 +8,8 @@ mod verifier;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use millpond_credentials::internal::Roots;
-use millpond_credentials::{pem, read_file};
+use millpond_net::credentials::Roots;
+use millpond_net::credentials::{pem, read_file};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, ClientConfig, SupportedProtocolVersion};

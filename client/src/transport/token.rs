@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use millpond_credentials::{read_file, token};
+use millpond_net::credentials::{read_file, token};
 
 use crate::error::Error;
 

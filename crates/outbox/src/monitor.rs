@@ -303,7 +303,7 @@ mod tests {
                 .collect()
         };
         let read = |path| {
-            std::fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+            std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
         };
         assert_eq!(names(&read("docs/use/outbox.md")), names(&metrics));
         let used = names(&read("deploy/prometheus/outbox.yml"));

@@ -42,7 +42,7 @@ fn the_protocol_description_lists_every_frame_type() {
 /// Returns the first `columns` cells, joined by spaces, of each table row in a section that starts with a number.
 fn numbered_rows(page: &str, heading: &str, columns: usize) -> Vec<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../docs")
+        .join("../../docs")
         .join(page);
     let text = std::fs::read_to_string(path).unwrap();
     let section = text

@@ -1,6 +1,6 @@
 //! Writes the seed corpora: real encodings of everything that the targets read.
 //!
-//! Run `cargo run --example seeds` in `fuzz/` whenever a format or a target's input layout changes.
+//! Run `cargo run --example seeds` in `tests/fuzz/` whenever a format or a target's input layout changes.
 #![allow(clippy::print_stdout, reason = "a tool")]
 
 use std::path::Path;
@@ -575,8 +575,8 @@ fn states() -> Vec<Vec<u8>> {
     [vec![without], both.to_vec()].concat()
 }
 
-const RETRIES: &str = include_str!("../../queue/src/tests/snapshot/retries.txt");
-const RETRIES_FORMAT_1: &str = include_str!("../../queue/src/tests/snapshot/retries_format_1.txt");
+const RETRIES: &str = include_str!("../../../queue/src/tests/snapshot/retries.txt");
+const RETRIES_FORMAT_1: &str = include_str!("../../../queue/src/tests/snapshot/retries_format_1.txt");
 const RETRIES_CLASS: u64 = 8 << 60;
 const SUBSCRIPTION_CLASS: u64 = 5;
 

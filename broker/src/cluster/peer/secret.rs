@@ -28,8 +28,8 @@ impl ClusterSecret {
         let unusable = |problem: &dyn std::fmt::Display| {
             ConfigError::file("cluster.secret_file", path, problem)
         };
-        let bytes = millpond_credentials::read_file(path).map_err(|error| unusable(&error))?;
-        let text = millpond_credentials::token::from_file(&bytes).unwrap_or_default();
+        let bytes = millpond_net::credentials::read_file(path).map_err(|error| unusable(&error))?;
+        let text = millpond_net::credentials::token::from_file(&bytes).unwrap_or_default();
         if text.len() < SECRET_CHARS_MIN {
             return Err(unusable(&format!(
                 "it must hold one word of at least {SECRET_CHARS_MIN} random characters; create it with `openssl rand \

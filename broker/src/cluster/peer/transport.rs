@@ -79,7 +79,7 @@ pub trait Socket {
 
 impl Socket for UdpSocket {
     fn open(self) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        millpond_udp::BatchingRuntime.wrap_udp_socket(self)
+        millpond_net::udp::BatchingRuntime.wrap_udp_socket(self)
     }
 }
 
@@ -99,8 +99,8 @@ impl Transport {
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls));
         server.transport_config(transport_config(None));
         let mut config = EndpointConfig::new(Arc::new(authority.reset_key(id)));
-        config.cid_generator(|| Box::new(millpond_udp::ConnectionIds::default()));
-        let runtime = Arc::new(millpond_udp::BatchingRuntime);
+        config.cid_generator(|| Box::new(millpond_net::udp::ConnectionIds::default()));
+        let runtime = Arc::new(millpond_net::udp::BatchingRuntime);
         let mut endpoint =
             Endpoint::new_with_abstract_socket(config, Some(server), socket.open()?, runtime)?;
         let tls = credentials::client_config(&authority.certificate, Some(identity))?;

@@ -1,6 +1,6 @@
 //! The HTTP API under `/v1`. It translates between JSON and the service layer, which checks the caller's rights.
 //!
-//! `api/src/routes.rs` lists every route. The requests and responses are the types of `millpond_api::json`.
+//! `crates/api/src/routes.rs` lists every route. The requests and responses are the types of `millpond_api::json`.
 //! `openapi.json` is generated from both, and `tests/clients/http_api/test_openapi.py` checks the real responses against it.
 //!
 //! The handlers are grouped by subject. All of them use `io`, and those in `tasks` also use `delivery`.

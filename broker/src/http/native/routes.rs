@@ -1,4 +1,4 @@
-//! Binds the table of routes in `api/src/routes.rs` to the handlers that it names.
+//! Binds the table of routes in `crates/api/src/routes.rs` to the handlers that it names.
 
 use axum::http::Method;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{HeaderMap, StatusCode};
-use millpond_credentials::{pem, read_file};
+use millpond_net::credentials::{pem, read_file};
 use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 use url::Url;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use millpond_credentials::pem::{self, PemError};
-use millpond_credentials::read_file;
+use millpond_net::credentials::pem::{self, PemError};
+use millpond_net::credentials::read_file;
 use rustls::client::verify_server_name;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};

@@ -221,7 +221,7 @@ fn live_token(
     context: &Context,
     presented: Option<&str>,
 ) -> Result<Option<Arc<LiveToken>>, WireError> {
-    let Some(text) = presented.map(millpond_credentials::token::trim) else {
+    let Some(text) = presented.map(millpond_net::credentials::token::trim) else {
         let text = "this broker requires a token; give one with --token or MILLPOND_TOKEN, or name its file with --token-file";
         return match context.config.tokens_required() {
             true => Err(unauthorized(text)),

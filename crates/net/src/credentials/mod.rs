@@ -1,17 +1,8 @@
 //! Reads certificates, private keys and API tokens in the forms that editors, shells and other tools leave them in.
 //!
-//! This crate is a part of Millpond's own programs; new programs should use `millpond-client`. The API of earlier
-//! releases keeps working. New exports go in a hidden module `internal`, which may change in any release.
-//!
 //! The broker and the client decide what to trust, and [`chain`] checks a server's certificate against that.
 
 pub mod chain;
-#[doc(hidden)]
-pub mod internal {
-    //! Anything here may change in any release.
-
-    pub use crate::roots::Roots;
-}
 pub mod pem;
 mod roots;
 pub mod token;
@@ -19,6 +10,8 @@ pub mod token;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
+
+pub use self::roots::Roots;
 
 /// The largest file that is read, 4 MiB. A bundle of all public CAs has about 220 KiB.
 pub const FILE_BYTES_MAX: u64 = 4 << 20;

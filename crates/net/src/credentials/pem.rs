@@ -6,7 +6,7 @@
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::ascii_text;
+use super::ascii_text;
 
 /// The reason why a file cannot be used. The text continues a sentence that names the file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,7 +6,7 @@ use rustls::{Error, RootCertStore};
 use rustls_native_certs::load_native_certs;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use crate::chain;
+use super::chain;
 
 /// A set of trusted certificates.
 #[derive(Debug)]

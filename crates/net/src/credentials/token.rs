@@ -1,6 +1,6 @@
 //! Removes what copying and saving add around an API token. Errors never quote the token.
 
-use crate::ascii_text;
+use super::ascii_text;
 
 /// Returns the token without surrounding white space, byte-order marks and zero-width spaces.
 #[must_use]

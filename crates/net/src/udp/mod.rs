@@ -1,10 +1,7 @@
 //! Batches QUIC datagrams, so that one system call sends up to 64 KiB.
 //!
-//! This crate is a part of Millpond's own programs; new programs should use `millpond-client`. The API of earlier
-//! releases keeps working. New exports go in a hidden module `internal`, which may change in any release.
-//!
 //! Quinn passes its socket ten datagrams at a time. The kernel accepts 64 with `UDP_SEGMENT`, and much of a call's cost
-//! does not depend on their number. This crate therefore combines the datagrams that a connection sends during one poll
+//! does not depend on their number. This module therefore combines the datagrams that a connection sends during one poll
 //! of its task.
 //!
 //! Invariants:

@@ -7,8 +7,8 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use millpond_credentials::internal::Roots;
-use millpond_credentials::{pem, read_file};
+use millpond_net::credentials::Roots;
+use millpond_net::credentials::{pem, read_file};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
-use millpond_credentials::{internal, pem, read_file};
+use millpond_net::credentials::{self, pem, read_file};
 use reqwest::{RequestBuilder, Response};
 use serde_json::Value;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -59,7 +59,7 @@ impl Receivers {
             return Ok(Self::default());
         }
         // One of the two may be a private service, and the other a public one.
-        let mut trusted = internal::Roots::system().certificates().to_vec();
+        let mut trusted = credentials::Roots::system().certificates().to_vec();
         if let Some(path) = &config.ca {
             let decode = |bytes: Vec<u8>| pem::certificates(&bytes).map_err(io::Error::other);
             let own = read_file(path).and_then(decode);

@@ -16,7 +16,7 @@ const RETRY: Duration = Duration::from_secs(5);
 
 /// Returns the alerts that were open when the broker last ran.
 pub(super) fn load(data: &Path) -> Vec<OpenAlert> {
-    let bytes = millpond_credentials::read_file(&data.join(FILE)).unwrap_or_default();
+    let bytes = millpond_net::credentials::read_file(&data.join(FILE)).unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 

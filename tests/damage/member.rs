@@ -100,7 +100,7 @@ fn copy_log(from: &Path, to: &Path) {
 
 #[test]
 fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
-    let fixture = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage/format-5-member");
+    let fixture = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage/stores/format-5-member");
     let scratch = tempfile::tempdir().expect("a directory");
     let (made, kept) = (scratch.path().join("made"), scratch.path().join("kept"));
     make(&made);

@@ -18,7 +18,7 @@ use crate::oracle::Oracle;
 use crate::{format_6, format_7, format_8, format_9, format_9_jobs, format_10, format_11};
 
 fn format_dir(format: impl Display) -> PathBuf {
-    let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage");
+    let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage/stores");
     tests.join(format!("format-{format}"))
 }
 

@@ -67,7 +67,7 @@ def parse_options() -> argparse.Namespace:
     if {"cpu", "lookups"} & set(options.only):
         if not options.release:
             parser.error("the parts cpu and lookups need --release; or leave them out with --only")
-        source = options.release_source or subprocess.check_output([ROOT / ".ci/release-source"], text=True).strip()
+        source = options.release_source or subprocess.check_output([ROOT / ".ci/lib/release-source"], text=True).strip()
         options.released = Version(options.release.resolve(), Path(source, LIBRARY).resolve())
         if not (options.released.library / "millpond").is_dir():
             parser.error(f"{source} has no {LIBRARY}/millpond; give the root of a release's source")

@@ -16,7 +16,7 @@
 //!
 //! This module knows no shard. A [`Source`] supplies the bytes, from this process or over a connection.
 //!
-//! The log's side is `wal/src/log/capture.rs` and `wal/src/rebuild.rs`.
+//! The log's side is `wal/src/log/capture.rs` and `wal/src/rebuild/mod.rs`.
 
 mod bucket;
 mod directory;

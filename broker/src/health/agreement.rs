@@ -1,4 +1,4 @@
-//! Reports members whose state or keys differ. `cluster/repair/divergence.rs` compares the state.
+//! Reports members whose state or keys differ. `cluster/repair/divergence/mod.rs` compares the state.
 
 use std::collections::BTreeMap;
 

@@ -12,7 +12,7 @@
 //! decides when each step runs.
 //!
 //! - `internal` defines the inputs and outputs, and `refusals` the common errors. The released `io`, `operation` and
-//!   `Outbox`, and the methods that take them, are adapters in `compat/shard.rs`.
+//!   `Outbox`, and the methods that take them, are adapters in `compat/shard/mod.rs`.
 //! - `requests` turns inputs into records, and `respond` turns their outcomes into responses.
 //! - `admin` runs administrative commands, and fires schedules.
 //! - `propose` dispatches deliveries and runs timers, and `lanes` gives the sorter its work.

@@ -1,4 +1,4 @@
-//! Proposes the removal of expired claims, a bounded step at a time. `state/topic/claims.rs` has the schedule.
+//! Proposes the removal of expired claims, a bounded step at a time. `state/topic/claims/mod.rs` has the schedule.
 
 use millpond_protocol::{Timestamp, TopicId};
 

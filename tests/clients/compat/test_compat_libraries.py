@@ -19,13 +19,12 @@ from pathlib import Path
 
 import pytest
 
-from harness import REPOSITORY, Broker, free_address, wait_until
+from harness import CLIENTS, REPOSITORY, Broker, free_address, wait_until
 from http_support import Api
 from outdated import LIBRARY_FAULTS, updated_files
 from releases import RELEASED_BINARY, RELEASES, TESTED, has_tasks, source_of
 from sdk_support import environment
 
-HERE = Path(__file__).parent
 RUN = TESTED if RELEASED_BINARY else [RELEASES[0], RELEASES[-1]]
 
 # The tables below give a test as `AREA::NAME`, for `test_NAME` in `test_sdk_AREA.py` or `test_AREA.py`, with the files
@@ -185,7 +184,7 @@ def has_later_copy(release, patterns, test=None):
         return contents, test and code_of(directory, test)
 
     later = RELEASES[RELEASES.index(release) + 1 :][-1:]
-    return read(own) in map(read, [HERE, *map(directory_of, later)])
+    return read(own) in map(read, [CLIENTS, *map(directory_of, later)])
 
 
 @pytest.fixture(params=RUN)
@@ -203,7 +202,7 @@ def tests(release, tmp_path):
     shutil.copy(source / "README.md", tmp_path)
     modules = tmp_path / "tests/clients/node_modules"
     modules.mkdir()
-    for package in (HERE / "node_modules").iterdir():
+    for package in (CLIENTS / "node_modules").iterdir():
         (modules / package.name).symlink_to(package.resolve())
     if (tmp_path / "examples").exists():
         (tmp_path / "examples/node_modules").symlink_to(modules)
@@ -283,7 +282,7 @@ def test_a_worker_of_0_3_0_beside_a_new_one_still_tells_its_hooks_of_a_reject(br
 def start_ordered_worker(programs, language, lease_s, env):
     runner = [sys.executable, "-c"] if language == "python" else ["node", "--eval"]
     return programs.start(
-        [*runner, ORDERED_WORKERS[language] % lease_s], env | {"NODE_PATH": str(HERE / "node_modules")}
+        [*runner, ORDERED_WORKERS[language] % lease_s], env | {"NODE_PATH": str(CLIENTS / "node_modules")}
     )
 
 

@@ -5,13 +5,12 @@ import os
 import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from socket import AF_INET6
 
 import pytest
 import requests
 
-from harness import free_address, wait_until
+from harness import CLIENTS, free_address, wait_until
 
 PYTHON = "import millpond; millpond.App(send_timeout=2).request('GET', '/v1/status')"
 NODE = """
@@ -32,7 +31,7 @@ def add(a, b):
 @pytest.fixture(params=["python", "typescript", "command"])
 def ask(request, programs, tmp_path):
     """A function that asks for the status with only these variables, and returns the exit code and all output."""
-    (tmp_path / "node_modules").symlink_to(Path(__file__).parent / "node_modules")
+    (tmp_path / "node_modules").symlink_to(CLIENTS / "node_modules")
     command = {
         "python": [sys.executable, "-c", PYTHON],
         "typescript": ["node", "--input-type=module", "--eval", NODE],

@@ -2,12 +2,11 @@
 
 import subprocess
 import sys
-from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from harness import EXAMPLES, wait_until
+from harness import CLIENTS, EXAMPLES, wait_until
 from sdk_support import blocks, environment
 
 GROUPS, STEPS = "docs/use/groups.md", "docs/use/steps.md"
@@ -36,7 +35,7 @@ def test_the_python_example_prints_what_the_guide_says(broker, programs, name, p
     ("name", "printed"), [("albums", ALBUM), ("invoices", "reading 7.pdf\nbooked total: 42\n")], ids=["groups", "steps"]
 )
 def test_the_typescript_example_does_the_same(broker, programs, tmp_path, name, printed):
-    (tmp_path / "node_modules").symlink_to(Path(__file__).parent / "node_modules")
+    (tmp_path / "node_modules").symlink_to(CLIENTS / "node_modules")
     subprocess.run(["esbuild", EXAMPLES / f"{name}.ts", f"--outfile={tmp_path}/example.mjs"], check=True)
     program = programs.start(["node", "example.mjs"], environment(broker))
     wait_until(lambda: program.output.count("\n") >= printed.count("\n") or program.process.poll() is not None, 60)

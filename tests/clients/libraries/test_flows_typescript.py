@@ -5,16 +5,14 @@ import os
 import re
 import signal
 import subprocess
-from pathlib import Path
 
 import pytest
 
-from harness import Broker, wait_until
+from harness import CLIENTS, Broker, wait_until
 from http_support import Api
 from releases import RELEASED_BINARY, has_groups, version_of
 from sdk_support import environment, lose_response, proxy_page, refuse
 
-HERE = Path(__file__).parent
 RUN = "/v1/topics/tasks/subscriptions/run"
 
 pytestmark = pytest.mark.timeout(300)
@@ -23,9 +21,9 @@ pytestmark = pytest.mark.timeout(300)
 @pytest.fixture
 def start(programs, tmp_path):
     """A function that starts the NestJS application in a role, with variables."""
-    (tmp_path / "node_modules").symlink_to((HERE / "node_modules").resolve())
+    (tmp_path / "node_modules").symlink_to((CLIENTS / "node_modules").resolve())
     script = tmp_path / "app.mjs"
-    subprocess.run(["esbuild", HERE / "sdk/typescript/flows-app.ts", f"--outfile={script}"], check=True)
+    subprocess.run(["esbuild", CLIENTS / "sdk/typescript/flows-app.ts", f"--outfile={script}"], check=True)
     return lambda target, role, **variables: programs.start(["node", script, role], environment(target) | variables)
 
 
@@ -41,7 +39,7 @@ def state_of(broker, sender):
 @pytest.mark.parametrize("name", ["acks", "groups", "sends", "steps"])
 def test_the_node_tests_pass(name):
     command = ["node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"]
-    done = subprocess.run(command, cwd=HERE, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=CLIENTS, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"^# pass [1-9]", done.stdout, re.M)
 
@@ -112,7 +110,7 @@ def test_a_follow_up_gives_no_right_to_the_queues_of_its_parts(secured):
         assert.equal(String((await handle.status()).parts), "0 of 1");
     """
     command = ["node", "--input-type=module", "--eval", source, token]
-    subprocess.run(command, cwd=HERE, env=os.environ | environment(secured), check=True)
+    subprocess.run(command, cwd=CLIENTS, env=os.environ | environment(secured), check=True)
 
 
 def test_a_broker_without_the_route_is_named_as_too_old(proxy, start):
@@ -149,7 +147,7 @@ queue.onDead(() => {});
 
 
 def test_a_queue_runs_without_the_right_to_the_hook_that_only_implies(secured, programs, tmp_path):
-    (tmp_path / "node_modules").symlink_to((HERE / "node_modules").resolve())
+    (tmp_path / "node_modules").symlink_to((CLIENTS / "node_modules").resolve())
     api = Api(secured)
     api.ok("PUT", "/v1/topics/videos")
     api.ok("PUT", "/v1/topics/videos/subscriptions/run")

@@ -14,22 +14,21 @@ milliseconds since 1970, an integer as digits, and a float as its bits.
 import json
 import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
-from harness import wait_until
+from harness import CLIENTS, wait_until
 from http_support import Api
 from sdk_support import RUST_PROGRAMS, environment, rust_environment
 
-HERE = Path(__file__).parent / "languages"
+SOURCES = CLIENTS / "languages"
 COMMANDS = {
-    "python": [sys.executable, HERE / "app.py"],
-    "typescript": ["node", HERE / "app.js"],
+    "python": [sys.executable, SOURCES / "app.py"],
+    "typescript": ["node", SOURCES / "app.js"],
     "rust": [RUST_PROGRAMS / "languages_app"],
 }
 LANGUAGES = list(COMMANDS)
-PAYLOADS = json.loads((HERE / "payloads.json").read_text())
+PAYLOADS = json.loads((SOURCES / "payloads.json").read_text())
 QUEUE = "/v1/topics/tasks/subscriptions/run"
 
 

@@ -10,12 +10,12 @@ import pytest
 
 from celery_support import Site
 from console_tasks import QUEUE, RUN, Shop
-from harness import Broker, wait_until
+from harness import CLIENTS, Broker, wait_until
 from http_support import Api
 from sdk_support import Program, Programs, Proxy, Reply, environment, refuse
 
 LOST = "the worker was lost while it ran the job: it was killed, frozen or disconnected"
-NODE = {"NODE_PATH": str(Path(__file__).parent / "node_modules")}
+NODE = {"NODE_PATH": str(CLIENTS / "node_modules")}
 
 # A job runs until the file `go` exists.
 PYTHON = """

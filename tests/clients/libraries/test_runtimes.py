@@ -2,20 +2,18 @@
 
 import os
 import subprocess
-from pathlib import Path
 
 import millpond
 import pytest
 
-from harness import EXAMPLES, REPOSITORY, wait_until
+from harness import CLIENTS, EXAMPLES, REPOSITORY, wait_until
 from sdk_support import blocks, environment
 
-HERE = Path(__file__).parent
 RUNTIMES = REPOSITORY / "target/clients/runtimes"
 
 
 def versions(name):
-    lines = (HERE / "runtimes.txt").read_text().splitlines()
+    lines = (CLIENTS / "runtimes.txt").read_text().splitlines()
     found = [line.removeprefix(f"{name}=") for line in lines if line.startswith(f"{name}=")]
     assert found, f"runtimes.txt has no version of {name}"
     return found
@@ -25,7 +23,7 @@ def versions(name):
 def test_the_examples_of_the_package_and_the_guide_run_on_node(broker, programs, tmp_path, version):
     node = RUNTIMES / f"nodejs-{version}/bin/node"
     assert subprocess.check_output([node, "--version"], text=True).startswith(f"v{version}.")
-    (tmp_path / "node_modules").symlink_to((HERE / "node_modules").resolve())
+    (tmp_path / "node_modules").symlink_to((CLIENTS / "node_modules").resolve())
     (tmp_path / "package.json").write_text('{"type": "module"}')
     (tmp_path / "readme.js").write_text(blocks("tests/clients/node_modules/millpond/README.md", "js")[0])
     readme = programs.start([node, "readme.js"], environment(broker))

@@ -7,13 +7,12 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from uuid import uuid4
 
 import millpond
 import pytest
 
-from harness import wait_until
+from harness import CLIENTS, wait_until
 
 
 def reply(status, body, *lines):
@@ -71,7 +70,7 @@ def gateway():
 @pytest.mark.timeout(300)
 def test_the_node_tests_pass():
     command = ["node", "--test-reporter=tap", "sdk/typescript/gateways.test.js"]
-    done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=CLIENTS, capture_output=True, text=True)
     assert done.returncode == 0 and "# fail 0" in done.stdout, done.stdout + done.stderr
 
 

@@ -10,11 +10,11 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from pathlib import Path
 
 import millpond
 import pytest
 
+from harness import CLIENTS
 from http_support import Api
 from sdk_support import blocks, environment, lose_response, refuse
 
@@ -153,7 +153,7 @@ def test_a_cancel_that_may_not_create_the_subscription_names_the_scope(secured):
         await (await new Millpond({ api, token, startWorkers: false }).task("remind").send({})).cancel();
     """
     command = ["node", "--input-type=module", "-e", script, secured.url, token]
-    assert "scope admin" in subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True).stderr
+    assert "scope admin" in subprocess.run(command, cwd=CLIENTS, capture_output=True, text=True).stderr
 
 
 def test_waits_and_cancels_outlast_faults_and_name_an_old_broker(broker, proxy):

@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import islice
-from pathlib import Path
 from uuid import UUID, uuid4
 
 import millpond
@@ -18,6 +17,7 @@ import pytest
 import requests
 from millpond import testing
 
+from harness import CLIENTS
 from http_support import Api
 from sdk_support import blocks, environment
 
@@ -53,7 +53,7 @@ def numbers(jobs):
 
 
 def output(*command, **env):
-    done = subprocess.run(command, cwd=Path(__file__).parent, env=os.environ | env, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=CLIENTS, env=os.environ | env, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
     return done.stdout
 

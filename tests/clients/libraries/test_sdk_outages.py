@@ -3,12 +3,11 @@
 import json
 import sys
 from datetime import timedelta
-from pathlib import Path
 
 import millpond
 import pytest
 
-from harness import Broker, wait_until
+from harness import CLIENTS, Broker, wait_until
 from http_support import Api
 from releases import RELEASED_BINARY
 from sdk_support import environment
@@ -45,7 +44,7 @@ queue.task("unlisted", { maxAttempts: 1, outageFor: () => true }).work(hang);
 def work(request, programs, tmp_path):
     (tmp_path / "shop.py").write_text(PYTHON)
     commands = {"python": [sys.executable, "-m", "millpond", "work", "shop"], "typescript": ["node", "-e", TYPESCRIPT]}
-    modules = {"NODE_PATH": str(Path(__file__).with_name("node_modules"))}
+    modules = {"NODE_PATH": str(CLIENTS / "node_modules")}
     return lambda broker: programs.start(commands[request.param], environment(broker) | modules)
 
 

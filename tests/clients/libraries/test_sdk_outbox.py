@@ -9,7 +9,6 @@ import sys
 import textwrap
 from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import asyncpg
 import django.conf
@@ -22,7 +21,7 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from harness import EXAMPLES, REPOSITORY
+from harness import CLIENTS, EXAMPLES, REPOSITORY
 from http_support import ORDERS, Api
 from postgres_support import schema
 from sdk_support import SCENARIOS, encode, stored
@@ -330,7 +329,7 @@ def test_the_guides_examples_place_their_orders(database):
     database.execute("CREATE TABLE orders (id int, cents int)")
     run(sys.executable, "-m", "place_order", **env)
     script = run("esbuild", EXAMPLES / "typescript_outbox.ts")
-    run("env", "--chdir", Path(__file__).parent, "node", "--input-type=module", stdin=script, **env)
+    run("env", "--chdir", CLIENTS, "node", "--input-type=module", stdin=script, **env)
     source = f"""
 import django.conf, django_orders, shop
 django.conf.settings.configure(DATABASES={django_settings(database)})
@@ -362,6 +361,6 @@ await client.connect();
 await client.end();
 """
     env = {"DATABASE_URL": database.url, "MILLPOND_API": NO_BROKER}
-    run("env", "--chdir", Path(__file__).parent, "node", "--input-type=module", stdin=script, **env)
+    run("env", "--chdir", CLIENTS, "node", "--input-type=module", stdin=script, **env)
     assert database.count(table="orders") == 2
     assert database.execute("SELECT topic, payload FROM millpond_outbox") == [("tasks", b'{"order":6}')] * 2

@@ -2,11 +2,11 @@
 
 import re
 import sys
-from pathlib import Path
 
 import millpond
 import pytest
 
+from harness import CLIENTS
 from sdk_support import environment
 
 REPORTING = """
@@ -183,7 +183,7 @@ app.task("sweep", { every: "1s" }).work(() => console.log('{"event": "sweep"}'))
 
 @pytest.fixture(autouse=True)
 def packages(tmp_path):
-    (tmp_path / "node_modules").symlink_to((Path(__file__).parent / "node_modules").resolve())
+    (tmp_path / "node_modules").symlink_to((CLIENTS / "node_modules").resolve())
 
 
 @pytest.fixture

@@ -2,11 +2,10 @@
 
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
-from harness import wait_until
+from harness import CLIENTS, wait_until
 from http_support import Api
 from sdk_support import environment
 
@@ -69,7 +68,7 @@ def start(request, broker, proxy, programs, tmp_path):
         command = python if request.param == "python" else ["node", "--eval", TYPESCRIPT]
         for topic in ("tasks", "copies"):
             Api(broker).ok("PUT", f"/v1/topics/{topic}")
-        id, modules = send(broker, until), {"NODE_PATH": str(Path(__file__).parent / "node_modules")}
+        id, modules = send(broker, until), {"NODE_PATH": str(CLIENTS / "node_modules")}
         worker = programs.start([*command, drain_timeout_s], environment(proxy) | modules)
         worker.wait_for("start")
         return id, worker

@@ -8,16 +8,14 @@ import signal
 import socket
 import subprocess
 import tomllib
-from pathlib import Path
 
 import pytest
 
-from harness import EXAMPLES, REPOSITORY, wait_until
+from harness import CLIENTS, EXAMPLES, REPOSITORY, wait_until
 from http_support import BILLING, Api
 from sdk_support import blocks, environment
 
-HERE = Path(__file__).parent
-PACKAGE = HERE / "node_modules/millpond"
+PACKAGE = CLIENTS / "node_modules/millpond"
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
@@ -26,7 +24,7 @@ def project(tmp_path):
     """An application's directory, with the installed packages and the guide's examples."""
     (tmp_path / "node_modules").mkdir()
     for package in ["millpond", "zod", "@opentelemetry"]:
-        (tmp_path / "node_modules" / package).symlink_to((HERE / "node_modules" / package).resolve())
+        (tmp_path / "node_modules" / package).symlink_to((CLIENTS / "node_modules" / package).resolve())
     (tmp_path / "package.json").write_text('{"type": "module"}')
     run(tmp_path, "esbuild", *EXAMPLES.glob("typescript_*.ts"), "--outdir=.", "--platform=node", "--log-level=warning")
     return tmp_path
@@ -63,7 +61,9 @@ def evaluate(directory, source, **env):
     "name", ["client", "clusters", "failures", "fixture", "handles", "host", "payload", "policies", "tasks", "worker"]
 )
 def test_the_node_tests_pass(name):
-    assert re.search(r"^# pass [1-9]", run(HERE, "node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"), re.M)
+    assert re.search(
+        r"^# pass [1-9]", run(CLIENTS, "node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"), re.M
+    )
 
 
 def test_the_package_has_the_workspace_version_and_no_dependency():
@@ -264,7 +264,7 @@ CRASHING_WORKER = """
 def crash(broker, statement):
     """Runs a worker whose third job executes the statement, and returns its exit code."""
     command = ["node", "--input-type=module", "--eval", CRASHING_WORKER % statement]
-    return subprocess.run(command, cwd=HERE, env=os.environ | environment(broker), timeout=60).returncode
+    return subprocess.run(command, cwd=CLIENTS, env=os.environ | environment(broker), timeout=60).returncode
 
 
 @pytest.mark.parametrize(

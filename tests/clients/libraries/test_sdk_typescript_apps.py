@@ -4,21 +4,18 @@ import os
 import re
 import signal
 import subprocess
-from pathlib import Path
 
 import pytest
 
-from harness import EXAMPLES
+from harness import CLIENTS, EXAMPLES
 from http_support import Api
 from sdk_support import blocks, environment
-
-HERE = Path(__file__).parent
 
 pytestmark = pytest.mark.timeout(300)
 
 
 def run(*command, **env):
-    done = subprocess.run(command, cwd=HERE, env=os.environ | env, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=CLIENTS, env=os.environ | env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -46,7 +43,7 @@ def test_each_process_needs_only_the_token_that_the_manual_lists(secured):
 def test_the_nestjs_recipe_finishes_its_job_before_its_dependencies_close(broker, tmp_path):
     recipe, main = blocks("docs/use/nestjs.md", "ts")
     assert recipe == (EXAMPLES / "nestjs.ts").read_text()
-    (tmp_path / "node_modules").symlink_to((HERE / "node_modules").resolve())
+    (tmp_path / "node_modules").symlink_to((CLIENTS / "node_modules").resolve())
     (tmp_path / "package.json").write_text('{"type": "module"}')
     (tmp_path / "main.js").write_text(main)
     run("esbuild", *EXAMPLES.glob("nestjs*.ts"), f"--outdir={tmp_path}", "--platform=node")

@@ -2,15 +2,16 @@
 
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
+
+from harness import CLIENTS
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", ["connections", "wire"])
 def test_the_node_tests_pass(name: str) -> None:
     command = ["node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"]
-    done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=CLIENTS, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"^# pass [1-9]", done.stdout, re.M)

@@ -124,7 +124,7 @@ def test_a_message_that_names_two_tasks_is_selected_as_without_the_index(broker:
 
 
 def test_the_jobs_of_an_earlier_release_are_indexed(tmp_path: Path) -> None:
-    with tarfile.open(Path(__file__).parents[1] / "released/data-0.4.0.tar.xz") as archive:
+    with tarfile.open(Path(__file__).parents[1] / "compat/released/data-0.4.0.tar.xz") as archive:
         archive.extractall(tmp_path)
     broker = Broker(tmp_path, args=["--manual-clock"])
 

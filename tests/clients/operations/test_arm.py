@@ -20,7 +20,7 @@ from test_release import NODE_TEST, run
 
 pytestmark = pytest.mark.skipif("ARM_PACKAGES" not in os.environ, reason="run .ci/arm")
 
-STORES = sorted((REPOSITORY / "tests/damage").glob("format-*"))
+STORES = sorted((REPOSITORY / "tests/damage/stores").glob("format-*"))
 
 
 def package(pattern):

@@ -6,9 +6,10 @@ import sys
 
 import pytest
 
-from harness import EXAMPLES, REPOSITORY, wait_until
+from harness import CLIENTS, EXAMPLES, REPOSITORY, wait_until
 from sqs_support import Queue, connect, environment, new_keys, running
 
+SUPPORT = CLIENTS / "support"
 WORKER = ["worker", "--concurrency=2", "--without-mingle", "--without-gossip"]
 
 
@@ -55,11 +56,11 @@ def test_the_celery_example_for_tls_runs_its_task(start_broker, monkeypatch, tmp
 def test_a_celery_worker_killed_in_mid_task_loses_nothing(secured, tmp_path):
     access_key, secret = new_keys(secured, "celery", "admin:celery")
     env = os.environ | {"TEST_BROKER_URL": f"sqs://{access_key}:{secret}@{secured.api}"}
-    worker = (["celery", "--app", "slow_tasks", *WORKER], env, EXAMPLES.parent, tmp_path / "worker.log")
+    worker = (["celery", "--app", "slow_tasks", *WORKER], env, SUPPORT, tmp_path / "worker.log")
     send = f"import slow_tasks\nfor number in range(12): slow_tasks.work.delay({str(tmp_path)!r}, number)"
     (tmp_path / "hold").touch()
     with running(*worker):
-        subprocess.run([sys.executable, "-c", send], env=env, cwd=EXAMPLES.parent, check=True)
+        subprocess.run([sys.executable, "-c", send], env=env, cwd=SUPPORT, check=True)
         wait_until(lambda: any(tmp_path.glob("started-*")), 60)
     assert not any(tmp_path.glob("done-*"))
 

@@ -11,16 +11,15 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, Route, expect, sync_playwright
 
-from harness import REPOSITORY, Broker, wait_until
+from harness import CLIENTS, REPOSITORY, Broker, wait_until
 from http_support import BILLING, Api
 
 ASSETS = REPOSITORY / "broker/src/http/console/assets"
-AXE = Path(__file__).parent / "node_modules/axe-core/axe.min.js"
+AXE = CLIENTS / "node_modules/axe-core/axe.min.js"
 SUBSCRIPTION = "topics/orders/billing"
 TIMEOUT_MS = 45_000
 

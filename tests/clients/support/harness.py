@@ -12,8 +12,9 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-EXAMPLES = Path(__file__).parent / "examples"
-REPOSITORY = Path(__file__).resolve().parents[2]
+CLIENTS = Path(__file__).resolve().parents[1]
+EXAMPLES = CLIENTS / "examples"
+REPOSITORY = CLIENTS.parents[1]
 
 # Small files, so that a broker starts quickly. With this soft limit, a host with little free disk slows no producer.
 SMALL_FILES = """

@@ -1,4 +1,4 @@
-"""The releases that the compatibility tests cover. `.ci/release-source` has the list."""
+"""The releases that the compatibility tests cover. `.ci/lib/release-source` has the list."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ from harness import REPOSITORY
 
 @cache
 def _ask(argument: str) -> str:
-    return subprocess.check_output([REPOSITORY / ".ci/release-source", argument], text=True).strip()
+    return subprocess.check_output([REPOSITORY / ".ci/lib/release-source", argument], text=True).strip()
 
 
 def source_of(release: str) -> Path:

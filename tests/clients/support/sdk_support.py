@@ -16,10 +16,10 @@ from typing import Any
 
 import requests
 
-from harness import REPOSITORY, Broker, wait_until
+from harness import CLIENTS, REPOSITORY, Broker, wait_until
 from http_support import BILLING, Api
 
-SCENARIOS = Path(__file__).parent / "sdk"
+SCENARIOS = CLIENTS / "sdk"
 RUST_PROGRAMS = Path(os.environ.get("RUST_PROGRAMS", REPOSITORY / "target/debug/examples"))
 # `python` is the supervisor with sync handlers, and `asyncio` the async API in one process.
 LIBRARIES = ["python", "asyncio", "typescript"]

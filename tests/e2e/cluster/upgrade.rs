@@ -97,7 +97,7 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
 /// older member.
 async fn at_first_level() -> Cluster {
     let mut cluster = Cluster::empty().await;
-    let old = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/damage/format-5-member");
+    let old = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/damage/stores/format-5-member");
     let log = cluster.data(0).join("log");
     std::fs::create_dir_all(&log).unwrap();
     for file in std::fs::read_dir(old).unwrap().flatten() {

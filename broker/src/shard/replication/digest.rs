@@ -5,7 +5,7 @@
 //! Consecutive slices form *passes* over the whole state. A `Digest` record normally joins a group
 //! that is being committed anyway. It rarely gets a log entry of its own, and never once a whole
 //! pass has completed without any other record, so an idle cluster's log does not grow.
-//! `cluster/repair/divergence.rs` compares the hashes.
+//! `cluster/repair/divergence/mod.rs` compares the hashes.
 
 use std::collections::VecDeque;
 

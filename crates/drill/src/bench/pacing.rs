@@ -61,7 +61,7 @@ impl Pace {
     ///
     /// A timer always fires slightly late, and that is not the server's fault, so latency normally counts from the
     /// wake-up. A wake-up more than one interval late means that the machine stalled, and latency then counts from the
-    /// due time. `benches/peers/src/load.rs` uses the same rule.
+    /// due time. `benches/peers/src/load/mod.rs` uses the same rule.
     fn latency_start(self, due: Duration, woke: Duration) -> Duration {
         if woke > due + self.interval {
             due

@@ -1,4 +1,4 @@
-//! Stores the results that `plan/schedule.rs` has planned. A schedule's message is appended by a record of its own.
+//! Stores the results that `plan/schedule/mod.rs` has planned. A schedule's message is appended by a record of its own.
 
 use millpond_protocol::{Offset, TopicId};
 

@@ -10,7 +10,7 @@
 //!
 //! A share holds due retries first (`ready/retries.rs`), and then first deliveries, ordered by offset
 //! (`ready/first_deliveries.rs`). While new messages are waiting, retries get at most half of it.
-//! A subscription with lanes fills its shares from those instead (`ready/lanes.rs`).
+//! A subscription with lanes fills its shares from those instead (`ready/lanes/mod.rs`).
 //! Once no message is ready, takes get those that the open commit group publishes (`ready/incoming.rs`).
 
 mod first_deliveries;

@@ -80,7 +80,7 @@ pub struct DispatchState {
     pub offers: std::cell::Cell<u64>,
 }
 
-/// The dispatch state of a subscription with lanes. See `dispatch/ready/lanes.rs`.
+/// The dispatch state of a subscription with lanes. See `dispatch/ready/lanes/mod.rs`.
 #[derive(Debug, Default)]
 pub struct LaneDispatch {
     pub is_wake_proposed: bool,

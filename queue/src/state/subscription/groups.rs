@@ -1,4 +1,4 @@
-//! A subscription's follow-ups and parts. The groups themselves are in `state/groups.rs`.
+//! A subscription's follow-ups and parts. The groups themselves are in `state/groups/mod.rs`.
 //!
 //! Invariant: an unfinished follow-up in `unreleased` has a retry entry that is due at `NEVER`, so nothing delivers it.
 //! `Subscription::schedule_retry` ensures that, whichever rule sets a due time.

@@ -779,7 +779,7 @@ fn a_stored_bulk_action_and_a_stored_cancellation_are_restored() {
     };
     let chunks = rig.queue.chunks();
     let text: String = chunks.iter().map(line).collect();
-    assert_eq!(text, include_str!("snapshot/edits.txt"));
+    assert_eq!(text, include_str!("../snapshot/edits.txt"));
     let restored = Queue::restore(Options::default(), chunks.into_iter()).unwrap();
     assert_eq!(restored.running_bulk_actions().count(), 1);
     assert_eq!(restored.topic_view(topic).unwrap().delayed, 2);

@@ -8,10 +8,7 @@ fn main() {
     println!("cargo::rustc-env=MILLPOND_OPT_LEVEL={level}");
     println!("cargo::rerun-if-env-changed=MILLPOND_COMMIT");
     let given = std::env::var("MILLPOND_COMMIT").ok();
-    let commit = given
-        .filter(|commit| !commit.is_empty())
-        .or_else(from_package)
-        .or_else(from_git);
+    let commit = given.filter(|commit| !commit.is_empty()).or_else(from_package).or_else(from_git);
     let suffix = commit.map(|commit| format!(" ({commit:.8})"));
     println!(
         "cargo::rustc-env=MILLPOND_VERSION={}{}",

@@ -120,19 +120,13 @@ fn run_round(round: usize, senders: &mut [Connection], worker: &mut Connection, 
     set(body, format_args!(r#"{{"consumer":"w","settlements":["#));
     for rest in worker.receive().split(r#""receipt":""#).skip(1) {
         let (receipt, _) = rest.split_once('"').expect("the string ends");
-        write!(
-            body,
-            r#"{{{QUEUE},"receipt":"{receipt}","outcome":"ack"}},"#
-        )
-        .expect("writing to memory cannot fail");
+        write!(body, r#"{{{QUEUE},"receipt":"{receipt}","outcome":"ack"}},"#)
+            .expect("writing to memory cannot fail");
     }
     body.pop();
     body.push_str("]}");
     worker.send("POST /v1/settle", body);
-    assert_eq!(
-        worker.receive().matches(r#""settled":true"#).count(),
-        SENDERS
-    );
+    assert_eq!(worker.receive().matches(r#""settled":true"#).count(), SENDERS);
 }
 
 fn allocations() -> usize {

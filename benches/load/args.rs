@@ -99,19 +99,14 @@ impl Args {
             .collect();
         for name in &self.only {
             if !known.contains(&name.as_str()) {
-                let text = format!(
-                    "unknown name '{name}' for --only; choose from {}",
-                    known.join(", ")
-                );
+                let text =
+                    format!("unknown name '{name}' for --only; choose from {}", known.join(", "));
                 Self::command().error(ErrorKind::InvalidValue, text).exit();
             }
         }
         // Fail now, not after the whole run, if an output file is not writable. Append mode keeps its contents.
         for path in self.json.iter().chain(&self.html) {
-            let file = std::fs::File::options()
-                .append(true)
-                .create(true)
-                .open(path);
+            let file = std::fs::File::options().append(true).create(true).open(path);
             file.with_context(|| format!("cannot write {}", path.display()))?;
         }
         let wanted = |name: &str| {
@@ -125,11 +120,7 @@ impl Args {
             found.with_context(|| format!("cannot find the broker binary {}", path.display()))
         });
         let broker = broker.transpose()?;
-        let mut scale = if self.quick {
-            Scale::QUICK
-        } else {
-            Scale::FULL
-        };
+        let mut scale = if self.quick { Scale::QUICK } else { Scale::FULL };
         scale.outage_messages = self.outage_messages.unwrap_or(scale.outage_messages);
         scale.key_messages = self.key_messages.unwrap_or(scale.key_messages);
         let data_dir = match &self.dir {
@@ -154,11 +145,7 @@ impl Args {
             }),
             settings: Settings {
                 rounds: self.rounds,
-                timing: if self.quick {
-                    Timing::QUICK
-                } else {
-                    Timing::FULL
-                },
+                timing: if self.quick { Timing::QUICK } else { Timing::FULL },
                 quick: self.quick,
                 mtu: self.mtu,
                 scale,
@@ -172,11 +159,7 @@ impl Args {
 
     /// Returns everything that this kind of run can measure.
     fn available(&self) -> (&[Baseline], &[Workload], &[Series]) {
-        if self.grow {
-            (&[], &[], &Series::ALL)
-        } else {
-            (&Baseline::ALL, &Workload::ALL, &[])
-        }
+        if self.grow { (&[], &[], &Series::ALL) } else { (&Baseline::ALL, &Workload::ALL, &[]) }
     }
 }
 
@@ -184,8 +167,5 @@ impl Args {
 const GROUPS: [&str; 4] = ["outage", "keys", "history", "cost"];
 
 fn select<K: Copy>(all: &[K], is_wanted: impl Fn(K) -> bool) -> Vec<K> {
-    all.iter()
-        .copied()
-        .filter(|&item| is_wanted(item))
-        .collect()
+    all.iter().copied().filter(|&item| is_wanted(item)).collect()
 }

@@ -80,21 +80,15 @@ fn run(args: &Args) -> Result<ExitCode> {
         }
         growth.is_complete()
     } else {
-        let measuring = Abortable::new(
-            runner::run(&plan.settings, &plan.baselines, &plan.workloads),
-            stopped,
-        );
+        let measuring =
+            Abortable::new(runner::run(&plan.settings, &plan.baselines, &plan.workloads), stopped);
         let measured = runtime.block_on(measuring).ok().context(INTERRUPTED)??;
         let report = Report::new(environment, measured);
         write_report(&plan, &report, report::table::print)?;
         report.is_complete()
     };
     // The run fails only if a measurement failed, never because a result was slow.
-    Ok(if is_complete {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Re-executes this program with a tuned allocator and the open-file limit raised, unless `GLIBC_TUNABLES` is already

@@ -38,11 +38,7 @@ async fn broker(role: Role, dir: &Path, mtu: u16) -> Result<()> {
     let broker = builder.start().await?;
     let ca = dir.join("bench-ca.pem");
     std::fs::write(&ca, broker.ca_pem()?)?;
-    announce(&ListenInfo {
-        address: broker.listen_addr(),
-        ca,
-        api: broker.api_addr(),
-    })?;
+    announce(&ListenInfo { address: broker.listen_addr(), ca, api: broker.api_addr() })?;
     tokio::select! {
         error = broker.failed() => return Err(error.into()),
         () = stdin_closed() => {}
@@ -55,11 +51,7 @@ async fn sink(role: Role, dir: &Path, mtu: u16) -> Result<()> {
     let (endpoint, pem) = quic::server(role, mtu)?;
     let ca = dir.join("sink-ca.pem");
     std::fs::write(&ca, pem)?;
-    announce(&ListenInfo {
-        address: endpoint.local_addr()?,
-        ca,
-        api: None,
-    })?;
+    announce(&ListenInfo { address: endpoint.local_addr()?, ca, api: None })?;
     tokio::select! {
         () = quic::accept(&endpoint, dir) => {}
         () = stdin_closed() => {}

@@ -98,11 +98,7 @@ fn codec(criterion: &mut Criterion) {
 
 /// Builds the body of a deliver frame that contains `messages`.
 fn deliver(messages: &[u8]) -> Bytes {
-    let first = DeliverMeta {
-        delivery: Delivery(1),
-        attempt: 1,
-        ..DeliverMeta::default()
-    };
+    let first = DeliverMeta { delivery: Delivery(1), attempt: 1, ..DeliverMeta::default() };
     let lengths = (0..BATCH).map(|_| messages.len() / BATCH as usize);
     let mut head = DeliverHead::default();
     head.push(first, &[], lengths);
@@ -113,20 +109,13 @@ fn deliver(messages: &[u8]) -> Bytes {
 }
 
 fn ack_run(offset: u64, delivery: u32, run: u32) -> AckRun {
-    AckRun {
-        offset: Offset(offset),
-        delivery: Delivery(delivery),
-        run,
-    }
+    AckRun { offset: Offset(offset), delivery: Delivery(delivery), run }
 }
 
 /// Measures adding records to a log entry, without the checksum or the write.
 fn entry(criterion: &mut Criterion) {
-    let mut log = Log::open(SimStorage::new(1), Options::default())
-        .expect("an empty disk")
-        .log;
-    log.replay(|_, _| Ok::<_, Infallible>(()))
-        .expect("nothing to replay");
+    let mut log = Log::open(SimStorage::new(1), Options::default()).expect("an empty disk").log;
+    log.replay(|_, _| Ok::<_, Infallible>(())).expect("nothing to replay");
     let mut group = criterion.benchmark_group("entry");
     group.throughput(Throughput::Elements(BATCH));
     for size in SIZES {
@@ -168,31 +157,20 @@ impl Fixture {
             last: 0,
             effects: Vec::new(),
         };
-        fixture.apply(&Record::Level(
-            millpond_queue::internal::Level::NEWEST.number(),
-        ));
+        fixture.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
         let config = TopicConfig::default();
         let created = fixture.apply(&Record::TopicCreate { name: "t", config });
-        let Outcome::TopicCreated(topic) = created else {
-            panic!("{created:?}")
-        };
+        let Outcome::TopicCreated(topic) = created else { panic!("{created:?}") };
         let created = fixture.apply(&Record::SubscriptionCreate {
             topic,
             name: "s",
             config: SubscriptionConfig::default(),
             start: StartPosition::Earliest,
         });
-        let Outcome::SubscriptionCreated(subscription) = created else {
-            panic!("{created:?}")
-        };
-        let opened = fixture.apply(&Record::OpenProducer {
-            topic,
-            producer_id: Some("p"),
-            resume: None,
-        });
-        let Outcome::ProducerOpened { producer, .. } = opened else {
-            panic!("{opened:?}")
-        };
+        let Outcome::SubscriptionCreated(subscription) = created else { panic!("{created:?}") };
+        let opened =
+            fixture.apply(&Record::OpenProducer { topic, producer_id: Some("p"), resume: None });
+        let Outcome::ProducerOpened { producer, .. } = opened else { panic!("{opened:?}") };
         fixture.apply(&Record::SessionOpen {
             subscription,
             session: SESSION,
@@ -208,10 +186,7 @@ impl Fixture {
         self.index += 1;
         self.now = self.now.next();
         self.effects.clear();
-        let id = RecordId {
-            index: LogIndex(self.index),
-            record: 0,
-        };
+        let id = RecordId { index: LogIndex(self.index), record: 0 };
         self.queue.apply(id, self.now, record, &mut self.effects)
     }
 
@@ -236,14 +211,8 @@ impl Fixture {
     }
 
     fn report_started(&mut self, started: u64) {
-        let credit = Credit {
-            max_messages: u64::MAX,
-            max_bytes: u64::MAX,
-        };
-        let credit = ConsumerCredit {
-            credit,
-            begun: started,
-        };
+        let credit = Credit { max_messages: u64::MAX, max_bytes: u64::MAX };
+        let credit = ConsumerCredit { credit, begun: started };
         self.queue.credit(SESSION, credit, self.now);
     }
 
@@ -280,12 +249,8 @@ impl Fixture {
 
     /// Applies a settle record, asserts that nothing is refused, and returns the time taken.
     fn apply_settle(&mut self, acks: Vec<AckRun>, items: Vec<SettleEntry>) -> Duration {
-        let record = Record::Settle {
-            subscription: self.subscription,
-            session: SESSION,
-            acks,
-            items,
-        };
+        let record =
+            Record::Settle { subscription: self.subscription, session: SESSION, acks, items };
         let began = Instant::now();
         let outcome = self.apply(&record);
         let took = began.elapsed();
@@ -329,10 +294,7 @@ impl Storm {
         self.dispatches = Duration::ZERO;
         for first in (0..STORM).step_by(BATCH as usize) {
             let nack = |offset| SettleEntry {
-                lease: LeaseName {
-                    offset: Offset(offset),
-                    delivery: Delivery(1),
-                },
+                lease: LeaseName { offset: Offset(offset), delivery: Delivery(1) },
                 outcome: Settlement::Nack {
                     delay_ms: Some(60_000),
                     code: 7,
@@ -362,9 +324,7 @@ type StormPhase = fn(&Storm) -> Duration;
 
 fn retries(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("retries");
-    group
-        .throughput(Throughput::Elements(STORM))
-        .sample_size(10);
+    group.throughput(Throughput::Elements(STORM)).sample_size(10);
     let steps: [(&str, StormPhase); 3] = [
         ("apply nacks", |storm| storm.nacks),
         ("hand out again", |storm| storm.dispatches),

@@ -41,10 +41,7 @@ fn the_config_reference_has_the_enforced_ranges() {
     let mut checked = 0;
     for row in rows("config.md", "## Keys", "## Value formats") {
         let (key, range) = (&row[0], &row[2]);
-        let Some((_, max)) = range
-            .split_once(" to ")
-            .filter(|_| !range.starts_with("from"))
-        else {
+        let Some((_, max)) = range.split_once(" to ").filter(|_| !range.starts_with("from")) else {
             continue;
         };
         let max = match key.rsplit('_').next() {
@@ -73,10 +70,7 @@ async fn the_metrics_reference_lists_every_metric_with_its_type_and_labels() {
         .filter(|name| exported.get(*name) != documented.get(*name))
         .map(|name| (name, exported.get(name), documented.get(name)))
         .collect();
-    assert!(
-        differences.is_empty(),
-        "(name, exported, documented): {differences:#?}"
-    );
+    assert!(differences.is_empty(), "(name, exported, documented): {differences:#?}");
 }
 
 /// Returns the cells, without backticks, of the table rows between two headings that start with a code span.
@@ -84,16 +78,8 @@ fn rows(page: &str, from: &str, to: &str) -> Vec<Vec<String>> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
     let text = std::fs::read_to_string(directory.join(page)).unwrap();
     let section = text.split_once(from).unwrap().1.split(to).next().unwrap();
-    let cells = |row: &str| {
-        row.split('|')
-            .map(|cell| cell.trim().replace('`', ""))
-            .collect()
-    };
-    section
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `"))
-        .map(cells)
-        .collect()
+    let cells = |row: &str| row.split('|').map(|cell| cell.trim().replace('`', "")).collect();
+    section.lines().filter_map(|line| line.strip_prefix("| `")).map(cells).collect()
 }
 
 /// Loads a file that sets one key.
@@ -109,11 +95,8 @@ fn values_by_key(builder: &BrokerBuilder) -> BTreeMap<String, Value> {
     let mut pending = vec![(String::new(), serde_json::to_value(builder).unwrap())];
     while let Some((key, value)) = pending.pop() {
         if let Value::Object(section) = value {
-            pending.extend(
-                section
-                    .into_iter()
-                    .map(|(name, value)| (format!("{key}.{name}"), value)),
-            );
+            pending
+                .extend(section.into_iter().map(|(name, value)| (format!("{key}.{name}"), value)));
         } else {
             values.insert(key[1..].to_owned(), value);
         }
@@ -123,9 +106,7 @@ fn values_by_key(builder: &BrokerBuilder) -> BTreeMap<String, Value> {
 
 /// Returns the type and the label names of each metric that has a sample in the OpenMetrics `text`.
 fn describe(text: &str) -> BTreeMap<String, (String, String)> {
-    let types = text
-        .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
     let describe_one = |(family, kind): (&str, &str)| {
         let (name, series) = match kind {
             "counter" => (format!("{family}_total"), format!("{family}_total")),
@@ -134,13 +115,8 @@ fn describe(text: &str) -> BTreeMap<String, (String, String)> {
         };
         let mut samples = text.lines().filter_map(|line| line.strip_prefix(&series));
         let sample = samples.find(|rest| rest.starts_with(['{', ' ']))?;
-        let labels = sample
-            .split(['{', ','])
-            .filter_map(|pair| Some(pair.split_once('=')?.0));
-        Some((
-            name,
-            (kind.to_owned(), labels.collect::<Vec<_>>().join(", ")),
-        ))
+        let labels = sample.split(['{', ',']).filter_map(|pair| Some(pair.split_once('=')?.0));
+        Some((name, (kind.to_owned(), labels.collect::<Vec<_>>().join(", "))))
     };
     types.filter_map(describe_one).collect()
 }
@@ -175,10 +151,8 @@ fn metrics_of_a_busy_broker() -> String {
     samples.push(metrics::of_drops(&status.topics[0], 1));
     samples.push(metrics::of_unclaimed(&status.topics[0], 1));
     let subscription = &status.subscriptions[0];
-    samples.extend(metrics::of_subscription_counters(
-        subscription,
-        SubscriptionCounters::default(),
-    ));
+    samples
+        .extend(metrics::of_subscription_counters(subscription, SubscriptionCounters::default()));
     let mut lanes = millpond_protocol::call::LaneCounts::default();
     (lanes.keys, lanes.priorities) = (Some(1), vec![1]);
     samples.extend(metrics::of_demand(subscription, 1));
@@ -190,10 +164,8 @@ fn metrics_of_a_busy_broker() -> String {
     task.last_success_at = Some(Timestamp(0));
     samples.extend(metrics::of_lanes(subscription, &lanes));
     samples.extend(metrics::of_ledger(subscription, &Default::default()));
-    let mut peer = PeerHealth {
-        replication: Some(Replication::default()),
-        ..PeerHealth::default()
-    };
+    let mut peer =
+        PeerHealth { replication: Some(Replication::default()), ..PeerHealth::default() };
     peer.contact.round_trips.push_back(Duration::ZERO);
     samples.extend(metrics::of_agreement(&Default::default(), 0));
     samples.extend(metrics::of_member(&MemberHealth {

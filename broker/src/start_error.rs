@@ -197,11 +197,7 @@ impl StartError {
             io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {
                 Self::DataReadOnly { path }
             }
-            _ => Self::Io {
-                doing,
-                path,
-                source,
-            },
+            _ => Self::Io { doing, path, source },
         }
     }
 
@@ -221,9 +217,9 @@ impl StartError {
     pub fn shard(data: &Path, error: OpenShardError) -> Self {
         match error {
             OpenShardError::Log(error) => Self::log(data, error),
-            OpenShardError::Start(Fatal::Log(LogError::DiskFull)) => Self::DiskFull {
-                path: data.to_path_buf(),
-            },
+            OpenShardError::Start(Fatal::Log(LogError::DiskFull)) => {
+                Self::DiskFull { path: data.to_path_buf() }
+            }
             OpenShardError::Start(Fatal::Log(LogError::Disk { what, file, source })) => {
                 Self::io(what, &data.join(file), source)
             }
@@ -231,28 +227,24 @@ impl StartError {
                 let known = millpond_wal::FORMAT;
                 Self::log(data, OpenError::NewerFormat { file, found, known })
             }
-            OpenShardError::Restore {
-                file,
-                error: RestoreError::Format(found),
-            } => Self::NewerVersion {
-                path: data.to_path_buf(),
-                file,
-                found,
-                known: millpond_queue::internal::SNAPSHOT_FORMAT,
-            },
+            OpenShardError::Restore { file, error: RestoreError::Format(found) } => {
+                Self::NewerVersion {
+                    path: data.to_path_buf(),
+                    file,
+                    found,
+                    known: millpond_queue::internal::SNAPSHOT_FORMAT,
+                }
+            }
             // The checksum is valid, so a newer version must have written the record.
-            OpenShardError::Record { entry, error } => Self::NewerRecord {
-                path: data.to_path_buf(),
-                entry,
-                record: error,
-            },
+            OpenShardError::Record { entry, error } => {
+                Self::NewerRecord { path: data.to_path_buf(), entry, record: error }
+            }
             OpenShardError::Member(error) => {
                 Self::io("start the cluster member in", data, io::Error::other(error))
             }
-            corruption => Self::Damaged {
-                path: data.to_path_buf(),
-                problem: corruption.to_string(),
-            },
+            corruption => {
+                Self::Damaged { path: data.to_path_buf(), problem: corruption.to_string() }
+            }
         }
     }
 
@@ -261,12 +253,9 @@ impl StartError {
     pub fn log(data: &Path, error: OpenError) -> Self {
         let path = data.to_path_buf();
         match error {
-            OpenError::NewerFormat { file, found, known } => Self::NewerVersion {
-                path,
-                file,
-                found: found.into(),
-                known: known.into(),
-            },
+            OpenError::NewerFormat { file, found, known } => {
+                Self::NewerVersion { path, file, found: found.into(), known: known.into() }
+            }
             OpenError::ReadOnlyFolder(_) => Self::DataReadOnly { path },
             OpenError::DiskFull { .. } => Self::DiskFull { path },
             OpenError::Io { what, source, file } => Self::io(what, &path.join(file), source),
@@ -277,10 +266,9 @@ impl StartError {
             corruption @ (OpenError::ManifestMissing { .. }
             | OpenError::ManifestDamaged { .. }
             | OpenError::ManifestBehind { .. }
-            | OpenError::HistoryMissing { .. }) => Self::Damaged {
-                path,
-                problem: corruption.to_string(),
-            },
+            | OpenError::HistoryMissing { .. }) => {
+                Self::Damaged { path, problem: corruption.to_string() }
+            }
         }
     }
 
@@ -290,11 +278,7 @@ impl StartError {
         if source.kind() == io::ErrorKind::AddrInUse {
             return Self::PortInUse { door, address };
         }
-        Self::Listen {
-            door,
-            address,
-            source,
-        }
+        Self::Listen { door, address, source }
     }
 }
 
@@ -332,10 +316,7 @@ mod tests {
     #[test]
     fn a_locked_directory_names_the_process_if_it_is_known() {
         let path = PathBuf::from("/d");
-        let known = StartError::DataHeld {
-            path: path.clone(),
-            pid: Some(7),
-        };
+        let known = StartError::DataHeld { path: path.clone(), pid: Some(7) };
         let unknown = StartError::DataHeld { path, pid: None };
         assert!(known.to_string().contains("broker (process 7);"));
         assert!(unknown.to_string().contains("broker; stop"));
@@ -347,10 +328,7 @@ mod tests {
         let full = StartError::io("write", path, io::ErrorKind::StorageFull.into());
         let read_only = StartError::io("write", path, io::ErrorKind::ReadOnlyFilesystem.into());
         assert!(matches!(full, StartError::DiskFull { .. }), "{full}");
-        assert!(
-            matches!(read_only, StartError::DataReadOnly { .. }),
-            "{read_only}"
-        );
+        assert!(matches!(read_only, StartError::DataReadOnly { .. }), "{read_only}");
     }
 
     #[test]
@@ -358,16 +336,9 @@ mod tests {
         let data = Path::new("/d");
         let newer = StartError::log(
             data,
-            OpenError::NewerFormat {
-                file: "manifest".into(),
-                found: 9,
-                known: 1,
-            },
+            OpenError::NewerFormat { file: "manifest".into(), found: 9, known: 1 },
         );
-        assert!(
-            matches!(newer, StartError::NewerVersion { found: 9, .. }),
-            "{newer}"
-        );
+        assert!(matches!(newer, StartError::NewerVersion { found: 9, .. }), "{newer}");
         let damaged = StartError::log(data, OpenError::ManifestDamaged { at: 64 });
         assert!(damaged.to_string().contains("byte 64"), "{damaged}");
         let path = PathBuf::from("/d/log");
@@ -387,17 +358,12 @@ mod tests {
         let address = "127.0.0.1:8080".parse().unwrap();
         let error = StartError::listen(Listener::Http, address, io::ErrorKind::AddrInUse.into());
         let text = error.to_string();
-        assert!(
-            text.contains("127.0.0.1:8080") && text.contains("--http"),
-            "{text}"
-        );
+        assert!(text.contains("127.0.0.1:8080") && text.contains("--http"), "{text}");
     }
 
     #[test]
     fn no_token_says_how_to_get_one() {
-        let error = StartError::NoToken {
-            listen: "0.0.0.0:7400".parse().unwrap(),
-        };
+        let error = StartError::NoToken { listen: "0.0.0.0:7400".parse().unwrap() };
         let text = error.to_string();
         assert!(text.contains("--first-token NAME"), "{text}");
         assert!(text.contains("127.0.0.1:7400"), "{text}");

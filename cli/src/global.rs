@@ -53,14 +53,7 @@ pub struct GlobalArgs {
     )]
     pub connect_timeout: Option<Duration>,
     /// Output format: tables for people, or JSON for scripts.
-    #[arg(
-        short,
-        long,
-        global = true,
-        value_name = "FORMAT",
-        value_enum,
-        default_value_t
-    )]
+    #[arg(short, long, global = true, value_name = "FORMAT", value_enum, default_value_t)]
     pub output: Format,
 }
 

@@ -92,10 +92,7 @@ fn not_a_topic(topic: &str, name: &str) -> Failure {
 
 fn run(command: Command, global: &GlobalArgs) -> Result<(), Failure> {
     let started = |runtime: std::io::Result<Runtime>| {
-        runtime.map_err(|error| Failure::System {
-            what: "cannot start threads",
-            error,
-        })
+        runtime.map_err(|error| Failure::System { what: "cannot start threads", error })
     };
     let runtime = || started(Runtime::new());
     if let Command::Serve(_) = command {
@@ -113,10 +110,9 @@ fn run(command: Command, global: &GlobalArgs) -> Result<(), Failure> {
         Command::Log(command) => log::run(&command, global),
         Command::Completions(args) => completions::run(&args),
         Command::Man(args) => man::run(&args, global.output),
-        Command::Serve(args) => block_on(
-            started(millpond_broker::runtime())?,
-            serve::run(args, global),
-        ),
+        Command::Serve(args) => {
+            block_on(started(millpond_broker::runtime())?, serve::run(args, global))
+        }
         Command::Send(args) => block_on(runtime()?, send::run(args, global)),
         Command::Receive(args) => block_on(runtime()?, receive::run(args, global)),
         Command::Cluster(command) => block_on(runtime()?, cluster::run(command, global)),
@@ -178,15 +174,9 @@ async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Fa
 fn requested_format(args: impl Iterator<Item = String>) -> Format {
     let args: Vec<String> = args.collect();
     let is_flag = |arg: &str| matches!(arg, "--output" | "-o");
-    let separate = args
-        .windows(2)
-        .any(|pair| is_flag(&pair[0]) && pair[1] == "json");
+    let separate = args.windows(2).any(|pair| is_flag(&pair[0]) && pair[1] == "json");
     let is_joined = |arg: &String| matches!(arg.as_str(), "--output=json" | "-o=json" | "-ojson");
-    if separate || args.iter().any(is_joined) {
-        Format::Json
-    } else {
-        Format::Human
-    }
+    if separate || args.iter().any(is_joined) { Format::Json } else { Format::Human }
 }
 
 #[cfg(test)]

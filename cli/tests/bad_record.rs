@@ -66,10 +66,7 @@ fn a_single_broker_loses_only_what_the_preview_lists() {
     assert_eq!(verified["good"], true);
     assert_ne!(verified["store_id"], store_id);
     // Repeating the command must not cut the new history.
-    let repeated = log(
-        &format!("salvage --cut-at {position} --accept-loss"),
-        &broker.data,
-    );
+    let repeated = log(&format!("salvage --cut-at {position} --accept-loss"), &broker.data);
     assert_says(&repeated.err, &["never applied again"]);
 
     broker.launch(with_bug(broker.serve_alone())).unwrap();
@@ -123,19 +120,14 @@ fn a_cluster_whose_members_all_crash_is_founded_again_without_the_record() {
             }
         }
         let crashed = cluster.members.iter();
-        match crashed
-            .filter_map(|member| named_record(&member.log()))
-            .count()
-        {
+        match crashed.filter_map(|member| named_record(&member.log())).count() {
             2.. => Ok(()),
             count => Err(format!("{count} members have crashed")),
         }
     });
     drop(sender);
     cluster.members.iter_mut().for_each(Member::kill);
-    cluster
-        .members
-        .sort_by_key(|member| named_record(&member.log()).is_none());
+    cluster.members.sort_by_key(|member| named_record(&member.log()).is_none());
     let [survivor, others @ ..] = &mut cluster.members;
     let position = text(&named_record(&survivor.log()).unwrap()["position"]);
     let recovered = run(with_bug(survivor.offline("cluster recover --accept-loss")));
@@ -143,10 +135,7 @@ fn a_cluster_whose_members_all_crash_is_founded_again_without_the_record() {
 
     let manual = Manual::new(survivor, &position);
     assert_says(&manual.run("--dry-run").out, &["notes", "Publish"]);
-    assert_says(
-        &manual.run("1041.0 --accept-loss").out,
-        &["cluster recover"],
-    );
+    assert_says(&manual.run("1041.0 --accept-loss").out, &["cluster recover"]);
     assert_says(&run(survivor.serve()).err, &["cluster recover"]);
     manual.run("cluster recover");
     survivor.launch(with_bug(survivor.serve())).unwrap();
@@ -174,10 +163,7 @@ fn the_earlier_records_of_the_same_entry_stay_and_an_interrupted_cut_is_repeated
     assert_eq!(record["topic"], "bad");
 
     for (at, error) in [("999.0", "no record 999.0"), ("7", "such as 1041.0")] {
-        let refused = log(
-            &format!("salvage --accept-loss --cut-at {at}"),
-            &broker.data,
-        );
+        let refused = log(&format!("salvage --accept-loss --cut-at {at}"), &broker.data);
         assert_says(&refused.err, &[error]);
     }
     // An unreadable anchor of the clock stops the command just after it has cut the log.
@@ -208,9 +194,7 @@ fn a_cut_finishes_a_restore_that_has_crashed() {
     note(&original.server(), 2, POISON);
     let backups = original.data.with_file_name("backups");
     let url = format!("file://{}", backups.display());
-    original
-        .server()
-        .good(&format!("backup create --with-keys --to {url}"));
+    original.server().good(&format!("backup create --with-keys --to {url}"));
 
     let restore = copy.offline(&format!("backup restore -o json --from {url}"));
     let record = named_record(&run(with_bug(restore)).err).unwrap();
@@ -253,10 +237,7 @@ struct Manual {
 
 impl Manual {
     fn new(member: &Member, position: &str) -> Self {
-        Self {
-            data: member.data.clone(),
-            position: position.to_owned(),
-        }
+        Self { data: member.data.clone(), position: position.to_owned() }
     }
 
     /// Returns the arguments of the command that contains `part`.
@@ -313,11 +294,8 @@ fn log(line: &str, data: &Path) -> Run {
 
 /// Returns the files of the log with their contents, and the names in the data directory.
 fn files(data: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
-    let list = |directory: &Path| {
-        std::fs::read_dir(directory)
-            .unwrap()
-            .map(|file| file.unwrap().path())
-    };
+    let list =
+        |directory: &Path| std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
     let log = list(&data.join("log")).filter(|path| !path.ends_with("LOCK"));
     let log = log.map(|path| (path.clone(), std::fs::read(path).ok()));
     log.chain(list(data).map(|path| (path, None))).collect()
@@ -326,10 +304,7 @@ fn files(data: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
 /// Appends an entry that creates three topics, the second with a timestamp that goes backwards. Returns its index.
 fn append_bad_entry(data: &Path) -> u64 {
     let storage = DirStorage::open(data.join("log"), Mapping::Off).unwrap();
-    let options = Options {
-        segment_bytes: 4 << 20,
-        ..Options::default()
-    };
+    let options = Options { segment_bytes: 4 << 20, ..Options::default() };
     let mut log = Log::open(storage, options).unwrap().log;
     log.replay(|_, _| Ok::<(), Infallible>(())).unwrap();
     let now = jiff::Timestamp::now().as_microsecond() as u64 + 1_000_000;

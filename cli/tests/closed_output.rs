@@ -42,12 +42,7 @@ fn a_closed_output_does_not_turn_a_failure_into_success() {
             }
         }
     }
-    for (line, code) in [
-        ("verify", 4),
-        ("verify -o json", 4),
-        ("salvage", 4),
-        ("dump", 0),
-    ] {
+    for (line, code) in [("verify", 4), ("verify -o json", 4), ("salvage", 4), ("dump", 0)] {
         let mut command = millpond();
         command.arg("log").args(line.split(' ')).arg(&broker.data);
         assert_eq!(unread(command), code, "{line}");

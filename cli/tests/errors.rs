@@ -87,10 +87,7 @@ fn a_token_file_from_windows_works_and_overrides_the_variable() {
     assert!(status("status --token other").err.contains("malformed"));
     std::fs::write(&file, "\n").unwrap();
     let empty = status("status");
-    assert!(
-        empty.code == 1 && empty.err.contains("is empty"),
-        "{empty:?}"
-    );
+    assert!(empty.code == 1 && empty.err.contains("is empty"), "{empty:?}");
 }
 
 #[test]
@@ -98,9 +95,7 @@ fn the_system_roots_are_trusted_on_request_or_without_any_other_ca() {
     let (broker, stranger) = (Broker::fresh(), Broker::fresh());
     let status = |roots_of: &Broker, options: &[&str]| {
         let mut command = millpond();
-        command
-            .args(["status", "--server", &broker.listen])
-            .args(options);
+        command.args(["status", "--server", &broker.listen]).args(options);
         command.env("SSL_CERT_FILE", roots_of.data.join("tls/ca.pem"));
         command.env_remove("SSL_CERT_DIR").current_dir(&broker.data);
         run(command)
@@ -122,10 +117,7 @@ fn the_connect_timeout_can_be_set() {
     let mut command = broker.command("status");
     command.env("MILLPOND_CONNECT_TIMEOUT", "150ms");
     for silent in [run(command), broker.run("status --connect-timeout 150ms")] {
-        assert!(
-            silent.code == 3 && silent.err.contains("within 150ms"),
-            "{silent:?}"
-        );
+        assert!(silent.code == 3 && silent.err.contains("within 150ms"), "{silent:?}");
         assert!(silent.err.contains("--server https://"), "{silent:?}");
     }
     assert_eq!(broker.run("status --connect-timeout 0s").code, 2);
@@ -139,12 +131,7 @@ fn errors_are_json_where_json_is_wanted() {
     assert_eq!(refused["error"]["code"], 40);
     assert_eq!(refused["error"]["class"], "request_fatal");
     assert_eq!(refused["error"]["retriable"], false);
-    assert!(
-        refused["error"]["message"]
-            .as_str()
-            .unwrap()
-            .contains("nope")
-    );
+    assert!(refused["error"]["message"].as_str().unwrap().contains("nope"));
     let usage: Value = serde_json::from_str(&broker.run("send --output json").err).unwrap();
     assert_eq!(usage["error"]["class"], "usage");
 }
@@ -241,10 +228,7 @@ fn a_broker_that_cannot_start_says_why() {
     let held = run(serve_command(&broker.data, "127.0.0.1:0"));
     assert_eq!(held.code, 1, "{held:?}");
     let pid = broker.pid().to_string();
-    assert!(
-        held.err.contains("another broker") && held.err.contains(&pid),
-        "{held:?}"
-    );
+    assert!(held.err.contains("another broker") && held.err.contains(&pid), "{held:?}");
 
     let taken = run(serve_command(&data, &broker.listen));
     assert_eq!(taken.code, 1, "{taken:?}");
@@ -298,9 +282,7 @@ fn a_broker_raises_its_descriptor_limit_to_the_hard_limit() {
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", broker.child.id())).unwrap();
     crate::common::signal(broker.child.id(), "TERM");
     assert_eq!(broker.end().0, 0);
-    let files = limits
-        .lines()
-        .find(|line| line.starts_with("Max open files"));
+    let files = limits.lines().find(|line| line.starts_with("Max open files"));
     let files: Vec<_> = files.unwrap().split_whitespace().collect();
     assert_eq!(files[3..5], ["200", "200"]);
 }
@@ -355,10 +337,7 @@ fn a_closed_pipe_ends_receive_quietly_and_loses_nothing() {
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert!(output.stderr.is_empty(), "{output:?}");
-    assert_eq!(
-        broker.good("receive orders work --count 1").out,
-        "precious\n"
-    );
+    assert_eq!(broker.good("receive orders work --count 1").out, "precious\n");
 }
 
 #[test]
@@ -387,9 +366,7 @@ fn a_terminated_worker_finishes_running_commands_and_releases_the_rest() {
     broker.good("subscription create orders work");
     broker.good("send orders a b c");
     let mut command = broker.command("receive orders work");
-    command
-        .arg("--exec")
-        .arg("echo begun; read -r go < \"$GATE\"; echo done");
+    command.arg("--exec").arg("echo begun; read -r go < \"$GATE\"; echo done");
     let dir = tempfile::tempdir().unwrap();
     let gate = dir.path().join("gate");
     let made = std::process::Command::new("mkfifo").arg(&gate).status();
@@ -435,16 +412,11 @@ fn a_terminated_worker_leaves_new_messages_to_other_consumers() {
     broker.good("send orders a b c");
     let gates = tempfile::tempdir().unwrap();
     let [slow, quick] = ["a", "b"].map(|name| gates.path().join(name));
-    let made = std::process::Command::new("mkfifo")
-        .args([&slow, &quick])
-        .status();
+    let made = std::process::Command::new("mkfifo").args([&slow, &quick]).status();
     assert!(made.unwrap().success());
     let mut command = broker.command("receive orders work --concurrency 2");
     command
-        .args([
-            "--exec",
-            r#"m=$(cat); echo begun; read -r go < "$GATES/$m""#,
-        ])
+        .args(["--exec", r#"m=$(cat); echo begun; read -r go < "$GATES/$m""#])
         .env("GATES", gates.path());
     let mut worker = Running::start(command);
     for _ in 0..2 {
@@ -594,9 +566,8 @@ fn a_command_may_finish_after_its_subscription_is_deleted() {
     broker.good("subscription create orders audit --mode stream");
     broker.good("send orders a");
     for (name, concurrency) in [("full", 1), ("free", 2), ("audit", 1)] {
-        let mut command = broker.command(&format!(
-            "receive orders {name} --concurrency {concurrency}"
-        ));
+        let mut command =
+            broker.command(&format!("receive orders {name} --concurrency {concurrency}"));
         command.args(["--exec", "echo begun; sleep 1; echo done"]);
         let mut worker = command.spawn().unwrap();
         let out = worker.stdout.as_mut().unwrap();

@@ -20,9 +20,7 @@ impl Isolated {
     fn start(directory: &Path, namespaces: &[&str], setup: &str) -> Option<Self> {
         let unshare = |script: &str| {
             let mut command = Command::new("unshare");
-            command
-                .args(["--map-root-user", "--kill-child"])
-                .args(namespaces);
+            command.args(["--map-root-user", "--kill-child"]).args(namespaces);
             command.args(["sh", "-c", script, "sh"]);
             command.current_dir(directory).stdout(Stdio::piped());
             command
@@ -47,19 +45,13 @@ impl Isolated {
 
     /// Returns the path of a file of the data directory, as seen through the broker's mounts.
     fn file(&self, name: &str) -> String {
-        format!(
-            "/proc/{}/root{}/{name}",
-            self.ready["pid"],
-            text(&self.ready["data"])
-        )
+        format!("/proc/{}/root{}/{name}", self.ready["pid"], text(&self.ready["data"]))
     }
 
     fn good(&self, line: &str) -> Run {
         let server = format!("millpond://{}", text(&self.ready["listen"]));
         let mut command = millpond();
-        command
-            .args(line.split(' '))
-            .args(["--output", "json", "--server", &server]);
+        command.args(line.split(' ')).args(["--output", "json", "--server", &server]);
         command.args(["--ca", &self.file("tls/ca.pem")]);
         let ended = run(command);
         assert_eq!(ended.code, 0, "{line}: {ended:?}");
@@ -67,9 +59,7 @@ impl Isolated {
     }
 
     fn stop(self) {
-        let pid = self.ready["pid"]
-            .as_u64()
-            .and_then(|pid| pid.try_into().ok());
+        let pid = self.ready["pid"].as_u64().and_then(|pid| pid.try_into().ok());
         signal(pid.expect("the broker prints its process ID"), "TERM");
         assert_eq!(self.running.end().0, 0);
     }
@@ -87,10 +77,7 @@ fn a_broker_on_ramfs_takes_messages_and_has_its_reserve_and_spare_segments() {
     assert_eq!(broker.good("send orders a").json()["appended"], 1);
     let status = broker.good("status").json();
     assert_eq!(status["ready"], true);
-    assert!(
-        text(&status["remarks"][0]).contains("reports no size"),
-        "{status}"
-    );
+    assert!(text(&status["remarks"][0]).contains("reports no size"), "{status}");
     let size = |name| std::fs::metadata(broker.file(name)).map(|file| file.len());
     assert_eq!(size("reserve").unwrap(), 32 << 20);
     crate::common::wait::until(crate::common::WAIT_MAX, || {
@@ -98,9 +85,7 @@ fn a_broker_on_ramfs_takes_messages_and_has_its_reserve_and_spare_segments() {
         let mut spares =
             files.filter(|file| file.file_name().to_string_lossy().starts_with("spare-"));
         let is_whole = spares.any(|file| file.metadata().is_ok_and(|file| file.len() >= 4 << 20));
-        is_whole
-            .then_some(())
-            .ok_or_else(|| "there is no spare segment".to_owned())
+        is_whole.then_some(()).ok_or_else(|| "there is no spare segment".to_owned())
     });
     broker.stop();
 }

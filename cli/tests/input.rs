@@ -34,9 +34,7 @@ fn payloads(broker: &Broker, topic: &str) -> Vec<String> {
 
 /// Returns the topic's messages without the fields that the broker assigns.
 fn contents(broker: &Broker, topic: &str) -> Vec<Value> {
-    let mut messages = broker
-        .good(&format!("peek {topic} --output json"))
-        .json_lines();
+    let mut messages = broker.good(&format!("peek {topic} --output json")).json_lines();
     for message in &mut messages {
         let fields = message.as_object_mut().unwrap();
         fields.retain(|name, _| name != "offset" && name != "published_at");
@@ -59,11 +57,7 @@ fn untidy_files_give_the_same_messages_as_the_clean_file() {
         ("-", "\ncaf\u{e9}\n \ntwo\n\n".into()),
     ];
     for (source, input) in &inputs {
-        let sent = with_input(
-            &broker,
-            &format!("send orders {source} --output json"),
-            input,
-        );
+        let sent = with_input(&broker, &format!("send orders {source} --output json"), input);
         assert_eq!((sent.code, sent.err.as_str()), (0, ""), "{sent:?}");
     }
     let expected = ["caf\u{e9}", "two"].repeat(inputs.len());
@@ -71,10 +65,7 @@ fn untidy_files_give_the_same_messages_as_the_clean_file() {
 
     let cut = with_input(&broker, "send orders -", b"\xff\xfea\0\n\0b");
     assert_eq!(cut.code, 5, "{cut:?}");
-    assert!(
-        cut.err.contains("line 2: the input starts as UTF-16"),
-        "{cut:?}"
-    );
+    assert!(cut.err.contains("line 2: the input starts as UTF-16"), "{cut:?}");
 }
 
 #[test]
@@ -83,23 +74,13 @@ fn a_blank_line_uses_up_its_sequence_number() {
     let send = "send orders -f FILE --producer-id shop";
     // `--raw` numbers lines as earlier versions did.
     with_input(&broker, &format!("{send} --raw"), "a\r\n\nb\n");
-    let again = with_input(
-        &broker,
-        &format!("{send} --first-sequence 1"),
-        "a\r\n\nb\nc\n",
-    );
-    assert!(
-        again.out.starts_with("appended 1, 2 duplicates"),
-        "{again:?}"
-    );
+    let again = with_input(&broker, &format!("{send} --first-sequence 1"), "a\r\n\nb\nc\n");
+    assert!(again.out.starts_with("appended 1, 2 duplicates"), "{again:?}");
     assert!(again.err.contains("skipped 1 blank line"), "{again:?}");
     // The same holds when the numbers continue from the broker's last one.
     with_input(&broker, send, "\n\nd\n");
     let repeat = with_input(&broker, &format!("{send} --first-sequence 5"), "\n\nd\n");
-    assert!(
-        repeat.out.starts_with("appended 0, 1 duplicates"),
-        "{repeat:?}"
-    );
+    assert!(repeat.out.starts_with("appended 0, 1 duplicates"), "{repeat:?}");
     assert_eq!(payloads(&broker, "orders"), ["a\r", "", "b", "c", "d"]);
 }
 
@@ -117,13 +98,7 @@ fn a_slow_pipe_delays_no_message() {
         let mut command = broker.command(&format!("send orders {arguments}"));
         command.stdin(Stdio::piped());
         let mut sender = Running::start(command);
-        sender
-            .child
-            .stdin
-            .as_ref()
-            .unwrap()
-            .write_all(&input)
-            .unwrap();
+        sender.child.stdin.as_ref().unwrap().write_all(&input).unwrap();
         broker.wait_for_offset("orders", offset);
         sender.child.kill().unwrap();
     }
@@ -150,10 +125,7 @@ fn a_whole_file_is_one_unchanged_message() {
 
     let split = with_input(&broker, "send lines -f FILE", b"\x89PNG\r\n\0\n");
     assert_eq!(split.code, 0, "{split:?}");
-    assert!(
-        split.err.starts_with("warning: line 1 is binary"),
-        "{split:?}"
-    );
+    assert!(split.err.starts_with("warning: line 1 is binary"), "{split:?}");
 }
 
 #[test]
@@ -208,30 +180,15 @@ fn an_import_stops_at_a_bad_line_and_can_be_repeated() {
     let partial = with_input(&broker, send, input(r#""delay":"1 day","ttl":"1h""#));
     assert_eq!(partial.code, 5, "{partial:?}");
     assert!(partial.out.starts_with("appended 2,"), "{partial:?}");
-    assert!(
-        partial.err.contains("line 3: the message would expire"),
-        "{partial:?}"
-    );
+    assert!(partial.err.contains("line 3: the message would expire"), "{partial:?}");
 
     let repeat = with_input(&broker, send, input(r#""delay":"1 day","sequence":20"#));
-    assert!(
-        repeat.out.starts_with("appended 1, 2 duplicates"),
-        "{repeat:?}"
-    );
+    assert!(repeat.out.starts_with("appended 1, 2 duplicates"), "{repeat:?}");
     assert_eq!(broker.json("subscription show orders work")["scheduled"], 1);
 
-    let anonymous = with_input(
-        &broker,
-        "send orders - --input jsonl",
-        input("\"key\":null"),
-    );
+    let anonymous = with_input(&broker, "send orders - --input jsonl", input("\"key\":null"));
     assert_eq!(anonymous.code, 1, "{anonymous:?}");
-    assert!(
-        anonymous
-            .err
-            .contains("line 1: \"sequence\" needs --producer-id"),
-        "{anonymous:?}"
-    );
+    assert!(anonymous.err.contains("line 1: \"sequence\" needs --producer-id"), "{anonymous:?}");
     assert_eq!(payloads(&broker, "orders"), ["a", "b", "c"]);
 }
 
@@ -244,10 +201,7 @@ fn a_send_to_a_full_topic_says_why_it_waits() {
     let mut warning = String::new();
     let mut stderr = BufReader::new(sender.stderr.take().unwrap());
     stderr.read_line(&mut warning).unwrap();
-    assert!(
-        warning.starts_with("warning: topic \"orders\" is full"),
-        "{warning}"
-    );
+    assert!(warning.starts_with("warning: topic \"orders\" is full"), "{warning}");
     broker.good("receive orders work --count 1");
     assert!(sender.wait().unwrap().success());
 }
@@ -269,9 +223,7 @@ fn flags_accept_durations_and_sizes_with_words_and_kubernetes_units() {
 fn serve(directory: &Path, config: &str, flags: &str) -> Run {
     fs::write(directory.join("millpond.toml"), config).unwrap();
     let mut command = millpond();
-    command
-        .current_dir(directory)
-        .args(["serve", "-c", "millpond.toml"]);
+    command.current_dir(directory).args(["serve", "-c", "millpond.toml"]);
     command.args(flags.split(' '));
     run(command)
 }
@@ -298,18 +250,12 @@ fn the_printed_configuration_reads_back_and_nothing_is_created() {
     assert_eq!(serve(&printed, "--print-config").out, printed);
 
     let settings = serve(&printed, "--print-config --output json").json();
-    assert_eq!(
-        settings,
-        serve(config, &format!("{flags} --output json")).json()
-    );
+    assert_eq!(settings, serve(config, &format!("{flags} --output json")).json());
     assert_eq!(settings["listen"], "127.0.0.1:7401");
     assert_eq!(settings["http"], "off");
     assert_eq!(settings["memory"]["budget_bytes"], 268_435_457);
 
-    assert_eq!(
-        serve(&printed, "--check-config --output json").json()["valid"],
-        true
-    );
+    assert_eq!(serve(&printed, "--check-config --output json").json()["valid"], true);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
@@ -317,21 +263,9 @@ fn the_printed_configuration_reads_back_and_nothing_is_created() {
 fn checking_the_configuration_covers_flags_and_named_files() {
     let directory = tempfile::tempdir().unwrap();
     for (config, flags, cause) in [
-        (
-            "\nlog.segment_bytes = \"1 KiB\"",
-            "",
-            "line 2 of millpond.toml",
-        ),
-        (
-            "require_tokens = false",
-            " --listen :7400",
-            "require_tokens",
-        ),
-        (
-            "tls = { cert = \"gone.pem\", key = \"k.pem\" }",
-            "",
-            "gone.pem",
-        ),
+        ("\nlog.segment_bytes = \"1 KiB\"", "", "line 2 of millpond.toml"),
+        ("require_tokens = false", " --listen :7400", "require_tokens"),
+        ("tls = { cert = \"gone.pem\", key = \"k.pem\" }", "", "gone.pem"),
         ("data = \"millpond.toml\"", "", "not a directory"),
     ] {
         let checked = serve(directory.path(), config, &format!("--check-config{flags}"));
@@ -346,9 +280,7 @@ fn the_first_log_line_has_plain_fields() {
     let config = directory.path().join("millpond.toml");
     fs::write(&config, SMALL).unwrap();
     let mut command = serve_command(&directory.path().join("data"), "localhost:0");
-    command
-        .env("RUST_LOG", "info")
-        .args(["--log-format", "json", "-c"]);
+    command.env("RUST_LOG", "info").args(["--log-format", "json", "-c"]);
     let mut child = command.arg(config).spawn().unwrap();
     let lines = BufReader::new(child.stderr.take().unwrap()).lines();
     let fields = lines
@@ -359,10 +291,7 @@ fn the_first_log_line_has_plain_fields() {
     let fields = fields.unwrap();
     assert_eq!(fields["new_store"], true);
     let is_dump = |value: &Value| value.as_str().is_some_and(|text| text.contains('{'));
-    assert!(
-        !fields.as_object().unwrap().values().any(is_dump),
-        "{fields}"
-    );
+    assert!(!fields.as_object().unwrap().values().any(is_dump), "{fields}");
 }
 
 #[test]
@@ -392,9 +321,7 @@ fn a_drop_is_logged_with_its_topic_and_count() {
     broker.good("send small c");
     crate::common::wait::until(crate::common::WAIT_MAX, || {
         let text = fs::read_to_string(log.path()).unwrap();
-        let mut lines = text
-            .lines()
-            .filter(|line| line.contains("dropped its oldest"));
+        let mut lines = text.lines().filter(|line| line.contains("dropped its oldest"));
         match lines.any(|line| line.contains("topic=small messages=1")) {
             true => Ok(()),
             false => Err(text),

@@ -47,10 +47,7 @@ impl Load {
     async fn on(budget: u64) -> Self {
         let broker = Broker::with(&format!("[memory]\nbudget_bytes = {budget}\n"));
         let client = connect(&broker).await;
-        client
-            .create_topic("orders", TopicConfig::default())
-            .await
-            .unwrap();
+        client.create_topic("orders", TopicConfig::default()).await.unwrap();
         let sampler = Sampler::start(broker.pid());
         let peers = peers(&broker);
         Self {
@@ -71,8 +68,7 @@ impl Load {
             let client = connect(&self.broker).await;
             let producer = client.producer("orders").open().await.unwrap();
             let published = Arc::clone(&self.published);
-            self.producers
-                .push(tokio::spawn(publish(producer, size, published)));
+            self.producers.push(tokio::spawn(publish(producer, size, published)));
         }
     }
 
@@ -85,8 +81,7 @@ impl Load {
                 .prefetch(1_000_000)
                 .prefetch_bytes(256 << 20)
                 .create(SubscriptionConfig::default(), StartAt::Earliest);
-            self.non_acking_consumers
-                .push(consumer.open().await.unwrap());
+            self.non_acking_consumers.push(consumer.open().await.unwrap());
         }
     }
 
@@ -108,17 +103,11 @@ impl Load {
             stream.write(FrameType::OpenConsumer, &open).await;
             let _: ConsumerOpened = stream.read().await;
             let credit = ConsumerCredit {
-                credit: Credit {
-                    max_messages: 1 << 30,
-                    max_bytes: 1 << 40,
-                },
+                credit: Credit { max_messages: 1 << 30, max_bytes: 1 << 40 },
                 begun: 0,
             };
             stream.send.write_all(&credit.encode()).await.unwrap();
-            self.idle.push(RawConnection {
-                _streams: vec![stream],
-                ..raw
-            });
+            self.idle.push(RawConnection { _streams: vec![stream], ..raw });
         }
     }
 
@@ -133,19 +122,11 @@ impl Load {
         let at = self.broker.listen.parse().unwrap();
         let connection = self.peers.connect(at, "localhost").unwrap().await.unwrap();
         let mut control = RawStream::open(&connection).await;
-        let hello = Hello {
-            version_min: 1,
-            version_max: 1,
-            token: None,
-            client_name: "raw".to_owned(),
-        };
+        let hello =
+            Hello { version_min: 1, version_max: 1, token: None, client_name: "raw".to_owned() };
         control.write(FrameType::Hello, &hello).await;
         let _: Welcome = control.read().await;
-        RawConnection {
-            connection,
-            _streams: Vec::new(),
-            _control: control,
-        }
+        RawConnection { connection, _streams: Vec::new(), _control: control }
     }
 
     async fn run(self, what: &str, budget: u64) {
@@ -162,29 +143,19 @@ impl Load {
             budget >> 20,
             peak as f64 / f64::from(1 << 20)
         ));
-        report(&format!(
-            "{what}: {descriptors} descriptors, {} MiB published",
-            published >> 20
-        ));
+        report(&format!("{what}: {descriptors} descriptors, {} MiB published", published >> 20));
         alive.expect("the broker responds").unwrap();
         let topic = self.client.topic("orders").await.unwrap();
         let is_loaded = self.producers.is_empty() || topic.next.0 > 0;
         assert!(is_loaded, "{what}: nothing was published");
-        assert!(
-            peak <= budget,
-            "{what}: {peak} bytes at a budget of {budget}"
-        );
+        assert!(peak <= budget, "{what}: {peak} bytes at a budget of {budget}");
         assert!(descriptors <= DESCRIPTORS_MAX, "{descriptors} descriptors");
     }
 }
 
 async fn connect(broker: &Broker) -> Client {
     let url = format!("millpond://{}", broker.listen);
-    Client::builder()
-        .ca_file(broker.data.join("tls").join("ca.pem"))
-        .connect(&url)
-        .await
-        .unwrap()
+    Client::builder().ca_file(broker.data.join("tls").join("ca.pem")).connect(&url).await.unwrap()
 }
 
 async fn publish(producer: Producer, size: usize, published: Arc<AtomicU64>) {
@@ -239,11 +210,7 @@ struct RawStream {
 impl RawStream {
     async fn open(connection: &Connection) -> Self {
         let (send, recv) = connection.open_bi().await.unwrap();
-        Self {
-            send,
-            recv,
-            buffer: BytesMut::new(),
-        }
+        Self { send, recv, buffer: BytesMut::new() }
     }
 
     async fn write<T: Serialize>(&mut self, kind: FrameType, value: &T) {
@@ -256,12 +223,7 @@ impl RawStream {
             if let Some(frame) = frame::decode(&mut self.buffer).unwrap() {
                 break frame;
             }
-            let chunk = self
-                .recv
-                .read_chunk(usize::MAX, true)
-                .await
-                .unwrap()
-                .unwrap();
+            let chunk = self.recv.read_chunk(usize::MAX, true).await.unwrap().unwrap();
             self.buffer.extend_from_slice(&chunk.bytes);
         };
         frame.decode().unwrap()
@@ -310,9 +272,7 @@ fn rss_anon(pid: u32) -> u64 {
 }
 
 fn descriptors(pid: u32) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/fd"))
-        .unwrap()
-        .count()
+    std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
 }
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(10);
@@ -374,8 +334,7 @@ async fn small_messages_stay_within_the_budget() {
 async fn large_messages_stay_within_the_budget() {
     for budget in BUDGETS {
         let mut load = Load::on(budget).await;
-        load.producers(&[64 << 10, 1 << 20, 3 << 20, 15 << 20])
-            .await;
+        load.producers(&[64 << 10, 1 << 20, 3 << 20, 15 << 20]).await;
         load.run("large", budget).await;
     }
 }
@@ -419,9 +378,7 @@ async fn all_loads_together_stay_within_the_budget() {
 fn with_api() -> (Broker, SocketAddr) {
     let api = port::stable_address();
     let [budget, _] = BUDGETS;
-    let broker = Broker::with(&format!(
-        "api.listen = '{api}'\nmemory.budget_bytes = {budget}"
-    ));
+    let broker = Broker::with(&format!("api.listen = '{api}'\nmemory.budget_bytes = {budget}"));
     broker.good("topic create t");
     broker.good("subscription create t s");
     (broker, api)
@@ -431,9 +388,7 @@ fn with_api() -> (Broker, SocketAddr) {
 fn post(api: SocketAddr, path: &str, body: &[u8]) -> Option<Value> {
     let request = http::request("POST", api, &format!("/v1/topics/t/{path}"));
     let response = http::send_blocking(request.body(body.to_vec()));
-    let response = response
-        .inspect_err(|error| assert!(!error.is_connect(), "{error:?}"))
-        .ok()?;
+    let response = response.inspect_err(|error| assert!(!error.is_connect(), "{error:?}")).ok()?;
     response.status.is_success().then(|| response.json())
 }
 
@@ -448,9 +403,7 @@ fn the_memory_of_large_bodies_returns_to_the_system() {
     }
     wait::until(Duration::from_secs(10), || {
         let kept_mib = rss_anon(broker.pid()).saturating_sub(idle) >> 20;
-        (kept_mib < 14)
-            .then_some(())
-            .ok_or(format!("{kept_mib} MiB are kept"))
+        (kept_mib < 14).then_some(()).ok_or(format!("{kept_mib} MiB are kept"))
     });
 }
 
@@ -478,10 +431,7 @@ fn large_json_bodies_stay_within_the_budget() {
         clients.map(|client| client.join().unwrap()).iter().sum()
     });
     let peak = sampler.stop();
-    report(&format!(
-        "large JSON bodies: {} MiB, {acked} acked",
-        peak >> 20
-    ));
+    report(&format!("large JSON bodies: {} MiB, {acked} acked", peak >> 20));
     assert!(acked >= 8, "only {acked} messages passed");
     assert!(peak <= BUDGETS[0], "{peak} bytes");
 }

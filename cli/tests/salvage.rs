@@ -119,13 +119,7 @@ fn inspect(dir: TempDir) -> Golden {
     let snapshots = files.keys().filter(|name| name.starts_with("snapshot-"));
     let snapshots: Vec<_> = snapshots.cloned().collect();
     assert_eq!(snapshots.len(), 2);
-    Golden {
-        dir,
-        messages,
-        segments,
-        snapshots,
-        last,
-    }
+    Golden { dir, messages, segments, snapshots, last }
 }
 
 /// Copies a data directory, without the large and empty reserve file.
@@ -158,9 +152,7 @@ fn files(log: &Path) -> BTreeMap<String, Vec<u8>> {
         (name, bytes)
     };
     let all = std::fs::read_dir(log).unwrap();
-    let all = all
-        .filter(|file| file.as_ref().unwrap().path().is_file())
-        .map(read);
+    let all = all.filter(|file| file.as_ref().unwrap().path().is_file()).map(read);
     // The lock file holds the owner's process ID, so it changes with every run.
     all.filter(|(name, _)| name != "LOCK").collect()
 }
@@ -174,11 +166,7 @@ fn log(what: &str, data: &Path) -> Run {
 /// Runs a `log` command, and returns its exit code and its JSON from standard output or standard error.
 fn json(what: &str, data: &Path) -> (i32, Value) {
     let run = log(&format!("{what} --output json"), data);
-    let reported = if run.out.is_empty() {
-        &run.err
-    } else {
-        &run.out
-    };
+    let reported = if run.out.is_empty() { &run.err } else { &run.out };
     let value = serde_json::from_str(reported.lines().next().unwrap_or_default());
     (run.code, value.unwrap_or_else(|e| panic!("{e} in {run:?}")))
 }
@@ -210,17 +198,11 @@ impl Damaged {
         let found = found.unwrap_or_else(|| panic!("no {what:?} of {file}: {report}"));
         for part in ["what", "advice"] {
             let part = text(&found[part]);
-            let reported = human
-                .out
-                .lines()
-                .any(|line| line.starts_with(file) && line.contains(&part));
+            let reported =
+                human.out.lines().any(|line| line.starts_with(file) && line.contains(&part));
             assert!(reported, "{part}: {human:?}");
         }
-        assert_eq!(
-            files(&self.data.join("log")),
-            before,
-            "verify changed the log"
-        );
+        assert_eq!(files(&self.data.join("log")), before, "verify changed the log");
     }
 
     /// Asserts that `log salvage` finds no loss to accept.
@@ -231,19 +213,12 @@ impl Damaged {
             assert_eq!(run.code, 0, "{run:?}");
             assert!(run.out.contains("nothing to salvage"), "{run:?}");
         }
-        assert_eq!(
-            files(&self.data.join("log")),
-            before,
-            "salvage changed the log"
-        );
+        assert_eq!(files(&self.data.join("log")), before, "salvage changed the log");
     }
 
     /// Asserts that the broker refuses writes, then accepts the loss.
     fn salvage(&self) {
-        let readonly = Damaged {
-            dir: copy(&self.data),
-            data: PathBuf::new(),
-        };
+        let readonly = Damaged { dir: copy(&self.data), data: PathBuf::new() };
         let broker = Broker::of(readonly.dir);
         let refused = broker.run("send orders more");
         assert_ne!(refused.code, 0, "{refused:?}");
@@ -255,11 +230,7 @@ impl Damaged {
         assert!(shown.out.contains("--accept-loss"), "{shown:?}");
         let (code, planned) = json("salvage --accept-loss --dry-run", &self.data);
         assert_eq!((code, &planned["dry_run"]), (0, &Value::Bool(true)));
-        assert_eq!(
-            files(&self.data.join("log")),
-            before,
-            "the preview changed the log"
-        );
+        assert_eq!(files(&self.data.join("log")), before, "the preview changed the log");
         let (code, accepted) = json("salvage --accept-loss", &self.data);
         assert_eq!((code, &accepted["accepted"]), (0, &Value::Bool(true)));
         assert!(!accepted["losses"].as_array().unwrap().is_empty());
@@ -276,9 +247,7 @@ impl Damaged {
     fn serves_all_except(self, lost: &[u64]) {
         let mut broker = Broker::of(self.dir);
         let sent = broker.json("send orders more");
-        let at = sent["first_offset"]
-            .as_u64()
-            .unwrap_or_else(|| panic!("{sent}"));
+        let at = sent["first_offset"].as_u64().unwrap_or_else(|| panic!("{sent}"));
         assert!(at >= MESSAGES, "{sent}");
         for again in [false, true] {
             if again {
@@ -289,18 +258,12 @@ impl Damaged {
             let expected = (0..MESSAGES).filter(|nth| !lost.contains(nth));
             let mut expected: BTreeMap<_, _> = expected.map(|nth| (nth, payload(nth))).collect();
             expected.insert(at, "more".to_owned());
-            let wrong = there
-                .iter()
-                .find(|(at, text)| expected.get(at) != Some(text));
+            let wrong = there.iter().find(|(at, text)| expected.get(at) != Some(text));
             assert_eq!(wrong.map(|(at, _)| at), None, "wrong bytes");
             assert_eq!(there.len(), expected.len());
             // Nothing records the messages lost at the very end of the log, so they may be missing without a report.
             match lost.contains(&(MESSAGES - 1)) {
-                true => assert!(
-                    damaged
-                        .iter()
-                        .all(|nth| lost.contains(nth) || *nth >= MESSAGES)
-                ),
+                true => assert!(damaged.iter().all(|nth| lost.contains(nth) || *nth >= MESSAGES)),
                 false => assert_eq!(damaged, lost),
             }
         }
@@ -375,11 +338,7 @@ fn covered() -> (u64, &'static Location) {
 /// Returns a message after the latest snapshot that is followed by others.
 fn uncovered() -> (u64, &'static Location) {
     let messages = &golden().messages;
-    let first = messages
-        .iter()
-        .position(|location| !location.covered)
-        .unwrap()
-        + 1;
+    let first = messages.iter().position(|location| !location.covered).unwrap() + 1;
     assert!(first + 1 < messages.len());
     (first as u64, &messages[first])
 }
@@ -421,10 +380,7 @@ fn copies(file: &str) -> [(u64, u64); 2] {
     let end = golden().segments[file];
     let len = std::fs::metadata(golden().dir.path().join("data/log").join(file));
     let half = (len.unwrap().len() - end) / 2;
-    [
-        (end, end + half - BLOCK),
-        (end + half, end + 2 * half - BLOCK),
-    ]
+    [(end, end + half - BLOCK), (end + half, end + 2 * half - BLOCK)]
 }
 
 #[test]
@@ -437,11 +393,7 @@ fn one_corrupt_copy_of_a_segment_index_or_footer_loses_nothing() {
         damaged.needs_no_salvage();
         damaged.serves_all_except(&[]);
         let damaged = Damaged::new(|log| flip(log, &location.file, footer + 30));
-        damaged.verify(
-            &location.file,
-            &format!("copy {copy} of the footer"),
-            "none",
-        );
+        damaged.verify(&location.file, &format!("copy {copy} of the footer"), "none");
         damaged.needs_no_salvage();
         damaged.serves_all_except(&[]);
     }
@@ -474,12 +426,7 @@ fn dumped_damage(data: &Path) -> Vec<(u64, u64)> {
     let mut items = dump.json_lines();
     items.retain(|item| item["type"] == "damaged");
     let is_warned = dump.err.contains("the dump is incomplete");
-    assert_eq!(
-        (dump.code, is_warned),
-        (0, !items.is_empty()),
-        "{}",
-        dump.err
-    );
+    assert_eq!((dump.code, is_warned), (0, !items.is_empty()), "{}", dump.err);
     let index = |item: &Value, name: &str| item[name].as_u64().unwrap();
     let range = |item| (index(item, "first_index"), index(item, "last_index"));
     items.iter().map(range).collect()
@@ -501,11 +448,7 @@ fn a_dump_names_the_entries_of_a_missing_segment() {
 
 #[test]
 fn after_a_crash_verify_admits_the_unchecked_end_and_a_dump_names_the_holes() {
-    let is_admitted = |data| {
-        log("verify", data)
-            .err
-            .contains("its end cannot be checked")
-    };
+    let is_admitted = |data| log("verify", data).err.contains("its end cannot be checked");
     let closed = Damaged::new(|_| {});
     assert!(!is_admitted(&closed.data));
     let mut broker = Broker::with(RESTARTED);
@@ -578,24 +521,11 @@ fn corrupt_or_missing_snapshots_lose_nothing() {
 fn refused(damaged: &Damaged, parts: &[&str]) {
     let log_dir = damaged.data.join("log");
     let before = files(&log_dir);
-    for what in [
-        "verify",
-        "salvage",
-        "salvage --dry-run",
-        "salvage --accept-loss",
-        "dump",
-    ] {
+    for what in ["verify", "salvage", "salvage --dry-run", "salvage --accept-loss", "dump"] {
         let human = log(what, &damaged.data);
-        assert_eq!(
-            (human.code, human.out.as_str()),
-            (4, ""),
-            "{what}: {human:?}"
-        );
+        assert_eq!((human.code, human.out.as_str()), (4, ""), "{what}: {human:?}");
         let (code, error) = json(what, &damaged.data);
-        assert_eq!(
-            (code, &error["error"]["class"]),
-            (4, &Value::from("corrupt"))
-        );
+        assert_eq!((code, &error["error"]["class"]), (4, &Value::from("corrupt")));
         let message = text(&error["error"]["message"]);
         assert!(human.err.contains(&message), "{human:?}");
         assert!(parts.iter().all(|part| message.contains(part)), "{message}");
@@ -643,9 +573,7 @@ fn newer_record(log: &Path) {
     use millpond_wal::storage::{DirStorage, Mapping};
     let storage = DirStorage::open(log, Mapping::Off).unwrap();
     let mut opened = millpond_wal::Log::open(storage, millpond_wal::Options::default()).unwrap();
-    let replayed = opened
-        .log
-        .replay(|_, _| Ok::<(), std::convert::Infallible>(()));
+    let replayed = opened.log.replay(|_, _| Ok::<(), std::convert::Infallible>(()));
     replayed.unwrap();
     let mut group = opened.log.new_group();
     group.push(u64::MAX - 1, 200, &[b"of the future"]);
@@ -698,22 +626,13 @@ fn data_from_a_newer_version_is_refused_before_anything_is_written() {
         if version == "kind 200" {
             continue;
         }
-        for what in [
-            "verify",
-            "salvage",
-            "salvage --dry-run",
-            "salvage --accept-loss",
-            "dump",
-        ] {
+        for what in ["verify", "salvage", "salvage --dry-run", "salvage --accept-loss", "dump"] {
             let run = log(what, &newer.data);
             assert_eq!(run.code, 1, "{what}: {run:?}");
             for part in [file, version, "start that version"] {
                 assert!(run.err.contains(part), "{part}: {run:?}");
             }
         }
-        assert!(
-            files(&newer.data.join("log")) == before[1],
-            "{file}: something was written"
-        );
+        assert!(files(&newer.data.join("log")) == before[1], "{file}: something was written");
     }
 }

@@ -125,10 +125,7 @@ fn a_fatal_error_follows_the_log_and_a_stalled_reader_does_not_prevent_the_exit(
     let text = std::io::read_to_string(reader).unwrap();
     let lines: Vec<_> = text.trim().lines().collect();
     assert!(lines[0].contains("is grpc"), "{lines:?}");
-    assert!(
-        lines[lines.len() - 1].starts_with(r#"{"error""#),
-        "{lines:?}"
-    );
+    assert!(lines[lines.len() - 1].starts_with(r#"{"error""#), "{lines:?}");
     let code = read.expect_exit(WAIT_MAX).code;
     assert!(matches!(code, Some(1..)), "{code:?}");
     assert_eq!(unread.expect_exit(WAIT_MAX).code, code);

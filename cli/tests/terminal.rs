@@ -49,19 +49,14 @@ fn exit_code_after_closing_output(mut command: Command) -> Option<i32> {
 fn tables_follow_the_terminal_and_give_a_pipe_one_line_per_row() {
     let broker = broker();
     let (name, payload) = ("billing-".repeat(8) + "x", "p".repeat(150));
-    broker.good(&format!(
-        "subscription create orders {name} --max-attempts 1"
-    ));
+    broker.good(&format!("subscription create orders {name} --max-attempts 1"));
     broker.good(&format!("send orders {payload} two\nlines\x1b[2J"));
     broker.good(&format!("receive orders {name} --count 2 --nack"));
     let list = format!("dead-letters list orders {name}");
 
     let table = piped(&broker, &list);
     assert_eq!(table.lines().count(), 3, "{table}");
-    assert!(
-        table.contains(&payload) && !table.contains('\x1b'),
-        "{table}"
-    );
+    assert!(table.contains(&payload) && !table.contains('\x1b'), "{table}");
     let table = piped(&broker, "subscription list orders");
     assert_eq!(table.lines().count(), 2, "{table}");
     assert!(table.contains(&format!("orders/{name}")), "{table}");
@@ -83,10 +78,7 @@ fn peek_prints_one_header_for_several_pages_and_finds_the_last_messages() {
     assert_eq!(piped(&broker, "peek orders -n 2000").lines().count(), 1_101);
     for (last, first) in [(1, 1_099), (1_050, 50), (5_000, 0)] {
         let shown = broker.good(&format!("peek orders --last {last} -o json"));
-        let offsets = shown
-            .json_lines()
-            .into_iter()
-            .map(|line| line["offset"].as_u64().unwrap());
+        let offsets = shown.json_lines().into_iter().map(|line| line["offset"].as_u64().unwrap());
         assert!(offsets.eq(first..1_100), "--last {last}");
     }
 }
@@ -98,17 +90,11 @@ fn peek_last_counts_messages_and_not_the_holes_between_them() {
     send_numbers(&broker, 12);
     broker.good("receive orders work --count 12 --nack");
     let holes = [3, 5, 6, 7, 8, 10, 11].map(|offset| format!("--offset {offset}"));
-    broker.good(&format!(
-        "dead-letters purge orders work {}",
-        holes.join(" ")
-    ));
+    broker.good(&format!("dead-letters purge orders work {}", holes.join(" ")));
     for (last, expected) in [(1, &[9][..]), (3, &[2, 4, 9]), (6, &[0, 1, 2, 4, 9])] {
         let shown = broker.good(&format!("peek orders.work.dead --last {last} -o json"));
-        let offsets: Vec<_> = shown
-            .json_lines()
-            .iter()
-            .map(|line| line["offset"].as_u64().unwrap())
-            .collect();
+        let offsets: Vec<_> =
+            shown.json_lines().iter().map(|line| line["offset"].as_u64().unwrap()).collect();
         assert_eq!(offsets, expected, "--last {last}");
     }
 }
@@ -168,9 +154,7 @@ fn follow_warns_once_about_missed_messages_and_not_about_ctrl_c() {
         broker.good("receive orders work --count 2");
         wait::until(WAIT_MAX, || {
             let first = broker.json("topic show orders")["first_offset"].as_u64();
-            (first > missed)
-                .then_some(())
-                .ok_or(format!("the topic starts at {first:?}"))
+            (first > missed).then_some(()).ok_or(format!("the topic starts at {first:?}"))
         });
         broker.good("send orders seen");
         signal(follow.child.id(), "CONT");
@@ -179,25 +163,15 @@ fn follow_warns_once_about_missed_messages_and_not_about_ctrl_c() {
     signal(follow.child.id(), "INT");
     assert_eq!(follow.end().0, 130);
     let notes = std::io::read_to_string(&mut err).unwrap();
-    let notes: Vec<_> = notes
-        .lines()
-        .filter(|line| !line.contains("not responding"))
-        .collect();
-    assert!(
-        matches!(notes[..], [only] if only.contains("--retention")),
-        "{notes:?}"
-    );
+    let notes: Vec<_> = notes.lines().filter(|line| !line.contains("not responding")).collect();
+    assert!(matches!(notes[..], [only] if only.contains("--retention")), "{notes:?}");
 }
 
 #[test]
 fn an_idle_follow_or_watch_ends_when_its_pipe_closes() {
     let broker = broker();
     for line in ["peek orders --follow", "status --watch --interval 1h"] {
-        assert_eq!(
-            exit_code_after_closing_output(broker.command(line)),
-            Some(0),
-            "{line}"
-        );
+        assert_eq!(exit_code_after_closing_output(broker.command(line)), Some(0), "{line}");
     }
     assert_eq!(broker.run("peek missing --follow").code, 1);
 }
@@ -207,12 +181,8 @@ fn watch_redraws_only_a_terminal() {
     let broker = broker();
     let line = "status --watch --interval 100ms";
     let mut watch = on_terminal(broker.command(line), 80);
-    let frames = |screen: String| {
-        screen
-            .lines()
-            .filter(|line| line.starts_with("\x1b[H\x1b[J"))
-            .count()
-    };
+    let frames =
+        |screen: String| screen.lines().filter(|line| line.starts_with("\x1b[H\x1b[J")).count();
     while frames(watch.read().unwrap()) < 2 {}
     watch.press("\x03");
     assert_eq!(watch.end().0, 130);
@@ -238,10 +208,7 @@ fn completions_and_man_pages_need_no_broker() {
         assert_eq!(script.code, 0, "{script:?}");
         assert!(script.out.contains("max-attempts"), "{shell}");
     }
-    assert_eq!(
-        exit_code_after_closing_output(offline(&["completions", "bash"])),
-        Some(0)
-    );
+    assert_eq!(exit_code_after_closing_output(offline(&["completions", "bash"])), Some(0));
 
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("man1");
@@ -249,19 +216,10 @@ fn completions_and_man_pages_need_no_broker() {
     let count = std::fs::read_dir(&dir).unwrap().count();
     assert_eq!(written["files"].as_array().unwrap().len(), count);
     let page = std::fs::read_to_string(dir.join("millpond-topic-create.1")).unwrap();
-    assert!(
-        page.contains(".SH EXAMPLES") && page.contains(r"\-\-max\-bytes"),
-        "{page}"
-    );
+    assert!(page.contains(".SH EXAMPLES") && page.contains(r"\-\-max\-bytes"), "{page}");
     let main = dir.join("millpond.1");
-    assert_eq!(
-        run(offline(&["man"])).out,
-        std::fs::read_to_string(&main).unwrap()
-    );
+    assert_eq!(run(offline(&["man"])).out, std::fs::read_to_string(&main).unwrap());
     let refused = run(offline(&["man", main.to_str().unwrap()]));
     assert_eq!(refused.code, 1);
-    assert!(
-        refused.err.contains("cannot write man pages to"),
-        "{refused:?}"
-    );
+    assert!(refused.err.contains("cannot write man pages to"), "{refused:?}");
 }

@@ -15,10 +15,7 @@ fn a_failing_message_is_retried_with_backoff_then_dead_lettered_then_redriven() 
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 4 --backoff-initial 100ms --backoff-multiplier 2 --jitter none");
     let sent = broker.json(&format!("send orders --key k --file {}", input.display()));
-    assert_eq!(
-        sent,
-        json!({"appended": 3, "duplicates": 0, "first_offset": 0, "last_offset": 2})
-    );
+    assert_eq!(sent, json!({"appended": 3, "duplicates": 0, "first_offset": 0, "last_offset": 2}));
 
     let worker = format!(
         "read -r line; test $line != bad && exit 0; date +%s%N >> {}; echo no luck >&2; exit 9",
@@ -27,15 +24,9 @@ fn a_failing_message_is_retried_with_backoff_then_dead_lettered_then_redriven() 
     let mut command = broker.command("receive orders work --timeout 3s --concurrency 2");
     let done = Run::of(&command.arg("--exec").arg(worker).output().unwrap());
     assert_eq!(done.code, 0, "{done:?}");
-    let at: Vec<u64> = fs::read_to_string(&tries)
-        .unwrap()
-        .lines()
-        .map(|line| line.parse().unwrap())
-        .collect();
-    let waits_ms: Vec<u64> = at
-        .windows(2)
-        .map(|two| (two[1] - two[0]) / 1_000_000)
-        .collect();
+    let at: Vec<u64> =
+        fs::read_to_string(&tries).unwrap().lines().map(|line| line.parse().unwrap()).collect();
+    let waits_ms: Vec<u64> = at.windows(2).map(|two| (two[1] - two[0]) / 1_000_000).collect();
     assert_eq!(waits_ms.len(), 3, "four attempts");
     for (wait_ms, least_ms) in waits_ms.iter().zip([100, 200, 400]) {
         assert!(*wait_ms >= least_ms, "{waits_ms:?}");
@@ -55,16 +46,10 @@ fn a_failing_message_is_retried_with_backoff_then_dead_lettered_then_redriven() 
     assert!(!letter["history"].as_array().unwrap().is_empty());
 
     let redrive = broker.json("dead-letters redrive orders work --all --wait");
-    assert_eq!(
-        (&redrive["done"], &redrive["finished"]),
-        (&json!(1), &json!(true))
-    );
+    assert_eq!((&redrive["done"], &redrive["finished"]), (&json!(1), &json!(true)));
     let again = broker.good("receive orders work --count 1 --output json");
     let again = again.json_lines();
-    assert_eq!(
-        (&again[0]["offset"], &again[0]["attempt"]),
-        (&json!(1), &json!(1))
-    );
+    assert_eq!((&again[0]["offset"], &again[0]["attempt"]), (&json!(1), &json!(1)));
     assert_eq!(broker.json("subscription show orders work")["backlog"], 0);
     assert_eq!(broker.json("dead-letters list orders work"), json!([]));
 }
@@ -76,10 +61,7 @@ fn a_hung_command_fails_and_frees_its_slot_for_the_next_message() {
     broker.good("subscription create orders work --processing-timeout 2s --max-attempts 2");
     broker.good("send orders hang fine");
     let mut command = broker.command("receive orders work --timeout 3s");
-    command.args([
-        "--exec",
-        r#"read -r l; test "$l" = fine || sleep 60; echo "$l""#,
-    ]);
+    command.args(["--exec", r#"read -r l; test "$l" = fine || sleep 60; echo "$l""#]);
     let begun = Instant::now();
     let worked = Run::of(&command.output().unwrap());
     assert_eq!((worked.code, worked.out.as_str()), (0, "fine\n"));
@@ -103,9 +85,8 @@ fn dead_letters_stay_reachable_when_their_subscription_changes_or_is_deleted() {
     broker.good("subscription create orders work --from latest");
     for selection in ["--all", "--offset 0", "--all --rate 10/min"] {
         for mode in ["--wait", "--dry-run"] {
-            let orphaned = broker.run(&format!(
-                "dead-letters redrive orders work {selection} {mode}"
-            ));
+            let orphaned =
+                broker.run(&format!("dead-letters redrive orders work {selection} {mode}"));
             assert_eq!(orphaned.code, 1, "{selection} {mode}");
             assert!(orphaned.err.contains("--to-topic"), "{orphaned:?}");
         }
@@ -198,10 +179,8 @@ fn sending_the_same_file_twice_adds_only_the_missing_lines() {
     let dir = tempfile::tempdir().unwrap();
     let input = dir.path().join("input");
     broker.good("topic create orders");
-    let send = format!(
-        "send orders --producer-id loader --first-sequence 1 --file {}",
-        input.display()
-    );
+    let send =
+        format!("send orders --producer-id loader --first-sequence 1 --file {}", input.display());
     fs::write(&input, "a\nb\nc\n").unwrap();
     assert_eq!(broker.json(&send)["appended"], 3);
     fs::write(&input, "a\nb\nc\nd\n").unwrap();
@@ -211,10 +190,7 @@ fn sending_the_same_file_twice_adds_only_the_missing_lines() {
         json!({"appended": 1, "duplicates": 3, "first_offset": 3, "last_offset": 3})
     );
     let third = broker.json("send orders e --producer-id loader");
-    assert_eq!(
-        (&third["appended"], &third["first_offset"]),
-        (&json!(1), &json!(4))
-    );
+    assert_eq!((&third["appended"], &third["first_offset"]), (&json!(1), &json!(4)));
     let payloads: Vec<String> = broker.messages("orders").into_iter().map(|m| m.1).collect();
     assert_eq!(payloads, ["a", "b", "c", "d", "e"]);
 }
@@ -226,13 +202,8 @@ fn a_received_message_has_the_fields_that_scripts_rely_on() {
     let input = dir.path().join("input");
     fs::write(&input, b"text\n\xff\xfe\n").unwrap();
     broker.good("topic create orders");
-    broker.good(&format!(
-        "send orders --key k --header color=red --file {}",
-        input.display()
-    ));
-    let received = broker
-        .good("receive orders work --create --count 2 --output json")
-        .json_lines();
+    broker.good(&format!("send orders --key k --header color=red --file {}", input.display()));
+    let received = broker.good("receive orders work --create --count 2 --output json").json_lines();
     assert_eq!(received[0]["offset"], 0);
     assert_eq!(received[0]["attempt"], 1);
     assert_eq!(received[0]["key"], "k");
@@ -249,9 +220,7 @@ fn a_nack_uses_up_an_attempt_and_a_release_does_not() {
     broker.good("subscription create orders work --backoff-initial 300ms --jitter none");
     broker.good("send orders a");
     let attempt = |how: &str| -> Value {
-        let run = broker.good(&format!(
-            "receive orders work --count 1 {how} --output json"
-        ));
+        let run = broker.good(&format!("receive orders work --count 1 {how} --output json"));
         run.json_lines()[0]["attempt"].clone()
     };
     assert_eq!(attempt("--release"), 1);
@@ -275,10 +244,7 @@ fn release_uses_up_no_attempts_however_many_messages_and_however_long() {
     let shown = broker.good("receive orders work --release --timeout 3s");
     assert_eq!(shown.out.lines().count(), 1_500);
     let left = broker.json("subscription show orders work");
-    assert_eq!(
-        (&left["backlog"], &left["dead"]),
-        (&json!(1_500), &json!(0))
-    );
+    assert_eq!((&left["backlog"], &left["dead"]), (&json!(1_500), &json!(0)));
 }
 
 #[test]
@@ -327,10 +293,7 @@ fn receive_with_a_count_prefetches_no_extra_message() {
     let letters = broker.json("dead-letters list orders work");
     let letters = letters.as_array().unwrap();
     assert_eq!(letters.len(), 3);
-    assert!(
-        letters.iter().all(|letter| letter["deliveries"] == 1),
-        "{letters:?}"
-    );
+    assert!(letters.iter().all(|letter| letter["deliveries"] == 1), "{letters:?}");
 }
 
 #[test]
@@ -357,10 +320,7 @@ fn status_fits_a_terminal_and_has_the_fields_that_scripts_rely_on() {
     assert!(status["log"]["durable"].as_u64().unwrap() > 0);
     let human = broker.good("status").out;
     assert!(human.contains("orders/work"), "{human}");
-    assert!(
-        human.lines().all(|line| line.chars().count() <= 100),
-        "{human}"
-    );
+    assert!(human.lines().all(|line| line.chars().count() <= 100), "{human}");
 }
 
 #[test]
@@ -370,15 +330,7 @@ fn a_graceful_shutdown_leaves_a_log_that_verifies_and_dumps() {
     broker.good("send orders hello");
     assert_eq!(broker.terminate(), Some(0));
     let verify = broker.json(&format!("log verify {}", broker.data.display()));
-    assert_eq!(
-        (&verify["good"], &verify["findings"]),
-        (&json!(true), &json!([]))
-    );
-    let dump = broker
-        .good(&format!("log dump {}", broker.data.display()))
-        .out;
-    assert!(
-        dump.contains("TopicCreate") && dump.contains("hello"),
-        "{dump}"
-    );
+    assert_eq!((&verify["good"], &verify["findings"]), (&json!(true), &json!([])));
+    let dump = broker.good(&format!("log dump {}", broker.data.display())).out;
+    assert!(dump.contains("TopicCreate") && dump.contains("hello"), "{dump}");
 }

@@ -48,32 +48,20 @@ fn an_exit_code_opens_the_circuit_breaker_and_is_reported_as_uncounted() {
     assert_eq!(events(&failed, "failed_attempt")[0]["outcome"], "uncounted");
     assert_eq!(backlog_and_dead(&broker), (json!(1), json!(0)));
     let explained = broker.good("message explain orders work 0").out;
-    assert!(
-        explained.contains("millpond subscription resume orders work"),
-        "{explained}"
-    );
+    assert!(explained.contains("millpond subscription resume orders work"), "{explained}");
 }
 
 #[test]
 fn release_uses_up_no_deliveries() {
     let broker = queue("--max-attempts 2 --max-deliveries 2", "a b c");
     for _ in 0..3 {
-        assert_eq!(
-            broker.good("receive orders work --release -n 2").out,
-            "a\nb\n"
-        );
+        assert_eq!(broker.good("receive orders work --release -n 2").out, "a\nb\n");
     }
     let all = broker.good("receive orders work --release -t 300ms");
     assert_eq!((all.out.as_str(), all.err.as_str()), ("a\nb\nc\n", ""));
     assert_eq!(backlog_and_dead(&broker), (json!(3), json!(0)));
-    assert_eq!(
-        run(worker(&broker, "-n 1 --reject-exit-code 1", "false")).code,
-        0
-    );
-    assert_eq!(
-        broker.json("dead-letters list orders work")[0]["deliveries"],
-        1
-    );
+    assert_eq!(run(worker(&broker, "-n 1 --reject-exit-code 1", "false")).code, 0);
+    assert_eq!(broker.json("dead-letters list orders work")[0]["deliveries"], 1);
 }
 
 #[test]
@@ -108,10 +96,7 @@ fn a_release_that_reaches_the_delivery_limit_is_reported() {
 
 #[test]
 fn the_command_gets_the_message_and_need_not_read_it() {
-    let broker = queue(
-        "--backoff-initial 1ms",
-        "hello --key k --header content-type=text",
-    );
+    let broker = queue("--backoff-initial 1ms", "hello --key k --header content-type=text");
     let check = r#"test "$(cat)" = hello &&
         test "$MILLPOND_TOPIC/$MILLPOND_SUBSCRIPTION" = orders/work &&
         test "$MILLPOND_OFFSET.$MILLPOND_ATTEMPT.$MILLPOND_KEY" = 0.2.k &&
@@ -122,10 +107,7 @@ fn the_command_gets_the_message_and_need_not_read_it() {
     fs::write(&large, vec![b'x'; 1 << 20]).unwrap();
     broker.good(&format!("send orders --file {}", large.path().display()));
     let worked = run(worker(&broker, "-n 1", "true"));
-    assert!(
-        worked.err.starts_with("1 succeeded, 0 failed"),
-        "{worked:?}"
-    );
+    assert!(worked.err.starts_with("1 succeeded, 0 failed"), "{worked:?}");
 }
 
 #[test]
@@ -135,14 +117,8 @@ fn each_failed_attempt_is_printed_with_its_retry_time_or_death() {
     let lines: Vec<_> = worked.err.lines().collect();
     assert_eq!((worked.code, lines.len()), (0, 5), "{worked:?}");
     assert!(lines[1].starts_with("offset 0, attempt 1 failed with exit code 3; retry in "));
-    assert_eq!(
-        lines[3],
-        "offset 0, attempt 2 failed with exit code 3; dead (max_attempts)"
-    );
-    assert!(
-        lines[4].starts_with("0 succeeded, 2 failed, 1 dead in "),
-        "{worked:?}"
-    );
+    assert_eq!(lines[3], "offset 0, attempt 2 failed with exit code 3; dead (max_attempts)");
+    assert!(lines[4].starts_with("0 succeeded, 2 failed, 1 dead in "), "{worked:?}");
 }
 
 #[test]
@@ -152,19 +128,8 @@ fn json_reports_have_the_exit_code_or_signal_the_reason_and_the_outcome() {
     let script = r#"case $(cat) in
         talk) sleep 30 & printf 'one\ntwo\n\n' >&2; exit 3;;
         quiet) exit 3;; signal) kill -9 $$;; reject) exit 65;; esac"#;
-    let worked = run(worker(
-        &broker,
-        "-n 5 --reject-exit-code 64,65 --output json",
-        script,
-    ));
-    let fields = [
-        "exit_code",
-        "signal",
-        "reason",
-        "outcome",
-        "retry_in_ms",
-        "dead_reason",
-    ];
+    let worked = run(worker(&broker, "-n 5 --reject-exit-code 64,65 --output json", script));
+    let fields = ["exit_code", "signal", "reason", "outcome", "retry_in_ms", "dead_reason"];
     let row = |failed: &Value| json!(fields.map(|field| &failed[field]));
     let rows: Vec<_> = events(&worked, "failed_attempt").iter().map(row).collect();
     let expected = [
@@ -177,22 +142,14 @@ fn json_reports_have_the_exit_code_or_signal_the_reason_and_the_outcome() {
     let summary = &events(&worked, "summary")[0];
     let counts = ["succeeded", "failed", "dead"].map(|field| &summary[field]);
     assert_eq!(json!(counts), json!([1, 4, 1]));
-    assert_eq!(
-        text(&broker.json("dead-letters list orders work")[0]["payload"]),
-        "reject"
-    );
+    assert_eq!(text(&broker.json("dead-letters list orders work")[0]["payload"]), "reject");
 }
 
 #[test]
 fn a_command_that_cannot_be_started_stops_the_worker_and_fails_no_message() {
     let broker = queue("--max-attempts 1 --max-deliveries 3", "a b c");
     // Plain typos are found before a message is taken, so restarts use up no deliveries.
-    let typos = [
-        "no-such-program",
-        "no-such-program | cat",
-        "sh no-such-script",
-        "echo 'unclosed",
-    ];
+    let typos = ["no-such-program", "no-such-program | cat", "sh no-such-script", "echo 'unclosed"];
     let at_run_time = ["true && no-such-program", "true; /dev/null"];
     for script in typos.into_iter().chain(at_run_time) {
         let worked = run(worker(&broker, "-j 2", script));
@@ -213,10 +170,7 @@ fn a_command_that_times_out_gets_sigterm_and_then_sigkill() {
     let (pid, rest) = worked.out.split_once('\n').unwrap();
     assert_eq!(rest, "terminated\n", "{worked:?}");
     assert!(!is_running(pid));
-    assert!(
-        worked.err.contains("processing timeout; dead"),
-        "{worked:?}"
-    );
+    assert!(worked.err.contains("processing timeout; dead"), "{worked:?}");
 }
 
 #[test]
@@ -271,17 +225,10 @@ fn cancelling_a_running_message_kills_its_command() {
         let pid = line.strip_suffix('\n').map(str::to_owned);
         pid.ok_or_else(|| "the command has not started".to_owned())
     });
-    broker.wait_for("subscription show orders work", |view| {
-        view["in_flight"] == 1
-    });
+    broker.wait_for("subscription show orders work", |view| view["in_flight"] == 1);
     let found = broker.good("message find --search 4711").out;
-    assert!(
-        found.contains("leased") && found.contains("order-4711"),
-        "{found}"
-    );
-    let left = broker
-        .ends_with(1, "message cancel orders/work --offset 0")
-        .out;
+    assert!(found.contains("leased") && found.contains("order-4711"), "{found}");
+    let left = broker.ends_with(1, "message cancel orders/work --offset 0").out;
     assert!(left.contains("--running"), "{left}");
     broker.good("message cancel orders/work --offset 0 --running");
     wait::until(WAIT_MAX, || match is_running(&pid) {

@@ -78,9 +78,7 @@ impl Task for Import {
 }
 
 async fn import(job: TaskJob<Import>, _: ()) -> Result<(), HandlerError> {
-    let pages = job
-        .step("ocr", async || Ok(ocr(&job.args.file).await?))
-        .await?;
+    let pages = job.step("ocr", async || Ok(ocr(&job.args.file).await?)).await?;
     let first = job.saved("page")?.unwrap_or(0);
     for (page, text) in pages.iter().enumerate().skip(first) {
         index(text).await?;
@@ -90,10 +88,7 @@ async fn import(job: TaskJob<Import>, _: ()) -> Result<(), HandlerError> {
 }
 
 async fn ocr(file: &str) -> std::io::Result<Vec<String>> {
-    Ok(vec![
-        format!("the front of {file}"),
-        format!("the back of {file}"),
-    ])
+    Ok(vec![format!("the front of {file}"), format!("the back of {file}")])
 }
 
 async fn index(text: &str) -> std::io::Result<()> {
@@ -111,11 +106,7 @@ pub async fn run() -> anyhow::Result<()> {
     const WAIT: Duration = Duration::from_secs(60);
     let broker = EmbeddedBroker::start().await?;
     let client = broker.client().await?;
-    let tasks = Tasks::new(())
-        .handle(resize)
-        .handle(publish)
-        .handle(scan)
-        .handle(import);
+    let tasks = Tasks::new(()).handle(resize).handle(publish).handle(scan).handle(import);
     let worker = client.task_worker(tasks).start().await?;
 
     let parts = (1..=20).map(|photo| NewJob::new(&Resize { photo }));
@@ -130,10 +121,7 @@ pub async fn run() -> anyhow::Result<()> {
         eprintln!("{:?}", part?.error);
     }
 
-    let done = client
-        .send(&Publish { album: 8 })
-        .after([&Scan { page: 0 }])
-        .await?;
+    let done = client.send(&Publish { album: 8 }).after([&Scan { page: 0 }]).await?;
     assert_eq!(done.result(WAIT).await?, 31);
 
     let file = "letter.pdf".to_owned();

@@ -100,13 +100,7 @@ async fn send_in<T: Task>(transaction: &Transaction<'_>, job: NewJob<T>) -> anyh
         .execute(
             "INSERT INTO millpond_outbox (topic, payload, key, headers, idempotency_key)
              VALUES ($1, $2, $3, $4::text::jsonb, $5)",
-            &[
-                &row.topic,
-                &row.payload,
-                &row.key,
-                &row.headers,
-                &row.idempotency_key,
-            ],
+            &[&row.topic, &row.payload, &row.key, &row.headers, &row.idempotency_key],
         )
         .await?;
     Ok(())

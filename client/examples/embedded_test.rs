@@ -17,9 +17,7 @@ async fn main() -> anyhow::Result<()> {
 pub async fn a_failed_order_is_retried() -> anyhow::Result<()> {
     let broker = EmbeddedBroker::start().await?;
     let client = broker.client().await?;
-    client
-        .ensure_topic("orders", TopicConfig::default())
-        .await?;
+    client.ensure_topic("orders", TopicConfig::default()).await?;
     let mut orders = client
         .subscribe("orders", "billing")
         .create(SubscriptionConfig::default(), StartAt::Earliest)

@@ -46,10 +46,7 @@ async fn import(client: &Client, id: &str, text: &str) -> Result<(), Error> {
 pub async fn send_patiently(producer: &Producer, message: Message) -> Result<SendReceipt, Error> {
     loop {
         match producer.send(message.clone()).await {
-            Err(Error::Backpressure {
-                reason,
-                retry_after,
-            }) => {
+            Err(Error::Backpressure { reason, retry_after }) => {
                 eprintln!("the broker is holding messages back: {reason:?}");
                 sleep(retry_after).await;
             }

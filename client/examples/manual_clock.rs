@@ -16,9 +16,7 @@ async fn main() -> anyhow::Result<()> {
 pub async fn an_order_that_always_fails_is_dead_within_a_day() -> anyhow::Result<()> {
     let broker = EmbeddedBroker::start_with_manual_clock().await?;
     let client = broker.client().await?;
-    client
-        .ensure_topic("orders", TopicConfig::default())
-        .await?;
+    client.ensure_topic("orders", TopicConfig::default()).await?;
     let mut orders = client
         .subscribe("orders", "billing")
         .create(SubscriptionConfig::default(), StartAt::Earliest)
@@ -35,13 +33,8 @@ pub async fn an_order_that_always_fails_is_dead_within_a_day() -> anyhow::Result
 
     broker.run_for(Duration::from_secs(24 * 3_600)).await?;
 
-    let order = client
-        .explain("orders", "billing", millpond_client::Offset(0))
-        .await?;
-    assert_eq!(
-        (order.state, order.failures),
-        (Some(MessageState::Dead), 16)
-    );
+    let order = client.explain("orders", "billing", millpond_client::Offset(0)).await?;
+    assert_eq!((order.state, order.failures), (Some(MessageState::Dead), 16));
 
     worker.abort();
     client.close().await;

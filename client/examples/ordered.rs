@@ -15,21 +15,13 @@ async fn main() -> anyhow::Result<()> {
 pub async fn apply_entries() -> anyhow::Result<Vec<String>> {
     let broker = EmbeddedBroker::start().await?;
     let client = broker.client().await?;
-    client
-        .ensure_topic("entries", TopicConfig::default())
-        .await?;
+    client.ensure_topic("entries", TopicConfig::default()).await?;
 
     let rules = SubscriptionRules::new().order_by_key(true);
-    let mut ledger = client
-        .subscribe("entries", "ledger")
-        .rules(rules)
-        .open()
-        .await?;
+    let mut ledger = client.subscribe("entries", "ledger").rules(rules).open().await?;
     let producer = client.producer("entries").open().await?;
     for (account, entry) in [("ann", "open"), ("ann", "deposit"), ("bob", "open")] {
-        producer
-            .send(Message::new(format!("{account}: {entry}")).key(account))
-            .await?;
+        producer.send(Message::new(format!("{account}: {entry}")).key(account)).await?;
     }
 
     let mut applied = Vec::new();
@@ -42,11 +34,7 @@ pub async fn apply_entries() -> anyhow::Result<Vec<String>> {
             delivery.nack(Nack::new("the account is locked")).await?;
             let blocked = client.blocked_keys("entries", "ledger", 0, 100).await?;
             for key in blocked.keys {
-                eprintln!(
-                    "{} messages of {:?} wait",
-                    key.backlog,
-                    key.key.unwrap_or_default()
-                );
+                eprintln!("{} messages of {:?} wait", key.backlog, key.key.unwrap_or_default());
             }
         } else {
             applied.push(entry);

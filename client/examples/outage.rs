@@ -40,10 +40,7 @@ struct Bank {
 impl Bank {
     fn charge(&self, order: u64) -> io::Result<()> {
         if self.is_down.load(Ordering::Relaxed) {
-            return Err(io::Error::new(
-                ErrorKind::ConnectionRefused,
-                "the bank is down",
-            ));
+            return Err(io::Error::new(ErrorKind::ConnectionRefused, "the bank is down"));
         }
         eprintln!("charging order {order}");
         Ok(())
@@ -63,10 +60,7 @@ pub async fn survive_an_outage() -> anyhow::Result<Vec<JobSummary>> {
     let tasks = Tasks::new(Arc::clone(&bank)).handle(charge);
     let worker = client.task_worker(tasks).start().await?;
 
-    let jobs = [
-        client.send(&Charge { order: 7 }).await?,
-        client.send(&Charge { order: 8 }).await?,
-    ];
+    let jobs = [client.send(&Charge { order: 7 }).await?, client.send(&Charge { order: 8 }).await?];
     eprintln!("the bank is down for an hour");
     broker.run_for(Duration::from_secs(3_600)).await?;
     report(&jobs).await?;

@@ -34,13 +34,9 @@ const WINDOW_MS: u64 = 7 * 24 * 3_600_000;
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let directory = std::env::args_os().nth(1).context("usage: outbox DIR")?;
-    let outbox = Outbox {
-        directory: directory.into(),
-    };
+    let outbox = Outbox { directory: directory.into() };
     let client = Client::from_env().await?;
-    client
-        .ensure_topic("orders", TopicConfig::default())
-        .await?;
+    client.ensure_topic("orders", TopicConfig::default()).await?;
     let window = TopicRules::new().idempotency_window_ms(WINDOW_MS);
     client.update_topic_rules("orders", window).await?;
     relay(&client, &outbox).await

@@ -29,9 +29,7 @@ pub async fn work(
     client: &Client,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<WorkerStats> {
-    client
-        .ensure_topic("invoices", TopicConfig::default())
-        .await?;
+    client.ensure_topic("invoices", TopicConfig::default()).await?;
     let subscription = client.subscribe("orders", "invoicing");
     let subscription = subscription.create(SubscriptionConfig::default(), StartAt::Earliest);
     Ok(subscription.worker().run(invoice, shutdown).await?)

@@ -23,16 +23,9 @@ async fn main() -> anyhow::Result<()> {
 }
 
 pub async fn publish(client: &Client) -> anyhow::Result<()> {
-    client
-        .ensure_topic("orders", TopicConfig::default())
-        .await?;
-    let policy = SubscriptionConfig {
-        max_attempts: 5,
-        ..SubscriptionConfig::default()
-    };
-    client
-        .ensure_subscription("orders", "billing", policy, StartAt::Earliest)
-        .await?;
+    client.ensure_topic("orders", TopicConfig::default()).await?;
+    let policy = SubscriptionConfig { max_attempts: 5, ..SubscriptionConfig::default() };
+    client.ensure_subscription("orders", "billing", policy, StartAt::Earliest).await?;
 
     let producer = client.producer("orders").open().await?;
     let message = Message::json(&Order { id: 1, cents: 250 })?

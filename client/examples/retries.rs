@@ -17,16 +17,10 @@ async fn main() -> anyhow::Result<()> {
 }
 
 pub async fn fail_and_redrive(client: &Client) -> anyhow::Result<()> {
-    client
-        .ensure_topic("orders", TopicConfig::default())
-        .await?;
+    client.ensure_topic("orders", TopicConfig::default()).await?;
     let policy = SubscriptionConfig {
         max_attempts: 3,
-        backoff: Backoff::Exponential {
-            initial_ms: 100,
-            multiplier_milli: 2_000,
-            max_ms: 60_000,
-        },
+        backoff: Backoff::Exponential { initial_ms: 100, multiplier_milli: 2_000, max_ms: 60_000 },
         ..SubscriptionConfig::default()
     };
     let shipping = client.subscribe("orders", "shipping");
@@ -44,11 +38,7 @@ pub async fn fail_and_redrive(client: &Client) -> anyhow::Result<()> {
 /// Settles the next message. `shipped` stands in for the response of a carrier.
 async fn ship_next(shipping: &mut Subscription, shipped: Result<(), &str>) -> anyhow::Result<()> {
     let delivery = shipping.next().await.context("the client was closed")??;
-    eprintln!(
-        "attempt {} of message {}",
-        delivery.attempt(),
-        delivery.offset()
-    );
+    eprintln!("attempt {} of message {}", delivery.attempt(), delivery.offset());
     match shipped {
         Ok(()) => delivery.ack().await?,
         Err(reason) => delivery.nack(Nack::new(reason).code(503)).await?,
@@ -57,9 +47,7 @@ async fn ship_next(shipping: &mut Subscription, shipped: Result<(), &str>) -> an
 }
 
 async fn redrive(client: &Client) -> anyhow::Result<()> {
-    let page = client
-        .dead_letters("orders", "shipping", Offset(0), 100)
-        .await?;
+    let page = client.dead_letters("orders", "shipping", Offset(0), 100).await?;
     for dead in page.decoded() {
         eprintln!("{}: {}", dead.source_offset, dead.error);
     }

@@ -26,17 +26,15 @@ async fn digest(job: TaskJob<Digest>, _: ()) -> Result<(), HandlerError> {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
-    let client = Client::builder()
-        .wait_for_broker()
-        .connect_from_env()
-        .await?;
+    let client = Client::builder().wait_for_broker().connect_from_env().await?;
 
     let list = "staff".to_owned();
     let weekdays = ScheduleSettings::default().cron("0 7 * * MON-FRI");
-    let tasks = Tasks::new(())
-        .outage_if(is_unreachable)
-        .handle(digest)
-        .schedule("staff-digest", &Digest { list }, weekdays);
+    let tasks = Tasks::new(()).outage_if(is_unreachable).handle(digest).schedule(
+        "staff-digest",
+        &Digest { list },
+        weekdays,
+    );
 
     let mut sigterm = signal(SignalKind::terminate())?;
     let shutdown = async {

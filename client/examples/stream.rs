@@ -20,9 +20,7 @@ struct Order {
 async fn main() -> anyhow::Result<()> {
     let path = std::env::args_os().nth(1).context("usage: stream FILE")?;
     let client = Client::from_env().await?;
-    client
-        .ensure_topic("orders", TopicConfig::default())
-        .await?;
+    client.ensure_topic("orders", TopicConfig::default()).await?;
     sum_revenue(&client, path.as_ref()).await
 }
 

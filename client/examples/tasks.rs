@@ -65,9 +65,7 @@ impl Task for Reconcile {
     type Output = ();
 
     fn policy() -> TaskPolicy {
-        TaskPolicy::new()
-            .cron("0 3 * * *")
-            .time_zone("Europe/Berlin")
+        TaskPolicy::new().cron("0 3 * * *").time_zone("Europe/Berlin")
     }
 }
 
@@ -125,10 +123,7 @@ pub async fn work(client: &Client, shutdown: impl Future<Output = ()>) -> anyhow
 }
 
 pub async fn order(client: &Client) -> anyhow::Result<String> {
-    let job = client
-        .send(&Charge { order: 7 })
-        .idempotency_key("7")
-        .await?;
+    let job = client.send(&Charge { order: 7 }).idempotency_key("7").await?;
     let payment = job.result(Duration::from_secs(60)).await?;
 
     let id = job.id().context("the job is stored, but its ID was lost")?;

@@ -42,10 +42,7 @@ pub async fn run() -> Result<()> {
 
 async fn import_twice(client: &Client) -> Result<()> {
     eprintln!("1. Deduplication: an import runs twice, and its orders are stored once");
-    let retained = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let retained = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     client.create_topic("orders", retained).await?;
 
     for run in 1..=2 {
@@ -82,9 +79,7 @@ async fn fail_three_times(broker: &EmbeddedBroker, client: &Client) -> Result<Su
     eprintln!("4. Backoff: each retry of a failed order waits longer");
     let policy = SubscriptionConfig {
         max_attempts: 3,
-        backoff: Backoff::List {
-            waits_ms: vec![10_000, 60_000],
-        },
+        backoff: Backoff::List { waits_ms: vec![10_000, 60_000] },
         jitter: Jitter::None,
         ..SubscriptionConfig::default()
     };
@@ -118,10 +113,7 @@ async fn redrive(client: &Client, billing: &mut Subscription) -> Result<()> {
 
 async fn wait_for_room(client: &Client) -> Result<()> {
     eprintln!("6. Backpressure: a full topic makes its producer wait");
-    let tiny = TopicConfig {
-        max_messages: Some(1),
-        ..TopicConfig::default()
-    };
+    let tiny = TopicConfig { max_messages: Some(1), ..TopicConfig::default() };
     client.create_topic("mail", tiny).await?;
     let mut mailer = client
         .subscribe("mail", "mailer")

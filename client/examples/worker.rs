@@ -33,11 +33,8 @@ pub async fn work(
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<WorkerStats> {
     let worker = client.subscribe("orders", "billing").worker();
-    let stats = worker
-        .concurrency(16)
-        .drain_timeout(Duration::from_secs(10))
-        .run(bill, shutdown)
-        .await?;
+    let stats =
+        worker.concurrency(16).drain_timeout(Duration::from_secs(10)).run(bill, shutdown).await?;
     Ok(stats)
 }
 

@@ -22,9 +22,7 @@ impl RetryBackoff {
     pub fn next(&mut self, random: u64) -> Duration {
         let doublings = self.attempts.min(20);
         self.attempts = self.attempts.saturating_add(1);
-        let bound = RECONNECT_FIRST
-            .saturating_mul(1 << doublings)
-            .min(RECONNECT_MAX);
+        let bound = RECONNECT_FIRST.saturating_mul(1 << doublings).min(RECONNECT_MAX);
         let half = bound / 2;
         let nanos = half.as_nanos().max(1) as u64;
         half + Duration::from_nanos(random % nanos)

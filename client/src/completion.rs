@@ -44,22 +44,13 @@ struct Run<R> {
 
 impl<R: Clone> Slots<R> {
     pub fn new() -> Self {
-        Self {
-            inner: Mutex::new(SlotsInner {
-                runs: Vec::new(),
-                wakers: Vec::new(),
-            }),
-        }
+        Self { inner: Mutex::new(SlotsInner { runs: Vec::new(), wakers: Vec::new() }) }
     }
 
     /// Sets the same result for `count` slots, starting at `from`.
     pub fn resolve(&self, from: u32, count: u32, result: R, wakeups: &mut Wakeups) {
         let mut inner = self.inner.lock();
-        inner.runs.push(Run {
-            from,
-            count,
-            result,
-        });
+        inner.runs.push(Run { from, count, result });
         let end = inner.wakers.len().min((from + count) as usize);
         for waker in inner.wakers.iter_mut().take(end).skip(from as usize) {
             if let Some(waker) = waker.take() {

@@ -210,10 +210,7 @@ impl Error {
     /// [`Producer::send_with_sequence`](crate::Producer::send_with_sequence).
     #[must_use]
     pub fn is_retriable(&self) -> bool {
-        matches!(
-            self.class(),
-            ErrorClass::Retriable | ErrorClass::Backpressure
-        )
+        matches!(self.class(), ErrorClass::Retriable | ErrorClass::Backpressure)
     }
 
     /// Returns true if waiting may help an attempt to connect or to open something. Certificates are read again each time.
@@ -338,11 +335,7 @@ pub struct SettingDifference {
 
 impl fmt::Display for SettingDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            setting,
-            current,
-            requested,
-        } = self;
+        let Self { setting, current, requested } = self;
         write!(f, "{setting} is {current}, not {requested}")
     }
 }

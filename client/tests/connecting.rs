@@ -66,10 +66,7 @@ async fn a_certificate_of_another_ca_is_explained() {
     let broker = FakeBroker::start();
     let stranger = FakeBroker::start();
     let error = certificate_error(&broker, stranger.client()).await;
-    assert!(
-        error.contains("not signed by the CA that was given"),
-        "{error}"
-    );
+    assert!(error.contains("not signed by the CA that was given"), "{error}");
 }
 
 #[tokio::test]
@@ -137,10 +134,7 @@ async fn an_unreachable_broker_is_reported_within_the_timeout() {
     let error = with_timeout(builder.connect_timeout(limit).connect(&url)).await;
     let error = error.err().unwrap();
     assert!(matches!(error, Error::Connect(_)), "{error:?}");
-    assert!(
-        error.to_string().contains("is the broker running"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("is the broker running"), "{error}");
 }
 
 #[tokio::test]
@@ -155,21 +149,13 @@ async fn responses_are_matched_to_requests_in_any_order() {
     let one = connection.request().await;
     let two = connection.request().await;
     for (id, request) in [two, one] {
-        let Request::TokenNew { name } = request else {
-            panic!("{request:?}")
-        };
+        let Request::TokenNew { name } = request else { panic!("{request:?}") };
         let token = format!("token of {name}");
         let response = Response::Token { name, token };
         connection.respond(id, Ok(response)).await;
     }
-    assert_eq!(
-        with_timeout(first).await.unwrap(),
-        Ok("token of a".to_owned())
-    );
-    assert_eq!(
-        with_timeout(second).await.unwrap(),
-        Ok("token of b".to_owned())
-    );
+    assert_eq!(with_timeout(first).await.unwrap(), Ok("token of a".to_owned()));
+    assert_eq!(with_timeout(second).await.unwrap(), Ok("token of b".to_owned()));
 }
 
 /// Otherwise the two sides could deadlock, each waiting for the other to read.
@@ -180,19 +166,13 @@ async fn responses_are_read_while_a_large_request_is_being_written() {
     let start_request = || {
         let client = client.clone();
         let offsets = (1 << 40..).take(200_000).map(Offset).collect();
-        let filter = DeadFilter {
-            offsets,
-            ..DeadFilter::default()
-        };
+        let filter = DeadFilter { offsets, ..DeadFilter::default() };
         tokio::spawn(async move { client.purge_dead_letters("t", "s", filter).await })
     };
     let requested = [start_request(), start_request(), start_request()];
     let (first, _) = connection.request().await;
     // Write more than the client's receive window before reading any more of its request.
-    let nobodys = Response::Token {
-        name: "n".repeat(1 << 20),
-        token: String::new(),
-    };
+    let nobodys = Response::Token { name: "n".repeat(1 << 20), token: String::new() };
     with_timeout(async {
         for _ in 0..8 {
             connection.respond(u64::MAX, Ok(nobodys.clone())).await;
@@ -204,9 +184,7 @@ async fn responses_are_read_while_a_large_request_is_being_written() {
         ids.push(connection.request().await.0);
     }
     for id in ids {
-        connection
-            .respond(id, Ok(Response::Purged { count: 1 }))
-            .await;
+        connection.respond(id, Ok(Response::Purged { count: 1 })).await;
     }
     for broker_response in requested {
         assert_eq!(with_timeout(broker_response).await.unwrap(), Ok(1));
@@ -293,10 +271,7 @@ async fn the_circuit_closes_when_the_broker_is_back() {
     connection.disconnect();
     let stopped = broker.stop().await;
     with_timeout(async {
-        while !matches!(
-            client.producer("t").open().await,
-            Err(Error::CircuitOpen { .. })
-        ) {}
+        while !matches!(client.producer("t").open().await, Err(Error::CircuitOpen { .. })) {}
     })
     .await;
     let broker = stopped.start_again().await;
@@ -322,10 +297,7 @@ async fn closing_the_client_tells_the_broker() {
     let other = client.clone();
     with_timeout(client.close()).await;
     let reason = with_timeout(connection.connection.closed()).await;
-    assert!(
-        matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),
-        "{reason:?}"
-    );
+    assert!(matches!(reason, quinn::ConnectionError::ApplicationClosed(_)), "{reason:?}");
     assert_eq!(other.ping().await, Err(Error::Closed));
 }
 

@@ -25,20 +25,13 @@ struct Consumer {
 }
 
 async fn open(client: &Client, connection: &FakeConnection, prefetch: u32) -> Consumer {
-    let opening = client
-        .subscribe("orders", "billing")
-        .prefetch(prefetch)
-        .open();
+    let opening = client.subscribe("orders", "billing").prefetch(prefetch).open();
     let opened = opened(1, SubscriptionMode::Queue);
     let (subscription, (open, deliveries, settlements)) =
         tokio::join!(opening, connection.consumer(&opened));
     assert_eq!((open.topic.as_str(), open.resume), ("orders", None));
     assert_eq!(open.subscription, "billing");
-    Consumer {
-        subscription: subscription.unwrap(),
-        deliveries,
-        settlements,
-    }
+    Consumer { subscription: subscription.unwrap(), deliveries, settlements }
 }
 
 impl Consumer {
@@ -138,11 +131,8 @@ async fn every_outcome_arrives_as_it_was_meant() {
     let rejecting = consumer.next().await.reject(Reject::undecodable("no json"));
     let rejecting = tokio::spawn(rejecting);
     let found = settle(&mut consumer.settlements).await;
-    let expected = Wire::Reject {
-        kind: RejectKind::Undecodable,
-        code: 0,
-        reason: "no json".to_owned(),
-    };
+    let expected =
+        Wire::Reject { kind: RejectKind::Undecodable, code: 0, reason: "no json".to_owned() };
     assert_eq!(found.items[0].outcome, expected);
     settled(&mut consumer.settlements, 2).await;
     assert_eq!(with_timeout(rejecting).await.unwrap(), Ok(()));
@@ -188,9 +178,8 @@ async fn a_dropped_delivery_is_released_and_counted() {
     drop(consumer.next().await);
     let found = settle(&mut consumer.settlements).await;
     assert_eq!(found.items[0].lease, lease(8, 1));
-    let expected = Wire::Release {
-        delay_ms: checked_delay(&found.items[0].outcome, 1_000, started),
-    };
+    let expected =
+        Wire::Release { delay_ms: checked_delay(&found.items[0].outcome, 1_000, started) };
     assert_eq!(found.items[0].outcome, expected);
     assert_eq!(consumer.subscription.dropped_deliveries(), 1);
 }
@@ -211,13 +200,8 @@ async fn a_refused_settlement_reports_the_message_state() {
             state: MessageState::Leased,
         }],
     };
-    consumer
-        .settlements
-        .write(FrameType::Settled, &refused)
-        .await;
-    let expected = Error::LeaseLost {
-        state: Some(MessageState::Leased),
-    };
+    consumer.settlements.write(FrameType::Settled, &refused).await;
+    let expected = Error::LeaseLost { state: Some(MessageState::Leased) };
     assert_eq!(with_timeout(acking).await.unwrap(), Err(expected));
 }
 
@@ -256,9 +240,7 @@ async fn credit_never_exceeds_the_at_most_limit() {
     }
     let closing = tokio::spawn(subscription.close());
     settlements.read(FrameType::CloseSession).await;
-    settlements
-        .write_bytes(empty(FrameType::SessionClosed))
-        .await;
+    settlements.write_bytes(empty(FrameType::SessionClosed)).await;
     with_timeout(closing).await.unwrap();
     // No later credit frame grants more.
     while let Some(frame) = deliveries.next().await {
@@ -295,10 +277,7 @@ async fn a_buffered_delivery_whose_lease_is_lost_is_discarded() {
         leases: vec![lease(1, 1), lease(2, 1)],
         reason: LostReason::Seek,
     };
-    consumer
-        .deliveries
-        .write(FrameType::ConsumerNotice, &notice)
-        .await;
+    consumer.deliveries.write(FrameType::ConsumerNotice, &notice).await;
     with_timeout(async {
         while taken.lost().is_none() {
             tokio::task::yield_now().await;
@@ -337,14 +316,9 @@ async fn a_lost_lease_that_never_arrived_can_be_reused_after_a_crash() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let mut consumer = open(&client, &connection, 10).await;
-    let notice = ConsumerNotice::LeasesLost {
-        leases: vec![lease(1, 1)],
-        reason: LostReason::HoldMax,
-    };
-    consumer
-        .deliveries
-        .write(FrameType::ConsumerNotice, &notice)
-        .await;
+    let notice =
+        ConsumerNotice::LeasesLost { leases: vec![lease(1, 1)], reason: LostReason::HoldMax };
+    consumer.deliveries.write(FrameType::ConsumerNotice, &notice).await;
     consumer.deliveries.deliver(1, [2]).await;
     let taken = consumer.next().await;
     connection.disconnect();
@@ -456,10 +430,7 @@ async fn a_consumer_backs_off_while_the_broker_lacks_memory() {
     // The minimum waits between six attempts, in milliseconds.
     let least = Duration::from_millis(5 + 10 + 20 + 40 + 80);
     assert!(began.elapsed() >= least, "{:?}", began.elapsed());
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Queue) };
     let (_, mut deliveries, _settlements) = connection.consumer(&again).await;
     deliveries.deliver(1, [1]).await;
     assert_eq!(consumer.next().await.offset(), Offset(1));
@@ -470,11 +441,7 @@ async fn after_a_crash(broker: &FakeBroker) -> (Consumer, Client, [Delivery; 3],
     let (client, connection) = broker.connected().await;
     let mut consumer = open(&client, &connection, 10).await;
     consumer.deliveries.deliver(1, [1, 2, 3]).await;
-    let taken = [
-        consumer.next().await,
-        consumer.next().await,
-        consumer.next().await,
-    ];
+    let taken = [consumer.next().await, consumer.next().await, consumer.next().await];
     connection.disconnect();
     let connection = broker.accept_in_epoch(2).await;
     let again = ConsumerOpened {
@@ -521,14 +488,8 @@ async fn a_lone_redelivery_of_an_orphaned_lease_counts_as_started_at_once() {
     credit(&mut consumer.deliveries, 8, 1).await;
     // The same holds after a delivery that is lost before it is taken.
     consumer.deliveries.deliver(1, [7, 2]).await;
-    let notice = ConsumerNotice::LeasesLost {
-        leases: vec![lease(7, 1)],
-        reason: LostReason::Seek,
-    };
-    consumer
-        .deliveries
-        .write(FrameType::ConsumerNotice, &notice)
-        .await;
+    let notice = ConsumerNotice::LeasesLost { leases: vec![lease(7, 1)], reason: LostReason::Seek };
+    consumer.deliveries.write(FrameType::ConsumerNotice, &notice).await;
     credit(&mut consumer.deliveries, 10, 3).await;
 }
 
@@ -621,11 +582,7 @@ async fn a_new_session_invalidates_the_leases_of_the_old_one() {
     let other = opened(2, SubscriptionMode::Queue);
     let (_, mut deliveries, _settlements) = connection.consumer(&other).await;
     let lost = Err(Error::LeaseLost { state: None });
-    assert_eq!(
-        with_timeout(acked).await,
-        lost,
-        "sent, but without a response"
-    );
+    assert_eq!(with_timeout(acked).await, lost, "sent, but without a response");
     assert_eq!(held.lost(), Some(LostReason::LeaseExpired));
     assert_eq!(with_timeout(held.ack()).await, lost, "not sent");
     deliveries.deliver(2, [1]).await;
@@ -660,10 +617,7 @@ async fn a_consumer_comes_back_at_once_however_often_its_connection_broke() {
     let (client, connection) = broker.connected().await;
     let mut consumer = open(&client, &connection, 10).await;
     connection.disconnect();
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Queue) };
     // Waits that doubled each time would exceed the test's timeout.
     let last = with_timeout(async {
         for _ in 0..BREAKS {
@@ -684,10 +638,7 @@ async fn leases_are_renewed_while_something_is_held() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let opening = client.subscribe("orders", "billing").open();
-    let short = ConsumerOpened {
-        lease_ms: 30,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let short = ConsumerOpened { lease_ms: 30, ..opened(1, SubscriptionMode::Queue) };
     let (subscription, (_, mut deliveries, mut settlements)) =
         tokio::join!(opening, connection.consumer(&short));
     let mut subscription = subscription.unwrap();
@@ -704,10 +655,7 @@ async fn leases_are_renewed_while_a_large_message_is_still_arriving() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let opening = client.subscribe("orders", "billing").open();
-    let short = ConsumerOpened {
-        lease_ms: 30,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let short = ConsumerOpened { lease_ms: 30, ..opened(1, SubscriptionMode::Queue) };
     let (subscription, (_, mut deliveries, mut settlements)) =
         tokio::join!(opening, connection.consumer(&short));
     let _subscription = subscription.unwrap();
@@ -724,19 +672,13 @@ async fn closing_sends_pending_settlements_and_waits_for_the_broker() {
     let mut consumer = open(&client, &connection, 10).await;
     consumer.deliveries.deliver(1, [1, 2]).await;
     let acked = consumer.next().await.ack_later();
-    let Consumer {
-        subscription,
-        mut settlements,
-        ..
-    } = consumer;
+    let Consumer { subscription, mut settlements, .. } = consumer;
     let closing = tokio::spawn(subscription.close());
     acks(&mut settlements).await;
     settlements.read(FrameType::CloseSession).await;
     assert!(!closing.is_finished());
     settled(&mut settlements, 1).await;
-    settlements
-        .write_bytes(empty(FrameType::SessionClosed))
-        .await;
+    settlements.write_bytes(empty(FrameType::SessionClosed)).await;
     with_timeout(closing).await.unwrap();
     assert_eq!(with_timeout(acked).await, Ok(()));
 }
@@ -748,11 +690,7 @@ async fn a_dropped_subscription_waits_for_held_deliveries() {
     let mut consumer = open(&client, &connection, 1).await;
     consumer.deliveries.deliver(1, [1]).await;
     let held = consumer.next().await;
-    let Consumer {
-        subscription,
-        mut settlements,
-        ..
-    } = consumer;
+    let Consumer { subscription, mut settlements, .. } = consumer;
     drop(subscription);
     let acking = tokio::spawn(held.ack());
     assert_eq!(acks(&mut settlements).await[0].offset, Offset(1));
@@ -771,10 +709,7 @@ async fn a_dropped_subscription_does_not_wait_for_its_broker_for_ever() {
     let _stopped = broker.stop().await;
     drop(consumer.subscription);
     let closing = tokio::time::timeout(Duration::from_secs(5), client.close()).await;
-    assert!(
-        closing.is_ok(),
-        "the client still waits for a broker that it does not need"
-    );
+    assert!(closing.is_ok(), "the client still waits for a broker that it does not need");
 }
 
 /// A settlement is still valid after a broker restart.
@@ -792,10 +727,7 @@ async fn a_dropped_subscription_keeps_its_settlements_until_the_broker_returns()
 
     let broker = stopped.start_again().await;
     let connection = broker.accept_in_epoch(2).await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Queue) };
     let (_, _deliveries, mut settlements) = connection.consumer(&again).await;
     assert_eq!(acks(&mut settlements).await[0].offset, Offset(1));
     settled(&mut settlements, 1).await;
@@ -826,10 +758,7 @@ async fn a_dropped_subscription_releases_buffered_deliveries_at_once() {
     assert_eq!(found.items[0].outcome, Wire::Release { delay_ms: None });
     settled(&mut settlements, 1).await;
     let credit = tokio::time::timeout(Duration::from_millis(100), deliveries.next()).await;
-    assert!(
-        credit.is_err(),
-        "a dropped subscription must grant no credit"
-    );
+    assert!(credit.is_err(), "a dropped subscription must grant no credit");
 
     let acking = tokio::spawn(held.ack());
     assert_eq!(acks(&mut settlements).await[0].offset, Offset(1));
@@ -849,15 +778,8 @@ async fn a_deleted_subscription_ends_the_stream_with_its_reason() {
     let unknown = WireError::new(ErrorCode::UnknownSubscription, "there is none");
     again.write(FrameType::Error, &unknown).await;
     let end = with_timeout(consumer.subscription.next()).await.unwrap();
-    assert_eq!(
-        end.unwrap_err().code(),
-        Some(ErrorCode::UnknownSubscription)
-    );
-    assert!(
-        with_timeout(StreamExt::next(&mut consumer.subscription))
-            .await
-            .is_none()
-    );
+    assert_eq!(end.unwrap_err().code(), Some(ErrorCode::UnknownSubscription));
+    assert!(with_timeout(StreamExt::next(&mut consumer.subscription)).await.is_none());
 }
 
 #[tokio::test]
@@ -889,9 +811,7 @@ async fn a_stream_subscription_cannot_be_opened_as_a_queue() {
     let serving = async {
         let (_, _deliveries, mut settlements) = connection.consumer(&stream).await;
         settlements.read(FrameType::CloseSession).await;
-        settlements
-            .write_bytes(empty(FrameType::SessionClosed))
-            .await;
+        settlements.write_bytes(empty(FrameType::SessionClosed)).await;
     };
     let (result, ()) = tokio::join!(opening, serving);
     assert_eq!(result.err().unwrap().code(), Some(ErrorCode::WrongMode));
@@ -903,10 +823,7 @@ async fn a_consumer_survives_any_number_of_streams_that_end_for_lack_of_memory()
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let mut consumer = open(&client, &connection, 10).await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Queue) };
     for _ in 0..9 {
         consumer.deliveries.reset(ErrorCode::Memory);
         let (_, deliveries, settlements) = connection.consumer(&again).await;
@@ -928,17 +845,11 @@ async fn a_resumed_session_grants_no_credit_until_its_settlements_are_resolved()
     connection.disconnect();
 
     let connection = broker.accept().await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Queue) };
     let (_, mut deliveries, mut settlements) = connection.consumer(&again).await;
     assert_eq!(acks(&mut settlements).await[0].offset, Offset(1));
     let early = tokio::time::timeout(Duration::from_millis(100), deliveries.next()).await;
-    assert!(
-        early.is_err(),
-        "credit was granted before the settlement was resolved"
-    );
+    assert!(early.is_err(), "credit was granted before the settlement was resolved");
     settled(&mut settlements, 1).await;
     assert_eq!(with_timeout(acked).await, Ok(()));
     credit(&mut deliveries, 10, 0).await;

@@ -27,10 +27,7 @@ async fn cut_off() -> CutOff {
     let (producer, (_, mut stream)) = tokio::join!(opening, connection.producer(0, WIDE));
     stream.end_producer(stream.handle, None).await;
     stream.read(FrameType::OpenProducer).await;
-    CutOff {
-        producer: Arc::new(producer.unwrap()),
-        _open: (broker, client, connection, stream),
-    }
+    CutOff { producer: Arc::new(producer.unwrap()), _open: (broker, client, connection, stream) }
 }
 
 async fn enqueue(producer: &Producer) {

@@ -69,10 +69,7 @@ async fn messages_get_their_offsets() {
     assert_eq!(first.payload(), b"a");
     assert_eq!(first.verify(), Ok(()));
     let (second, _) = MessageView::split(rest).unwrap();
-    assert_eq!(
-        (second.payload(), second.sequence()),
-        (&b"b"[..], Sequence(2))
-    );
+    assert_eq!((second.payload(), second.sequence()), (&b"b"[..], Sequence(2)));
     stream.ack(2, 10, 2, AckKind::Appended).await;
     for (receipt, offset) in receipts.into_iter().zip([10, 11]) {
         let done = with_timeout(receipt).await.unwrap();
@@ -182,10 +179,7 @@ async fn a_fenced_producer_ends() {
 async fn without_credit_a_send_waits_and_a_try_fails_at_once() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let one = Credit {
-        max_messages: 1,
-        ..WIDE
-    };
+    let one = Credit { max_messages: 1, ..WIDE };
     let builder = client.producer("orders");
     let (producer, mut stream) = open_with(builder, &connection, one).await;
     let _first = producer.try_send(Message::new("a")).unwrap();
@@ -224,13 +218,9 @@ async fn a_send_that_times_out_waiting_for_capacity_reports_the_brokers_reason()
         }
     })
     .await;
-    let error = with_timeout(producer.send(Message::new("a")))
-        .await
-        .unwrap_err();
-    let expected = Error::Backpressure {
-        reason: ErrorCode::Memory,
-        retry_after: Duration::from_millis(70),
-    };
+    let error = with_timeout(producer.send(Message::new("a"))).await.unwrap_err();
+    let expected =
+        Error::Backpressure { reason: ErrorCode::Memory, retry_after: Duration::from_millis(70) };
     assert_eq!(error, expected);
 }
 
@@ -255,10 +245,7 @@ async fn flush_reports_a_failure_on_every_clone() {
     let (producer, _stream, _sent) = unacked_producer(&client, &connection).await;
     let clone = producer.clone();
     let flush_results = with_timeout(async { tokio::join!(producer.flush(), clone.flush()) }).await;
-    assert_eq!(
-        flush_results,
-        (Err(Error::Ambiguous), Err(Error::Ambiguous))
-    );
+    assert_eq!(flush_results, (Err(Error::Ambiguous), Err(Error::Ambiguous)));
     assert_eq!(with_timeout(clone.flush()).await, Ok(()));
 }
 
@@ -307,10 +294,7 @@ async fn messages_after_a_timed_out_numbered_message_are_not_sent() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let limit = Duration::from_millis(50);
-    let numbered = client
-        .producer("orders")
-        .first_sequence(1)
-        .send_timeout(limit);
+    let numbered = client.producer("orders").first_sequence(1).send_timeout(limit);
     let (producer, mut stream) = open_with(numbered, &connection, WIDE).await;
     let sent = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
@@ -324,10 +308,7 @@ async fn messages_after_a_timed_out_numbered_message_are_not_sent() {
 async fn a_blocked_sender_is_not_starved_by_a_task_that_resends_at_once() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let small = client
-        .producer("orders")
-        .window_messages(1)
-        .send_timeout(Duration::from_secs(5));
+    let small = client.producer("orders").window_messages(1).send_timeout(Duration::from_secs(5));
     let (producer, mut stream) = open_with(small, &connection, WIDE).await;
     let sending = |count: u32| {
         let producer = producer.clone();
@@ -366,11 +347,7 @@ async fn a_message_beyond_the_limits_is_not_sent() {
 async fn a_closed_producer_has_sent_everything() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let opening = client
-        .producer("orders")
-        .id("shop-1")
-        .linger(Duration::from_secs(3_600))
-        .open();
+    let opening = client.producer("orders").id("shop-1").linger(Duration::from_secs(3_600)).open();
     let (producer, (open, mut stream)) = tokio::join!(opening, connection.producer(3, WIDE));
     assert_eq!(open.producer_id.as_deref(), Some("shop-1"));
     let producer = producer.unwrap();
@@ -403,10 +380,7 @@ async fn a_client_whose_producers_have_nothing_to_send_closes_without_its_broker
     // Wait until the producer tries to reopen.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let closing = tokio::time::timeout(Duration::from_secs(5), client.close()).await;
-    assert!(
-        closing.is_ok(),
-        "the client still waits for a broker that it does not need"
-    );
+    assert!(closing.is_ok(), "the client still waits for a broker that it does not need");
     let late = with_timeout(producer.send(Message::new("a"))).await;
     assert_eq!(late, Err(Error::Closed));
 }
@@ -440,12 +414,7 @@ async fn on_broker_shutdown_acks_are_awaited_and_the_rest_uses_the_next_connecti
 /// two got no response.
 async fn after_lost_openings(
     broker: &FakeBroker,
-) -> (
-    Producer,
-    millpond_client::Receipt,
-    crate::fake::FakeConnection,
-    crate::fake::Duplex,
-) {
+) -> (Producer, millpond_client::Receipt, crate::fake::FakeConnection, crate::fake::Duplex) {
     let builder = broker.client().request_timeout(Duration::from_millis(500));
     let (client, connection) = broker.connected_as(builder).await;
     let named = client.producer("orders").id("shop-1");
@@ -459,10 +428,7 @@ async fn after_lost_openings(
     assert_eq!(first.resume.unwrap().epoch, Epoch(1));
     for _ in 0..2 {
         let left = stream.producer_leaves().await;
-        assert_eq!(
-            (left.handle, left.leaving),
-            (stream.handle, Leaving::ForNow)
-        );
+        assert_eq!((left.handle, left.leaving), (stream.handle, Leaving::ForNow));
         let again = stream.read(FrameType::OpenProducer).await;
         let again: OpenProducer = again.decode().unwrap();
         assert_eq!(again.resume, first.resume);
@@ -532,10 +498,7 @@ async fn many_senders_share_batches_and_each_gets_its_own_offset() {
     const EACH: u64 = 200;
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let narrow = Credit {
-        max_messages: 64,
-        max_bytes: 1 << 20,
-    };
+    let narrow = Credit { max_messages: 64, max_bytes: 1 << 20 };
     let builder = client.producer("orders").window_messages(32);
     let (producer, mut stream) = open_with(builder, &connection, narrow).await;
     let serving = tokio::spawn(async move {
@@ -548,10 +511,7 @@ async fn many_senders_share_batches_and_each_gets_its_own_offset() {
             assert!(last <= next + 64, "more than the credit was sent");
             let ack = PublishAck {
                 handle: FIRST,
-                credit: Credit {
-                    max_messages: last + 64,
-                    max_bytes: bytes + (1 << 20),
-                },
+                credit: Credit { max_messages: last + 64, max_bytes: bytes + (1 << 20) },
                 rows: vec![millpond_protocol::hot::AckRow {
                     last_sequence: Sequence(last),
                     offset: Offset(next),
@@ -579,10 +539,7 @@ async fn many_senders_share_batches_and_each_gets_its_own_offset() {
     while let Some(sender) = with_timeout(senders.join_next()).await {
         sender.unwrap();
     }
-    assert!(
-        with_timeout(serving).await.unwrap() < SENDERS * EACH,
-        "batched"
-    );
+    assert!(with_timeout(serving).await.unwrap() < SENDERS * EACH, "batched");
 }
 
 #[tokio::test]
@@ -593,25 +550,16 @@ async fn producers_of_one_connection_share_a_stream_and_nothing_else() {
     let opening = client.producer("bills").id("b").open();
     let (second, requested) = tokio::join!(opening, stream.next_producer(7, WIDE));
     let second = second.unwrap();
-    assert_eq!(
-        (requested.topic.as_str(), requested.handle),
-        ("bills", ProducerHandle(2))
-    );
+    assert_eq!((requested.topic.as_str(), requested.handle), ("bills", ProducerHandle(2)));
 
     let of_first = first.try_send(Message::new("a")).unwrap();
     assert_eq!(stream.publish().await.handle, FIRST);
     let of_second = second.try_send(Message::new("b")).unwrap();
     let batch = stream.publish().await;
-    assert_eq!(
-        (batch.handle, batch.previous),
-        (requested.handle, Sequence(7))
-    );
+    assert_eq!((batch.handle, batch.previous), (requested.handle, Sequence(7)));
     stream.handle = requested.handle;
     stream.ack(8, 3, 1, AckKind::Appended).await;
-    assert_eq!(
-        with_timeout(of_second).await.unwrap().offset,
-        Some(Offset(3))
-    );
+    assert_eq!(with_timeout(of_second).await.unwrap().offset, Some(Offset(3)));
 
     // Ending one producer does not affect the other.
     let fenced = WireError::new(ErrorCode::ProducerFenced, "another one was opened");
@@ -682,10 +630,7 @@ async fn maximum_durations_are_accepted_as_settings() {
     let (client, mut connection) = broker.connected_as(builder).await;
     let opening = client.producer("orders").linger(Duration::MAX);
     let opening = opening.send_timeout(Duration::MAX).open();
-    let one = Credit {
-        max_messages: 1,
-        ..WIDE
-    };
+    let one = Credit { max_messages: 1, ..WIDE };
     let (producer, (_, mut stream)) = tokio::join!(opening, connection.producer(0, one));
     let producer = producer.unwrap();
     let first = producer.try_send(Message::new("a")).unwrap();
@@ -721,28 +666,19 @@ async fn a_producer_reopens_with_a_new_handle_on_the_same_stream() {
     let overrun = WireError::new(ErrorCode::CreditOverrun, "too much");
     stream.end_producer(FIRST, Some(overrun)).await;
     let open = stream.next_producer(0, WIDE).await;
-    assert_eq!(
-        (open.handle, open.resume.is_some()),
-        (ProducerHandle(2), true)
-    );
+    assert_eq!((open.handle, open.resume.is_some()), (ProducerHandle(2), true));
     // This late ack must not be matched to a batch sent under the new handle.
     stream.ack(1, 77, 1, AckKind::Appended).await;
     let again = stream.publish().await;
     assert_eq!((again.handle, again.count), (open.handle, 1));
     stream.handle = open.handle;
     stream.ack(1, 5, 1, AckKind::Appended).await;
-    assert_eq!(
-        with_timeout(doubtful).await.unwrap().offset,
-        Some(Offset(5))
-    );
+    assert_eq!(with_timeout(doubtful).await.unwrap().offset, Some(Offset(5)));
 
     // After an invalid response, the producer closes its handle and reopens.
     let doubtful = producer.try_send(Message::new("b")).unwrap();
     stream.publish().await;
-    let nonsense = PublishRefused {
-        handle: open.handle,
-        ..refusal(99, 1, 1, ErrorCode::DiskLow)
-    };
+    let nonsense = PublishRefused { handle: open.handle, ..refusal(99, 1, 1, ErrorCode::DiskLow) };
     stream.write(FrameType::PublishRefused, &nonsense).await;
     let left = stream.producer_leaves().await;
     assert_eq!((left.handle, left.leaving), (open.handle, Leaving::ForNow));
@@ -750,10 +686,7 @@ async fn a_producer_reopens_with_a_new_handle_on_the_same_stream() {
     stream.publish().await;
     stream.handle = open.handle;
     stream.ack(2, 6, 1, AckKind::Appended).await;
-    assert_eq!(
-        with_timeout(doubtful).await.unwrap().offset,
-        Some(Offset(6))
-    );
+    assert_eq!(with_timeout(doubtful).await.unwrap().offset, Some(Offset(6)));
 }
 
 #[tokio::test]

@@ -27,30 +27,15 @@ struct Store {
     last: u64,
 }
 
-const NEW: Store = Store {
-    id: 1,
-    topic: Some(1),
-    producer: 5,
-    last: 0,
-};
+const NEW: Store = Store { id: 1, topic: Some(1), producer: 5, last: 0 };
 // These states can follow the second message.
-const RESTORED: Store = Store {
-    id: 2,
-    last: 1,
-    ..NEW
-};
+const RESTORED: Store = Store { id: 2, last: 1, ..NEW };
 const RESTORED_TO_BEFORE_THE_PRODUCER: Store = Store { id: 2, ..FORGOTTEN };
-const RESTORED_WITHOUT_LOSS: Store = Store {
-    last: 2,
-    ..RESTORED
-};
+const RESTORED_WITHOUT_LOSS: Store = Store { last: 2, ..RESTORED };
 const OLD_COPY: Store = Store { last: 1, ..NEW };
 const FORGOTTEN: Store = Store { producer: 6, ..NEW };
 const DELETED: Store = Store { topic: None, ..NEW };
-const CREATED_AGAIN: Store = Store {
-    topic: Some(2),
-    ..FORGOTTEN
-};
+const CREATED_AGAIN: Store = Store { topic: Some(2), ..FORGOTTEN };
 
 impl Store {
     fn welcome(&self) -> Welcome {
@@ -192,16 +177,8 @@ impl Rig {
         let listener = Box::new(HttpListener(Arc::clone(&over_http)));
         let http = connect_over_http(Client::builder(), vec![listener]);
         [
-            Self {
-                server: over_quic,
-                client: builder.connect(&url).await.unwrap(),
-                quic,
-            },
-            Self {
-                server: over_http,
-                client: http.await.unwrap(),
-                quic: JoinSet::new(),
-            },
+            Self { server: over_quic, client: builder.connect(&url).await.unwrap(), quic },
+            Self { server: over_http, client: http.await.unwrap(), quic: JoinSet::new() },
         ]
     }
 
@@ -212,10 +189,7 @@ impl Rig {
             builder = builder.first_sequence(first);
         }
         let producer = builder.open().await.unwrap();
-        assert_eq!(
-            [send(&producer).await, send(&producer).await],
-            [Ok(1), Ok(2)]
-        );
+        assert_eq!([send(&producer).await, send(&producer).await], [Ok(1), Ok(2)]);
         *self.server.store.lock() = next;
         if !self.quic.is_empty() {
             self.server.was_asked_to_open.store(false, SeqCst);
@@ -233,19 +207,10 @@ async fn send(producer: &Producer) -> Result<u64, Error> {
 
 #[tokio::test]
 async fn a_numbered_producer_fails_if_the_broker_has_lost_its_messages() {
-    for next in [
-        RESTORED,
-        RESTORED_TO_BEFORE_THE_PRODUCER,
-        OLD_COPY,
-        CREATED_AGAIN,
-    ] {
+    for next in [RESTORED, RESTORED_TO_BEFORE_THE_PRODUCER, OLD_COPY, CREATED_AGAIN] {
         for rig in Rig::both().await {
             let producer = rig.producer_before(Some(1), next).await;
-            assert_eq!(
-                send(&producer).await,
-                Err(Error::SequenceExpired),
-                "{next:?}"
-            );
+            assert_eq!(send(&producer).await, Err(Error::SequenceExpired), "{next:?}");
             for _ in 0..2 {
                 assert_eq!(producer.flush().await, Err(Error::SequenceExpired));
             }

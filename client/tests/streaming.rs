@@ -26,9 +26,7 @@ async fn open_with(
     subscribe: SubscribeBuilder,
     connection: &FakeConnection,
 ) -> (StreamSubscription, Duplex, Duplex) {
-    let opening = subscribe
-        .create(SubscriptionConfig::default(), StartAt::Earliest)
-        .open_stream();
+    let opening = subscribe.create(SubscriptionConfig::default(), StartAt::Earliest).open_stream();
     let opened = opened(1, SubscriptionMode::Stream);
     let activating = async {
         let (open, mut deliveries, settlements) = connection.consumer(&opened).await;
@@ -83,10 +81,7 @@ async fn a_half_opened_session_is_resumed() {
     connection.disconnect();
 
     let connection = broker.accept().await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..first
-    };
+    let again = ConsumerOpened { resumed: true, ..first };
     let (requested, mut deliveries, _settlements) = connection.consumer(&again).await;
     assert_eq!(requested.resume.map(|resume| resume.session.0), Some(1));
     let active = ConsumerNotice::Active { from: Offset(0) };
@@ -134,10 +129,7 @@ async fn a_resumed_stream_repeats_nothing_and_leaves_nothing_out() {
     assert_eq!(offsets(&mut subscription, 2).await, [0, 1]);
     connection.disconnect();
     let connection = broker.accept().await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Stream)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Stream) };
     let (_, mut deliveries, _settlements) = connection.consumer(&again).await;
     let active = ConsumerNotice::Active { from: Offset(0) };
     deliveries.write(FrameType::ConsumerNotice, &active).await;
@@ -173,10 +165,7 @@ async fn messages_repeated_by_a_resumed_stream_use_no_credit() {
     }
     connection.disconnect();
     let connection = broker.accept().await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Stream)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Stream) };
     let (_, mut deliveries, _settlements) = connection.consumer(&again).await;
     let active = ConsumerNotice::Active { from: Offset(0) };
     deliveries.write(FrameType::ConsumerNotice, &active).await;
@@ -275,9 +264,7 @@ async fn a_standby_consumer_discards_its_buffered_messages() {
     let (mut subscription, mut deliveries, _settlements) = open(&client, &connection).await;
     deliveries.deliver(0, 0..2).await;
     assert_eq!(offsets(&mut subscription, 1).await, [0]);
-    deliveries
-        .write(FrameType::ConsumerNotice, &ConsumerNotice::Standby)
-        .await;
+    deliveries.write(FrameType::ConsumerNotice, &ConsumerNotice::Standby).await;
     with_timeout(async {
         while subscription.active() {
             tokio::task::yield_now().await;
@@ -296,17 +283,11 @@ async fn a_corrupt_range_is_reported_in_order_and_the_stream_continues() {
     let (client, connection) = broker.connected().await;
     let (mut subscription, mut deliveries, _settlements) = open(&client, &connection).await;
     deliveries.deliver(0, [0]).await;
-    let damaged = ConsumerNotice::Corrupt {
-        first: Offset(1),
-        next: Offset(5),
-    };
+    let damaged = ConsumerNotice::Corrupt { first: Offset(1), next: Offset(5) };
     deliveries.write(FrameType::ConsumerNotice, &damaged).await;
     deliveries.deliver(0, [5]).await;
     assert_eq!(offsets(&mut subscription, 1).await, [0]);
-    let expected = Error::Corrupt {
-        first: Offset(1),
-        next: Offset(5),
-    };
+    let expected = Error::Corrupt { first: Offset(1), next: Offset(5) };
     assert_eq!(next(&mut subscription).await.unwrap_err(), expected);
     assert_eq!(offsets(&mut subscription, 1).await, [5]);
     connection.disconnect();
@@ -326,11 +307,7 @@ async fn a_corrupt_range_is_reported_in_order_and_the_stream_continues() {
 /// Accepts a stream consumer's reopened streams, and activates it at the given offset.
 async fn resumes(connection: &FakeConnection, from: u64) -> (Duplex, Duplex) {
     let position = Offset(from);
-    let again = ConsumerOpened {
-        resumed: true,
-        position,
-        ..opened(1, SubscriptionMode::Stream)
-    };
+    let again = ConsumerOpened { resumed: true, position, ..opened(1, SubscriptionMode::Stream) };
     let (open, mut deliveries, settlements) = connection.consumer(&again).await;
     assert_eq!(open.resume.unwrap().session.0, 1);
     let active = ConsumerNotice::Active { from: position };
@@ -349,11 +326,8 @@ async fn a_seek_back_is_followed() {
     let seeking = subscription.seek(to);
     let responding = async {
         let (id, request) = connection.request().await;
-        let expected = Request::SubscriptionSeek {
-            topic: "orders".to_owned(),
-            name: "audit".to_owned(),
-            to,
-        };
+        let expected =
+            Request::SubscriptionSeek { topic: "orders".to_owned(), name: "audit".to_owned(), to };
         assert_eq!(request, expected);
         connection.respond(id, Ok(Response::Done)).await;
     };
@@ -373,9 +347,7 @@ async fn committing_an_older_message_does_not_undo_another_clients_seek() {
     deliveries.deliver(0, 0..5).await;
     assert_eq!(offsets(&mut subscription, 5).await, [0, 1, 2, 3, 4]);
     let seek_result = ConsumerNotice::Active { from: Offset(0) };
-    deliveries
-        .write(FrameType::ConsumerNotice, &seek_result)
-        .await;
+    deliveries.write(FrameType::ConsumerNotice, &seek_result).await;
     deliveries.deliver(0, 0..5).await;
     assert_eq!(offsets(&mut subscription, 1).await, [0]);
     let committed = subscription.commit(Offset(5));
@@ -398,9 +370,7 @@ async fn a_resent_commit_does_not_undo_another_clients_seek() {
     let committed = subscription.commit(Offset(5));
     settlements.read(FrameType::Commit).await;
     let seek_result = ConsumerNotice::Active { from: Offset(0) };
-    deliveries
-        .write(FrameType::ConsumerNotice, &seek_result)
-        .await;
+    deliveries.write(FrameType::ConsumerNotice, &seek_result).await;
     deliveries.deliver(0, 0..1).await;
     assert_eq!(offsets(&mut subscription, 1).await, [0]);
     connection.disconnect();
@@ -426,9 +396,7 @@ async fn a_second_activation_of_a_resumed_stream_is_treated_as_a_seek() {
     let connection = broker.accept().await;
     let (mut deliveries, mut settlements) = resumes(&connection, 2).await;
     let seek_result = ConsumerNotice::Active { from: Offset(2) };
-    deliveries
-        .write(FrameType::ConsumerNotice, &seek_result)
-        .await;
+    deliveries.write(FrameType::ConsumerNotice, &seek_result).await;
     deliveries.deliver(0, 2..5).await;
     assert_eq!(offsets(&mut subscription, 3).await, [2, 3, 4]);
     let frame = settlements.read(FrameType::Commit).await;
@@ -444,18 +412,10 @@ async fn a_commit_superseded_by_a_seek_succeeds() {
     assert_eq!(offsets(&mut subscription, 3).await, [0, 1, 2]);
     let committed = subscription.commit(Offset(3));
     settlements.read(FrameType::Commit).await;
-    let refused = SettleRefused {
-        ordinal: 0,
-        code: ErrorCode::LeaseLost,
-        state: MessageState::Ready,
-    };
-    let broker_response = Settled {
-        upto: 1,
-        refused: vec![refused],
-    };
-    settlements
-        .write(FrameType::Settled, &broker_response)
-        .await;
+    let refused =
+        SettleRefused { ordinal: 0, code: ErrorCode::LeaseLost, state: MessageState::Ready };
+    let broker_response = Settled { upto: 1, refused: vec![refused] };
+    settlements.write(FrameType::Settled, &broker_response).await;
     assert_eq!(with_timeout(committed).await, Ok(()));
 }
 

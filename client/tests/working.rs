@@ -29,17 +29,13 @@ async fn a_worker_settles_by_what_its_handler_returns_even_a_panic() {
         _ => panic!("unheard of"),
     };
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(1);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(1);
     let handler = move |job| Box::pin(handler(job)) as futures_util::future::BoxFuture<'static, _>;
     let running = tokio::spawn(worker.run(handler, async {
         let _ = stopped.await;
     }));
-    let (_, mut deliveries, mut settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, mut settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     for offset in 0..5 {
         deliveries.deliver(1, [offset]).await;
         let frame = settlements.next().await.unwrap();
@@ -59,9 +55,7 @@ async fn a_worker_settles_by_what_its_handler_returns_even_a_panic() {
     }
     stop.send(()).unwrap();
     settlements.read(FrameType::CloseSession).await;
-    settlements
-        .write_bytes(empty(FrameType::SessionClosed))
-        .await;
+    settlements.write_bytes(empty(FrameType::SessionClosed)).await;
     let stats = with_timeout(running).await.unwrap().unwrap();
     assert_eq!((stats.acked, stats.nacked, stats.panicked), (1, 2, 1));
     assert_eq!((stats.rejected, stats.released, stats.refused), (1, 1, 0));
@@ -78,15 +72,11 @@ async fn an_error_whose_display_panics_is_a_failed_attempt() {
     }
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(1);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(1);
     let handler = |_job: Job| async { Err::<(), _>(PanicsOnDisplay) };
     let _running = tokio::spawn(worker.run(handler, std::future::pending()));
-    let (_, mut deliveries, mut settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, mut settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     let outcome = settle(&mut settlements).await.items.remove(0).outcome;
     let Wire::Nack { reason, .. } = outcome else {
@@ -115,16 +105,12 @@ async fn a_worker_never_runs_more_handlers_than_it_may() {
         }
     };
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(MOST);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(MOST);
     let running = tokio::spawn(worker.run(handler, async {
         let _ = stopped.await;
     }));
-    let (_, mut deliveries, mut settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, mut settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     credit(&mut deliveries, MOST as u64, 0).await;
     // Deliver more than the credit allows. The worker must still keep to its limit.
     deliveries.deliver(1, 0..20).await;
@@ -136,19 +122,14 @@ async fn a_worker_never_runs_more_handlers_than_it_may() {
     }
     stop.send(()).unwrap();
     settlements.read(FrameType::CloseSession).await;
-    settlements
-        .write_bytes(empty(FrameType::SessionClosed))
-        .await;
+    settlements.write_bytes(empty(FrameType::SessionClosed)).await;
     assert_eq!(with_timeout(running).await.unwrap().unwrap().acked, 20);
     assert_eq!(most.load(Ordering::SeqCst), MOST);
 }
 
 /// Starts a worker with one slot, whose handler hangs on message 0.
 fn work_one_by_one(client: &Client) {
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(1);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(1);
     let handler = |job: Job| async move {
         if job.payload() == &b"0"[..] {
             std::future::pending::<()>().await;
@@ -177,10 +158,8 @@ async fn a_hung_handler_is_cancelled_at_its_processing_timeout() {
         let broker = FakeBroker::start();
         let (client, connection) = broker.connected().await;
         work_one_by_one(&client);
-        let hasty = ConsumerOpened {
-            processing_timeout_ms: 50,
-            ..opened(1, SubscriptionMode::Queue)
-        };
+        let hasty =
+            ConsumerOpened { processing_timeout_ms: 50, ..opened(1, SubscriptionMode::Queue) };
         let (_, mut deliveries, mut settlements) = connection.consumer(&hasty).await;
         deliveries.deliver(1, [0]).await;
         credit(&mut deliveries, 1, 1).await;
@@ -208,14 +187,10 @@ async fn a_handler_may_finish_an_evicted_message_even_after_a_disconnection() {
             step.wait().await;
         }
     };
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(1);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(1);
     tokio::spawn(worker.run(handler, std::future::pending()));
-    let (_, mut deliveries, _settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, _settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     credit(&mut deliveries, 1, 1).await;
     let over = lost(LostReason::Expired);
@@ -224,10 +199,7 @@ async fn a_handler_may_finish_an_evicted_message_even_after_a_disconnection() {
     connection.disconnect();
 
     let connection = broker.accept().await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Queue) };
     let (_, mut deliveries, mut settlements) = connection.consumer(&again).await;
     credit(&mut deliveries, 0, 0).await;
     with_timeout(step.wait()).await;
@@ -240,9 +212,8 @@ async fn a_hung_handler_is_cancelled_when_its_lease_was_lost_while_disconnected(
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     work_one_by_one(&client);
-    let (_, mut deliveries, _settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, _settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     credit(&mut deliveries, 1, 1).await;
     connection.disconnect();
@@ -258,10 +229,7 @@ async fn a_hung_handler_is_cancelled_when_its_lease_was_lost_while_disconnected(
 
     // Only the lease is lost, while the client is disconnected.
     let connection = broker.accept().await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..other
-    };
+    let again = ConsumerOpened { resumed: true, ..other };
     let (_, mut deliveries, mut settlements) = connection.consumer(&again).await;
     credit(&mut deliveries, 1, 0).await;
     takes_the_next(&mut deliveries, &mut settlements).await;
@@ -273,20 +241,14 @@ async fn a_hung_handler_is_cancelled_when_a_crash_lost_its_lease() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     work_one_by_one(&client);
-    let hasty = ConsumerOpened {
-        processing_timeout_ms: 50,
-        ..opened(1, SubscriptionMode::Queue)
-    };
+    let hasty = ConsumerOpened { processing_timeout_ms: 50, ..opened(1, SubscriptionMode::Queue) };
     let (_, mut deliveries, _settlements) = connection.consumer(&hasty).await;
     deliveries.deliver(1, [0]).await;
     credit(&mut deliveries, 1, 1).await;
     connection.disconnect();
 
     let connection = broker.accept_in_epoch(2).await;
-    let again = ConsumerOpened {
-        resumed: true,
-        ..hasty
-    };
+    let again = ConsumerOpened { resumed: true, ..hasty };
     let (_, mut deliveries, mut settlements) = connection.consumer(&again).await;
     credit(&mut deliveries, 1, 0).await;
     takes_the_next(&mut deliveries, &mut settlements).await;
@@ -304,9 +266,8 @@ async fn a_worker_with_no_free_slot_ends_with_its_subscription() {
         .drain_timeout(Duration::from_millis(10));
     let handler = |_job: Job| std::future::pending::<()>();
     let running = tokio::spawn(worker.run(handler, std::future::pending()));
-    let (_, mut deliveries, _settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, _settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     credit(&mut deliveries, 1, 1).await;
     let deleted = WireError::new(ErrorCode::Deleted, "the subscription was deleted");
@@ -315,10 +276,7 @@ async fn a_worker_with_no_free_slot_ends_with_its_subscription() {
     let unknown = WireError::new(ErrorCode::UnknownSubscription, "there is none");
     again.write(FrameType::Error, &unknown).await;
     let end = with_timeout(running).await.unwrap();
-    assert_eq!(
-        end.unwrap_err().code(),
-        Some(ErrorCode::UnknownSubscription)
-    );
+    assert_eq!(end.unwrap_err().code(), Some(ErrorCode::UnknownSubscription));
 }
 
 /// If the session ended at once, another consumer would start the message while this handler still runs. The handler
@@ -330,10 +288,7 @@ async fn a_running_handler_may_finish_while_its_client_is_closed() {
     let opening = client.producer("invoices").open();
     let (producer, (_, mut publishes)) = tokio::join!(opening, connection.producer(0, WIDE));
     let producer = producer.unwrap();
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(1);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(1);
     let go_on = Arc::new(Semaphore::new(0));
     let waits = Arc::clone(&go_on);
     let handler = move |_job: Job| {
@@ -344,9 +299,8 @@ async fn a_running_handler_may_finish_while_its_client_is_closed() {
         }
     };
     let _running = tokio::spawn(worker.run(handler, std::future::pending()));
-    let (_, mut deliveries, mut settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, mut settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     credit(&mut deliveries, 1, 1).await;
     let _closing = tokio::spawn(client.close());
@@ -369,16 +323,13 @@ async fn a_handler_is_cancelled_when_its_closing_client_releases_the_message() {
     let worker = worker.concurrency(1).drain_timeout(Duration::from_secs(60));
     let handler = |_job: Job| std::future::pending::<()>();
     let running = tokio::spawn(worker.run(handler, std::future::pending()));
-    let (_, mut deliveries, mut settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, mut settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     credit(&mut deliveries, 1, 1).await;
     let _closing = tokio::spawn(client.close());
     while settlements.next().await.unwrap().kind != FrameType::CloseSession {}
-    settlements
-        .write_bytes(empty(FrameType::SessionClosed))
-        .await;
+    settlements.write_bytes(empty(FrameType::SessionClosed)).await;
     assert_eq!(with_timeout(running).await.unwrap().unwrap().timed_out, 1);
 }
 
@@ -400,14 +351,10 @@ async fn a_worker_marks_an_ack_as_awaited_only_when_it_has_no_free_slot() {
             }
         }
     };
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(2);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(2);
     let _running = tokio::spawn(worker.run(handler, std::future::pending()));
-    let (_, mut deliveries, mut settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, mut settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     go_on.add_permits(1);
     let frame = settlements.read(FrameType::Acks).await;
@@ -442,9 +389,8 @@ async fn a_handler_that_outlives_the_drain_timeout_releases_its_message() {
     let running = tokio::spawn(worker.run(handler, async {
         let _ = stopped.await;
     }));
-    let (_, mut deliveries, mut settlements) = connection
-        .consumer(&opened(1, SubscriptionMode::Queue))
-        .await;
+    let (_, mut deliveries, mut settlements) =
+        connection.consumer(&opened(1, SubscriptionMode::Queue)).await;
     deliveries.deliver(1, [0]).await;
     with_timeout(begun.notified()).await;
     stop.send(()).unwrap();
@@ -452,8 +398,6 @@ async fn a_handler_that_outlives_the_drain_timeout_releases_its_message() {
     assert!(matches!(found.items[0].outcome, Wire::Release { .. }));
     settled(&mut settlements, 1).await;
     settlements.read(FrameType::CloseSession).await;
-    settlements
-        .write_bytes(empty(FrameType::SessionClosed))
-        .await;
+    settlements.write_bytes(empty(FrameType::SessionClosed)).await;
     assert_eq!(with_timeout(running).await.unwrap().unwrap().released, 1);
 }

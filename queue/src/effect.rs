@@ -190,10 +190,7 @@ pub enum Proposal {
     /// Log the record.
     Log(Record<'static>),
     /// Log the record, and respond to the take with its outcome. If that is empty, the take may wait again.
-    Take {
-        record: Record<'static>,
-        taker: Taker,
-    },
+    Take { record: Record<'static>, taker: Taker },
     /// Tell this take that no message became ready in time. Nothing is logged.
     NothingToTake { taker: u64 },
     /// Send these messages to the active session of a stream subscription. Nothing is logged.

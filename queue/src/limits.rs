@@ -16,11 +16,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self {
-            seed: 0,
-            retry_bytes_max: 64 << 20,
-            dedup_bytes_max: 64 << 20,
-        }
+        Self { seed: 0, retry_bytes_max: 64 << 20, dedup_bytes_max: 64 << 20 }
     }
 }
 

@@ -130,11 +130,7 @@ pub fn backoff_wait_ms(backoff: &Backoff, failures: u32, own_initial_ms: u32) ->
 fn capped_wait_ms(backoff: &Backoff, failures: u32, own_initial_ms: u32) -> u64 {
     let initial_override = (own_initial_ms > 0).then_some(u64::from(own_initial_ms));
     match backoff {
-        Backoff::Exponential {
-            initial_ms,
-            multiplier_milli,
-            max_ms,
-        } => exponential(
+        Backoff::Exponential { initial_ms, multiplier_milli, max_ms } => exponential(
             initial_override.unwrap_or(*initial_ms),
             *multiplier_milli,
             *max_ms,
@@ -197,19 +193,13 @@ mod tests {
     }
 
     fn config(backoff: Backoff, jitter: Jitter) -> SubscriptionConfig {
-        SubscriptionConfig {
-            backoff,
-            jitter,
-            ..Default::default()
-        }
+        SubscriptionConfig { backoff, jitter, ..Default::default() }
     }
 
     #[test]
     fn the_default_doubles_from_one_second_to_ten_minutes() {
         let config = config(Backoff::default(), Jitter::None);
-        let waits: Vec<_> = [1, 2, 3, 10, 11, 65_535]
-            .map(|n| due_ms(&config, attempt(n)))
-            .into();
+        let waits: Vec<_> = [1, 2, 3, 10, 11, 65_535].map(|n| due_ms(&config, attempt(n))).into();
         assert_eq!(waits, [1_000, 2_000, 4_000, 512_000, 600_000, 600_000]);
     }
 
@@ -219,10 +209,7 @@ mod tests {
         let full = config(Backoff::default(), Jitter::Full);
         let mut seen = std::collections::BTreeSet::new();
         for offset in 0..200 {
-            let attempt = FailedAttempt {
-                offset,
-                ..attempt(1)
-            };
+            let attempt = FailedAttempt { offset, ..attempt(1) };
             assert!((500..=1_000).contains(&due_ms(&equal, attempt)));
             assert!(due_ms(&full, attempt) <= 1_000);
             seen.insert(due_ms(&full, attempt) / 100);
@@ -242,9 +229,7 @@ mod tests {
 
     #[test]
     fn a_list_ends_with_its_last_wait() {
-        let backoff = Backoff::List {
-            waits_ms: vec![10, 20],
-        };
+        let backoff = Backoff::List { waits_ms: vec![10, 20] };
         let config = config(backoff, Jitter::None);
         let waits: Vec<_> = [1, 2, 3].map(|n| due_ms(&config, attempt(n))).into();
         assert_eq!(waits, [10, 20, 20]);
@@ -253,10 +238,7 @@ mod tests {
     #[test]
     fn a_message_may_have_its_own_first_wait() {
         let config = config(Backoff::default(), Jitter::None);
-        let initial_override = FailedAttempt {
-            initial_ms: 50,
-            ..attempt(2)
-        };
+        let initial_override = FailedAttempt { initial_ms: 50, ..attempt(2) };
         assert_eq!(due_ms(&config, initial_override), 100);
     }
 
@@ -270,10 +252,7 @@ mod tests {
         ] {
             let config = config(backoff, Jitter::None);
             for failures in [1, 2] {
-                let own = FailedAttempt {
-                    initial_ms: 3_600_000,
-                    ..attempt(failures)
-                };
+                let own = FailedAttempt { initial_ms: 3_600_000, ..attempt(failures) };
                 let due = due_after_failure(&config, own, level, Timestamp(0));
                 assert_eq!(due, Timestamp(wait_ms * 1_000));
             }
@@ -283,31 +262,18 @@ mod tests {
     #[test]
     fn only_a_supplied_delivery_limit_makes_room_for_a_messages_own_attempts() {
         let limit = |max_attempts, max_deliveries, own_attempts| {
-            let config = SubscriptionConfig {
-                max_attempts,
-                max_deliveries,
-                ..Default::default()
-            };
+            let config = SubscriptionConfig { max_attempts, max_deliveries, ..Default::default() };
             super::max_deliveries(&config.with_room_for_attempts(), own_attempts)
         };
         let default = SubscriptionConfig::default().max_deliveries;
-        assert_eq!(
-            [0, 100, 150].map(|own| limit(5, default, own)),
-            [100, 100, 250]
-        );
+        assert_eq!([0, 100, 150].map(|own| limit(5, default, own)), [100, 100, 250]);
         assert_eq!([0, 500].map(|own| limit(200, default, own)), [300, 600]);
-        assert_eq!(
-            [3, 105, 120].map(|chosen| limit(5, chosen, 150)),
-            [3, 105, 120]
-        );
+        assert_eq!([3, 105, 120].map(|chosen| limit(5, chosen, 150)), [3, 105, 120]);
     }
 
     #[test]
     fn an_explicit_delay_is_clamped_to_thirty_days() {
-        assert_eq!(
-            due_after_delay(u64::MAX, Timestamp(5)).0,
-            5 + DELAY_MS_MAX * 1_000
-        );
+        assert_eq!(due_after_delay(u64::MAX, Timestamp(5)).0, 5 + DELAY_MS_MAX * 1_000);
         assert_eq!(due_after_delay(0, Timestamp(5)), Timestamp(5));
     }
 }

@@ -262,10 +262,7 @@ impl Queue {
         self.counted_since = None;
         self.drops = Drops::default();
         self.slot_counts = SlotCounts::default();
-        self.counters = Counters {
-            lost: self.counters.lost,
-            ..Counters::default()
-        };
+        self.counters = Counters { lost: self.counters.lost, ..Counters::default() };
         for sub in self.subscriptions.values_mut() {
             sub.counters = SubscriptionCounters::default();
             for task in sub.tasks_mut().into_iter().flat_map(Tasks::rows_mut) {
@@ -291,12 +288,8 @@ impl Queue {
     /// Wakes every subscription of the topic that has consumers or must sort new messages.
     pub(crate) fn wake_topic(&mut self, topic: TopicId) {
         if let Some(topic) = self.topics.get(&topic) {
-            self.scheduler
-                .runnable
-                .extend(&topic.active_subscriptions.with_consumers);
-            self.scheduler
-                .to_sort
-                .extend(&topic.active_subscriptions.with_sorting);
+            self.scheduler.runnable.extend(&topic.active_subscriptions.with_consumers);
+            self.scheduler.to_sort.extend(&topic.active_subscriptions.with_sorting);
         }
     }
 }

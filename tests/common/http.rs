@@ -60,12 +60,8 @@ pub async fn send(request: RequestBuilder) -> Result<Response> {
 /// Like [`send`], but blocks. It uses a thread of its own, so the caller may be inside a runtime.
 pub fn send_blocking(request: RequestBuilder) -> Result<Response> {
     let thread = std::thread::spawn(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build();
-        runtime
-            .expect("a runtime can be created")
-            .block_on(send(request))
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("a runtime can be created").block_on(send(request))
     });
     thread.join().expect("the client does not panic")
 }

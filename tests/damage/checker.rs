@@ -81,10 +81,7 @@ fn check_all(oracle: &Oracle, mutation: &Mutation, depth: Depth) -> Result<Verdi
         let again = start(oracle, mutation, &disk, Some(&observed));
         let again = again.map_err(|error| format!("second startup: {error}"))?;
         if observed.verdict != again.verdict || observed.missing != again.missing {
-            return Err(format!(
-                "the second startup gives {:?}: {}",
-                again.verdict, again.details
-            ));
+            return Err(format!("the second startup gives {:?}: {}", again.verdict, again.details));
         }
     }
     Ok(observed.verdict)
@@ -151,11 +148,7 @@ fn observe(
         None if lost_last && state == *without_last => Verdict::Torn,
         None => return Err(format!("the state is wrong; {details}")),
     };
-    Ok(Observation {
-        verdict,
-        missing,
-        details,
-    })
+    Ok(Observation { verdict, missing, details })
 }
 
 /// Reads every acknowledged message and returns the missing ones. Fails if one is missing without a valid reason.
@@ -221,9 +214,7 @@ fn check_no_phantoms(oracle: &Oracle, shard: &TestShard) -> Result<(), String> {
             let Ok(record) = reader.record(row.place) else {
                 continue;
             };
-            let batch = record
-                .body
-                .slice(millpond_queue::internal::PUBLISH_FIXED_BYTES..);
+            let batch = record.body.slice(millpond_queue::internal::PUBLISH_FIXED_BYTES..);
             let mut rest: &[u8] = &batch;
             for nth in 0..row.skip + row.count {
                 let (view, remainder) =
@@ -296,10 +287,7 @@ fn verified(oracle: &Oracle, mutation: &Mutation, disk: &Disk) -> Result<(), Str
         Err(error) => return Err(format!("verify: {error}")),
     };
     if is_needed(oracle, mutation) && !names(&report, &mutation.file) {
-        return Err(format!(
-            "verify does not report the file: {:?}",
-            report.findings
-        ));
+        return Err(format!("verify does not report the file: {:?}", report.findings));
     }
     Ok(())
 }
@@ -311,10 +299,7 @@ fn names(report: &VerifyReport, file: &str) -> bool {
 /// Returns whether the mutation affects needed bytes. The unused tail of the manifest is not needed.
 fn is_needed(oracle: &Oracle, mutation: &Mutation) -> bool {
     let bytes = &oracle.contents[&mutation.file];
-    let used = bytes
-        .iter()
-        .rposition(|&byte| byte != 0)
-        .map_or(0, |at| at as u64 + 1);
+    let used = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |at| at as u64 + 1);
     let grows = mutation.file == "manifest";
     match mutation.kind {
         MutationKind::FlippedBit(_) | MutationKind::Removed => true,

@@ -51,11 +51,8 @@ fn the_checker_finds_a_message_that_was_never_acknowledged() {
 #[test]
 fn the_checker_finds_an_acknowledged_message_that_vanished() {
     expect_found("is no longer kept", |oracle| {
-        let (&(topic, offset), acked) = oracle
-            .messages
-            .iter()
-            .next_back()
-            .expect("the store has messages");
+        let (&(topic, offset), acked) =
+            oracle.messages.iter().next_back().expect("the store has messages");
         let vanished = crate::oracle::AckedMessage {
             bytes: acked.bytes.clone(),
             index: oracle.confirmed,
@@ -84,10 +81,7 @@ fn the_checker_finds_a_message_that_is_withheld_without_cause() {
     bytes[entry.bytes[0].start as usize + 30] ^= 1;
     falsified.contents.insert(entry.file.clone(), bytes.into());
     let last = oracle.contents["manifest"].len() as u64 - 1;
-    let elsewhere = Mutation {
-        file: "manifest".to_owned(),
-        kind: MutationKind::Truncated(last),
-    };
+    let elsewhere = Mutation { file: "manifest".to_owned(), kind: MutationKind::Truncated(last) };
     let error =
         check(&falsified, &elsewhere, Depth::Once).expect_err("the checker must report an error");
     assert!(error.contains("is not served"), "{error}");

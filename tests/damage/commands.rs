@@ -15,10 +15,7 @@ pub fn target(topic: &str) -> Target {
 }
 
 pub fn named(topic: &str, subscription: &str) -> Target {
-    Target {
-        topic: topic.to_owned(),
-        subscription: subscription.to_owned(),
-    }
+    Target { topic: topic.to_owned(), subscription: subscription.to_owned() }
 }
 
 pub fn new_topic(name: &str) -> CreateTopic {

@@ -88,8 +88,5 @@ fn append(log: &mut Log<SimStorage>, records: u32) -> u64 {
 }
 
 fn id(index: u64, record: u32) -> RecordId {
-    RecordId {
-        index: LogIndex(index),
-        record,
-    }
+    RecordId { index: LogIndex(index), record }
 }

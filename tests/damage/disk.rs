@@ -28,20 +28,13 @@ pub type Contents = BTreeMap<String, Arc<Vec<u8>>>;
 impl Disk {
     pub fn of(contents: &Contents) -> Self {
         let cell = |bytes: &Arc<Vec<u8>>| Arc::new(Cell(RwLock::new(bytes.clone())));
-        let files = contents
-            .iter()
-            .map(|(name, bytes)| (name.clone(), cell(bytes)));
-        Self {
-            files: Arc::new(Mutex::new(files.collect())),
-        }
+        let files = contents.iter().map(|(name, bytes)| (name.clone(), cell(bytes)));
+        Self { files: Arc::new(Mutex::new(files.collect())) }
     }
 
     pub fn contents(&self) -> Contents {
         let files = self.files();
-        files
-            .iter()
-            .map(|(name, cell)| (name.clone(), cell.bytes()))
-            .collect()
+        files.iter().map(|(name, cell)| (name.clone(), cell.bytes())).collect()
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Cell>>> {
@@ -50,9 +43,7 @@ impl Disk {
 
     fn find(&self, name: &str) -> io::Result<File> {
         let found = self.files().get(name).cloned();
-        found
-            .map(File)
-            .ok_or_else(|| io::ErrorKind::NotFound.into())
+        found.map(File).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
@@ -105,9 +96,7 @@ impl Storage for Disk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let removed = self.files().remove(name);
-        removed
-            .map(drop)
-            .ok_or_else(|| io::ErrorKind::NotFound.into())
+        removed.map(drop).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn sync_dir(&self) -> io::Result<()> {

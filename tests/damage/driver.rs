@@ -62,10 +62,7 @@ pub fn options() -> ShardOptions {
         manifest_bytes: 64 << 10,
         fresh_store_id: *b"the golden store",
     };
-    ShardOptions {
-        log,
-        snapshot_every_bytes: u64::MAX,
-    }
+    ShardOptions { log, snapshot_every_bytes: u64::MAX }
 }
 
 /// Opens the disk as the broker does, with the clock at `minute`.
@@ -96,12 +93,7 @@ impl Driver {
             level.number(),
         )
         .expect("the store is intact");
-        Self {
-            shard,
-            clock,
-            next_stream: 1,
-            accepted: Vec::new(),
-        }
+        Self { shard, clock, next_stream: 1, accepted: Vec::new() }
     }
 
     /// Advances the clock and runs everything that becomes due, except commit markers.
@@ -112,16 +104,12 @@ impl Driver {
 
     pub fn write_commit_marker(&mut self) {
         self.clock.advance_us(20_000);
-        self.shard
-            .confirm_if_due()
-            .expect("the in-memory disk never fails");
+        self.shard.confirm_if_due().expect("the in-memory disk never fails");
     }
 
     /// Takes a snapshot of the current state.
     pub fn snapshot(&mut self) {
-        self.shard
-            .begin_snapshot()
-            .expect("the in-memory disk never fails");
+        self.shard.begin_snapshot().expect("the in-memory disk never fails");
         self.run_until_idle(Vec::new());
     }
 
@@ -162,18 +150,9 @@ impl Driver {
         let outputs = self.run_until_idle(open.into()).into_iter();
         let opened: Vec<_> = outputs
             .filter_map(|(_, output)| match output {
-                Output::ProducerOpened {
-                    topic,
-                    producer,
-                    epoch,
-                    last_sequence,
-                    ..
-                } => Some(Producer {
-                    topic,
-                    key: producer,
-                    epoch,
-                    last: last_sequence,
-                }),
+                Output::ProducerOpened { topic, producer, epoch, last_sequence, .. } => {
+                    Some(Producer { topic, key: producer, epoch, last: last_sequence })
+                }
                 _ => None,
             })
             .collect();
@@ -205,9 +184,8 @@ impl Driver {
             messages: bytes.freeze(),
             keep: (),
         }]);
-        let acknowledged = outputs
-            .iter()
-            .any(|(_, output)| matches!(output, Output::Published { .. }));
+        let acknowledged =
+            outputs.iter().any(|(_, output)| matches!(output, Output::Published { .. }));
         assert!(acknowledged, "{outputs:?}");
     }
 
@@ -237,34 +215,19 @@ impl Driver {
             session,
             token: 5,
         }]);
-        let mut consumer = Consumer {
-            session,
-            held: Vec::new(),
-            stream,
-            settlements,
-        };
+        let mut consumer = Consumer { session, held: Vec::new(), stream, settlements };
         let credit = ConsumerCredit {
-            credit: Credit {
-                max_messages: messages,
-                max_bytes: 1 << 30,
-            },
+            credit: Credit { max_messages: messages, max_bytes: 1 << 30 },
             begun: messages,
         };
-        let outputs = self.run_until_idle(vec![Input::Credit {
-            session,
-            stream,
-            credit,
-        }]);
+        let outputs = self.run_until_idle(vec![Input::Credit { session, stream, credit }]);
         consumer.receive(&outputs);
         consumer
     }
 
     pub fn ack(&mut self, consumer: &mut Consumer, leases: Vec<LeaseName>) {
-        let run = |lease: &LeaseName| AckRun {
-            offset: lease.offset,
-            delivery: lease.delivery,
-            run: 1,
-        };
+        let run =
+            |lease: &LeaseName| AckRun { offset: lease.offset, delivery: lease.delivery, run: 1 };
         let acks = leases.iter().map(run).collect();
         self.settle(consumer, acks, Vec::new());
     }
@@ -294,11 +257,7 @@ impl Driver {
 
     /// Runs rounds of the shard's loop, the first with these inputs, until it is idle.
     pub fn run_until_idle(&mut self, inputs: Vec<Input<()>>) -> Vec<(StreamId, Output)> {
-        self.run_after(|shard, out| {
-            inputs
-                .into_iter()
-                .for_each(|it| shard.handle_input(it, out))
-        })
+        self.run_after(|shard, out| inputs.into_iter().for_each(|it| shard.handle_input(it, out)))
     }
 
     /// Like `run_until_idle`, with the inputs that `feed` passes to the shard.
@@ -310,21 +269,13 @@ impl Driver {
         feed(&mut self.shard, &mut first);
         loop {
             let mut out = std::mem::take(&mut first);
-            self.shard
-                .commit_group(&mut out)
-                .expect("the in-memory disk never fails");
+            self.shard.commit_group(&mut out).expect("the in-memory disk never fails");
             self.shard.dispatch_due(&mut out);
-            self.shard
-                .commit_group(&mut out)
-                .expect("the in-memory disk never fails");
-            self.shard
-                .plan_maintenance(&mut out)
-                .expect("the in-memory disk never fails");
+            self.shard.commit_group(&mut out).expect("the in-memory disk never fails");
+            self.shard.plan_maintenance(&mut out).expect("the in-memory disk never fails");
             let idle = out.replies.is_empty() && out.jobs.is_empty();
             for job in out.jobs {
-                self.shard
-                    .job_done(job.run())
-                    .expect("the in-memory disk never fails");
+                self.shard.job_done(job.run()).expect("the in-memory disk never fails");
             }
             self.accepted.append(&mut out.fresh);
             outputs.append(&mut out.replies);
@@ -346,28 +297,18 @@ impl Consumer {
             if *stream != self.stream {
                 continue;
             }
-            if let Output::Deliver(DeliveryRun {
-                offset,
-                count,
-                delivery,
-                ..
-            }) = output
-            {
+            if let Output::Deliver(DeliveryRun { offset, count, delivery, .. }) = output {
                 let offsets = (offset.0..).take(*count as usize);
-                self.held.extend(offsets.map(|at| LeaseName {
-                    offset: Offset(at),
-                    delivery: *delivery,
-                }));
+                self.held.extend(
+                    offsets.map(|at| LeaseName { offset: Offset(at), delivery: *delivery }),
+                );
             }
         }
     }
 
     /// Removes and returns the leases whose offsets match.
     pub fn take(&mut self, offsets: impl Fn(u64) -> bool) -> Vec<LeaseName> {
-        let (taken, left) = self
-            .held
-            .drain(..)
-            .partition(|lease| offsets(lease.offset.0));
+        let (taken, left) = self.held.drain(..).partition(|lease| offsets(lease.offset.0));
         self.held = left;
         taken
     }

@@ -63,11 +63,8 @@ pub fn make(level: Level) -> Contents {
 fn fill_with_tasks(driver: &mut Driver, topic: &str, level: Level) {
     create(driver, topic, SubscriptionRules::new());
     append(driver, topic, &[job("charge", "a"), job("charge", "a")]);
-    let reject = Settlement::Reject {
-        kind: RejectKind::Rejected,
-        code: 2,
-        reason: "never".to_owned(),
-    };
+    let reject =
+        Settlement::Reject { kind: RejectKind::Rejected, code: 2, reason: "never".to_owned() };
     settle_next(driver, topic, reject);
     state_policies(driver, topic);
     sort(driver, &job("charge", "a"));
@@ -95,10 +92,7 @@ fn check_tasks(driver: &mut Driver, topic: &str) {
         let waiting = task.ready + task.delayed + task.retrying;
         [waiting, task.running, task.dead]
     };
-    assert_eq!(
-        [&charge, &export, &mail].map(counts),
-        [[1, 0, 1], [1, 1, 0], [1, 0, 0]]
-    );
+    assert_eq!([&charge, &export, &mail].map(counts), [[1, 0, 1], [1, 1, 0], [1, 0, 0]]);
     assert_eq!(
         [&charge, &export, &mail].map(|task| (task.max_attempts, task.paused)),
         [(Some(3), false), (Some(5), false), (Some(1), true)]
@@ -147,17 +141,11 @@ pub fn state_policies(driver: &mut Driver, topic: &str) {
         ..TaskPolicy::default()
     };
     let export = TaskPolicy {
-        rate: TaskRate {
-            per_day: 24,
-            burst: Some(1),
-        },
+        rate: TaskRate { per_day: 24, burst: Some(1) },
         max_in_flight: 2,
         ..TaskPolicy::default()
     };
-    let mail = TaskPolicy {
-        max_attempts: Some(1),
-        ..TaskPolicy::default()
-    };
+    let mail = TaskPolicy { max_attempts: Some(1), ..TaskPolicy::default() };
     let policies = [("charge", charge), ("export", export), ("mail", mail)];
     let record = TaskRecord {
         subscription: subscription(driver, topic),
@@ -183,10 +171,7 @@ pub fn control(
 }
 
 pub fn status(driver: &mut Driver, topic: &str, task: &str) -> TaskStatus {
-    let view = TaskView {
-        task: Some(task),
-        ..TaskView::default()
-    };
+    let view = TaskView { task: Some(task), ..TaskView::default() };
     let (id, now) = (subscription(driver, topic), driver.shard.now());
     let mut found = driver.shard.engine().task_statuses(id, &view, now);
     found.pop().expect("the task is known")

@@ -65,56 +65,29 @@ fn fill_with_hold(driver: &mut Driver, topic: &str) {
         settle_next(
             driver,
             topic,
-            Settlement::Nack {
-                delay_ms: None,
-                code: OUTAGE_CODE,
-                reason: "down".to_owned(),
-            },
+            Settlement::Nack { delay_ms: None, code: OUTAGE_CODE, reason: "down".to_owned() },
         );
     }
 }
 
 fn check_hold(driver: &mut Driver, topic: &str) {
-    let outage = status(driver, topic, "charge")
-        .outage
-        .expect("it has an outage");
+    let outage = status(driver, topic, "charge").outage.expect("it has an outage");
     assert_eq!(outage.free_until.ms_since(outage.since), 72 * HOUR_MS);
     let (id, now) = (subscription(driver, topic), driver.shard.now());
-    let job = driver
-        .shard
-        .engine()
-        .explain(id, Offset(0), now)
-        .expect("the job waits");
-    assert!(
-        job.reasons.iter().any(|it| it.code == "task_outage"),
-        "{job:?}"
-    );
+    let job = driver.shard.engine().explain(id, Offset(0), now).expect("the job waits");
+    assert!(job.reasons.iter().any(|it| it.code == "task_outage"), "{job:?}");
     let failures = job.outage_failures.expect("it has failed");
-    assert_eq!(
-        (job.failures, failures.count, failures.error.as_str()),
-        (0, 1, "down")
-    );
+    assert_eq!((job.failures, failures.count, failures.error.as_str()), (0, 1, "down"));
 }
 
 /// Leaves the third update of a coalesce key retrying. The copy of the first is dead, and that of the second is due for a
 /// retry.
 fn fill_with_copies(driver: &mut Driver, topic: &str) {
     driver.run(new_topic(topic));
-    driver.run(new_subscription(
-        target(topic),
-        Default::default(),
-        SubscriptionRules::new(),
-    ));
-    let reject = || Settlement::Reject {
-        kind: RejectKind::Rejected,
-        code: 2,
-        reason: "never".to_owned(),
-    };
-    let nack = |ms| Settlement::Nack {
-        delay_ms: Some(ms),
-        code: 1,
-        reason: "later".to_owned(),
-    };
+    driver.run(new_subscription(target(topic), Default::default(), SubscriptionRules::new()));
+    let reject =
+        || Settlement::Reject { kind: RejectKind::Rejected, code: 2, reason: "never".to_owned() };
+    let nack = |ms| Settlement::Nack { delay_ms: Some(ms), code: 1, reason: "later".to_owned() };
     for settlement in [reject(), reject(), nack(HOUR_MS)] {
         append(driver, topic, &[Message::new("x").with_coalesce_key("k")]);
         settle_next(driver, topic, settlement);
@@ -130,11 +103,7 @@ fn check_copies(driver: &mut Driver, topic: &str) {
     copy_dead_letter(driver, topic);
     settle_next(driver, topic, Settlement::Ack);
     driver.advance(1_000 * HOUR_MS);
-    assert_eq!(
-        take_all(driver, topic),
-        [2],
-        "no copy has replaced the newest update"
-    );
+    assert_eq!(take_all(driver, topic), [2], "no copy has replaced the newest update");
 }
 
 fn copy_dead_letter(driver: &mut Driver, topic: &str) {

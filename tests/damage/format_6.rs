@@ -43,19 +43,10 @@ fn check(store: &Contents) {
         let [source, dead] =
             [name, &dead_name(name)].map(|topic| id(topic).expect("the queue exists"));
         let info = queue.queue_info(source, now).expect("the queue exists");
-        assert_eq!(
-            (info.ready, info.not_visible, info.labels["owner"].as_str()),
-            (2, 1, name)
-        );
+        assert_eq!((info.ready, info.not_visible, info.labels["owner"].as_str()), (2, 1, name));
         let task = &queue.moves(dead)[0];
         assert_eq!((task.moved, &task.state), (1, &MoveState::Completed));
-        assert_eq!(
-            queue
-                .breaker_status(source)
-                .expect("it has a breaker")
-                .state,
-            "open"
-        );
+        assert_eq!(queue.breaker_status(source).expect("it has a breaker").state, "open");
         assert!(queue.tokens().iter().any(|token| token.name == name));
     }
     // The leases end at their deadlines.
@@ -82,16 +73,10 @@ pub fn make(level: Level) -> Contents {
 /// has opened the breaker.
 fn fill(driver: &mut Driver, name: &str) {
     let dead = dead_name(name);
-    let create = |topic, change| CreateQueue {
-        at: target(topic),
-        change,
-        rules: Default::default(),
-    };
+    let create =
+        |topic, change| CreateQueue { at: target(topic), change, rules: Default::default() };
     driver.run(create(&dead, QueueChange::default()));
-    let link = DeadLetterLink {
-        topic: dead.clone(),
-        max_deliveries: 1,
-    };
+    let link = DeadLetterLink { topic: dead.clone(), max_deliveries: 1 };
     let change = QueueChange {
         labels: vec![("owner".to_owned(), Some(name.to_owned()))],
         max_age_ms: Some(24 * HOUR_MS),
@@ -118,44 +103,24 @@ fn fill(driver: &mut Driver, name: &str) {
     };
     let rules = SubscriptionRules::new().breaker_codes([503]);
     driver.run(set_rules(name, rules.rate_per_second(10)));
-    let nack = Settlement::Nack {
-        delay_ms: None,
-        code: 503,
-        reason: "down".to_owned(),
-    };
+    let nack = Settlement::Nack { delay_ms: None, code: 503, reason: "down".to_owned() };
     let item = (leased.subscription, leased.messages[0].0.lease, nack);
     operate(driver, Operation::Settle(target(name), vec![item]));
-    driver.run(StartMove {
-        at: target(&dead),
-        destination: None,
-        rate_per_s: None,
-    });
+    driver.run(StartMove { at: target(&dead), destination: None, rate_per_s: None });
     let mut limits = TokenLimits::default();
     limits.publish_rate_per_s = Some(5);
-    driver.run(StoreToken {
-        name: name.to_owned(),
-        hash: [name.len() as u8; 32],
-        limits,
-    });
+    driver.run(StoreToken { name: name.to_owned(), hash: [name.len() as u8; 32], limits });
 }
 
 pub fn take(driver: &mut Driver, topic: &str, kind: LeaseKind, lease_ms: u64) -> Done {
-    let options = TakeOptions {
-        count: 1,
-        bytes: 1_000,
-        wait_ms: 0,
-        lease_ms: Some(lease_ms),
-        kind,
-    };
+    let options =
+        TakeOptions { count: 1, bytes: 1_000, wait_ms: 0, lease_ms: Some(lease_ms), kind };
     operate(driver, Operation::Take(target(topic), options))
 }
 
 pub fn operate(driver: &mut Driver, operation: Operation) -> Done {
     let (stream, operation) = (STREAM, Box::new(operation));
-    match driver
-        .run_until_idle(vec![Input::Operation { stream, operation }])
-        .pop()
-    {
+    match driver.run_until_idle(vec![Input::Operation { stream, operation }]).pop() {
         Some((_, Output::Done(result))) => result.expect("the operation succeeds"),
         other => panic!("{other:?}"),
     }

@@ -71,29 +71,14 @@ fn fill(driver: &mut Driver, name: &str) {
     let (topic, rules) = (name.to_owned(), SubscriptionRules::new().order_by_key(true));
     driver.run(new_topic(name));
     driver.run(new_subscription(target(name), Default::default(), rules));
-    append(
-        driver,
-        name,
-        &[
-            keyed("a"),
-            keyed("a"),
-            keyed("b").with_idempotency_key("once"),
-        ],
-    );
+    append(driver, name, &[keyed("a"), keyed("a"), keyed("b").with_idempotency_key("once")]);
 
     let [first, second] = [(); 2].map(|()| match take(driver, name, LeaseKind::Native, HOUR_MS) {
         Done::Taken(Some(leased)) => (leased.subscription, leased.messages[0].0.lease),
         other => panic!("{other:?}"),
     });
-    let nack = Settlement::Nack {
-        delay_ms: Some(HOUR_MS),
-        code: 1,
-        reason: "down".to_owned(),
-    };
-    operate(
-        driver,
-        Operation::Settle(target(name), vec![(first.0, first.1, nack)]),
-    );
+    let nack = Settlement::Nack { delay_ms: Some(HOUR_MS), code: 1, reason: "down".to_owned() };
+    operate(driver, Operation::Settle(target(name), vec![(first.0, first.1, nack)]));
     let request = AckAndPublish {
         target: target(name),
         holder: Holder::Take(second.0),
@@ -104,21 +89,12 @@ fn fill(driver: &mut Driver, name: &str) {
         roles: Vec::new(),
     };
     operate(driver, Operation::Step(Box::new(request)));
-    let settings = ScheduleSettings::new()
-        .every(Duration::from_millis(HOUR_MS))
-        .payload("tick");
-    driver.run(CreateSchedule {
-        name: topic.clone(),
-        topic,
-        settings,
-    });
+    let settings = ScheduleSettings::new().every(Duration::from_millis(HOUR_MS)).payload("tick");
+    driver.run(CreateSchedule { name: topic.clone(), topic, settings });
 }
 
 pub fn keyed(key: &'static str) -> Message {
-    Message {
-        key: key.into(),
-        ..Message::new("x")
-    }
+    Message { key: key.into(), ..Message::new("x") }
 }
 
 pub fn encode(messages: &[Message]) -> Bytes {

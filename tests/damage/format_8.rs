@@ -48,10 +48,7 @@ fn check(store: &Contents) {
         assert_eq!(counts(&driver, name), [4, 1, 1, 2, 0]);
         let breaker = queue.breaker_status(subscription(&driver, &format!("{name}-fair")));
         assert_eq!(breaker.expect("it has a breaker").open_keys, Some(1));
-        assert_eq!(
-            counts(&driver, &format!("{name}-scheduled")),
-            [2, 2, 0, 0, 0]
-        );
+        assert_eq!(counts(&driver, &format!("{name}-scheduled")), [2, 2, 0, 0, 0]);
         assert_eq!(counts(&driver, &format!("{name}-updated")), [3, 2, 0, 0, 1]);
         assert_eq!(counts(&driver, &format!("{name}-sought")), [3, 2, 0, 0, 1]);
     }
@@ -88,11 +85,8 @@ fn fill_with_dead_letters(driver: &mut Driver, name: &str) {
     subscribe(driver, name, SubscriptionRules::new());
     subscribe(driver, &dead_name(name), only_key_b());
     append(driver, name, &[keyed("a"), keyed("a"), keyed("a")]);
-    let reject = || Settlement::Reject {
-        kind: RejectKind::Rejected,
-        code: 1,
-        reason: "never".to_owned(),
-    };
+    let reject =
+        || Settlement::Reject { kind: RejectKind::Rejected, code: 1, reason: "never".to_owned() };
     for settlement in [Settlement::Ack, reject(), reject()] {
         settle_next(driver, name, settlement);
     }
@@ -116,11 +110,7 @@ fn fill_with_key_outage(driver: &mut Driver, topic: &str) {
     subscribe(driver, topic, rules.breaker_codes([503]));
     append(driver, topic, &[keyed("b"), keyed("a")]);
     take(driver, topic, LeaseKind::Native, HOUR_MS);
-    let nack = Settlement::Nack {
-        delay_ms: None,
-        code: 503,
-        reason: "down".to_owned(),
-    };
+    let nack = Settlement::Nack { delay_ms: None, code: 503, reason: "down".to_owned() };
     settle_next(driver, topic, nack);
 }
 
@@ -143,10 +133,7 @@ fn fill_by_schedule(driver: &mut Driver, topic: &str) {
 }
 
 pub fn subscribe(driver: &mut Driver, topic: &str, rules: SubscriptionRules) {
-    let config = SubscriptionConfig {
-        max_age_ms: Some(HOUR_MS),
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { max_age_ms: Some(HOUR_MS), ..SubscriptionConfig::default() };
     driver.run(new_subscription(target(topic), config, rules));
 }
 
@@ -172,25 +159,14 @@ pub fn sort(driver: &mut Driver, message: &Message) {
 
 /// Returns the numbers of messages that have entered, and that are unfinished, acked, dead-lettered and filtered.
 pub fn counts(driver: &Driver, topic: &str) -> [u64; 5] {
-    let ledger = driver
-        .shard
-        .engine()
-        .ledger(subscription(driver, topic))
-        .expect("it has a ledger");
-    [
-        ledger.entered,
-        ledger.unfinished,
-        ledger.acked,
-        ledger.dead_lettered,
-        ledger.filtered,
-    ]
+    let ledger =
+        driver.shard.engine().ledger(subscription(driver, topic)).expect("it has a ledger");
+    [ledger.entered, ledger.unfinished, ledger.acked, ledger.dead_lettered, ledger.filtered]
 }
 
 pub fn subscription(driver: &Driver, topic: &str) -> SubscriptionId {
     let queue = driver.shard.engine();
-    let id = queue
-        .topic_id(topic)
-        .and_then(|topic| queue.subscription_id(topic, "q"));
+    let id = queue.topic_id(topic).and_then(|topic| queue.subscription_id(topic, "q"));
     id.expect("the subscription exists")
 }
 

@@ -34,20 +34,13 @@ fn check(store: &Contents) {
         let queue = driver.shard.engine();
         let topic = queue.topic_id(&format!("{name}-left")).expect("it exists");
         let ledger = queue.topic_ledger(topic).expect("it has a ledger");
-        assert_eq!(
-            [ledger.entered, ledger.acked, ledger.dead_lettered],
-            [4, 1, 1]
-        );
+        assert_eq!([ledger.entered, ledger.acked, ledger.dead_lettered], [4, 1, 1]);
         assert_eq!(queue.unclaimed_count(topic), 2);
 
         assert_eq!(counts(&driver, name), [6, 4, 1, 1, 0]);
         let mut taken = take_all(&mut driver, name);
         taken.sort_unstable();
-        assert_eq!(
-            taken,
-            [1, 2, 3],
-            "the first message still waits for its retry"
-        );
+        assert_eq!(taken, [1, 2, 3], "the first message still waits for its retry");
     }
 }
 
@@ -76,16 +69,9 @@ fn fill(driver: &mut Driver, topic: &str) {
     driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
     append(driver, topic, &["a"; 4].map(keyed));
-    let nack = Settlement::Nack {
-        delay_ms: Some(1_800_000),
-        code: 1,
-        reason: "later".to_owned(),
-    };
-    let reject = Settlement::Reject {
-        kind: RejectKind::Rejected,
-        code: 2,
-        reason: "never".to_owned(),
-    };
+    let nack = Settlement::Nack { delay_ms: Some(1_800_000), code: 1, reason: "later".to_owned() };
+    let reject =
+        Settlement::Reject { kind: RejectKind::Rejected, code: 2, reason: "never".to_owned() };
     for settlement in [nack, Settlement::Ack, reject] {
         settle_next(driver, topic, settlement);
     }

@@ -78,16 +78,9 @@ fn fill_with_reports(driver: &mut Driver, topic: &str) {
     driver.run(CreateTopic { name, change });
     subscribe(driver, topic, SubscriptionRules::new());
     append(driver, topic, &["a"; 5].map(keyed));
-    let nack = Settlement::Nack {
-        delay_ms: Some(HOUR_MS),
-        code: 1,
-        reason: "later".to_owned(),
-    };
-    let reject = Settlement::Reject {
-        kind: RejectKind::Rejected,
-        code: 2,
-        reason: "never".to_owned(),
-    };
+    let nack = Settlement::Nack { delay_ms: Some(HOUR_MS), code: 1, reason: "later".to_owned() };
+    let reject =
+        Settlement::Reject { kind: RejectKind::Rejected, code: 2, reason: "never".to_owned() };
     let extend = Settlement::Extend { lease_ms: None };
     for (settlement, report) in [
         (Settlement::Ack, Report::Result(r#"{"pages":3}"#.into())),
@@ -147,10 +140,7 @@ fn fill_with_declarations(driver: &mut Driver, topic: &str) {
     });
     for (name, declared) in declarations(topic) {
         let update = matches!(name, DeclaredName::Subscription { .. }).then(|| {
-            let patch = SubscriptionPatch {
-                lease_ms: Some(45_000),
-                ..Default::default()
-            };
+            let patch = SubscriptionPatch { lease_ms: Some(45_000), ..Default::default() };
             let rules = SubscriptionRules::new();
             let change = SubscriptionChange::of_update(&patch, rules);
             let at = target(topic);
@@ -158,13 +148,7 @@ fn fill_with_declarations(driver: &mut Driver, topic: &str) {
         });
         let now = driver.shard.now();
         let seen = observe_declared(driver.shard.engine(), &name, now).expect("it exists");
-        let part = DeclaredPart {
-            name,
-            seen,
-            declared,
-            update,
-            worker: None,
-        };
+        let part = DeclaredPart { name, seen, declared, update, worker: None };
         let (topic, parts) = (topic.to_owned(), vec![part]);
         driver.run(Declare { topic, parts });
     }
@@ -184,10 +168,7 @@ fn check_declarations(driver: &mut Driver, topic: &str) {
     }
     let shown = driver.run(ShowSubscription { at: target(topic) }).declared;
     let states = shown.iter().map(|it| [&it.name, &it.value, &it.state]);
-    assert_eq!(
-        Vec::from_iter(states),
-        [["lease", "45s", "in_force"], ["rate", "5/s", "refused"]]
-    );
+    assert_eq!(Vec::from_iter(states), [["lease", "45s", "in_force"], ["rate", "5/s", "refused"]]);
 }
 
 /// Returns settings that are in force, one whose change was refused, and one that the code no longer states.
@@ -202,10 +183,7 @@ fn declarations(topic: &str) -> [(DeclaredName, Declared); 3] {
             };
             ((*name).to_owned(), setting)
         });
-        Declared {
-            fingerprints: vec![7, u64::MAX],
-            settings: settings.collect(),
-        }
+        Declared { fingerprints: vec![7, u64::MAX], settings: settings.collect() }
     };
     let (lease, timing) = (r#"{"lease":"45s"}"#, r#"{"cron":"0 3 * * *","tz":"UTC"}"#);
     let of_topic = declared(&[("ttl", None, r#"{"ttl":"none"}"#)]);
@@ -214,14 +192,8 @@ fn declarations(topic: &str) -> [(DeclaredName, Declared); 3] {
         ("rate", Some(r#"{"rate":"5/s"}"#), r#"{"rate":"none"}"#),
     ]);
     let of_schedule = declared(&[("timing", Some(timing), timing)]);
-    let subscription = DeclaredName::Subscription {
-        topic: topic.to_owned(),
-        name: "q".to_owned(),
-    };
-    let schedule = DeclaredName::Schedule {
-        topic: topic.to_owned(),
-        name: topic.to_owned(),
-    };
+    let subscription = DeclaredName::Subscription { topic: topic.to_owned(), name: "q".to_owned() };
+    let schedule = DeclaredName::Schedule { topic: topic.to_owned(), name: topic.to_owned() };
     [
         (DeclaredName::Topic(topic.to_owned()), of_topic),
         (subscription, of_subscription),
@@ -268,9 +240,7 @@ fn coalesced() -> Message {
 
 fn debounced() -> Message {
     let message = Message::new("x").with_coalesce_key("draft");
-    message
-        .with_debounce(20 * MINUTE)
-        .with_debounce_max(25 * MINUTE)
+    message.with_debounce(20 * MINUTE).with_debounce_max(25 * MINUTE)
 }
 
 /// Leaves two keys without a token for an hour: `a`, which has messages, and `b`, which has none. The log also has the

@@ -62,13 +62,7 @@ pub fn make_at(level: Level) -> Golden {
     }
 
     driver.publish(&mut shop, &messages("third", 3));
-    driver.publish(
-        &mut web,
-        &[Message {
-            delay_ms: 3_600_000,
-            ..Message::new("later")
-        }],
-    );
+    driver.publish(&mut web, &[Message { delay_ms: 3_600_000, ..Message::new("later") }]);
     driver.run(redrive(&named("orders", "billing"), Some(1)));
     let mut accepted = std::mem::take(&mut driver.accepted);
     drop(driver);
@@ -83,19 +77,12 @@ pub fn make_at(level: Level) -> Golden {
     driver.publish(&mut shop, &messages("last", 1));
     accepted.append(&mut driver.accepted);
     drop(driver);
-    Golden {
-        contents: disk.contents(),
-        accepted,
-    }
+    Golden { contents: disk.contents(), accepted }
 }
 
 fn set_up(driver: &mut Driver) {
     let topic = |name| new_topic(name).into_command();
-    let token = StoreToken {
-        name: "ops".to_owned(),
-        hash: [7; 32],
-        limits: Default::default(),
-    };
+    let token = StoreToken { name: "ops".to_owned(), hash: [7; 32], limits: Default::default() };
     driver.run_together(vec![topic("orders"), topic("audit"), token.into_command()]);
     let subscription = |topic, name, config| {
         new_subscription(named(topic, name), config, SubscriptionRules::new()).into_command()
@@ -105,10 +92,8 @@ fn set_up(driver: &mut Driver) {
         jitter: Jitter::None,
         ..SubscriptionConfig::default()
     };
-    let reader = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..SubscriptionConfig::default()
-    };
+    let reader =
+        SubscriptionConfig { mode: SubscriptionMode::Stream, ..SubscriptionConfig::default() };
     driver.run_together(vec![
         subscription("orders", "billing", billing),
         subscription("audit", "reader", reader),
@@ -119,23 +104,12 @@ fn set_up(driver: &mut Driver) {
 fn fail(driver: &mut Driver, worker: &mut Consumer, nacked: u64, rejected: u64) {
     let item = |lease: LeaseName, outcome| SettleItem { lease, outcome };
     let nack = |lease| {
-        item(
-            lease,
-            Outcome::Nack {
-                delay_ms: None,
-                code: 7,
-                reason: "not yet".to_owned(),
-            },
-        )
+        item(lease, Outcome::Nack { delay_ms: None, code: 7, reason: "not yet".to_owned() })
     };
     let reject = |lease| {
         item(
             lease,
-            Outcome::Reject {
-                kind: RejectKind::Rejected,
-                code: 9,
-                reason: "never".to_owned(),
-            },
+            Outcome::Reject { kind: RejectKind::Rejected, code: 9, reason: "never".to_owned() },
         )
     };
     let nacked = worker.take(|at| at == nacked).into_iter().map(nack);

@@ -68,9 +68,7 @@ impl<'a> Catalogue<'a> {
     fn of(oracle: &'a Oracle, per_file: fn(usize) -> usize, kind: fn(u64) -> MutationKind) -> Self {
         let files = oracle.contents.iter();
         Self {
-            files: files
-                .map(|(name, bytes)| (name.as_str(), per_file(bytes.len())))
-                .collect(),
+            files: files.map(|(name, bytes)| (name.as_str(), per_file(bytes.len()))).collect(),
             kind,
         }
     }
@@ -92,21 +90,15 @@ impl<'a> Catalogue<'a> {
     }
 
     fn nth(&self, mut nth: usize) -> Mutation {
-        let file = self
-            .files
-            .iter()
-            .find(|(_, count)| match nth.checked_sub(*count) {
-                Some(rest) => {
-                    nth = rest;
-                    false
-                }
-                None => true,
-            });
+        let file = self.files.iter().find(|(_, count)| match nth.checked_sub(*count) {
+            Some(rest) => {
+                nth = rest;
+                false
+            }
+            None => true,
+        });
         let (file, _) = file.expect("within the count");
-        Mutation {
-            file: (*file).to_owned(),
-            kind: (self.kind)(nth as u64),
-        }
+        Mutation { file: (*file).to_owned(), kind: (self.kind)(nth as u64) }
     }
 }
 
@@ -177,21 +169,14 @@ impl Tally {
         // Group the failures that differ only in their numbers, and print one of each group.
         let mut groups: BTreeMap<String, (&str, u64)> = BTreeMap::new();
         for failure in &self.failed {
-            let group = failure
-                .replace(|c: char| c.is_ascii_digit(), "")
-                .chars()
-                .take(120)
-                .collect();
+            let group =
+                failure.replace(|c: char| c.is_ascii_digit(), "").chars().take(120).collect();
             groups.entry(group).or_insert((failure, 0)).1 += 1;
         }
         for (failure, count) in groups.values().take(SHOWN_MAX) {
             println!("{count} failures like: {failure}");
         }
-        assert!(
-            self.failed.is_empty(),
-            "{} mutations were handled incorrectly",
-            self.failed.len()
-        );
+        assert!(self.failed.is_empty(), "{} mutations were handled incorrectly", self.failed.len());
     }
 }
 
@@ -236,13 +221,8 @@ fn whole_catalogue() {
 #[test]
 fn the_golden_store_has_every_kind_of_file_and_message() {
     let oracle = golden();
-    let names = |prefix: &str| {
-        oracle
-            .contents
-            .keys()
-            .filter(|name| name.starts_with(prefix))
-            .count()
-    };
+    let names =
+        |prefix: &str| oracle.contents.keys().filter(|name| name.starts_with(prefix)).count();
     assert!(names("seg-") >= 4, "{:?}", oracle.contents.keys());
     assert_eq!(names("snapshot-"), 2);
     let files = oracle.contents.iter();

@@ -15,11 +15,7 @@ use millpond_wal::{LogIndex, Payload};
 
 type Member = Shard<DirStorage, ManualClock>;
 
-const VOTE: Vote = Vote {
-    term: 3,
-    candidate: MemberId(2),
-    is_elected: true,
-};
+const VOTE: Vote = Vote { term: 3, candidate: MemberId(2), is_elected: true };
 
 fn open(path: &Path) -> Member {
     let log = millpond_wal::Options {
@@ -28,20 +24,14 @@ fn open(path: &Path) -> Member {
         manifest_bytes: 64 << 10,
         ..Default::default()
     };
-    let options = ShardOptions {
-        log,
-        snapshot_every_bytes: u64::MAX,
-    };
+    let options = ShardOptions { log, snapshot_every_bytes: u64::MAX };
     let storage = DirStorage::open(path, Mapping::Off).expect("the directory opens");
     let opened = Shard::open(storage, ManualClock::new(1 << 50), None, options);
     opened.expect("the log opens").0
 }
 
 fn addresses(id: u64) -> Addresses {
-    Addresses {
-        client: format!("client-{id}:7400"),
-        peer: format!("peer-{id}:7401"),
-    }
+    Addresses { client: format!("client-{id}:7400"), peer: format!("peer-{id}:7401") }
 }
 
 fn two_members() -> Membership {
@@ -62,31 +52,22 @@ fn append(shard: &mut Member, payload: Payload) -> Entry {
 /// Writes a single broker's token, the founding, a committed change of members, and one uncommitted `Start` record.
 fn make(path: &Path) {
     let mut shard = open(path);
-    shard
-        .add_token("admin", [7; 32])
-        .expect("the token is written");
+    shard.add_token("admin", [7; 32]).expect("the token is written");
     let state = MemberState::new(ClusterId(1), MemberId(2), addresses(2));
     shard.found_cluster(state).expect("the cluster is founded");
     // Enough records to make the manifest start a new file, which begins with a record of another kind.
     for _ in 0..16 {
         shard.save_vote(VOTE).expect("the vote is saved");
     }
-    let joined = append(
-        &mut shard,
-        Payload::membership(&member::encode(&two_members())),
-    );
-    shard
-        .apply_committed(&joined, &mut Outbox::default())
-        .expect("the entry is applied");
+    let joined = append(&mut shard, Payload::membership(&member::encode(&two_members())));
+    shard.apply_committed(&joined, &mut Outbox::default()).expect("the entry is applied");
     shard.lead(VOTE.term);
     let Some(Proposal::Commit(start)) = shard.take_proposal() else {
         panic!("a leader first proposes its `Start` record");
     };
     append(&mut shard, start);
     shard.step_down();
-    shard
-        .shut_down(&mut Outbox::default())
-        .expect("the log closes");
+    shard.shut_down(&mut Outbox::default()).expect("the log closes");
 }
 
 fn copy_log(from: &Path, to: &Path) {
@@ -100,7 +81,8 @@ fn copy_log(from: &Path, to: &Path) {
 
 #[test]
 fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
-    let fixture = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage/stores/format-5-member");
+    let fixture =
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage/stores/format-5-member");
     let scratch = tempfile::tempdir().expect("a directory");
     let (made, kept) = (scratch.path().join("made"), scratch.path().join("kept"));
     make(&made);
@@ -116,26 +98,13 @@ fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
         let asks = remarks.iter().any(|text| text.contains("cluster upgrade"));
         assert_eq!(asks, level == 1, "{remarks:?}");
         let state = shard.member_state().expect("it is a member").clone();
-        assert_eq!(
-            (state.cluster, state.id, state.vote),
-            (ClusterId(1), MemberId(2), Some(VOTE))
-        );
-        assert_eq!(
-            state.memberships.last().map(|(_, all)| all),
-            Some(&two_members())
-        );
+        assert_eq!((state.cluster, state.id, state.vote), (ClusterId(1), MemberId(2), Some(VOTE)));
+        assert_eq!(state.memberships.last().map(|(_, all)| all), Some(&two_members()));
         assert_eq!(shard.engine().token_by_hash(&[7; 32]), Some("admin"));
-        assert_eq!(
-            (shard.log().applied(), shard.log().durable()),
-            (LogIndex(3), LogIndex(4))
-        );
+        assert_eq!((shard.log().applied(), shard.log().durable()), (LogIndex(3), LogIndex(4)));
 
         let index = LogIndex(4);
-        let (term, payload) = shard
-            .log()
-            .reader()
-            .entry(index)
-            .expect("the entry is readable");
+        let (term, payload) = shard.log().reader().entry(index).expect("the entry is readable");
         let id = EntryId { term, index };
         shard
             .apply_committed(&Entry { id, payload }, &mut Outbox::default())

@@ -53,13 +53,9 @@ impl Mutation {
 impl fmt::Display for Mutation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
-            MutationKind::FlippedBit(bit) => write!(
-                f,
-                "{}: bit {} of byte {} flipped",
-                self.file,
-                bit % 8,
-                bit / 8
-            ),
+            MutationKind::FlippedBit(bit) => {
+                write!(f, "{}: bit {} of byte {} flipped", self.file, bit % 8, bit / 8)
+            }
             MutationKind::Truncated(len) => write!(f, "{}: truncated to {len} bytes", self.file),
             MutationKind::Removed => write!(f, "{}: removed", self.file),
         }

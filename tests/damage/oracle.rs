@@ -63,10 +63,7 @@ impl Oracle {
         assert!(confirmed < last, "the last entry must be unconfirmed");
         let without_last = without(&golden.contents, &entries[&last]);
         let (shard, recovered, _) = driver::open(&disk, NEXT_MINUTE).expect("the store is intact");
-        assert!(
-            recovered.report.torn.is_empty() && !recovered.damaged,
-            "{recovered:?}"
-        );
+        assert!(recovered.report.torn.is_empty() && !recovered.damaged, "{recovered:?}");
         let messages = messages(&golden.accepted, shard.engine());
         Self {
             contents: golden.contents.clone(),
@@ -97,9 +94,7 @@ impl Oracle {
             entry.file == file && entry.bytes.iter().any(overlaps)
         };
         let entries = self.entries.iter();
-        entries
-            .filter(move |(_, entry)| hit(entry))
-            .map(|(index, _)| *index)
+        entries.filter(move |(_, entry)| hit(entry)).map(|(index, _)| *index)
     }
 }
 
@@ -114,27 +109,20 @@ pub fn inspect(disk: &Disk) -> (BTreeMap<u64, EntryAt>, BTreeMap<String, Segment
     let (mut file, contents) = (String::new(), disk.contents());
     millpond_wal::dump(disk, millpond_wal::LogIndex(0), |dumped| {
         match dumped {
-            DumpItem::Segment {
-                file: name, range, ..
-            } => {
+            DumpItem::Segment { file: name, range, .. } => {
                 file = name.to_owned();
                 let (first, last) = (range.first.0, range.last.0);
                 segments.insert(file.clone(), SegmentAt { first, last });
             }
-            DumpItem::Entry {
-                header,
-                position,
-                mut records,
-            } => {
+            DumpItem::Entry { header, position, mut records } => {
                 confirmed = confirmed.max(header.durable.0);
                 let bytes = match records.next() {
                     Some(record) if is_packed(&contents[&file]) => 24 + record.body.len() as u64,
                     _ => (96 + u64::from(header.payload_bytes)).next_multiple_of(4096),
                 };
-                let entry = entries.entry(header.index.0).or_insert_with(|| EntryAt {
-                    file: file.clone(),
-                    bytes: Vec::new(),
-                });
+                let entry = entries
+                    .entry(header.index.0)
+                    .or_insert_with(|| EntryAt { file: file.clone(), bytes: Vec::new() });
                 entry.bytes.push(position..position + bytes);
             }
             DumpItem::Damaged(range) => panic!("the golden store is corrupt: {range}"),
@@ -173,9 +161,7 @@ fn stops(contents: &Contents) -> BTreeMap<u64, State> {
     let disk = Disk::of(contents);
     let mut opened = Log::open(disk, driver::options().log).expect("the store is intact");
     let snapshot = opened.snapshot.take().expect("there is a snapshot");
-    let chunks = snapshot
-        .chunks()
-        .map(|chunk| chunk.expect("the store is intact"));
+    let chunks = snapshot.chunks().map(|chunk| chunk.expect("the store is intact"));
     let options = millpond_queue::internal::Options {
         seed: u64::from_le_bytes(*b"the gold"),
         ..millpond_queue::internal::Options::default()
@@ -189,10 +175,8 @@ fn stops(contents: &Contents) -> BTreeMap<u64, State> {
         };
         for record in entry.records() {
             let decoded = Record::decode(record.kind, record.body)?;
-            let place = RecordId {
-                index: LogIndex(record.place.index.0),
-                record: record.place.record,
-            };
+            let place =
+                RecordId { index: LogIndex(record.place.index.0), record: record.place.record };
             queue.apply(place, Timestamp(record.stamp), &decoded, &mut Vec::new());
         }
         stops.insert(entry.index.0, queue.chunks());

@@ -42,10 +42,7 @@ pub fn pin(format: impl Display, made: &Contents) {
 }
 
 fn assert_stored(format: impl Display, made: &Contents) {
-    assert!(
-        *made == read(&format),
-        "the bytes differ from format-{format}"
-    );
+    assert!(*made == read(&format), "the bytes differ from format-{format}");
 }
 
 fn bless(format: impl Display, contents: &Contents) {
@@ -74,10 +71,7 @@ fn every_data_format_opens_with_all_its_acknowledged_messages() {
             3.. => accepted.collect(),
             _ => accepted.map(pad_to_old_layout).collect(),
         };
-        let oracle = Oracle::of(&Golden {
-            contents: kept,
-            accepted,
-        });
+        let oracle = Oracle::of(&Golden { contents: kept, accepted });
         let file = "manifest".to_owned();
         let kind = MutationKind::Truncated(oracle.contents[&file].len() as u64 - 1);
         let harmless = Mutation { file, kind };

@@ -54,17 +54,11 @@ fn fixture(shutdown: Shutdown) -> Fixture {
         closed.expect("the in-memory disk never fails");
     }
     let (entries, ..) = oracle::inspect(&disk);
-    Fixture {
-        contents: disk.contents(),
-        messages,
-        entries,
-    }
+    Fixture { contents: disk.contents(), messages, entries }
 }
 
 fn messages(name: &str, count: u64) -> Vec<Message> {
-    (0..count)
-        .map(|nth| Message::new(format!("{name} {nth}")))
-        .collect()
+    (0..count).map(|nth| Message::new(format!("{name} {nth}"))).collect()
 }
 
 impl Fixture {
@@ -106,9 +100,7 @@ impl Fixture {
 
     /// Returns the offset after the topic's last message.
     fn end(&self, topic: TopicId) -> u64 {
-        let of = self
-            .messages
-            .range((topic, Offset(0))..=(topic, Offset(u64::MAX)));
+        let of = self.messages.range((topic, Offset(0))..=(topic, Offset(u64::MAX)));
         of.last().map_or(0, |((_, offset), _)| offset.0 + 1)
     }
 }
@@ -117,21 +109,14 @@ impl Fixture {
 fn salvage_and_check(fixture: &Fixture, lost: &[u64]) {
     let disk = fixture.damaged(lost);
     let (shard, recovered, _) = driver::open(&disk, 10).expect("only entries are corrupt");
-    assert!(
-        recovered.damaged,
-        "entries {lost:?} are not covered by a snapshot"
-    );
+    assert!(recovered.damaged, "entries {lost:?} are not covered by a snapshot");
     drop(shard);
     let accepted_loss = millpond_wal::salvage_accept_loss(&disk, &driver::options().log);
     assert!(!accepted_loss.expect("the manifest is intact").is_empty());
 
     let mut driver = Driver::begin(&disk, 11);
     fixture.check(lost, &driver.shard);
-    let names = [
-        ("orders", "shop", 8),
-        ("audit", "web", 3),
-        ("late", "night", 5),
-    ];
+    let names = [("orders", "shop", 8), ("audit", "web", 3), ("late", "night", 5)];
     for (name, id, sent) in names {
         let topic = driver.shard.engine().topic_id(name);
         if topic.is_none() {
@@ -185,10 +170,7 @@ fn resume_producer(
 ) {
     let last = producer.last.0;
     assert!(last <= sent, "{last} of {sent}");
-    let of_topic = fixture
-        .messages
-        .iter()
-        .filter(|((topic, _), _)| *topic == producer.topic);
+    let of_topic = fixture.messages.iter().filter(|((topic, _), _)| *topic == producer.topic);
     let newest = of_topic.map(|(_, acked)| acked.index).max();
     if newest.is_some_and(|newest| !lost.contains(&newest)) {
         assert_eq!(last, sent, "entries {lost:?} lost");
@@ -212,12 +194,7 @@ fn extend_fixture(
 /// Returns the confirmed entries, in which invalid bytes count as corruption: all but the final commit marker.
 fn all(fixture: &Fixture) -> Vec<u64> {
     let last = fixture.entries.keys().next_back().copied();
-    fixture
-        .entries
-        .keys()
-        .copied()
-        .filter(|index| Some(*index) != last)
-        .collect()
+    fixture.entries.keys().copied().filter(|index| Some(*index) != last).collect()
 }
 
 #[test]

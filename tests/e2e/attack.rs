@@ -44,11 +44,7 @@ struct Bystander<'a> {
 impl<'a> Bystander<'a> {
     async fn new(client: &'a Client) -> Self {
         let guard = ONE_AT_A_TIME.lock().await;
-        Self {
-            client,
-            baseline: p99_of_publishes(client, BASELINE_DURATION).await,
-            _guard: guard,
-        }
+        Self { client, baseline: p99_of_publishes(client, BASELINE_DURATION).await, _guard: guard }
     }
 
     /// Publishes during the attack and asserts that the p99 latency stays within the limit.
@@ -66,10 +62,7 @@ impl<'a> Bystander<'a> {
         attackers.shutdown().await;
         #[expect(clippy::print_stdout, reason = "prints figures for people and scripts")]
         {
-            println!(
-                "durability: hostile_{name}_publish_p99_us {}",
-                p99.as_micros()
-            );
+            println!("durability: hostile_{name}_publish_p99_us {}", p99.as_micros());
         }
         let baseline = self.baseline;
         assert!(p99 < max, "{name}: p99 is {p99:?}, baseline {baseline:?}");
@@ -242,15 +235,10 @@ async fn slow_writers_and_readers_do_not_slow_other_clients() {
             let credit = match n {
                 // This consumer never grants any credit.
                 0 => Credit::default(),
-                _ => Credit {
-                    max_messages: u64::MAX,
-                    max_bytes: u64::MAX,
-                },
+                _ => Credit { max_messages: u64::MAX, max_bytes: u64::MAX },
             };
             let begun = u64::MAX;
-            reader
-                .bytes(&ConsumerCredit { credit, begun }.encode())
-                .await;
+            reader.bytes(&ConsumerCredit { credit, begun }.encode()).await;
             let frame = publish_frame(0, 1, &vec![Message::new(vec![7; 1_000]); 1_000]);
             let settle = whole_frame(FrameType::Settle, &vec![0xff; 1 << 20]);
             for at in 0.. {
@@ -279,8 +267,7 @@ async fn credit_overruns_do_not_slow_other_clients() {
         loop {
             let (mut wire, _) = raw.producer().await;
             for n in 0..40 {
-                wire.bytes(&publish_frame(n * BATCH, n * BATCH + 1, &messages))
-                    .await;
+                wire.bytes(&publish_frame(n * BATCH, n * BATCH + 1, &messages)).await;
                 sleep(PAUSE).await;
             }
             let _ = wire.send.reset(0u32.into());
@@ -403,10 +390,7 @@ async fn an_unvalidated_address_gets_at_most_three_times_the_bytes_it_sent() {
     // The datagram size used before the path is validated.
     const DATAGRAM: usize = 1_200;
     let mut packet = [0; 2_048];
-    let (sent, _) = timeout(TIMEOUT, front.recv_from(&mut packet))
-        .await
-        .unwrap()
-        .unwrap();
+    let (sent, _) = timeout(TIMEOUT, front.recv_from(&mut packet)).await.unwrap().unwrap();
     let victim = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await;
     let victim = victim.unwrap();
     victim.send_to(&packet[..sent], at).await.unwrap();
@@ -436,10 +420,7 @@ async fn the_broker_does_not_accept_early_data() {
         // Leave time for a session ticket to arrive, if the broker sends one.
         sleep(Duration::from_millis(50)).await;
         connection.close(0u32.into(), b"");
-        assert!(
-            !peer.has_0rtt_ticket(&broker),
-            "the broker accepts early data"
-        );
+        assert!(!peer.has_0rtt_ticket(&broker), "the broker accepts early data");
     }
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
@@ -454,10 +435,7 @@ async fn shut_down(broker: Arc<EmbeddedBroker>) {
             Ok(owned) => return owned.shutdown().await.unwrap(),
             Err(shared) => broker = shared,
         }
-        assert!(
-            Instant::now() < deadline,
-            "an attacker still holds the broker"
-        );
+        assert!(Instant::now() < deadline, "an attacker still holds the broker");
         sleep(PAUSE).await;
     }
 }

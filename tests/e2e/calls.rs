@@ -35,10 +35,7 @@ async fn a_preview_changes_nothing_and_execution_recounts() {
     assert_eq!(billing(&client).await.backlog, 0);
 
     let new_token = client.execute(Request::TokenNew { name: "t".into() });
-    assert_eq!(
-        new_token.await.unwrap_err().code(),
-        Some(ErrorCode::Malformed)
-    );
+    assert_eq!(new_token.await.unwrap_err().code(), Some(ErrorCode::Malformed));
     assert_eq!(client.tokens().await.unwrap(), []);
     broker.shutdown().await.unwrap();
 }
@@ -81,30 +78,18 @@ async fn an_unknown_method_or_field_is_refused_and_the_connection_stays() {
     control.control(FrameType::Hello, &hello(1, 9)).await;
     let welcome: Welcome = control.expect(FrameType::Welcome).await;
     assert_eq!(welcome.version, 2);
-    let mut raw = RawConnection {
-        connection,
-        control,
-    };
+    let mut raw = RawConnection { connection, control };
     let cases: [(u32, &[u8], _); 4] = [
         (999, &[0], Some(ErrorCode::Version)),
-        (
-            ListRedrives::NUMBER,
-            &[1, 99, 1, 1],
-            Some(ErrorCode::Version),
-        ),
+        (ListRedrives::NUMBER, &[1, 99, 1, 1], Some(ErrorCode::Version)),
         (ListRedrives::NUMBER, &[1, 1], Some(ErrorCode::Malformed)),
         (ListRedrives::NUMBER, &[0], None),
     ];
     for (id, (method, fields, refusal)) in (1..).zip(cases) {
         let fields = Bytes::from_static(fields);
-        raw.control
-            .control(FrameType::Call, &CallFrame { id, method, fields })
-            .await;
+        raw.control.control(FrameType::Call, &CallFrame { id, method, fields }).await;
         let reply: ReplyFrame = raw.control.expect(FrameType::Reply).await;
-        assert_eq!(
-            (reply.id, reply.result.err().map(|error| error.code)),
-            (id, refusal)
-        );
+        assert_eq!((reply.id, reply.result.err().map(|error| error.code)), (id, refusal));
     }
     raw.ping().await;
     broker.shutdown().await.unwrap();
@@ -114,11 +99,7 @@ async fn an_unknown_method_or_field_is_refused_and_the_connection_stays() {
 async fn a_connection_of_version_1_has_no_calls() {
     let (broker, _client) = broker().await;
     let mut raw = Peer::new(&broker).connect(&broker).await;
-    let call = CallFrame {
-        id: 1,
-        method: ListRedrives::NUMBER,
-        fields: Bytes::from_static(&[0]),
-    };
+    let call = CallFrame { id: 1, method: ListRedrives::NUMBER, fields: Bytes::from_static(&[0]) };
     raw.control.control(FrameType::Call, &call).await;
     assert_eq!(raw.control.refusal().await.code, ErrorCode::Malformed);
     broker.shutdown().await.unwrap();
@@ -130,11 +111,7 @@ async fn more_attempts_than_the_default_deliveries_all_happen() {
     let mut consumer = subscribe(&client, "billing", quick_retries(0, 103)).await;
     publish(&client, &["fails"]).await;
     for _ in 0..103 {
-        next(&mut consumer)
-            .await
-            .nack(Nack::new("no"))
-            .await
-            .unwrap();
+        next(&mut consumer).await.nack(Nack::new("no")).await.unwrap();
     }
     assert_eq!(dead_letters(&client).await[0].failures, 103);
     consumer.close().await;
@@ -158,10 +135,7 @@ async fn max_deliveries_follows_max_attempts_unless_it_was_chosen() {
         let view = client.update_subscription("orders", "billing", patch).await;
         assert_eq!(view.unwrap().config.max_deliveries, expected);
     }
-    let config = SubscriptionConfig {
-        max_deliveries: 7,
-        ..quick_retries(1, 300)
-    };
+    let config = SubscriptionConfig { max_deliveries: 7, ..quick_retries(1, 300) };
     let view = client.create_subscription("orders", "audit", config, StartAt::Latest);
     assert_eq!(view.await.unwrap().config.max_deliveries, 7);
     broker.shutdown().await.unwrap();
@@ -170,9 +144,7 @@ async fn max_deliveries_follows_max_attempts_unless_it_was_chosen() {
 /// Makes a call, and returns the fields of its reply.
 async fn call<M: Method>(raw: &mut RawConnection, call: M) -> Bytes {
     let (id, method, fields) = (1, M::NUMBER, call.encode().into());
-    raw.control
-        .control(FrameType::Call, &CallFrame { id, method, fields })
-        .await;
+    raw.control.control(FrameType::Call, &CallFrame { id, method, fields }).await;
     let reply: ReplyFrame = raw.control.expect(FrameType::Reply).await;
     reply.result.unwrap()
 }
@@ -193,21 +165,14 @@ async fn a_client_that_has_no_quotes_can_read_a_quoted_filter_and_send_it_back()
     let mut raw = Peer::new(&broker).connect_as(&broker, 2).await;
     let (topic, name) = ("orders".to_owned(), "billing".to_owned());
 
-    let describe = Describe {
-        topic: topic.clone(),
-        subscription: Some(name.clone()),
-    };
+    let describe = Describe { topic: topic.clone(), subscription: Some(name.clone()) };
     let fields = call(&mut raw, describe).await;
     let described = Described::decode(&fields, UnknownTags::Skip).unwrap();
     assert_eq!(described.subscription_rules.filter.as_ref(), Some(&quoted));
     let subscription_rules =
         as_sent::<millpond_protocol::call::Description>(&fields).subscription_rules;
     let wrapped = subscription_rules.filter.clone().unwrap();
-    assert!(
-        wrapped
-            .conditions()
-            .eq([r#"mp-quoted!=team=="Sales, EMEA""#])
-    );
+    assert!(wrapped.conditions().eq([r#"mp-quoted!=team=="Sales, EMEA""#]));
 
     let selection = Selection::all().filter(wrapped.clone());
     let edit = BulkEdit::new(&topic, Some(&name), EditAction::Cancel, selection);
@@ -219,22 +184,11 @@ async fn a_client_that_has_no_quotes_can_read_a_quoted_filter_and_send_it_back()
     for status in [started, shown, cancelled, listed.jobs.remove(0)] {
         assert_eq!(status.selection.filter, wrapped);
     }
-    assert_eq!(
-        client.job_status(job).await.unwrap().selection.filter,
-        quoted
-    );
+    assert_eq!(client.job_status(job).await.unwrap().selection.filter, quoted);
 
     let patch = SubscriptionPatch::default();
     let request = Some(Request::SubscriptionUpdate { topic, name, patch });
-    call(
-        &mut raw,
-        Configure {
-            request,
-            subscription_rules,
-            ..Configure::default()
-        },
-    )
-    .await;
+    call(&mut raw, Configure { request, subscription_rules, ..Configure::default() }).await;
     // The wrapped condition, taken literally, would let this message through.
     publish(&client, &["no team"]).await;
     crate::common::wait_until(&client, |view| view.backlog == 0).await;

@@ -14,9 +14,7 @@ struct Identity {
 fn params(common_name: &str, names: &[&str]) -> CertificateParams {
     let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, common_name);
+    params.distinguished_name.push(DnType::CommonName, common_name);
     params
 }
 
@@ -76,9 +74,7 @@ async fn a_reversed_chain_with_its_key_in_one_windows_file_works() {
     let file = windows([&*root.cert, &middle.cert, &own.key, &own.cert].concat());
     let (broker, _files) = serve(&file, &file).await.unwrap();
     for host in ["127.0.0.1", "localhost"] {
-        connect(&broker, host, &windows(root.cert.clone()))
-            .await
-            .unwrap();
+        connect(&broker, host, &windows(root.cert.clone())).await.unwrap();
     }
     let error = rejection(&broker, &own.cert).await;
     assert!(error.contains("the CA that signed it"), "{error}");
@@ -102,14 +98,8 @@ async fn a_self_signed_certificate_is_still_checked_for_names_and_dates() {
     expired.not_after = date_time_ymd(2001, 1, 1);
     for (params, cause) in [
         (expired, "has expired"),
-        (
-            ca_params("localhost", &[]),
-            "-addext subjectAltName=IP:127.0.0.1",
-        ),
-        (
-            ca_params("a", &["a.test", "127.0.0.2"]),
-            "only for a.test, 127.0.0.2;",
-        ),
+        (ca_params("localhost", &[]), "-addext subjectAltName=IP:127.0.0.1"),
+        (ca_params("a", &["a.test", "127.0.0.2"]), "only for a.test, 127.0.0.2;"),
     ] {
         let own = issue(params, None);
         let (broker, _files) = serve(&own.cert, &own.key).await.unwrap();

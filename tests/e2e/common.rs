@@ -39,10 +39,7 @@ pub async fn broker_with(change: impl FnOnce(&mut Config)) -> (EmbeddedBroker, C
     });
     let broker = started.await.unwrap();
     let client = connect(&broker).await;
-    client
-        .create_topic("orders", TopicConfig::default())
-        .await
-        .unwrap();
+    client.create_topic("orders", TopicConfig::default()).await.unwrap();
     (broker, client)
 }
 
@@ -53,9 +50,7 @@ pub async fn connect(broker: &EmbeddedBroker) -> Client {
 /// Returns a client builder that trusts this broker. Its circuit breaker allows more failures than the default, because
 /// a slow restart can fail five dials.
 pub fn builder(broker: &EmbeddedBroker) -> ClientBuilder {
-    Client::builder()
-        .ca_pem(broker.ca_pem().unwrap())
-        .circuit_breaker(10, Duration::from_secs(1))
+    Client::builder().ca_pem(broker.ca_pem().unwrap()).circuit_breaker(10, Duration::from_secs(1))
 }
 
 /// Returns a configuration with a fixed backoff of `wait_ms`, no jitter, and `max_attempts` attempts.
@@ -69,10 +64,7 @@ pub fn quick_retries(wait_ms: u64, max_attempts: u32) -> SubscriptionConfig {
 }
 
 pub async fn subscribe(client: &Client, name: &str, config: SubscriptionConfig) -> Subscription {
-    client
-        .create_subscription("orders", name, config, StartAt::Earliest)
-        .await
-        .unwrap();
+    client.create_subscription("orders", name, config, StartAt::Earliest).await.unwrap();
     client.subscribe("orders", name).open().await.unwrap()
 }
 
@@ -80,10 +72,7 @@ pub async fn subscribe(client: &Client, name: &str, config: SubscriptionConfig) 
 pub async fn many_topics(client: &Client) {
     for n in 0..200 {
         let name = format!("topic-{n}");
-        client
-            .create_topic(&name, Default::default())
-            .await
-            .unwrap();
+        client.create_topic(&name, Default::default()).await.unwrap();
     }
 }
 
@@ -91,10 +80,7 @@ pub async fn many_topics(client: &Client) {
 pub async fn publish(client: &Client, payloads: &[&str]) {
     let producer = client.producer("orders").open().await.unwrap();
     for payload in payloads {
-        producer
-            .send(Message::new(payload.as_bytes().to_vec()))
-            .await
-            .unwrap();
+        producer.send(Message::new(payload.as_bytes().to_vec())).await.unwrap();
     }
     producer.close().await;
 }
@@ -102,10 +88,7 @@ pub async fn publish(client: &Client, payloads: &[&str]) {
 /// Returns the next delivery, or panics after [`TIMEOUT`].
 pub async fn next(subscription: &mut Subscription) -> Delivery {
     let delivery = timeout(TIMEOUT, subscription.next()).await;
-    delivery
-        .expect("a delivery arrives in time")
-        .expect("the subscription is still open")
-        .unwrap()
+    delivery.expect("a delivery arrives in time").expect("the subscription is still open").unwrap()
 }
 
 pub fn text(delivery: &Delivery) -> String {
@@ -128,10 +111,7 @@ pub async fn assert_no_delivery(subscription: &mut Subscription, wait: Duration)
 
 /// Returns the dead letters of `billing`.
 pub async fn dead_letters(client: &Client) -> Vec<DeadLetterView> {
-    let page = client
-        .dead_letters("orders", "billing", Offset(0), 1_000)
-        .await
-        .unwrap();
+    let page = client.dead_letters("orders", "billing", Offset(0), 1_000).await.unwrap();
     page.letters
 }
 
@@ -151,10 +131,7 @@ pub async fn wait_until(
         if condition(&view) {
             return view;
         }
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting; last state: {view:#?}"
-        );
+        assert!(Instant::now() < deadline, "timed out waiting; last state: {view:#?}");
         sleep(Duration::from_millis(10)).await;
     }
 }

@@ -41,12 +41,7 @@ async fn a_corrupt_message_is_counted_and_costs_its_consumer_no_credit() {
     publish(&client, &["the first", "the second", "the third"]).await;
     corrupt(&data, "the first");
     client
-        .create_subscription(
-            "orders",
-            "billing",
-            SubscriptionConfig::default(),
-            StartAt::Earliest,
-        )
+        .create_subscription("orders", "billing", SubscriptionConfig::default(), StartAt::Earliest)
         .await
         .unwrap();
     let one = client.subscribe("orders", "billing").prefetch(1);

@@ -15,10 +15,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 async fn broker() -> (EmbeddedBroker, Client) {
     let broker = EmbeddedBroker::start_with_manual_clock().await.unwrap();
     let client = connect(&broker).await;
-    client
-        .create_topic("orders", TopicConfig::default())
-        .await
-        .unwrap();
+    client.create_topic("orders", TopicConfig::default()).await.unwrap();
     (broker, client)
 }
 
@@ -29,9 +26,7 @@ pub async fn slots(client: &Client) -> Vec<jiff::Timestamp> {
     let slot = |message: &millpond_client::PeekedMessage| {
         let (view, _) = MessageView::split(&message.message).unwrap();
         let mut headers = view.headers().flatten();
-        let (_, slot) = headers
-            .find(|(name, _)| *name == "mp-scheduled-for")
-            .unwrap();
+        let (_, slot) = headers.find(|(name, _)| *name == "mp-scheduled-for").unwrap();
         let slot: jiff::Timestamp = std::str::from_utf8(slot).unwrap().parse().unwrap();
         assert!(slot.as_microsecond() as u64 <= message.published_at.0);
         slot
@@ -43,13 +38,8 @@ pub async fn slots(client: &Client) -> Vec<jiff::Timestamp> {
 async fn a_weekly_schedule_fires_once_a_week_for_a_year_across_clock_changes_and_restarts() {
     let (mut broker, client) = broker().await;
     // Berlin skips this time on one Sunday, and repeats it on another.
-    let settings = ScheduleSettings::new()
-        .cron("30 2 * * SUN")
-        .time_zone("Europe/Berlin");
-    client
-        .create_schedule("report", "orders", settings)
-        .await
-        .unwrap();
+    let settings = ScheduleSettings::new().cron("30 2 * * SUN").time_zone("Europe/Berlin");
+    client.create_schedule("report", "orders", settings).await.unwrap();
     client.close().await;
     for _ in 0..2 {
         broker.advance(HOUR * 24 * 7 * 27).await.unwrap();
@@ -57,31 +47,18 @@ async fn a_weekly_schedule_fires_once_a_week_for_a_year_across_clock_changes_and
     }
     let client = connect(&broker).await;
     let zone = millpond_broker::calendar::time_zone("Europe/Berlin").unwrap();
-    let local: Vec<_> = slots(&client)
-        .await
-        .iter()
-        .map(|slot| zone.to_datetime(*slot))
-        .collect();
+    let local: Vec<_> = slots(&client).await.iter().map(|slot| zone.to_datetime(*slot)).collect();
     let report = client.schedule("report").await.unwrap();
-    assert_eq!(
-        (report.fired, report.dropped_missed),
-        (local.len() as u64, 0)
-    );
+    assert_eq!((report.fired, report.dropped_missed), (local.len() as u64, 0));
     // The span may begin or end within the hour by which the offsets differ.
     assert!((53..=55).contains(&local.len()), "{local:?}");
     assert!(
-        local
-            .windows(2)
-            .all(|pair| (pair[1].date() - pair[0].date()).get_days() == 7),
+        local.windows(2).all(|pair| (pair[1].date() - pair[0].date()).get_days() == 7),
         "{local:?}"
     );
     for at in local {
         let is_skipped = at.month() == 3 && at.day() > 24;
-        assert_eq!(
-            (at.hour(), at.minute()),
-            if is_skipped { (3, 0) } else { (2, 30) },
-            "{at}"
-        );
+        assert_eq!((at.hour(), at.minute()), if is_skipped { (3, 0) } else { (2, 30) }, "{at}");
     }
     client.close().await;
     broker.shutdown().await.unwrap();
@@ -97,10 +74,7 @@ async fn a_consumer_gets_the_message_of_each_slot_that_is_not_paused_or_overlapp
         .key("k")
         .header("h", "v")
         .priority(7);
-    client
-        .create_schedule("sync", "orders", settings)
-        .await
-        .unwrap();
+    client.create_schedule("sync", "orders", settings).await.unwrap();
     broker.advance(HOUR * 3).await.unwrap();
     let mut consumer = subscribe(&client, "billing", SubscriptionConfig::default()).await;
     let first = next(&mut consumer).await;
@@ -116,24 +90,15 @@ async fn a_consumer_gets_the_message_of_each_slot_that_is_not_paused_or_overlapp
     client.update_schedule("sync", changed).await.unwrap();
     let ran = client.run_schedule_now("sync").await.unwrap();
     let second = next(&mut consumer).await;
-    assert_eq!(
-        (ran.last_offset, text(&second)),
-        (Some(second.offset()), "new".to_owned())
-    );
-    assert_eq!(
-        (second.header("mp-run-now"), second.key()),
-        (Some(&b"true"[..]), &b"k"[..])
-    );
+    assert_eq!((ran.last_offset, text(&second)), (Some(second.offset()), "new".to_owned()));
+    assert_eq!((second.header("mp-run-now"), second.key()), (Some(&b"true"[..]), &b"k"[..]));
     second.ack().await.unwrap();
 
     client.resume_schedule("sync").await.unwrap();
     broker.advance(HOUR).await.unwrap();
     next(&mut consumer).await.ack().await.unwrap();
     let found = client.schedule("sync").await.unwrap();
-    assert_eq!(
-        (found.fired, found.dropped_overlap, found.dropped_paused),
-        (2, 2, 5)
-    );
+    assert_eq!((found.fired, found.dropped_overlap, found.dropped_paused), (2, 2, 5));
     client.delete_schedule("sync").await.unwrap();
     let missing = client.schedule("sync").await.unwrap_err();
     assert_eq!(missing.code(), Some(ErrorCode::OffsetOutOfRange));
@@ -147,10 +112,7 @@ async fn more_schedules_than_fit_in_a_commit_all_fire_at_the_same_slot() {
     let create = async |number: usize| {
         let payload = vec![number as u8; if number < 20 { 64 << 10 } else { 1 }];
         let settings = ScheduleSettings::new().cron("@hourly").payload(payload);
-        client
-            .create_schedule(&format!("s{number}"), "orders", settings)
-            .await
-            .unwrap();
+        client.create_schedule(&format!("s{number}"), "orders", settings).await.unwrap();
     };
     futures_util::future::join_all((0..300).map(create)).await;
     broker.advance(HOUR).await.unwrap();
@@ -168,14 +130,8 @@ async fn more_schedules_than_fit_in_a_commit_all_fire_at_the_same_slot() {
 async fn an_edited_copy_of_a_dead_scheduled_message_keeps_the_headers_of_its_schedule() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", SubscriptionConfig::default()).await;
-    let settings = ScheduleSettings::new()
-        .every(HOUR)
-        .payload("typo")
-        .header("a", "1");
-    client
-        .create_schedule("s", "orders", settings)
-        .await
-        .unwrap();
+    let settings = ScheduleSettings::new().every(HOUR).payload("typo").header("a", "1");
+    client.create_schedule("s", "orders", settings).await.unwrap();
     client.run_schedule_now("s").await.unwrap();
     let edits = [
         Replacement::new().payload("fixed"),
@@ -185,10 +141,7 @@ async fn an_edited_copy_of_a_dead_scheduled_message_keeps_the_headers_of_its_sch
     for (letter, edit) in (0..).zip(edits) {
         delivery.reject(Reject::new("bad")).await.unwrap();
         let target = RedriveTarget::Subscription;
-        client
-            .resend_dead_letter("orders", "billing", Offset(letter), edit, target)
-            .await
-            .unwrap();
+        client.resend_dead_letter("orders", "billing", Offset(letter), edit, target).await.unwrap();
         delivery = next(&mut consumer).await;
     }
     assert_eq!(text(&delivery), "fixed");

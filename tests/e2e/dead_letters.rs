@@ -41,13 +41,7 @@ async fn a_failing_message_is_retried_then_dead_lettered_with_its_reason() {
     );
     assert_eq!(letter.history.len(), 3);
 
-    redrive(
-        &client,
-        DeadFilter::default(),
-        None,
-        RedriveTarget::Subscription,
-    )
-    .await;
+    redrive(&client, DeadFilter::default(), None, RedriveTarget::Subscription).await;
     let delivery = next(&mut consumer).await;
     assert_eq!((text(&delivery).as_str(), delivery.attempt()), ("bad", 1));
     delivery.ack().await.unwrap();
@@ -59,20 +53,13 @@ async fn a_failing_message_is_retried_then_dead_lettered_with_its_reason() {
 #[tokio::test]
 async fn a_dead_letter_has_only_its_own_failure_history() {
     let (broker, client) = broker().await;
-    let config = SubscriptionConfig {
-        max_deliveries: 1,
-        lease_ms: 1_000,
-        ..quick_retries(1, 3)
-    };
+    let config = SubscriptionConfig { max_deliveries: 1, lease_ms: 1_000, ..quick_retries(1, 3) };
     let creating = client.create_subscription("orders", "billing", config, StartAt::Earliest);
     creating.await.unwrap();
     publish(&client, &["begun", "held"]).await;
     let raw = Peer::new(&broker).connect(&broker).await;
     let (mut wire, _) = raw.consumer("billing").await;
-    let credit = Credit {
-        max_messages: 2,
-        max_bytes: 1 << 20,
-    };
+    let credit = Credit { max_messages: 2, max_bytes: 1 << 20 };
     for begun in [0, 1] {
         wire.bytes(&ConsumerCredit { credit, begun }.encode()).await;
         if begun == 0 {
@@ -94,10 +81,7 @@ async fn a_dead_letter_has_only_its_own_failure_history() {
 #[tokio::test]
 async fn a_message_that_is_always_released_is_dead_lettered_for_max_deliveries() {
     let (broker, client) = broker().await;
-    let config = SubscriptionConfig {
-        max_deliveries: 2,
-        ..quick_retries(1, 1)
-    };
+    let config = SubscriptionConfig { max_deliveries: 2, ..quick_retries(1, 1) };
     let mut consumer = subscribe(&client, "billing", config).await;
     publish(&client, &["unwanted"]).await;
     for _ in 0..2 {
@@ -109,11 +93,7 @@ async fn a_message_that_is_always_released_is_dead_lettered_for_max_deliveries()
     let letter = &page[0];
     assert_eq!(
         (letter.reason, letter.failures, letter.error.as_str()),
-        (
-            DeadReason::MaxDeliveries,
-            0,
-            "it was handed out too often without being finished"
-        )
+        (DeadReason::MaxDeliveries, 0, "it was handed out too often without being finished")
     );
     broker.shutdown().await.unwrap();
 }
@@ -122,19 +102,11 @@ async fn a_message_that_is_always_released_is_dead_lettered_for_max_deliveries()
 async fn a_redrive_moves_only_the_dead_letters_that_match_its_filter() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(1, 1)).await;
-    publish(
-        &client,
-        &["rejected", "failed", "failed too", "failed as well"],
-    )
-    .await;
+    publish(&client, &["rejected", "failed", "failed too", "failed as well"]).await;
     let delivery = next(&mut consumer).await;
     delivery.reject(Reject::new("no")).await.unwrap();
     for _ in 0..3 {
-        next(&mut consumer)
-            .await
-            .nack(Nack::new("no"))
-            .await
-            .unwrap();
+        next(&mut consumer).await.nack(Nack::new("no")).await.unwrap();
     }
     let by_reason = DeadFilter {
         reason: Some(DeadReason::MaxAttempts),
@@ -148,10 +120,7 @@ async fn a_redrive_moves_only_the_dead_letters_that_match_its_filter() {
     let left = dead_letters(&client).await;
     assert_eq!(texts(&left), ["rejected", "failed too", "failed as well"]);
 
-    let by_offset = DeadFilter {
-        offsets: vec![left[2].offset],
-        ..DeadFilter::default()
-    };
+    let by_offset = DeadFilter { offsets: vec![left[2].offset], ..DeadFilter::default() };
     redrive(&client, by_offset, None, RedriveTarget::Subscription).await;
     let delivery = next(&mut consumer).await;
     assert_eq!(text(&delivery), "failed as well");
@@ -161,10 +130,8 @@ async fn a_redrive_moves_only_the_dead_letters_that_match_its_filter() {
     assert_eq!((left[2].redrives, left[2].failures), (1, 1));
     assert_no_delivery(&mut consumer, Duration::from_millis(50)).await;
 
-    let count = client
-        .purge_dead_letters("orders", "billing", DeadFilter::default())
-        .await
-        .unwrap();
+    let count =
+        client.purge_dead_letters("orders", "billing", DeadFilter::default()).await.unwrap();
     assert_eq!(count, 3);
     assert!(dead_letters(&client).await.is_empty());
     broker.shutdown().await.unwrap();
@@ -177,11 +144,7 @@ async fn a_redrive_to_the_topic_reaches_every_subscription_as_a_new_message() {
     let mut audit = subscribe(&client, "audit", quick_retries(1, 1)).await;
     publish(&client, &["m"]).await;
     next(&mut audit).await.ack().await.unwrap();
-    next(&mut consumer)
-        .await
-        .nack(Nack::new("no"))
-        .await
-        .unwrap();
+    next(&mut consumer).await.nack(Nack::new("no")).await.unwrap();
     redrive(&client, DeadFilter::default(), None, RedriveTarget::Topic).await;
     for subscription in [&mut audit, &mut consumer] {
         let delivery = next(subscription).await;
@@ -201,22 +164,12 @@ async fn a_redrive_keeps_to_its_rate_and_can_be_stopped_half_way() {
     publish(&client, &["a", "b", "c"]).await;
     publish(&client, &vec!["more"; total as usize - 3]).await;
     for _ in 0..total {
-        next(&mut consumer)
-            .await
-            .nack(Nack::new("no"))
-            .await
-            .unwrap();
+        next(&mut consumer).await.nack(Nack::new("no")).await.unwrap();
     }
     let start = Instant::now();
     let all = DeadFilter::default();
     let job = client
-        .redrive(
-            "orders",
-            "billing",
-            all,
-            Some(5),
-            RedriveTarget::Subscription,
-        )
+        .redrive("orders", "billing", all, Some(5), RedriveTarget::Subscription)
         .await
         .unwrap();
     assert_eq!(job.total, total);
@@ -226,11 +179,7 @@ async fn a_redrive_keeps_to_its_rate_and_can_be_stopped_half_way() {
         delivery.ack().await.unwrap();
     }
     // At five per second, the third dead letter comes at least 400 ms after the first.
-    assert!(
-        start.elapsed() >= Duration::from_millis(390),
-        "{:?}",
-        start.elapsed()
-    );
+    assert!(start.elapsed() >= Duration::from_millis(390), "{:?}", start.elapsed());
     let stopped = client.cancel_redrive(job.job).await.unwrap();
     assert!(stopped.cancelled && stopped.done < total, "{stopped:?}");
     let mut redriven = 3;
@@ -258,12 +207,7 @@ async fn a_dead_letter_topic_is_read_like_any_other_with_failure_headers() {
     let dead = billing(&client).await.dead_letter;
     assert_eq!(dead, "orders.billing.dead");
     client
-        .create_subscription(
-            &dead,
-            "watch",
-            SubscriptionConfig::default(),
-            StartAt::Earliest,
-        )
+        .create_subscription(&dead, "watch", SubscriptionConfig::default(), StartAt::Earliest)
         .await
         .unwrap();
     let mut watch = client.subscribe(&dead, "watch").open().await.unwrap();
@@ -286,18 +230,11 @@ async fn a_dead_letter_topic_is_read_like_any_other_with_failure_headers() {
         assert_eq!(header(&delivery, name), want, "{name}");
     }
     for name in ["mp-dead-first-attempt-at", "mp-dead-dead-at"] {
-        assert!(
-            header(&delivery, name).parse::<u64>().unwrap() > 0,
-            "{name}"
-        );
+        assert!(header(&delivery, name).parse::<u64>().unwrap() > 0, "{name}");
     }
     assert!(!header(&delivery, "mp-dead-consumer").is_empty());
     assert_eq!(header(&delivery, "mp-dead-history").lines().count(), 2);
-    assert_eq!(
-        dead_letters(&client).await.len(),
-        1,
-        "reading must not remove the dead letter"
-    );
+    assert_eq!(dead_letters(&client).await.len(), 1, "reading must not remove the dead letter");
     let peeked = client.peek(&dead, Offset(0), 10).await.unwrap();
     let mut extra = Headers::new(&peeked.messages[0].extra).map(Result::unwrap);
     assert!(extra.any(|header| header == ("mp-dead-error", &b"no 2"[..])));
@@ -322,9 +259,7 @@ async fn dead_letters_that_died_together_each_keep_their_own_body_and_error() {
         delivery.reject(Reject::new(error))
     });
     assert!(join_all(rejects).await.iter().all(Result::is_ok));
-    let listed = client
-        .dead_letters("orders", "billing", Offset(0), 50)
-        .await;
+    let listed = client.dead_letters("orders", "billing", Offset(0), 50).await;
     let listed = listed.unwrap().letters;
     assert!(listed.len() > 1);
     for letter in listed {
@@ -337,10 +272,7 @@ async fn dead_letters_that_died_together_each_keep_their_own_body_and_error() {
     for _ in &bodies {
         let delivery = next(&mut watch).await;
         let body = text(&delivery);
-        assert_eq!(
-            body,
-            format!("body {}", header(&delivery, "mp-dead-offset"))
-        );
+        assert_eq!(body, format!("body {}", header(&delivery, "mp-dead-offset")));
         assert_eq!(header(&delivery, "mp-dead-error"), error_of(&body));
         drop(delivery.ack());
     }
@@ -358,10 +290,7 @@ async fn a_start_time_finds_dead_letters_and_redriven_copies() {
         delivery.reject(Reject::new("no")).await.unwrap();
     }
     let (dead, config) = ("orders.billing.dead", SubscriptionConfig::default);
-    client
-        .create_subscription(dead, "watch", config(), StartAt::Earliest)
-        .await
-        .unwrap();
+    client.create_subscription(dead, "watch", config(), StartAt::Earliest).await.unwrap();
     let an_hour_ago = StartAt::Time(Timestamp(wall_us() - 3_600_000_000));
     client.seek(dead, "watch", an_hour_ago).await.unwrap();
     let mut watch = client.subscribe(dead, "watch").open().await.unwrap();
@@ -370,10 +299,7 @@ async fn a_start_time_finds_dead_letters_and_redriven_copies() {
 
     let now = StartAt::Time(Timestamp(wall_us() - 1_000));
     redrive(&client, DeadFilter::default(), None, RedriveTarget::Topic).await;
-    client
-        .create_subscription("orders", "audit", config(), now)
-        .await
-        .unwrap();
+    client.create_subscription("orders", "audit", config(), now).await.unwrap();
     let mut audit = client.subscribe("orders", "audit").open().await.unwrap();
     let seen = [next(&mut audit).await, next(&mut audit).await];
     assert_eq!(seen.each_ref().map(text), ["bad", "worse"]);
@@ -381,9 +307,7 @@ async fn a_start_time_finds_dead_letters_and_redriven_copies() {
 }
 
 fn header(delivery: &Delivery, name: &str) -> String {
-    let value = delivery
-        .header(name)
-        .unwrap_or_else(|| panic!("header {name} is missing"));
+    let value = delivery.header(name).unwrap_or_else(|| panic!("header {name} is missing"));
     String::from_utf8(value.to_vec()).unwrap()
 }
 
@@ -412,16 +336,10 @@ async fn a_redrive_is_refused_if_the_source_topic_was_deleted() {
 
 /// Starts a redrive and waits for it to finish.
 async fn redrive(client: &Client, filter: DeadFilter, rate: Option<u32>, target: RedriveTarget) {
-    let mut view = client
-        .redrive("orders", "billing", filter, rate, target)
-        .await
-        .unwrap();
+    let mut view = client.redrive("orders", "billing", filter, rate, target).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while !view.finished {
-        assert!(
-            Instant::now() < deadline,
-            "the redrive did not finish: {view:?}"
-        );
+        assert!(Instant::now() < deadline, "the redrive did not finish: {view:?}");
         sleep(Duration::from_millis(10)).await;
         view = client.redrive_status(view.job).await.unwrap();
     }
@@ -502,10 +420,7 @@ async fn a_peek_skips_purged_offsets_page_by_page() {
     // A purged run at the start of a page is skipped in one step, so the first letter stays.
     for offsets in [1..751, 751..total - 1] {
         let (count, offsets) = (offsets.end - offsets.start, offsets.map(Offset).collect());
-        let filter = DeadFilter {
-            offsets,
-            ..DeadFilter::default()
-        };
+        let filter = DeadFilter { offsets, ..DeadFilter::default() };
         let purged = client.purge_dead_letters("orders", "billing", filter);
         assert_eq!(purged.await.unwrap(), count);
     }
@@ -538,10 +453,7 @@ async fn purging_dead_letters_of_a_dead_letter_topic_is_refused_with_the_reason(
 async fn dead_letters_are_chosen_by_a_bounded_number_of_offsets() {
     let (broker, client) = broker().await;
     drop(subscribe(&client, "billing", quick_retries(1, 1)).await);
-    let filter = |count| DeadFilter {
-        offsets: vec![Offset(1); count],
-        ..DeadFilter::default()
-    };
+    let filter = |count| DeadFilter { offsets: vec![Offset(1); count], ..DeadFilter::default() };
     let purged = client.purge_dead_letters("orders", "billing", filter(DEAD_OFFSETS_MAX));
     assert_eq!(purged.await.unwrap(), 0);
     let too_many = filter(DEAD_OFFSETS_MAX + 1);
@@ -559,9 +471,7 @@ async fn dead_letters_are_chosen_by_a_bounded_number_of_offsets() {
 async fn the_largest_message_with_the_longest_history_is_delivered_as_a_dead_letter() {
     let (broker, client) = broker().await;
     let name = "b".repeat(150);
-    let failing = client
-        .subscribe("orders", &name)
-        .consumer_name("c".repeat(200));
+    let failing = client.subscribe("orders", &name).consumer_name("c".repeat(200));
     let failing = failing.create(quick_retries(0, 10), StartAt::Earliest);
     let mut consumer = failing.open().await.unwrap();
     let mut largest = Message::new(vec![7; PAYLOAD_BYTES_MAX]);
@@ -579,9 +489,7 @@ async fn the_largest_message_with_the_longest_history_is_delivered_as_a_dead_let
     let letter = next(&mut dead.open().await.unwrap()).await;
     assert_eq!(letter.payload().len(), PAYLOAD_BYTES_MAX);
     let reported = letter.headers().filter(|(name, _)| name.starts_with("mp-"));
-    let bytes: usize = reported
-        .map(|(name, value)| 6 + name.len() + value.len())
-        .sum();
+    let bytes: usize = reported.map(|(name, value)| 6 + name.len() + value.len()).sum();
     assert!((4_100..EXTRA_BYTES_MAX).contains(&bytes), "{bytes} bytes");
     let history = letter.header("mp-dead-history").unwrap();
     assert_eq!(history.iter().filter(|&&byte| byte == b'\n').count(), 10);

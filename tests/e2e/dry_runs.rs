@@ -27,13 +27,8 @@ async fn a_dry_run_is_checked_like_its_request_and_changes_nothing() {
     revoke("worker").await.unwrap();
     assert_eq!(code(revoke("other").await), ErrorCode::UnknownToken);
 
-    let named = |name: &str| ScheduleName {
-        name: name.into(),
-        topic: None,
-    };
-    let delete = |name| DeleteSchedule {
-        schedule: named(name),
-    };
+    let named = |name: &str| ScheduleName { name: name.into(), topic: None };
+    let delete = |name| DeleteSchedule { schedule: named(name) };
     client.dry_run(&delete("report")).await.unwrap();
     assert_eq!(
         code(client.dry_run(&delete("other")).await),
@@ -41,53 +36,30 @@ async fn a_dry_run_is_checked_like_its_request_and_changes_nothing() {
     );
 
     let update = |window_ms| Configure {
-        request: Some(Request::TopicUpdate {
-            name: "orders".into(),
-            patch: TopicPatch::default(),
-        }),
+        request: Some(Request::TopicUpdate { name: "orders".into(), patch: TopicPatch::default() }),
         topic_rules: TopicRules::new().idempotency_window_ms(window_ms),
         ..Configure::default()
     };
     client.dry_run(&update(5_000)).await.unwrap();
-    assert_eq!(
-        code(client.dry_run(&update(5)).await),
-        ErrorCode::InvalidPolicy
-    );
+    assert_eq!(code(client.dry_run(&update(5)).await), ErrorCode::InvalidPolicy);
 
     let unknown_job = client.dry_run_request(Request::RedriveCancel { job: 9 });
     assert_eq!(code(unknown_job.await), ErrorCode::OffsetOutOfRange);
     let member = "other".to_owned();
-    assert_eq!(
-        code(client.dry_run(&RemoveMember { member }).await),
-        ErrorCode::WrongMode
-    );
+    assert_eq!(code(client.dry_run(&RemoveMember { member }).await), ErrorCode::WrongMode);
 
     // These would take effect while they are planned.
-    let create = CreateSchedule {
-        name: "other".into(),
-        topic: "orders".into(),
-        settings: yearly,
-    };
-    let run = RunSchedule {
-        schedule: named("report"),
-    };
-    let new_token = Request::TokenNew {
-        name: "other".into(),
-    };
+    let create = CreateSchedule { name: "other".into(), topic: "orders".into(), settings: yearly };
+    let run = RunSchedule { schedule: named("report") };
+    let new_token = Request::TokenNew { name: "other".into() };
     assert_eq!(code(client.dry_run(&create).await), ErrorCode::Malformed);
     assert_eq!(code(client.dry_run(&run).await), ErrorCode::Malformed);
-    assert_eq!(
-        code(client.dry_run_request(new_token).await),
-        ErrorCode::Malformed
-    );
+    assert_eq!(code(client.dry_run_request(new_token).await), ErrorCode::Malformed);
 
     assert_eq!(client.tokens().await.unwrap().len(), 1);
     assert_eq!(client.schedules(None).await.unwrap().len(), 1);
     let orders = client.topic_details("orders").await.unwrap();
-    assert_eq!(
-        (orders.view.next, orders.rules),
-        (Offset(0), TopicRules::new())
-    );
+    assert_eq!((orders.view.next, orders.rules), (Offset(0), TopicRules::new()));
     // Planning the deletion would have made this one fail.
     client.delete_schedule("report").await.unwrap();
     broker.shutdown().await.unwrap();
@@ -107,31 +79,17 @@ async fn a_dry_run_leaves_a_dead_letter_in_place_and_a_job_running() {
         ..ResendDeadLetter::default()
     };
     client.dry_run(&resend(0)).await.unwrap();
-    assert_eq!(
-        code(client.dry_run(&resend(1)).await),
-        ErrorCode::OffsetOutOfRange
-    );
+    assert_eq!(code(client.dry_run(&resend(1)).await), ErrorCode::OffsetOutOfRange);
     assert_eq!(dead_letters(&client).await.len(), 1);
     assert_eq!(billing(&client).await.backlog, 0);
 
     let (topic, name) = ("orders".into(), "billing".into());
-    client
-        .request(Request::SubscriptionPause { topic, name })
-        .await
-        .unwrap();
+    client.request(Request::SubscriptionPause { topic, name }).await.unwrap();
     publish(&client, &["waits"; 600]).await;
-    let slow = BulkEdit::new(
-        "orders",
-        Some("billing"),
-        EditAction::Cancel,
-        Selection::all(),
-    );
+    let slow = BulkEdit::new("orders", Some("billing"), EditAction::Cancel, Selection::all());
     let job = client.start_job(&slow.rate_per_s(1)).await.unwrap().job;
     client.dry_run(&CancelJob { job }).await.unwrap();
-    assert_eq!(
-        client.job_status(job).await.unwrap().state,
-        JobState::Running
-    );
+    assert_eq!(client.job_status(job).await.unwrap().state, JobState::Running);
     assert_eq!(
         code(client.dry_run(&CancelJob { job: job + 1 }).await),
         code(client.cancel_job(job + 1).await)

@@ -12,10 +12,7 @@ use crate::common::*;
 
 /// Publishes `count` messages to a subscription in which any counted redelivery makes a dead letter.
 async fn backlog(client: &Client, count: usize) {
-    let config = SubscriptionConfig {
-        max_deliveries: 1,
-        ..quick_retries(10, 1)
-    };
+    let config = SubscriptionConfig { max_deliveries: 1, ..quick_retries(10, 1) };
     let created = client.create_subscription("orders", "billing", config, StartAt::Earliest);
     created.await.unwrap();
     let producer = producer(client).await;
@@ -76,9 +73,7 @@ async fn a_worker_gets_the_messages_of_a_fast_consumer_that_hangs() {
     let only_the_hung_one_is_left = async {
         wait_until(&client, |view| view.backlog == 1).await;
     };
-    let running = worker
-        .concurrency(64)
-        .run(|_| async {}, only_the_hung_one_is_left);
+    let running = worker.concurrency(64).run(|_| async {}, only_the_hung_one_is_left);
     assert_eq!(running.await.unwrap().acked, 199);
     assert_eq!(taken.load(Ordering::Relaxed), 1_101);
     assert!(dead_letters(&client).await.is_empty());

@@ -15,10 +15,7 @@ use crate::common::{
 };
 
 pub fn retained() -> TopicConfig {
-    TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    }
+    TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() }
 }
 
 pub fn places(found: &[FoundMessage]) -> Vec<(String, u64)> {
@@ -54,9 +51,7 @@ pub async fn edit(client: &Client, topic: &str, edit: impl Into<Edit>, offset: u
 
 fn states(found: &FoundMessage) -> Vec<(&str, Option<MessageState>)> {
     let fates = found.subscriptions.iter();
-    fates
-        .map(|fate| (&*fate.subscription, fate.explanation.state))
-        .collect()
+    fates.map(|fate| (&*fate.subscription, fate.explanation.state)).collect()
 }
 
 #[tokio::test]
@@ -80,15 +75,10 @@ async fn the_id_of_a_sent_message_finds_it() {
         assert_eq!(found.map(|it| it.offset), expected, "{query:?}");
     }
     // The client of 0.3.0 computes an ID, which finds the message under its own.
-    let (store_id, topic) = (
-        client.welcome().unwrap().store_id,
-        client.topic("mails").await.unwrap().id,
-    );
+    let (store_id, topic) =
+        (client.welcome().unwrap().store_id, client.topic("mails").await.unwrap().id);
     let computed = millpond_protocol::message_id::MessageId::new(&store_id, topic, Offset(1));
-    let found = client
-        .find_message(&all().id(computed.to_string()))
-        .await
-        .unwrap();
+    let found = client.find_message(&all().id(computed.to_string())).await.unwrap();
     assert_eq!(found.unwrap().id, id(1).await.unwrap());
 }
 
@@ -110,10 +100,7 @@ async fn pages_of_any_size_give_every_match_once_and_newest_first() {
             let key = format!("order-{}", sent.len() % 4);
             sent.push((key.clone(), (topics[nth].to_owned(), ends[nth])));
             ends[nth] += 1;
-            let message = Message {
-                key: key.into(),
-                ..Message::new("x")
-            };
+            let message = Message { key: key.into(), ..Message::new("x") };
             drop(producers[nth].enqueue(message).await.unwrap());
         }
         producers[nth].flush().await.unwrap();
@@ -126,10 +113,7 @@ async fn pages_of_any_size_give_every_match_once_and_newest_first() {
     let cases = [
         (MessageQuery::all(), newest_first(&|_, _| true)),
         (by_key.clone(), newest_first(&|key, _| key == "order-1")),
-        (
-            by_key.topic("mails"),
-            newest_first(&|key, topic| (key, topic) == ("order-1", "mails")),
-        ),
+        (by_key.topic("mails"), newest_first(&|key, topic| (key, topic) == ("order-1", "mails"))),
     ];
     for (query, expected) in cases {
         assert!(!expected.is_empty());
@@ -187,12 +171,7 @@ async fn a_bad_cursor_and_a_job_that_runs_messages_again_are_refused() {
     let (broker, client) = broker().await;
     drop(subscribe(&client, "billing", quick_retries(0, 1)).await);
     let all = MessageQuery::all();
-    let job = BulkEdit::new(
-        "orders",
-        Some("billing"),
-        EditAction::RunAgain,
-        Selection::all(),
-    );
+    let job = BulkEdit::new("orders", Some("billing"), EditAction::RunAgain, Selection::all());
     let errors = [
         client.find_messages(&all, Some("7"), 1).await.unwrap_err(),
         client.start_job(&job).await.unwrap_err(),

@@ -27,9 +27,7 @@ pub async fn broker() -> (EmbeddedBroker, Client, SocketAddr) {
 
 /// Sends a GET request and returns the status and the body.
 pub async fn get(at: SocketAddr, path: &str) -> (u16, String) {
-    let response = http::send(http::get(at, path).timeout(TIMEOUT))
-        .await
-        .unwrap();
+    let response = http::send(http::get(at, path).timeout(TIMEOUT)).await.unwrap();
     (response.status.as_u16(), response.body)
 }
 
@@ -40,10 +38,7 @@ async fn a_running_broker_is_healthy_and_ready() {
     assert_eq!(get(http, "/ready").await, (200, "ready\n".to_owned()));
     assert_eq!(get(http, "/nothing").await.0, 404);
     broker.shutdown().await.unwrap();
-    assert!(
-        TcpStream::connect(http).await.is_err(),
-        "the HTTP port is still open"
-    );
+    assert!(TcpStream::connect(http).await.is_err(), "the HTTP port is still open");
 }
 
 /// Returns the bytes reserved from one part of the memory budget.
@@ -66,20 +61,14 @@ async fn every_metric_family_is_present_and_counts() {
     }
     publish(&client, &["taken away"]).await;
     let taken = next(&mut consumer).await;
-    client
-        .seek("orders", "billing", StartAt::Latest)
-        .await
-        .unwrap();
+    client.seek("orders", "billing", StartAt::Latest).await.unwrap();
     let named = client.producer("orders").id("p");
     let old = named.open().await.unwrap();
     old.send(Message::new("waits")).await.unwrap();
     let new = client.producer("orders").id("p").first_sequence(1);
     let new = new.open().await.unwrap();
     new.send(Message::new("waits")).await.unwrap();
-    let later = Message {
-        delay_ms: 60_000,
-        ..Message::new("later")
-    };
+    let later = Message { delay_ms: 60_000, ..Message::new("later") };
     producer(&client).await.send(later).await.unwrap();
     assert!(old.send(Message::new("fenced")).await.is_err());
 
@@ -117,19 +106,12 @@ async fn every_metric_family_is_present_and_counts() {
         "clock_behind_seconds",
     ] {
         let described = format!("# TYPE millpond_{family} ");
-        assert!(
-            text.contains(&described),
-            "{family} is missing from\n{text}"
-        );
+        assert!(text.contains(&described), "{family} is missing from\n{text}");
     }
     for (name, labels, at_least) in [
         ("dead_total", &["reason=\"max_attempts\""][..], 1.0),
         ("dead_letters", &["orders.billing.dead"], 1.0),
-        (
-            "dead_letters_oldest_age_seconds",
-            &["orders.billing.dead"],
-            0.001,
-        ),
+        ("dead_letters_oldest_age_seconds", &["orders.billing.dead"], 0.001),
         ("dedup_hits_total", &[], 1.0),
         ("producers_fenced_total", &[], 1.0),
         ("connections", &[], 1.0),
@@ -140,10 +122,7 @@ async fn every_metric_family_is_present_and_counts() {
         ("leases_lost_total", &[], 1.0),
     ] {
         let found = value(&text, name, labels);
-        assert!(
-            found >= Some(at_least),
-            "{name} {labels:?}: {found:?} in\n{text}"
-        );
+        assert!(found >= Some(at_least), "{name} {labels:?}: {found:?} in\n{text}");
     }
     assert!(text.ends_with("# EOF\n"));
     drop(taken);
@@ -177,9 +156,7 @@ async fn a_handshake_that_fails_is_counted() {
             }
         }
     };
-    timeout(TIMEOUT, counted)
-        .await
-        .expect("the failed handshake is counted");
+    timeout(TIMEOUT, counted).await.expect("the failed handshake is counted");
     broker.shutdown().await.unwrap();
 }
 
@@ -201,8 +178,7 @@ async fn slow_http_clients_do_not_block_others() {
 fn value(text: &str, name: &str, labels: &[&str]) -> Option<f64> {
     let name = format!("millpond_{name}");
     let line = text.lines().find(|line| {
-        line.strip_prefix(&name)
-            .is_some_and(|rest| rest.starts_with(['{', ' ']))
+        line.strip_prefix(&name).is_some_and(|rest| rest.starts_with(['{', ' ']))
             && labels.iter().all(|label| line.contains(label))
     })?;
     line.rsplit(' ').next()?.parse().ok()

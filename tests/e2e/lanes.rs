@@ -57,10 +57,7 @@ pub async fn consume_failing_first(consumer: &mut Subscription, count: usize) ->
 }
 
 pub async fn blocked(client: &Client) -> Vec<KeyStatus> {
-    let list = client
-        .blocked_keys("orders", "billing", 0, 10)
-        .await
-        .unwrap();
+    let list = client.blocked_keys("orders", "billing", 0, 10).await.unwrap();
     assert_eq!(list.next, None);
     list.keys
 }
@@ -78,26 +75,15 @@ async fn only_the_failing_key_waits_even_after_a_restart() {
     }
     consumer.close().await;
     let before = blocked(&client).await;
-    let [key] = &before[..] else {
-        panic!("{before:?}")
-    };
+    let [key] = &before[..] else { panic!("{before:?}") };
     assert_eq!(key.key.as_deref(), Some(&b"k0"[..]));
-    assert_eq!(
-        (key.backlog, key.holder, key.holder_failures),
-        (10, Some(Offset(0)), 1)
-    );
+    assert_eq!((key.backlog, key.holder, key.holder_failures), (10, Some(Offset(0)), 1));
 
     let broker = broker.restart().await.unwrap();
     let client = connect(&broker).await;
     assert_eq!(blocked(&client).await, before);
-    let why = client
-        .explain("orders", "billing", Offset(3))
-        .await
-        .unwrap();
-    assert!(
-        why.reasons.iter().any(|reason| reason.code == "behind_key"),
-        "{why:?}"
-    );
+    let why = client.explain("orders", "billing", Offset(3)).await.unwrap();
+    assert!(why.reasons.iter().any(|reason| reason.code == "behind_key"), "{why:?}");
     broker.shutdown().await.unwrap();
 }
 
@@ -118,15 +104,9 @@ async fn a_backlog_on_disk_is_filtered_in_several_steps_whatever_its_message_siz
         assert_eq!(delivery.offset(), Offset(offset));
         delivery.ack().await.unwrap();
     }
-    let details = client
-        .subscription_details("orders", "billing")
-        .await
-        .unwrap();
+    let details = client.subscription_details("orders", "billing").await.unwrap();
     let lanes = details.lanes.unwrap();
-    assert_eq!(
-        (lanes.unsorted, lanes.filtered, lanes.keys),
-        (0, 4_998, Some(0))
-    );
+    assert_eq!((lanes.unsorted, lanes.filtered, lanes.keys), (0, 4_998, Some(0)));
     assert_eq!((details.view.backlog, details.view.dead), (0, 0));
     broker.shutdown().await.unwrap();
 }
@@ -134,22 +114,13 @@ async fn a_backlog_on_disk_is_filtered_in_several_steps_whatever_its_message_siz
 #[tokio::test]
 async fn a_dead_letter_blocks_its_key_and_is_sorted_in_its_own_topic() {
     let (broker, client) = broker().await;
-    create(
-        &client,
-        SubscriptionConfig::default(),
-        ordered().block_key_on_dead(true),
-    )
-    .await;
+    create(&client, SubscriptionConfig::default(), ordered().block_key_on_dead(true)).await;
     let dead = client.subscribe("orders.billing.dead", "triage");
     let only_k0 = SubscriptionRules::new().filter(Filter::new(["@key=k0"]).unwrap());
     let mut triage = dead.rules(only_k0).open().await.unwrap();
     fill(&client, 2, 1).await;
     let mut consumer = open(&client).await;
-    next(&mut consumer)
-        .await
-        .reject(Reject::new("bad"))
-        .await
-        .unwrap();
+    next(&mut consumer).await.reject(Reject::new("bad")).await.unwrap();
     let letter = next(&mut triage).await;
     assert_eq!(text(&letter), "0");
     let keys = blocked(&client).await;
@@ -162,34 +133,16 @@ async fn a_dead_letter_blocks_its_key_and_is_sorted_in_its_own_topic() {
 #[tokio::test]
 async fn keys_are_listed_in_pages_once_fairness_is_switched_on() {
     let (broker, client) = broker().await;
-    create(
-        &client,
-        SubscriptionConfig::default(),
-        SubscriptionRules::new(),
-    )
-    .await;
+    create(&client, SubscriptionConfig::default(), SubscriptionRules::new()).await;
     fill(&client, 200, 100).await;
-    producer(&client)
-        .await
-        .send(Message::new("no key"))
-        .await
-        .unwrap();
+    producer(&client).await.send(Message::new("no key")).await.unwrap();
     let refusal = client.keys("orders", "billing", 0, 10).await.unwrap_err();
     assert_eq!(refusal.code(), Some(ErrorCode::WrongMode));
 
     let fair = SubscriptionRules::new().fair(true);
-    client
-        .update_rules("orders", "billing", fair)
-        .await
-        .unwrap();
-    let lanes = async || {
-        client
-            .subscription_details("orders", "billing")
-            .await
-            .unwrap()
-            .lanes
-            .unwrap()
-    };
+    client.update_rules("orders", "billing", fair).await.unwrap();
+    let lanes =
+        async || client.subscription_details("orders", "billing").await.unwrap().lanes.unwrap();
     let sorted = async {
         while lanes().await.unsorted > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -198,16 +151,9 @@ async fn keys_are_listed_in_pages_once_fairness_is_switched_on() {
     tokio::time::timeout(TIMEOUT, sorted).await.unwrap();
     let (mut keys, mut from) = (Vec::new(), Some(0));
     while let Some(position) = from {
-        let page = client
-            .keys("orders", "billing", position, 40)
-            .await
-            .unwrap();
+        let page = client.keys("orders", "billing", position, 40).await.unwrap();
         assert!(page.keys.len() <= 40);
-        keys.extend(
-            page.keys
-                .into_iter()
-                .map(|key| (key.key.unwrap().to_vec(), key.backlog)),
-        );
+        keys.extend(page.keys.into_iter().map(|key| (key.key.unwrap().to_vec(), key.backlog)));
         from = page.next;
     }
     let expected = (0..100).map(|n| (format!("k{n}").into_bytes(), 2));
@@ -221,10 +167,7 @@ async fn keys_are_listed_in_pages_once_fairness_is_switched_on() {
 async fn a_manual_clock_waits_for_the_sorter() {
     let broker = EmbeddedBroker::start_with_manual_clock().await.unwrap();
     let client = broker.client().await.unwrap();
-    client
-        .create_topic("orders", TopicConfig::default())
-        .await
-        .unwrap();
+    client.create_topic("orders", TopicConfig::default()).await.unwrap();
     fill(&client, 20_000, 10).await;
     let nothing = SubscriptionRules::new().filter(Filter::new(["@key=other"]).unwrap());
     create(&client, SubscriptionConfig::default(), nothing).await;
@@ -238,10 +181,7 @@ async fn a_manual_clock_waits_for_the_sorter() {
 async fn a_doubtful_filter_from_an_older_client_keeps_its_meaning_and_is_named_in_the_status() {
     use millpond_protocol::call::{UnknownTags, Value};
     let (broker, client) = crate::common::broker().await;
-    let stored = Filter::decode(
-        &vec!["@key=de, fr".to_owned()].encode(),
-        UnknownTags::Refuse,
-    );
+    let stored = Filter::decode(&vec!["@key=de, fr".to_owned()].encode(), UnknownTags::Refuse);
     let rules = SubscriptionRules::new().filter(stored.unwrap());
     let created = client.create_subscription(
         "orders",
@@ -257,25 +197,12 @@ async fn a_doubtful_filter_from_an_older_client_keeps_its_meaning_and_is_named_i
     let client = crate::common::connect(&broker).await;
     let producer = client.producer("orders").open().await.unwrap();
     for key in ["fr", " fr"] {
-        producer
-            .send(Message {
-                key: key.into(),
-                ..Message::new(key)
-            })
-            .await
-            .unwrap();
+        producer.send(Message { key: key.into(), ..Message::new(key) }).await.unwrap();
     }
     let mut eu = client.subscribe("orders", "eu").open().await.unwrap();
-    assert_eq!(
-        crate::common::text(&crate::common::next(&mut eu).await),
-        " fr"
-    );
+    assert_eq!(crate::common::text(&crate::common::next(&mut eu).await), " fr");
     let remarks = async || client.status().await.unwrap().remarks.concat();
-    assert!(
-        remarks()
-            .await
-            .contains("the filter of orders/eu is doubtful")
-    );
+    assert!(remarks().await.contains("the filter of orders/eu is doubtful"));
 
     let quoted = SubscriptionRules::new().filter(Filter::new([r#"@key=="de"," fr""#]).unwrap());
     client.update_rules("orders", "eu", quoted).await.unwrap();

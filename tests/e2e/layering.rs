@@ -39,14 +39,7 @@ const CLUSTER: Layers = &[
 
 const QUEUE: Layers = &[
     &["internal"],
-    &[
-        "apply",
-        "dispatch",
-        "view",
-        "snapshot",
-        "maintenance",
-        "invariants",
-    ],
+    &["apply", "dispatch", "view", "snapshot", "maintenance", "invariants"],
     &["plan"],
     &["admit"],
     &["queue"],
@@ -63,14 +56,8 @@ const CLIENT: Layers = &[
     &["transport"],
 ];
 
-const PROTOCOL: Layers = &[
-    &["group"],
-    &["call"],
-    &["settings"],
-    &["wire"],
-    &["content"],
-    &["basics"],
-];
+const PROTOCOL: Layers =
+    &[&["group"], &["call"], &["settings"], &["wire"], &["content"], &["basics"]];
 
 /// The directories of `protocol` that only group its public modules.
 const PROTOCOL_GROUPS: &[&str] = &["settings", "wire", "content", "basics"];
@@ -148,10 +135,7 @@ fn nothing_imports_the_openapi_generator() {
 fn upward_imports_and_cycles_are_detected() {
     let modules = [
         ("quic", "use crate::{http, service::Context,};"),
-        (
-            "service",
-            "use crate::{\n    shard::{a, b},\n    http::serve,\n};",
-        ),
+        ("service", "use crate::{\n    shard::{a, b},\n    http::serve,\n};"),
         ("http", "use crate::*;"),
         ("health", "use crate::{Foreign, Server};"),
         ("runner", "use crate::OldName;"),
@@ -252,11 +236,7 @@ impl Sources {
     fn reachable<'a>(&'a self, module: &'a str) -> BTreeSet<&'a str> {
         let (mut seen, mut pending) = (BTreeSet::new(), vec![module]);
         while let Some(next) = pending.pop() {
-            pending.extend(
-                self.imports(next)
-                    .into_iter()
-                    .filter(|import| seen.insert(*import)),
-            );
+            pending.extend(self.imports(next).into_iter().filter(|import| seen.insert(*import)));
         }
         seen
     }
@@ -312,8 +292,7 @@ fn crate_names(code: &str) -> BTreeSet<&str> {
 
 /// Splits `path` at each character that an identifier cannot have. The first word is empty if it starts with one.
 fn words(path: &str) -> impl Iterator<Item = &str> {
-    path.trim_start()
-        .split(|c: char| !c.is_alphanumeric() && c != '_')
+    path.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 
 /// Rewrites the paths in a module that is `depth` levels below `base`, so that exactly those which pass through `base`
@@ -334,23 +313,14 @@ fn append_code(path: &Path, base: &str, depth: usize, code: &mut String) {
     if path.is_dir() {
         for entry in path.read_dir().unwrap() {
             let path = entry.unwrap().path();
-            append_code(
-                &path,
-                base,
-                depth + usize::from(!path.ends_with("mod.rs")),
-                code,
-            );
+            append_code(&path, base, depth + usize::from(!path.ends_with("mod.rs")), code);
         }
     } else if path.extension().is_some_and(|extension| extension == "rs") {
         let text = std::fs::read_to_string(path).unwrap();
         let text = rebase(&text, base, depth);
-        let lines = text
-            .lines()
-            .take_while(|line| !line.ends_with("mod tests {"));
+        let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
         code.extend(
-            lines
-                .filter(|line| !line.trim_start().starts_with("//"))
-                .flat_map(|line| [line, "\n"]),
+            lines.filter(|line| !line.trim_start().starts_with("//")).flat_map(|line| [line, "\n"]),
         );
     }
 }

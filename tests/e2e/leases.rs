@@ -10,19 +10,13 @@ use crate::common::{
 };
 
 fn slow_handlers(processing_timeout_ms: u64, backoff_ms: u64) -> SubscriptionConfig {
-    SubscriptionConfig {
-        processing_timeout_ms,
-        ..quick_retries(backoff_ms, 3)
-    }
+    SubscriptionConfig { processing_timeout_ms, ..quick_retries(backoff_ms, 3) }
 }
 
 #[tokio::test]
 async fn a_lease_is_renewed_for_as_long_as_its_handler_works() {
     let (broker, client) = broker().await;
-    let config = SubscriptionConfig {
-        lease_ms: 2_000,
-        ..quick_retries(10, 1)
-    };
+    let config = SubscriptionConfig { lease_ms: 2_000, ..quick_retries(10, 1) };
     let mut consumer = subscribe(&client, "billing", config).await;
     let mut other = client.subscribe("orders", "billing").open().await.unwrap();
     publish(&client, &["long"]).await;
@@ -52,15 +46,8 @@ async fn a_handler_that_takes_too_long_is_charged_a_failure() {
     wait_until(&client, |view| view.dead == 1).await;
     assert_eq!(kept[0].lost(), Some(LostReason::ProcessingTimeout));
     let letters = dead_letters(&client).await;
-    assert_eq!(
-        (letters[0].reason, letters[0].failures),
-        (DeadReason::MaxAttempts, 3)
-    );
-    let outcomes: Vec<_> = letters[0]
-        .history
-        .iter()
-        .map(|h| h.outcome.as_str())
-        .collect();
+    assert_eq!((letters[0].reason, letters[0].failures), (DeadReason::MaxAttempts, 3));
+    let outcomes: Vec<_> = letters[0].history.iter().map(|h| h.outcome.as_str()).collect();
     assert_eq!(outcomes, ["processing_timeout"; 3]);
     broker.shutdown().await.unwrap();
 }
@@ -91,10 +78,7 @@ async fn a_late_ack_counts_while_the_message_waits_for_its_retry() {
     wait_until(&client, |view| view.scheduled == 1).await;
     delivery.ack().await.unwrap();
     let view = billing(&client).await;
-    assert_eq!(
-        (view.backlog, view.scheduled, view.floor),
-        (0, 0, Offset(1))
-    );
+    assert_eq!((view.backlog, view.scheduled, view.floor), (0, 0, Offset(1)));
     broker.shutdown().await.unwrap();
 }
 

@@ -35,10 +35,7 @@ async fn memory_stays_within_its_budget_whatever_clients_do() {
     let pem = std::fs::read(&ca).unwrap();
     let connect = || Client::builder().ca_pem(pem.clone()).connect(&url);
     let client = connect().await.unwrap();
-    client
-        .create_topic("orders", TopicConfig::default())
-        .await
-        .unwrap();
+    client.create_topic("orders", TopicConfig::default()).await.unwrap();
     let before = rss_anon(&child);
     let mut idle = Vec::new();
     for _ in 0..200 {
@@ -48,11 +45,7 @@ async fn memory_stays_within_its_budget_whatever_clients_do() {
     let mut tasks = Vec::new();
     for size in [64 << 10, 100, 3 << 20] {
         let producer = connect().await.unwrap().producer("orders").open().await;
-        tasks.push(tokio::spawn(publish_forever(
-            producer.unwrap(),
-            size,
-            Arc::clone(&sent),
-        )));
+        tasks.push(tokio::spawn(publish_forever(producer.unwrap(), size, Arc::clone(&sent))));
     }
     let mut hoarders = Vec::new();
     for name in ["a", "b"] {
@@ -77,14 +70,8 @@ async fn memory_stays_within_its_budget_whatever_clients_do() {
         task.abort();
     }
     let bytes = sent.load(Ordering::Relaxed);
-    assert!(
-        bytes > PUBLISHED_BYTES_MIN,
-        "only {bytes} bytes were published"
-    );
-    assert!(
-        max <= BUDGET,
-        "{max} bytes, {before} before, after {bytes} published"
-    );
+    assert!(bytes > PUBLISHED_BYTES_MIN, "only {bytes} bytes were published");
+    assert!(max <= BUDGET, "{max} bytes, {before} before, after {bytes} published");
     timeout(TIMEOUT, client.ping()).await.unwrap().unwrap();
     // Closing its standard input stops the broker.
     drop(child.stdin.take());
@@ -95,11 +82,7 @@ async fn publish_forever(producer: millpond_client::Producer, size: usize, sent:
     let payload = bytes::Bytes::from(vec![7; size]);
     loop {
         // Errors from backpressure are expected.
-        if producer
-            .enqueue(Message::new(payload.clone()))
-            .await
-            .is_ok()
-        {
+        if producer.enqueue(Message::new(payload.clone())).await.is_ok() {
             sent.fetch_add(size as u64, Ordering::Relaxed);
         }
     }

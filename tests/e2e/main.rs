@@ -17,10 +17,7 @@
 //!
 //! The `attack` tests measure latency, so rerun them on an idle machine with `--test-threads=1`.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a panic in a helper fails the calling test"
-)]
+#![allow(clippy::unwrap_used, reason = "a panic in a helper fails the calling test")]
 
 mod attack;
 mod calls;

@@ -29,10 +29,7 @@ async fn messages_resent_by_a_new_process_get_their_original_offsets() {
     for (n, before) in (1..=5).zip(&first) {
         let receipt = again.send(Message::new(n.to_string())).await.unwrap();
         assert!(receipt.duplicate && !before.duplicate);
-        assert_eq!(
-            (receipt.offset, receipt.sequence),
-            (before.offset, before.sequence)
-        );
+        assert_eq!((receipt.offset, receipt.sequence), (before.offset, before.sequence));
     }
     let new = again.send(Message::new("6")).await.unwrap();
     assert_eq!((new.offset, new.duplicate), (Some(Offset(5)), false));
@@ -49,10 +46,7 @@ async fn dedup_outlives_a_restart_of_the_broker() {
     let broker = broker.restart().await.unwrap();
     let again = named(&client, 1).await;
     let after = again.send(Message::new("a")).await.unwrap();
-    let want = SendReceipt {
-        duplicate: true,
-        ..before
-    };
+    let want = SendReceipt { duplicate: true, ..before };
     assert_eq!(after, want);
 
     // Without an explicit first sequence, a producer continues where its predecessor stopped.
@@ -73,10 +67,7 @@ async fn a_second_producer_of_the_same_id_fences_the_first() {
     let fenced = old.send(Message::new("too late")).await;
     assert_eq!(fenced, Err(Error::Fenced));
     let receipt = new.send(Message::new("new")).await.unwrap();
-    assert_eq!(
-        (receipt.offset, receipt.sequence),
-        (Some(Offset(1)), Sequence(2))
-    );
+    assert_eq!((receipt.offset, receipt.sequence), (Some(Offset(1)), Sequence(2)));
     assert_eq!(old.send(Message::new("later")).await, Err(Error::Fenced));
     broker.shutdown().await.unwrap();
 }
@@ -92,20 +83,14 @@ async fn explicit_sequences_may_skip_but_not_decrease() {
         assert_eq!(receipt.offset, Some(Offset(offset as u64)));
     }
     let (message, sequence) = row(19);
-    let error = outbox
-        .send_with_sequence(message, sequence)
-        .await
-        .unwrap_err();
+    let error = outbox.send_with_sequence(message, sequence).await.unwrap_err();
     assert!(matches!(error, Error::SequenceNotRising { .. }), "{error}");
 
     let again = named(&connect(&broker).await, 1).await;
     for (n, offset) in [(19, 1), (1_000_000, 2)] {
         let (message, sequence) = row(n);
         let receipt = again.send_with_sequence(message, sequence).await.unwrap();
-        assert_eq!(
-            (receipt.offset, receipt.duplicate),
-            (Some(Offset(offset)), true)
-        );
+        assert_eq!((receipt.offset, receipt.duplicate), (Some(Offset(offset)), true));
     }
     broker.shutdown().await.unwrap();
 }
@@ -139,13 +124,7 @@ async fn a_full_window_is_backpressure_at_once_for_try_send() {
     let first = producer.try_send(Message::new("1")).unwrap();
     let second = producer.try_send(Message::new("2")).unwrap();
     let full = producer.try_send(Message::new("3")).err();
-    assert!(
-        matches!(
-            full,
-            Some(Error::Backpressure { .. } | Error::Timeout { .. })
-        ),
-        "{full:?}"
-    );
+    assert!(matches!(full, Some(Error::Backpressure { .. } | Error::Timeout { .. })), "{full:?}");
     assert!(full.unwrap().is_retriable());
     first.await.unwrap();
     second.await.unwrap();
@@ -159,9 +138,7 @@ async fn a_topic_at_its_limit_refuses_until_consumers_catch_up() {
     let (broker, client) = broker().await;
     limit_to_three(&client, OnLimit::RefusePublish).await;
     let mut consumer = subscribe(&client, "billing", quick_retries(10, 3)).await;
-    let hurried = client
-        .producer("orders")
-        .send_timeout(Duration::from_millis(350));
+    let hurried = client.producer("orders").send_timeout(Duration::from_millis(350));
     let producer = hurried.open().await.unwrap();
     publish(&client, &["0", "1", "2"]).await;
     let limit = ErrorCode::BacklogLimit;
@@ -174,20 +151,13 @@ async fn a_topic_at_its_limit_refuses_until_consumers_catch_up() {
         matches!(refused, Err(Error::Backpressure { reason, .. }) if reason == limit),
         "{refused:?}"
     );
-    assert_eq!(
-        producer.pressure().map(|pressure| pressure.reason),
-        Some(limit)
-    );
+    assert_eq!(producer.pressure().map(|pressure| pressure.reason), Some(limit));
 
     let patient = client.producer("orders").open().await.unwrap();
     let waiting = tokio::spawn(async move { patient.send(Message::new("4")).await });
     next(&mut consumer).await.ack().await.unwrap();
     let receipt = waiting.await.unwrap().unwrap();
-    assert_eq!(
-        receipt.offset,
-        Some(Offset(3)),
-        "a refused message must not use an offset"
-    );
+    assert_eq!(receipt.offset, Some(Offset(3)), "a refused message must not use an offset");
     for want in ["1", "2", "4"] {
         let delivery = next(&mut consumer).await;
         assert_eq!(text(&delivery), want);
@@ -202,10 +172,7 @@ async fn a_topic_that_drops_at_its_limit_keeps_the_newest() {
     limit_to_three(&client, OnLimit::Drop).await;
     let mut consumer = paused(&client).await;
     publish_six(&client).await;
-    client
-        .resume_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.resume_subscription("orders", "billing").await.unwrap();
     for want in 3..6 {
         let delivery = next(&mut consumer).await;
         assert_eq!(text(&delivery), want.to_string());
@@ -221,10 +188,7 @@ async fn a_topic_that_dead_letters_at_its_limit_evicts_the_oldest() {
     limit_to_three(&client, OnLimit::DeadLetter).await;
     let mut consumer = paused(&client).await;
     publish_six(&client).await;
-    client
-        .resume_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.resume_subscription("orders", "billing").await.unwrap();
     for want in 3..6 {
         let delivery = next(&mut consumer).await;
         assert_eq!(text(&delivery), want.to_string());
@@ -232,11 +196,7 @@ async fn a_topic_that_dead_letters_at_its_limit_evicts_the_oldest() {
     }
     let letters = dead_letters(&client).await;
     assert_eq!(crate::common::texts(&letters), ["0", "1", "2"]);
-    assert!(
-        letters
-            .iter()
-            .all(|letter| letter.reason == DeadReason::Expired)
-    );
+    assert!(letters.iter().all(|letter| letter.reason == DeadReason::Expired));
     broker.shutdown().await.unwrap();
 }
 
@@ -245,20 +205,14 @@ async fn the_largest_message_is_accepted_and_one_byte_more_is_refused() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(10, 3)).await;
     let producer = producer(&client).await;
-    let largest: Vec<u8> = (0..PAYLOAD_BYTES_MAX)
-        .map(|n| (n * 31 / 128) as u8)
-        .collect();
+    let largest: Vec<u8> = (0..PAYLOAD_BYTES_MAX).map(|n| (n * 31 / 128) as u8).collect();
     let largest = Bytes::from(largest);
     let mut with_headers = Message::new(largest.clone());
     with_headers.key = Bytes::from(vec![7; 1_024]);
     with_headers.headers = vec![("h".into(), Bytes::from(vec![8; (64 << 10) - 7]))];
     let small = producer.enqueue(Message::new("before")).await.unwrap();
     let large = producer.enqueue(with_headers).await.unwrap();
-    let error = producer
-        .enqueue(Message::new(vec![0; PAYLOAD_BYTES_MAX + 1]))
-        .await
-        .err()
-        .unwrap();
+    let error = producer.enqueue(Message::new(vec![0; PAYLOAD_BYTES_MAX + 1])).await.err().unwrap();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
     let after = producer.enqueue(Message::new("after")).await.unwrap();
     for (receipt, offset) in [(small, 0), (large, 1), (after, 2)] {
@@ -280,26 +234,14 @@ async fn a_reserved_header_and_an_unknown_topic_are_refused_with_their_codes() {
     let mut forged = Message::new("m");
     forged.headers.push(("MP-dead-reason".into(), Bytes::new()));
     let error = producer.send(forged).await.unwrap_err();
-    assert!(
-        matches!(error, Error::Message(MessageError::ReservedHeader(_))),
-        "{error}"
-    );
+    assert!(matches!(error, Error::Message(MessageError::ReservedHeader(_))), "{error}");
     assert_eq!(error.code(), Some(ErrorCode::ReservedHeader));
 
     let error = client.producer("nowhere").open().await.err().unwrap();
     assert_eq!(error.code(), Some(ErrorCode::UnknownTopic), "{error}");
     assert!(error.to_string().contains("nowhere") && !error.is_retriable());
-    let error = client
-        .subscribe("orders", "nobody")
-        .open()
-        .await
-        .err()
-        .unwrap();
-    assert_eq!(
-        error.code(),
-        Some(ErrorCode::UnknownSubscription),
-        "{error}"
-    );
+    let error = client.subscribe("orders", "nobody").open().await.err().unwrap();
+    assert_eq!(error.code(), Some(ErrorCode::UnknownSubscription), "{error}");
     let names: Vec<_> = client.list_topics().await.unwrap();
     assert_eq!(names.len(), 1, "opening must not create a topic");
     broker.shutdown().await.unwrap();
@@ -309,11 +251,8 @@ async fn a_reserved_header_and_an_unknown_topic_are_refused_with_their_codes() {
 async fn more_producers_than_a_stream_holds_are_served_on_two() {
     let (broker, client) = broker().await;
     let opening = |_| async { client.producer("orders").open().await.unwrap() };
-    let producers: Vec<Producer> = stream::iter(0..=STREAM_PRODUCERS_MAX)
-        .map(opening)
-        .buffered(64)
-        .collect()
-        .await;
+    let producers: Vec<Producer> =
+        stream::iter(0..=STREAM_PRODUCERS_MAX).map(opening).buffered(64).collect().await;
     let mut offsets = Vec::new();
     for producer in [&producers[0], &producers[STREAM_PRODUCERS_MAX]] {
         let receipt = producer.send(Message::new("m")).await.unwrap();
@@ -337,11 +276,7 @@ async fn a_send_without_a_broker_fails_in_time_with_a_retriable_error() {
     let start = std::time::Instant::now();
     let error = producer.send(Message::new("m")).await.unwrap_err();
     assert!(error.is_retriable(), "{error}");
-    assert!(
-        start.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        start.elapsed()
-    );
+    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     drop(client);
 }
 
@@ -361,10 +296,7 @@ async fn limit_to_three(client: &Client, on_limit: OnLimit) {
 
 async fn paused(client: &Client) -> millpond_client::Subscription {
     let consumer = subscribe(client, "billing", quick_retries(10, 3)).await;
-    client
-        .pause_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.pause_subscription("orders", "billing").await.unwrap();
     consumer
 }
 
@@ -394,12 +326,7 @@ async fn a_thousand_topics_are_created_and_published_to_over_one_connection() {
     let mut receipts = Vec::new();
     for nth in 0..8_000 {
         let message = Message::new(vec![7; 1_024]);
-        receipts.push(
-            producers[nth % producers.len()]
-                .enqueue(message)
-                .await
-                .unwrap(),
-        );
+        receipts.push(producers[nth % producers.len()].enqueue(message).await.unwrap());
     }
     for receipt in receipts {
         receipt.await.unwrap();

@@ -198,31 +198,18 @@ async fn garbage_on_an_open_stream_ends_it() {
             let (_deliveries, opened) = raw.consumer("c").await;
             let mut wire = raw.settlements(&opened).await;
             // A commit frame may have trailing fields, so only a short body is malformed.
-            let body = if kind == F::Commit {
-                &body[..body.len().min(7)]
-            } else {
-                body
-            };
+            let body = if kind == F::Commit { &body[..body.len().min(7)] } else { body };
             wire.bytes(&whole_frame(kind, body)).await;
             assert_error(&wire.refusal().await, ErrorCode::Malformed, kind);
         }
         let mut other = peer.connect(&broker).await;
         other.control.bytes(&whole_frame(F::Request, body)).await;
-        assert_error(
-            &other.control.refusal().await,
-            ErrorCode::Malformed,
-            F::Request,
-        );
+        assert_error(&other.control.refusal().await, ErrorCode::Malformed, F::Request);
         assert_closed(&other, ErrorCode::Malformed).await;
     }
     let (mut wire, _) = raw.consumer("c").await;
-    wire.bytes(&whole_frame(F::ConsumerCredit, &[0xff; 23]))
-        .await;
-    assert_error(
-        &wire.refusal().await,
-        ErrorCode::Malformed,
-        F::ConsumerCredit,
-    );
+    wire.bytes(&whole_frame(F::ConsumerCredit, &[0xff; 23])).await;
+    assert_error(&wire.refusal().await, ErrorCode::Malformed, F::ConsumerCredit);
     raw.ping().await;
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
@@ -258,11 +245,7 @@ async fn invalid_batches_are_refused_and_nothing_is_appended() {
     let mut missing = publish_frame(0, 1, &[good()]).to_vec();
     missing[16] = 2;
     for (what, frame, code) in [
-        (
-            "a reserved header",
-            publish_frame(0, 1, &[forged]).to_vec(),
-            ErrorCode::ReservedHeader,
-        ),
+        ("a reserved header", publish_frame(0, 1, &[forged]).to_vec(), ErrorCode::ReservedHeader),
         ("a flipped bit", flipped, ErrorCode::Malformed),
         ("one message too many", left_over, ErrorCode::Malformed),
         ("one message too few", missing, ErrorCode::Malformed),
@@ -283,11 +266,7 @@ async fn invalid_batches_are_refused_and_nothing_is_appended() {
     assert_eq!(client.topic("orders").await.unwrap().next, Offset(0));
     let (mut wire, _) = raw.producer().await;
     wire.bytes(&publish_frame(0, 1, &[])).await;
-    assert_error(
-        &wire.refusal().await,
-        ErrorCode::Malformed,
-        FrameType::Publish,
-    );
+    assert_error(&wire.refusal().await, ErrorCode::Malformed, FrameType::Publish);
     raw.ping().await;
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
@@ -304,10 +283,7 @@ async fn an_unsupported_version_is_refused_with_the_supported_range() {
         let error = control.refusal().await;
         assert_eq!(error.code, ErrorCode::Version, "{min} to {max}: {error}");
         assert!(error.message.contains("1 to 2"), "{error}");
-        let raw = RawConnection {
-            connection,
-            control,
-        };
+        let raw = RawConnection { connection, control };
         assert_closed(&raw, ErrorCode::Version).await;
     }
     assert_still_serves(&client).await;
@@ -321,25 +297,18 @@ async fn a_connection_without_a_hello_is_closed() {
     let silent = peer.dial(&broker).await.unwrap();
     let half = peer.dial(&broker).await.unwrap();
     let mut wire = RawStream::open(&half).await;
-    wire.bytes(&frame_header(FrameType::Hello as u8, 100, 0))
-        .await;
+    wire.bytes(&frame_header(FrameType::Hello as u8, 100, 0)).await;
     for connection in [silent, half] {
         let closed = timeout(TIMEOUT, connection.closed()).await;
         let closed = closed.expect("the handshake deadline closes the connection");
-        assert!(
-            matches!(closed, ConnectionError::ApplicationClosed(_)),
-            "{closed}"
-        );
+        assert!(matches!(closed, ConnectionError::ApplicationClosed(_)), "{closed}");
     }
     for &kind in FrameType::ALL {
         let connection = peer.dial(&broker).await.unwrap();
         let mut control = RawStream::open(&connection).await;
         control.bytes(&whole_frame(kind, &[])).await;
         assert_error(&control.refusal().await, ErrorCode::Malformed, kind);
-        let raw = RawConnection {
-            connection,
-            control,
-        };
+        let raw = RawConnection { connection, control };
         assert_closed(&raw, ErrorCode::Malformed).await;
     }
     assert_still_serves(&client).await;
@@ -358,16 +327,9 @@ async fn a_wrong_alpn_or_ca_fails_the_handshake() {
         other => panic!("{other:?}"),
     }
     let (stranger, _) = crate::common::broker().await;
-    let error = builder(&stranger)
-        .connect(&broker.url())
-        .await
-        .err()
-        .unwrap();
+    let error = builder(&stranger).connect(&broker.url()).await.err().unwrap();
     assert!(matches!(error, Error::Tls(_)), "{error:?}");
-    assert!(
-        error.to_string().contains("not signed by the CA"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("not signed by the CA"), "{error}");
     assert!(!error.is_retriable());
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
@@ -392,8 +354,7 @@ async fn a_credit_overrun_ends_only_that_producer() {
     drop(wire);
     let (mut wire, _) = raw.producer().await;
     wire.open_producer(second).await;
-    wire.bytes(&publish_of(second, 0, 1, &[Message::new("m")]))
-        .await;
+    wire.bytes(&publish_of(second, 0, 1, &[Message::new("m")])).await;
     assert_eq!(acked(&mut wire).await, (second, 1));
     raw.ping().await;
     assert_still_serves(&client).await;
@@ -419,21 +380,12 @@ async fn an_error_in_one_producer_does_not_affect_others_on_its_stream() {
     assert_eq!(ended.handle, FIRST);
     assert_eq!(acked(&mut wire).await, (second, 1));
 
-    let unknown = OpenProducer {
-        topic: "nowhere".to_owned(),
-        ..open_producer(third)
-    };
+    let unknown = OpenProducer { topic: "nowhere".to_owned(), ..open_producer(third) };
     wire.control(FrameType::OpenProducer, &unknown).await;
     ended_with(&mut wire, third, ErrorCode::UnknownTopic).await;
-    for (handle, id) in [
-        (4, String::new()),
-        (5, "x".repeat(PRODUCER_ID_BYTES_MAX + 1)),
-    ] {
+    for (handle, id) in [(4, String::new()), (5, "x".repeat(PRODUCER_ID_BYTES_MAX + 1))] {
         let handle = ProducerHandle(handle);
-        let named = OpenProducer {
-            producer_id: Some(id),
-            ..open_producer(handle)
-        };
+        let named = OpenProducer { producer_id: Some(id), ..open_producer(handle) };
         wire.control(FrameType::OpenProducer, &named).await;
         ended_with(&mut wire, handle, ErrorCode::InvalidName).await;
     }
@@ -456,16 +408,9 @@ async fn an_unknown_or_reused_producer_handle_ends_the_stream() {
         wire.bytes(&publish_of(handle, 0, 1, &good)).await;
         assert_error(&wire.refusal().await, ErrorCode::Malformed, F::Publish);
         let (mut wire, _) = raw.producer().await;
-        let close = CloseProducer {
-            handle,
-            leaving: Leaving::ForGood,
-        };
+        let close = CloseProducer { handle, leaving: Leaving::ForGood };
         wire.control(F::CloseProducer, &close).await;
-        assert_error(
-            &wire.refusal().await,
-            ErrorCode::Malformed,
-            F::CloseProducer,
-        );
+        assert_error(&wire.refusal().await, ErrorCode::Malformed, F::CloseProducer);
     }
     for handle in [0, 4, 5].map(ProducerHandle) {
         let (mut wire, _) = raw.producer().await;
@@ -498,21 +443,12 @@ async fn a_closed_producer_is_ignored_and_can_resume_unless_closed_for_good() {
     close_producer(&mut wire, FIRST, Leaving::ForNow).await;
     wire.bytes(&publish_frame(1, 2, &good)).await;
     // A second close is ignored.
-    let close = CloseProducer {
-        handle: FIRST,
-        leaving: Leaving::ForGood,
-    };
+    let close = CloseProducer { handle: FIRST, leaving: Leaving::ForGood };
     wire.control(FrameType::CloseProducer, &close).await;
     for (handle, last) in [(2, 1), (3, 1)].map(|(n, last)| (ProducerHandle(n), Sequence(last))) {
-        let resume = ProducerResume {
-            producer: opened.producer,
-            epoch: opened.epoch,
-            last_known: last,
-        };
-        let back = OpenProducer {
-            resume: Some(resume),
-            ..open_producer(handle)
-        };
+        let resume =
+            ProducerResume { producer: opened.producer, epoch: opened.epoch, last_known: last };
+        let back = OpenProducer { resume: Some(resume), ..open_producer(handle) };
         wire.control(FrameType::OpenProducer, &back).await;
         if handle == ProducerHandle(3) {
             ended_with(&mut wire, handle, ErrorCode::ProducerStateExpired).await;
@@ -547,8 +483,7 @@ async fn only_the_producer_beyond_the_stream_limit_is_refused() {
             break;
         }
     }
-    wire.bytes(&publish_of(last, 0, 1, &[Message::new("m")]))
-        .await;
+    wire.bytes(&publish_of(last, 0, 1, &[Message::new("m")])).await;
     assert_eq!(acked(&mut wire).await, (last, 1));
     raw.ping().await;
     assert_still_serves(&client).await;
@@ -588,10 +523,7 @@ async fn extreme_credit_values_are_harmless() {
     let mut raw = Peer::new(&broker).connect(&broker).await;
     let (mut wire, opened) = raw.consumer("c").await;
     let mut settlements = raw.settlements(&opened).await;
-    let max = Credit {
-        max_messages: u64::MAX,
-        max_bytes: u64::MAX,
-    };
+    let max = Credit { max_messages: u64::MAX, max_bytes: u64::MAX };
     for (credit, begun) in [(max, u64::MAX), (Credit::default(), 0), (max, 3)] {
         wire.bytes(&ConsumerCredit { credit, begun }.encode()).await;
     }
@@ -601,10 +533,8 @@ async fn extreme_credit_values_are_harmless() {
         let frame = wire.next_of(FrameType::Deliver).await;
         got.extend(decode_deliver(frame.body).unwrap());
     }
-    let runs: Vec<AckRun> = got
-        .iter()
-        .map(|got| run(got.meta.offset.0, got.meta.delivery, 1))
-        .collect();
+    let runs: Vec<AckRun> =
+        got.iter().map(|got| run(got.meta.offset.0, got.meta.delivery, 1)).collect();
     settlements.bytes(&acks(&runs)).await;
     let settled: Settled = settlements.expect(FrameType::Settled).await;
     assert_eq!(settled.refused, []);
@@ -624,12 +554,8 @@ async fn an_unread_resume_response_is_dropped_at_the_next_resume() {
     let mut raw = Peer::new(&broker).window(1 << 10).connect(&broker).await;
     publish(&client, &["m"; MESSAGES]).await;
     let (mut wire, opened) = raw.consumer("c").await;
-    let credit = Credit {
-        max_messages: MESSAGES as u64,
-        max_bytes: u64::MAX,
-    };
-    wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode())
-        .await;
+    let credit = Credit { max_messages: MESSAGES as u64, max_bytes: u64::MAX };
+    wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode()).await;
     let mut got = 0;
     while got < MESSAGES {
         let frame = wire.next_of(FrameType::Deliver).await;
@@ -639,10 +565,7 @@ async fn an_unread_resume_response_is_dropped_at_the_next_resume() {
         topic: "orders".to_owned(),
         subscription: "c".to_owned(),
         create: None,
-        resume: Some(SessionResume {
-            session: opened.session,
-            token: opened.token,
-        }),
+        resume: Some(SessionResume { session: opened.session, token: opened.token }),
         consumer_name: "raw".to_owned(),
     };
     let mut unread = raw.stream().await;
@@ -653,10 +576,7 @@ async fn an_unread_resume_response_is_dropped_at_the_next_resume() {
     read.control(FrameType::OpenConsumer, &again).await;
     let opened: ConsumerOpened = read.expect(FrameType::ConsumerOpened).await;
     assert_eq!(opened.leases.len(), MESSAGES);
-    assert!(
-        unread.next().await.is_none(),
-        "the unread response must be dropped"
-    );
+    assert!(unread.next().await.is_none(), "the unread response must be dropped");
     raw.ping().await;
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
@@ -682,33 +602,16 @@ async fn acks_of_undelivered_messages_are_refused_individually() {
                 break;
             }
         }
-        assert_eq!(
-            refused.len(),
-            count as usize,
-            "{count} acks from offset {offset}"
-        );
+        assert_eq!(refused.len(), count as usize, "{count} acks from offset {offset}");
         assert!(refused.iter().all(|one| one.code == ErrorCode::LeaseLost));
     }
     let view = client.subscription("orders", "c").await.unwrap();
-    assert_eq!(
-        (view.backlog, view.floor),
-        (1, Offset(0)),
-        "nothing was acknowledged"
-    );
-    for bad in [
-        run(0, one, 65_537),
-        run(0, one, 0),
-        run(0, one, u32::MAX),
-        run(u64::MAX, one, 2),
-    ] {
+    assert_eq!((view.backlog, view.floor), (1, Offset(0)), "nothing was acknowledged");
+    for bad in [run(0, one, 65_537), run(0, one, 0), run(0, one, u32::MAX), run(u64::MAX, one, 2)] {
         let (_wire, opened) = raw.consumer("c").await;
         let mut settlements = raw.settlements(&opened).await;
         settlements.bytes(&acks(&[bad])).await;
-        assert_error(
-            &settlements.refusal().await,
-            ErrorCode::Malformed,
-            FrameType::Acks,
-        );
+        assert_error(&settlements.refusal().await, ErrorCode::Malformed, FrameType::Acks);
     }
     raw.ping().await;
     assert_still_serves(&client).await;
@@ -730,9 +633,7 @@ async fn the_broker_stops_reading_acks_while_responses_are_unread() {
         settlements.bytes(&acks(&[never_delivered])).await;
     }
     let taken_in = async { while late_settlements(http).await == 0 {} };
-    timeout(TIMEOUT, taken_in)
-        .await
-        .expect("the first frame is processed");
+    timeout(TIMEOUT, taken_in).await.expect("the first frame is processed");
     sleep(Duration::from_secs(1)).await;
     let late = late_settlements(http).await;
     assert!(late <= 2 * SETTLE_OFFSETS_MAX, "{late}");
@@ -744,11 +645,7 @@ async fn the_broker_stops_reading_acks_while_responses_are_unread() {
             break;
         }
     }
-    assert_eq!(
-        refused,
-        FRAMES * SETTLE_OFFSETS_MAX,
-        "every ack is refused eventually"
-    );
+    assert_eq!(refused, FRAMES * SETTLE_OFFSETS_MAX, "every ack is refused eventually");
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
 }
@@ -820,11 +717,7 @@ async fn settling_requires_the_session_token() {
         let mut wire = raw.stream().await;
         let open = OpenSettlements { session, token };
         wire.control(FrameType::OpenSettlements, &open).await;
-        assert_error(
-            &wire.refusal().await,
-            ErrorCode::SessionEnded,
-            FrameType::OpenSettlements,
-        );
+        assert_error(&wire.refusal().await, ErrorCode::SessionEnded, FrameType::OpenSettlements);
     }
     raw.ping().await;
     assert_still_serves(&client).await;
@@ -843,11 +736,7 @@ async fn assert_closed(raw: &RawConnection, code: ErrorCode) {
 }
 
 fn run(offset: u64, delivery: Delivery, run: u32) -> AckRun {
-    AckRun {
-        offset: Offset(offset),
-        delivery,
-        run,
-    }
+    AckRun { offset: Offset(offset), delivery, run }
 }
 
 fn acks(runs: &[AckRun]) -> Bytes {
@@ -865,14 +754,8 @@ async fn settlements_are_counted_before_they_are_decoded() {
     let mut settlements = raw.settlements(&opened).await;
     // A count above the limit, with no items after it.
     let items = [0x81, 0x10];
-    settlements
-        .bytes(&whole_frame(FrameType::Settle, &items))
-        .await;
-    assert_error(
-        &settlements.refusal().await,
-        ErrorCode::TooLarge,
-        FrameType::Settle,
-    );
+    settlements.bytes(&whole_frame(FrameType::Settle, &items)).await;
+    assert_error(&settlements.refusal().await, ErrorCode::TooLarge, FrameType::Settle);
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
 }
@@ -884,20 +767,13 @@ async fn a_reason_beyond_its_limit_is_refused_and_settles_nothing() {
     let raw = Peer::new(&broker).connect(&broker).await;
     let (mut wire, opened) = raw.consumer("c").await;
     let mut settlements = raw.settlements(&opened).await;
-    let credit = Credit {
-        max_messages: 1,
-        max_bytes: 1_000,
-    };
-    wire.bytes(&ConsumerCredit { credit, begun: 1 }.encode())
-        .await;
+    let credit = Credit { max_messages: 1, max_bytes: 1_000 };
+    wire.bytes(&ConsumerCredit { credit, begun: 1 }.encode()).await;
     publish(&client, &["a"]).await;
     let frame = wire.next_of(FrameType::Deliver).await;
     let meta = decode_deliver(frame.body).unwrap()[0].meta;
     let item = SettleItem {
-        lease: LeaseName {
-            offset: meta.offset,
-            delivery: meta.delivery,
-        },
+        lease: LeaseName { offset: meta.offset, delivery: meta.delivery },
         outcome: Outcome::Reject {
             kind: RejectKind::Rejected,
             code: 0,
@@ -906,11 +782,7 @@ async fn a_reason_beyond_its_limit_is_refused_and_settles_nothing() {
     };
     let settle = Settle { items: vec![item] };
     settlements.control(FrameType::Settle, &settle).await;
-    assert_error(
-        &settlements.refusal().await,
-        ErrorCode::TooLarge,
-        FrameType::Settle,
-    );
+    assert_error(&settlements.refusal().await, ErrorCode::TooLarge, FrameType::Settle);
     let view = client.subscription("orders", "c").await.unwrap();
     assert_eq!((view.backlog, view.dead), (1, 0));
     assert_still_serves(&client).await;

@@ -47,10 +47,7 @@ async fn a_rejected_message_is_dead_at_once_and_says_why() {
         (bad.reason, bad.error_code, bad.error.as_str()),
         (DeadReason::Rejected, 17, "no such customer")
     );
-    assert_eq!(
-        (bad.failures, bad.deliveries, bad.source_offset),
-        (1, 1, Offset(0))
-    );
+    assert_eq!((bad.failures, bad.deliveries, bad.source_offset), (1, 1, Offset(0)));
     assert_eq!(worse.reason, DeadReason::Undecodable);
     assert_eq!(billing(&client).await.backlog, 0);
     broker.shutdown().await.unwrap();
@@ -84,18 +81,11 @@ async fn a_release_costs_no_attempt() {
         let delay = (number == 2).then_some(Duration::from_millis(50));
         delivery.release(delay).await.unwrap();
     }
-    next(&mut consumer)
-        .await
-        .nack(Nack::new("no"))
-        .await
-        .unwrap();
+    next(&mut consumer).await.nack(Nack::new("no")).await.unwrap();
     let letters = dead_letters(&client).await;
     assert_eq!(letters.len(), 1, "the first failure is the last attempt");
     let letter = &letters[0];
-    assert_eq!(
-        (letter.failures, letter.releases, letter.deliveries),
-        (1, 4, 5)
-    );
+    assert_eq!((letter.failures, letter.releases, letter.deliveries), (1, 4, 5));
     broker.shutdown().await.unwrap();
 }
 
@@ -165,21 +155,14 @@ async fn a_consumer_holds_no_more_than_its_prefetch_and_another_gets_the_rest() 
 #[tokio::test]
 async fn messages_that_a_stuck_consumer_never_starts_are_taken_back_without_a_failure() {
     let (broker, client) = broker().await;
-    let config = SubscriptionConfig {
-        hold_max_ms: 1_000,
-        ..quick_retries(10, 1)
-    };
+    let config = SubscriptionConfig { hold_max_ms: 1_000, ..quick_retries(10, 1) };
     let stuck = subscribe(&client, "billing", config).await;
     publish(&client, &["held"]).await;
     wait_until(&client, |view| view.in_flight == 1).await;
     let mut other = client.subscribe("orders", "billing").open().await.unwrap();
     let delivery = next(&mut other).await;
     assert_eq!(delivery.attempt(), 1);
-    assert_eq!(
-        delivery.delivery(),
-        2,
-        "it must not be redelivered to the stuck consumer first"
-    );
+    assert_eq!(delivery.delivery(), 2, "it must not be redelivered to the stuck consumer first");
     delivery.ack().await.unwrap();
     assert!(dead_letters(&client).await.is_empty());
     drop(stuck);
@@ -189,11 +172,8 @@ async fn messages_that_a_stuck_consumer_never_starts_are_taken_back_without_a_fa
 #[tokio::test]
 async fn messages_buffered_during_a_long_handler_do_not_reach_max_deliveries() {
     let (broker, client) = broker().await;
-    let config = SubscriptionConfig {
-        hold_max_ms: 1_000,
-        max_deliveries: 3,
-        ..quick_retries(10, 3)
-    };
+    let config =
+        SubscriptionConfig { hold_max_ms: 1_000, max_deliveries: 3, ..quick_retries(10, 3) };
     let mut consumer = subscribe(&client, "billing", config).await;
     publish(&client, &["long", "b", "c", "d", "e"]).await;
     let long = next(&mut consumer).await;
@@ -212,18 +192,12 @@ async fn messages_buffered_during_a_long_handler_do_not_reach_max_deliveries() {
 async fn a_paused_subscription_delivers_nothing_until_it_is_resumed() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(10, 3)).await;
-    client
-        .pause_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.pause_subscription("orders", "billing").await.unwrap();
     publish(&client, &["a"]).await;
     assert_no_delivery(&mut consumer, Duration::from_millis(200)).await;
     let view = billing(&client).await;
     assert!(view.paused && view.ready == 1);
-    client
-        .resume_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.resume_subscription("orders", "billing").await.unwrap();
     let delivery = next(&mut consumer).await;
     assert_eq!((delivery.attempt(), delivery.delivery()), (1, 1));
     delivery.ack().await.unwrap();
@@ -245,11 +219,9 @@ async fn a_seek_back_makes_settled_messages_ready_and_one_ahead_finishes_them() 
         }
         delivery.ack().await.unwrap();
     }
-    for (to, first) in [
-        (StartAt::Offset(Offset(2)), 2),
-        (StartAt::Time(middle), 3),
-        (StartAt::Earliest, 0),
-    ] {
+    for (to, first) in
+        [(StartAt::Offset(Offset(2)), 2), (StartAt::Time(middle), 3), (StartAt::Earliest, 0)]
+    {
         client.seek("orders", "billing", to).await.unwrap();
         for want in first..5 {
             let delivery = next(&mut consumer).await;
@@ -258,24 +230,14 @@ async fn a_seek_back_makes_settled_messages_ready_and_one_ahead_finishes_them() 
             delivery.ack().await.unwrap();
         }
     }
-    client
-        .seek("orders", "billing", StartAt::Earliest)
-        .await
-        .unwrap();
+    client.seek("orders", "billing", StartAt::Earliest).await.unwrap();
     let delivery = next(&mut consumer).await;
-    client
-        .seek("orders", "billing", StartAt::Latest)
-        .await
-        .unwrap();
+    client.seek("orders", "billing", StartAt::Latest).await.unwrap();
     let view = billing(&client).await;
     assert_eq!((view.backlog, view.floor), (0, Offset(5)));
     let late = delivery.nack(Nack::new("too late")).await;
     let state = Some(MessageState::Acked);
-    assert_eq!(
-        late,
-        Err(Error::LeaseLost { state }),
-        "the seek must revoke the lease"
-    );
+    assert_eq!(late, Err(Error::LeaseLost { state }), "the seek must revoke the lease");
     publish(&client, &["new"]).await;
     assert_eq!(next(&mut consumer).await.offset(), Offset(5));
     broker.shutdown().await.unwrap();
@@ -319,17 +281,11 @@ async fn a_purge_removes_every_message_and_offsets_continue() {
     let late = delivery.nack(Nack::new("too late")).await;
     assert!(matches!(late, Err(Error::LeaseLost { .. })), "{late:?}");
     let delivery = next(&mut consumer).await;
-    assert_eq!(
-        (delivery.offset(), text(&delivery)),
-        (Offset(5), "after".into())
-    );
+    assert_eq!((delivery.offset(), text(&delivery)), (Offset(5), "after".into()));
     delivery.ack().await.unwrap();
     let topic = client.topic("orders").await.unwrap();
     assert_eq!(topic.next, Offset(6));
-    assert!(
-        dead_letters(&client).await.is_empty(),
-        "a purge must not create dead letters"
-    );
+    assert!(dead_letters(&client).await.is_empty(), "a purge must not create dead letters");
     broker.shutdown().await.unwrap();
 }
 
@@ -340,10 +296,7 @@ async fn a_consumer_is_notified_when_a_seek_revokes_its_lease() {
     let one = client.subscribe("orders", "billing").prefetch(1);
     let mut consumer = one.open().await.unwrap();
     let delivery = next(&mut consumer).await;
-    client
-        .seek("orders", "billing", StartAt::Latest)
-        .await
-        .unwrap();
+    client.seek("orders", "billing", StartAt::Latest).await.unwrap();
     let notified = async {
         while delivery.lost().is_none() {
             tokio::task::yield_now().await;
@@ -358,10 +311,7 @@ async fn a_consumer_is_notified_when_a_seek_revokes_its_lease() {
 /// Creates `billing` and publishes `m0` to `m4`.
 async fn publish_five(client: &millpond_client::Client) {
     let config = quick_retries(10, 3);
-    client
-        .create_subscription("orders", "billing", config, StartAt::Earliest)
-        .await
-        .unwrap();
+    client.create_subscription("orders", "billing", config, StartAt::Earliest).await.unwrap();
     publish(client, &["m0", "m1", "m2", "m3", "m4"]).await;
 }
 

@@ -41,9 +41,7 @@ impl Peer {
     pub fn with_alpn(broker: &EmbeddedBroker, alpn: &[u8]) -> Self {
         let mut roots = rustls::RootCertStore::empty();
         let ca = broker.ca_pem().unwrap();
-        roots
-            .add(CertificateDer::from_pem_slice(&ca).unwrap())
-            .unwrap();
+        roots.add(CertificateDer::from_pem_slice(&ca).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -57,11 +55,7 @@ impl Peer {
 
     fn with(endpoint: Endpoint, tls: rustls::ClientConfig) -> Self {
         let quic = QuicClientConfig::try_from(tls.clone()).unwrap();
-        Self {
-            endpoint,
-            tls,
-            config: quinn::ClientConfig::new(Arc::new(quic)),
-        }
+        Self { endpoint, tls, config: quinn::ClientConfig::new(Arc::new(quic)) }
     }
 
     /// Sets the receive window per stream, which limits how much unread data the peer accepts.
@@ -98,9 +92,7 @@ impl Peer {
     /// Returns whether an earlier connection to the broker left a ticket that allows 0-RTT.
     pub fn has_0rtt_ticket(&self, broker: &EmbeddedBroker) -> bool {
         let at = broker.broker().listen_addr();
-        let connecting = self
-            .endpoint
-            .connect_with(self.config.clone(), at, "localhost");
+        let connecting = self.endpoint.connect_with(self.config.clone(), at, "localhost");
         connecting.unwrap().into_0rtt().is_ok()
     }
 
@@ -109,9 +101,7 @@ impl Peer {
     }
 
     pub async fn dial_at(&self, at: SocketAddr) -> Result<Connection, ConnectionError> {
-        let connecting = self
-            .endpoint
-            .connect_with(self.config.clone(), at, "localhost");
+        let connecting = self.endpoint.connect_with(self.config.clone(), at, "localhost");
         timeout(TIMEOUT, connecting.unwrap()).await.unwrap()
     }
 
@@ -126,20 +116,12 @@ impl Peer {
         control.control(FrameType::Hello, &hello(1, version)).await;
         let welcome: Welcome = control.expect(FrameType::Welcome).await;
         assert_eq!(welcome.version, version);
-        RawConnection {
-            connection,
-            control,
-        }
+        RawConnection { connection, control }
     }
 }
 
 pub fn hello(version_min: u16, version_max: u16) -> Hello {
-    Hello {
-        version_min,
-        version_max,
-        token: None,
-        client_name: "raw".to_owned(),
-    }
+    Hello { version_min, version_max, token: None, client_name: "raw".to_owned() }
 }
 
 /// A connection that has completed the hello exchange.
@@ -180,10 +162,7 @@ impl RawConnection {
 
     pub async fn settlements(&self, opened: &ConsumerOpened) -> RawStream {
         let mut wire = self.stream().await;
-        let open = OpenSettlements {
-            session: opened.session,
-            token: opened.token,
-        };
+        let open = OpenSettlements { session: opened.session, token: opened.token };
         wire.control(FrameType::OpenSettlements, &open).await;
         wire.next_of(FrameType::SettlementsOpened).await;
         wire
@@ -191,10 +170,7 @@ impl RawConnection {
 
     /// Asserts that the connection still serves requests.
     pub async fn ping(&mut self) {
-        let ping = RequestFrame {
-            id: 1,
-            request: Request::Ping,
-        };
+        let ping = RequestFrame { id: 1, request: Request::Ping };
         self.control.control(FrameType::Request, &ping).await;
         let response: ResponseFrame = self.control.expect(FrameType::Response).await;
         assert_eq!(response.result, Ok(Response::Done));
@@ -212,11 +188,7 @@ impl RawStream {
     pub async fn open(connection: &Connection) -> Self {
         let opened = timeout(TIMEOUT, connection.open_bi()).await;
         let (send, recv) = opened.expect("the broker allows another stream").unwrap();
-        Self {
-            send,
-            recv,
-            buffer: BytesMut::new(),
-        }
+        Self { send, recv, buffer: BytesMut::new() }
     }
 
     /// Writes arbitrary bytes. Ignores errors, because the broker may already have closed the stream.
@@ -230,8 +202,7 @@ impl RawStream {
     }
 
     pub async fn ask_for_producer(&mut self, handle: ProducerHandle) {
-        self.control(FrameType::OpenProducer, &open_producer(handle))
-            .await;
+        self.control(FrameType::OpenProducer, &open_producer(handle)).await;
     }
 
     pub async fn open_producer(&mut self, handle: ProducerHandle) -> ProducerOpened {
@@ -289,12 +260,7 @@ impl RawStream {
             if frame.kind == kind {
                 return frame;
             }
-            assert_ne!(
-                frame.kind,
-                FrameType::Error,
-                "{:?}",
-                frame.decode::<WireError>()
-            );
+            assert_ne!(frame.kind, FrameType::Error, "{:?}", frame.decode::<WireError>());
         }
     }
 
@@ -305,10 +271,7 @@ impl RawStream {
     /// Returns the error with which the broker must end the stream.
     pub async fn refusal(&mut self) -> WireError {
         loop {
-            let frame = self
-                .next()
-                .await
-                .expect("the broker says why the stream ends");
+            let frame = self.next().await.expect("the broker says why the stream ends");
             if frame.kind == FrameType::Error {
                 assert_eq!(self.next().await, None, "the error must be the last frame");
                 return frame.decode().unwrap();
@@ -344,12 +307,7 @@ pub fn whole_frame(kind: FrameType, body: &[u8]) -> Vec<u8> {
 
 /// Returns a request to open an anonymous producer for `orders`.
 pub fn open_producer(handle: ProducerHandle) -> OpenProducer {
-    OpenProducer {
-        handle,
-        topic: "orders".to_owned(),
-        producer_id: None,
-        resume: None,
-    }
+    OpenProducer { handle, topic: "orders".to_owned(), producer_id: None, resume: None }
 }
 
 /// Encodes a publish frame for the stream's first producer, with sequence numbers from `first`.

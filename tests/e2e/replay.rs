@@ -24,10 +24,7 @@ fn payload(n: u64) -> Vec<u8> {
 /// Publishes a backlog, then restarts the broker to empty the body cache and seal every segment.
 async fn backlog() -> (millpond_broker::EmbeddedBroker, Client) {
     let (broker, client) = broker_with(|config| config.log.segment_bytes = 4 << 20).await;
-    client
-        .create_topic("others", TopicConfig::default())
-        .await
-        .unwrap();
+    client.create_topic("others", TopicConfig::default()).await.unwrap();
     let orders = client.producer("orders").open().await.unwrap();
     let others = client.producer("others").open().await.unwrap();
     for n in 0..DENSE {
@@ -35,10 +32,7 @@ async fn backlog() -> (millpond_broker::EmbeddedBroker, Client) {
     }
     orders.flush().await.unwrap();
     for n in DENSE..DENSE + SPARSE {
-        others
-            .send(Message::new(vec![7; 10 * BYTES]))
-            .await
-            .unwrap();
+        others.send(Message::new(vec![7; 10 * BYTES])).await.unwrap();
         orders.send(Message::new(payload(n))).await.unwrap();
     }
     orders.close().await;
@@ -86,10 +80,7 @@ async fn a_queue_delivers_a_backlog_once_with_retries_in_between() {
         let n = delivery.offset().0;
         assert!(delivery.payload()[..] == payload(n)[..], "message {n}");
         if n.is_multiple_of(500) && delivery.attempt() == 1 {
-            delivery
-                .nack(millpond_client::Nack::default())
-                .await
-                .unwrap();
+            delivery.nack(millpond_client::Nack::default()).await.unwrap();
         } else {
             assert!(left.remove(&n), "message {n} was delivered twice");
             drop(delivery.ack_later());
@@ -104,12 +95,8 @@ const MANY: u64 = 30_000;
 
 /// Opens a stream with a backlog, and a producer on another connection. The broker has the smallest memory budget,
 /// where one maximum-size response needs a connection's whole allowance for large responses.
-async fn stream_on_a_small_budget() -> (
-    millpond_broker::EmbeddedBroker,
-    Client,
-    StreamSubscription,
-    Producer,
-) {
+async fn stream_on_a_small_budget()
+-> (millpond_broker::EmbeddedBroker, Client, StreamSubscription, Producer) {
     let (broker, client) = broker_with(|config| config.memory.budget_bytes = 192 << 20).await;
     let other = connect(&broker).await;
     let orders = other.producer("orders").open().await.unwrap();
@@ -128,13 +115,7 @@ async fn stream_on_a_small_budget() -> (
 
 async fn peeks_in_time(client: &Client) {
     let page = timeout(TIMEOUT / 4, client.peek("orders", Offset(0), 10)).await;
-    assert_eq!(
-        page.expect("the peek returns in time")
-            .unwrap()
-            .messages
-            .len(),
-        10
-    );
+    assert_eq!(page.expect("the peek returns in time").unwrap().messages.len(), 10);
 }
 
 #[tokio::test]

@@ -27,12 +27,8 @@ async fn a_consumer_that_never_reads_does_not_slow_others() {
     let mut unread = Vec::new();
     for name in ["deaf", "deaf too", "deaf", "deaf too"] {
         let (mut wire, _) = raw.consumer(&name.replace(' ', "-")).await;
-        let credit = Credit {
-            max_messages: u64::MAX,
-            max_bytes: u64::MAX,
-        };
-        wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode())
-            .await;
+        let credit = Credit { max_messages: u64::MAX, max_bytes: u64::MAX };
+        wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode()).await;
         unread.push(wire);
     }
     let slowest = publish_and_consume(&client, &mut good, 300, 32 << 10).await;
@@ -55,12 +51,8 @@ async fn many_consumers_that_never_read_do_not_starve_others_of_memory() {
         let raw = peer.connect(&broker).await;
         for m in 0..60 {
             let (mut wire, _) = raw.consumer(&format!("deaf-{n}-{m}")).await;
-            let credit = Credit {
-                max_messages: u64::MAX,
-                max_bytes: u64::MAX,
-            };
-            wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode())
-                .await;
+            let credit = Credit { max_messages: u64::MAX, max_bytes: u64::MAX };
+            wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode()).await;
             unread.push(wire);
         }
         raws.push(raw);
@@ -122,17 +114,11 @@ async fn a_large_frame_that_comes_slowly_may_keep_its_memory_while_others_wait()
 async fn a_request_does_not_wait_for_the_memory_that_it_holds() {
     let (broker, _client) = broker().await;
     let mut raw = Peer::new(&broker).connect(&broker).await;
-    let request = Request::Peek {
-        topic: "orders".to_owned(),
-        from: Offset(0),
-        limit: 1,
-    };
+    let request = Request::Peek { topic: "orders".to_owned(), from: Offset(0), limit: 1 };
     let request = encode(FrameType::Request, &RequestFrame { id: 1, request }).unwrap();
     let mut padded = request[HEADER_BYTES..].to_vec();
     padded.resize(CONTROL_BYTES_MAX, 0);
-    raw.control
-        .bytes(&whole_frame(FrameType::Request, &padded))
-        .await;
+    raw.control.bytes(&whole_frame(FrameType::Request, &padded)).await;
     let response: ResponseFrame = raw.control.expect(FrameType::Response).await;
     assert!(response.result.is_ok(), "{response:?}");
     broker.shutdown().await.unwrap();
@@ -171,10 +157,7 @@ async fn only_connections_beyond_the_limit_are_refused() {
         raws.push(peer.connect(&broker).await);
     }
     for _ in 0..3 {
-        assert!(
-            peer.dial(&broker).await.is_err(),
-            "a fifth connection must be refused"
-        );
+        assert!(peer.dial(&broker).await.is_err(), "a fifth connection must be refused");
     }
     assert_still_serves(&client).await;
     let leaves = raws.pop().unwrap().connection;
@@ -209,8 +192,7 @@ async fn streams_beyond_the_limit_wait_and_silent_ones_are_ended() {
         let _ = wire.send.reset(0u32.into());
     }
     let mut wire: RawStream = raw.stream().await;
-    wire.bytes(&frame_header(FrameType::Hello as u8, 0, 0))
-        .await;
+    wire.bytes(&frame_header(FrameType::Hello as u8, 0, 0)).await;
     assert_eq!(wire.refusal().await.code, ErrorCode::Malformed);
     assert_still_serves(&client).await;
     broker.shutdown().await.unwrap();
@@ -223,10 +205,7 @@ async fn a_client_that_reads_no_responses_does_not_block_others() {
     let mut raw = Peer::new(&broker).window(1_024).connect(&broker).await;
     let list = millpond_protocol::control::RequestFrame {
         id: 1,
-        request: millpond_client::Request::TopicList {
-            after: None,
-            limit: 1_000,
-        },
+        request: millpond_client::Request::TopicList { after: None, limit: 1_000 },
     };
     let list = millpond_protocol::frame::encode(FrameType::Request, &list).unwrap();
     let asking = async {
@@ -253,10 +232,7 @@ async fn a_response_holds_its_memory_until_it_is_read() {
     raw.control.control(FrameType::Request, &status).await;
     let deadline = Instant::now() + TIMEOUT;
     while reserved_bytes(http, "outbound").await == 0.0 {
-        assert!(
-            Instant::now() < deadline,
-            "the unread response holds no memory"
-        );
+        assert!(Instant::now() < deadline, "the unread response holds no memory");
     }
     raw.control.next_of(FrameType::Response).await;
     while reserved_bytes(http, "outbound").await > 0.0 {

@@ -28,22 +28,14 @@ async fn test_brokers_listen_below_the_ephemeral_ports() {
 async fn a_restart_under_load_loses_nothing_and_repeats_nothing() {
     let (mut broker, client) = broker().await;
     let config = quick_retries(10, 3);
-    client
-        .create_subscription("orders", "billing", config, StartAt::Earliest)
-        .await
-        .unwrap();
+    client.create_subscription("orders", "billing", config, StartAt::Earliest).await.unwrap();
     let (acked, mut confirmed) = mpsc::unbounded_channel();
     let (stop, stopped) = watch::channel(false);
     let mut consumers = Vec::new();
     for _ in 0..2 {
         let other = connect(&broker).await;
         let consumer = other.subscribe("orders", "billing").open().await.unwrap();
-        consumers.push(tokio::spawn(consume(
-            other,
-            consumer,
-            acked.clone(),
-            stopped.clone(),
-        )));
+        consumers.push(tokio::spawn(consume(other, consumer, acked.clone(), stopped.clone())));
     }
     let mut producers = Vec::new();
     for id in 0..PRODUCERS {
@@ -57,10 +49,7 @@ async fn a_restart_under_load_loses_nothing_and_repeats_nothing() {
         let ack = tokio::time::timeout(crate::common::TIMEOUT, confirmed.recv()).await;
         let (text, offset): (String, Offset) = ack.expect("the backlog drains").unwrap();
         let twice = seen.insert(text.clone(), offset);
-        assert_eq!(
-            twice, None,
-            "{text} was acknowledged twice, also at {offset}"
-        );
+        assert_eq!(twice, None, "{text} was acknowledged twice, also at {offset}");
         // Restart twice while the load is running.
         if seen.len() == total / 3 || seen.len() == total * 2 / 3 {
             broker = broker.restart().await.unwrap();
@@ -72,16 +61,9 @@ async fn a_restart_under_load_loses_nothing_and_repeats_nothing() {
     for producer in producers {
         published.extend(producer.await.unwrap());
     }
-    assert_eq!(
-        published, seen,
-        "receipts and deliveries must have the same offsets"
-    );
+    assert_eq!(published, seen, "receipts and deliveries must have the same offsets");
     let offsets: BTreeSet<_> = seen.values().map(|offset| offset.0).collect();
-    assert_eq!(
-        offsets,
-        (0..total as u64).collect(),
-        "one offset each, without gaps"
-    );
+    assert_eq!(offsets, (0..total as u64).collect(), "one offset each, without gaps");
     let view = billing(&client).await;
     assert_eq!((view.backlog, view.dead), (0, 0));
     stop.send_replace(true);
@@ -152,27 +134,16 @@ async fn retries_keep_their_attempts_their_due_times_and_their_history() {
     assert!(wall_us() >= due.0);
     assert_eq!((delivery.attempt(), delivery.delivery()), (2, 2));
     delivery.nack(Nack::new("second").code(2)).await.unwrap();
-    next(&mut consumer)
-        .await
-        .nack(Nack::new("third").code(3))
-        .await
-        .unwrap();
+    next(&mut consumer).await.nack(Nack::new("third").code(3)).await.unwrap();
     let before = dead_letters(&client).await;
     assert_eq!(before.len(), 1);
     let letter = &before[0];
-    assert_eq!(
-        (letter.reason, letter.failures),
-        (DeadReason::MaxAttempts, 3)
-    );
+    assert_eq!((letter.reason, letter.failures), (DeadReason::MaxAttempts, 3));
     let codes: Vec<_> = letter.history.iter().map(|item| item.code).collect();
     assert_eq!(codes, [1, 2, 3]);
 
     let broker = broker.restart().await.unwrap();
-    assert_eq!(
-        dead_letters(&client).await,
-        before,
-        "a restart must not change a dead letter"
-    );
+    assert_eq!(dead_letters(&client).await, before, "a restart must not change a dead letter");
     broker.shutdown().await.unwrap();
 }
 
@@ -188,10 +159,7 @@ async fn every_restart_raises_the_recovery_epoch_and_keeps_the_store_id() {
         assert_eq!(welcome.store_id, last.store_id);
         last = welcome;
     }
-    assert_eq!(
-        client.welcome().map(|w| w.recovery_epoch),
-        Some(last.recovery_epoch)
-    );
+    assert_eq!(client.welcome().map(|w| w.recovery_epoch), Some(last.recovery_epoch));
     broker.shutdown().await.unwrap();
 }
 

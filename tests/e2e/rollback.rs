@@ -73,10 +73,7 @@ async fn consumer_of(broker: &EmbeddedBroker) -> (Client, Subscription) {
     let client = connect(broker).await;
     let created = client.create_topic("orders", TopicConfig::default());
     created.await.unwrap();
-    let config = SubscriptionConfig {
-        lease_ms: 3_000,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { lease_ms: 3_000, ..SubscriptionConfig::default() };
     let consumer = subscribe(&client, "billing", config).await;
     (client, consumer)
 }

@@ -23,14 +23,7 @@ async fn rules_are_created_updated_and_kept_by_requests_of_protocol_1() {
     assert_eq!(client.topic_details("audit").await.unwrap().rules, rules);
     let removed = client.update_topic_rules("audit", TopicRules::new().description(""));
     removed.await.unwrap();
-    assert!(
-        client
-            .topic_details("audit")
-            .await
-            .unwrap()
-            .rules
-            .is_empty()
-    );
+    assert!(client.topic_details("audit").await.unwrap().rules.is_empty());
 
     publish(&client, &["before"]).await;
     let (config, start) = (SubscriptionConfig::default(), StartAt::Latest);
@@ -38,10 +31,7 @@ async fn rules_are_created_updated_and_kept_by_requests_of_protocol_1() {
     assert_eq!(created.await.unwrap().backlog, 0);
     let updated = client.update_rules("orders", "s", described("two"));
     updated.await.unwrap();
-    let patch = SubscriptionPatch {
-        max_attempts: Some(3),
-        ..SubscriptionPatch::default()
-    };
+    let patch = SubscriptionPatch { max_attempts: Some(3), ..SubscriptionPatch::default() };
     let updated = client.update_subscription("orders", "s", patch);
     updated.await.unwrap();
     let too_long = client.update_rules("orders", "s", described(&"x".repeat(1_025)));
@@ -69,18 +59,13 @@ async fn a_consumer_creates_its_subscription_with_rules_and_leaves_an_existing_o
 #[tokio::test]
 async fn consumers_are_notified_when_the_breaker_opens_and_closes() {
     let (broker, client) = broker().await;
-    let rules = SubscriptionRules::new()
-        .breaker_codes([69])
-        .breaker_probe_ms(3_600_000);
+    let rules = SubscriptionRules::new().breaker_codes([69]).breaker_probe_ms(3_600_000);
     let (config, start) = (SubscriptionConfig::default(), StartAt::Earliest);
     let created = client.create_subscription_with("orders", "s", config, start, rules);
     created.await.unwrap();
     // These consumers grant no credit, so they get only notices.
     let peer = Peer::new(&broker);
-    let (old, new) = (
-        peer.connect(&broker).await,
-        peer.connect_as(&broker, 2).await,
-    );
+    let (old, new) = (peer.connect(&broker).await, peer.connect_as(&broker, 2).await);
     let (mut of_protocol_1, _) = old.consumer("s").await;
     let (mut early, _) = new.consumer("s").await;
 
@@ -100,10 +85,7 @@ async fn consumers_are_notified_when_the_breaker_opens_and_closes() {
     let delivery = subscription.next().await.unwrap().unwrap();
     delivery.nack(Nack::new("down").code(69)).await.unwrap();
     let reason = pause_reason(&mut of_protocol_1).await;
-    assert_ne!(
-        reason, "",
-        "protocol 1 has no notice for the end of a pause"
-    );
+    assert_ne!(reason, "", "protocol 1 has no notice for the end of a pause");
 }
 
 async fn pause_reason(consumer: &mut RawStream) -> String {

@@ -35,10 +35,7 @@ async fn a_delayed_message_is_never_early_and_barely_late() {
 async fn median_late_ms(producer: &Producer, consumer: &mut Subscription) -> u64 {
     let delays = [600, 100, 500, 200, 400, 300];
     for delay_ms in delays {
-        let message = Message {
-            delay_ms,
-            ..Message::new(delay_ms.to_string())
-        };
+        let message = Message { delay_ms, ..Message::new(delay_ms.to_string()) };
         producer.send(message).await.unwrap();
     }
     producer.send(Message::new("0")).await.unwrap();
@@ -64,10 +61,7 @@ async fn median_late_ms(producer: &Producer, consumer: &mut Subscription) -> u64
 async fn a_message_that_outlives_its_ttl_is_dead_as_expired() {
     let (broker, client) = broker().await;
     let mut dead = paused_billing(&client, SubscriptionConfig::default()).await;
-    let message = Message {
-        ttl_ms: 200,
-        ..Message::new("short-lived")
-    };
+    let message = Message { ttl_ms: 200, ..Message::new("short-lived") };
     let producer = producer(&client).await;
     producer.send(message).await.unwrap();
     producer.send(Message::new("long-lived")).await.unwrap();
@@ -78,10 +72,7 @@ async fn a_message_that_outlives_its_ttl_is_dead_as_expired() {
     assert_eq!((page.len(), page[0].reason), (1, DeadReason::Expired));
     assert_eq!(page[0].failures, 0);
 
-    client
-        .resume_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.resume_subscription("orders", "billing").await.unwrap();
     let mut consumer = client.subscribe("orders", "billing").open().await.unwrap();
     assert_eq!(text(&next(&mut consumer).await), "long-lived");
     broker.shutdown().await.unwrap();
@@ -90,17 +81,10 @@ async fn a_message_that_outlives_its_ttl_is_dead_as_expired() {
 #[tokio::test]
 async fn a_topics_ttl_applies_to_messages_without_their_own() {
     let (broker, client) = broker().await;
-    let patch = TopicPatch {
-        ttl_ms: Some(Some(200)),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { ttl_ms: Some(Some(200)), ..TopicPatch::default() };
     client.update_topic("orders", patch).await.unwrap();
     let mut dead = paused_billing(&client, SubscriptionConfig::default()).await;
-    producer(&client)
-        .await
-        .send(Message::new("old"))
-        .await
-        .unwrap();
+    producer(&client).await.send(Message::new("old")).await.unwrap();
     assert_eq!(text(&next(&mut dead).await), "old");
     assert_eq!(dead_letters(&client).await[0].reason, DeadReason::Expired);
     assert_eq!(billing(&client).await.backlog, 0);
@@ -110,16 +94,9 @@ async fn a_topics_ttl_applies_to_messages_without_their_own() {
 #[tokio::test]
 async fn a_message_beyond_the_subscriptions_max_age_is_dead() {
     let (broker, client) = broker().await;
-    let config = SubscriptionConfig {
-        max_age_ms: Some(300),
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { max_age_ms: Some(300), ..SubscriptionConfig::default() };
     let mut dead = paused_billing(&client, config).await;
-    producer(&client)
-        .await
-        .send(Message::new("old"))
-        .await
-        .unwrap();
+    producer(&client).await.send(Message::new("old")).await.unwrap();
     let delivery: Delivery = next(&mut dead).await;
     assert_eq!(text(&delivery), "old");
     assert!(wall_us() >= delivery.published_at().plus_ms(300).0);
@@ -129,14 +106,8 @@ async fn a_message_beyond_the_subscriptions_max_age_is_dead() {
 
 /// Creates `billing`, pauses it, and subscribes to its dead-letter topic.
 async fn paused_billing(client: &Client, config: SubscriptionConfig) -> Subscription {
-    client
-        .create_subscription("orders", "billing", config, StartAt::Earliest)
-        .await
-        .unwrap();
-    client
-        .pause_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.create_subscription("orders", "billing", config, StartAt::Earliest).await.unwrap();
+    client.pause_subscription("orders", "billing").await.unwrap();
     client
         .subscribe("orders.billing.dead", "watch")
         .create(SubscriptionConfig::default(), StartAt::Earliest)

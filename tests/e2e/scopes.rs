@@ -21,9 +21,7 @@ use crate::common::{
 use crate::raw::{Peer, RawConnection, RawStream, hello};
 
 fn allowing(scopes: &str) -> TokenOptions {
-    let scopes = scopes
-        .split_whitespace()
-        .map(|scope| scope.parse().unwrap());
+    let scopes = scopes.split_whitespace().map(|scope| scope.parse().unwrap());
     scopes.fold(TokenOptions::new(), TokenOptions::allow)
 }
 
@@ -45,16 +43,10 @@ async fn client(broker: &EmbeddedBroker, options: TokenOptions) -> Client {
 async fn raw(broker: &EmbeddedBroker, token: String) -> RawConnection {
     let connection = Peer::new(broker).dial(broker).await.unwrap();
     let mut control = RawStream::open(&connection).await;
-    let hello = Hello {
-        token: Some(token),
-        ..hello(1, 1)
-    };
+    let hello = Hello { token: Some(token), ..hello(1, 1) };
     control.control(FrameType::Hello, &hello).await;
     let _: Welcome = control.expect(FrameType::Welcome).await;
-    RawConnection {
-        connection,
-        control,
-    }
+    RawConnection { connection, control }
 }
 
 #[track_caller]
@@ -65,19 +57,13 @@ fn assert_denied<T>(result: Result<T, Error>) {
 }
 
 fn into_topic(dead_letter: &str) -> SubscriptionConfig {
-    SubscriptionConfig {
-        dead_letter: Some(dead_letter.to_owned()),
-        ..quick_retries(1, 1)
-    }
+    SubscriptionConfig { dead_letter: Some(dead_letter.to_owned()), ..quick_retries(1, 1) }
 }
 
 #[tokio::test]
 async fn producers_and_consumers_open_only_with_their_action_on_their_topic() {
     let (broker, admin) = broker().await;
-    subscribe(&admin, "billing", SubscriptionConfig::default())
-        .await
-        .close()
-        .await;
+    subscribe(&admin, "billing", SubscriptionConfig::default()).await.close().await;
     for action in ["publish", "consume", "read", "admin"] {
         for topics in ["orders", "orders.*"] {
             let client = client(&broker, allowing(&format!("{action}:{topics}"))).await;
@@ -116,10 +102,7 @@ async fn a_denied_producer_leaves_the_others_on_its_stream_working_and_scopes_su
 #[tokio::test]
 async fn a_session_secret_does_not_replace_the_scope_of_its_topic() {
     let (broker, admin) = broker().await;
-    admin
-        .create_topic("mine", TopicConfig::default())
-        .await
-        .unwrap();
+    admin.create_topic("mine", TopicConfig::default()).await.unwrap();
     let created =
         admin.create_subscription("orders", "billing", quick_retries(1, 3), StartAt::Earliest);
     created.await.unwrap();
@@ -140,18 +123,14 @@ async fn a_session_secret_does_not_replace_the_scope_of_its_topic() {
     assert_eq!(resumed.refusal().await.code, ErrorCode::Unauthorized);
     let mut settlements = other.stream().await;
     let settle = OpenSettlements { session, token };
-    settlements
-        .control(FrameType::OpenSettlements, &settle)
-        .await;
+    settlements.control(FrameType::OpenSettlements, &settle).await;
     assert_eq!(settlements.refusal().await.code, ErrorCode::Unauthorized);
     owner.settlements(&opened).await;
 
     // Nor may a consumer create its subscription with another's topic for its dead letters.
     open.resume = None;
-    open.create = Some(CreateSubscription {
-        config: into_topic("orders"),
-        start: StartAt::Earliest,
-    });
+    open.create =
+        Some(CreateSubscription { config: into_topic("orders"), start: StartAt::Earliest });
     let mut creating = other.stream().await;
     creating.control(FrameType::OpenConsumer, &open).await;
     assert_eq!(creating.refusal().await.code, ErrorCode::Unauthorized);
@@ -162,10 +141,7 @@ async fn a_session_secret_does_not_replace_the_scope_of_its_topic() {
 async fn listings_show_only_covered_topics_and_page_over_the_others() {
     let (broker, admin) = broker().await;
     for name in ["a", "b.1", "c", "d"] {
-        admin
-            .create_topic(name, TopicConfig::default())
-            .await
-            .unwrap();
+        admin.create_topic(name, TopicConfig::default()).await.unwrap();
     }
     let _subscription = subscribe(&admin, "billing", SubscriptionConfig::default()).await;
     let client = client(&broker, allowing("read:b.* publish:d")).await;
@@ -195,10 +171,7 @@ async fn dead_letters_and_their_jobs_stay_within_the_scopes() {
         narrow.create_subscription("orders", "billing", into_topic("shared"), StartAt::Earliest);
     assert_denied(create.await);
     let _own = subscribe(&narrow, "own", into_topic("orders.own.dead")).await;
-    narrow
-        .dead_letters("orders", "own", Offset(0), 1)
-        .await
-        .unwrap();
+    narrow.dead_letters("orders", "own", Offset(0), 1).await.unwrap();
     let patch = SubscriptionPatch {
         dead_letter: Some("shared".to_owned()),
         ..SubscriptionPatch::default()
@@ -207,11 +180,7 @@ async fn dead_letters_and_their_jobs_stay_within_the_scopes() {
 
     let mut billing = subscribe(&wide, "billing", into_topic("shared")).await;
     publish(&admin, &["a"]).await;
-    next(&mut billing)
-        .await
-        .nack(Nack::default())
-        .await
-        .unwrap();
+    next(&mut billing).await.nack(Nack::default()).await.unwrap();
     wait_until(&admin, |view| view.dead == 1).await;
     let redrive = async |client: &Client| {
         let (all, target) = (DeadFilter::default(), RedriveTarget::Subscription);
@@ -219,11 +188,7 @@ async fn dead_letters_and_their_jobs_stay_within_the_scopes() {
     };
     for client in [&narrow, &stranger] {
         assert_denied(client.dead_letters("orders", "billing", Offset(0), 1).await);
-        assert_denied(
-            client
-                .purge_dead_letters("orders", "billing", DeadFilter::default())
-                .await,
-        );
+        assert_denied(client.purge_dead_letters("orders", "billing", DeadFilter::default()).await);
         assert_denied(redrive(client).await);
     }
     let job = redrive(&wide).await.unwrap().job;
@@ -244,15 +209,9 @@ async fn a_token_cannot_escape_its_expiry_or_its_rate_through_another() {
     assert_denied(expiring.new_token("forever").await);
     assert_denied(expiring.new_token_with("longer", lasting(3)).await);
     assert_denied(expiring.invite_member().await);
-    expiring
-        .new_token_with("shorter", lasting(1))
-        .await
-        .unwrap();
+    expiring.new_token_with("shorter", lasting(1)).await.unwrap();
     let slow = client(&broker, TokenOptions::new().publish_rate(5)).await;
-    assert_denied(
-        slow.new_token_with("second", TokenOptions::new().publish_rate(5))
-            .await,
-    );
+    assert_denied(slow.new_token_with("second", TokenOptions::new().publish_rate(5)).await);
 
     let invalid = [
         lasting(0),
@@ -306,11 +265,7 @@ async fn a_publish_rate_is_shared_by_connections_and_neither_loses_nor_reorders(
     let started = Instant::now();
     tokio::join!(send_all(), send_all());
     // The first 200 messages are the burst.
-    assert!(
-        started.elapsed() >= Duration::from_secs(2),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() >= Duration::from_secs(2), "{:?}", started.elapsed());
     assert_eq!(admin.topic("orders").await.unwrap().next, Offset(600));
     broker.shutdown().await.unwrap();
 }
@@ -320,16 +275,10 @@ async fn tokens_are_listed_across_pages() {
     let (broker, admin) = broker().await;
     let names: Vec<_> = (100..205).map(|number| format!("n{number}")).collect();
     for name in &names {
-        admin
-            .new_token_with(name, allowing("read:*"))
-            .await
-            .unwrap();
+        admin.new_token_with(name, allowing("read:*")).await.unwrap();
     }
     let listed = admin.token_details().await.unwrap();
-    assert!(
-        listed.iter().map(|token| &token.name).eq(&names),
-        "{listed:?}"
-    );
+    assert!(listed.iter().map(|token| &token.name).eq(&names), "{listed:?}");
     broker.shutdown().await.unwrap();
 }
 
@@ -337,10 +286,7 @@ async fn tokens_are_listed_across_pages() {
 async fn the_name_of_a_subscription_gives_no_rights_to_an_existing_topic() {
     let (broker, admin) = broker().await;
     for name in ["orders.eu", "orders.plain.dead"] {
-        admin
-            .create_topic(name, TopicConfig::default())
-            .await
-            .unwrap();
+        admin.create_topic(name, TopicConfig::default()).await.unwrap();
     }
     let foreign = admin.create_subscription(
         "orders.eu",
@@ -355,60 +301,28 @@ async fn the_name_of_a_subscription_gives_no_rights_to_an_existing_topic() {
         let default = format!("orders.{name}.dead");
         for config in [policy(), into_topic(&default)] {
             assert_denied(
-                narrow
-                    .create_subscription("orders", name, config.clone(), StartAt::Earliest)
-                    .await,
+                narrow.create_subscription("orders", name, config.clone(), StartAt::Earliest).await,
             );
             assert_denied(
-                narrow
-                    .subscribe("orders", name)
-                    .create(config, StartAt::Earliest)
-                    .open()
-                    .await,
+                narrow.subscribe("orders", name).create(config, StartAt::Earliest).open().await,
             );
         }
         let elsewhere =
             admin.create_subscription("orders", name, into_topic("other"), StartAt::Earliest);
         elsewhere.await.unwrap();
-        let patch = SubscriptionPatch {
-            dead_letter: Some(default),
-            ..SubscriptionPatch::default()
-        };
-        assert_denied(
-            narrow
-                .update_subscription("orders", name, patch.clone())
-                .await,
-        );
+        let patch =
+            SubscriptionPatch { dead_letter: Some(default), ..SubscriptionPatch::default() };
+        assert_denied(narrow.update_subscription("orders", name, patch.clone()).await);
 
         // A link that a token with the rights has made stays usable.
-        admin
-            .update_subscription("orders", name, patch.clone())
-            .await
-            .unwrap();
-        narrow
-            .update_subscription("orders", name, patch)
-            .await
-            .unwrap();
+        admin.update_subscription("orders", name, patch.clone()).await.unwrap();
+        narrow.update_subscription("orders", name, patch).await.unwrap();
         let again = narrow.create_subscription("orders", name, policy(), StartAt::Earliest);
-        assert_eq!(
-            again.await.unwrap_err().code(),
-            Some(ErrorCode::AlreadyExists)
-        );
+        assert_eq!(again.await.unwrap_err().code(), Some(ErrorCode::AlreadyExists));
     }
     let remarks = admin.status().await.unwrap().remarks.concat();
-    assert!(
-        remarks.contains("orders.eu/s sends its dead letters to orders.eu.dead"),
-        "{remarks}"
-    );
-    assert!(
-        !narrow
-            .status()
-            .await
-            .unwrap()
-            .remarks
-            .concat()
-            .contains("orders.eu")
-    );
+    assert!(remarks.contains("orders.eu/s sends its dead letters to orders.eu.dead"), "{remarks}");
+    assert!(!narrow.status().await.unwrap().remarks.concat().contains("orders.eu"));
     broker.shutdown().await.unwrap();
 }
 
@@ -418,24 +332,10 @@ async fn a_consumer_can_recreate_a_subscription_whose_dead_letters_remain() {
     let worker = client(&broker, allowing("consume:orders")).await;
     let mut billing = subscribe(&worker, "billing", quick_retries(1, 1)).await;
     publish(&admin, &["a"]).await;
-    next(&mut billing)
-        .await
-        .nack(Nack::default())
-        .await
-        .unwrap();
+    next(&mut billing).await.nack(Nack::default()).await.unwrap();
     wait_until(&admin, |view| view.dead == 1).await;
-    admin
-        .delete_subscription("orders", "billing")
-        .await
-        .unwrap();
-    assert_eq!(
-        admin
-            .topic("orders.billing.dead")
-            .await
-            .unwrap()
-            .dead_letters,
-        Some(1)
-    );
+    admin.delete_subscription("orders", "billing").await.unwrap();
+    assert_eq!(admin.topic("orders.billing.dead").await.unwrap().dead_letters, Some(1));
     let again =
         worker.create_subscription("orders", "billing", quick_retries(1, 1), StartAt::Earliest);
     again.await.unwrap();
@@ -445,10 +345,7 @@ async fn a_consumer_can_recreate_a_subscription_whose_dead_letters_remain() {
 #[tokio::test]
 async fn a_name_with_a_dot_reveals_nothing_about_the_dead_letter_topics_of_others() {
     let (broker, admin) = broker().await;
-    admin
-        .create_topic("orders.secret", TopicConfig::default())
-        .await
-        .unwrap();
+    admin.create_topic("orders.secret", TopicConfig::default()).await.unwrap();
     let config = SubscriptionConfig::default;
     let created = admin.create_subscription("orders.secret", "s", config(), StartAt::Earliest);
     created.await.unwrap();

@@ -31,11 +31,7 @@ async fn start_error(config: &Config) -> StartError {
 
 /// Starts and stops a broker, which leaves a store in its data directory.
 async fn start_and_stop(config: &Config) -> Result<(), BrokerError> {
-    Broker::start(config.clone())
-        .await
-        .unwrap()
-        .shutdown()
-        .await
+    Broker::start(config.clone()).await.unwrap().shutdown().await
 }
 
 #[tokio::test]
@@ -55,29 +51,17 @@ async fn a_second_broker_on_the_same_directory_names_the_first() {
 async fn a_port_that_is_taken_is_named_with_the_flag_that_moves_it() {
     let (_dir, config) = config();
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let taken = Config {
-        listen: udp.local_addr().unwrap(),
-        ..config.clone()
-    };
+    let taken = Config { listen: udp.local_addr().unwrap(), ..config.clone() };
     let error = start_error(&taken).await;
     let quic = Listener::Quic;
-    assert!(
-        matches!(error, StartError::PortInUse { door, .. } if door == quic),
-        "{error:?}"
-    );
+    assert!(matches!(error, StartError::PortInUse { door, .. } if door == quic), "{error:?}");
     assert!(error.to_string().contains("--listen"), "{error}");
 
     let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = Config {
-        http: Some(tcp.local_addr().unwrap()),
-        ..config.clone()
-    };
+    let taken = Config { http: Some(tcp.local_addr().unwrap()), ..config.clone() };
     let error = start_error(&taken).await;
     let http = Listener::Http;
-    assert!(
-        matches!(error, StartError::PortInUse { door, .. } if door == http),
-        "{error:?}"
-    );
+    assert!(matches!(error, StartError::PortInUse { door, .. } if door == http), "{error:?}");
     assert!(error.to_string().contains("--http"), "{error}");
     // The failed startups have released the data directory.
     start_and_stop(&config).await.unwrap();
@@ -99,16 +83,9 @@ async fn a_store_of_a_newer_version_is_left_alone() {
     assert_ne!(before, newer);
     fs::write(&manifest, &newer).unwrap();
     let error = start_error(&config).await;
-    assert!(
-        matches!(error, StartError::NewerVersion { found: 9, .. }),
-        "{error:?}"
-    );
+    assert!(matches!(error, StartError::NewerVersion { found: 9, .. }), "{error:?}");
     assert!(error.to_string().contains("newer Millpond"), "{error}");
-    assert_eq!(
-        fs::read(&manifest).unwrap(),
-        newer,
-        "the manifest was modified"
-    );
+    assert_eq!(fs::read(&manifest).unwrap(), newer, "the manifest was modified");
     fs::write(&manifest, &before).unwrap();
     start_and_stop(&config).await.unwrap();
 }
@@ -135,18 +112,11 @@ async fn a_corrupt_manifest_is_reported_and_left_untouched() {
     let error = start_error(&config).await;
     assert!(matches!(error, StartError::Damaged { .. }), "{error:?}");
     assert!(error.to_string().contains("millpond log verify"), "{error}");
-    assert_eq!(
-        fs::read(&manifest).unwrap(),
-        garbage,
-        "the manifest was modified"
-    );
+    assert_eq!(fs::read(&manifest).unwrap(), garbage, "the manifest was modified");
 
     fs::remove_file(&manifest).unwrap();
     let error = start_error(&config).await;
-    assert!(
-        matches!(error, StartError::Damaged { .. }),
-        "segments without a manifest: {error:?}"
-    );
+    assert!(matches!(error, StartError::Damaged { .. }), "segments without a manifest: {error:?}");
 }
 
 #[tokio::test]
@@ -168,9 +138,7 @@ async fn a_setting_out_of_range_is_reported_before_anything_is_created() {
 
 fn manifest_of(data: &Path) -> PathBuf {
     let log = data.join("log");
-    let mut found = fs::read_dir(&log)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
+    let mut found = fs::read_dir(&log).unwrap().map(|entry| entry.unwrap().path());
     let named = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.eq_ignore_ascii_case("manifest")

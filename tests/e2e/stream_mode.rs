@@ -36,10 +36,7 @@ async fn a_delay_does_not_reorder_a_stream() {
     let (broker, client) = broker().await;
     let mut ledger = open(&client).await;
     let producer = producer(&client).await;
-    let later = Message {
-        delay_ms: 3_600_000,
-        ..Message::new("later")
-    };
+    let later = Message { delay_ms: 3_600_000, ..Message::new("later") };
     producer.send(later).await.unwrap();
     producer.send(Message::new("now")).await.unwrap();
     for want in ["later", "now"] {
@@ -188,17 +185,10 @@ async fn open(client: &Client) -> StreamSubscription {
 
 async fn publish_numbers(client: &Client, numbers: std::ops::Range<u64>) {
     let numbers: Vec<String> = numbers.map(|n| n.to_string()).collect();
-    publish(
-        client,
-        &numbers.iter().map(String::as_str).collect::<Vec<_>>(),
-    )
-    .await;
+    publish(client, &numbers.iter().map(String::as_str).collect::<Vec<_>>()).await;
 }
 
 async fn message(subscription: &mut StreamSubscription) -> StreamMessage {
     let message = timeout(TIMEOUT, subscription.next()).await;
-    message
-        .expect("a message arrives in time")
-        .expect("the subscription is still open")
-        .unwrap()
+    message.expect("a message arrives in time").expect("the subscription is still open").unwrap()
 }

@@ -23,10 +23,7 @@ async fn beyond_loopback_a_broker_without_a_token_does_not_start_and_says_what_t
     let error = started.await.err().unwrap();
     assert!(matches!(error, StartError::NoToken { .. }), "{error:?}");
     let text = error.to_string();
-    assert!(
-        text.contains("0.0.0.0") && text.contains("--first-token"),
-        "{text}"
-    );
+    assert!(text.contains("0.0.0.0") && text.contains("--first-token"), "{text}");
 
     let started = start_broker(|config| {
         config.listen.set_ip([0, 0, 0, 0].into());
@@ -45,25 +42,12 @@ async fn the_first_token_opens_a_broker_beyond_loopback_and_is_created_once() {
     let broker = started.await.unwrap();
     let token = broker.broker().first_token().unwrap().to_owned();
     let client = with_token(&broker, &token).await.unwrap();
-    client
-        .create_topic("orders", TopicConfig::default())
-        .await
-        .unwrap();
-    let names: Vec<_> = client
-        .tokens()
-        .await
-        .unwrap()
-        .into_iter()
-        .map(|t| t.name)
-        .collect();
+    client.create_topic("orders", TopicConfig::default()).await.unwrap();
+    let names: Vec<_> = client.tokens().await.unwrap().into_iter().map(|t| t.name).collect();
     assert_eq!(names, ["admin"]);
 
     let broker = broker.restart().await.unwrap();
-    assert_eq!(
-        broker.broker().first_token(),
-        None,
-        "a token already exists"
-    );
+    assert_eq!(broker.broker().first_token(), None, "a token already exists");
     let client = with_token(&broker, &token).await.unwrap();
     assert_eq!(client.list_topics().await.unwrap().len(), 1);
     broker.shutdown().await.unwrap();
@@ -77,23 +61,10 @@ async fn a_missing_token_and_a_wrong_one_get_different_errors() {
     assert!(none.to_string().contains("requires a token"), "{none}");
     let mut other = token.clone().into_bytes();
     other[10] = if other[10] == b'A' { b'B' } else { b'A' };
-    for wrong in [
-        "",
-        "mp_",
-        "secret",
-        std::str::from_utf8(&other).unwrap(),
-        &token[1..],
-    ] {
+    for wrong in ["", "mp_", "secret", std::str::from_utf8(&other).unwrap(), &token[1..]] {
         let error = with_token(&broker, wrong).await.err().unwrap();
-        assert_eq!(
-            error.code(),
-            Some(ErrorCode::Unauthorized),
-            "{wrong:?}: {error}"
-        );
-        assert!(
-            error.to_string().contains("not known"),
-            "{wrong:?}: {error}"
-        );
+        assert_eq!(error.code(), Some(ErrorCode::Unauthorized), "{wrong:?}: {error}");
+        assert!(error.to_string().contains("not known"), "{wrong:?}: {error}");
         assert!(!error.is_retriable());
     }
     let (_, metrics) = get(broker.broker().http_addr().unwrap(), "/metrics").await;
@@ -140,15 +111,9 @@ async fn a_connection_that_reads_no_responses_ends_when_its_token_is_revoked() {
     let (broker, admin) = broker_with_tokens().await;
     let admin = with_token(&broker, &admin).await.unwrap();
     let token = admin.new_token("worker").await.unwrap();
-    let connection = Peer::new(&broker)
-        .windows(128, 64 << 10)
-        .dial(&broker)
-        .await
-        .unwrap();
+    let connection = Peer::new(&broker).windows(128, 64 << 10).dial(&broker).await.unwrap();
     let mut control = RawStream::open(&connection).await;
-    control
-        .control(FrameType::Hello, &hello_with_token(&token))
-        .await;
+    control.control(FrameType::Hello, &hello_with_token(&token)).await;
     control.next_of(FrameType::Welcome).await;
     for id in 0..8 {
         let request = Request::Status;
@@ -169,15 +134,9 @@ async fn a_token_that_is_revoked_before_its_connection_is_welcomed_closes_it_too
     let (broker, admin) = broker_with_tokens().await;
     let admin = with_token(&broker, &admin).await.unwrap();
     let token = admin.new_token("worker").await.unwrap();
-    let connection = Peer::new(&broker)
-        .windows(8, 64 << 10)
-        .dial(&broker)
-        .await
-        .unwrap();
+    let connection = Peer::new(&broker).windows(8, 64 << 10).dial(&broker).await.unwrap();
     let mut control = RawStream::open(&connection).await;
-    control
-        .control(FrameType::Hello, &hello_with_token(&token))
-        .await;
+    control.control(FrameType::Hello, &hello_with_token(&token)).await;
     sleep(Duration::from_millis(300)).await;
     admin.revoke_token("worker").await.unwrap();
     let reading = async {
@@ -227,10 +186,7 @@ async fn a_greedy_token_and_unauthenticated_peers_do_not_lock_others_out() {
     })
     .await;
     let admin = with_token(&broker, &admin).await.unwrap();
-    admin
-        .create_topic("orders", TopicConfig::default())
-        .await
-        .unwrap();
+    admin.create_topic("orders", TopicConfig::default()).await.unwrap();
     let greedy = admin.new_token("greedy").await.unwrap();
     let other = admin.new_token("other").await.unwrap();
     let http = broker.broker().http_addr().unwrap();
@@ -240,9 +196,7 @@ async fn a_greedy_token_and_unauthenticated_peers_do_not_lock_others_out() {
     'greedy: loop {
         let connection = peer.dial(&broker).await.unwrap();
         let mut control = RawStream::open(&connection).await;
-        control
-            .control(FrameType::Hello, &hello_with_token(&greedy))
-            .await;
+        control.control(FrameType::Hello, &hello_with_token(&greedy)).await;
         control.next_of(FrameType::Welcome).await;
         held.push(control);
         for nth in 1..=1_000 {
@@ -276,10 +230,7 @@ fn assert_unauthorized(closed: ConnectionError) {
 }
 
 fn hello_with_token(token: &str) -> Hello {
-    Hello {
-        token: Some(token.to_owned()),
-        ..hello(1, 1)
-    }
+    Hello { token: Some(token.to_owned()), ..hello(1, 1) }
 }
 
 #[tokio::test]
@@ -315,10 +266,7 @@ async fn a_token_file_is_read_again_when_its_token_is_revoked() {
     for is_connected in [false, true] {
         let deadline = Instant::now() + TIMEOUT;
         while client.is_connected() != is_connected {
-            assert!(
-                Instant::now() < deadline,
-                "is_connected never became {is_connected}"
-            );
+            assert!(Instant::now() < deadline, "is_connected never became {is_connected}");
             tokio::task::yield_now().await;
         }
     }

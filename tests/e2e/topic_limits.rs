@@ -29,10 +29,7 @@ async fn small_delayed_messages_survive_traffic_that_is_consumed_and_a_restart()
         limit(&client, 2 << 20, on_limit).await;
         let mut consumer = subscribe(&client, "billing", SubscriptionConfig::default()).await;
         let producer = producer(&client).await;
-        let delayed = Message {
-            delay_ms: 20 * 24 * 3_600_000,
-            ..Message::new("0123456789")
-        };
+        let delayed = Message { delay_ms: 20 * 24 * 3_600_000, ..Message::new("0123456789") };
         for _ in 0..20 {
             producer.send(delayed.clone()).await.unwrap();
             for _ in 0..5 {
@@ -54,20 +51,10 @@ async fn only_the_unacceptable_messages_of_a_batch_are_refused() {
         let (_broker, client, _) = broker().await;
         limit(&client, 10_000, on_limit).await;
         let producer = producer(&client).await;
-        let never_due = Message {
-            delay_ms: 2_000,
-            ttl_ms: 1_000,
-            ..Message::new("x")
-        };
+        let never_due = Message { delay_ms: 2_000, ttl_ms: 1_000, ..Message::new("x") };
         let large = Message::new(vec![0; 10_000]);
         let mut receipts = Vec::new();
-        for message in [
-            Message::new("a"),
-            large,
-            Message::new("b"),
-            never_due,
-            Message::new("c"),
-        ] {
+        for message in [Message::new("a"), large, Message::new("b"), never_due, Message::new("c")] {
             receipts.push(producer.enqueue(message).await.unwrap());
         }
         let mut results = Vec::new();
@@ -93,10 +80,7 @@ async fn dropped_messages_are_counted_per_topic() {
     wait_until(&client, |view| view.backlog == 3).await;
     let (_, metrics) = get(http, "/metrics").await;
     let series = "millpond_topic_dropped_total{topic=\"orders\"} 7";
-    assert!(
-        metrics.lines().any(|line| line.starts_with(series)),
-        "{metrics}"
-    );
+    assert!(metrics.lines().any(|line| line.starts_with(series)), "{metrics}");
 }
 
 #[tokio::test]
@@ -106,12 +90,7 @@ async fn a_producer_gets_a_burst_through_a_topic_that_is_smaller_than_its_batche
     let mut consumer = subscribe(&client, "billing", SubscriptionConfig::default()).await;
     let producer = producer(&client).await;
     for nth in 0..200 {
-        drop(
-            producer
-                .enqueue(Message::new(nth.to_string()))
-                .await
-                .unwrap(),
-        );
+        drop(producer.enqueue(Message::new(nth.to_string())).await.unwrap());
     }
     for nth in 0..200 {
         let delivery = next(&mut consumer).await;

@@ -24,22 +24,14 @@ const POOL_BYTES: f64 = (BUDGET_BYTES / 16) as f64;
 #[tokio::test]
 async fn consumers_that_once_got_a_message_hold_no_window() {
     let (broker, client, http) = small_broker().await;
-    producer(&client)
-        .await
-        .send(message(64 << 10))
-        .await
-        .unwrap();
+    producer(&client).await.send(message(64 << 10)).await.unwrap();
     let peer = Peer::new(&broker);
     let mut idle = Vec::new();
     for nth in 0..30 {
         let raw = peer.connect(&broker).await;
         let (mut wire, _) = raw.consumer(&format!("idle-{nth}")).await;
-        let credit = Credit {
-            max_messages: 1,
-            max_bytes: 1 << 20,
-        };
-        wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode())
-            .await;
+        let credit = Credit { max_messages: 1, max_bytes: 1 << 20 };
+        wire.bytes(&ConsumerCredit { credit, begun: 0 }.encode()).await;
         wire.next_of(FrameType::Deliver).await;
         idle.push((raw, wire));
     }

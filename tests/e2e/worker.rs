@@ -35,10 +35,7 @@ async fn a_worker_runs_as_many_handlers_as_it_may_and_no_more() {
             }
         }
     };
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(4);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(4);
     let all = async {
         for _ in 0..24 {
             count.recv().await.unwrap();
@@ -75,21 +72,11 @@ async fn a_panic_is_a_failure_of_its_message_and_of_nothing_else() {
             }
         }
     };
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(2);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(2);
     let stats = timeout(TIMEOUT, worker.run(handler, finished.notified())).await;
-    let stats = stats
-        .expect("the worker finishes after seven deliveries")
-        .unwrap();
-    let want = WorkerStats {
-        acked: 2,
-        nacked: 4,
-        rejected: 1,
-        panicked: 2,
-        ..WorkerStats::default()
-    };
+    let stats = stats.expect("the worker finishes after seven deliveries").unwrap();
+    let want =
+        WorkerStats { acked: 2, nacked: 4, rejected: 1, panicked: 2, ..WorkerStats::default() };
     assert_eq!(stats, want);
     let errors: BTreeMap<_, _> = dead_letters(&client)
         .await
@@ -129,22 +116,11 @@ async fn a_stopped_worker_lets_handlers_finish_and_releases_the_rest() {
     let stop = async {
         both.wait().await;
     };
-    let stats = timeout(TIMEOUT, worker.run(handler, stop))
-        .await
-        .unwrap()
-        .unwrap();
-    let want = WorkerStats {
-        acked: 1,
-        released: 1,
-        ..WorkerStats::default()
-    };
+    let stats = timeout(TIMEOUT, worker.run(handler, stop)).await.unwrap().unwrap();
+    let want = WorkerStats { acked: 1, released: 1, ..WorkerStats::default() };
     assert_eq!(stats, want);
     let view = wait_until(&client, |view| view.in_flight == 0).await;
-    assert_eq!(
-        (view.backlog, view.dead),
-        (2, 0),
-        "stopping must not charge a failure"
-    );
+    assert_eq!((view.backlog, view.dead), (2, 0), "stopping must not charge a failure");
     broker.shutdown().await.unwrap();
 }
 
@@ -175,11 +151,8 @@ async fn a_stopped_worker_leaves_new_messages_to_other_consumers() {
             }
         }
     };
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(2)
-        .drain_timeout(3 * TIMEOUT);
+    let worker =
+        client.subscribe("orders", "billing").worker().concurrency(2).drain_timeout(3 * TIMEOUT);
     let running = tokio::spawn(worker.run(handler, async move {
         begun.wait().await;
     }));
@@ -201,10 +174,7 @@ async fn with_short_timeout(client: &millpond_client::Client, names: &[&str]) {
     for name in names {
         let mut config = quick_retries(1, 2);
         config.processing_timeout_ms = 1_000;
-        client
-            .create_subscription("orders", name, config, StartAt::Earliest)
-            .await
-            .unwrap();
+        client.create_subscription("orders", name, config, StartAt::Earliest).await.unwrap();
     }
     let producer = client.producer("orders").open().await.unwrap();
     producer.send(Message::new("a").key("k")).await.unwrap();
@@ -223,20 +193,10 @@ async fn a_retry_waits_for_the_timed_out_handler_that_blocks_its_thread() {
         done.send(job.attempt()).unwrap();
         async {}
     };
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(2);
-    let ended = async {
-        assert_eq!(
-            [attempts.recv().await, attempts.recv().await],
-            [Some(1), Some(2)]
-        )
-    };
-    timeout(TIMEOUT, worker.run(handler, ended))
-        .await
-        .unwrap()
-        .unwrap();
+    let worker = client.subscribe("orders", "billing").worker().concurrency(2);
+    let ended =
+        async { assert_eq!([attempts.recv().await, attempts.recv().await], [Some(1), Some(2)]) };
+    timeout(TIMEOUT, worker.run(handler, ended)).await.unwrap().unwrap();
     broker.shutdown().await.unwrap();
 }
 
@@ -256,15 +216,9 @@ async fn workers_wait_for_a_shared_limit_without_timing_out() {
                 done.send((found, job.attempt())).unwrap();
             }
         };
-        let worker = client
-            .subscribe("orders", name)
-            .worker()
-            .shared_limit(limit.clone());
+        let worker = client.subscribe("orders", name).worker().shared_limit(limit.clone());
         let ended = async { assert_eq!(ended.recv().await, Some((1, 1))) };
-        timeout(TIMEOUT, worker.run(handler, ended))
-            .await
-            .unwrap()
-            .unwrap();
+        timeout(TIMEOUT, worker.run(handler, ended)).await.unwrap().unwrap();
     };
     let open = async {
         tokio::time::sleep(Duration::from_millis(1_500)).await;
@@ -277,13 +231,6 @@ async fn workers_wait_for_a_shared_limit_without_timing_out() {
 
 async fn publish_to_billing(client: &millpond_client::Client, attempts: u32, texts: &[String]) {
     let config = quick_retries(1, attempts);
-    client
-        .create_subscription("orders", "billing", config, StartAt::Earliest)
-        .await
-        .unwrap();
-    publish(
-        client,
-        &texts.iter().map(String::as_str).collect::<Vec<_>>(),
-    )
-    .await;
+    client.create_subscription("orders", "billing", config, StartAt::Earliest).await.unwrap();
+    publish(client, &texts.iter().map(String::as_str).collect::<Vec<_>>()).await;
 }

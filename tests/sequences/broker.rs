@@ -109,9 +109,7 @@ async fn serve() -> Result<()> {
     let broker = Box::pin(started).await?;
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     while let Some(seconds) = lines.next_line().await? {
-        broker
-            .advance(Duration::from_secs(seconds.parse()?))
-            .await?;
+        broker.advance(Duration::from_secs(seconds.parse()?)).await?;
         std::io::Write::write_all(&mut std::io::stdout(), format!("{AT_REST}\n").as_bytes())?;
     }
     Ok(broker.shutdown().await?)

@@ -49,10 +49,8 @@ impl User {
         if self.account().worker.is_some() {
             return worker::take(self, count, &[]).await;
         }
-        let taken: Messages<Lease> = self
-            .api
-            .post(&self.route("/take"), &take_request(count))
-            .await?;
+        let taken: Messages<Lease> =
+            self.api.post(&self.route("/take"), &take_request(count)).await?;
         self.record_deliveries(taken.messages)
     }
 
@@ -117,14 +115,8 @@ impl User {
                 self.api.settle_down().await
             }
             _ => {
-                let settled: Value = self
-                    .api
-                    .post(&self.route("/settle"), &entries.into())
-                    .await?;
-                ensure!(
-                    settled["failed"] == 0,
-                    "a valid lease cannot be settled: {settled}"
-                );
+                let settled: Value = self.api.post(&self.route("/settle"), &entries.into()).await?;
+                ensure!(settled["failed"] == 0, "a valid lease cannot be settled: {settled}");
                 Ok(())
             }
         }

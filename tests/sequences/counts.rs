@@ -27,10 +27,7 @@ pub fn check_exits(before: &Value, ledger: &Value, exits: &mut [Exit]) -> Result
     let (mut total, mut unused) = (0, Vec::new());
     for (name, cause) in COLUMNS {
         let grown = count(ledger, name)?.wrapping_sub(before[name].as_u64().unwrap_or(0)) as usize;
-        let min = exits
-            .iter()
-            .filter(|it| it.is_certain && it.causes == [cause])
-            .count();
+        let min = exits.iter().filter(|it| it.is_certain && it.causes == [cause]).count();
         let max = exits.iter().filter(|it| it.causes.contains(&cause)).count();
         ensure!(
             (min..=max).contains(&grown),
@@ -46,11 +43,7 @@ pub fn check_exits(before: &Value, ledger: &Value, exits: &mut [Exit]) -> Result
     );
     for exit in exits.iter_mut().filter(|exit| exit.is_certain) {
         exit.causes.retain(|cause| !unused.contains(cause));
-        ensure!(
-            !exit.causes.is_empty(),
-            "the ledger misses a message: {}",
-            exit.offset
-        );
+        ensure!(!exit.causes.is_empty(), "the ledger misses a message: {}", exit.offset);
     }
     Ok(())
 }
@@ -60,10 +53,7 @@ pub fn check_balance(ledger: &Value) -> Result<()> {
     for (name, _) in COLUMNS {
         sum += count(ledger, name)?;
     }
-    ensure!(
-        ledger["entered"] == sum,
-        "the ledger does not balance: {ledger}"
-    );
+    ensure!(ledger["entered"] == sum, "the ledger does not balance: {ledger}");
     Ok(())
 }
 
@@ -91,9 +81,7 @@ async fn check_explanation(user: &mut User) -> Result<()> {
     };
     let path = format!("{}/messages/{offset}/explain", account.path);
     let explanation: Value = user.api.get(&path).await?;
-    let named = explanation["finished_as"]
-        .as_array()
-        .map_or(&[][..], Vec::as_slice);
+    let named = explanation["finished_as"].as_array().map_or(&[][..], Vec::as_slice);
     let is_named =
         |(name, cause): &(&str, Cause)| causes.contains(cause) && named.iter().any(|it| it == name);
     // The list is empty if the subscription was created among finished messages, which its ledger does not count.

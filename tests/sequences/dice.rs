@@ -7,9 +7,7 @@ pub struct Dice(Rng);
 impl Dice {
     /// Returns dice that depend only on the seed and the name of their purpose, so that a replay rolls the same.
     pub fn new(seed: u64, name: &str) -> Self {
-        Self(Rng(
-            Rng(seed).below(u64::MAX) ^ u64::from(crc32fast::hash(name.as_bytes()))
-        ))
+        Self(Rng(Rng(seed).below(u64::MAX) ^ u64::from(crc32fast::hash(name.as_bytes()))))
     }
 
     pub fn coin(&mut self) -> bool {

@@ -73,9 +73,7 @@ pub struct Plan {
 impl Feature {
     pub fn named(name: &str) -> Result<Self> {
         let found = Self::ALL.iter().find(|it| format!("{it:?}") == name);
-        found
-            .copied()
-            .with_context(|| format!("`{name}` is not one of {:?}", Self::ALL))
+        found.copied().with_context(|| format!("`{name}` is not one of {:?}", Self::ALL))
     }
 
     /// Returns the features that a sequence draws. `Tasks` touches all of them, so it joins many sequences on top of those.
@@ -151,18 +149,10 @@ impl Feature {
                 );
             }
             Self::Rate => {
-                merge(
-                    &mut plan.subscription,
-                    json!({"rate_per_hour": 1_700, "rate_burst": 4}),
-                );
-                let has_lanes = [
-                    Self::Order,
-                    Self::Blocking,
-                    Self::Fairness,
-                    Self::RatePerKey,
-                ]
-                .iter()
-                .any(|it| plan.has(*it));
+                merge(&mut plan.subscription, json!({"rate_per_hour": 1_700, "rate_burst": 4}));
+                let has_lanes = [Self::Order, Self::Blocking, Self::Fairness, Self::RatePerKey]
+                    .iter()
+                    .any(|it| plan.has(*it));
                 match dice.coin() || has_lanes {
                     true => merge(&mut plan.subscription, json!({"max_in_flight": 3})),
                     false => merge(&mut plan.subscription, json!({"max_retrying": 1})),
@@ -255,11 +245,8 @@ impl Plan {
             }
         }
         if self.has(Feature::UniqueKeys) {
-            message["idempotency_key"] = message["payload"]
-                .as_str()
-                .unwrap()
-                .trim_end_matches('#')
-                .into();
+            message["idempotency_key"] =
+                message["payload"].as_str().unwrap().trim_end_matches('#').into();
             message["unique"] = true.into();
         }
         if self.has(Feature::Delay) && dice.pick([true, false, false]) {

@@ -33,10 +33,7 @@ struct Operator {
 
 #[tokio::test]
 async fn a_group_survives_random_repairs() {
-    let variant = Variant {
-        level: Level::NEWEST.number(),
-        has_small_steps: true,
-    };
+    let variant = Variant { level: Level::NEWEST.number(), has_small_steps: true };
     let mut world = World::start(variant).await.unwrap();
     let first = crate::number("MILLPOND_SEQUENCES_SEED", 0) as u64;
     let sequences = Vec::from_iter((first..first + 12).map(|seed| {
@@ -64,8 +61,7 @@ async fn run(api: Api, seed: u64) -> Result<()> {
         has_run: false,
     };
     let (api, settings) = (&operator.api, json!({"retention": "7d"}));
-    api.change("PUT", &format!("/v1/topics/{topic}"), &settings)
-        .await?;
+    api.change("PUT", &format!("/v1/topics/{topic}"), &settings).await?;
     api.change("PUT", &operator.path, &json!({})).await?;
     let job = |name| json!({"topic": topic, "payload": name});
     let mut group = job(FOLLOW_UP);
@@ -86,10 +82,7 @@ async fn run(api: Api, seed: u64) -> Result<()> {
         operator.observe().await?;
         operator.work(&["ack"]).await?;
     }
-    ensure!(
-        operator.has_run,
-        "the follow-up does not run after a replay and a redrive"
-    );
+    ensure!(operator.has_run, "the follow-up does not run after a replay and a redrive");
     Ok(())
 }
 
@@ -104,9 +97,7 @@ impl Operator {
             6 => {
                 self.api.change("DELETE", &self.path, &Value::Null).await?;
                 self.api.sleep(1).await?;
-                self.api
-                    .change("PUT", &self.path, &json!({"from": "earliest"}))
-                    .await
+                self.api.change("PUT", &self.path, &json!({"from": "earliest"})).await
             }
             _ => self.work(&["ack", "ack", "reject", "release"]).await,
         }
@@ -118,10 +109,7 @@ impl Operator {
 
     /// The dead letters of a deleted subscription can only go to the topic, so a refusal is allowed.
     async fn redrive(&self, target: &str) -> Result<()> {
-        let (path, request) = (
-            format!("{}/dead/redrive", self.path),
-            json!({"target": target}),
-        );
+        let (path, request) = (format!("{}/dead/redrive", self.path), json!({"target": target}));
         match jobs::finish(&self.api, &path, &request).await {
             Err(error) if target != "topic" && error.to_string().contains("was deleted") => Ok(()),
             result => result.map(drop),
@@ -161,10 +149,8 @@ impl Operator {
 
     /// Settles every job that is ready. A new subscription also gets the originals of copies, which have no roles.
     async fn work(&mut self, outcomes: &[&str]) -> Result<()> {
-        let taken: Value = self
-            .api
-            .post(&format!("{}/take", self.path), &json!({"count": 100}))
-            .await?;
+        let taken: Value =
+            self.api.post(&format!("{}/take", self.path), &json!({"count": 100})).await?;
         for job in taken["messages"].as_array().into_iter().flatten() {
             let outcome = self.dice.pick(outcomes.iter().copied());
             let mut settlement = json!({"receipt": job["receipt"], "outcome": outcome});
@@ -173,8 +159,7 @@ impl Operator {
             } else if !job["part_of"].is_null() && outcome == "ack" {
                 settlement["result"] = self.api.now_s.into();
                 let name = job["payload"].as_str().context("a job has no payload")?;
-                self.results
-                    .insert(name.to_owned(), settlement["result"].clone());
+                self.results.insert(name.to_owned(), settlement["result"].clone());
             }
             self.change("/settle", &json!([settlement])).await?;
         }
@@ -182,15 +167,9 @@ impl Operator {
     }
 
     async fn check_follow_up(&mut self, job: &Value) -> Result<()> {
-        ensure!(
-            self.may_start,
-            "the follow-up starts before its parts: {job}"
-        );
+        ensure!(self.may_start, "the follow-up starts before its parts: {job}");
         let id = job["id"].as_str().context("a job has no ID")?;
-        let page: Value = self
-            .api
-            .get(&format!("/v1/messages/parts?id={id}&results=true"))
-            .await?;
+        let page: Value = self.api.get(&format!("/v1/messages/parts?id={id}&results=true")).await?;
         for (index, name) in PARTS.into_iter().enumerate() {
             ensure!(
                 self.results.get(name) == Some(&page["parts"][index]["result"]),
@@ -207,8 +186,6 @@ impl Operator {
     }
 
     async fn change(&self, route: &str, request: &Value) -> Result<()> {
-        self.api
-            .change("POST", &format!("{}{route}", self.path), request)
-            .await
+        self.api.change("POST", &format!("{}{route}", self.path), request).await
     }
 }

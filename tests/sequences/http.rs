@@ -35,11 +35,7 @@ pub struct Response {
 
 impl Pool {
     pub fn new(address: SocketAddr) -> Self {
-        Self {
-            address,
-            idle: Mutex::default(),
-            slots: Semaphore::new(CONNECTIONS_MAX),
-        }
+        Self { address, idle: Mutex::default(), slots: Semaphore::new(CONNECTIONS_MAX) }
     }
 
     /// Sends one request. `headers` are whole lines, and a null body is left out.
@@ -50,11 +46,7 @@ impl Pool {
         headers: &str,
         body: &Value,
     ) -> Result<Response> {
-        let body = if body.is_null() {
-            String::new()
-        } else {
-            body.to_string()
-        };
+        let body = if body.is_null() { String::new() } else { body.to_string() };
         let (host, length) = (self.address, body.len());
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
@@ -93,12 +85,7 @@ impl Response {
     }
 
     pub fn expect_success(&self) -> Result<()> {
-        ensure!(
-            self.is_success(),
-            "a valid request is refused: {} {}",
-            self.status,
-            self.body
-        );
+        ensure!(self.is_success(), "a valid request is refused: {} {}", self.status, self.body);
         Ok(())
     }
 
@@ -113,10 +100,7 @@ impl Response {
 async fn read_response(stream: &mut TcpStream) -> Result<Response> {
     let mut bytes = Vec::with_capacity(16 << 10);
     let (head, body_start) = loop {
-        ensure!(
-            stream.read_buf(&mut bytes).await? > 0,
-            "the broker closed the connection"
-        );
+        ensure!(stream.read_buf(&mut bytes).await? > 0, "the broker closed the connection");
         if let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") {
             break (String::from_utf8(bytes[..end].to_vec())?, end + 4);
         }
@@ -131,10 +115,7 @@ async fn read_response(stream: &mut TcpStream) -> Result<Response> {
     }
     let end = body_start + length.with_context(|| format!("no content length in {head}"))?;
     while bytes.len() < end {
-        ensure!(
-            stream.read_buf(&mut bytes).await? > 0,
-            "the broker closed the connection"
-        );
+        ensure!(stream.read_buf(&mut bytes).await? > 0, "the broker closed the connection");
     }
     Ok(Response {
         status: head.split(' ').nth(1).context("no status")?.parse()?,

@@ -20,9 +20,7 @@ pub struct Job {
 pub async fn run(api: &Api, path: &str, request: &Value) -> Result<Job> {
     let (mut matched, mut skipped, mut next) = (0, 0, Some(0));
     while let Some(from) = next {
-        let page: Value = api
-            .post(&format!("{path}?preview=true&from={from}"), request)
-            .await?;
+        let page: Value = api.post(&format!("{path}?preview=true&from={from}"), request).await?;
         matched += count(&page, "matched")?;
         skipped += count(&page, "skipped")?;
         // The room in the topic caps the sum over all pages.
@@ -50,11 +48,7 @@ pub async fn finish(api: &Api, path: &str, request: &Value) -> Result<Job> {
         if job.state == "finished" {
             return Ok(job);
         }
-        ensure!(
-            started.elapsed() < PATIENCE,
-            "a job does not finish: it is {}",
-            job.state
-        );
+        ensure!(started.elapsed() < PATIENCE, "a job does not finish: it is {}", job.state);
     }
 }
 
@@ -62,23 +56,14 @@ pub async fn finish(api: &Api, path: &str, request: &Value) -> Result<Job> {
 pub async fn cancel_at_once(api: &Api, path: &str, request: &Value) -> Result<Job> {
     let _slot = api.shared.job_slots.acquire().await?;
     let number = count(&api.post(path, request).await?, "job")?;
-    api.post(&format!("/v1/jobs/{number}/cancel"), &Value::Null)
-        .await
+    api.post(&format!("/v1/jobs/{number}/cancel"), &Value::Null).await
 }
 
 /// Waits for the jobs of a topic, including one whose start was not reported.
 pub async fn await_all(api: &Api, topic: &str) -> Result<()> {
     let (started, path) = (Instant::now(), format!("/v1/jobs?topic={topic}"));
-    while api
-        .get::<Vec<Job>>(&path)
-        .await?
-        .iter()
-        .any(|job| job.state == "running")
-    {
-        ensure!(
-            started.elapsed() < PATIENCE,
-            "a job does not finish: in {topic}"
-        );
+    while api.get::<Vec<Job>>(&path).await?.iter().any(|job| job.state == "running") {
+        ensure!(started.elapsed() < PATIENCE, "a job does not finish: in {topic}");
         sleep(poll_interval(started)).await;
     }
     Ok(())

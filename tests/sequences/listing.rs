@@ -77,17 +77,8 @@ impl Listing {
             false => read_dead(api, path).await?,
         };
         let both = dead.keys().find(|offset| unfinished.contains_key(offset));
-        ensure!(
-            both.is_none(),
-            "a message is listed as both unfinished and dead: {both:?}"
-        );
-        let listing = Self {
-            unfinished,
-            dead,
-            counts,
-            is_outdated: false,
-            is_dead_known: true,
-        };
+        ensure!(both.is_none(), "a message is listed as both unfinished and dead: {both:?}");
+        let listing = Self { unfinished, dead, counts, is_outdated: false, is_dead_known: true };
         listing.check_counts().map(|()| listing)
     }
 
@@ -101,32 +92,17 @@ impl Listing {
     }
 
     pub fn is_leased(&self, offset: u64) -> bool {
-        self.unfinished
-            .get(&offset)
-            .is_some_and(|message| message.state == "leased")
+        self.unfinished.get(&offset).is_some_and(|message| message.state == "leased")
     }
 
     /// Returns the unfinished messages that no consumer holds.
     pub fn waiting(&self) -> impl Iterator<Item = u64> {
-        self.unfinished
-            .keys()
-            .copied()
-            .filter(|offset| !self.is_leased(*offset))
+        self.unfinished.keys().copied().filter(|offset| !self.is_leased(*offset))
     }
 
     fn check_counts(&self) -> Result<()> {
-        let with = |state| {
-            self.unfinished
-                .values()
-                .filter(|it| it.state == state)
-                .count()
-        };
-        let listed = [
-            self.unfinished.len(),
-            with("ready"),
-            with("leased"),
-            self.dead.len(),
-        ];
+        let with = |state| self.unfinished.values().filter(|it| it.state == state).count();
+        let listed = [self.unfinished.len(), with("ready"), with("leased"), self.dead.len()];
         let counts = &self.counts;
         ensure!(
             listed.map(|count| count as u64)
@@ -146,9 +122,7 @@ pub async fn read_unfinished(
 ) -> Result<BTreeMap<u64, Unfinished>> {
     let (mut messages, mut next) = (BTreeMap::new(), Some(0));
     while let Some(from) = next {
-        let page: Page = api
-            .get(&format!("{path}/messages?from={from}{conditions}"))
-            .await?;
+        let page: Page = api.get(&format!("{path}/messages?from={from}{conditions}")).await?;
         for mut message in page.messages {
             message.due_s = message.due.map_or(0, |due| api.second_of(due));
             messages.insert(message.offset, message);
@@ -166,9 +140,7 @@ pub async fn read_dead(api: &Api, path: &str) -> Result<BTreeMap<u64, DeadLetter
             let twin = letters.insert(letter.source_offset, letter);
             ensure!(twin.is_none(), "a message has two dead letters: {twin:?}");
         }
-        next = response
-            .next_page
-            .map(|query| format!("{path}/dead{query}"));
+        next = response.next_page.map(|query| format!("{path}/dead{query}"));
     }
     Ok(letters)
 }

@@ -115,21 +115,13 @@ async fn random_sequences_do_what_the_manual_says() {
 /// Runs sequences, and returns the verdicts of those that pass and of those that fail.
 async fn run(sequences: Vec<Sequence>) -> (Vec<Verdict>, Vec<Verdict>) {
     let total = sequences.len();
-    let (usual, small): (Vec<_>, Vec<_>) = sequences
-        .into_iter()
-        .partition(|it| it.seed.is_multiple_of(USUAL_STEPS_EVERY));
+    let (usual, small): (Vec<_>, Vec<_>) =
+        sequences.into_iter().partition(|it| it.seed.is_multiple_of(USUAL_STEPS_EVERY));
     let worlds =
-        [(&small, true), (&usual, false)]
-            .into_iter()
-            .flat_map(|(sequences, has_small_steps)| {
-                let variant = Variant {
-                    level: Level::NEWEST.number(),
-                    has_small_steps,
-                };
-                sequences
-                    .chunks(WORLD_SIZE)
-                    .map(move |some| runner::run(some, variant))
-            });
+        [(&small, true), (&usual, false)].into_iter().flat_map(|(sequences, has_small_steps)| {
+            let variant = Variant { level: Level::NEWEST.number(), has_small_steps };
+            sequences.chunks(WORLD_SIZE).map(move |some| runner::run(some, variant))
+        });
     let mut worlds = stream::iter(worlds).buffer_unordered(WORLDS_AT_ONCE);
     let (mut passed, mut failed) = (Vec::new(), Vec::new());
     while let Some(verdicts) = worlds.next().await {
@@ -153,25 +145,17 @@ async fn run(sequences: Vec<Sequence>) -> (Vec<Verdict>, Vec<Verdict>) {
 
 fn chosen_sequences() -> Vec<Sequence> {
     if let Ok(names) = var("MILLPOND_SEQUENCE") {
-        return names
-            .split_whitespace()
-            .map(|name| Sequence::parse(name).unwrap())
-            .collect();
+        return names.split_whitespace().map(|name| Sequence::parse(name).unwrap()).collect();
     }
-    let only = var("MILLPOND_SEQUENCES_WITH")
-        .ok()
-        .map(|name| Feature::named(&name).unwrap());
+    let only = var("MILLPOND_SEQUENCES_WITH").ok().map(|name| Feature::named(&name).unwrap());
     let all = (number("MILLPOND_SEQUENCES_SEED", 0) as u64..).map(Sequence::new);
     let wanted = all.filter(|it| only.is_none_or(|only| it.features.contains(&only)));
-    wanted
-        .take(number("MILLPOND_SEQUENCES", Feature::pairs().len()))
-        .collect()
+    wanted.take(number("MILLPOND_SEQUENCES", Feature::pairs().len())).collect()
 }
 
 fn number(variable: &str, default: usize) -> usize {
     var(variable).map_or(default, |text| {
-        text.parse()
-            .unwrap_or_else(|_| panic!("{variable} is not a number"))
+        text.parse().unwrap_or_else(|_| panic!("{variable} is not a number"))
     })
 }
 
@@ -183,10 +167,7 @@ fn coverage_gaps(verdicts: &[Verdict]) -> Vec<String> {
         let runs = verdicts.iter().flat_map(|it| &it.coverage.operations);
         let effects = Vec::from_iter(runs.filter(|it| it.0 == *operation).map(|it| it.1));
         let effective = effects.iter().filter(|it| **it).count();
-        eprintln!(
-            "{operation:?} had an effect {effective} of {} times",
-            effects.len()
-        );
+        eprintln!("{operation:?} had an effect {effective} of {} times", effects.len());
         let too_few = match operation {
             // How many requests a kill cuts off depends on the machine.
             Operation::Interrupt => 0,

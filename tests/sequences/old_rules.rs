@@ -21,47 +21,29 @@ async fn a_backlog_that_is_deleted_without_a_cause_is_found_and_shrunk() {
     let shrunk = runner::shrink(found).await;
     assert!(shrunk.sequence.size() <= 6, "{}", shrunk.sequence);
     let printed = Sequence::parse(&shrunk.sequence.to_string()).unwrap();
-    assert_eq!(
-        runner::run(&[printed], shrunk.variant).await[0].kind(),
-        Some(kind)
-    );
+    assert_eq!(runner::run(&[printed], shrunk.variant).await[0].kind(), Some(kind));
 }
 
 #[tokio::test]
 async fn a_seek_that_rebuilds_the_state_is_found() {
     let revived = "a message is listed after it has left as [Cancelled]";
     find(&[], &[Publish, Cancel, Seek], revived).await;
-    find(
-        &[],
-        &[Publish, Reschedule, Seek],
-        "a message has a wrong due time",
-    )
-    .await;
+    find(&[], &[Publish, Reschedule, Seek], "a message has a wrong due time").await;
 }
 
 #[tokio::test]
 async fn a_message_that_enters_before_its_filter_has_passed_it_is_found() {
     let kind = "a message is listed although the filter excludes it";
-    find(
-        &[Feature::Filter, Feature::Retention],
-        &[Publish, Overlap],
-        kind,
-    )
-    .await;
+    find(&[Feature::Filter, Feature::Retention], &[Publish, Overlap], kind).await;
 }
 
 /// Returns a sequence that has this kind of fault at level 2, and none at the newest level.
 async fn find(features: &[Feature], operations: &[Operation], kind: &str) -> Verdict {
-    let at = |level: Level| Variant {
-        level: level.number(),
-        has_small_steps: true,
-    };
+    let at = |level: Level| Variant { level: level.number(), has_small_steps: true };
     let narrowed = |seed| {
         let mut sequence = Sequence::new(seed);
         sequence.features = features.to_vec();
-        sequence
-            .steps
-            .retain(|(_, operation)| operations.contains(operation));
+        sequence.steps.retain(|(_, operation)| operations.contains(operation));
         sequence
     };
     let sequences = Vec::from_iter((0..).take(SEQUENCES_MAX).map(narrowed));

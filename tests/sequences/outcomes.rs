@@ -60,10 +60,7 @@ pub struct Finished {
 /// is asked.
 pub async fn check(user: &mut User) -> Result<()> {
     if !user.book.has_retention() && !user.book.has_history() {
-        let exits = user.book.accounts[0]
-            .exits
-            .iter()
-            .filter(|it| it.is_certain);
+        let exits = user.book.accounts[0].exits.iter().filter(|it| it.is_certain);
         let Some(offset) = user.dice.pick_any(exits.map(|it| it.offset)) else {
             return Ok(());
         };
@@ -72,10 +69,7 @@ pub async fn check(user: &mut User) -> Result<()> {
             Some(why) => why["code"] == "no_retention" && found.outcome.is_none(),
             None => found.state == "dead" && found.outcome.as_deref() == Some("dead"),
         };
-        ensure!(
-            is_right,
-            "`explain` does not say that no history is kept: {found:?}"
-        );
+        ensure!(is_right, "`explain` does not say that no history is kept: {found:?}");
         return Ok(());
     }
     let first = count(&user.read_topic().await?, "first_offset")?;
@@ -125,10 +119,8 @@ async fn explain(user: &User, account: &Account, offset: u64) -> Result<Explanat
 /// Checks that a message has an outcome for each time that it left, and the errors that its consumers reported.
 fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanation) -> Result<()> {
     let earlier = found.earlier.iter().map(|earlier| &earlier.outcome);
-    let outcomes: Vec<Cause> = earlier
-        .chain(&found.outcome)
-        .map(|it| cause_of(it))
-        .collect::<Result<_>>()?;
+    let outcomes: Vec<Cause> =
+        earlier.chain(&found.outcome).map(|it| cause_of(it)).collect::<Result<_>>()?;
     let (exits, reported) = account.history_of(offset);
     let is_cut = outcomes.len() == OUTCOMES_KEPT;
     ensure!(
@@ -138,10 +130,7 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
 
     let attempts = found.earlier.iter().flat_map(|earlier| &earlier.history);
     let attempts = attempts.chain(&found.history);
-    let is_orphan = user
-        .webhook
-        .as_ref()
-        .is_some_and(|it| it.orphans.contains(&offset));
+    let is_orphan = user.webhook.as_ref().is_some_and(|it| it.orphans.contains(&offset));
     let attempts = attempts.filter(|attempt| match attempt.consumer.as_str() {
         // The end of an orphaned lease is a failure that no receiver has reported.
         PUSHER => !is_orphan || attempt.error.starts_with("error "),
@@ -176,11 +165,7 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
 /// Checks a message that the topic has removed. It keeps its outcome if that removed it, or if it has a dead letter.
 fn check_removed(account: &Account, offset: u64, found: &Explanation) -> Result<()> {
     let (exits, _) = account.history_of(offset);
-    let Some(last) = exits
-        .iter()
-        .rfind(|exit| exit.is_certain)
-        .map(|exit| &exit.causes)
-    else {
+    let Some(last) = exits.iter().rfind(|exit| exit.is_certain).map(|exit| &exit.causes) else {
         return Ok(());
     };
     let Some(outcome) = &found.outcome else {

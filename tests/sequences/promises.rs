@@ -21,13 +21,8 @@ pub const REST_S: u64 = 10;
 
 /// Checks the promises of the plan's features, and returns whether that has left messages to drain.
 pub async fn check(user: &mut User) -> Result<bool> {
-    let promising = [
-        Feature::Push,
-        Feature::Breaker,
-        Feature::Fairness,
-        Feature::Schedule,
-        Feature::Tasks,
-    ];
+    let promising =
+        [Feature::Push, Feature::Breaker, Feature::Fairness, Feature::Schedule, Feature::Tasks];
     user.at = 0;
     let promised = promising.iter().filter(|it| user.plan.has(**it)).count();
     if !user.account().is_main || promised == 0 {
@@ -49,12 +44,7 @@ pub async fn check(user: &mut User) -> Result<bool> {
         a_failing_key_does_not_starve_another(user).await?;
     } else if user.plan.subscription["breaker_after"].is_u64() {
         the_breaker_opens_in_an_outage(user).await?;
-    } else if user
-        .plan
-        .schedule
-        .as_ref()
-        .is_some_and(|schedule| schedule["overlap"] == "skip")
-    {
+    } else if user.plan.schedule.as_ref().is_some_and(|schedule| schedule["overlap"] == "skip") {
         slots_do_not_overlap(user).await?;
     } else {
         return Ok(false);
@@ -71,17 +61,12 @@ async fn restore_settings(user: &mut User) -> Result<()> {
     )
     .await?;
     if user.plan.has(Feature::Blocking) {
-        user.api
-            .change("POST", &user.route("/dead/purge"), &json!({}))
-            .await?;
+        user.api.change("POST", &user.route("/dead/purge"), &json!({})).await?;
         user.account_mut().debts.clear();
     }
     let filter = main.get("filter").cloned().unwrap_or(json!([]));
-    updates::change_subscription(
-        user,
-        json!({"max_age_ms": main["max_age_ms"], "filter": filter}),
-    )
-    .await?;
+    updates::change_subscription(user, json!({"max_age_ms": main["max_age_ms"], "filter": filter}))
+        .await?;
     user.sleep(REST_S).await
 }
 
@@ -143,9 +128,7 @@ async fn the_breaker_opens_in_an_outage(user: &mut User) -> Result<()> {
     let mut batch = ["a", "a", "b", "c", "z"].map(|key| user.new_message(key));
     batch[4]["priority"] = 9.into();
     if user.plan.has(Feature::Delay) {
-        batch[..4]
-            .iter_mut()
-            .for_each(|message| message["delay_ms"] = 4_000.into());
+        batch[..4].iter_mut().for_each(|message| message["delay_ms"] = 4_000.into());
     }
     user.write(Write::Batch(batch.to_vec())).await?;
     let first = user.take_natively(1).await?;
@@ -156,12 +139,7 @@ async fn the_breaker_opens_in_an_outage(user: &mut User) -> Result<()> {
         let Some(lease) = user.take_natively(1).await?.pop() else {
             break;
         };
-        failed.insert(
-            user.book.message(lease.offset)["key"]
-                .as_str()
-                .unwrap()
-                .to_owned(),
-        );
+        failed.insert(user.book.message(lease.offset)["key"].as_str().unwrap().to_owned());
         user.settle(&[(lease, Outcome::Nack)]).await?;
     }
     let is_closed = breaker_state(user).await? == "closed";
@@ -201,11 +179,7 @@ async fn a_failing_key_does_not_starve_another(user: &mut User) -> Result<()> {
             continue;
         };
         let is_healthy = user.book.message(lease.offset)["key"] == "up";
-        let outcome = if is_healthy {
-            Outcome::Ack
-        } else {
-            Outcome::Nack
-        };
+        let outcome = if is_healthy { Outcome::Ack } else { Outcome::Nack };
         user.settle(&[(lease, outcome)]).await?;
         healthy_left -= u64::from(is_healthy);
         if healthy_left == 0 {
@@ -226,10 +200,7 @@ async fn slots_do_not_overlap(user: &mut User) -> Result<()> {
     user.sleep(slot_s).await?;
     let running = user.book.accept(slot(), created_s);
     user.book.messages[running as usize].at_most_later_s = slot_s;
-    let run: Value = user
-        .api
-        .post(&format!("{path}/run-now"), &Value::Null)
-        .await?;
+    let run: Value = user.api.post(&format!("{path}/run-now"), &Value::Null).await?;
     let manual = user.book.accept(slot(), user.api.now_s);
     ensure!(
         run["last_offset"] == manual,
@@ -242,9 +213,7 @@ async fn slots_do_not_overlap(user: &mut User) -> Result<()> {
             continue;
         }
         let edit = json!({"action": "cancel", "offsets": [manual]});
-        user.api
-            .change("POST", &format!("{}/messages/edit", account.path), &edit)
-            .await?;
+        user.api.change("POST", &format!("{}/messages/edit", account.path), &edit).await?;
         user.book.finish(index, manual, Cause::Cancelled)?;
     }
     user.sleep(slot_s).await?;

@@ -19,17 +19,8 @@ const POSTPONED_MAX: usize = 3;
 pub enum Write {
     Batch(Vec<Value>),
     SqsSend(Value),
-    AckAndPublish {
-        of: String,
-        lease: Lease,
-        successor: Value,
-    },
-    Resend {
-        of: String,
-        letter: DeadLetter,
-        payload: String,
-        target: &'static str,
-    },
+    AckAndPublish { of: String, lease: Lease, successor: Value },
+    Resend { of: String, letter: DeadLetter, payload: String, target: &'static str },
 }
 
 #[derive(Deserialize)]
@@ -50,44 +41,23 @@ impl User {
         let response = match &write {
             Write::Batch(messages) => self.api.send(&self.batch_request(messages)).await?,
             Write::SqsSend(message) => {
-                let request = self
-                    .queue
-                    .as_ref()
-                    .context("no queue")?
-                    .send_request(message);
+                let request = self.queue.as_ref().context("no queue")?.send_request(message);
                 self.api.sqs("SendMessage", &request).await?
             }
-            Write::AckAndPublish {
-                lease, successor, ..
-            } => {
+            Write::AckAndPublish { lease, successor, .. } => {
                 let mut body = json!({"receipt": lease.receipt, "messages": [successor]});
                 body["messages"][0]["topic"] = self.topic_name.as_str().into();
-                self.api
-                    .request("POST", &self.route("/ack-and-publish"), &body)
-                    .await?
+                self.api.request("POST", &self.route("/ack-and-publish"), &body).await?
             }
-            Write::Resend {
-                letter,
-                payload,
-                target,
-                ..
-            } => {
+            Write::Resend { letter, payload, target, .. } => {
                 let path = self.route(&format!("/dead/{}/resend", letter.offset));
                 self.api
-                    .request(
-                        "POST",
-                        &path,
-                        &json!({"payload": payload, "target": target}),
-                    )
+                    .request("POST", &path, &json!({"payload": payload, "target": target}))
                     .await?
             }
         };
         if response.says_try_later() {
-            let count = if let Write::Batch(all) = &write {
-                all.len()
-            } else {
-                1
-            };
+            let count = if let Write::Batch(all) = &write { all.len() } else { 1 };
             ensure!(
                 self.lacks_room(&write, count),
                 "a publish is refused within the limit: {}",
@@ -118,9 +88,7 @@ impl User {
                 self.book.accept(message, self.api.now_s);
                 response.expect_success()
             }
-            Write::AckAndPublish {
-                lease, successor, ..
-            } => {
+            Write::AckAndPublish { lease, successor, .. } => {
                 let results = response.json::<Messages<Published>>()?.messages;
                 ensure!(
                     results.iter().all(|result| result.offset != lease.offset),
@@ -130,22 +98,14 @@ impl User {
                 self.book.finish(self.at, lease.offset, Cause::Acked)?;
                 self.record_batch(vec![successor], response)
             }
-            Write::Resend {
-                letter,
-                payload,
-                target,
-                ..
-            } => {
+            Write::Resend { letter, payload, target, .. } => {
                 let told = response.json::<Value>()?["offset"].clone();
                 let mut copy = self.book.copy_of(letter.source_offset);
                 copy["payload"] = payload.into();
                 self.account_mut().debts.remove(&letter.source_offset);
                 let is_addressed = |index| index == self.at || target == "topic";
                 let offset = self.book.accept_for(copy, self.api.now_s, is_addressed);
-                ensure!(
-                    told == offset,
-                    "a resend reports a wrong offset: {told}, not {offset}"
-                );
+                ensure!(told == offset, "a resend reports a wrong offset: {told}, not {offset}");
                 Ok(())
             }
         }
@@ -153,11 +113,7 @@ impl User {
 
     fn record_batch(&mut self, messages: Vec<Value>, response: &Response) -> Result<()> {
         let results = response.json::<Messages<Published>>()?.messages;
-        ensure!(
-            results.len() == messages.len(),
-            "a batch lacks results: {}",
-            response.body
-        );
+        ensure!(results.len() == messages.len(), "a batch lacks results: {}", response.body);
         for (message, result) in messages.into_iter().zip(results) {
             // Another duplicate is the repeat of a request whose response was lost, so the book does not have it yet.
             if result.duplicate && message["unique"] == true {
@@ -214,20 +170,16 @@ impl User {
                 let ends_first = |life_ms: &Value| life_ms.is_u64() && life_ms.as_u64() <= delay_ms;
                 let is_oversized =
                     !book.evicts() && book.limit().is_some_and(|limit| messages.len() > limit);
-                let is_too_old = book
-                    .accounts
-                    .iter()
-                    .all(|it| ends_first(&it.settings["max_age_ms"]));
+                let is_too_old =
+                    book.accounts.iter().all(|it| ends_first(&it.settings["max_age_ms"]));
                 is_oversized
                     || ends_first(&book.topic["ttl_ms"])
                     || (is_too_old && !book.accounts.is_empty())
             }
             Write::Resend { letter, target, .. } => {
                 let (account, source) = (self.account(), letter.source_offset);
-                let mut recipients = book
-                    .accounts
-                    .iter()
-                    .filter(|it| it.name == account.name || *target == "topic");
+                let mut recipients =
+                    book.accounts.iter().filter(|it| it.name == account.name || *target == "topic");
                 account.settings["block_key_on_dead"] == true
                     || account.debts[&source].is_read
                     || recipients

@@ -33,15 +33,8 @@ impl Reader {
         let Some(mut settings) = user.plan.reader.clone() else {
             return Ok(None);
         };
-        let name = if user.queue.is_some() {
-            "sqs"
-        } else {
-            "reader"
-        };
-        let (path, mut start) = (
-            format!("{}/subscriptions/{name}", user.dead_letter_topic()),
-            0,
-        );
+        let name = if user.queue.is_some() { "sqs" } else { "reader" };
+        let (path, mut start) = (format!("{}/subscriptions/{name}", user.dead_letter_topic()), 0);
         if user.queue.is_none() {
             settings["from"] = from.into();
             let mut created = user.api.request("PUT", &path, &settings).await?;
@@ -51,20 +44,11 @@ impl Reader {
                 created = user.api.request("PUT", &path, &settings).await?;
             }
             let created = created.json()?;
-            start = if settings["from"] == "latest" {
-                count(&created, "floor")?
-            } else {
-                0
-            };
+            start = if settings["from"] == "latest" { count(&created, "floor")? } else { 0 };
         } else if settings != json!({}) {
             user.api.change("PATCH", &path, &settings).await?;
         }
-        Ok(Some(Self {
-            path,
-            filter: settings["filter"].clone(),
-            start,
-            acked: BTreeSet::new(),
-        }))
+        Ok(Some(Self { path, filter: settings["filter"].clone(), start, acked: BTreeSet::new() }))
     }
 }
 
@@ -73,9 +57,7 @@ pub async fn replace(user: &mut User) -> Result<bool> {
     let Some(reader) = user.reader.as_ref().filter(|_| user.queue.is_none()) else {
         return Ok(false);
     };
-    user.api
-        .change("DELETE", &reader.path, &Value::Null)
-        .await?;
+    user.api.change("DELETE", &reader.path, &Value::Null).await?;
     let from = user.dice.pick(["earliest", "latest"]);
     user.reader = Reader::subscribe(user, from).await?;
     user.audit().await.map(|_| true)
@@ -120,23 +102,14 @@ async fn read(user: &mut User, count: usize, left: usize) -> Result<bool> {
     let mut settlements = Vec::new();
     for (nth, letter) in taken.messages.into_iter().enumerate() {
         let offset = letter.headers.get("mp-dead-offset");
-        let offset: u64 = offset
-            .context("a dead letter has no source offset")?
-            .parse()?;
+        let offset: u64 = offset.context("a dead letter has no source offset")?.parse()?;
         ensure!(
-            matches(
-                &reader.filter,
-                user.book.message(offset),
-                &letter.headers["mp-dead-reason"]
-            ),
+            matches(&reader.filter, user.book.message(offset), &letter.headers["mp-dead-reason"]),
             "a reader gets a dead letter that its filter excludes: {offset}"
         );
         let account = &mut user.book.accounts[0];
-        let is_listed = account
-            .listing
-            .dead
-            .get(&offset)
-            .is_some_and(|it| it.offset == letter.offset);
+        let is_listed =
+            account.listing.dead.get(&offset).is_some_and(|it| it.offset == letter.offset);
         ensure!(
             is_listed && !reader.acked.contains(&letter.offset),
             "a reader gets a dead letter that is not listed, or that it has finished: {offset}"
@@ -150,20 +123,11 @@ async fn read(user: &mut User, count: usize, left: usize) -> Result<bool> {
     if settlements.is_empty() {
         return Ok(false);
     }
-    let settled: Value = user
-        .api
-        .post(&format!("{}/settle", reader.path), &settlements.into())
-        .await?;
-    ensure!(
-        settled["failed"] == 0,
-        "a reader's valid lease cannot be settled: {settled}"
-    );
+    let settled: Value =
+        user.api.post(&format!("{}/settle", reader.path), &settlements.into()).await?;
+    ensure!(settled["failed"] == 0, "a reader's valid lease cannot be settled: {settled}");
     user.audit().await?;
-    let handled = user.book.accounts[0]
-        .debts
-        .iter()
-        .find(|(_, debt)| debt.is_read)
-        .map(|it| it.0);
+    let handled = user.book.accounts[0].debts.iter().find(|(_, debt)| debt.is_read).map(|it| it.0);
     ensure!(
         handled.is_none() || user.plan.dead_letter_topic["retention_ms"].is_u64(),
         "a handled dead letter is still listed: {handled:?}"

@@ -59,12 +59,8 @@ pub async fn unblock_keys(user: &mut User) -> Result<bool> {
     for index in 0..user.book.accounts.len() {
         user.at = index;
         let key = |offset: u64| &user.book.message(offset)["key"];
-        let is_suspect = |offset: &u64| {
-            user.listing()
-                .dead
-                .keys()
-                .any(|dead| key(*dead) == key(*offset))
-        };
+        let is_suspect =
+            |offset: &u64| user.listing().dead.keys().any(|dead| key(*dead) == key(*offset));
         let suspect = user.listing().waiting().find(is_suspect);
         if let Some(offset) =
             suspect.filter(|_| user.account().settings["block_key_on_dead"] == true)
@@ -145,9 +141,7 @@ async fn follow(user: &mut User, offset: u64, which: Which) -> Result<Vec<String
         // Starting a consumer is the remedy for this one, and the drain does that.
         reasons.retain(|reason| reason.code != "no_consumer");
         let is_tried = |reason: &Reason| {
-            followed
-                .iter()
-                .any(|it| (&it.code, &it.command) == (&reason.code, &reason.command))
+            followed.iter().any(|it| (&it.code, &it.command) == (&reason.code, &reason.command))
         };
         // A message stays behind the holder of its key until a consumer has had the holder.
         reasons.retain(|reason| !(reason.code == "behind_key" && is_tried(reason)));
@@ -211,14 +205,7 @@ fn check_task_reasons(user: &User, offset: u64, explanation: &Explanation) -> Re
 async fn run(user: &mut User, command: &str) -> Result<()> {
     let path = user.account().path.clone();
     let words: Vec<&str> = command.split(' ').collect();
-    if let [
-        "millpond",
-        "message" | "subscription" | "dead-letters",
-        _,
-        topic,
-        name,
-        ..,
-    ] = words[..]
+    if let ["millpond", "message" | "subscription" | "dead-letters", _, topic, name, ..] = words[..]
     {
         ensure!(
             path == format!("/v1/topics/{topic}/subscriptions/{name}"),
@@ -267,14 +254,10 @@ async fn run(user: &mut User, command: &str) -> Result<()> {
         }
         ["subscription", "resume", _, _] => {
             user.account_mut().is_paused = false;
-            user.api
-                .change("POST", &format!("{path}/resume"), &Value::Null)
-                .await?
+            user.api.change("POST", &format!("{path}/resume"), &Value::Null).await?
         }
         ["subscription", "update", _, _, "--rate", "RATE"] => {
-            user.api
-                .change("PATCH", &path, &json!({"rate_per_hour": 3_600 * GENEROUS}))
-                .await?;
+            user.api.change("PATCH", &path, &json!({"rate_per_hour": 3_600 * GENEROUS})).await?;
             user.sleep(1).await?;
         }
         ["subscription", "update", _, _, "--rate-per-key", "RATE"] => {
@@ -315,17 +298,9 @@ async fn run(user: &mut User, command: &str) -> Result<()> {
 }
 
 async fn redrive_one(user: &mut User, letter: u64) -> Result<()> {
-    let job = jobs::finish(
-        &user.api,
-        &user.route("/dead/redrive"),
-        &json!({"offsets": [letter]}),
-    )
-    .await?;
-    let named = user
-        .listing()
-        .dead
-        .values()
-        .filter(|it| it.offset == letter);
+    let job = jobs::finish(&user.api, &user.route("/dead/redrive"), &json!({"offsets": [letter]}))
+        .await?;
+    let named = user.listing().dead.values().filter(|it| it.offset == letter);
     let meant = Vec::from_iter(named.map(|it| it.source_offset));
     dead_letters::audit_redrive(user, Target::Subscription, &meant, job.changed).await
 }
@@ -337,7 +312,5 @@ fn raise(flag: &str) -> Value {
 
 async fn explain(user: &User, offset: u64) -> Result<Explanation> {
     let path = &user.account().path;
-    user.api
-        .get(&format!("{path}/messages/{offset}/explain"))
-        .await
+    user.api.get(&format!("{path}/messages/{offset}/explain")).await
 }

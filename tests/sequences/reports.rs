@@ -57,9 +57,7 @@ pub async fn check(user: &User) -> Result<()> {
                 .iter()
                 .rposition(|it| it.offset == offset && it.causes == [Cause::Acked]);
             let expected = last_ack.and_then(|exit| account.results.get(&exit));
-            let expected = expected
-                .filter(|_| found["outcome"] == "acked")
-                .unwrap_or(&Value::Null);
+            let expected = expected.filter(|_| found["outcome"] == "acked").unwrap_or(&Value::Null);
             ensure!(
                 found["result"] == *expected
                     && found["result_error"].is_null()
@@ -78,10 +76,7 @@ fn check_stacks(found: &Value, is_complete: bool) -> Result<()> {
     for attempt in runs.flat_map(|run| items(&run["history"])) {
         let is_own = |stack: &&Value| items(&stack["failed_at"]).any(|at| *at == attempt["at"]);
         let mut stacks = items(&found["stacks"]).filter(is_own).peekable();
-        let Some(error) = attempt["error"]
-            .as_str()
-            .filter(|it| it.starts_with("error "))
-        else {
+        let Some(error) = attempt["error"].as_str().filter(|it| it.starts_with("error ")) else {
             continue;
         };
         let may_lack = attempt["consumer"] != CONSUMER || (!is_complete && stacks.peek().is_none());

@@ -65,27 +65,17 @@ async fn run_world(sequences: &[Sequence], variant: Variant) -> (Vec<Verdict>, b
     local.await;
     let mut verdicts = Vec::new();
     for (sequence, (task, transcript)) in sequences.iter().cloned().zip(tasks) {
-        let (result, coverage) = task
-            .await
-            .unwrap_or_else(|panic| (Err(panic.into()), Coverage::default()));
+        let (result, coverage) =
+            task.await.unwrap_or_else(|panic| (Err(panic.into()), Coverage::default()));
         let fault = breakdown.as_ref().or(result.as_ref().err()).map(|error| {
             let cause = error.root_cause().to_string();
             Fault {
-                kind: cause
-                    .split(':')
-                    .next()
-                    .unwrap()
-                    .replace(|c: char| c.is_ascii_digit(), ""),
+                kind: cause.split(':').next().unwrap().replace(|c: char| c.is_ascii_digit(), ""),
                 text: format!("{error:#}"),
                 transcript: transcript.lock().unwrap().join("\n"),
             }
         });
-        verdicts.push(Verdict {
-            sequence,
-            variant,
-            coverage,
-            fault,
-        });
+        verdicts.push(Verdict { sequence, variant, coverage, fault });
     }
     (verdicts, breakdown.is_some())
 }
@@ -111,9 +101,7 @@ fn smaller(failed: &Verdict, dice: &mut Dice) -> Vec<Sequence> {
     let mut candidates = Vec::new();
     for one_in in [2, 3, 4, 8].repeat(4) {
         let mut candidate = base.clone();
-        candidate
-            .steps
-            .retain(|step| Some(step) == base.steps.last() || dice.below(one_in) > 0);
+        candidate.steps.retain(|step| Some(step) == base.steps.last() || dice.below(one_in) > 0);
         candidates.push(candidate);
     }
     let mut parts = Vec::from_iter(0..base.size());
@@ -135,18 +123,13 @@ fn smaller(failed: &Verdict, dice: &mut Dice) -> Vec<Sequence> {
 pub async fn report(failed: Vec<Verdict>, shrunk_max: usize) -> String {
     let mut kinds: BTreeMap<_, Vec<Verdict>> = BTreeMap::new();
     for verdict in failed {
-        kinds
-            .entry(verdict.kind().map(str::to_owned))
-            .or_default()
-            .push(verdict);
+        kinds.entry(verdict.kind().map(str::to_owned)).or_default().push(verdict);
     }
     let mut report = String::new();
     for (nth, mut verdicts) in kinds.into_values().enumerate() {
         verdicts.sort_by_key(|verdict| verdict.coverage.operations.len());
-        let (count, seeds) = (
-            verdicts.len(),
-            Vec::from_iter(verdicts.iter().take(8).map(|it| it.sequence.seed)),
-        );
+        let (count, seeds) =
+            (verdicts.len(), Vec::from_iter(verdicts.iter().take(8).map(|it| it.sequence.seed)));
         let mut verdict = verdicts.swap_remove(0);
         if nth < shrunk_max {
             verdict = shrink(verdict).await;
@@ -166,17 +149,11 @@ pub async fn report(failed: Vec<Verdict>, shrunk_max: usize) -> String {
 
 /// Writes the requests and responses of a failed sequence to a file, and returns its path.
 pub fn save_transcript(verdict: &Verdict) -> String {
-    let Fault {
-        text, transcript, ..
-    } = verdict.fault.as_ref().unwrap();
+    let Fault { text, transcript, .. } = verdict.fault.as_ref().unwrap();
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sequences");
     std::fs::create_dir_all(&directory).unwrap();
     let path = directory.join(format!("{}.txt", verdict.sequence.seed));
-    std::fs::write(
-        &path,
-        format!("{transcript}\n== {text}\n").replace("########", ""),
-    )
-    .unwrap();
+    std::fs::write(&path, format!("{transcript}\n== {text}\n").replace("########", "")).unwrap();
     path.display().to_string()
 }
 

@@ -36,13 +36,7 @@ pub async fn run(
 ) -> Result<()> {
     let (seed, plan) = (sequence.seed, Plan::new(&sequence.features, sequence.seed));
     api.note(format!("{:?}", sequence.features));
-    let user = Box::pin(User::set_up(
-        api,
-        Dice::new(seed, "setup"),
-        plan,
-        topic_name,
-    ))
-    .await;
+    let user = Box::pin(User::set_up(api, Dice::new(seed, "setup"), plan, topic_name)).await;
     let user = &mut user.context("in the setup")?;
     for step in 0..STEPS {
         // A remedy may take a second, so a restart has to come later than that.
@@ -64,14 +58,9 @@ pub async fn run(
     }
     user.dice = Dice::new(seed, "end");
     drain(user).await.context("in the drain")?;
-    collect_unclaimed(user)
-        .await
-        .context("in the last subscription")?;
+    collect_unclaimed(user).await.context("in the last subscription")?;
     user.api.note("the promises");
-    if promises::check(user)
-        .await
-        .context("in a feature's promise")?
-    {
+    if promises::check(user).await.context("in a feature's promise")? {
         drain(user).await.context("in the last drain")?;
     }
     check_end(user).await.context("at the end")?;
@@ -191,8 +180,5 @@ async fn report_stall(user: &User) -> Result<()> {
             );
         }
     }
-    bail!(
-        "a request that was told to try later never succeeds: {:?}",
-        user.postponed
-    )
+    bail!("a request that was told to try later never succeeds: {:?}", user.postponed)
 }

@@ -55,11 +55,8 @@ impl Sequence {
         let (mut dice, pairs) = (Dice::new(seed, "sequence"), Feature::pairs());
         let mut features = pairs[seed as usize % pairs.len()].to_vec();
         for _ in 0..dice.pick(1..=3) {
-            let fits = |new: &Feature| {
-                features
-                    .iter()
-                    .all(|it| it != new && it.combines_with(*new))
-            };
+            let fits =
+                |new: &Feature| features.iter().all(|it| it != new && it.combines_with(*new));
             // Seeks and histories need a retention, so it is drawn more often.
             let all = Feature::drawn().chain([Feature::Retention; 3]);
             features.push(dice.pick(all.filter(fits)));
@@ -68,9 +65,7 @@ impl Sequence {
             features.push(Feature::Tasks);
         }
         features.sort();
-        let weighted = Operation::ALL
-            .iter()
-            .flat_map(|it| vec![*it; it.weight(&features)]);
+        let weighted = Operation::ALL.iter().flat_map(|it| vec![*it; it.weight(&features)]);
         let weighted = Vec::from_iter(weighted);
         let draw = |step| match stop_at(step) {
             Some(Stop::Kill) => (step, Operation::Interrupt),
@@ -78,11 +73,7 @@ impl Sequence {
             _ => (step, weighted[dice.below(weighted.len())]),
         };
         let steps = (0..STEPS).map(draw).collect();
-        Self {
-            seed,
-            features,
-            steps,
-        }
+        Self { seed, features, steps }
     }
 
     /// Parses `SEED`, or `SEED:FEATURE+FEATURE:STEP,STEP` for a part of that seed's sequence.
@@ -90,14 +81,10 @@ impl Sequence {
         let mut parts = text.split(':');
         let mut sequence = Self::new(parts.next().context("no seed")?.parse()?);
         if let Some((features, steps)) = parts.next().zip(parts.next()) {
-            sequence.features = features
-                .split_terminator('+')
-                .map(Feature::named)
-                .collect::<Result<_>>()?;
-            let kept: Vec<usize> = steps
-                .split_terminator(',')
-                .map(str::parse)
-                .collect::<Result<_, _>>()?;
+            sequence.features =
+                features.split_terminator('+').map(Feature::named).collect::<Result<_>>()?;
+            let kept: Vec<usize> =
+                steps.split_terminator(',').map(str::parse).collect::<Result<_, _>>()?;
             sequence.steps.retain(|(step, _)| kept.contains(step));
         }
         Ok(sequence)
@@ -121,12 +108,6 @@ impl fmt::Display for Sequence {
         }
         let features = Vec::from_iter(self.features.iter().map(|it| format!("{it:?}")));
         let steps = Vec::from_iter(self.steps.iter().map(|(step, _)| step.to_string()));
-        write!(
-            f,
-            "{}:{}:{}",
-            self.seed,
-            features.join("+"),
-            steps.join(",")
-        )
+        write!(f, "{}:{}:{}", self.seed, features.join("+"), steps.join(","))
     }
 }

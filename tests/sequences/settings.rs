@@ -10,44 +10,26 @@ use crate::features::{Feature, Plan};
 /// The settings that no feature sets, each with the reason.
 const EXEMPT: [(&str, &str); 10] = [
     ("description", "it has no effect on messages"),
-    (
-        "mode",
-        "a stream subscription has none of the subscription features",
-    ),
-    (
-        "rate_per_day",
-        "it is the limit of `rate_per_hour` in another unit",
-    ),
-    (
-        "rate_per_key_per_day",
-        "it is the limit of `rate_per_key_per_hour` in another unit",
-    ),
+    ("mode", "a stream subscription has none of the subscription features"),
+    ("rate_per_day", "it is the limit of `rate_per_hour` in another unit"),
+    ("rate_per_key_per_day", "it is the limit of `rate_per_key_per_hour` in another unit"),
     ("lease_ms", "each take names its own lease"),
-    (
-        "processing_timeout_ms",
-        "it applies only to consumers with a session",
-    ),
+    ("processing_timeout_ms", "it applies only to consumers with a session"),
     ("hold_max_ms", "it applies only to consumers with a session"),
     ("max_deliveries", "the SQS queue's redrive policy sets it"),
     ("dead_letter", "the SQS queue's redrive policy sets it"),
-    (
-        "push_url",
-        "it depends on the receiver's port, so `push::set_up` sets it",
-    ),
+    ("push_url", "it depends on the receiver's port, so `push::set_up` sets it"),
 ];
 
 #[test]
 fn every_setting_is_used_by_a_feature_or_exempt() {
     let mut used = BTreeSet::new();
-    for (feature, seed) in Feature::ALL
-        .iter()
-        .flat_map(|feature| (0..32).map(move |seed| (feature, seed)))
+    for (feature, seed) in
+        Feature::ALL.iter().flat_map(|feature| (0..32).map(move |seed| (feature, seed)))
     {
         let plan = Plan::new(&[*feature], seed);
         used.extend(
-            [plan.topic, plan.subscription, plan.dead_letter_topic]
-                .iter()
-                .flat_map(fields),
+            [plan.topic, plan.subscription, plan.dead_letter_topic].iter().flat_map(fields),
         );
     }
     let defaults = [

@@ -54,9 +54,7 @@ impl Queue {
             api.change("PUT", &topic, &plan.topic).await?;
             api.change("PUT", &subscription, &settings).await?;
             let set = json!({"QueueUrl": queue.url(), "Attributes": {"RedrivePolicy": policy}});
-            api.sqs("SetQueueAttributes", &set)
-                .await?
-                .expect_success()?;
+            api.sqs("SetQueueAttributes", &set).await?.expect_success()?;
             return Ok(queue);
         }
         attributes["RedrivePolicy"] = policy.into();
@@ -94,28 +92,18 @@ impl Queue {
     pub async fn receive(&self, api: &Api, account: &Account, count: usize) -> Result<Vec<Lease>> {
         let request = json!({"QueueUrl": self.url(), "MaxNumberOfMessages": count.min(10), "VisibilityTimeout": 3_600});
         let received: Value = api.sqs("ReceiveMessage", &request).await?.json()?;
-        let Some(messages) = received["Messages"]
-            .as_array()
-            .filter(|all| !all.is_empty())
-        else {
+        let Some(messages) = received["Messages"].as_array().filter(|all| !all.is_empty()) else {
             return Ok(Vec::new());
         };
         let mut leased = read_unfinished(api, &account.path, "&state=leased").await?;
         leased.retain(|offset, _| !account.holds(*offset));
         let lease = |message: &Value| {
-            let listed = leased
-                .values()
-                .find(|listed| message["Body"] == listed.payload);
-            let offset = listed
-                .context("a received message is not listed as leased")?
-                .offset;
+            let listed = leased.values().find(|listed| message["Body"] == listed.payload);
+            let offset = listed.context("a received message is not listed as leased")?.offset;
             Ok(Lease {
                 offset,
                 payload: leased.remove(&offset).unwrap().payload,
-                receipt: message["ReceiptHandle"]
-                    .as_str()
-                    .context("no receipt handle")?
-                    .to_owned(),
+                receipt: message["ReceiptHandle"].as_str().context("no receipt handle")?.to_owned(),
                 is_sqs: true,
                 last_attempt: None,
             })
@@ -126,16 +114,11 @@ impl Queue {
     /// Moves the dead letters back with a move task, and returns the number that it reports.
     pub async fn move_back(&self, api: &Api) -> Result<u64> {
         let source = json!({"SourceArn": arn(&self.dead_letter_name)});
-        api.sqs("StartMessageMoveTask", &source)
-            .await?
-            .expect_success()?;
+        api.sqs("StartMessageMoveTask", &source).await?.expect_success()?;
         api.settle_down().await?;
         let tasks: Value = api.sqs("ListMessageMoveTasks", &source).await?.json()?;
         let task = &tasks["Results"][0];
-        ensure!(
-            task["Status"] != "RUNNING",
-            "a move task does not end: {task}"
-        );
+        ensure!(task["Status"] != "RUNNING", "a move task does not end: {task}");
         count(task, "ApproximateNumberOfMessagesMoved")
     }
 
@@ -152,20 +135,16 @@ impl Queue {
                 failures.push(entry);
             }
         }
-        for (action, entries) in [
-            ("DeleteMessageBatch", deletes),
-            ("ChangeMessageVisibilityBatch", failures),
-        ] {
+        for (action, entries) in
+            [("DeleteMessageBatch", deletes), ("ChangeMessageVisibilityBatch", failures)]
+        {
             if !entries.is_empty() {
                 let result: Value = api
                     .sqs(action, &json!({"QueueUrl": self.url(), "Entries": entries}))
                     .await?
                     .json()?;
                 let successes = result["Successful"].as_array().map_or(0, Vec::len);
-                ensure!(
-                    successes == entries.len(),
-                    "a valid receipt handle is refused: {result}"
-                );
+                ensure!(successes == entries.len(), "a valid receipt handle is refused: {result}");
             }
         }
         Ok(())

@@ -74,10 +74,7 @@ fn check_settings(account: &Account, name: &str, task: &Task, row: &Value) -> Re
         expected["outage"] = Value::Null;
     }
     for (field, value) in expected.as_object().unwrap() {
-        ensure!(
-            row[field] == *value,
-            "a task shows a wrong `{field}`: not {value}, but {row}"
-        );
+        ensure!(row[field] == *value, "a task shows a wrong `{field}`: not {value}, but {row}");
     }
     ensure!(
         has_problem(row, "paused") == task.is_paused

@@ -159,8 +159,7 @@ impl User {
     /// Reads the topic's first offset, and audits its figures. The listings must be current.
     pub async fn read_topic(&mut self) -> Result<Value> {
         let topic = self.api.get(&self.topic).await?;
-        self.book
-            .audit_topic(&topic, self.api.now_s, &mut Effect::default())?;
+        self.book.audit_topic(&topic, self.api.now_s, &mut Effect::default())?;
         Ok(topic)
     }
 

@@ -56,10 +56,7 @@ impl Worker {
             let (mut policy, backoff_ms) = (json!({"task": name}), dice.pick([6_000, 25_000]));
             let parts = [
                 (2, json!({"max_attempts": dice.pick([1, 1, 2, 5])})),
-                (
-                    2,
-                    json!({"backoff_initial_ms": backoff_ms, "backoff_max_ms": backoff_ms}),
-                ),
+                (2, json!({"backoff_initial_ms": backoff_ms, "backoff_max_ms": backoff_ms})),
                 (2, json!({"breaker_codes": [TASK_OUTAGE_CODE]})),
                 (8, json!({"rate": "17/min", "burst": 2})),
                 (8, json!({"max_in_flight": 2})),
@@ -84,10 +81,7 @@ impl Worker {
             policy
         });
         let slots = user.dice.pick([1, 8, 8]);
-        Self::new(
-            user,
-            json!({"slots": slots, "max_attempts": 2, "tasks": tasks}),
-        )
+        Self::new(user, json!({"slots": slots, "max_attempts": 2, "tasks": tasks}))
     }
 
     /// Returns the worker that has just sent this registration.
@@ -266,9 +260,7 @@ fn check_idle(user: &User, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
             job.state != "ready"
                 || !is_wanted(task)
                 || account.tasks.is(task, Task::may_be_held)
-                || book
-                    .siblings_and_copies(offset)
-                    .any(|other| account.holds(other))
+                || book.siblings_and_copies(offset).any(|other| account.holds(other))
                 || book.may_expire_by(user.at, offset, user.api.now_s),
             "a job waits although nothing holds its task back: {offset} of `{task}`"
         );

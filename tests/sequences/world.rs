@@ -90,10 +90,7 @@ impl World {
         let pool = Pool::new(settings.api);
         // A manual clock restarts at the real time or at its last record, whichever is later.
         let ahead = json!({"by": "2h"});
-        let clock: Value = pool
-            .send("POST", "/v1/clock/advance", "", &ahead)
-            .await?
-            .json()?;
+        let clock: Value = pool.send("POST", "/v1/clock/advance", "", &ahead).await?.json()?;
         let (sender, waits) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             pool,
@@ -102,24 +99,13 @@ impl World {
             job_slots: Semaphore::new(JOBS_AT_ONCE),
             epoch: serde_json::from_value(clock["now"].clone())?,
         });
-        Ok(Self {
-            broker,
-            settings,
-            shared,
-            waits,
-            sequences: 0,
-            _directory: directory,
-        })
+        Ok(Self { broker, settings, shared, waits, sequences: 0, _directory: directory })
     }
 
     /// Adds a sequence. The clock waits for it until its `Api` is dropped.
     pub fn join(&mut self) -> Api {
         self.sequences += 1;
-        Api {
-            shared: self.shared.clone(),
-            transcript: Transcript::default(),
-            now_s: 0,
-        }
+        Api { shared: self.shared.clone(), transcript: Transcript::default(), now_s: 0 }
     }
 
     /// Drives the clock until every sequence has ended. Fails if the broker crashes or hangs.
@@ -154,9 +140,7 @@ impl World {
     async fn restart(&mut self, stop: Stop, due: &mut [Wait], now_s: u64) -> Result<()> {
         let pool = &self.shared.pool;
         let mark_of_time = format!("/v1/topics/second-{now_s}");
-        pool.send("PUT", &mark_of_time, "", &Value::Null)
-            .await?
-            .expect_success()?;
+        pool.send("PUT", &mark_of_time, "", &Value::Null).await?.expect_success()?;
         let interrupted = due.iter_mut().filter_map(|wait| {
             let Request { method, path, body } = wait.request.take()?;
             Some(async move { wait.response = pool.send(method, &path, "", &body).await.ok() })
@@ -193,31 +177,20 @@ impl Api {
     pub async fn restart(&self, stop: Stop, request: Option<Request>) -> Result<Option<Response>> {
         self.note(format!("{stop:?} during {request:?}"));
         let response = self.wait(Some(stop), request).await?;
-        self.note(format!(
-            "restarted after {:?}",
-            response.as_ref().map(|it| &it.body)
-        ));
+        self.note(format!("restarted after {:?}", response.as_ref().map(|it| &it.body)));
         Ok(response)
     }
 
     async fn wait(&self, stop: Option<Stop>, request: Option<Request>) -> Result<Option<Response>> {
         let (wake, woken) = oneshot::channel();
-        let wait = Wait {
-            until_s: self.now_s,
-            stop,
-            request,
-            response: None,
-            wake,
-        };
+        let wait = Wait { until_s: self.now_s, stop, request, response: None, wake };
         let _ = self.shared.waits.send(Some(wait));
         woken.await.context("the broker has failed")
     }
 
     /// Returns the second of a time in a response.
     pub fn second_of(&self, time: Timestamp) -> u64 {
-        time.duration_since(self.shared.epoch)
-            .as_secs()
-            .unsigned_abs()
+        time.duration_since(self.shared.epoch).as_secs().unsigned_abs()
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
@@ -234,16 +207,12 @@ impl Api {
     }
 
     pub async fn send(&self, request: &Request) -> Result<Response> {
-        self.request(request.method, &request.path, &request.body)
-            .await
+        self.request(request.method, &request.path, &request.body).await
     }
 
     /// Sends requests on several connections at once.
     pub async fn send_together(&self, requests: &[Request]) -> Result<Vec<Response>> {
-        try_join_all(Vec::from_iter(
-            requests.iter().map(|request| self.send(request)),
-        ))
-        .await
+        try_join_all(Vec::from_iter(requests.iter().map(|request| self.send(request)))).await
     }
 
     pub async fn request(&self, method: &str, path: &str, body: &Value) -> Result<Response> {
@@ -275,11 +244,7 @@ impl Api {
 
 impl Request {
     pub fn new(method: &'static str, path: impl Into<String>, body: Value) -> Self {
-        Self {
-            method,
-            path: path.into(),
-            body,
-        }
+        Self { method, path: path.into(), body }
     }
 
     pub fn post(path: impl Into<String>, body: Value) -> Self {

@@ -56,10 +56,7 @@ impl Admin {
         let subs = (0..plan.subs.len()).map(Task::Subscription);
         Self {
             conn: None,
-            tasks: topics
-                .chain(plan.is_sqs_queue.then_some(Task::DeadQueue))
-                .chain(subs)
-                .collect(),
+            tasks: topics.chain(plan.is_sqs_queue.then_some(Task::DeadQueue)).chain(subs).collect(),
             waiting: None,
             paused: BTreeSet::new(),
         }
@@ -133,8 +130,7 @@ impl Admin {
                 && error.code == ErrorCode::LimitReached
                 && cx.is_draining
             {
-                self.tasks
-                    .push_front(Task::RemoveLimit(cx.plan.subs[sub].topic));
+                self.tasks.push_front(Task::RemoveLimit(cx.plan.subs[sub].topic));
             }
             return;
         }
@@ -170,8 +166,7 @@ impl Admin {
 
     fn choose_next_task(&mut self, cx: &mut ClientContext<'_>) {
         if cx.is_draining {
-            self.tasks
-                .extend(self.paused.iter().copied().map(Task::Resume));
+            self.tasks.extend(self.paused.iter().copied().map(Task::Resume));
             return;
         }
         let rate = cx.plan.faults.admin_permille;
@@ -199,10 +194,7 @@ impl Admin {
 
 impl Task {
     fn request(self, plan: &Plan) -> Box<Request> {
-        let dead_queue = || Target {
-            topic: DEAD_QUEUE.to_owned(),
-            ..plan.target(0)
-        };
+        let dead_queue = || Target { topic: DEAD_QUEUE.to_owned(), ..plan.target(0) };
         let create_queue = |at, change| {
             let rules = Default::default();
             Request::new(CreateQueue { at, change, rules })
@@ -216,10 +208,7 @@ impl Task {
                 })
             }
             Self::RemoveLimit(topic) => {
-                let patch = TopicPatch {
-                    max_messages: Some(None),
-                    ..TopicPatch::default()
-                };
+                let patch = TopicPatch { max_messages: Some(None), ..TopicPatch::default() };
                 Request::new(UpdateTopic {
                     name: plan.topics[topic].name.clone(),
                     change: TopicChange::of_update(&patch, Default::default()),
@@ -253,25 +242,18 @@ impl Task {
                 at: plan.target(sub),
                 to: StartAt::Offset(Offset(to)),
             }),
-            Self::Pause(sub) => Request::new(PauseSubscription {
-                at: plan.target(sub),
-            }),
-            Self::Resume(sub) => Request::new(ResumeSubscription {
-                at: plan.target(sub),
-            }),
-            Self::Redrive(_, rate_per_s) if plan.is_sqs_queue => Request::new(StartMove {
-                at: dead_queue(),
-                destination: None,
-                rate_per_s,
-            }),
+            Self::Pause(sub) => Request::new(PauseSubscription { at: plan.target(sub) }),
+            Self::Resume(sub) => Request::new(ResumeSubscription { at: plan.target(sub) }),
+            Self::Redrive(_, rate_per_s) if plan.is_sqs_queue => {
+                Request::new(StartMove { at: dead_queue(), destination: None, rate_per_s })
+            }
             Self::Redrive(sub, rate_per_s) => Request::redrive(&plan.target(sub), rate_per_s),
-            Self::DeadPurge(sub) => Request::new(PurgeDeadLetters {
-                at: plan.target(sub),
-                filter: Default::default(),
-            }),
-            Self::Purge(topic) => Request::new(PurgeTopic {
-                name: plan.topics[topic].name.clone(),
-            }),
+            Self::DeadPurge(sub) => {
+                Request::new(PurgeDeadLetters { at: plan.target(sub), filter: Default::default() })
+            }
+            Self::Purge(topic) => {
+                Request::new(PurgeTopic { name: plan.topics[topic].name.clone() })
+            }
         }
     }
 }

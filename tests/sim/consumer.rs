@@ -71,10 +71,7 @@ struct Lease {
 
 impl Lease {
     fn name(self) -> LeaseName {
-        LeaseName {
-            offset: Offset(self.offset),
-            delivery: Delivery(self.delivery),
-        }
+        LeaseName { offset: Offset(self.offset), delivery: Delivery(self.delivery) }
     }
 }
 
@@ -210,11 +207,8 @@ impl Consumer {
         cx: &mut ClientContext<'_>,
     ) -> bool {
         let faults = &cx.plan.faults;
-        let (breaks, dies, stalls) = (
-            faults.break_permille,
-            faults.client_crash_permille,
-            faults.stall_permille,
-        );
+        let (breaks, dies, stalls) =
+            (faults.break_permille, faults.client_crash_permille, faults.stall_permille);
         if cx.roll_fault(breaks) {
             cx.count_fault(|faults| &mut faults.connection_breaks);
             cx.drop_conn(conn);
@@ -248,9 +242,7 @@ impl Consumer {
             topic: cx.plan.topics[sub.topic].name.clone(),
             subscription: sub.name.clone(),
             create: None,
-            resume: self
-                .session
-                .map(|(session, token)| SessionResume { session, token }),
+            resume: self.session.map(|(session, token)| SessionResume { session, token }),
             consumer_name: format!("c{}", self.number),
         };
         self.conn = Some(cx.open(ToBroker::OpenConsumer(Box::new(open))));
@@ -258,12 +250,7 @@ impl Consumer {
 
     fn opened(&mut self, conn: ConnId, opened: ConsumerOpened, cx: &mut ClientContext<'_>) {
         let (session, token) = (opened.session, opened.token);
-        (
-            self.received,
-            self.started,
-            self.reported_started,
-            self.allowed,
-        ) = (0, 0, 0, 0);
+        (self.received, self.started, self.reported_started, self.allowed) = (0, 0, 0, 0);
         self.unreported.clear();
         self.lost.clear();
         if opened.resumed {
@@ -283,11 +270,7 @@ impl Consumer {
 
     /// Keeps the leases that the resumed session still holds. Also keeps some lost ones, to settle them late.
     fn resume(&mut self, conn: ConnId, opened: &ConsumerOpened, cx: &mut ClientContext<'_>) {
-        let mut kept: Vec<_> = self
-            .working
-            .drain(..)
-            .chain(self.buffered.drain(..))
-            .collect();
+        let mut kept: Vec<_> = self.working.drain(..).chain(self.buffered.drain(..)).collect();
         kept.extend(self.settling.drain(..).flatten().map(|(lease, _)| lease));
         // A lease whose delivery never arrived has no body to process, even if its release was lost too.
         kept.retain(|lease| !self.unseen.contains(lease));
@@ -298,10 +281,7 @@ impl Consumer {
         // Release the leases whose deliveries never arrived, because the consumer has no body for them.
         let is_lost = |name: &&LeaseName| !kept.iter().any(|lease| lease.name() == **name);
         let lost = opened.leases.iter().filter(is_lost).map(|name| {
-            let lease = Lease {
-                offset: name.offset.0,
-                delivery: name.delivery.0,
-            };
+            let lease = Lease { offset: name.offset.0, delivery: name.delivery.0 };
             (lease, SettleKind::Release { delay_ms: None })
         });
         let lost: Vec<_> = lost.collect();
@@ -316,10 +296,8 @@ impl Consumer {
         for message in messages {
             self.received += 1;
             if message.delivery > 0 {
-                self.buffered.push_back(Lease {
-                    offset: message.offset,
-                    delivery: message.delivery,
-                });
+                self.buffered
+                    .push_back(Lease { offset: message.offset, delivery: message.delivery });
             } else if self.stream.is_active && message.offset >= self.stream.next {
                 self.stream.next = message.offset + 1;
             }
@@ -403,14 +381,10 @@ impl Consumer {
         match cx.rng.below(100) {
             0..45 => Some(SettleKind::Ack),
             45..55 => Some(SettleKind::Nack { delay_ms: None }),
-            55..57 => Some(SettleKind::Nack {
-                delay_ms: Some(cx.rng.below(3_000)),
-            }),
+            55..57 => Some(SettleKind::Nack { delay_ms: Some(cx.rng.below(3_000)) }),
             57..58 => Some(SettleKind::Reject),
             58..61 => Some(SettleKind::Release { delay_ms: None }),
-            61..62 => Some(SettleKind::Release {
-                delay_ms: Some(cx.rng.below(2_000)),
-            }),
+            61..62 => Some(SettleKind::Release { delay_ms: Some(cx.rng.below(2_000)) }),
             62..65 => Some(SettleKind::Extend),
             _ => None,
         }
@@ -450,10 +424,9 @@ impl Consumer {
                 }),
             }
         }
-        let items = rest.iter().map(|(lease, how)| SettleItem {
-            lease: lease.name(),
-            outcome: outcome(*how),
-        });
+        let items = rest
+            .iter()
+            .map(|(lease, how)| SettleItem { lease: lease.name(), outcome: outcome(*how) });
         let items = items.collect();
         let ordered: Vec<_> = acks.into_iter().chain(rest).collect();
         let summary = ordered.iter().map(|(lease, how)| Settlement {
@@ -462,17 +435,7 @@ impl Consumer {
             how: *how,
         });
         let summary = summary.collect();
-        cx.send(
-            conn,
-            1,
-            ToBroker::Settle {
-                id,
-                session,
-                acks: runs,
-                items,
-                summary,
-            },
-        );
+        cx.send(conn, 1, ToBroker::Settle { id, session, acks: runs, items, summary });
         self.settling.push_back(ordered);
     }
 
@@ -493,10 +456,7 @@ impl Consumer {
         }
         self.reported_started = self.started;
         let credit = ConsumerCredit {
-            credit: Credit {
-                max_messages: self.allowed,
-                max_bytes: BYTES,
-            },
+            credit: Credit { max_messages: self.allowed, max_bytes: BYTES },
             begun: self.started,
         };
         cx.send(conn, 0, ToBroker::Credit { session, credit });
@@ -544,11 +504,9 @@ impl Consumer {
 fn outcome(how: SettleKind) -> Outcome {
     match how {
         SettleKind::Ack => unreachable!("acks are sent as runs"),
-        SettleKind::Nack { delay_ms } => Outcome::Nack {
-            delay_ms,
-            code: NACK_CODE,
-            reason: "transient error".to_owned(),
-        },
+        SettleKind::Nack { delay_ms } => {
+            Outcome::Nack { delay_ms, code: NACK_CODE, reason: "transient error".to_owned() }
+        }
         SettleKind::Reject => Outcome::Reject {
             kind: RejectKind::Rejected,
             code: 9,

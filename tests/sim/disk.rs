@@ -43,10 +43,7 @@ pub struct File {
 
 impl Disk {
     pub fn new(seed: u64) -> Self {
-        Self {
-            sim: SimStorage::new(seed),
-            failure_log: Arc::default(),
-        }
+        Self { sim: SimStorage::new(seed), failure_log: Arc::default() }
     }
 
     /// Simulates a power loss and a reboot.
@@ -158,11 +155,7 @@ impl Disk {
 
     fn open_file(&self, name: &str, file: io::Result<SimFile>) -> io::Result<File> {
         let file = record_failure(&self.failure_log, "open", name, Kind::Other, file)?;
-        Ok(File {
-            file,
-            name: name.to_owned(),
-            failure_log: self.failure_log.clone(),
-        })
+        Ok(File { file, name: name.to_owned(), failure_log: self.failure_log.clone() })
     }
 
     fn change_directory<T>(
@@ -210,13 +203,7 @@ impl Storage for Disk {
 
 impl File {
     fn change(&self, operation: &str, result: io::Result<()>) -> io::Result<()> {
-        record_failure(
-            &self.failure_log,
-            operation,
-            &self.name,
-            Kind::Change,
-            result,
-        )
+        record_failure(&self.failure_log, operation, &self.name, Kind::Change, result)
     }
 
     fn read<T>(&self, result: io::Result<T>) -> io::Result<T> {
@@ -277,10 +264,7 @@ fn record_failure<T>(
     result: io::Result<T>,
 ) -> io::Result<T> {
     if let Err(error) = &result
-        && !matches!(
-            error.kind(),
-            io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists
-        )
+        && !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists)
     {
         let mut failure_log = lock(failure_log);
         failure_log.failed_calls += 1;
@@ -294,7 +278,5 @@ fn record_failure<T>(
 }
 
 fn lock(failure_log: &Mutex<FailureLog>) -> MutexGuard<'_, FailureLog> {
-    failure_log
-        .lock()
-        .expect("nothing panics while holding the lock")
+    failure_log.lock().expect("nothing panics while holding the lock")
 }

@@ -64,25 +64,11 @@ impl World {
         let Some(selected) = observe::tables(shard, select) else {
             return;
         };
-        let offsets: Vec<_> = selected
-            .candidates
-            .iter()
-            .map(|found| found.offset)
-            .collect();
-        let note = EditNote::Step {
-            job,
-            offsets: offsets.clone(),
-        };
+        let offsets: Vec<_> = selected.candidates.iter().map(|found| found.offset).collect();
+        let note = EditNote::Step { job, offsets: offsets.clone() };
         let next = selected.next;
-        let operation = Box::new(Operation::BulkActionStep {
-            bulk_action: job,
-            offsets,
-            next,
-        });
-        self.enqueue(
-            Input::Operation { stream, operation },
-            InputNote::Edit(stream, note),
-        );
+        let operation = Box::new(Operation::BulkActionStep { bulk_action: job, offsets, next });
+        self.enqueue(Input::Operation { stream, operation }, InputNote::Edit(stream, note));
     }
 
     /// Records that the shard is receiving a request of the operator.
@@ -119,12 +105,7 @@ impl World {
         if let Some(edit) = edit {
             self.record(Event::EditTaken { id, edit });
         }
-        self.machine.edits.push(OpenEdit {
-            stream,
-            id,
-            note,
-            changed_before,
-        });
+        self.machine.edits.push(OpenEdit { stream, id, note, changed_before });
     }
 
     /// Records an output if it is the response to a request of the operator.
@@ -144,16 +125,13 @@ impl World {
         let open = self.machine.edits.remove(position);
         let changed: Vec<_> = match (open.note, output) {
             (EditNote::Step { job, offsets }, Output::Done(result)) if result.is_ok() => {
-                let status = shard
-                    .engine()
-                    .bulk_action_status(job)
-                    .expect("the job has just had a step");
+                let status =
+                    shard.engine().bulk_action_status(job).expect("the job has just had a step");
                 self.record_job(&status);
                 // A step's result names no offsets, so they are known only if it changed them all.
-                let has_changed_all = open
-                    .changed_before
-                    .map(|before| before + offsets.len() as u64)
-                    == Some(status.changed);
+                let has_changed_all =
+                    open.changed_before.map(|before| before + offsets.len() as u64)
+                        == Some(status.changed);
                 offsets.into_iter().filter(|_| has_changed_all).collect()
             }
             (EditNote::StartJob, _) => {
@@ -164,10 +142,7 @@ impl World {
                 return;
             }
             (_, output) => {
-                let results = reply_of::<Edited>(output)
-                    .unwrap_or_default()
-                    .messages
-                    .into_iter();
+                let results = reply_of::<Edited>(output).unwrap_or_default().messages.into_iter();
                 results
                     .filter(|one| one.result == EditResult::Changed)
                     .map(|one| one.offset)
@@ -176,19 +151,13 @@ impl World {
         };
         self.stats.counts.messages_edited += changed.len() as u64;
         let changed = changed.into_iter().map(|offset| offset.0).collect();
-        self.record(Event::Edited {
-            id: open.id,
-            changed,
-        });
+        self.record(Event::Edited { id: open.id, changed });
     }
 
     /// Records the progress of every job that the broker knows.
     pub(crate) fn record_jobs(&mut self, shard: &SimShard) {
         if self.plan.has_operator {
-            for status in shard
-                .engine()
-                .list_bulk_actions(&call::ListBulkActions::default())
-            {
+            for status in shard.engine().list_bulk_actions(&call::ListBulkActions::default()) {
                 if !status.edit.action.is_for_dead_letters() {
                     self.record_job(&status);
                 }
@@ -221,9 +190,9 @@ impl World {
             sub: subs.position(|sub| sub.topic == topic && Some(&*sub.name) == subscription),
             how: match edit.action {
                 EditAction::Cancel => EditKind::Cancel,
-                EditAction::Reschedule => EditKind::Reschedule {
-                    due: edit.at.map_or(due, |at| at.0),
-                },
+                EditAction::Reschedule => {
+                    EditKind::Reschedule { due: edit.at.map_or(due, |at| at.0) }
+                }
                 EditAction::RunNow => EditKind::RunNow,
                 _ => EditKind::DeadLetter,
             },

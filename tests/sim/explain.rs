@@ -37,28 +37,17 @@ impl World {
         let floor = queue.subscription_view(id, now)?.floor.0;
         let end = queue.topic_view(topic)?.next.0;
         // The window moves from sample to sample without a random draw.
-        let first = floor
-            + self
-                .stats
-                .counts
-                .rounds
-                .checked_rem(end.saturating_sub(floor))?;
+        let first = floor + self.stats.counts.rounds.checked_rem(end.saturating_sub(floor))?;
         let seen = (first..end.min(first + SAMPLE_OFFSETS)).filter_map(|offset| {
             let found = queue.explain(id, Offset(offset), now)?;
-            let is_waiting = matches!(
-                found.state,
-                Some(MessageState::Ready | MessageState::Scheduled)
-            );
+            let is_waiting =
+                matches!(found.state, Some(MessageState::Ready | MessageState::Scheduled));
             is_waiting.then(|| Explanation {
                 sub,
                 offset,
                 at: now.0,
                 due: found.due.map(|due| due.0),
-                reasons: found
-                    .reasons
-                    .into_iter()
-                    .map(|reason| reason.code)
-                    .collect(),
+                reasons: found.reasons.into_iter().map(|reason| reason.code).collect(),
                 is_idle,
             })
         });

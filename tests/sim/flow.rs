@@ -43,9 +43,8 @@ impl FlowPlan {
         let has_breaker = plan.takers.is_empty() && rng.percent(80);
         let mut rules = SubscriptionRules::new();
         if !has_breaker || rng.percent(40) {
-            rules = rules
-                .rate_per_second(*rng.pick(&[10, 25, 100]))
-                .rate_burst(*rng.pick(&[1, 3, 10]));
+            rules =
+                rules.rate_per_second(*rng.pick(&[10, 25, 100])).rate_burst(*rng.pick(&[1, 3, 10]));
         }
         if has_breaker {
             let after = rng.between(2, 4) as u32;

@@ -47,26 +47,14 @@ impl World {
     pub(crate) fn note_jobs(&mut self, shard: &SimShard, call: &OpenCall, done: &Done) {
         let queue = shard.engine();
         match (&call.note, done) {
-            (
-                _,
-                Done::Appended {
-                    topic,
-                    messages,
-                    ids,
-                    ..
-                },
-            ) => {
+            (_, Done::Appended { topic, messages, ids, .. }) => {
                 assert_eq!(ids.len(), messages.len(), "each message has an ID");
                 for (message, id) in messages.iter().zip(ids) {
                     self.jobs.note_id(queue, (*topic, message.offset), *id);
                 }
             }
             (_, Done::Taken(Some(leased))) => {
-                assert_eq!(
-                    leased.ids.len(),
-                    leased.messages.len(),
-                    "each message has an ID"
-                );
+                assert_eq!(leased.ids.len(), leased.messages.len(), "each message has an ID");
                 for ((message, body), (id, _)) in leased.messages.iter().zip(&leased.ids) {
                     let own = (leased.topic, message.lease.offset);
                     let place = body.as_ref().map_or(own, |body| (body.topic, body.offset));
@@ -82,8 +70,7 @@ impl World {
                     && let Some((at, result)) = found.finished_at.zip(found.result)
                 {
                     if !result.starts_with(&format!("[{},", offset.0)) {
-                        self.jobs
-                            .fail(format!("message {offset} has the result {result}"));
+                        self.jobs.fail(format!("message {offset} has the result {result}"));
                     }
                     self.jobs.results.push((offset, at, result));
                 }
@@ -141,10 +128,7 @@ impl KnownJobs {
     }
 
     fn fail(&mut self, description: String) {
-        self.violation.get_or_insert(Violation {
-            invariant: Invariant::I1,
-            description,
-        });
+        self.violation.get_or_insert(Violation { invariant: Invariant::I1, description });
     }
 }
 

@@ -183,11 +183,9 @@ impl Bug {
             ) => GROUPS,
             Self::Task(TaskBug::UntriedTimeCounts | TaskBug::RecoveryKeepsClock) => LASTING,
             Self::Task(_) => TASKS,
-            Self::Core(ReservationsSurvive) => |plan| {
-                plan.topics
-                    .iter()
-                    .any(|it| it.config.max_messages.is_some())
-            },
+            Self::Core(ReservationsSurvive) => {
+                |plan| plan.topics.iter().any(|it| it.config.max_messages.is_some())
+            }
             _ => |plan| plan.tasks.is_none(),
         }
     }
@@ -229,9 +227,7 @@ impl Case {
     fn is_caught(&self) -> bool {
         let (bug, is_blessing) = (self.bug, std::env::var_os("MILLPOND_BLESS").is_some());
         let count = if is_blessing { SEEDS_RECORDED } else { 1 };
-        let recorded = recorded_seeds(bug)
-            .into_iter()
-            .filter(|seed| self.is_caught_in(*seed));
+        let recorded = recorded_seeds(bug).into_iter().filter(|seed| self.is_caught_in(*seed));
         let mut seeds = BTreeSet::from_iter(recorded.take(count));
         if seeds.len() == count {
             println!("{bug:?}: caught in the worlds {seeds:?}, as recorded");
@@ -242,15 +238,8 @@ impl Case {
             self.catching(totals).union(&seeds).count() >= count || totals.worlds() >= WORLDS_MAX
         });
         Bug::choose_none();
-        seeds.extend(
-            self.catching(&totals)
-                .into_iter()
-                .filter(|seed| self.is_caught_in(*seed)),
-        );
-        println!(
-            "{bug:?}: caught in the worlds {seeds:?}, of {} run",
-            totals.worlds()
-        );
+        seeds.extend(self.catching(&totals).into_iter().filter(|seed| self.is_caught_in(*seed)));
+        println!("{bug:?}: caught in the worlds {seeds:?}, of {} run", totals.worlds());
         for (seed, failure) in totals.failed.iter().filter(|_| seeds.is_empty()).take(3) {
             let first = failure.description.lines().next().unwrap_or_default();
             println!("  seed {seed}: {first}");
@@ -263,10 +252,7 @@ impl Case {
 
     /// Returns whether a world fails as expected with the bug, and passes without it.
     fn is_caught_in(&self, seed: u64) -> bool {
-        let options = || Options {
-            topology: self.topology,
-            ..Options::default()
-        };
+        let options = || Options { topology: self.topology, ..Options::default() };
         self.bug.choose();
         let result = run(seed, options());
         Bug::choose_none();
@@ -274,18 +260,12 @@ impl Case {
     }
 
     fn catching(&self, totals: &Totals) -> BTreeSet<u64> {
-        let expected = totals
-            .failed
-            .iter()
-            .filter(|(_, failure)| self.expects(failure));
+        let expected = totals.failed.iter().filter(|(_, failure)| self.expects(failure));
         expected.map(|(seed, _)| *seed).collect()
     }
 
     fn expects(&self, failure: &Failure) -> bool {
-        failure
-            .invariants
-            .first()
-            .is_some_and(|first| self.by.contains(first))
+        failure.invariants.first().is_some_and(|first| self.by.contains(first))
     }
 }
 
@@ -295,13 +275,9 @@ fn read_seeds() -> String {
 
 fn recorded_seeds(bug: Bug) -> Vec<u64> {
     let (text, name) = (read_seeds(), format!("{bug:?} "));
-    let seeds = text
-        .lines()
-        .filter_map(|line| line.strip_prefix(&name))
-        .flat_map(str::split_whitespace);
-    seeds
-        .map(|seed| seed.parse().expect("a seed is a number"))
-        .collect()
+    let seeds =
+        text.lines().filter_map(|line| line.strip_prefix(&name)).flat_map(str::split_whitespace);
+    seeds.map(|seed| seed.parse().expect("a seed is a number")).collect()
 }
 
 fn record_seeds(bug: Bug, seeds: &BTreeSet<u64>) {
@@ -316,21 +292,10 @@ fn record_seeds(bug: Bug, seeds: &BTreeSet<u64>) {
 
 #[expect(clippy::print_stdout, reason = "prints figures for people and scripts")]
 fn assert_caught(cases: &[Case]) {
-    let missed = Vec::from_iter(
-        cases
-            .iter()
-            .filter(|case| !case.is_caught())
-            .map(|case| case.bug),
-    );
+    let missed = Vec::from_iter(cases.iter().filter(|case| !case.is_caught()).map(|case| case.bug));
     println!("durability: planted_bugs {}", cases.len());
-    println!(
-        "durability: planted_bugs_caught {}",
-        cases.len() - missed.len()
-    );
-    assert!(
-        missed.is_empty(),
-        "not caught by the expected invariant: {missed:?}"
-    );
+    println!("durability: planted_bugs_caught {}", cases.len() - missed.len());
+    assert!(missed.is_empty(), "not caught by the expected invariant: {missed:?}");
 }
 
 /// The active bug is global, so all bugs take turns in one test. `MILLPOND_SIM_CLUSTER=1` skips those of a single broker.
@@ -350,9 +315,7 @@ fn the_named_bugs_are_caught() {
     let names = std::env::var("MILLPOND_SIM_BUGS").unwrap_or_default();
     let named = Vec::from_iter(cases().filter(|case| {
         let text = format!("{:?}", case.bug);
-        names
-            .split(',')
-            .any(|name| text.ends_with(&format!("({name})")))
+        names.split(',').any(|name| text.ends_with(&format!("({name})")))
     }));
     assert!(
         !named.is_empty(),

@@ -34,14 +34,8 @@ const SORT_US: u64 = 5_000;
 const UNBLOCK_US: u64 = 200_000;
 const PRIORITY_HEADER: &str = "mp-priority";
 /// The reasons that come from the lanes, which the oracle must not take on trust, and the one that is none.
-const LANE_REASONS: [&str; 6] = [
-    "unsorted",
-    "behind_key",
-    "key_dead",
-    "key_limit",
-    "lower_priority",
-    "queued",
-];
+const LANE_REASONS: [&str; 6] =
+    ["unsorted", "behind_key", "key_dead", "key_limit", "lower_priority", "queued"];
 
 #[derive(Clone, Debug)]
 pub struct LanesPlan {
@@ -77,9 +71,7 @@ impl LanesPlan {
             2 | 3 => none.order_by_key(true).block_key_on_dead(true),
             4 => none.priorities(true),
             5 => none.fair(true).priorities(rng.percent(50)),
-            6 => none
-                .max_in_flight_per_key(rng.between(1, 3) as u32)
-                .priorities(rng.percent(50)),
+            6 => none.max_in_flight_per_key(rng.between(1, 3) as u32).priorities(rng.percent(50)),
             _ => none,
         };
         if rules.is_empty() || rng.percent(30) {
@@ -105,14 +97,11 @@ impl LanesPlan {
             let key = rng.below(self.keys).min(rng.below(self.keys));
             message.key = vec![b'a' + key as u8].into();
         }
-        for (name, values) in [
-            (PRIORITY_HEADER, ["0", "4", "9"]),
-            ("region", ["earth", "moon", "mars"]),
-        ] {
+        for (name, values) in
+            [(PRIORITY_HEADER, ["0", "4", "9"]), ("region", ["earth", "moon", "mars"])]
+        {
             if rng.percent(75) {
-                message
-                    .headers
-                    .push((name.into(), (*rng.pick(&values)).into()));
+                message.headers.push((name.into(), (*rng.pick(&values)).into()));
             }
         }
     }
@@ -129,20 +118,12 @@ impl LanesPlan {
 
     fn read_label(&self, message: &MessageView<'_>) -> LaneLabel {
         let header = |wanted| {
-            message
-                .headers()
-                .flatten()
-                .find(|(name, _)| *name == wanted)
-                .map(|(_, value)| value)
+            message.headers().flatten().find(|(name, _)| *name == wanted).map(|(_, value)| value)
         };
         let rules = &self.rules;
         let priority = header(PRIORITY_HEADER).filter(|_| rules.priorities == Some(true));
         LaneLabel {
-            key: message
-                .key()
-                .first()
-                .copied()
-                .filter(|_| rules.is_ordered() || rules.is_fair()),
+            key: message.key().first().copied().filter(|_| rules.is_ordered() || rules.is_fair()),
             priority: priority.map_or(4, |digit| digit[0] - b'0'),
             is_excluded: rules.filter.is_some() && header("region") == Some(b"mars"),
         }
@@ -204,9 +185,8 @@ impl World {
 
     fn read_new_labels(&mut self, shard: &SimShard) {
         let queue = shard.engine();
-        let topic = queue
-            .topic_id(&self.plan.target(SUB).topic)
-            .and_then(|id| queue.topic_view(id));
+        let topic =
+            queue.topic_id(&self.plan.target(SUB).topic).and_then(|id| queue.topic_view(id));
         let Some((plan, topic)) = self.plan.lanes.clone().zip(topic) else {
             return;
         };
@@ -261,9 +241,7 @@ impl World {
 
     fn unblock_keys(&mut self, queue: &Queue) {
         let blocks = |(_, id): &(_, _)| {
-            queue
-                .subscription_rules(*id)
-                .is_some_and(|rules| rules.block_key_on_dead == Some(true))
+            queue.subscription_rules(*id).is_some_and(|rules| rules.block_key_on_dead == Some(true))
         };
         let id = observe::ids(queue, &self.plan, SUB).filter(blocks);
         let view = id.and_then(|(_, id)| queue.subscription_view(id, queue.last_timestamp()));
@@ -295,10 +273,7 @@ impl World {
         if !is_full {
             return;
         }
-        let patch = TopicPatch {
-            max_messages: Some(None),
-            ..TopicPatch::default()
-        };
+        let patch = TopicPatch { max_messages: Some(None), ..TopicPatch::default() };
         let request = Request::new(UpdateTopic {
             name: self.plan.target(SUB).topic,
             change: TopicChange::of_update(&patch, Default::default()),
@@ -323,12 +298,7 @@ fn sample(
         MessageState::Acked | MessageState::Gone => return None,
     };
     let explanation = queue.explain(id, Offset(offset), now)?;
-    let codes = || {
-        explanation
-            .reasons
-            .iter()
-            .map(|reason| reason.code.as_str())
-    };
+    let codes = || explanation.reasons.iter().map(|reason| reason.code.as_str());
     Some(LaneMessage {
         offset,
         label,

@@ -21,9 +21,7 @@ impl Ledgers {
     pub fn check(&mut self, shard: &SimShard, plan: &Plan) {
         let (queue, at) = (shard.engine(), shard.engine().last_timestamp());
         for (_, id) in (0..plan.subs.len()).filter_map(|sub| observe::ids(queue, plan, sub)) {
-            let ledger = queue
-                .ledger(id)
-                .expect("every world is at the newest level");
+            let ledger = queue.ledger(id).expect("every world is at the newest level");
             let (latest_at, latest) = self.latest.entry(id).or_default();
             let finished: u64 = ledger.finished().iter().map(|(_, count)| count).sum();
             let mut pairs = latest.finished().into_iter().zip(ledger.finished());

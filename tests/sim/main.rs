@@ -162,10 +162,7 @@ fn run(seed: u64, options: Options) -> Result<Stats, Failure> {
     }
     let lines: Vec<_> = violations.iter().map(ToString::to_string).collect();
     Err(Failure {
-        invariants: violations
-            .iter()
-            .map(|v| Rule::Invariant(v.invariant))
-            .collect(),
+        invariants: violations.iter().map(|v| Rule::Invariant(v.invariant)).collect(),
         description: lines.join("\n"),
     })
 }
@@ -173,11 +170,7 @@ fn run(seed: u64, options: Options) -> Result<Stats, Failure> {
 /// Like [`run`], but also returns a trace with one line per event.
 fn trace(topology: Topology, seed: u64, reduction: Reduction) -> (String, Result<Stats, Failure>) {
     let trace = Trace::default();
-    let options = Options {
-        topology,
-        trace: Some(trace.clone()),
-        reduction,
-    };
+    let options = Options { topology, trace: Some(trace.clone()), reduction };
     let result = run(seed, options);
     let text = trace.lock().unwrap_or_else(PoisonError::into_inner).clone();
     (text, result)
@@ -186,10 +179,7 @@ fn trace(topology: Topology, seed: u64, reduction: Reduction) -> (String, Result
 /// Reads a number from an environment variable, if it is set.
 fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
-    Some(
-        text.parse()
-            .expect("the environment variable must be a number"),
-    )
+    Some(text.parse().expect("the environment variable must be a number"))
 }
 
 /// Returns the kind of world that `MILLPOND_SIM_CLUSTER` selects.
@@ -209,10 +199,7 @@ fn the_same_seed_gives_the_same_trace() {
             trace(topology, seed, Reduction::default()),
         );
         assert!(once == again, "two runs of seed {seed} differ");
-        assert!(
-            once.0.lines().count() > 20,
-            "the trace of seed {seed} is too short"
-        );
+        assert!(once.0.lines().count() > 20, "the trace of seed {seed} is too short");
     }
 }
 

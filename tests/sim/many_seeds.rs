@@ -94,10 +94,7 @@ fn run_chosen(
     is_wanted: impl Fn(&Plan, &Totals) -> bool + Sync,
     is_enough: impl Fn(&Totals) -> bool + Sync,
 ) -> Totals {
-    let totals = Mutex::new(Totals {
-        topology,
-        ..Totals::default()
-    });
+    let totals = Mutex::new(Totals { topology, ..Totals::default() });
     let next = AtomicU64::new(first);
     let (start, reported) = (Instant::now(), AtomicU64::new(0));
     let lock = || {
@@ -110,13 +107,7 @@ fn run_chosen(
             if !is_wanted(&Plan::draw(&mut Rng::new(seed), topology), &lock()) {
                 continue;
             }
-            let result = run(
-                seed,
-                Options {
-                    topology,
-                    ..Options::default()
-                },
-            );
+            let result = run(seed, Options { topology, ..Options::default() });
             let mut totals = lock();
             match result {
                 Ok(stats) => totals.stats += stats,
@@ -169,10 +160,7 @@ impl Totals {
 
     fn assert_everything_happened(&self) {
         let missing = self.stats.missing(self.topology);
-        assert!(
-            missing.is_empty(),
-            "these counters stayed at zero: {missing:?}"
-        );
+        assert!(missing.is_empty(), "these counters stayed at zero: {missing:?}");
     }
 
     fn print(&self) {
@@ -234,12 +222,9 @@ fn many_histories_break_no_invariant() {
 fn cluster_worlds_break_no_invariant() {
     let worlds = env_number("MILLPOND_SIM_WORLDS").unwrap_or(CLUSTER_WORLDS);
     let first = env_number("MILLPOND_SIM_FIRST").unwrap_or(0);
-    let totals = run_many(
-        Topology::Cluster,
-        first,
-        wanted_by_environment(),
-        |totals| totals.worlds() >= worlds,
-    );
+    let totals = run_many(Topology::Cluster, first, wanted_by_environment(), |totals| {
+        totals.worlds() >= worlds
+    });
     totals.print();
     totals.assert_no_failures();
     let counts = &totals.stats.cluster;
@@ -258,8 +243,5 @@ fn many_cluster_histories_break_no_invariant() {
     run_long(Topology::Cluster, |totals| {
         soak.map_or(totals.worlds() >= worlds, |soak| start.elapsed() >= soak)
     });
-    println!(
-        "durability: sim_cluster_seconds {}",
-        start.elapsed().as_secs()
-    );
+    println!("durability: sim_cluster_seconds {}", start.elapsed().as_secs());
 }

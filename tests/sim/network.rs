@@ -109,11 +109,7 @@ pub struct DeliveredMessage {
 /// A request that the shard has received but not yet responded to. Responses on a stream come in request order.
 #[derive(Clone, Debug)]
 pub enum PendingRequest {
-    Publish {
-        producer: ProducerIdentity,
-        topic: TopicNo,
-        messages: Vec<Sent>,
-    },
+    Publish { producer: ProducerIdentity, topic: TopicNo, messages: Vec<Sent> },
     Settle(u64),
     Commit(u64),
 }

@@ -55,11 +55,8 @@ pub fn unreadable_body(shard: &SimShard, plan: &Plan, no: TopicNo) -> Option<u64
 pub fn dead_segment(shard: &SimShard) -> Option<SegmentInfo> {
     let (queue, log) = (shard.engine(), shard.log());
     let is_dead = |span: &TopicSpan| {
-        queue.live_between(
-            TopicId(span.topic),
-            Offset(span.first_offset),
-            Offset(span.end_offset),
-        ) == 0
+        queue.live_between(TopicId(span.topic), Offset(span.first_offset), Offset(span.end_offset))
+            == 0
     };
     log.segments().into_iter().find(|segment| {
         let mut pins = queue.pins_between(LogIndex(segment.first.0), LogIndex(segment.last.0));
@@ -80,10 +77,7 @@ fn messages(reader: &LogReader<Disk>, topic: TopicId, from: u64, next: u64) -> V
         let end = last.end();
         for row in rows {
             let run = read_row(reader, &row);
-            all.extend(
-                run.into_iter()
-                    .filter(|seen| seen.offset >= from && seen.offset < next),
-            );
+            all.extend(run.into_iter().filter(|seen| seen.offset >= from && seen.offset < next));
         }
         offset = end;
     }
@@ -141,11 +135,7 @@ pub fn message<T>(
 fn read_row(reader: &LogReader<Disk>, row: &Row) -> Vec<Seen> {
     let mut all = Vec::new();
     visit_row(reader, row, |offset, view| {
-        all.push(Seen {
-            offset,
-            sequence: view.sequence().0,
-            digest: digest(view.bytes()),
-        });
+        all.push(Seen { offset, sequence: view.sequence().0, digest: digest(view.bytes()) });
     });
     all
 }
@@ -213,10 +203,5 @@ pub fn subscription(queue: &Queue, plan: &Plan, sub: SubNo) -> Option<SubEnd> {
             from = page.next;
         }
     }
-    Some(SubEnd {
-        sub,
-        floor: view.floor.0,
-        backlog: view.backlog,
-        letters,
-    })
+    Some(SubEnd { sub, floor: view.floor.0, backlog: view.backlog, letters })
 }

@@ -77,17 +77,10 @@ impl OpenCall {
 impl World {
     /// Passes a call to the shard.
     pub(crate) fn call(&mut self, stream: StreamId, call: Call) {
-        let operate = |operation| Input::Operation {
-            stream,
-            operation: Box::new(operation),
-        };
+        let operate = |operation| Input::Operation { stream, operation: Box::new(operation) };
         let target = self.plan.target(0);
         let (input, note) = match call {
-            Call::Append {
-                producer,
-                messages,
-                summary,
-            } => {
+            Call::Append { producer, messages, summary } => {
                 let input = Input::Append {
                     stream,
                     topic: target.topic,
@@ -113,9 +106,7 @@ impl World {
                     let note = InputNote::Call(stream, CallNote::Settle(receipts));
                     return self.enqueue_any(input, note);
                 }
-                let items = receipts
-                    .iter()
-                    .map(|r| (id, lease_of(r), settlement(r.how)));
+                let items = receipts.iter().map(|r| (id, lease_of(r), settlement(r.how)));
                 let input = operate(Operation::Settle(target, items.collect()));
                 (input, CallNote::Settle(receipts))
             }
@@ -129,10 +120,7 @@ impl World {
                     report: None,
                     roles: Vec::new(),
                 };
-                (
-                    operate(Operation::Step(Box::new(publishing_ack))),
-                    CallNote::AckAndPublish(sent),
-                )
+                (operate(Operation::Step(Box::new(publishing_ack))), CallNote::AckAndPublish(sent))
             }
         };
         self.enqueue(input, InputNote::Call(stream, note));
@@ -145,23 +133,14 @@ impl World {
             self.record(Event::SendTaken { messages, at });
         }
         self.record(match &note {
-            CallNote::AckAndPublish(sent) => Event::ReceiptsSent {
-                id: stream.0,
-                sub: 0,
-                items: vec![sent.ack],
-                at,
-            },
-            CallNote::Append(_, messages) => Event::SendTaken {
-                messages: messages.clone(),
-                at,
-            },
+            CallNote::AckAndPublish(sent) => {
+                Event::ReceiptsSent { id: stream.0, sub: 0, items: vec![sent.ack], at }
+            }
+            CallNote::Append(_, messages) => Event::SendTaken { messages: messages.clone(), at },
             CallNote::Take(_) => Event::TakeAsked { sub: 0 },
-            CallNote::Settle(items) => Event::ReceiptsSent {
-                id: stream.0,
-                sub: 0,
-                items: items.clone(),
-                at,
-            },
+            CallNote::Settle(items) => {
+                Event::ReceiptsSent { id: stream.0, sub: 0, items: items.clone(), at }
+            }
             CallNote::Cancel => {
                 if let Some(take) = self.machine.calls.get_mut(&stream) {
                     take.is_cancelled = true;
@@ -170,11 +149,7 @@ impl World {
                 return;
             }
         });
-        let open = OpenCall {
-            note,
-            asked_at: at,
-            is_cancelled: false,
-        };
+        let open = OpenCall { note, asked_at: at, is_cancelled: false };
         self.machine.calls.insert(stream, open);
     }
 
@@ -195,9 +170,7 @@ impl World {
                 }
                 (
                     CallNote::AckAndPublish(sent),
-                    Ok(Done::Step(AckAndPublishResult::Done {
-                        is_resent: false, ..
-                    })),
+                    Ok(Done::Step(AckAndPublishResult::Done { is_resent: false, .. })),
                 ) => {
                     freed_keys.extend(self.ordered_key(sent.ack.offset));
                 }
@@ -270,9 +243,7 @@ impl World {
                 } else {
                     &mut counts.publishing_acks
                 } += 1;
-                let offsets = runs
-                    .iter()
-                    .flat_map(|run| (run.offset.0..).take(run.count as usize));
+                let offsets = runs.iter().flat_map(|run| (run.offset.0..).take(run.count as usize));
                 let messages = sent
                     .summary
                     .iter()
@@ -288,18 +259,10 @@ impl World {
                     return Some(accepted);
                 }
                 self.record(accepted);
-                Event::ReceiptsSettled {
-                    id: stream.0,
-                    refused: Vec::new(),
-                    at,
-                }
+                Event::ReceiptsSettled { id: stream.0, refused: Vec::new(), at }
             }
             (CallNote::AckAndPublish(_), Done::Step(AckAndPublishResult::LeaseLost { .. })) => {
-                Event::ReceiptsSettled {
-                    id: stream.0,
-                    refused: vec![0],
-                    at,
-                }
+                Event::ReceiptsSettled { id: stream.0, refused: vec![0], at }
             }
             (CallNote::Take(options), Done::Taken(Some(leased))) => {
                 counts.taken += leased.messages.len() as u64;
@@ -340,20 +303,11 @@ impl World {
         let mut messages = Vec::new();
         for (sent, &Stored { offset, is_repeat }) in sent.iter().zip(results) {
             let (digest, offset) = (sent.digest, offset.0);
-            self.record(Event::KeyAcked {
-                digest,
-                offset,
-                is_repeat,
-                at,
-            });
+            self.record(Event::KeyAcked { digest, offset, is_repeat, at });
             self.stats.counts.repeats += u64::from(is_repeat);
             messages.extend((!is_repeat).then(|| ack_of(sent, offset, false)));
         }
-        Event::Accepted {
-            producer,
-            topic: 0,
-            messages,
-        }
+        Event::Accepted { producer, topic: 0, messages }
     }
 
     fn give_back(&mut self, stream: StreamId, leased: &Leased) {
@@ -389,12 +343,7 @@ fn read(shard: &SimShard, leased: &Leased, at: u64) -> Vec<(Delivery, u32)> {
 }
 
 fn ack_of(sent: &Sent, offset: u64, is_duplicate: bool) -> PublishAck {
-    PublishAck {
-        sequence: sent.sequence,
-        digest: sent.digest,
-        offset: Some(offset),
-        is_duplicate,
-    }
+    PublishAck { sequence: sent.sequence, digest: sent.digest, offset: Some(offset), is_duplicate }
 }
 
 fn lease_of(receipt: &Receipt) -> LeaseName {
@@ -408,16 +357,8 @@ fn settlement(how: ReceiptUse) -> Settlement {
     let (code, reason) = (1, "simulated".to_owned());
     match how {
         ReceiptUse::Ack => Settlement::Ack,
-        ReceiptUse::Nack { delay_ms } => Settlement::Nack {
-            delay_ms,
-            code,
-            reason,
-        },
-        ReceiptUse::Reject => Settlement::Reject {
-            kind: RejectKind::Rejected,
-            code,
-            reason,
-        },
+        ReceiptUse::Nack { delay_ms } => Settlement::Nack { delay_ms, code, reason },
+        ReceiptUse::Reject => Settlement::Reject { kind: RejectKind::Rejected, code, reason },
         ReceiptUse::Release { delay_ms } => Settlement::Release { delay_ms },
         ReceiptUse::Extend { ms } => Settlement::Extend { lease_ms: Some(ms) },
         ReceiptUse::Delete => Settlement::Delete,

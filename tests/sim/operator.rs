@@ -94,33 +94,22 @@ impl Operator {
             let any = Filter::new(["!absent"]).expect("the condition is valid");
             let mut selection = Selection::all().filter(any);
             if subscription.is_some() {
-                selection.state = *cx.rng.pick(&[
-                    None,
-                    Some(PendingState::Ready),
-                    Some(PendingState::Retrying),
-                ]);
+                selection.state =
+                    *cx.rng.pick(&[None, Some(PendingState::Ready), Some(PendingState::Retrying)]);
             }
             let call = BulkEdit::new(&topic, subscription.as_deref(), edit, selection);
             Request::with_reply(call)
         } else {
             let publishers = plan.producers.iter().chain(&plan.appenders);
-            let messages: u64 = publishers
-                .filter(|one| one.topic == sub.topic)
-                .map(|one| one.messages)
-                .sum();
+            let messages: u64 =
+                publishers.filter(|one| one.topic == sub.topic).map(|one| one.messages).sum();
             // A wide edit is likely to include the message that is about to be delivered.
             let range = match (cx.rng.percent(25), cx.rng.below(messages.max(1))) {
                 (true, _) => 0..messages.max(1),
                 (false, first) => first..first + cx.rng.between(1, 8),
             };
             let offsets = range.map(Offset).collect();
-            let call = EditMessages {
-                topic,
-                subscription,
-                edit,
-                offsets,
-                dry_run: false,
-            };
+            let call = EditMessages { topic, subscription, edit, offsets, dry_run: false };
             Request::with_reply(call)
         };
         request.operator = "operator";

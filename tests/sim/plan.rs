@@ -185,10 +185,7 @@ impl Plan {
 
     pub fn target(&self, sub: SubNo) -> Target {
         let sub = &self.subs[sub];
-        Target {
-            topic: self.topics[sub.topic].name.clone(),
-            subscription: sub.name.clone(),
-        }
+        Target { topic: self.topics[sub.topic].name.clone(), subscription: sub.name.clone() }
     }
 
     /// Replaces the clients with appenders and takers. In some worlds a producer and a consumer stay beside them.
@@ -205,11 +202,7 @@ impl Plan {
         let has_consumer = !self.is_sqs_queue && rng.percent(40);
         self.consumers.truncate(usize::from(has_consumer));
         let kinds = [LeaseKind::Visibility, LeaseKind::Native];
-        let kinds = if self.is_sqs_queue {
-            &kinds[..1]
-        } else {
-            &kinds
-        };
+        let kinds = if self.is_sqs_queue { &kinds[..1] } else { &kinds };
         self.takers = (0..2).map(|_| *rng.pick(kinds)).collect();
         let config = &mut self.subs[0].config;
         config.mode = SubscriptionMode::Queue;
@@ -325,35 +318,21 @@ fn topic(rng: &mut Rng, n: u64) -> TopicPlan {
         50..60 => 2_000,
         _ => KEEP_FOREVER_MS,
     };
-    let mut config = TopicConfig {
-        retention_ms,
-        ..TopicConfig::default()
-    };
+    let mut config = TopicConfig { retention_ms, ..TopicConfig::default() };
     if rng.percent(15) {
         config.max_messages = Some(rng.between(10, 60));
         let all = [OnLimit::RefusePublish, OnLimit::DeadLetter, OnLimit::Drop];
         config.on_limit = *rng.pick(&all);
     }
-    TopicPlan {
-        name: format!("t{n}"),
-        config,
-    }
+    TopicPlan { name: format!("t{n}"), config }
 }
 
 fn subscription(rng: &mut Rng, topic: TopicNo, n: u64) -> SubPlan {
-    let mode = if rng.percent(20) {
-        SubscriptionMode::Stream
-    } else {
-        SubscriptionMode::Queue
-    };
+    let mode = if rng.percent(20) { SubscriptionMode::Stream } else { SubscriptionMode::Queue };
     let backoff = match rng.below(3) {
-        0 => Backoff::Fixed {
-            wait_ms: rng.between(0, 3_000),
-        },
+        0 => Backoff::Fixed { wait_ms: rng.between(0, 3_000) },
         1 => Backoff::List {
-            waits_ms: (0..rng.between(1, 4))
-                .map(|_| rng.between(0, 5_000))
-                .collect(),
+            waits_ms: (0..rng.between(1, 4)).map(|_| rng.between(0, 5_000)).collect(),
         },
         _ => Backoff::Exponential {
             initial_ms: rng.between(1, 500),
@@ -361,11 +340,7 @@ fn subscription(rng: &mut Rng, topic: TopicNo, n: u64) -> SubPlan {
             max_ms: 8_000,
         },
     };
-    let max_deliveries = if rng.percent(20) {
-        rng.between(3, 8) as u32
-    } else {
-        1_000
-    };
+    let max_deliveries = if rng.percent(20) { rng.between(3, 8) as u32 } else { 1_000 };
     let config = SubscriptionConfig {
         mode,
         lease_ms: rng.between(1_000, 8_000),
@@ -378,11 +353,7 @@ fn subscription(rng: &mut Rng, topic: TopicNo, n: u64) -> SubPlan {
         max_in_flight: rng.between(1, 40) as u32,
         ..SubscriptionConfig::default()
     };
-    SubPlan {
-        topic,
-        name: format!("s{n}"),
-        config,
-    }
+    SubPlan { topic, name: format!("s{n}"), config }
 }
 
 fn producer(rng: &mut Rng, size: Size, topics: u64, n: u64) -> ProducerPlan {
@@ -458,16 +429,10 @@ fn least_waits_ms(config: &SubscriptionConfig) -> Vec<u64> {
     let full = |n: u32| match &config.backoff {
         Backoff::Fixed { wait_ms } => *wait_ms,
         Backoff::List { waits_ms } => waits_ms[(n as usize - 1).min(waits_ms.len() - 1)],
-        Backoff::Exponential {
-            initial_ms,
-            multiplier_milli,
-            max_ms,
-        } => {
+        Backoff::Exponential { initial_ms, multiplier_milli, max_ms } => {
             let factor = (f64::from(*multiplier_milli) / 1_000.0).powi(n as i32 - 1);
             // The queue's integer arithmetic may round further down than this, so allow 1 ms per step.
-            ((*initial_ms as f64 * factor) as u64)
-                .min(*max_ms)
-                .saturating_sub(n as u64)
+            ((*initial_ms as f64 * factor) as u64).min(*max_ms).saturating_sub(n as u64)
         }
     };
     let least = |wait: u64| match config.jitter {
@@ -475,7 +440,5 @@ fn least_waits_ms(config: &SubscriptionConfig) -> Vec<u64> {
         Jitter::Equal => wait / 2,
         Jitter::Full => 0,
     };
-    (1..=config.max_attempts.clamp(1, 16))
-        .map(|n| least(full(n)))
-        .collect()
+    (1..=config.max_attempts.clamp(1, 16)).map(|n| least(full(n))).collect()
 }

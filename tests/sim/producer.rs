@@ -126,22 +126,11 @@ impl Producer {
                 epoch,
                 last_sequence,
                 ..
-            }) => self.opened(
-                Handle {
-                    topic,
-                    key: producer,
-                    epoch,
-                },
-                last_sequence,
-                cx,
-            ),
+            }) => self.opened(Handle { topic, key: producer, epoch }, last_sequence, cx),
             ToClient::Output(Output::Published { rows, .. }) => {
                 let count = self.in_flight.pop_front().unwrap_or(0);
                 let acked: usize = rows.iter().map(|row| row.count as usize).sum();
-                assert_eq!(
-                    acked, count,
-                    "the ack rows must cover every message of the batch"
-                );
+                assert_eq!(acked, count, "the ack rows must cover every message of the batch");
                 for _ in 0..count {
                     let acked = self
                         .unacked
@@ -154,9 +143,9 @@ impl Producer {
             ToClient::Output(Output::PublishRefused { error, .. }) => {
                 self.refused(conn, error.code, cx)
             }
-            ToClient::Output(Output::ProducerEnded {
-                error: Some(error), ..
-            }) => self.ended(error.code, cx),
+            ToClient::Output(Output::ProducerEnded { error: Some(error), .. }) => {
+                self.ended(error.code, cx)
+            }
             _ => {}
         }
     }
@@ -167,17 +156,11 @@ impl Producer {
         }
         let known = Sequence(self.last_known);
         // A named producer that was fenced supplies only its last sequence number. The broker finds the rest by name.
-        let by_name = ProducerResume {
-            producer: ProducerKey(0),
-            epoch: Epoch(0),
-            last_known: known,
-        };
+        let by_name =
+            ProducerResume { producer: ProducerKey(0), epoch: Epoch(0), last_known: known };
         let resume = match (&self.plan.name, self.resume) {
             (Some(_), None) => (self.last_known > 0).then_some(by_name),
-            (_, resume) => resume.map(|resume| ProducerResume {
-                last_known: known,
-                ..resume
-            }),
+            (_, resume) => resume.map(|resume| ProducerResume { last_known: known, ..resume }),
         };
         let open = OpenProducer {
             handle: HANDLE,
@@ -190,10 +173,7 @@ impl Producer {
 
     fn opened(&mut self, handle: Handle, last: Sequence, cx: &mut ClientContext<'_>) {
         cx.record(Event::ProducerOpened {
-            producer: ProducerIdentity {
-                key: handle.key.0,
-                epoch: handle.epoch.0,
-            },
+            producer: ProducerIdentity { key: handle.key.0, epoch: handle.epoch.0 },
             last_sequence: last.0,
             last_known: self.last_known,
         });
@@ -251,14 +231,7 @@ impl Producer {
             && self.in_flight.is_empty()
             && let Some(handle) = self.handle
         {
-            cx.send(
-                conn,
-                0,
-                ToBroker::CloseProducer {
-                    producer: handle.key,
-                    epoch: handle.epoch,
-                },
-            );
+            cx.send(conn, 0, ToBroker::CloseProducer { producer: handle.key, epoch: handle.epoch });
         }
         cx.drop_conn(conn);
         self.broken();
@@ -320,10 +293,7 @@ impl Producer {
         let mut messages = BytesMut::new();
         batch.for_each(|message| messages.extend_from_slice(&message.bytes));
         cx.record(Event::Send {
-            producer: ProducerIdentity {
-                key: handle.key.0,
-                epoch: handle.epoch.0,
-            },
+            producer: ProducerIdentity { key: handle.key.0, epoch: handle.epoch.0 },
             topic: self.plan.topic,
             messages: summary.clone(),
         });
@@ -347,10 +317,7 @@ impl Producer {
     fn refused(&mut self, conn: ConnId, code: ErrorCode, cx: &mut ClientContext<'_>) {
         self.in_flight.pop_front();
         self.is_resyncing = true;
-        let is_transient = matches!(
-            code.class(),
-            ErrorClass::Retriable | ErrorClass::Backpressure
-        );
+        let is_transient = matches!(code.class(), ErrorClass::Retriable | ErrorClass::Backpressure);
         if is_transient || code == ErrorCode::SequenceGap {
             return;
         }
@@ -372,10 +339,7 @@ impl Producer {
             ErrorCode::ProducerFenced if self.plan.name.is_some() => self.resume = None,
             ErrorCode::ProducerStateExpired | ErrorCode::ProducerFenced => {
                 let producer = self.resume.map_or(0, |resume| resume.producer.0);
-                cx.record(Event::ProducerForgotten {
-                    producer,
-                    last_known: self.last_known,
-                });
+                cx.record(Event::ProducerForgotten { producer, last_known: self.last_known });
                 self.forget();
             }
             _ => {}

@@ -61,10 +61,8 @@ impl Request {
     }
 
     pub fn submit(self, shard: &mut SimShard, stream: StreamId, id: u64, out: &mut Outbox<Disk>) {
-        let respond = move |result| Output::Response {
-            id,
-            answer: Box::new((self.respond)(result)),
-        };
+        let respond =
+            move |result| Output::Response { id, answer: Box::new((self.respond)(result)) };
         submit(shard, stream, self.command, self.operator, respond, out);
     }
 }
@@ -74,10 +72,8 @@ impl ShardInput {
         match self {
             Self::Input(input) => shard.handle_input(*input, out),
             Self::AckWithResult(stream, target, id, lease) => {
-                let (ack, result) = (
-                    (id, lease, Settlement::Ack),
-                    Report::Result(result_of(lease)),
-                );
+                let (ack, result) =
+                    ((id, lease, Settlement::Ack), Report::Result(result_of(lease)));
                 settle_with_report(shard, stream, target, ack, result, out);
             }
             Self::Request(stream, id, request) => request.submit(shard, stream, id, out),

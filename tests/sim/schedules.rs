@@ -77,11 +77,7 @@ impl Timekeeper {
                 None => self.conn = Some(cx.open(ToBroker::Request { id, request })),
             }
         }
-        let wait = cx.rng.wait(if cx.is_draining {
-            10 * TICK_US
-        } else {
-            TICK_US
-        });
+        let wait = cx.rng.wait(if cx.is_draining { 10 * TICK_US } else { TICK_US });
         cx.tick_after(wait.max(1));
     }
 
@@ -92,12 +88,8 @@ impl Timekeeper {
         }
         let (known, (name, every_ms)) = (&self.schedules[number], SCHEDULES[number]);
         let (schedule, settings) = (target(name), ScheduleSettings::new());
-        let update = |settings| {
-            Request::with_reply(UpdateSchedule {
-                schedule: target(name),
-                settings,
-            })
-        };
+        let update =
+            |settings| Request::with_reply(UpdateSchedule { schedule: target(name), settings });
         match &known.details {
             None => Request::with_reply(CreateSchedule {
                 name: name.to_owned(),
@@ -110,21 +102,19 @@ impl Timekeeper {
                 // A change would arm a schedule that a restart has forgotten.
                 _ => Request::with_reply(ShowSchedule { schedule }),
             },
-            Some(_) => {
-                match cx.rng.below(20) {
-                    0 => Request::with_reply(RunSchedule { schedule }),
-                    1..4 => update(settings.paused(cx.rng.percent(20))),
-                    4 => update(
-                        settings.missed(*cx.rng.pick(&[MissedSlots::Latest, MissedSlots::Skip])),
-                    ),
-                    5 => update(settings.overlap(*cx.rng.pick(&[
-                        Overlap::Allow,
-                        Overlap::Allow,
-                        Overlap::Skip,
-                    ]))),
-                    _ => update(settings.payload(vec![b'x'; cx.rng.below(100) as usize])),
+            Some(_) => match cx.rng.below(20) {
+                0 => Request::with_reply(RunSchedule { schedule }),
+                1..4 => update(settings.paused(cx.rng.percent(20))),
+                4 => {
+                    update(settings.missed(*cx.rng.pick(&[MissedSlots::Latest, MissedSlots::Skip])))
                 }
-            }
+                5 => update(settings.overlap(*cx.rng.pick(&[
+                    Overlap::Allow,
+                    Overlap::Allow,
+                    Overlap::Skip,
+                ]))),
+                _ => update(settings.payload(vec![b'x'; cx.rng.below(100) as usize])),
+            },
         }
     }
 
@@ -141,9 +131,7 @@ impl Timekeeper {
                 let found = ScheduleDetails::decode(fields, UnknownTags::Refuse)
                     .expect("every call returns a schedule");
                 if let Some(next) = found.next_at {
-                    known
-                        .origins
-                        .push(next.0 - settled(&found) * SCHEDULES[number].1 * 1_000);
+                    known.origins.push(next.0 - settled(&found) * SCHEDULES[number].1 * 1_000);
                     known.origins.dedup();
                     known.awaited = known.awaited.or(cx.is_draining.then_some(next.0));
                 }
@@ -227,9 +215,7 @@ fn fired_slots(shard: &SimShard, name: &str) -> Result<Vec<u64>, String> {
                 .map(|(_, value)| String::from_utf8_lossy(value))
         };
         let slot = header("mp-scheduled-for").and_then(|text| text.parse::<jiff::Timestamp>().ok());
-        let slot = slot
-            .ok_or(format!("offset {offset} has no slot"))?
-            .as_microsecond() as u64;
+        let slot = slot.ok_or(format!("offset {offset} has no slot"))?.as_microsecond() as u64;
         if stamp < slot {
             return Err(format!("the slot {slot} fired at {stamp}"));
         }
@@ -245,8 +231,5 @@ fn settled(found: &ScheduleDetails) -> u64 {
 }
 
 fn target(name: &str) -> ScheduleName {
-    ScheduleName {
-        name: name.to_owned(),
-        topic: None,
-    }
+    ScheduleName { name: name.to_owned(), topic: None }
 }

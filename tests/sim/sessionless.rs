@@ -35,11 +35,7 @@ pub struct Appender {
 
 impl Appender {
     pub fn new(plan: ProducerPlan) -> Self {
-        Self {
-            plan,
-            in_flight: Vec::new(),
-            acknowledged: 0,
-        }
+        Self { plan, in_flight: Vec::new(), acknowledged: 0 }
     }
 
     pub fn is_done(&self) -> bool {
@@ -64,10 +60,7 @@ impl Appender {
         let (mut bytes, mut summary) = (BytesMut::new(), Vec::new());
         for sequence in 1..=count {
             let mut payload = format!("append {id} ").into_bytes();
-            payload.resize(
-                payload.len() + cx.rng.below(self.plan.body_bytes) as usize,
-                b'a',
-            );
+            payload.resize(payload.len() + cx.rng.below(self.plan.body_bytes) as usize, b'a');
             let mut message = Message::new(payload);
             if let Some(lanes) = &cx.plan.lanes {
                 lanes.label(&mut message, cx.rng);
@@ -86,10 +79,7 @@ impl Appender {
             let start = bytes.len();
             message.encode(Sequence(sequence), &mut bytes);
             if let Some(key) = key {
-                cx.record(Event::Keyed {
-                    digest: digest(&bytes[start..]),
-                    key,
-                });
+                cx.record(Event::Keyed { digest: digest(&bytes[start..]), key });
             }
             summary.push(Sent {
                 sequence,
@@ -99,20 +89,10 @@ impl Appender {
             });
         }
         // For the oracle, each append comes from a producer of its own, with a key that the broker never assigns.
-        let producer = ProducerIdentity {
-            key: u64::MAX - id,
-            epoch: 0,
-        };
-        cx.record(Event::Send {
-            producer,
-            topic: 0,
-            messages: summary.clone(),
-        });
-        let conn = cx.open(ToBroker::Call(Call::Append {
-            producer,
-            messages: bytes.freeze(),
-            summary,
-        }));
+        let producer = ProducerIdentity { key: u64::MAX - id, epoch: 0 };
+        cx.record(Event::Send { producer, topic: 0, messages: summary.clone() });
+        let conn =
+            cx.open(ToBroker::Call(Call::Append { producer, messages: bytes.freeze(), summary }));
         self.in_flight.push((conn, count));
     }
 
@@ -283,11 +263,7 @@ impl Taker {
                 _ if cx.roll_fault(100) => self.act_later(*held, 20, cx),
                 _ => {}
             }
-            let receipt = Receipt {
-                offset: held.offset,
-                delivery: held.delivery,
-                how,
-            };
+            let receipt = Receipt { offset: held.offset, delivery: held.delivery, how };
             match how == ReceiptUse::Ack && cx.roll_fault(700) {
                 true => self.ack_and_publish_with(held.subscription, receipt, cx),
                 false => items.push(receipt),
@@ -354,35 +330,15 @@ fn new_ack_and_publish(
         let start = bytes.len();
         Message::new(format!("step {id}")).encode(Sequence(sequence), &mut bytes);
         let digest = digest(&bytes[start..]);
-        summary.push(Sent {
-            sequence,
-            digest,
-            ..Sent::default()
-        });
+        summary.push(Sent { sequence, digest, ..Sent::default() });
     }
-    let producer = ProducerIdentity {
-        key: u64::MAX - id,
-        epoch: 0,
-    };
-    Box::new(SentAckAndPublish {
-        subscription,
-        ack,
-        producer,
-        messages: bytes.freeze(),
-        summary,
-    })
+    let producer = ProducerIdentity { key: u64::MAX - id, epoch: 0 };
+    Box::new(SentAckAndPublish { subscription, ack, producer, messages: bytes.freeze(), summary })
 }
 
 fn send_ack_and_publish(publishing_ack: Box<SentAckAndPublish>, cx: &mut ClientContext<'_>) {
-    let outputs = publishing_ack
-        .summary
-        .iter()
-        .map(|sent| sent.digest)
-        .collect();
-    cx.record(Event::StepSent {
-        offset: publishing_ack.ack.offset,
-        outputs,
-    });
+    let outputs = publishing_ack.summary.iter().map(|sent| sent.digest).collect();
+    cx.record(Event::StepSent { offset: publishing_ack.ack.offset, outputs });
     cx.record(Event::Send {
         producer: publishing_ack.producer,
         topic: 0,

@@ -25,25 +25,9 @@ use crate::world::World;
 #[derive(Debug)]
 pub enum InputNote {
     Nothing,
-    Publish {
-        conn: ConnId,
-        producer: ProducerIdentity,
-        topic: TopicNo,
-        messages: Vec<Sent>,
-    },
-    Settle {
-        conn: ConnId,
-        id: u64,
-        sub: SubNo,
-        session: u64,
-        items: Vec<Settlement>,
-    },
-    Commit {
-        conn: ConnId,
-        id: u64,
-        sub: SubNo,
-        next: u64,
-    },
+    Publish { conn: ConnId, producer: ProducerIdentity, topic: TopicNo, messages: Vec<Sent> },
+    Settle { conn: ConnId, id: u64, sub: SubNo, session: u64, items: Vec<Settlement> },
+    Commit { conn: ConnId, id: u64, sub: SubNo, next: u64 },
     Admin(Admin),
     Call(StreamId, CallNote),
     Edit(StreamId, EditNote),
@@ -71,15 +55,7 @@ impl World {
                 let input = Input::OpenProducer { stream, open };
                 (input, InputNote::Nothing)
             }
-            ToBroker::Publish {
-                topic,
-                producer,
-                epoch,
-                previous,
-                count,
-                messages,
-                summary,
-            } => {
+            ToBroker::Publish { topic, producer, epoch, previous, count, messages, summary } => {
                 let input = Input::Publish {
                     stream,
                     handle: HANDLE,
@@ -98,10 +74,7 @@ impl World {
                 };
                 let note = InputNote::Publish {
                     conn: id,
-                    producer: ProducerIdentity {
-                        key: producer.0,
-                        epoch: epoch.0,
-                    },
+                    producer: ProducerIdentity { key: producer.0, epoch: epoch.0 },
                     topic: self.topic_of(client),
                     messages: summary,
                 };
@@ -120,36 +93,17 @@ impl World {
                 (input, InputNote::Nothing)
             }
             ToBroker::OpenSettlements { session, token } => {
-                let input = Input::OpenSettlements {
-                    stream,
-                    session,
-                    token,
-                };
+                let input = Input::OpenSettlements { stream, session, token };
                 (input, InputNote::Nothing)
             }
             ToBroker::Credit { session, credit } => {
-                let input = Input::Credit {
-                    stream,
-                    session,
-                    credit,
-                };
+                let input = Input::Credit { stream, session, credit };
                 (input, InputNote::Nothing)
             }
             ToBroker::Renew(session) => (Input::Renew { session }, InputNote::Nothing),
-            ToBroker::Settle {
-                id: settle,
-                session,
-                acks,
-                items,
-                summary,
-            } => {
-                let input = Input::Settle {
-                    stream,
-                    session,
-                    acks,
-                    items,
-                    awaited: settle % 2 == 0,
-                };
+            ToBroker::Settle { id: settle, session, acks, items, summary } => {
+                let input =
+                    Input::Settle { stream, session, acks, items, awaited: settle % 2 == 0 };
                 let note = InputNote::Settle {
                     conn: id,
                     id: settle,
@@ -159,16 +113,8 @@ impl World {
                 };
                 (input, note)
             }
-            ToBroker::Commit {
-                id: commit,
-                session,
-                next,
-            } => {
-                let input = Input::Commit {
-                    stream,
-                    session,
-                    next,
-                };
+            ToBroker::Commit { id: commit, session, next } => {
+                let input = Input::Commit { stream, session, next };
                 let note = InputNote::Commit {
                     conn: id,
                     id: commit,
@@ -222,45 +168,16 @@ impl World {
                 self.machine.pending_admin.push(admin);
                 return self.record(Event::Admin(admin));
             }
-            InputNote::Publish {
-                conn,
-                producer,
-                topic,
-                messages,
-            } => {
-                self.record(Event::SendTaken {
-                    messages: messages.clone(),
-                    at,
-                });
-                let pending = PendingRequest::Publish {
-                    producer,
-                    topic,
-                    messages,
-                };
+            InputNote::Publish { conn, producer, topic, messages } => {
+                self.record(Event::SendTaken { messages: messages.clone(), at });
+                let pending = PendingRequest::Publish { producer, topic, messages };
                 (conn, 0, pending)
             }
-            InputNote::Settle {
-                conn,
-                id,
-                sub,
-                session,
-                items,
-            } => {
-                self.record(Event::SettleTaken {
-                    id,
-                    sub,
-                    session,
-                    items,
-                    at,
-                });
+            InputNote::Settle { conn, id, sub, session, items } => {
+                self.record(Event::SettleTaken { id, sub, session, items, at });
                 (conn, 1, PendingRequest::Settle(id))
             }
-            InputNote::Commit {
-                conn,
-                id,
-                sub,
-                next,
-            } => {
+            InputNote::Commit { conn, id, sub, next } => {
                 self.record(Event::CommitTaken { id, sub, next });
                 (conn, 1, PendingRequest::Commit(id))
             }
@@ -342,16 +259,10 @@ impl World {
             }
             Output::Notice(ConsumerNotice::LeasesLost { leases, .. }) => {
                 let session = conn.session.map_or(0, |session| session.0);
-                let leases = leases
-                    .iter()
-                    .map(|lease| (lease.offset.0, lease.delivery.0));
+                let leases = leases.iter().map(|lease| (lease.offset.0, lease.delivery.0));
                 let leases = leases.collect();
                 let sub = self.sub_of(client);
-                self.record(Event::LeasesLost {
-                    sub,
-                    session,
-                    leases,
-                });
+                self.record(Event::LeasesLost { sub, session, leases });
             }
             Output::Deliver(run) => {
                 let run = run.clone();
@@ -365,11 +276,7 @@ impl World {
     fn record_response(&mut self, pending: PendingRequest, output: &Output) {
         match (pending, output) {
             (
-                PendingRequest::Publish {
-                    producer,
-                    topic,
-                    messages,
-                },
+                PendingRequest::Publish { producer, topic, messages },
                 Output::Published { rows, .. },
             ) => {
                 let mut rest = messages.iter();
@@ -386,17 +293,10 @@ impl World {
                     }
                 }
                 self.stats.counts.accepted += placed.len() as u64;
-                self.record(Event::Accepted {
-                    producer,
-                    topic,
-                    messages: placed,
-                });
+                self.record(Event::Accepted { producer, topic, messages: placed });
             }
             (PendingRequest::Settle(id), Output::Settled { refused, .. }) => {
-                let refused = refused
-                    .iter()
-                    .map(|(ordinal, ..)| *ordinal as usize)
-                    .collect();
+                let refused = refused.iter().map(|(ordinal, ..)| *ordinal as usize).collect();
                 self.stats.counts.settled += 1;
                 self.record(Event::Settled { id, refused });
             }
@@ -446,10 +346,7 @@ impl World {
                 digest,
                 at,
             }));
-            messages.push(DeliveredMessage {
-                offset,
-                delivery: run.delivery.0,
-            });
+            messages.push(DeliveredMessage { offset, delivery: run.delivery.0 });
         }
         self.stats.counts.delivered += messages.len() as u64;
         if let Some(session) = session {
@@ -486,23 +383,20 @@ fn admin(plan: &Plan, command: &Command) -> Option<Admin> {
         plan.subs.iter().position(is_it)
     };
     Some(match mutation {
-        Mutation::SeekSubscription(seek) => Admin::Seek {
-            sub: sub_named(&seek.at.topic, &seek.at.subscription)?,
-        },
+        Mutation::SeekSubscription(seek) => {
+            Admin::Seek { sub: sub_named(&seek.at.topic, &seek.at.subscription)? }
+        }
         Mutation::Redrive(redrive) => Admin::Redrive {
-            sub: sub_named(
-                &redrive.bulk_action.topic,
-                redrive.bulk_action.subscription.as_ref()?,
-            )?,
+            sub: sub_named(&redrive.bulk_action.topic, redrive.bulk_action.subscription.as_ref()?)?,
         },
         // Moving dead letters back is a redrive.
         Mutation::StartMove(_) => Admin::Redrive { sub: 0 },
-        Mutation::PurgeDeadLetters(purge) => Admin::DeadPurge {
-            sub: sub_named(&purge.at.topic, &purge.at.subscription)?,
-        },
-        Mutation::PurgeTopic(purge) => Admin::Purge {
-            topic: plan.topics.iter().position(|it| it.name == purge.name)?,
-        },
+        Mutation::PurgeDeadLetters(purge) => {
+            Admin::DeadPurge { sub: sub_named(&purge.at.topic, &purge.at.subscription)? }
+        }
+        Mutation::PurgeTopic(purge) => {
+            Admin::Purge { topic: plan.topics.iter().position(|it| it.name == purge.name)? }
+        }
         _ => return None,
     })
 }

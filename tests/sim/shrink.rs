@@ -20,11 +20,7 @@ pub fn shrink(topology: Topology, seed: u64, failure: &Failure) -> Reduction {
     let mut tries = 0;
     let mut still_fails = |reduction: &Reduction| {
         tries += 1;
-        let options = Options {
-            topology,
-            reduction: reduction.clone(),
-            ..Options::default()
-        };
+        let options = Options { topology, reduction: reduction.clone(), ..Options::default() };
         let first = failure.invariants.first();
         tries <= TRIES_MAX
             && run(seed, options).is_err_and(|other| other.invariants.first() == first)
@@ -41,10 +37,7 @@ pub fn shrink(topology: Topology, seed: u64, failure: &Failure) -> Reduction {
     let (mut passes, mut fails) = (0, plan.chaos_us);
     while fails - passes > 100_000 {
         let chaos_us = passes.midpoint(fails);
-        let reduction = Reduction {
-            chaos_us: Some(chaos_us),
-            ..smallest.clone()
-        };
+        let reduction = Reduction { chaos_us: Some(chaos_us), ..smallest.clone() };
         if still_fails(&reduction) {
             (smallest, fails) = (reduction, chaos_us);
         } else {
@@ -60,9 +53,7 @@ pub fn reduction_from_environment() -> Reduction {
     let silent = silent.split(',').filter(|number| !number.is_empty());
     Reduction {
         chaos_us: env_number("MILLPOND_SIM_CHAOS_US"),
-        silent: silent
-            .map(|n| n.parse().expect("MILLPOND_SIM_SILENT must list numbers"))
-            .collect(),
+        silent: silent.map(|n| n.parse().expect("MILLPOND_SIM_SILENT must list numbers")).collect(),
     }
 }
 

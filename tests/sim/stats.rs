@@ -312,17 +312,12 @@ impl Stats {
     /// Returns each counter that worlds of this kind must exercise, with its name.
     pub fn all(&self, topology: Topology) -> Vec<(String, u64)> {
         let plain = self.counts.all().map(|(name, n)| (name.to_owned(), n));
-        let plain = plain.chain(
-            self.tasks
-                .all()
-                .map(|(name, n)| (format!("task_{name}"), n)),
-        );
+        let plain = plain.chain(self.tasks.all().map(|(name, n)| (format!("task_{name}"), n)));
         match topology {
             Topology::Single => plain.chain(self.all_faults()).collect(),
             Topology::Cluster => {
                 let all = plain.chain(self.cluster.all().map(|(name, n)| (name.to_owned(), n)));
-                all.map(|(name, n)| (format!("cluster_{name}"), n))
-                    .collect()
+                all.map(|(name, n)| (format!("cluster_{name}"), n)).collect()
             }
         }
     }

@@ -19,10 +19,7 @@ pub struct IndexRange {
 
 impl IndexRange {
     pub(crate) fn single(index: LogIndex) -> IndexRange {
-        IndexRange {
-            first: index,
-            last: index,
-        }
+        IndexRange { first: index, last: index }
     }
 
     pub fn contains(&self, index: LogIndex) -> bool {
@@ -55,11 +52,7 @@ pub enum OpenError {
         "{file} was written by a newer Millpond (format {found}; this version reads format {known}); start \
          that version"
     )]
-    NewerFormat {
-        file: String,
-        found: u16,
-        known: u16,
-    },
+    NewerFormat { file: String, found: u16, known: u16 },
     #[error("the data directory is read-only; make it writable for this user")]
     ReadOnlyFolder(#[source] io::Error),
     #[error("cannot open the log because the disk is full; free at least {needed_bytes} bytes")]
@@ -70,11 +63,7 @@ pub enum OpenError {
     )]
     HistoryMissing { first: LogIndex },
     #[error("option {name} is {value}, but must be at least {min}")]
-    Option {
-        name: &'static str,
-        value: u64,
-        min: u64,
-    },
+    Option { name: &'static str, value: u64, min: u64 },
     #[error("cannot {what} {file}: {source}")]
     Io {
         what: &'static str,

@@ -40,18 +40,10 @@ impl Default for Options {
 impl Options {
     pub(crate) fn check(&self) -> Result<(), OpenError> {
         let at_least = |name, value, min| {
-            if value < min {
-                Err(OpenError::Option { name, value, min })
-            } else {
-                Ok(())
-            }
+            if value < min { Err(OpenError::Option { name, value, min }) } else { Ok(()) }
         };
         at_least("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN)?;
-        at_least(
-            "entry_bytes_max",
-            self.entry_bytes_max as u64,
-            ENTRY_BYTES_MIN,
-        )?;
+        at_least("entry_bytes_max", self.entry_bytes_max as u64, ENTRY_BYTES_MIN)?;
         at_least("manifest_bytes", self.manifest_bytes, MANIFEST_BYTES_MIN)
     }
 }

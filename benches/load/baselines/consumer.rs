@@ -49,11 +49,7 @@ impl RawConsumer {
     ) -> Result<Self> {
         send.write_u32_le(u32::try_from(message_bytes)?).await?;
         receive.read_exact(&mut [0; READY.len()]).await?;
-        Ok(Self {
-            send,
-            receive,
-            message: vec![0; message_bytes],
-        })
+        Ok(Self { send, receive, message: vec![0; message_bytes] })
     }
 
     /// Waits for the next message.

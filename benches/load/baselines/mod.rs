@@ -236,17 +236,13 @@ async fn measure_unpaced(settings: &Settings, sink: &Sink, traffic: Traffic) -> 
 async fn measure_paced(timing: Timing, sink: &Sink, message_bytes: usize) -> Result<Sample> {
     let (publisher, subscriber) = (sink.connect().await?, sink.connect().await?);
     let consumer = subscriber.open_consumer(message_bytes).await?;
-    let stream = publisher
-        .open_window(OnDurable(Overwritten), message_bytes, 1)
-        .await?;
+    let stream = publisher.open_window(OnDurable(Overwritten), message_bytes, 1).await?;
     let warm_up = pacing::PACE.messages_in(timing.warm_up);
     let total = warm_up + pacing::PACE.messages_in(timing.measured);
     let (due_sender, due) = mpsc::channel(DUE_MAX);
     let pacer = spawn_blocking(move || {
         let origin = Instant::now();
-        pacing::PACE.run(origin, total, |from| {
-            due_sender.blocking_send(origin + from)
-        })
+        pacing::PACE.run(origin, total, |from| due_sender.blocking_send(origin + from))
     });
     let mut meter = Meter::start(Some(sink.child.pid))?;
     meter.pause()?;

@@ -161,11 +161,7 @@ impl ScratchFile {
                     bytes += chunk.len() as u64;
                 }
                 let is_full = group.len() >= GROUP_BYTES_MAX;
-                next = if is_full {
-                    None
-                } else {
-                    batches.try_recv().ok()
-                };
+                next = if is_full { None } else { batches.try_recv().ok() };
             }
             group.pad_to_block();
             if position + group.len() as u64 > end {

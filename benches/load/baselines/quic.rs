@@ -57,10 +57,7 @@ pub fn server(role: Role, mtu: u16) -> Result<(Endpoint, String)> {
         .with_single_cert(vec![cert.der().clone()], key)?;
     tls.alpn_protocols = vec![ALPN.to_vec()];
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
-    let quic = QuicConfig {
-        max_mtu: mtu,
-        ..QuicConfig::default()
-    };
+    let quic = QuicConfig { max_mtu: mtu, ..QuicConfig::default() };
     let mut transport = transport::server_transport(&quic);
     // The broker grows these windows on demand from its memory budget. The sink starts at their maximum.
     transport
@@ -122,10 +119,7 @@ impl RawClient {
             .connect_with(config, address, "localhost")?
             .await
             .context("cannot connect to the sink")?;
-        Ok(Self {
-            endpoint,
-            connection,
-        })
+        Ok(Self { endpoint, connection })
     }
 
     /// Sends until `end` or `bytes_max`, then waits for the sink to confirm receipt. Returns the number of bytes sent.
@@ -140,10 +134,7 @@ impl RawClient {
         }
         send.finish()?;
         let response = receive.read_to_end(1).await?;
-        ensure!(
-            response == [BULK],
-            "the sink closed the stream without confirming receipt"
-        );
+        ensure!(response == [BULK], "the sink closed the stream without confirming receipt");
         Ok(bytes)
     }
 
@@ -200,10 +191,7 @@ impl RawClient {
         let (mut send, mut receive) = self.connection.open_bi().await?;
         send.write_all(&[READ]).await?;
         receive.read_exact(&mut [0; READY.len()]).await?;
-        Ok(ReadStream {
-            _send: send,
-            receive,
-        })
+        Ok(ReadStream { _send: send, receive })
     }
 
     /// Opens a stream that delivers another stream's messages once they are durable.
@@ -276,9 +264,7 @@ impl WindowStream {
         while self.acked < last && Instant::now() < end {
             let began = Instant::now();
             let free = (self.acked + self.window - self.sent) as usize;
-            self.send
-                .write_chunk(self.messages.slice(..free * self.message_bytes))
-                .await?;
+            self.send.write_chunk(self.messages.slice(..free * self.message_bytes)).await?;
             self.sent += free as u64;
             let newly_acked = self.read_ack().await?;
             if let Some(meter) = &mut meter {

@@ -47,13 +47,7 @@ impl Sink {
     pub async fn start(settings: &Settings, role: Role, mtu: u16) -> Result<Self> {
         let dir = tempfile::tempdir_in(settings.dir())?;
         let child = Child::start(role, dir.path(), mtu).await?;
-        Ok(Self {
-            ca: std::fs::read(&child.listen.ca)?,
-            child,
-            role,
-            mtu,
-            _dir: dir,
-        })
+        Ok(Self { ca: std::fs::read(&child.listen.ca)?, child, role, mtu, _dir: dir })
     }
 
     pub async fn connect(&self) -> Result<RawClient> {

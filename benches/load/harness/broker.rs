@@ -32,10 +32,7 @@ impl Bench<'_> {
 
     /// Returns the settings of a client that trusts the broker.
     pub fn client(&self, name: &str) -> ClientBuilder {
-        Client::builder()
-            .ca_file(&self.broker.listen.ca)
-            .name(name)
-            .max_mtu(self.mtu)
+        Client::builder().ca_file(&self.broker.listen.ca).name(name).max_mtu(self.mtu)
     }
 
     /// Returns the broker's process ID, in the form that a meter takes.
@@ -70,12 +67,7 @@ pub async fn with_fresh_broker_within<T>(
         .context("cannot create a data directory for the broker")?;
     let broker = Child::start_with(settings.broker.as_deref(), role, dir.path(), mtu).await?;
     broker.wait_until_quiet().await?;
-    let mut bench = Bench {
-        settings,
-        role,
-        mtu,
-        broker,
-    };
+    let mut bench = Bench { settings, role, mtu, broker };
     let measured = timeout(limit, run(&mut bench)).await;
     let stopped = bench.broker.stop().await;
     let sample =
@@ -92,8 +84,5 @@ pub async fn with_empty_broker(
     // Keep the background writes caused by filling the first broker out of the measurement.
     bench.broker.wait_until_quiet().await?;
     let settings = bench.settings;
-    with_fresh_broker(settings, bench.role, settings.mtu, async |empty| {
-        compare(empty).await
-    })
-    .await
+    with_fresh_broker(settings, bench.role, settings.mtu, async |empty| compare(empty).await).await
 }

@@ -80,10 +80,7 @@ impl Child {
                 command
             }
         };
-        command
-            .env_remove(TUNABLES)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
+        command.env_remove(TUNABLES).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Process::spawn(&mut command).context("cannot start a child process")?;
         let Ok(line) = timeout(START_MAX, process.first_line()).await else {
             bail!("the {name} did not start listening within {START_MAX:?}");
@@ -119,11 +116,7 @@ impl Child {
         while quiet < QUIET_PERIOD && Instant::now() < deadline {
             sleep(QUIET_POLL_INTERVAL).await;
             let now = proc_stat::disk_bytes(self.pid)?;
-            quiet = if now == written {
-                quiet + QUIET_POLL_INTERVAL
-            } else {
-                Duration::ZERO
-            };
+            quiet = if now == written { quiet + QUIET_POLL_INTERVAL } else { Duration::ZERO };
             written = now;
         }
         Ok(())

@@ -55,11 +55,7 @@ pub struct Turn {
 impl Turn {
     /// Returns a turn that divides the measured time into [`TURNS`] equal parts.
     pub fn even(timing: Timing) -> Self {
-        Self {
-            lead_in: LEAD_IN,
-            measured: timing.measured / TURNS,
-            jitter: Duration::ZERO,
-        }
+        Self { lead_in: LEAD_IN, measured: timing.measured / TURNS, jitter: Duration::ZERO }
     }
 
     /// Returns the measured time of turn `nth`. Multiples of the golden ratio spread the jitter evenly, even over few
@@ -79,8 +75,7 @@ pub async fn measure(
 ) -> Result<Sample> {
     let messages_max = timing.bytes_max / message_bytes as u64;
     as_task(async move {
-        load.work(Instant::now() + timing.warm_up, messages_max, None)
-            .await?;
+        load.work(Instant::now() + timing.warm_up, messages_max, None).await?;
         let mut meter = Meter::start(server)?;
         let end = Instant::now() + timing.measured;
         load.work(end, messages_max, Some(&mut meter)).await?;
@@ -145,10 +140,8 @@ async fn interleave<L: Load>(
     // Warm up every load first, and give each a paused meter.
     let mut meters = Vec::new();
     for participant in &mut participants {
-        let (warm_up_end, max) = (
-            Instant::now() + timing.warm_up,
-            messages_max(participant.operation_bytes),
-        );
+        let (warm_up_end, max) =
+            (Instant::now() + timing.warm_up, messages_max(participant.operation_bytes));
         participant.load.work(warm_up_end, max, None).await?;
         participant.load.end_turn().await?;
         let mut meter = Meter::start(participant.server)?;
@@ -157,20 +150,13 @@ async fn interleave<L: Load>(
     }
     // A meter runs only between the lead-in and the drain of its own load's turns.
     for nth in 0..turn_count {
-        if participants
-            .iter()
-            .any(|participant| participant.load.is_exhausted())
-        {
+        if participants.iter().any(|participant| participant.load.is_exhausted()) {
             break;
         }
         for (participant, meter) in participants.iter_mut().zip(&mut meters) {
-            let (load, max) = (
-                &mut participant.load,
-                messages_max(participant.operation_bytes),
-            );
+            let (load, max) = (&mut participant.load, messages_max(participant.operation_bytes));
             load.begin_turn().await?;
-            load.work(Instant::now() + participant.turn.lead_in, max, None)
-                .await?;
+            load.work(Instant::now() + participant.turn.lead_in, max, None).await?;
             meter.resume()?;
             let end = Instant::now() + participant.turn.length(nth);
             load.work(end, max, Some(meter)).await?;

@@ -5,6 +5,4 @@ use std::time::Duration;
 use millpond_drill::bench::pacing::Pace;
 
 /// 2,000 messages a second.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_micros(500),
-};
+pub const PACE: Pace = Pace { interval: Duration::from_micros(500) };

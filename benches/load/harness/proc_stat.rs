@@ -25,9 +25,7 @@ pub fn stolen_time() -> Result<Duration> {
     let cores = text.lines().skip(1).filter(|line| line.starts_with("cpu"));
     let stolen = cores.map(|core| core.split(' ').nth(STOLEN_FIELD)?.parse().ok());
     let ticks: Option<Vec<u64>> = stolen.collect();
-    let ticks = ticks
-        .filter(|ticks| !ticks.is_empty())
-        .context("/proc/stat has no steal time")?;
+    let ticks = ticks.filter(|ticks| !ticks.is_empty()).context("/proc/stat has no steal time")?;
     let total = Duration::from_millis(ticks.iter().sum::<u64>() * 1_000 / TICKS_PER_SECOND);
     Ok(total / u32::try_from(ticks.len())?)
 }
@@ -45,10 +43,7 @@ pub fn running_times(pid: u32) -> Result<BTreeMap<OsString, Duration>> {
         let ns = ns.context("cannot parse a thread's schedstat file")?;
         times.insert(thread.file_name(), Duration::from_nanos(ns));
     }
-    anyhow::ensure!(
-        !times.is_empty(),
-        "this kernel does not provide per-thread schedstat files"
-    );
+    anyhow::ensure!(!times.is_empty(), "this kernel does not provide per-thread schedstat files");
     Ok(times)
 }
 

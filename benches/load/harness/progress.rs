@@ -23,12 +23,7 @@ struct Step {
 
 impl Progress {
     pub fn start(label: &'static str, total: u64) -> Self {
-        let step = Arc::new(Step {
-            label,
-            total,
-            done: AtomicU64::new(0),
-            began: Instant::now(),
-        });
+        let step = Arc::new(Step { label, total, done: AtomicU64::new(0), began: Instant::now() });
         let (mut printer, printed) = (JoinSet::new(), step.clone());
         printer.spawn(async move {
             loop {
@@ -36,10 +31,7 @@ impl Progress {
                 printed.print();
             }
         });
-        Self {
-            step,
-            _printer: printer,
-        }
+        Self { step, _printer: printer }
     }
 
     pub fn set(&self, done: u64) {

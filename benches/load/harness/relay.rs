@@ -29,9 +29,7 @@ impl Relay {
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
         let (front, back) = (bind_udp(loopback)?, bind_udp(loopback)?);
         let address = front.local_addr()?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = oneshot::channel();
         let relaying = async move {
             let front = RelaySocket::new(front, OnceLock::new())?;
@@ -47,10 +45,7 @@ impl Relay {
                 eprintln!("the relay failed: {error}");
             }
         });
-        Ok(Self {
-            address,
-            _stop: stop,
-        })
+        Ok(Self { address, _stop: stop })
     }
 }
 

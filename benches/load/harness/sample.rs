@@ -121,8 +121,7 @@ impl Meter {
     /// Excludes the time until [`Meter::resume`] from the measurement.
     pub fn pause(&mut self) -> Result<()> {
         if let Some(resumed_at) = self.resumed_at.take() {
-            self.total
-                .add(resumed_at, Usage::now(self.server, self.origin)?);
+            self.total.add(resumed_at, Usage::now(self.server, self.origin)?);
         }
         Ok(())
     }
@@ -156,9 +155,7 @@ impl Meter {
             latency: self.completed.latencies.percentiles(),
             server_cpu_s: self.server.map(|_| self.total.server_cpu.as_secs_f64()),
             client_cpu_s: self.total.client_cpu.as_secs_f64(),
-            server_anon_mib: self
-                .anon
-                .map(|peak| peak.finish() as f64 / f64::from(1 << 20)),
+            server_anon_mib: self.anon.map(|peak| peak.finish() as f64 / f64::from(1 << 20)),
             figures: BTreeMap::from([("stolen_percent", stolen_percent)]),
         })
     }

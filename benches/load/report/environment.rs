@@ -39,13 +39,9 @@ impl Environment {
         let cpus = read("/proc/cpuinfo")?;
         let memory = read("/proc/meminfo")?;
         let load = read("/proc/loadavg")?;
-        let memory_kib: u64 = value(&memory, "MemTotal")
-            .and_then(first_number)
-            .unwrap_or(0);
+        let memory_kib: u64 = value(&memory, "MemTotal").and_then(first_number).unwrap_or(0);
         Ok(Self {
-            date: jiff::Timestamp::now()
-                .strftime("%Y-%m-%dT%H:%M:%SZ")
-                .to_string(),
+            date: jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
             cores: std::thread::available_parallelism()?.get(),
             cpu: value(&cpus, "model name").unwrap_or("unknown").to_owned(),
             memory_gib: memory_kib >> 20,
@@ -62,10 +58,7 @@ impl Environment {
             rounds: settings.rounds,
             seconds_each: settings.timing.measured.as_secs_f64(),
             quick: settings.quick,
-            broker: settings
-                .broker
-                .as_ref()
-                .map(|path| path.display().to_string()),
+            broker: settings.broker.as_ref().map(|path| path.display().to_string()),
         })
     }
 
@@ -108,11 +101,7 @@ impl Environment {
                 "UNOPTIMIZED BUILD: these results are meaningless; use `cargo bench`".to_owned(),
             );
         }
-        lines.extend(
-            self.broker
-                .iter()
-                .map(|path| format!("broker binary: {path}")),
-        );
+        lines.extend(self.broker.iter().map(|path| format!("broker binary: {path}")));
         lines
     }
 }

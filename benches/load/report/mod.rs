@@ -72,11 +72,8 @@ pub struct Summary {
 impl Report {
     pub fn new(environment: Environment, measured: Results) -> Self {
         let headline = |kind: Workload| headline::headline(&measured, kind);
-        let row_headlines: Vec<_> = measured
-            .workloads
-            .iter()
-            .map(|row| headline(row.kind))
-            .collect();
+        let row_headlines: Vec<_> =
+            measured.workloads.iter().map(|row| headline(row.kind)).collect();
         let headlines = measured
             .workloads
             .iter()
@@ -116,13 +113,7 @@ impl Line {
         row: Row<K>,
         headline: Option<Headline>,
     ) -> Self {
-        Self {
-            name,
-            description,
-            summary: Summary::of(&row),
-            headline,
-            rounds: Round::all_of(row),
-        }
+        Self { name, description, summary: Summary::of(&row), headline, rounds: Round::all_of(row) }
     }
 }
 
@@ -143,11 +134,7 @@ impl Summary {
     /// Returns `None` if every round failed.
     pub fn of<K>(row: &Row<K>) -> Option<Self> {
         let latency = |value: fn(&crate::harness::latency::Percentiles) -> f64| {
-            Spread::of(
-                row.successes()
-                    .filter_map(|s| s.latency.as_ref())
-                    .map(value),
-            )
+            Spread::of(row.successes().filter_map(|s| s.latency.as_ref()).map(value))
         };
         Some(Self {
             per_second: Spread::of(row.successes().map(Sample::per_second))?,
@@ -168,13 +155,7 @@ impl Summary {
 }
 
 fn figures<K>(row: &Row<K>) -> BTreeMap<&'static str, Spread> {
-    let names: BTreeSet<_> = row
-        .successes()
-        .flat_map(|s| s.figures.keys().copied())
-        .collect();
+    let names: BTreeSet<_> = row.successes().flat_map(|s| s.figures.keys().copied()).collect();
     let spread = |name| Spread::of(row.successes().filter_map(|s| s.figures.get(name).copied()));
-    names
-        .into_iter()
-        .filter_map(|name| Some((name, spread(name)?)))
-        .collect()
+    names.into_iter().filter_map(|name| Some((name, spread(name)?))).collect()
 }

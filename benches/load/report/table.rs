@@ -14,10 +14,7 @@ pub fn print(report: &Report) -> Result<()> {
         writeln!(out, "{line}")?;
     }
     writeln!(out, "{LEGEND}")?;
-    for (title, lines) in [
-        ("baselines", &report.baselines),
-        ("workloads", &report.workloads),
-    ] {
+    for (title, lines) in [("baselines", &report.baselines), ("workloads", &report.workloads)] {
         if lines.is_empty() {
             continue;
         }
@@ -59,20 +56,11 @@ fn write_headline(out: &mut impl Write, headline: &Headline) -> Result<()> {
     writeln!(out, "    {}: {}", headline.unit, range(&headline.value))?;
     let comparisons = [
         (headline.baseline_name, &headline.baseline, &headline.ratio),
-        (
-            Some("baseline program"),
-            &headline.program,
-            &headline.program_ratio,
-        ),
+        (Some("baseline program"), &headline.program, &headline.program_ratio),
     ];
     for comparison in comparisons {
         if let (Some(name), Some(value), Some(ratio)) = comparison {
-            writeln!(
-                out,
-                "      {name}: {}, ratio {}",
-                range(value),
-                range(ratio)
-            )?;
+            writeln!(out, "      {name}: {}, ratio {}", range(value), range(ratio))?;
         }
     }
     Ok(())
@@ -105,21 +93,13 @@ pub fn cpu(summary: &Summary) -> String {
 
 /// Formats the median, or a dash if there is none.
 pub fn median(spread: &Option<Spread>, digits: usize) -> String {
-    spread.map_or_else(
-        || "-".to_owned(),
-        |spread| format!("{:.digits$}", spread.median),
-    )
+    spread.map_or_else(|| "-".to_owned(), |spread| format!("{:.digits$}", spread.median))
 }
 
 fn range(spread: &Spread) -> String {
     let digits = if spread.median < 100.0 { 2 } else { 0 };
     let number = |value: f64| grouped(format!("{value:.digits$}"));
-    format!(
-        "{} ({}-{})",
-        number(spread.median),
-        number(spread.min),
-        number(spread.max)
-    )
+    format!("{} ({}-{})", number(spread.median), number(spread.min), number(spread.max))
 }
 
 const LEGEND: &str = "\

@@ -69,23 +69,13 @@ async fn interleave<L: Load>(
             participants.push(participant(AnyLoad::Disk(syncs), None, write_bytes));
             continue;
         }
-        let traffic = baseline
-            .traffic()
-            .context("this baseline has no traffic to interleave")?;
+        let traffic = baseline.traffic().context("this baseline has no traffic to interleave")?;
         let sink = baseline.sink(settings).await?;
         let load = AnyLoad::Quic(Box::new(RawLoad::open(&sink, traffic).await?));
-        participants.push(participant(
-            load,
-            Some(sink.child.pid),
-            traffic.operation_bytes(),
-        ));
+        participants.push(participant(load, Some(sink.child.pid), traffic.operation_bytes()));
         sinks.push(sink);
     }
-    participants.push(participant(
-        AnyLoad::Broker(load),
-        bench.server(),
-        message_bytes,
-    ));
+    participants.push(participant(AnyLoad::Broker(load), bench.server(), message_bytes));
     let mut samples = driver::measure_participants(settings.timing, participants).await?;
     for sink in sinks {
         sink.stop().await?;

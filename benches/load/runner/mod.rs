@@ -109,16 +109,11 @@ fn workload_for(baseline: Baseline) -> Workload {
 
 impl<K> Row<K> {
     pub fn new(kind: K) -> Self {
-        Self {
-            kind,
-            samples: Vec::new(),
-        }
+        Self { kind, samples: Vec::new() }
     }
 
     pub fn successes(&self) -> impl Iterator<Item = &Sample> {
-        self.samples
-            .iter()
-            .filter_map(|sample| sample.as_ref().ok())
+        self.samples.iter().filter_map(|sample| sample.as_ref().ok())
     }
 
     /// Stores a result, and prints a progress line to stderr.

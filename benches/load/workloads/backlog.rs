@@ -23,17 +23,11 @@ pub async fn deep(bench: &Bench<'_>) -> Result<Sample> {
     with_empty_broker(bench, async |empty| {
         let [publish, publish_empty] = compare_publish_rates(bench, empty).await?;
         let topic = publish::topic(0);
-        let brokers = [
-            (bench, &*topic, waiting),
-            (empty, PROBE_TOPIC, publish_empty.operations),
-        ];
+        let brokers = [(bench, &*topic, waiting), (empty, PROBE_TOPIC, publish_empty.operations)];
         let [consume, consume_empty] =
             consume::consume_interleaved(brokers, MESSAGE_BYTES_SMALL).await?;
         Ok(consume
-            .with(
-                "publish_ratio",
-                publish.per_second() / publish_empty.per_second(),
-            )
+            .with("publish_ratio", publish.per_second() / publish_empty.per_second())
             .with("consume_empty_per_second", consume_empty.per_second())
             .with("waiting", waiting as f64))
     })
@@ -55,13 +49,8 @@ pub async fn compare_publish_rates(one: &Bench<'_>, other: &Bench<'_>) -> Result
 /// Measures the rate of publishing small messages to one broker.
 pub async fn publish_rate(bench: &Bench<'_>) -> Result<Sample> {
     let (client, probe) = open_probe(bench).await?;
-    let sample = driver::measure(
-        bench.settings.timing,
-        MESSAGE_BYTES_SMALL,
-        probe,
-        bench.server(),
-    )
-    .await;
+    let sample =
+        driver::measure(bench.settings.timing, MESSAGE_BYTES_SMALL, probe, bench.server()).await;
     client.close().await;
     sample
 }
@@ -70,11 +59,8 @@ pub async fn publish_rate(bench: &Bench<'_>) -> Result<Sample> {
 pub async fn open_probe(bench: &Bench<'_>) -> Result<(Client, Pipeline)> {
     let client = bench.connect("bench-beside").await?;
     let producers = vec![open(&client, PROBE_TOPIC).await?];
-    let probe = Pipeline::with_producers(
-        producers,
-        message(MESSAGE_BYTES_SMALL),
-        WINDOW_DEEP as usize,
-    );
+    let probe =
+        Pipeline::with_producers(producers, message(MESSAGE_BYTES_SMALL), WINDOW_DEEP as usize);
     Ok((client, probe))
 }
 

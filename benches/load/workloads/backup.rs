@@ -71,26 +71,17 @@ pub async fn backup_and_restore(bench: &Bench<'_>) -> Result<Sample> {
     let (broker, under) = (bench.broker.listen.clone(), scratch.path().to_owned());
     let mut backups = spawn(scratch.path(), &Job::Repeat { broker, under })?;
     let during = publish_to(bench, &client, "during").await?;
-    ensure!(
-        backups.try_wait()?.is_none(),
-        "the backup failed during the measurement"
-    );
+    ensure!(backups.try_wait()?.is_none(), "the backup failed during the measurement");
     backups.kill().await?;
     let after = publish_to(bench, &client, "after").await?;
     client.close().await;
 
     let mb_per_second = |took: Duration| bytes as f64 / 1e6 / took.as_secs_f64();
     Ok(during
-        .with(
-            "without_per_second",
-            before.per_second().midpoint(after.per_second()),
-        )
+        .with("without_per_second", before.per_second().midpoint(after.per_second()))
         .with("create_mb_per_second", mb_per_second(whole.create))
         .with("restore_mb_per_second", mb_per_second(whole.restore))
-        .with(
-            "restore_of_copy",
-            whole.copy.div_duration_f64(whole.restore),
-        )
+        .with("restore_of_copy", whole.copy.div_duration_f64(whole.restore))
         .with("create_mib", whole.create_mib)
         .with("restore_mib", whole.restore_mib)
         .with("broker_mib", whole.broker_mib)
@@ -112,17 +103,9 @@ pub async fn run_job(dir: &Path) -> Result<()> {
         Job::Restore { from, data } => {
             let repository = Repository::open(&Location::Directory(from))?;
             let selected = repository.select(Moment::Newest).await?;
-            let builder = Broker::builder(Config {
-                data,
-                ..Config::default()
-            });
-            Box::pin(restore(
-                builder,
-                (&repository, &selected),
-                LostMessages::Refuse,
-                &|_, _| (),
-            ))
-            .await?;
+            let builder = Broker::builder(Config { data, ..Config::default() });
+            Box::pin(restore(builder, (&repository, &selected), LostMessages::Refuse, &|_, _| ()))
+                .await?;
             Ok(())
         }
     }
@@ -142,39 +125,17 @@ async fn costs(bench: &Bench<'_>) -> Result<Costs> {
     let (restore, restore_mib) = run(scratch.path(), &Job::Restore { from, data }).await?;
     let began = Instant::now();
     let mut copy = Command::new("sh");
-    copy.args([
-        "-c",
-        "cp -r --reflink=never restored copy && sync --file-system copy",
-    ]);
+    copy.args(["-c", "cp -r --reflink=never restored copy && sync --file-system copy"]);
     let status = copy.current_dir(scratch.path()).status().await?;
-    ensure!(
-        status.success(),
-        "copying the restored files exited with {status}"
-    );
-    Ok(Costs {
-        create,
-        create_mib,
-        broker_mib,
-        restore,
-        restore_mib,
-        copy: began.elapsed(),
-    })
+    ensure!(status.success(), "copying the restored files exited with {status}");
+    Ok(Costs { create, create_mib, broker_mib, restore, restore_mib, copy: began.elapsed() })
 }
 
 async fn publish_to(bench: &Bench<'_>, client: &Client, topic: &str) -> Result<Sample> {
     let producers = publish::open_producers(client, topic, 1).await?;
-    let pipeline = Pipeline::with_producers(
-        producers,
-        publish::message(MESSAGE_BYTES),
-        WINDOW_DEEP as usize,
-    );
-    driver::measure(
-        bench.settings.timing,
-        MESSAGE_BYTES,
-        pipeline,
-        bench.server(),
-    )
-    .await
+    let pipeline =
+        Pipeline::with_producers(producers, publish::message(MESSAGE_BYTES), WINDOW_DEEP as usize);
+    driver::measure(bench.settings.timing, MESSAGE_BYTES, pipeline, bench.server()).await
 }
 
 /// Runs a job to its end, and returns its duration and its peak memory in MiB.
@@ -184,10 +145,7 @@ async fn run(dir: &Path, job: &Job) -> Result<(Duration, f64)> {
     let peak = AnonPeak::watch(child.id().context("the child process exited immediately")?);
     let status = child.wait().await?;
     let took = began.elapsed();
-    ensure!(
-        status.success(),
-        "the backup's process exited with {status}"
-    );
+    ensure!(status.success(), "the backup's process exited with {status}");
     Ok((took, mib(peak.finish())))
 }
 
@@ -211,17 +169,11 @@ struct Remote(Client);
 
 impl Source for Remote {
     async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {
-        self.0
-            .begin_backup(&call)
-            .await
-            .map_err(|error| to_wire(&error))
+        self.0.begin_backup(&call).await.map_err(|error| to_wire(&error))
     }
 
     async fn read(&self, call: ReadBackup) -> Result<BackupBytes, WireError> {
-        self.0
-            .read_backup(&call)
-            .await
-            .map_err(|error| to_wire(&error))
+        self.0.read_backup(&call).await.map_err(|error| to_wire(&error))
     }
 
     async fn end(&self, capture: u64) {

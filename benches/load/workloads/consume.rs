@@ -49,14 +49,8 @@ pub async fn consume_interleaved(
     brokers: [(&Bench<'_>, &str, u64); 2],
     message_bytes: usize,
 ) -> Result<[Sample; 2]> {
-    let [
-        (one, one_topic, one_backlog),
-        (other, other_topic, other_backlog),
-    ] = brokers;
-    let clients = [
-        one.connect("bench-consumer").await?,
-        other.connect("bench-consumer").await?,
-    ];
+    let [(one, one_topic, one_backlog), (other, other_topic, other_backlog)] = brokers;
+    let clients = [one.connect("bench-consumer").await?, other.connect("bench-consumer").await?];
     let first = open(&clients[0], one_topic, one_backlog).await?;
     let second = open(&clients[1], other_topic, other_backlog).await?;
     let loads = [(first, one.server()), (second, other.server())];
@@ -84,9 +78,7 @@ impl Load for AckingConsumer {
         meter: Option<&mut Meter>,
     ) -> Result<()> {
         let messages_max = messages_max.min(self.left().saturating_sub(PREFETCH.into()));
-        Ok(self
-            .run(end, messages_max, meter.map(Meter::completed))
-            .await?)
+        Ok(self.run(end, messages_max, meter.map(Meter::completed)).await?)
     }
 
     async fn end_turn(&mut self) -> Result<()> {

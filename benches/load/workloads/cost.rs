@@ -145,14 +145,7 @@ impl<'a> Run<'a> {
         }
         let mut meter = Meter::start(bench.server())?;
         meter.pause()?;
-        Ok(Self {
-            bench,
-            company,
-            meter,
-            busy: Duration::ZERO,
-            idle_p99_ms,
-            busy_p99_ms: 0.0,
-        })
+        Ok(Self { bench, company, meter, busy: Duration::ZERO, idle_p99_ms, busy_p99_ms: 0.0 })
     }
 
     async fn publish_and_consume(&mut self, messages: u64, feature: Option<Feature>) -> Result<()> {
@@ -170,8 +163,7 @@ impl<'a> Run<'a> {
         // On a slow machine some retries come due early and fail again. None may die of that.
         self.fill(messages, 10_000).await?;
         let until = Instant::now() + NACK_TIME_MAX * u32::try_from(messages)?;
-        self.settle_all(messages, Handler::FailsUntil(until))
-            .await?;
+        self.settle_all(messages, Handler::FailsUntil(until)).await?;
         self.meter.resume()?;
         tokio::time::sleep(until.saturating_duration_since(Instant::now()) + JITTER).await;
         self.meter.pause()?;
@@ -201,10 +193,7 @@ impl<'a> Run<'a> {
 
     /// Publishes plain messages without counting that.
     async fn fill(&self, messages: u64, max_attempts: u32) -> Result<()> {
-        let config = SubscriptionConfig {
-            max_attempts,
-            ..SubscriptionConfig::default()
-        };
+        let config = SubscriptionConfig { max_attempts, ..SubscriptionConfig::default() };
         let rules = SubscriptionRules::new();
         create_subscription(self.bench, SUBSCRIPTION, messages, config, rules).await?;
         fill_with(self.bench, TOPIC, messages, message).await?;
@@ -233,15 +222,13 @@ impl<'a> Run<'a> {
 
     fn finish(mut self, messages: u64) -> Result<Sample> {
         self.meter.count(messages);
-        let sample = Sample {
-            seconds: self.busy.as_secs_f64(),
-            ..self.meter.stop(MESSAGE_BYTES as u64)?
-        };
+        let sample =
+            Sample { seconds: self.busy.as_secs_f64(), ..self.meter.stop(MESSAGE_BYTES as u64)? };
         Ok(match self.company {
             Company::None => sample,
-            Company::QuietTopic => sample
-                .with(BUSY_P99, self.busy_p99_ms)
-                .with(IDLE_P99, self.idle_p99_ms),
+            Company::QuietTopic => {
+                sample.with(BUSY_P99, self.busy_p99_ms).with(IDLE_P99, self.idle_p99_ms)
+            }
         })
     }
 }
@@ -260,9 +247,7 @@ async fn wait_until_routed(bench: &Bench<'_>, messages: u64) -> Result<()> {
     let mut matched = 0;
     for nth in 0..FILTERS {
         matched += loop {
-            let details = client
-                .subscription_details(TOPIC, &format!("r{nth}"))
-                .await?;
+            let details = client.subscription_details(TOPIC, &format!("r{nth}")).await?;
             if details.lanes.is_none_or(|lanes| lanes.unsorted == 0) {
                 break details.view.backlog;
             }
@@ -270,10 +255,7 @@ async fn wait_until_routed(bench: &Bench<'_>, messages: u64) -> Result<()> {
         };
     }
     client.close().await;
-    ensure!(
-        matched == messages,
-        "the filters matched {matched} of {messages} messages"
-    );
+    ensure!(matched == messages, "the filters matched {matched} of {messages} messages");
     Ok(())
 }
 

@@ -48,17 +48,11 @@ async fn consume(
     server: Option<u32>,
     message_bytes: usize,
 ) -> Result<Sample> {
-    let (warm_up, total) = (
-        PACE.messages_in(timing.warm_up),
-        PACE.messages_in(timing.total()),
-    );
+    let (warm_up, total) = (PACE.messages_in(timing.warm_up), PACE.messages_in(timing.total()));
     let mut acks = VecDeque::new();
     let mut meter = None;
     for nth in 0..total {
-        let delivery = deliveries
-            .next()
-            .await
-            .context("the subscription ended")??;
+        let delivery = deliveries.next().await.context("the subscription ended")??;
         let delivered = origin.elapsed();
         if nth == warm_up {
             meter = Some(Meter::start(server)?);
@@ -70,9 +64,7 @@ async fn consume(
         }
         acks.push_back(delivery.ack_later());
     }
-    let sample = meter
-        .context("nothing was measured")?
-        .stop(message_bytes as u64);
+    let sample = meter.context("nothing was measured")?.stop(message_bytes as u64);
     for ack in acks {
         ack.await?;
     }

@@ -55,9 +55,7 @@ pub async fn memory(settings: &Settings) -> Result<Sample> {
             let failures = offset.is_multiple_of(FAILING_ONE_IN).into();
             ensure_acked(bench, offset, failures).await?;
         }
-        Ok(sample
-            .with("messages", messages as f64)
-            .with("peak_mib", peak_mib))
+        Ok(sample.with("messages", messages as f64).with("peak_mib", peak_mib))
     })
     .await
 }
@@ -66,10 +64,7 @@ pub async fn memory(settings: &Settings) -> Result<Sample> {
 async fn retain(bench: &Bench<'_>, retention_ms: u64) -> Result<()> {
     let client = bench.connect("bench-admin").await?;
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
-    let patch = TopicPatch {
-        retention_ms: Some(retention_ms),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { retention_ms: Some(retention_ms), ..TopicPatch::default() };
     client.update_topic(TOPIC, patch).await?;
     client.close().await;
     Ok(())

@@ -51,11 +51,7 @@ struct Api {
 
 impl Api {
     async fn open(bench: &Bench<'_>) -> Result<Self> {
-        let address = bench
-            .broker
-            .listen
-            .api
-            .context("the broker serves no API")?;
+        let address = bench.broker.listen.api.context("the broker serves no API")?;
         let api = Self {
             client: crate::http::client(),
             topic_url: format!("http://{address}/v1/topics/http"),
@@ -67,16 +63,10 @@ impl Api {
     }
 
     async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
-        let request = self
-            .client
-            .request(method, format!("{}{path}", self.topic_url));
+        let request = self.client.request(method, format!("{}{path}", self.topic_url));
         let response = request.body(body).send().await?;
         let (status, body) = (response.status(), response.bytes().await?);
-        ensure!(
-            status.is_success(),
-            "{path}: {status}: {}",
-            body.escape_ascii()
-        );
+        ensure!(status.is_success(), "{path}: {status}: {}", body.escape_ascii());
         Ok(body)
     }
 }

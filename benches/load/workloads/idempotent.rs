@@ -17,22 +17,12 @@ pub async fn compare_with_no_keys(
     let client = bench.connect("bench-publisher").await?;
     let pipeline = async |topic| {
         let producers = vec![open(&client, topic).await?];
-        anyhow::Ok(Pipeline::with_producers(
-            producers,
-            message(message_bytes),
-            window,
-        ))
+        anyhow::Ok(Pipeline::with_producers(producers, message(message_bytes), window))
     };
     let template = message(message_bytes);
-    let keyed = move |nth: u64| {
-        template
-            .clone()
-            .with_idempotency_key(u128::from(nth).to_be_bytes())
-    };
-    let pipelines = [
-        pipeline("with").await?.with_messages(keyed),
-        pipeline("without").await?,
-    ];
+    let keyed =
+        move |nth: u64| template.clone().with_idempotency_key(u128::from(nth).to_be_bytes());
+    let pipelines = [pipeline("with").await?.with_messages(keyed), pipeline("without").await?];
     let loads = pipelines.map(|pipeline| (pipeline, bench.server()));
     let [with, without] =
         driver::measure_interleaved(bench.settings.timing, message_bytes, loads).await?;

@@ -38,12 +38,7 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     let admin = bench.connect("bench-admin").await?;
     open(&admin, TOPIC).await?.close().await;
     admin
-        .create_subscription(
-            TOPIC,
-            "idle",
-            SubscriptionConfig::default(),
-            StartAt::Latest,
-        )
+        .create_subscription(TOPIC, "idle", SubscriptionConfig::default(), StartAt::Latest)
         .await?;
     bench.broker.wait_until_quiet().await?;
     let before = anon_bytes(bench.broker.pid)?;
@@ -84,11 +79,8 @@ async fn idle_consumer(bench: &Bench<'_>, nth: usize) -> Result<(Client, Subscri
         .connect(&bench.broker.listen.address.to_string())
         .await
         .with_context(|| format!("connection {nth}"))?;
-    let subscription = client
-        .subscribe(TOPIC, "idle")
-        .open()
-        .await
-        .with_context(|| format!("consumer {nth}"))?;
+    let subscription =
+        client.subscribe(TOPIC, "idle").open().await.with_context(|| format!("consumer {nth}"))?;
     Ok((client, subscription))
 }
 
@@ -100,17 +92,10 @@ async fn compare<L: Load>(
     loads: [(L, Option<u32>); 2],
 ) -> Result<(Sample, f64)> {
     let [(with_idle, server), (without_idle, other_server)] = loads;
-    let pausing = |load, pauses| PausingLoad {
-        load,
-        pauses,
-        guard: None,
-    };
+    let pausing = |load, pauses| PausingLoad { load, pauses, guard: None };
     let loads = [
         (pausing(with_idle, None), server),
-        (
-            pausing(without_idle, Some(idle_runtime.handle()?)),
-            other_server,
-        ),
+        (pausing(without_idle, Some(idle_runtime.handle()?)), other_server),
     ];
     let turn_count = (timing.measured.div_duration_f64(TURN_EVERY)) as u32;
     let turns = [TURN_WITH_IDLE, TURN_WITHOUT_IDLE];
@@ -187,21 +172,14 @@ impl IdleBaseline {
         let traffic = Traffic::Window(ack_mode, MESSAGE_BYTES_SMALL, WINDOW_DEEP);
         let with_idle = RawLoad::open(&sink, traffic).await?;
         let without_idle = RawLoad::open(&empty, traffic).await?;
-        let loads = [
-            (with_idle, Some(sink.child.pid)),
-            (without_idle, Some(empty.child.pid)),
-        ];
+        let loads = [(with_idle, Some(sink.child.pid)), (without_idle, Some(empty.child.pid))];
         let (_, rate_ratio) = compare(idle_runtime, settings.timing, loads).await?;
-        let mut closing = stream::iter(idle)
-            .map(|(raw, _)| raw.close())
-            .buffer_unordered(CLOSING_MAX);
+        let mut closing =
+            stream::iter(idle).map(|(raw, _)| raw.close()).buffer_unordered(CLOSING_MAX);
         while closing.next().await.is_some() {}
         sink.stop().await?;
         empty.stop().await?;
-        Ok(Self {
-            bytes_each: after.saturating_sub(before) as f64 / count as f64,
-            rate_ratio,
-        })
+        Ok(Self { bytes_each: after.saturating_sub(before) as f64 / count as f64, rate_ratio })
     }
 }
 
@@ -210,10 +188,7 @@ pub struct IdleRuntime(Option<Runtime>);
 
 impl IdleRuntime {
     pub fn start() -> Result<Self> {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()?;
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         Ok(Self(Some(runtime)))
     }
 
@@ -228,10 +203,7 @@ impl IdleRuntime {
     }
 
     fn handle(&self) -> Result<Handle> {
-        let runtime = self
-            .0
-            .as_ref()
-            .context("the idle clients' runtime has shut down")?;
+        let runtime = self.0.as_ref().context("the idle clients' runtime has shut down")?;
         Ok(runtime.handle().clone())
     }
 }

@@ -257,11 +257,9 @@ impl Workload {
             Self::BulkIn => Some(&[Baseline::QuinnBulk, Baseline::Stored1kBulk]),
             Self::BulkOut => Some(&[Baseline::QuinnBulkOut, Baseline::ReadBulk]),
             Self::BulkOut6400 => Some(&[Baseline::QuinnBulk6400, Baseline::ReadBulk6400]),
-            Self::AckAlone => Some(&[
-                Baseline::QuinnRoundTrip,
-                Baseline::Sync4k,
-                Baseline::SyncedAlone,
-            ]),
+            Self::AckAlone => {
+                Some(&[Baseline::QuinnRoundTrip, Baseline::Sync4k, Baseline::SyncedAlone])
+            }
             _ => None,
         }
     }
@@ -270,9 +268,7 @@ impl Workload {
     /// that both send the same.
     pub fn size_and_window(self) -> Result<(usize, usize)> {
         let program = self.interleaved_baselines().and_then(<[Baseline]>::last);
-        program
-            .context("this workload has no baseline program")?
-            .size_and_window()
+        program.context("this workload has no baseline program")?.size_and_window()
     }
 
     pub fn mtu(self, settings: &Settings) -> u16 {

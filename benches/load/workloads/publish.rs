@@ -23,13 +23,8 @@ pub async fn pipelined(
     let client = bench.connect("bench-publisher").await?;
     let opened = open_producers(&client, &topic(0), producers).await?;
     let pipeline = Pipeline::with_producers(opened, message(message_bytes), window);
-    let sample = driver::measure(
-        bench.settings.timing,
-        message_bytes,
-        pipeline,
-        bench.server(),
-    )
-    .await;
+    let sample =
+        driver::measure(bench.settings.timing, message_bytes, pipeline, bench.server()).await;
     client.close().await;
     sample
 }
@@ -93,8 +88,7 @@ impl Load for Pipeline {
         messages_max: u64,
         meter: Option<&mut Meter>,
     ) -> Result<()> {
-        self.run(end, messages_max, meter.map(Meter::completed))
-            .await?;
+        self.run(end, messages_max, meter.map(Meter::completed)).await?;
         Ok(())
     }
 

@@ -42,10 +42,7 @@ impl Replay {
     pub async fn fill(bench: &Bench<'_>, duration: Duration) -> Result<u64> {
         let timing = bench.settings.timing;
         let publisher = bench.connect("bench-publisher").await?;
-        let config = TopicConfig {
-            retention_ms: RETENTION_MS,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { retention_ms: RETENTION_MS, ..TopicConfig::default() };
         publisher.create_topic(TOPIC, config).await?;
         let producers = vec![publisher.producer(TOPIC).open().await?];
         let message = publish::message(MESSAGE_BYTES);
@@ -60,13 +57,7 @@ impl Replay {
 
     /// Returns a reader of the topic's first `messages`, with a subscription of its own.
     pub fn new(client: Client, subscription: &'static str, messages: u64) -> Self {
-        Self {
-            client,
-            subscription,
-            messages: None,
-            next: Offset(0),
-            end: Offset(messages),
-        }
+        Self { client, subscription, messages: None, next: Offset(0), end: Offset(messages) }
     }
 
     async fn subscribe(&self) -> Result<StreamSubscription> {

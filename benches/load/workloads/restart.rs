@@ -36,10 +36,7 @@ pub async fn under_load(bench: &mut Bench<'_>) -> Result<Sample> {
     let mut meter = Meter::start(bench.server())?;
     let client = bench.connect("bench-newcomer").await?;
     let mut deliveries = client.subscribe(publish::topic(0), "load").open().await?;
-    let delivery = deliveries
-        .next()
-        .await
-        .context("the subscription ended")??;
+    let delivery = deliveries.next().await.context("the subscription ended")??;
     let took = began.elapsed();
     meter.record(took);
     meter.count(1);
@@ -71,10 +68,8 @@ fn topics_for(retrying: u64) -> usize {
 /// Nacks the first `count` messages of a topic with a delay of one hour.
 async fn schedule_retries(bench: &Bench<'_>, topic: &str, count: u64) -> Result<()> {
     let client = bench.connect("bench-consumer").await?;
-    let config = SubscriptionConfig {
-        mode: SubscriptionMode::Queue,
-        ..SubscriptionConfig::default()
-    };
+    let config =
+        SubscriptionConfig { mode: SubscriptionMode::Queue, ..SubscriptionConfig::default() };
     let mut deliveries = client
         .subscribe(topic, "load")
         .create(config, StartAt::Earliest)
@@ -83,10 +78,7 @@ async fn schedule_retries(bench: &Bench<'_>, topic: &str, count: u64) -> Result<
         .await?;
     let mut nacks = std::collections::VecDeque::new();
     for _ in 0..count {
-        let delivery = deliveries
-            .next()
-            .await
-            .context("the subscription ended")??;
+        let delivery = deliveries.next().await.context("the subscription ended")??;
         nacks.push_back(delivery.nack(Nack::new("later").delay(HOUR)));
         if nacks.len() >= WINDOW_DEEP as usize
             && let Some(oldest) = nacks.pop_front()

@@ -27,9 +27,7 @@ pub async fn storm(bench: &Bench<'_>) -> Result<Sample> {
 
     let client = bench.connect("bench-consumer").await?;
     let config = SubscriptionConfig {
-        backoff: Backoff::Fixed {
-            wait_ms: DELAY.as_millis() as u64,
-        },
+        backoff: Backoff::Fixed { wait_ms: DELAY.as_millis() as u64 },
         max_in_flight: count,
         ..SubscriptionConfig::default()
     };
@@ -43,10 +41,7 @@ pub async fn storm(bench: &Bench<'_>) -> Result<Sample> {
     let (mut early, mut nacks, mut acks) = (0_u64, Vec::new(), Vec::new());
     let mut meter = Meter::start(bench.server())?;
     while redelivered < count {
-        let delivery = deliveries
-            .next()
-            .await
-            .context("the subscription ended")??;
+        let delivery = deliveries.next().await.context("the subscription ended")??;
         let now = Instant::now();
         let nacked_at = nacked
             .get_mut(delivery.offset().0 as usize)
@@ -68,10 +63,7 @@ pub async fn storm(bench: &Bench<'_>) -> Result<Sample> {
         }
     }
     let sample = meter.stop(MESSAGE_BYTES as u64);
-    ensure!(
-        delivered == count,
-        "{delivered} of {count} messages had a first delivery"
-    );
+    ensure!(delivered == count, "{delivered} of {count} messages had a first delivery");
     for receipt in nacks.into_iter().chain(acks) {
         receipt.await?;
     }

@@ -122,13 +122,8 @@ impl Series {
 async fn publish_to_topics(bench: &Bench<'_>, topics: usize) -> Result<Sample> {
     let client = bench.connect("bench-publisher").await?;
     let pipeline = Pipeline::open(&client, topics, MESSAGE_BYTES, TOPICS_WINDOW).await?;
-    let sample = driver::measure(
-        bench.settings.timing,
-        MESSAGE_BYTES,
-        pipeline,
-        bench.server(),
-    )
-    .await;
+    let sample =
+        driver::measure(bench.settings.timing, MESSAGE_BYTES, pipeline, bench.server()).await;
     client.close().await;
     sample
 }
@@ -138,13 +133,8 @@ async fn publish_with_subscriptions(bench: &Bench<'_>, subscriptions: usize) -> 
     let client = bench.connect("bench-publisher").await?;
     let pipeline = Pipeline::open(&client, 1, MESSAGE_BYTES, WINDOW_DEEP as usize).await?;
     subscribe(&client, subscriptions).await?;
-    let sample = driver::measure(
-        bench.settings.timing,
-        MESSAGE_BYTES,
-        pipeline,
-        bench.server(),
-    )
-    .await;
+    let sample =
+        driver::measure(bench.settings.timing, MESSAGE_BYTES, pipeline, bench.server()).await;
     client.close().await;
     sample
 }
@@ -171,9 +161,7 @@ async fn subscribe(client: &Client, subscriptions: usize) -> Result<()> {
     stream::iter(0..subscriptions)
         .map(|nth| async move {
             let (name, config) = (format!("waiting-{nth}"), SubscriptionConfig::default());
-            client
-                .create_subscription(topic, &name, config, StartAt::Earliest)
-                .await?;
+            client.create_subscription(topic, &name, config, StartAt::Earliest).await?;
             anyhow::Ok(())
         })
         .buffer_unordered(OPENING_MAX)

@@ -26,9 +26,7 @@ pub async fn consumer(bench: &Bench<'_>) -> Result<Sample> {
     producer.send(message(IDLE_MESSAGE_BYTES)).await?;
     // Keeps the message until the last consumer has subscribed.
     let config = SubscriptionConfig::default();
-    admin
-        .create_subscription(IDLE_TOPIC, "keep", config, StartAt::Earliest)
-        .await?;
+    admin.create_subscription(IDLE_TOPIC, "keep", config, StartAt::Earliest).await?;
     admin.close().await;
     let backlog = Replay::fill(bench, bench.settings.timing.total()).await?;
     let idle = connect_all(bench, &idle_runtime, idle_consumer).await?;
@@ -53,11 +51,7 @@ pub async fn producer(bench: &Bench<'_>) -> Result<Sample> {
     let pipeline = async |client: &Client, name| {
         let producers = vec![open(client, name).await?];
         let window = WINDOW_DEEP as usize;
-        Ok(Pipeline::with_producers(
-            producers,
-            message(MESSAGE_BYTES),
-            window,
-        ))
+        Ok(Pipeline::with_producers(producers, message(MESSAGE_BYTES), window))
     };
     let compare = async |empty: &Bench<'_>| compare_on_both_paths([bench, empty], pipeline).await;
     let sample = with_empty_broker(bench, compare).await;
@@ -90,22 +84,13 @@ async fn compare_on_both_paths<L: Load>(
     };
     let direct = brokers.map(|bench| bench.broker.listen.address);
     let [direct_sample, direct_empty] = compare("near", direct).await?;
-    let relays = [
-        Relay::start(direct[0], ROUND_TRIP)?,
-        Relay::start(direct[1], ROUND_TRIP)?,
-    ];
+    let relays = [Relay::start(direct[0], ROUND_TRIP)?, Relay::start(direct[1], ROUND_TRIP)?];
     let [relayed, relayed_empty] = compare("far", [relays[0].address, relays[1].address]).await?;
     Ok(direct_sample
         .with("alone_per_second", direct_empty.per_second())
         .with("alone_20ms_per_second", relayed_empty.per_second())
-        .with(
-            "ratio_20ms",
-            relayed.per_second() / relayed_empty.per_second(),
-        )
-        .with(
-            "connections",
-            with_idle.settings.scale.used_connections as f64,
-        ))
+        .with("ratio_20ms", relayed.per_second() / relayed_empty.per_second())
+        .with("connections", with_idle.settings.scale.used_connections as f64))
 }
 
 /// Opens the idle connections on their own thread, and uses each once.
@@ -132,21 +117,15 @@ async fn idle_consumer(client: &Client, nth: usize) -> Result<Subscription> {
         .create(SubscriptionConfig::default(), StartAt::Earliest)
         .open()
         .await?;
-    let delivery = subscription
-        .next()
-        .await
-        .context("the subscription ended before its first message")??;
+    let delivery =
+        subscription.next().await.context("the subscription ended before its first message")??;
     delivery.ack().await?;
     Ok(subscription)
 }
 
 async fn idle_producer(client: &Client, nth: usize) -> Result<Producer> {
     let producer = client.producer(IDLE_TOPIC).open().await?;
-    let messages = if nth.is_multiple_of(BURST_EVERY) {
-        BURST_MESSAGES
-    } else {
-        1
-    };
+    let messages = if nth.is_multiple_of(BURST_EVERY) { BURST_MESSAGES } else { 1 };
     let mut receipts = Vec::new();
     for _ in 0..messages {
         receipts.push(producer.enqueue(message(IDLE_MESSAGE_BYTES)).await?);

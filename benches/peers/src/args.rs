@@ -79,11 +79,7 @@ impl Args {
 
 /// Makes a path absolute, because a server starts in its own directory. A plain name is left for the `PATH` lookup.
 fn program(file: &str) -> std::io::Result<PathBuf> {
-    if file.contains('/') {
-        std::path::absolute(file)
-    } else {
-        Ok(file.into())
-    }
+    if file.contains('/') { std::path::absolute(file) } else { Ok(file.into()) }
 }
 
 /// The servers that this build can measure.

@@ -21,11 +21,7 @@ impl Child {
     pub async fn start(mut command: Command, dir: &Path, port: u16) -> Result<Self> {
         let log = dir.join("output.log");
         let name = command.as_std().get_program().display().to_string();
-        command
-            .current_dir(dir)
-            .stdin(Stdio::null())
-            .stdout(append_to(&log)?)
-            .process_group(0);
+        command.current_dir(dir).stdin(Stdio::null()).stdout(append_to(&log)?).process_group(0);
         let process = Process::spawn_logging(command.as_std_mut(), &log);
         let process = process.with_context(|| format!("cannot start {name}"))?;
         let pid = process.id();
@@ -58,9 +54,7 @@ impl Child {
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        self.process
-            .signal(signal)
-            .context("cannot signal the server")
+        self.process.signal(signal).context("cannot signal the server")
     }
 }
 

@@ -47,11 +47,7 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<ExitCode> {
     // The servers are in their own process groups and do not receive these signals, so this process must stop them.
-    let signals = [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-    ];
+    let signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
     let (runtime, stopped) = common::runtime(&signals)?;
     if args.sqs {
         let measured = runtime.block_on(Abortable::new(Box::pin(sqs::run_all(args)), stopped));
@@ -78,9 +74,5 @@ fn run(args: &Args) -> Result<ExitCode> {
     if let Some(path) = &args.html {
         report.save_html(path)?;
     }
-    Ok(if report.is_complete() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(if report.is_complete() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

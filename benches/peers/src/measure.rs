@@ -97,10 +97,7 @@ fn cpu_time(pid: u32) -> Result<Duration> {
     let mut ticks = 0;
     // The fields are utime, stime, cutime and cstime.
     for _ in 0..4 {
-        ticks += fields
-            .next()
-            .context("/proc/PID/stat has no CPU times")?
-            .parse::<u64>()?;
+        ticks += fields.next().context("/proc/PID/stat has no CPU times")?.parse::<u64>()?;
     }
     Ok(Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND))
 }
@@ -152,11 +149,7 @@ fn process_tree(pid: u32) -> Result<Vec<u32>> {
         for thread in threads {
             let path = thread?.path().join("children");
             let children = std::fs::read_to_string(path).unwrap_or_default();
-            all.extend(
-                children
-                    .split_ascii_whitespace()
-                    .filter_map(|c| c.parse::<u32>().ok()),
-            );
+            all.extend(children.split_ascii_whitespace().filter_map(|c| c.parse::<u32>().ok()));
         }
         anyhow::ensure!(
             all.len() < PROCESSES_MAX,

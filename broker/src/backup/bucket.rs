@@ -23,25 +23,13 @@ const VARIABLES: [(&str, Key); 22] = [
     ("AWS_ENDPOINT_URL", Key::Endpoint),
     ("AWS_ENDPOINT_URL_S3", Key::S3Endpoint),
     ("AWS_ENDPOINT_URL_STS", Key::StsEndpoint),
-    (
-        "AWS_VIRTUAL_HOSTED_STYLE_REQUEST",
-        Key::VirtualHostedStyleRequest,
-    ),
+    ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", Key::VirtualHostedStyleRequest),
     ("AWS_WEB_IDENTITY_TOKEN_FILE", Key::WebIdentityTokenFile),
     ("AWS_ROLE_ARN", Key::RoleArn),
     ("AWS_ROLE_SESSION_NAME", Key::RoleSessionName),
-    (
-        "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-        Key::ContainerCredentialsRelativeUri,
-    ),
-    (
-        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-        Key::ContainerCredentialsFullUri,
-    ),
-    (
-        "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
-        Key::ContainerAuthorizationTokenFile,
-    ),
+    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", Key::ContainerCredentialsRelativeUri),
+    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", Key::ContainerCredentialsFullUri),
+    ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", Key::ContainerAuthorizationTokenFile),
     ("AWS_EC2_METADATA_SERVICE_ENDPOINT", Key::MetadataEndpoint),
     ("AWS_CONDITIONAL_PUT", Key::ConditionalPut),
     ("AWS_DISABLE_BULK_DELETE", Key::DisableBulkDelete),
@@ -111,14 +99,10 @@ fn check(variables: &BTreeMap<String, String>) -> Result<(), String> {
             continue;
         };
         if !value.chars().all(|c| c.is_ascii_graphic()) {
-            return Err(format!(
-                "{name} has a space or a character that is not ASCII"
-            ));
+            return Err(format!("{name} has a space or a character that is not ASCII"));
         }
         if name.ends_with("REGION")
-            && !value
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+            && !value.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
         {
             return Err(format!("{name} must be a name such as eu-west-1"));
         }
@@ -142,10 +126,7 @@ fn check(variables: &BTreeMap<String, String>) -> Result<(), String> {
         &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
         &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
         &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
-        &[
-            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
-        ],
+        &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
     ];
     let is_set = |names: &&[&str]| names.iter().all(|name| variables.contains_key(*name));
     let metadata = variables.get("AWS_EC2_METADATA_DISABLED");
@@ -154,11 +135,9 @@ fn check(variables: &BTreeMap<String, String>) -> Result<(), String> {
     {
         return Ok(());
     }
-    Err(
-        "there are no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
+    Err("there are no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
          AWS_EC2_METADATA_DISABLED=false to use the role of an EC2 instance"
-            .to_owned(),
-    )
+        .to_owned())
 }
 
 /// Checks the settings for checksums and encryption. The library would ignore a key that has no kind of encryption.
@@ -168,13 +147,8 @@ fn check_uploads(variables: &BTreeMap<String, String>) -> Result<(), String> {
         return Err(format!("{CHECKSUM} must be sha256 or crc64nvme"));
     }
     let kind = get(ENCRYPTION);
-    if !matches!(
-        kind,
-        None | Some("AES256" | "aws:kms" | "aws:kms:dsse" | "sse-c")
-    ) {
-        return Err(format!(
-            "{ENCRYPTION} must be AES256, aws:kms, aws:kms:dsse or sse-c"
-        ));
+    if !matches!(kind, None | Some("AES256" | "aws:kms" | "aws:kms:dsse" | "sse-c")) {
+        return Err(format!("{ENCRYPTION} must be AES256, aws:kms, aws:kms:dsse or sse-c"));
     }
     for (name, kinds) in ENCRYPTION_DETAILS {
         if get(name).is_some() && !kinds.contains(&kind.unwrap_or_default()) {
@@ -231,14 +205,8 @@ mod tests {
             let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
             check(&variables(pairs.iter().map(owned)))
         };
-        let (id, secret) = (
-            ("AWS_ACCESS_KEY_ID", "id\r"),
-            ("AWS_SECRET_ACCESS_KEY", "s"),
-        );
-        assert_eq!(
-            checked(&[id, secret, ("AWS_ENDPOINT_URL", "http://127.0.0.1:9")]),
-            Ok(())
-        );
+        let (id, secret) = (("AWS_ACCESS_KEY_ID", "id\r"), ("AWS_SECRET_ACCESS_KEY", "s"));
+        assert_eq!(checked(&[id, secret, ("AWS_ENDPOINT_URL", "http://127.0.0.1:9")]), Ok(()));
         assert!(checked(&[]).unwrap_err().contains("no credentials"));
         assert!(checked(&[id, ("AWS_SECRET_ACCESS_KEY", " ")]).is_err());
         for bad in [
@@ -252,10 +220,7 @@ mod tests {
             ("AWS_ENDPOINT_URL", "http://u:hunter2@127.0.0.1"),
         ] {
             let error = checked(&[id, secret, bad]).unwrap_err();
-            assert!(
-                error.contains(bad.0) && !error.contains("hunter2"),
-                "{error}"
-            );
+            assert!(error.contains(bad.0) && !error.contains("hunter2"), "{error}");
         }
     }
 
@@ -272,26 +237,14 @@ mod tests {
     #[test]
     fn the_identity_token_for_another_store_needs_an_explicit_receiver() {
         let checked = |endpoints: &[(&str, &str)]| {
-            let role = [
-                ("AWS_WEB_IDENTITY_TOKEN_FILE", "token"),
-                ("AWS_ROLE_ARN", "role"),
-            ];
+            let role = [("AWS_WEB_IDENTITY_TOKEN_FILE", "token"), ("AWS_ROLE_ARN", "role")];
             let all = role.iter().chain(endpoints);
-            check(&variables(all.map(|(name, value)| {
-                ((*name).to_owned(), (*value).to_owned())
-            })))
+            check(&variables(all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))))
         };
         let store = ("AWS_ENDPOINT_URL", "https://store.test");
-        assert!(
-            checked(&[store])
-                .unwrap_err()
-                .contains("set AWS_ENDPOINT_URL_STS")
-        );
+        assert!(checked(&[store]).unwrap_err().contains("set AWS_ENDPOINT_URL_STS"));
         assert_eq!(checked(&[store, ("AWS_ENDPOINT_URL_STS", store.1)]), Ok(()));
         assert_eq!(checked(&[("AWS_ENDPOINT_URL_S3", store.1)]), Ok(()));
-        assert_eq!(
-            checked(&[(store.0, "https://s3.eu-west-1.amazonaws.com")]),
-            Ok(())
-        );
+        assert_eq!(checked(&[(store.0, "https://s3.eu-west-1.amazonaws.com")]), Ok(()));
     }
 }

@@ -24,9 +24,7 @@ pub(super) fn create(path: &Path) -> Result<(), String> {
     let mut enclosing = private.iter().flat_map(|directory| directory.ancestors());
     if let Some(data) = enclosing.find(|data| data.join(DATA_DIRECTORY_MARK).is_file()) {
         let data = data.display();
-        return Err(format!(
-            "that puts backups into the data directory {data}, {OUTSIDE}"
-        ));
+        return Err(format!("that puts backups into the data directory {data}, {OUTSIDE}"));
     }
     if private.iter().all(|directory| directory.is_dir()) {
         return Ok(());
@@ -34,9 +32,7 @@ pub(super) fn create(path: &Path) -> Result<(), String> {
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(0o700);
     for directory in &private {
-        builder
-            .create(directory)
-            .map_err(|error| error.to_string())?;
+        builder.create(directory).map_err(|error| error.to_string())?;
     }
     // Make the new names durable. A directory that cannot be opened was not created here.
     for parent in path.ancestors() {
@@ -48,9 +44,7 @@ pub(super) fn create(path: &Path) -> Result<(), String> {
 /// Returns whether backups at `path` would lie within `data`. Neither has to exist.
 pub(super) fn is_within(path: &Path, data: &Path) -> bool {
     let data = resolve(data);
-    contents(path)
-        .iter()
-        .any(|directory| directory.starts_with(&data))
+    contents(path).iter().any(|directory| directory.starts_with(&data))
 }
 
 /// Returns whether a conditional write may have failed because the file system has no hard links.
@@ -104,13 +98,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         create(root.path()).unwrap();
         for name in [BACKUPS, DATA] {
-            let mode = root
-                .path()
-                .join(name)
-                .metadata()
-                .unwrap()
-                .permissions()
-                .mode();
+            let mode = root.path().join(name).metadata().unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o700);
         }
     }

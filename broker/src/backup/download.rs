@@ -68,11 +68,7 @@ impl LostMessages {
 impl Selected {
     /// Selects the state that a backup itself holds.
     pub(super) fn of(base: Backup) -> Self {
-        Self {
-            time: base.time,
-            base,
-            later: None,
-        }
+        Self { time: base.time, base, later: None }
     }
 }
 
@@ -88,10 +84,7 @@ impl Repository {
                     Err(BackupError::Missing { .. }) => 0,
                     latest => latest?,
                 };
-                self.some_numbers()
-                    .await?
-                    .into_iter()
-                    .fold(latest, u64::max)
+                self.some_numbers().await?.into_iter().fold(latest, u64::max)
             }
         };
         self.backup(number).await.map(Selected::of)
@@ -118,9 +111,8 @@ impl Repository {
         };
 
         self.download_files(base, storage, &advance).await?;
-        let (rebuild, end) = self
-            .extend(rebuild, (segments, selected.time), storage, &advance)
-            .await?;
+        let (rebuild, end) =
+            self.extend(rebuild, (segments, selected.time), storage, &advance).await?;
         let index = rebuild.index().0;
         // Unless the entries went on past the moment or to the end of the later backup, one that is needed may be gone.
         if let Some(later) = &selected.later
@@ -163,19 +155,13 @@ impl Repository {
         };
         let mut rebuild = Rebuild::new(storage.clone(), &base.description.0)?;
         self.download_files(base, storage, &advance).await?;
-        let mut reach = Reach {
-            time: base.time,
-            has_gap: false,
-        };
+        let mut reach = Reach { time: base.time, has_gap: false };
         let mut backups = pin!(self.backups(later));
         let mut following = backups.try_next().await?;
         while let Some(backup) = following.take().filter(|_| !reach.has_gap) {
             following = backups.try_next().await?;
             // Backups share a growing segment, which is then downloaded only once.
-            if following
-                .as_ref()
-                .is_some_and(|next| continues(next, &backup))
-            {
+            if following.as_ref().is_some_and(|next| continues(next, &backup)) {
                 continue;
             }
             let segments = later_segments(&mut rebuild, &backup)?;
@@ -226,11 +212,7 @@ impl Repository {
         for (segment, part) in segments {
             let file = Arc::new(storage.create(SCRATCH_FILE)?);
             self.download_part(part, &file, advance).await?;
-            let extend = move || {
-                rebuild
-                    .extend(&segment, &file, until.0)
-                    .map(|end| (rebuild, end))
-            };
+            let extend = move || rebuild.extend(&segment, &file, until.0).map(|end| (rebuild, end));
             (rebuild, end) = spawn_blocking(extend).await.map_err(io::Error::other)??;
             storage.remove(SCRATCH_FILE)?;
             if end == ExtendEnd::Time {
@@ -324,9 +306,5 @@ fn later_segments<'a, S: Storage>(
 fn not_covered(wanted: Timestamp, before: Option<&Backup>, after: Option<&Backup>) -> BackupError {
     let [before, after] =
         [before, after].map(|backup| backup.map(|backup| (backup.number, backup.time)));
-    BackupError::NotCovered {
-        wanted,
-        before,
-        after,
-    }
+    BackupError::NotCovered { wanted, before, after }
 }

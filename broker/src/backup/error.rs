@@ -16,19 +16,11 @@ pub enum BackupError {
     #[error("{0}")]
     Location(String),
     #[error("cannot {doing} {object}: {source}")]
-    Store {
-        doing: &'static str,
-        object: String,
-        source: Box<object_store::Error>,
-    },
+    Store { doing: &'static str, object: String, source: Box<object_store::Error> },
     #[error("{object} is missing")]
     Missing { object: String },
     #[error("{object} is truncated: it has {bytes} bytes instead of {expected}")]
-    Truncated {
-        object: String,
-        bytes: u64,
-        expected: u64,
-    },
+    Truncated { object: String, bytes: u64, expected: u64 },
     #[error("{object} is corrupt: it fails its checksum")]
     Corrupt { object: String },
     #[error("{object} was written by a newer Millpond; use that version")]
@@ -41,11 +33,7 @@ pub enum BackupError {
         "another broker writes to {location}: backup {number} {reason}; give each broker or cluster a prefix of its own, and \
          a restored one a new prefix"
     )]
-    OtherWriter {
-        location: String,
-        number: u64,
-        reason: &'static str,
-    },
+    OtherWriter { location: String, number: u64, reason: &'static str },
     #[error(
         "{location} is being pruned of data that this backup needs; try again when that has finished, or 10 minutes after \
          it was killed"
@@ -84,11 +72,7 @@ pub enum BackupError {
          another with --scratch DIR",
         scratch.display()
     )]
-    Trial {
-        number: u64,
-        scratch: PathBuf,
-        source: Box<BackupError>,
-    },
+    Trial { number: u64, scratch: PathBuf, source: Box<BackupError> },
     /// The data directory or the broker's settings cannot be used.
     #[error(transparent)]
     Directory(Box<dyn std::error::Error + Send + Sync>),

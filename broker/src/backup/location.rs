@@ -116,10 +116,7 @@ mod tests {
 
     #[test]
     fn only_the_two_forms_of_url_are_accepted() {
-        let shown = |text: &str| {
-            text.parse::<Location>()
-                .map(|location| location.to_string())
-        };
+        let shown = |text: &str| text.parse::<Location>().map(|location| location.to_string());
         assert_eq!(shown("s3://bucket").unwrap(), "s3://bucket");
         assert_eq!(shown(" S3://bucket/a b/c/\r").unwrap(), "s3://bucket/a b/c");
         assert_eq!(shown("file:///a%20b/c/").unwrap(), "file:///a b/c");

@@ -119,9 +119,8 @@ fn compress(bytes: &[u8]) -> Option<Bytes> {
 /// Covers `range` with as few pieces as possible, in order.
 pub(super) fn tile(mut pieces: Vec<Piece>, range: Range<u64>) -> Vec<Tile> {
     pieces.sort_unstable_by_key(|piece| (piece.range.start, piece.range.end, piece.digest));
-    let (intact, truncated): (Vec<_>, Vec<_>) = pieces
-        .into_iter()
-        .partition(|piece| piece.stored_bytes == piece.object_bytes());
+    let (intact, truncated): (Vec<_>, Vec<_>) =
+        pieces.into_iter().partition(|piece| piece.stored_bytes == piece.object_bytes());
     let mut intact = intact.into_iter().peekable();
     let mut tiles = Vec::new();
     let mut at = range.start;
@@ -136,9 +135,7 @@ pub(super) fn tile(mut pieces: Vec<Piece>, range: Range<u64>) -> Vec<Tile> {
                 tiles.push(Tile::Stored(piece, from..at));
             }
             None => {
-                at = intact
-                    .peek()
-                    .map_or(range.end, |next| next.range.start.min(range.end));
+                at = intact.peek().map_or(range.end, |next| next.range.start.min(range.end));
                 let claimant = truncated.iter().find(|piece| piece.range.contains(&from));
                 tiles.push(Tile::Gap(from..at, claimant.cloned()));
             }
@@ -193,10 +190,7 @@ mod tests {
     fn a_frame_with_a_right_checksum_must_still_fill_exactly_its_range() {
         let (piece, object) = compressed(1 << 20);
         for end in [4_096, 2 << 20] {
-            let claimed = Piece {
-                range: 0..end,
-                ..piece.clone()
-            };
+            let claimed = Piece { range: 0..end, ..piece.clone() };
             assert_eq!(claimed.unpack("key", object.clone()), None);
         }
         assert_eq!(piece.unpack("other", object), None);
@@ -204,10 +198,7 @@ mod tests {
 
     #[test]
     fn overlaps_are_skipped_and_gaps_and_truncated_pieces_are_found() {
-        let short = Piece {
-            stored_bytes: 3,
-            ..piece(20..30)
-        };
+        let short = Piece { stored_bytes: 3, ..piece(20..30) };
         let pieces = vec![
             piece(30..50),
             piece(0..5),
@@ -232,13 +223,9 @@ mod tests {
     fn a_name_holds_the_piece_and_nothing_else_parses() {
         let name = piece(16..32).name();
         assert_eq!(Piece::parse(&name, 16), Some(piece(16..32)));
-        for other in [
-            "",
-            "notes.txt",
-            "10-20-ff",
-            &format!("{name}-1"),
-            &name.replacen("010", "030", 1),
-        ] {
+        for other in
+            ["", "notes.txt", "10-20-ff", &format!("{name}-1"), &name.replacen("010", "030", 1)]
+        {
             assert_eq!(Piece::parse(other, 16), None, "{other}");
         }
     }

@@ -104,9 +104,7 @@ impl Repository {
             if age(&marker, now) >= MARKER_LIFETIME {
                 continue;
             }
-            let marked = self
-                .read::<Option<BTreeSet<String>>>(&format!("{PRUNING}/{name}"))
-                .await;
+            let marked = self.read::<Option<BTreeSet<String>>>(&format!("{PRUNING}/{name}")).await;
             let is_in_the_way = match marked {
                 Ok(Some(marked)) => keys.iter().any(|key| marked.contains(*key)),
                 Err(BackupError::Missing { .. }) => false,
@@ -154,11 +152,8 @@ impl Repository {
             let names: Vec<_> = numbers.iter().copied().map(backup_name).collect();
             marker.delete(&names).await?;
         }
-        let mut pruned = Pruned {
-            removed_backups: old.len(),
-            kept_backups: rest.len(),
-            ..Pruned::default()
-        };
+        let mut pruned =
+            Pruned { removed_backups: old.len(), kept_backups: rest.len(), ..Pruned::default() };
 
         // 2. Mark the keys that nothing needs so far.
         let mut unneeded = BTreeSet::new();
@@ -286,10 +281,7 @@ impl Marker<'_> {
 
     /// Deletes the marker. If the store refuses that, the marker is emptied, so that it is in no writer's way.
     async fn remove(mut self) -> Result<(), BackupError> {
-        let deleted = self
-            .repository
-            .delete(std::slice::from_ref(&self.name))
-            .await;
+        let deleted = self.repository.delete(std::slice::from_ref(&self.name)).await;
         if deleted.is_err() && !self.keys.is_empty() {
             self.keys.clear();
             let _ = self.write().await;

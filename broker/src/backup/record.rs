@@ -71,18 +71,12 @@ impl Backup {
         Self {
             number,
             time: plan.time,
-            store_id: plan
-                .store_id
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect(),
+            store_id: plan.store_id.iter().map(|byte| format!("{byte:02x}")).collect(),
             index: plan.index,
             fingerprint: plan.fingerprint,
             description: Base64(plan.description.into()),
             parts: parts.collect(),
-            keys: keys
-                .map(|(name, bytes)| (name, Base64(bytes.into())))
-                .collect(),
+            keys: keys.map(|(name, bytes)| (name, Base64(bytes.into()))).collect(),
         }
     }
 
@@ -139,11 +133,7 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
 
 fn encode_as(format: &str, value: &impl Serialize) -> Vec<u8> {
     let json = serde_json::to_string(value).expect("the value has only plain data") + "\n";
-    format!(
-        "{MAGIC} {format} {:032x}\n{json}",
-        xxh3_128(json.as_bytes())
-    )
-    .into_bytes()
+    format!("{MAGIC} {format} {:032x}\n{json}", xxh3_128(json.as_bytes())).into_bytes()
 }
 
 /// Decodes the result of [`encode`]. `object` names it in an error.

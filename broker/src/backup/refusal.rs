@@ -130,10 +130,7 @@ fn remedy(request: &Parts, status: StatusCode, headers: &HeaderMap, code: &str) 
 
 fn leading_name(text: &str) -> String {
     let is_plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
-    text.chars()
-        .take_while(is_plain)
-        .take(NAME_CHARS_MAX)
-        .collect()
+    text.chars().take_while(is_plain).take(NAME_CHARS_MAX).collect()
 }
 
 #[cfg(test)]

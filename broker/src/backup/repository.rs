@@ -34,12 +34,7 @@ impl Repository {
     /// Opens a location. It sends no request.
     pub fn open(location: &Location) -> Result<Self, BackupError> {
         let (store, prefix) = location.open()?;
-        Ok(Self {
-            store,
-            prefix,
-            place: location.clone(),
-            location: location.to_string(),
-        })
+        Ok(Self { store, prefix, place: location.clone(), location: location.to_string() })
     }
 
     /// Opens a location, and first creates it if it is a missing directory.
@@ -63,9 +58,7 @@ impl Repository {
         &'a self,
         numbers: &'a [u64],
     ) -> impl Stream<Item = Result<Backup, BackupError>> + 'a {
-        stream::iter(numbers)
-            .map(|&number| self.backup(number))
-            .buffered(DOWNLOADS_MAX)
+        stream::iter(numbers).map(|&number| self.backup(number)).buffered(DOWNLOADS_MAX)
     }
 
     /// Returns whether the store shows the object of this backup.
@@ -87,19 +80,14 @@ impl Repository {
         let backup: Backup = self.read(&name).await?;
         match backup.number == number {
             true => Ok(backup),
-            false => Err(BackupError::Corrupt {
-                object: self.url(&name),
-            }),
+            false => Err(BackupError::Corrupt { object: self.url(&name) }),
         }
     }
 
     pub(super) async fn numbers_after(&self, after: u64) -> Result<Vec<u64>, BackupError> {
         let (prefix, offset) = (self.path(BACKUPS), self.path(&backup_name(after)));
         let number = |object: ObjectMeta| {
-            let number = object
-                .location
-                .filename()
-                .and_then(|name| name.parse().ok());
+            let number = object.location.filename().and_then(|name| name.parse().ok());
             future::ok(number.filter(|&number| object.location == self.path(&backup_name(number))))
         };
         let listed = self.store.list_with_offset(Some(&prefix), &offset);
@@ -113,9 +101,7 @@ impl Repository {
     pub(super) async fn some_numbers(&self) -> Result<Vec<u64>, BackupError> {
         let numbers = self.numbers().await?;
         match numbers.is_empty() {
-            true => Err(BackupError::Empty {
-                location: self.location.clone(),
-            }),
+            true => Err(BackupError::Empty { location: self.location.clone() }),
             false => Ok(numbers),
         }
     }
@@ -129,11 +115,7 @@ impl Repository {
         let directory = format!("{DATA}/{key}");
         let piece =
             |(name, object): (String, ObjectMeta)| future::ok(Piece::parse(&name, object.size));
-        let pieces = self
-            .list(&directory)
-            .try_filter_map(piece)
-            .try_collect()
-            .await?;
+        let pieces = self.list(&directory).try_filter_map(piece).try_collect().await?;
         Ok(tile(pieces, range))
     }
 
@@ -160,14 +142,9 @@ impl Repository {
         }
         let bytes = piece
             .unpack(key, object)
-            .ok_or_else(|| BackupError::Corrupt {
-                object: self.url(&name),
-            })?;
+            .ok_or_else(|| BackupError::Corrupt { object: self.url(&name) })?;
         let within = |position: u64| (position - piece.range.start) as usize;
-        Ok((
-            range.start,
-            bytes.slice(within(range.start)..within(range.end)),
-        ))
+        Ok((range.start, bytes.slice(within(range.start)..within(range.end))))
     }
 
     pub(super) async fn write_piece(
@@ -190,10 +167,7 @@ impl Repository {
         name: &str,
         value: &impl Serialize,
     ) -> Result<(), BackupError> {
-        let written = self
-            .store
-            .put(&self.path(name), record::encode(value).into())
-            .await;
+        let written = self.store.put(&self.path(name), record::encode(value).into()).await;
         written.map(drop).map_err(self.failed("write", name))
     }
 
@@ -201,10 +175,7 @@ impl Repository {
     pub(super) async fn commit(&self, backup: &Backup) -> Result<bool, BackupError> {
         let name = backup_name(backup.number);
         let (path, bytes) = (self.path(&name), Bytes::from(backup.encode()));
-        let put = |mode: PutMode| {
-            self.store
-                .put_opts(&path, bytes.clone().into(), mode.into())
-        };
+        let put = |mode: PutMode| self.store.put_opts(&path, bytes.clone().into(), mode.into());
         let written = match put(PutMode::Create).await {
             // Conditional writes are turned off.
             Err(object_store::Error::NotImplemented { .. }) => put(PutMode::Overwrite).await,
@@ -271,18 +242,13 @@ impl Repository {
     async fn get(&self, name: &str) -> Result<Bytes, BackupError> {
         let read = async { self.store.get(&self.path(name)).await?.bytes().await };
         read.await.map_err(|error| match error {
-            object_store::Error::NotFound { .. } => BackupError::Missing {
-                object: self.url(name),
-            },
+            object_store::Error::NotFound { .. } => BackupError::Missing { object: self.url(name) },
             error => self.failed("read", name)(error),
         })
     }
 
     fn path(&self, name: &str) -> Path {
-        self.prefix
-            .parts()
-            .chain(Path::from(name).parts())
-            .collect()
+        self.prefix.parts().chain(Path::from(name).parts()).collect()
     }
 
     fn truncated(&self, key: &str, piece: &Piece, bytes: u64) -> BackupError {
@@ -298,11 +264,7 @@ impl Repository {
         doing: &'static str,
         name: &str,
     ) -> impl FnOnce(object_store::Error) -> BackupError {
-        move |source| BackupError::Store {
-            doing,
-            object: self.url(name),
-            source: Box::new(source),
-        }
+        move |source| BackupError::Store { doing, object: self.url(name), source: Box::new(source) }
     }
 }
 

@@ -46,21 +46,14 @@ impl Source for &Fake<'_> {
         {
             meanwhile.await;
         }
-        Ok(BackupBytes {
-            bytes: "0123456789".into(),
-            warning: None,
-        })
+        Ok(BackupBytes { bytes: "0123456789".into(), warning: None })
     }
 
     async fn end(&self, _: u64) {}
 }
 
 fn fake<'a>(index: u64, keys: &[&'static str]) -> Fake<'a> {
-    Fake {
-        keys: keys.to_vec(),
-        index,
-        ..Fake::default()
-    }
+    Fake { keys: keys.to_vec(), index, ..Fake::default() }
 }
 
 fn repository() -> (TempDir, Repository) {
@@ -87,9 +80,7 @@ async fn problems(repository: &Repository) -> Vec<String> {
 #[tokio::test]
 async fn pruning_spares_the_pieces_that_a_running_backup_reuses_or_has_uploaded() {
     let (_directory, repository) = repository();
-    create(&repository, &fake(1, &["reused", "old"]))
-        .await
-        .unwrap();
+    create(&repository, &fake(1, &["reused", "old"])).await.unwrap();
     create(&repository, &fake(2, &["kept"])).await.unwrap();
     let source = fake(3, &["reused", "uploaded", "last"]);
     source.meanwhile.replace(Some(Box::pin(async {
@@ -110,8 +101,7 @@ async fn a_writer_waits_for_a_pruner_of_an_older_release_until_its_marker_has_ex
     let refused = create(&repository, &fake(1, &["a"])).await;
     assert!(matches!(refused, Err(BackupError::Pruning { .. })));
     let file = std::fs::File::open(directory.path().join(marker)).unwrap();
-    file.set_modified(SystemTime::now() - Duration::from_secs(660))
-        .unwrap();
+    file.set_modified(SystemTime::now() - Duration::from_secs(660)).unwrap();
     assert_eq!(create(&repository, &fake(1, &["a"])).await.unwrap(), 1);
 }
 
@@ -170,12 +160,7 @@ async fn pruning_stops_at_an_unreadable_backup() {
     }
     let third = directory.path().join("backups/000000000003");
     std::fs::write(&third, "garbage").unwrap();
-    assert!(
-        prune(&repository, Keep::Newest(2))
-            .await
-            .unwrap_err()
-            .is_corruption()
-    );
+    assert!(prune(&repository, Keep::Newest(2)).await.unwrap_err().is_corruption());
     assert!(directory.path().join("data/a").exists());
 
     std::fs::remove_file(third).unwrap();
@@ -191,15 +176,9 @@ async fn the_stored_names_and_bytes_never_change() {
     let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
     let json = r#"{"number":1,"time":100,"store_id":"07","index":1,"fingerprint":null,"description":"bWFuaWZlc3Q=","parts":[{"file":"file-a","key":"a","start":0,"end":10}],"keys":{}}"#;
     let digest = xxhash_rust::xxh3::xxh3_128(format!("{json}\n").as_bytes());
-    assert_eq!(
-        read("backups/000000000001"),
-        format!("millpond-backup 1 {digest:032x}\n{json}\n")
-    );
+    assert_eq!(read("backups/000000000001"), format!("millpond-backup 1 {digest:032x}\n{json}\n"));
     let digest = xxhash_rust::xxh3::xxh3_128(b"a\x00\x00\x00\x00\x00\x00\x00\x000123456789");
-    assert_eq!(
-        read(&format!("data/a/000000000000-00000000000a-{digest:032x}")),
-        "0123456789"
-    );
+    assert_eq!(read(&format!("data/a/000000000000-00000000000a-{digest:032x}")), "0123456789");
 }
 
 /// A log with one growing part of repeated bytes.

@@ -50,12 +50,7 @@ pub(super) struct Trials<'a> {
 
 impl<'a> Trials<'a> {
     pub fn new(repository: &'a Repository) -> Self {
-        Self {
-            repository,
-            losses: BTreeMap::new(),
-            intact: BTreeMap::new(),
-            intact_bytes: 0,
-        }
+        Self { repository, losses: BTreeMap::new(), intact: BTreeMap::new(), intact_bytes: 0 }
     }
 
     /// Restores a backup, and describes its losses. `progress` gets the bytes that all trials have found intact.
@@ -93,9 +88,7 @@ impl<'a> Trials<'a> {
                 omitted.remove(&part.file);
             }
             let found = self.round(backup, parts, scratch, progress).await?;
-            let real = found
-                .into_iter()
-                .filter(|loss| !omitted.contains(&loss.file));
+            let real = found.into_iter().filter(|loss| !omitted.contains(&loss.file));
             losses.extend(real.map(|loss| loss.description));
             if untried.peek().is_none() {
                 return Ok(losses.into_iter().collect());
@@ -123,9 +116,7 @@ impl<'a> Trials<'a> {
         let mut base = backup.clone();
         base.parts = parts;
         let selected = Selected::of(base);
-        let found = scratch
-            .restore(self.repository, &selected, &advance)
-            .await?;
+        let found = scratch.restore(self.repository, &selected, &advance).await?;
 
         self.intact_bytes += new_bytes;
         for part in &selected.base.parts {

@@ -118,10 +118,7 @@ impl<'a, S: Source> Uploader<'a, S> {
 
     /// Accepts any backup of this log that has the entry `index`, even one that is ahead of the source.
     pub(crate) fn content_with(self, index: Option<u64>) -> Self {
-        Self {
-            enough: index,
-            ..self
-        }
+        Self { enough: index, ..self }
     }
 
     /// Writes a backup that has everything that was acknowledged before this call.
@@ -160,17 +157,12 @@ impl<'a, S: Source> Uploader<'a, S> {
             0 => None,
             number => Some(self.repository.backup(number).await?),
         };
-        self.follows_keys
-            .set(previous.as_ref().is_some_and(Backup::has_keys));
+        self.follows_keys.set(previous.as_ref().is_some_and(Backup::has_keys));
         let begin = BeginBackup {
             previous_index: previous.as_ref().map_or(0, |previous| previous.index),
             with_keys: self.with_keys,
         };
-        let plan = self
-            .source
-            .begin(begin)
-            .await
-            .map_err(BackupError::Source)?;
+        let plan = self.source.begin(begin).await.map_err(BackupError::Source)?;
         let capture = plan.capture;
         let result = self.store(plan, previous.as_ref(), trust, progress).await;
         self.source.end(capture).await;
@@ -235,8 +227,7 @@ impl<'a, S: Source> Uploader<'a, S> {
             if kept_alive_at.elapsed() > KEEP_ALIVE
                 && let Some(range) = split(part.range.clone()).next()
             {
-                self.upload((capture, number), part, range, may_compress)
-                    .await?;
+                self.upload((capture, number), part, range, may_compress).await?;
                 kept_alive_at = Instant::now();
             }
             let gaps = self.gaps(part, trusted.get(&part.key).copied()).await?;
@@ -244,9 +235,7 @@ impl<'a, S: Source> Uploader<'a, S> {
             let ranges = stream::iter(gaps.into_iter().flat_map(split).map(Ok));
             let advance = &advance;
             let upload = |range| async move {
-                self.upload((capture, number), part, range, may_compress)
-                    .await
-                    .map(advance)
+                self.upload((capture, number), part, range, may_compress).await.map(advance)
             };
             ranges.try_for_each_concurrent(UPLOADS_MAX, upload).await?;
         }
@@ -256,9 +245,7 @@ impl<'a, S: Source> Uploader<'a, S> {
             return Ok(Attempt::StartOver("it took more than 12 hours".to_owned()));
         }
         if self.newest_number().await? != after || !repository.commit(&backup).await? {
-            return Ok(Attempt::StartOver(
-                "another backup was written meanwhile".to_owned(),
-            ));
+            return Ok(Attempt::StartOver("another backup was written meanwhile".to_owned()));
         }
         self.newest.set(backup.number);
         repository.write(LATEST, &backup.number).await?;
@@ -329,12 +316,7 @@ impl<'a, S: Source> Uploader<'a, S> {
         may_compress: bool,
     ) -> Result<u64, BackupError> {
         let bytes = range.end - range.start;
-        let call = ReadBackup {
-            capture,
-            part: number,
-            start: range.start,
-            bytes: bytes as u32,
-        };
+        let call = ReadBackup { capture, part: number, start: range.start, bytes: bytes as u32 };
         let read = self.source.read(call).await.map_err(BackupError::Source)?;
         if read.bytes.len() as u64 != bytes {
             let text = format!(
@@ -342,20 +324,14 @@ impl<'a, S: Source> Uploader<'a, S> {
                 read.bytes.len(),
                 part.file
             );
-            return Err(BackupError::Source(WireError::new(
-                ErrorCode::Malformed,
-                text,
-            )));
+            return Err(BackupError::Source(WireError::new(ErrorCode::Malformed, text)));
         }
         if self.warnings.borrow().len() < WARNINGS_MAX {
             self.warnings.borrow_mut().extend(read.warning);
         }
         let (piece, object) = Piece::pack(&part.key, range.start, read.bytes, may_compress);
-        self.repository
-            .write_piece(&part.key, &piece, object)
-            .await?;
-        self.uploaded_bytes
-            .set(self.uploaded_bytes.get() + piece.stored_bytes);
+        self.repository.write_piece(&part.key, &piece, object).await?;
+        self.uploaded_bytes.set(self.uploaded_bytes.get() + piece.stored_bytes);
         Ok(bytes)
     }
 

@@ -54,8 +54,7 @@ impl Repository {
     ) -> Result<Verified, BackupError> {
         let mut verified = Verified::default();
         let survey = self.survey(only, &mut verified).await?;
-        self.check_objects(&survey, &Trials::new(self), &mut verified, progress)
-            .await?;
+        self.check_objects(&survey, &Trials::new(self), &mut verified, progress).await?;
         Ok(verified)
     }
 
@@ -84,10 +83,7 @@ impl Repository {
                 Ok(losses) => {
                     verified.restored += 1;
                     let room = PROBLEMS_MAX - verified.warnings.len();
-                    let warnings = losses
-                        .into_iter()
-                        .take(room)
-                        .map(|loss| loss + role.as_str());
+                    let warnings = losses.into_iter().take(room).map(|loss| loss + role.as_str());
                     verified.warnings.extend(warnings);
                 }
                 Err(error @ (BackupError::LostMessages(_) | BackupError::UnusableLog(_))) => {
@@ -100,8 +96,7 @@ impl Repository {
         }
         // A trial stops at its first bad object, and this names all of them. An object that fails only at times counts too.
         let count = verified.problem_count;
-        self.check_objects(&survey, &trials, &mut verified, progress)
-            .await?;
+        self.check_objects(&survey, &trials, &mut verified, progress).await?;
         if let Some((error, role)) = bad_object.filter(|_| verified.problem_count == count) {
             verified.note::<()>(Err(error), &role)?;
         }
@@ -139,9 +134,7 @@ impl Repository {
             }
             let is_continued = previous.is_some_and(|previous| continues(&backup, &previous));
             let run = survey.runs.pop_if(|_| is_continued);
-            survey
-                .runs
-                .push(run.map_or(number, |run| *run.start())..=number);
+            survey.runs.push(run.map_or(number, |run| *run.start())..=number);
             previous = Some(backup);
         }
         Ok(survey)

@@ -109,9 +109,7 @@ fn plan_extent<S: Storage>(
     reader: &LogReader<S>,
     request: BlockRequest,
 ) -> Option<(Vec<Row>, ExtentRead<S>)> {
-    let mut rows = reader
-        .rows(request.topic.0, request.offset.0, ROWS_MAX)
-        .ok()?;
+    let mut rows = reader.rows(request.topic.0, request.offset.0, ROWS_MAX).ok()?;
     let (first, last) = (rows.first()?.place.index, rows.last()?.place.index);
     let bytes = request.size.bytes();
     let entries = reader.plan_extent(first, last, bytes, 2 * bytes)?;
@@ -159,13 +157,9 @@ pub(crate) mod tests {
 
     /// Builds a log of small segments, with one entry per batch.
     pub fn log(batches: impl IntoIterator<Item = (TopicId, u32)>) -> Log<SimStorage> {
-        let options = Options {
-            segment_bytes: 1 << 20,
-            ..Options::default()
-        };
+        let options = Options { segment_bytes: 1 << 20, ..Options::default() };
         let mut log = Log::open(SimStorage::new(1), options).unwrap().log;
-        log.replay(|_, _| Ok::<(), std::convert::Infallible>(()))
-            .unwrap();
+        log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).unwrap();
         let mut next = std::collections::BTreeMap::new();
         for (topic, count) in batches {
             let base: &mut u64 = next.entry(topic).or_default();
@@ -247,13 +241,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_sparse_topic_is_read_record_by_record() {
-        let log = log((0..40).map(|nth| {
-            if nth % 3 == 0 {
-                (TOPIC, 1)
-            } else {
-                (TopicId(9), 20)
-            }
-        }));
+        let log = log((0..40).map(|nth| if nth % 3 == 0 { (TOPIC, 1) } else { (TopicId(9), 20) }));
         assert!(plan_extent(&log.reader(), request(0)).is_none());
         let (_budget, permit) = permit();
         let (end_tx, mut end) = oneshot::channel();

@@ -70,13 +70,8 @@ impl Cache {
                     (Bytes::copy_from_slice(&item.messages), bytes, bytes)
                 }
             };
-            let run = Run {
-                base: item.base,
-                count: item.count,
-                stamp: item.stamp,
-                messages,
-                pinned,
-            };
+            let run =
+                Run { base: item.base, count: item.count, stamp: item.stamp, messages, pinned };
             let positions = (run.count / STRIDE) as usize * size_of::<u32>();
             contents.put(item.topic, run, bytes.max(RUN_BYTES_MIN) + positions);
         }
@@ -168,9 +163,7 @@ impl CachedRun {
         let rest = Run {
             base: Offset(run.base.0 + u64::from(strides * STRIDE)),
             count: run.count - strides * STRIDE,
-            messages: run
-                .messages
-                .slice(positions[strides as usize - 1] as usize..),
+            messages: run.messages.slice(positions[strides as usize - 1] as usize..),
             ..*run
         };
         rest.part(offset, count, bytes)
@@ -255,10 +248,7 @@ mod tests {
             base: Offset(base),
             count: payloads.len() as u32,
             stamp: Timestamp(5),
-            place: RecordId {
-                index: LogIndex(1),
-                record: 0,
-            },
+            place: RecordId { index: LogIndex(1), record: 0 },
             messages: messages.freeze(),
             is_wanted: true,
         }
@@ -280,33 +270,21 @@ mod tests {
     #[test]
     fn a_group_that_is_mostly_not_cached_is_copied() {
         let group = 1 << 20;
-        assert_eq!(
-            CacheMode::of_group(group, 2 * group, group - 1_000),
-            CacheMode::Buffer(group)
-        );
-        assert_eq!(
-            CacheMode::of_group(group, 2 * group, 1_000),
-            CacheMode::Copy
-        );
+        assert_eq!(CacheMode::of_group(group, 2 * group, group - 1_000), CacheMode::Buffer(group));
+        assert_eq!(CacheMode::of_group(group, 2 * group, 1_000), CacheMode::Copy);
     }
 
     #[test]
     fn a_mostly_empty_buffer_is_not_shared() {
         let group = 768 << 10;
-        assert_eq!(
-            CacheMode::of_group(group, 1 << 20, group),
-            CacheMode::Buffer(group)
-        );
+        assert_eq!(CacheMode::of_group(group, 1 << 20, group), CacheMode::Buffer(group));
         assert_eq!(CacheMode::of_group(group, 2 << 20, group), CacheMode::Copy);
     }
 
     #[test]
     fn runs_are_joined_from_any_offset() {
         let cache = Cache::new(1 << 20);
-        cache.fill(
-            [batch(0, &["a", "b"]), batch(2, &["c", "d"])],
-            CacheMode::Copy,
-        );
+        cache.fill([batch(0, &["a", "b"]), batch(2, &["c", "d"])], CacheMode::Copy);
         let runs = cache.read(TopicId(1), Offset(1), 2, 1 << 20).unwrap();
         assert_eq!(payloads(&runs), ["b", "c"]);
         assert_eq!(runs[0].base, Offset(1));
@@ -338,10 +316,7 @@ mod tests {
     fn at_least_one_message_is_read_whatever_the_byte_limit() {
         let cache = Cache::new(1 << 20);
         cache.fill([batch(0, &["a", "b"])], CacheMode::Copy);
-        assert_eq!(
-            payloads(&cache.read(TopicId(1), Offset(0), 9, 1).unwrap()),
-            ["a"]
-        );
+        assert_eq!(payloads(&cache.read(TopicId(1), Offset(0), 9, 1).unwrap()), ["a"]);
     }
 
     #[test]

@@ -101,14 +101,10 @@ struct Backlog {
 impl Backlog {
     /// Writes sealed segments and an open one, with `per_commit` messages in each entry.
     fn new(topics: u32, depth: u64, per_commit: usize) -> Self {
-        let options = Options {
-            segment_bytes: 16 << 20,
-            ..Options::default()
-        };
+        let options = Options { segment_bytes: 16 << 20, ..Options::default() };
         let storage = ColdStorage(SimStorage::new(1), Arc::default());
         let mut log = Log::open(storage.clone(), options).unwrap().log;
-        log.replay(|_, _| Ok::<(), std::convert::Infallible>(()))
-            .unwrap();
+        log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).unwrap();
         let turn = |offset| (0..topics).map(move |topic| (topic, offset));
         for commit in Vec::from_iter((0..depth).flat_map(turn)).chunks(per_commit) {
             let mut group = log.new_group();
@@ -119,14 +115,7 @@ impl Backlog {
             for (record, &(topic, base)) in (0..).zip(commit) {
                 let place = millpond_wal::RecordId { index, record };
                 let (count, skip, stamp) = (1, 0, 1);
-                log.add_row(Row {
-                    topic,
-                    base,
-                    count,
-                    skip,
-                    place,
-                    stamp,
-                });
+                log.add_row(Row { topic, base, count, skip, place, stamp });
             }
             log.set_applied(index);
             while let Some(work) = log.seal_job() {
@@ -146,10 +135,7 @@ impl Backlog {
             log.install_snapshot(work.unwrap().run().unwrap()).unwrap();
         }
         let all = |topic| (topic, Vec::from_iter(std::iter::once(0..self.depth)));
-        let kept = Kept {
-            offsets: (0..TOPICS).map(all).collect(),
-            ..Kept::default()
-        };
+        let kept = Kept { offsets: (0..TOPICS).map(all).collect(), ..Kept::default() };
         let work = log.pack_job(log.segments()[0].id, 1, kept, u64::MAX);
         let outcome = log.install_packed(work.unwrap().run().unwrap()).unwrap();
         assert!(matches!(outcome, PackOutcome::Packed { .. }));

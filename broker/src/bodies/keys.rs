@@ -57,12 +57,7 @@ pub(crate) struct Fingerprints([Option<u16>; 2]);
 
 impl KeyIndex {
     pub fn new(capacity: usize) -> Self {
-        Self {
-            capacity,
-            bytes: 0,
-            blocks: BTreeMap::new(),
-            by_age: BTreeSet::new(),
-        }
+        Self { capacity, bytes: 0, blocks: BTreeMap::new(), by_age: BTreeSet::new() }
     }
 
     /// Adds messages, and drops the oldest blocks beyond the capacity.
@@ -163,11 +158,7 @@ impl MessageKeys {
     pub fn of(body: (TopicId, Offset), stamp: Timestamp, message: &MessageView<'_>) -> Self {
         let claimed = message.idempotency_key().map(|key| key.bytes);
         let fingerprints = [message.key(), claimed.unwrap_or_default()].map(fingerprint);
-        Self {
-            body,
-            stamp,
-            fingerprints,
-        }
+        Self { body, stamp, fingerprints }
     }
 
     pub fn of_batch(batch: &AppendedBatch) -> impl Iterator<Item = Self> {

@@ -83,11 +83,7 @@ impl Blocks {
 
 impl Layouts {
     pub fn new(cache: Arc<Cache>) -> Self {
-        Self {
-            capacity: cache.capacity() / CACHE_DIVISOR,
-            cache,
-            table: Mutex::default(),
-        }
+        Self { capacity: cache.capacity() / CACHE_DIVISOR, cache, table: Mutex::default() }
     }
 
     /// Notes the layout of `run`, which is all the messages of a verified record and starts at `origin`.
@@ -96,12 +92,7 @@ impl Layouts {
             return;
         }
         let Some(marks) = marks_of(run) else { return };
-        let layout = Layout {
-            origin,
-            stamp: run.stamp,
-            marks,
-            used_at: now,
-        };
+        let layout = Layout { origin, stamp: run.stamp, marks, used_at: now };
         let mut table = self.table.lock();
         table.bytes += layout.bytes();
         if let Some(replaced) = table.layouts.insert((topic, run.base), layout) {
@@ -158,8 +149,7 @@ impl LayoutTable {
 
     fn shrink_to(&mut self, bytes: usize, now: Instant) {
         // 1. Drop the idle layouts. Most of them belong to messages that are finished.
-        self.layouts
-            .retain(|_, layout| now.saturating_duration_since(layout.used_at) < IDLE_AFTER);
+        self.layouts.retain(|_, layout| now.saturating_duration_since(layout.used_at) < IDLE_AFTER);
         self.bytes = self.layouts.values().map(Layout::bytes).sum();
         // 2. Merge blocks, the smallest first.
         let mut block_bytes = BLOCK_BYTES;

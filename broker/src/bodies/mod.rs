@@ -76,10 +76,7 @@ impl Run {
             // The whole run is wanted, so its messages need not be parsed.
             return self.clone();
         }
-        let skip = offset
-            .0
-            .saturating_sub(self.base.0)
-            .min(u64::from(self.count)) as u32;
+        let skip = offset.0.saturating_sub(self.base.0).min(u64::from(self.count)) as u32;
         let after = skip_messages(&self.messages, skip);
         let max_count = count.min(self.count - skip);
         let (taken, length) = measure(&after, max_count, bytes);
@@ -194,17 +191,12 @@ impl<S: Storage> Bodies<S> {
             return Ok(runs);
         }
         if (1..=SPAN_MESSAGES_MAX).contains(&count) {
-            let span = Span {
-                topic,
-                offset,
-                count,
-            };
+            let span = Span { topic, offset, count };
             let runs = self.read_scattered(vec![span], bytes).await?;
             return Ok(runs.into_iter().map(|(_, run)| run).collect());
         }
         let reader = self.reader.clone();
-        self.blocking(move || read_log(&reader, topic, offset, count, bytes))
-            .await
+        self.blocking(move || read_log(&reader, topic, offset, count, bytes)).await
     }
 
     /// Reads the messages of `spans` in order, on a reader thread: about `bytes` in all, but at least one message. It
@@ -215,8 +207,7 @@ impl<S: Storage> Bodies<S> {
         bytes: usize,
     ) -> Result<Vec<(TopicId, Run)>, BodyError> {
         let bodies = self.clone();
-        self.blocking(move || scattered::read(&bodies, &spans, bytes))
-            .await
+        self.blocking(move || scattered::read(&bodies, &spans, bytes)).await
     }
 
     /// Reads one block for a sequential reader, from the cache or the log. `permit` is held for as long as the block
@@ -228,27 +219,21 @@ impl<S: Storage> Bodies<S> {
         end_tx: oneshot::Sender<Offset>,
     ) -> Result<Block, BodyError> {
         let BlockRequest { topic, offset, .. } = request;
-        if let Some(runs) = self
-            .cache
-            .read(topic, offset, u32::MAX, request.size.bytes())
-        {
+        if let Some(runs) = self.cache.read(topic, offset, u32::MAX, request.size.bytes()) {
             if let Some(last) = runs.last() {
                 let _ = end_tx.send(last.end());
             }
             return Ok(Block { runs, paid: permit });
         }
         let reader = self.reader.clone();
-        self.blocking(move || block::read(&reader, request, permit, end_tx))
-            .await
+        self.blocking(move || block::read(&reader, request, permit, end_tx)).await
     }
 
     /// Reads one raw record, such as the one that holds a dead letter's failure history.
     pub async fn record(&self, id: RecordId) -> Result<RecordBytes, BodyError> {
         let reader = self.reader.clone();
-        let at = millpond_wal::RecordId {
-            index: millpond_wal::LogIndex(id.index.0),
-            record: id.record,
-        };
+        let at =
+            millpond_wal::RecordId { index: millpond_wal::LogIndex(id.index.0), record: id.record };
         let read = move || reader.record(at).map_err(|e| BodyError::Io(e.to_string()));
         self.blocking(read).await
     }
@@ -295,16 +280,7 @@ pub fn read_log<S: Storage>(
     count: u32,
     bytes: usize,
 ) -> Result<Vec<Run>, BodyError> {
-    read_rows(
-        reader,
-        Span {
-            topic,
-            offset,
-            count,
-        },
-        bytes,
-        |_, _| {},
-    )
+    read_rows(reader, Span { topic, offset, count }, bytes, |_, _| {})
 }
 
 /// Reads the front of `span` from whole records. `verified` is called with all the messages of each record, and their
@@ -315,11 +291,7 @@ fn read_rows<S: Storage>(
     bytes: usize,
     verified: impl Fn(&Run, BodyPosition),
 ) -> Result<Vec<Run>, BodyError> {
-    let Span {
-        topic,
-        offset,
-        count,
-    } = span;
+    let Span { topic, offset, count } = span;
     let max_rows = (count as usize).min(ROWS_MAX);
     let look_up = |max| reader.rows(topic.0, offset.0, max);
     // The unreadable index may be that of a later row, which must not fail this one.
@@ -327,10 +299,7 @@ fn read_rows<S: Storage>(
         Ok(rows) => rows,
         // Both copies of a segment index are corrupt. Report only this offset; later reads find the others.
         Err(ReadError::Damaged(_)) => {
-            return Err(BodyError::Damaged {
-                first: offset,
-                next: offset.next(),
-            });
+            return Err(BodyError::Damaged { first: offset, next: offset.next() });
         }
         Err(error) => return Err(BodyError::Io(error.to_string())),
     };

@@ -67,11 +67,7 @@ struct Speed {
 
 impl Speed {
     fn new(now: Instant) -> Self {
-        Self {
-            bytes: 0,
-            since: now,
-            fast_until: now,
-        }
+        Self { bytes: 0, since: now, fast_until: now }
     }
 
     fn count(&mut self, bytes: usize, now: Instant) {
@@ -105,11 +101,7 @@ impl ReadStats {
             topic,
             offset,
             message_bytes: self.message_bytes.load(Ordering::Relaxed),
-            size: if is_fast {
-                BlockSize::Whole
-            } else {
-                BlockSize::Half
-            },
+            size: if is_fast { BlockSize::Whole } else { BlockSize::Half },
         }
     }
 }
@@ -211,9 +203,7 @@ impl<S: Storage> ReadAhead<S> {
         let Some(last) = runs.last() else { return };
         self.end = last.end();
         let message_bytes = last.messages.len() / (last.count as usize).max(1);
-        self.stats
-            .message_bytes
-            .store(message_bytes, Ordering::Relaxed);
+        self.stats.message_bytes.store(message_bytes, Ordering::Relaxed);
     }
 
     /// Waits for the block at `offset`, starting the prefetch task if necessary. A failed block is ignored, because it
@@ -311,9 +301,7 @@ impl<S: Storage> Prefetcher<S> {
         while let Ok(slot) = self.blocks.reserve().await {
             let request = self.stats.request(self.topic, offset);
             let bytes = request.size.bytes_max() as u64;
-            let permit = self
-                .memory
-                .try_acquire_optional(bytes, Class::Outbound, &self.share);
+            let permit = self.memory.try_acquire_optional(bytes, Class::Outbound, &self.share);
             let Some(permit) = permit.map(Arc::new) else {
                 return;
             };
@@ -344,11 +332,7 @@ mod tests {
             readahead.read(TOPIC, readahead.end, 1, 1).await.unwrap();
         }
         readahead.read(TOPIC, readahead.end, 1, 1).await.unwrap();
-        readahead
-            .buffered
-            .iter()
-            .map(|run| run.messages.len())
-            .sum()
+        readahead.buffered.iter().map(|run| run.messages.len()).sum()
     }
 
     #[tokio::test]
@@ -370,19 +354,14 @@ mod tests {
         for readahead in &mut slow {
             readahead.speed.fast_until = Instant::now();
             let next = readahead.end;
-            assert_eq!(
-                readahead.read(TOPIC, next, 1, 1).await.unwrap()[0].base,
-                next
-            );
+            assert_eq!(readahead.read(TOPIC, next, 1, 1).await.unwrap()[0].base, next);
         }
         let released = async {
             while spare() < SLOW_STOPS_BELOW {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(20 * SLOW_AFTER, released)
-            .await
-            .unwrap();
+        tokio::time::timeout(20 * SLOW_AFTER, released).await.unwrap();
 
         let mut fast = consumer();
         fast.speed.fast_until += 60 * SLOW_AFTER;
@@ -418,10 +397,7 @@ mod tests {
             let mut halves = 0;
             while next_block(&mut readahead).await < BlockSize::Half.bytes() * 3 / 2 {
                 halves += 1;
-                assert!(
-                    halves <= 6 * WAITS_BEFORE_WHOLE,
-                    "the blocks never grew to whole size"
-                );
+                assert!(halves <= 6 * WAITS_BEFORE_WHOLE, "the blocks never grew to whole size");
             }
             assert!(halves >= WAITS_BEFORE_WHOLE, "{halves}");
         }

@@ -87,10 +87,7 @@ impl<'a, S: Storage> DeliveryReader<'a, S> {
         bytes: usize,
     ) -> Result<Vec<Run>, BodyError> {
         let bodies = self.readahead.bodies();
-        let first = Span {
-            count,
-            ..span_of(delivery)
-        };
+        let first = Span { count, ..span_of(delivery) };
         if let Some(runs) = bodies.cached(first.topic, first.offset, count, bytes) {
             return Ok(runs);
         }
@@ -120,21 +117,15 @@ fn span_of(delivery: &DeliveryRun) -> Span {
         None => (delivery.topic, delivery.offset),
     };
     let count = delivery.count;
-    Span {
-        topic,
-        offset,
-        count,
-    }
+    Span { topic, offset, count }
 }
 
 fn unreadable(error: BodyError, delivery: &DeliveryRun) -> Unreadable {
     match error {
         // The error names offsets of the referenced topic. In the delivery's topic, only this one is affected.
-        BodyError::Damaged { .. } if delivery.elsewhere.is_some() => Unreadable::Corrupt {
-            first: delivery.offset,
-            next: delivery.offset.next(),
-            count: 1,
-        },
+        BodyError::Damaged { .. } if delivery.elsewhere.is_some() => {
+            Unreadable::Corrupt { first: delivery.offset, next: delivery.offset.next(), count: 1 }
+        }
         BodyError::Damaged { first, next } => {
             let affected = next.0.saturating_sub(delivery.offset.0);
             Unreadable::Corrupt {

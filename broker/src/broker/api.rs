@@ -86,22 +86,14 @@ impl StartingApi {
         tasks: &mut JoinSet<()>,
     ) -> io::Result<ApiRuntime> {
         let is_member = context.cluster.members().is_some();
-        let runtime = ApiRuntime(
-            is_member
-                .then(crate::broker::runtime::runtime)
-                .transpose()?,
-        );
+        let runtime = ApiRuntime(is_member.then(crate::broker::runtime::runtime).transpose()?);
         let handle = runtime.handle();
         let _entered = handle.enter();
         let server = ApiServer::new(context, self.config);
         if let Some((listener, _)) = self.listener {
             // A socket belongs to the runtime that is current when it is registered.
             let listener = TcpListener::from_std(listener.into_std()?)?;
-            tasks.spawn(
-                server
-                    .clone()
-                    .serve(listener, tls.map(TlsUpdates::subscribe)),
-            );
+            tasks.spawn(server.clone().serve(listener, tls.map(TlsUpdates::subscribe)));
         }
         tasks.spawn(server.serve_members());
         Ok(runtime)

@@ -208,11 +208,7 @@ impl BrokerBuilder {
             self.extended.api.listen.as_mut(),
             self.extended.cluster.peer_listen.as_mut(),
         ];
-        for address in others
-            .into_iter()
-            .flatten()
-            .chain([&mut self.config.listen])
-        {
+        for address in others.into_iter().flatten().chain([&mut self.config.listen]) {
             fall_back_to_ipv4(address);
         }
         (self.config, self.extended.cluster, self.extended.api)
@@ -281,10 +277,7 @@ fn fall_back_to_ipv4(address: &mut SocketAddr) {
 pub(super) fn manual_clock_conflict(key: &'static str) -> ConfigError {
     let problem = "conflicts with the manual clock, which is only for a single broker on a loopback address; \
                    remove --manual-clock, or change the setting";
-    ConfigError::Value {
-        key,
-        problem: problem.to_owned(),
-    }
+    ConfigError::Value { key, problem: problem.to_owned() }
 }
 
 #[cfg(test)]
@@ -320,11 +313,7 @@ mod tests {
     async fn an_invalid_setting_fails_before_anything_is_created() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
-        let config = Config {
-            data: data.clone(),
-            read_threads: 0,
-            ..Config::default()
-        };
+        let config = Config { data: data.clone(), read_threads: 0, ..Config::default() };
         let error = Broker::builder(config).start().await.err().unwrap();
         assert!(error.to_string().contains("`read_threads`"), "{error}");
         assert!(!data.exists());

@@ -249,12 +249,10 @@ impl Directory {
             self.config.memory.table_bytes(),
         );
         let (mut shard, _) = opened.map_err(io::Error::other)?;
-        let left = shard
-            .skip_tail(&cut.tail)
-            .and_then(|()| match cut.is_member {
-                true => shard.mark_recovered(LEVEL_MAX),
-                false => shard.mark_restored(),
-            });
+        let left = shard.skip_tail(&cut.tail).and_then(|()| match cut.is_member {
+            true => shard.mark_recovered(LEVEL_MAX),
+            false => shard.mark_restored(),
+        });
         let closed = left.and_then(|()| shard.shut_down(&mut Outbox::default()));
         closed.map(drop).map_err(io::Error::other)
     }

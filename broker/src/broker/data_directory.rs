@@ -35,11 +35,7 @@ pub(super) fn lock_storage(
         .map_err(|e| StartError::io("check the disk space of", &config.data, e))?;
     config.fit_disk(space.total_bytes);
     cluster.fit_disk(space.total_bytes);
-    let mapping = if config.log.mmap {
-        Mapping::On
-    } else {
-        Mapping::Off
-    };
+    let mapping = if config.log.mmap { Mapping::On } else { Mapping::Off };
     let path = config.data.join(LOG_FOLDER);
     DirStorage::open(&path, mapping).map_err(|e| StartError::data_directory(&config.data, e))
 }
@@ -85,10 +81,8 @@ pub(super) fn cut_marker(data: &Path) -> PathBuf {
 }
 
 fn create_data_directory(path: &Path) -> Result<(), StartError> {
-    std::fs::create_dir_all(path).map_err(|source| StartError::DataFolder {
-        path: path.to_owned(),
-        source,
-    })
+    std::fs::create_dir_all(path)
+        .map_err(|source| StartError::DataFolder { path: path.to_owned(), source })
 }
 
 /// Saves the clock anchor at startup. A full disk must not prevent startup, so that error is only logged. Without an

@@ -85,9 +85,7 @@ pub(super) fn at_startup(
             .map_err(|e| StartError::io("write a token to", &config.data, e)),
         None if has_tokens(shard) => Ok(None),
         None if config.require_tokens == Some(true) => Err(StartError::NoRequiredToken),
-        None if config.tokens_required() => Err(StartError::NoToken {
-            listen: config.listen,
-        }),
+        None if config.tokens_required() => Err(StartError::NoToken { listen: config.listen }),
         None => Ok(None),
     }
 }
@@ -108,18 +106,13 @@ pub(super) fn from_variable(text: &str) -> Result<[u8; 32], ConfigError> {
     let text = millpond_net::credentials::token::trim(text);
     let characters = text.as_bytes();
     let steps = characters.windows(2).map(|it| it[1].wrapping_sub(it[0]));
-    let variety = BTreeSet::from_iter(characters)
-        .len()
-        .min(steps.collect::<BTreeSet<u8>>().len());
+    let variety = BTreeSet::from_iter(characters).len().min(steps.collect::<BTreeSet<u8>>().len());
     let problem = match token::hash(text) {
         Some(hash) if variety >= VARIETY_MIN => return Ok(hash),
         Some(_) => "is too easy to guess",
         None => "must be mp_ and 32 random bytes in base64url, 46 characters in all",
     };
-    Err(ConfigError::Value {
-        key: TOKEN_VARIABLE,
-        problem: format!("{problem}; {HOW_TO_CREATE}"),
-    })
+    Err(ConfigError::Value { key: TOKEN_VARIABLE, problem: format!("{problem}; {HOW_TO_CREATE}") })
 }
 
 /// Refuses two first tokens, one of which would be ignored.
@@ -143,12 +136,7 @@ pub(super) fn adopt(
     if shard.engine().token_by_hash(&hash).is_some() {
         return Ok(());
     }
-    let is_taken = |name: &str| {
-        shard
-            .engine()
-            .stored_tokens(None)
-            .any(|(taken, _)| taken == name)
-    };
+    let is_taken = |name: &str| shard.engine().stored_tokens(None).any(|(taken, _)| taken == name);
     let (mut free, mut number) = (name.to_owned(), 1);
     while is_taken(&free) {
         number += 1;

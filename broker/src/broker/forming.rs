@@ -57,11 +57,7 @@ pub(super) async fn form(
     let found = move || {
         let founded = founding::found(&own, &cluster, log.0, Origin::SingleBroker, Some(&file))?;
         let token_file = file.exists().then(|| file.display().to_string());
-        tracing::info!(
-            cluster = founded.cluster_id,
-            token_file,
-            "founded the cluster"
-        );
+        tracing::info!(cluster = founded.cluster_id, token_file, "founded the cluster");
         Ok(Some(socket))
     };
     let founded = spawn_blocking(found).await;

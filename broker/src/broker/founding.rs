@@ -99,9 +99,7 @@ impl BrokerBuilder {
         let unreadable = |error: OpenError| StartError::shard(&data, error.into());
         // Locking would create a missing directory.
         let exists = data.join(LOG_FOLDER).exists();
-        let storage = exists
-            .then(|| lock_storage(&mut config, &mut cluster))
-            .transpose()?;
+        let storage = exists.then(|| lock_storage(&mut config, &mut cluster)).transpose()?;
         // An interrupted recovery has passed these checks, and its log cannot be verified until it is repeated.
         let is_resumed = origin == Origin::Survivor && recovery_marker(&data).exists();
         if !is_resumed {
@@ -115,11 +113,7 @@ impl BrokerBuilder {
         };
         let replica = storage.as_ref().map(millpond_wal::replica_state);
         let replica = replica.transpose().map_err(unreadable)?.flatten();
-        let old = check_origin(
-            &data,
-            origin,
-            replica.as_ref().map(|replica| &replica.data[..]),
-        )?;
+        let old = check_origin(&data, origin, replica.as_ref().map(|replica| &replica.data[..]))?;
         let saved = old.map(|old| old.addresses);
         let addresses = addresses(&config, &cluster, saved).map_err(|e| failure(&data, e))?;
         if let Some(storage) = storage.as_ref().filter(|_| !is_resumed) {
@@ -131,10 +125,7 @@ impl BrokerBuilder {
         if let (Origin::SingleBroker, Some(file)) = (origin, &cluster.first_token_file) {
             super::first_token::load(file)?;
         }
-        Ok(FoundingPlan {
-            address: addresses.client,
-            peer_address: addresses.peer,
-        })
+        Ok(FoundingPlan { address: addresses.client, peer_address: addresses.peer })
     }
 
     fn found(self, origin: Origin) -> Result<Founded, StartError> {
@@ -167,11 +158,7 @@ pub(super) fn found(
     let log = Log::open(storage.clone(), options.log.clone())
         .map_err(|e| StartError::shard(&data, e.into()))?
         .log;
-    let old = check_origin(
-        &data,
-        origin,
-        log.replica().map(|replica| &replica.data[..]),
-    )?;
+    let old = check_origin(&data, origin, log.replica().map(|replica| &replica.data[..]))?;
     drop(log);
     let saved = old.as_ref().map(|old| old.addresses.clone());
     let addresses = addresses(config, cluster, saved).map_err(failed)?;
@@ -229,10 +216,9 @@ fn check_origin(
     let old = replica.map(member::decode::<MemberState>).transpose();
     let old = old.map_err(|error| failure(data, io::Error::other(error)))?;
     let problem = match (origin, &old) {
-        (Origin::SingleBroker, Some(old)) => format!(
-            "it already belongs to cluster {}; start it with `millpond serve`",
-            old.cluster
-        ),
+        (Origin::SingleBroker, Some(old)) => {
+            format!("it already belongs to cluster {}; start it with `millpond serve`", old.cluster)
+        }
         (Origin::Survivor, None) => "it is not a member's; use `millpond cluster init`".to_owned(),
         (Origin::Survivor, Some(MemberState { purged: None, .. })) => {
             "this member never received the cluster's data; recover another one".to_owned()
@@ -268,14 +254,8 @@ pub(super) fn addresses(
     saved: Option<Addresses>,
 ) -> io::Result<Addresses> {
     let (saved_client, saved_peer) = saved.map(|saved| (saved.client, saved.peer)).unzip();
-    let client = cluster
-        .client_address()
-        .map_err(io::Error::other)?
-        .or(saved_client);
-    let peer = cluster
-        .peer_address()
-        .map_err(io::Error::other)?
-        .or(saved_peer);
+    let client = cluster.client_address().map_err(io::Error::other)?.or(saved_client);
+    let peer = cluster.peer_address().map_err(io::Error::other)?.or(saved_peer);
     let peer_listen = cluster.peer_socket(config.listen, None);
     let addresses = Addresses {
         client: setup::advertised(client.as_deref(), config.listen, "--advertise")?,
@@ -304,8 +284,5 @@ pub(super) fn host(address: &str) -> &str {
 
 pub(super) fn is_loopback(address: &str) -> bool {
     let host = host(address);
-    host == "localhost"
-        || host
-            .parse::<std::net::IpAddr>()
-            .is_ok_and(|ip| ip.is_loopback())
+    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }

@@ -65,9 +65,7 @@ pub(super) fn prepare(
     if recovered.state.is_retired {
         return Err(io::Error::other(MemberError::Retired));
     }
-    shard
-        .set_level_max(cluster.level_max)
-        .map_err(io::Error::other)?;
+    shard.set_level_max(cluster.level_max).map_err(io::Error::other)?;
     if !cluster.compare_state {
         shard.disable_digests();
     }

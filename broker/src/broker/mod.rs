@@ -183,10 +183,7 @@ impl Broker {
         let endpoint_closed = self.context.health.endpoint_closed();
         async move {
             let stopped = async {
-                let result = failed
-                    .wait_for(Option::is_some)
-                    .await
-                    .map(|fatal| fatal.clone());
+                let result = failed.wait_for(Option::is_some).await.map(|fatal| fatal.clone());
                 match result {
                     Ok(Some(fatal)) => BrokerError::Fatal(fatal),
                     _ => BrokerError::Gone,
@@ -227,10 +224,7 @@ fn shard_options(config: &Config) -> ShardOptions {
         buffer_bytes_idle: as_usize(config.memory.log_idle_bytes()),
         ..millpond_wal::Options::default()
     };
-    ShardOptions {
-        log,
-        snapshot_every_bytes: config.log.snapshot_every_bytes,
-    }
+    ShardOptions { log, snapshot_every_bytes: config.log.snapshot_every_bytes }
 }
 
 /// The maximum size of a log entry: a full group, one more message of the maximum size with its recovery hint, and the
@@ -285,21 +279,15 @@ mod tests {
             config.require_tokens = Some(true);
         });
         let error = started.await.err();
-        assert!(
-            matches!(error, Some(StartError::NoRequiredToken)),
-            "{error:?}"
-        );
+        assert!(matches!(error, Some(StartError::NoRequiredToken)), "{error:?}");
         http::bind(address).await.unwrap();
     }
 
     #[tokio::test]
     async fn before_there_is_a_shard_metrics_say_that_the_broker_is_not_ready() {
         let directory = tempfile::TempDir::new().unwrap();
-        let mut config = Config {
-            data: directory.path().to_owned(),
-            http: None,
-            ..Config::default()
-        };
+        let mut config =
+            Config { data: directory.path().to_owned(), http: None, ..Config::default() };
         config.disk.reserve_bytes = 1 << 20;
         let health = Health::open(&config, Instant::now()).unwrap();
         assert_not_ready(&health.scrape().await);

@@ -99,16 +99,8 @@ async fn open(
 ) -> Result<Result<Opened, OpenShardError>, StartError> {
     let anchor = load_anchor(&config.data).map_err(|e| StartError::io("read", &config.data, e))?;
     let (storage, options, clock) = (storage.clone(), shard_options(config), clock.clone());
-    let opening = move || {
-        Shard::open_at(
-            storage,
-            clock,
-            anchor.as_deref(),
-            options,
-            table_bytes,
-            level,
-        )
-    };
+    let opening =
+        move || Shard::open_at(storage, clock, anchor.as_deref(), options, table_bytes, level);
     let opened = tokio::task::spawn_blocking(opening).await;
     opened.map_err(|e| StartError::io("recover", &config.data, io::Error::other(e)))
 }

@@ -36,12 +36,7 @@ pub(super) struct SavedMessages<'a> {
 
 impl<'a> SavedMessages<'a> {
     pub fn new(directory: &'a Path, first: Position, undo: Option<&'a Undo>) -> Self {
-        Self {
-            directory,
-            first,
-            undo,
-            seen: (first, 0),
-        }
+        Self { directory, first, undo, seen: (first, 0) }
     }
 
     /// Saves the encoded messages that the record at `position` publishes to a topic. `follow_ups` are positions among all
@@ -149,10 +144,7 @@ mod tests {
     fn a_follow_up_is_kept_apart_from_the_messages_to_send_again() {
         let directory = tempfile::tempdir().unwrap();
         let mut saved = SavedMessages::new(directory.path(), Position::default(), None);
-        let position = Position {
-            entry: 1,
-            record: 0,
-        };
+        let position = Position { entry: 1, record: 0 };
         for (topic, payloads) in [("a", &["first"][..]), ("b", &["follow-up", "second"])] {
             let mut messages = BytesMut::new();
             for payload in payloads {
@@ -166,10 +158,7 @@ mod tests {
             ("follow-ups/b.jsonl", "follow-up"),
         ] {
             let text = std::fs::read_to_string(directory.path().join(file)).unwrap();
-            assert_eq!(
-                serde_json::from_str::<Value>(&text).unwrap()["payload"],
-                payload
-            );
+            assert_eq!(serde_json::from_str::<Value>(&text).unwrap()["payload"], payload);
         }
     }
 }

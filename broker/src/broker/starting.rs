@@ -92,14 +92,7 @@ impl Broker {
             Some(token) => member::join((&config, &cluster), &storage, listen, token).await?,
             None => {
                 let settings = (&config, &cluster);
-                Box::pin(forming::form(
-                    settings,
-                    &storage,
-                    listen,
-                    secret.clone(),
-                    &health,
-                ))
-                .await?
+                Box::pin(forming::form(settings, &storage, listen, secret.clone(), &health)).await?
             }
         };
         member::check_settings(&config, &cluster, &storage)?;
@@ -170,10 +163,7 @@ impl Broker {
             let (started, recorder) =
                 Exporter::start((&traces, receiver), metrics, bodies.clone(), tasks);
             // A shard that has stopped is reported by `failed`.
-            let _ = thread
-                .handle
-                .control(ControlMessage::Trace(Box::new(recorder)))
-                .await;
+            let _ = thread.handle.control(ControlMessage::Trace(Box::new(recorder))).await;
             exporter = Some(started);
         }
         let mut member = None;
@@ -211,9 +201,7 @@ impl Broker {
             bodies,
             health.clone(),
             config.clone(),
-            member
-                .as_ref()
-                .map_or_else(|| Cluster::single(serving), Member::cluster),
+            member.as_ref().map_or_else(|| Cluster::single(serving), Member::cluster),
             (audit, sqs_keys),
             (pressure, draining),
         );
@@ -231,17 +219,10 @@ impl Broker {
         tasks.spawn(health.clone().watch_findings());
         health.set_stage(Stage::Serving);
         tasks.spawn(accept(context.clone(), endpoint.clone()));
-        tasks.spawn(crate::service::admin::bulk_actions::drive_bulk_actions(
-            context.clone(),
-        ));
-        tasks.spawn(crate::service::consuming::sorter::sort_backlogs(
-            context.clone(),
-        ));
+        tasks.spawn(crate::service::admin::bulk_actions::drive_bulk_actions(context.clone()));
+        tasks.spawn(crate::service::consuming::sorter::sort_backlogs(context.clone()));
         tasks.spawn(crate::service::monitoring::stats::keep(context.clone()));
-        tasks.spawn(crate::service::backup::watch(
-            context.clone(),
-            backup.pinned_bytes,
-        ));
+        tasks.spawn(crate::service::backup::watch(context.clone(), backup.pinned_bytes));
         let backup = ContinuousBackup::start(&backup, &context)
             .map_err(|e| StartError::io("start threads for", &config.data, e))?;
         let api_runtime = api
@@ -290,9 +271,8 @@ async fn start_http(
         return Ok(None);
     };
     let listener = http::bind(address).await?;
-    let bound = listener
-        .local_addr()
-        .map_err(|e| StartError::listen(Listener::Http, address, e))?;
+    let bound =
+        listener.local_addr().map_err(|e| StartError::listen(Listener::Http, address, e))?;
     tasks.spawn(http::serve(listener, Arc::new(health.clone())));
     Ok(Some(bound))
 }

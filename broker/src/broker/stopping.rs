@@ -45,27 +45,19 @@ impl Broker {
         // Only a broker that serves can settle the push requests that are running. Clients notice nothing meanwhile.
         self.pushing.shut_down().await;
         // The two waits must fit into a supervisor's limit together.
-        let grace = grace
-            .saturating_sub(began.elapsed())
-            .max(grace.min(CLOSE_WAIT));
+        let grace = grace.saturating_sub(began.elapsed()).max(grace.min(CLOSE_WAIT));
         if let Some(member) = &self.member {
             member.hand_over().await;
         }
         self.drain.send_replace(true);
         // Ignore failure: a stopped shard has nothing to drain, and a hung one must not block the shutdown.
-        let _ = tokio::time::timeout(
-            CLOSE_WAIT,
-            self.context.shard.control(ControlMessage::Drain),
-        )
-        .await;
+        let _ = tokio::time::timeout(CLOSE_WAIT, self.context.shard.control(ControlMessage::Drain))
+            .await;
         // Consumers that have not settled by the deadline are disconnected, and their leases are released.
-        let _ = tokio::time::timeout(
-            grace,
-            wait_until_settled(&self.endpoint, &self.context.shard),
-        )
-        .await;
-        self.endpoint
-            .close(connection::closing_code(), b"the broker is shutting down");
+        let _ =
+            tokio::time::timeout(grace, wait_until_settled(&self.endpoint, &self.context.shard))
+                .await;
+        self.endpoint.close(connection::closing_code(), b"the broker is shutting down");
         let _ = tokio::time::timeout(CLOSE_WAIT, self.endpoint.wait_idle()).await;
         self.context.tasks.close();
         let _ = tokio::time::timeout(CLOSE_WAIT, self.context.tasks.wait()).await;

@@ -40,10 +40,7 @@ pub(super) fn scratch_log(scratch: &Path) -> Result<(TempDir, Config, Store), Ba
         .prefix("millpond-verify-")
         .permissions(Permissions::from_mode(0o700))
         .tempdir_in(scratch)?;
-    let mut config = Config {
-        data: directory.path().to_owned(),
-        ..Config::default()
-    };
+    let mut config = Config { data: directory.path().to_owned(), ..Config::default() };
     config.log.segment_bytes = SEGMENT_BYTES;
     let storage = lock_storage(&mut config, &mut ClusterConfig::default())?;
     Ok((directory, config, storage))

@@ -29,11 +29,7 @@ impl Slots {
     }
 
     fn new(total_max: usize, per_address_max: usize) -> Self {
-        Self {
-            taken: HashMap::new(),
-            total_max,
-            per_address_max,
-        }
+        Self { taken: HashMap::new(), total_max, per_address_max }
     }
 
     pub fn is_any_taken(&self) -> bool {
@@ -44,9 +40,8 @@ impl Slots {
         self.taken.retain(|_, slots| count(slots) > 0);
         let total: usize = self.taken.values().map(count).sum();
         let own = self.taken.entry(address).or_default();
-        (total < self.total_max && count(own) < self.per_address_max).then(|| Slot {
-            _reference: own.clone(),
-        })
+        (total < self.total_max && count(own) < self.per_address_max)
+            .then(|| Slot { _reference: own.clone() })
     }
 }
 

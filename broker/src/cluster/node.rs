@@ -178,9 +178,8 @@ impl Node {
 
     fn round_trip_max(&self) -> Duration {
         let members = self.metrics().membership_config;
-        let round_trips = members
-            .nodes()
-            .filter_map(|(&id, _)| self.context.transport.round_trip(id));
+        let round_trips =
+            members.nodes().filter_map(|(&id, _)| self.context.transport.round_trip(id));
         round_trips.max().unwrap_or_default()
     }
 }
@@ -197,11 +196,7 @@ pub fn is_majority(
 pub fn role(metrics: &Metrics, id: MemberId) -> Role {
     if metrics.current_leader == Some(id) {
         Role::Leader
-    } else if metrics
-        .membership_config
-        .voter_ids()
-        .any(|voter| voter == id)
-    {
+    } else if metrics.membership_config.voter_ids().any(|voter| voter == id) {
         Role::Follower
     } else {
         Role::Learner

@@ -51,12 +51,7 @@ pub async fn run(node: Arc<Node>) {
         }
         match handshakes.take(incoming.remote_address().ip()) {
             Some(slot) => {
-                connections.spawn(serve_connection(
-                    node.clone(),
-                    incoming,
-                    slot,
-                    guests.clone(),
-                ));
+                connections.spawn(serve_connection(node.clone(), incoming, slot, guests.clone()));
             }
             None => incoming.refuse(),
         }
@@ -179,8 +174,7 @@ async fn serve_member(
             return Box::pin(repair::send_copy(node, replaced, send, recv)).await;
         }
         Request::Copy(vote, header) => {
-            node.offers
-                .submit(vote, CopyOffer::whole(header), (send, recv));
+            node.offers.submit(vote, CopyOffer::whole(header), (send, recv));
             return Ok(());
         }
         Request::OfferCopy(vote, offer) => {
@@ -205,17 +199,13 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
         Request::Transfer { to, .. }
             if to == node.context.id && node.context.forgotten.lock().is_some() =>
         {
-            Ok(Reply::Refused(
-                "this member is still being repaired".to_owned(),
-            ))
+            Ok(Reply::Refused("this member is still being repaired".to_owned()))
         }
         Request::Transfer { from, to, last } => {
             let request =
                 TransferLeaderRequest::new(convert::raft_vote(from), to, last.map(convert::log_id));
             let handled = node.raft.handle_transfer_leader(request).await;
-            handled
-                .map_err(io::Error::other)?
-                .map_err(io::Error::other)?;
+            handled.map_err(io::Error::other)?.map_err(io::Error::other)?;
             Ok(Reply::Done)
         }
         Request::Reclaim(requests) => {
@@ -223,9 +213,7 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
             Ok(Reply::Done)
         }
         Request::Removed => {
-            node.context
-                .send(ReplicaRequest::Fail(MemberError::Retired))
-                .await;
+            node.context.send(ReplicaRequest::Fail(MemberError::Retired)).await;
             Ok(Reply::Done)
         }
         Request::Scrub => {
@@ -258,10 +246,7 @@ async fn append_entries(node: &Node, append: Append, recv: &mut RecvStream) -> i
     let payloads = transport::read_payloads(recv, &lengths, on_progress).await?;
     let entries = (first..).zip(&append.entries).zip(payloads);
     let entries = entries.map(|((index, &(term, _)), payload)| {
-        let id = EntryId {
-            term,
-            index: LogIndex(index),
-        };
+        let id = EntryId { term, index: LogIndex(index) };
         convert::raft_entry(Entry { id, payload })
     });
     let request = AppendEntriesRequest {
@@ -272,12 +257,7 @@ async fn append_entries(node: &Node, append: Append, recv: &mut RecvStream) -> i
     };
     let arrived_at = Instant::now();
     // This returns once the entries, and all before them, are synced.
-    let result = match node
-        .raft
-        .append_entries(request)
-        .await
-        .map_err(io::Error::other)?
-    {
+    let result = match node.raft.append_entries(request).await.map_err(io::Error::other)? {
         Ok(_) => {
             let took = arrived_at.elapsed();
             node.latencies.record_store(lengths.len(), took);

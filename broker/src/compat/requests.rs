@@ -80,10 +80,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         let mut operator = Operator::default();
         let WireRequest { command, encode } = convert(request, &mut operator);
-        let output = move |answer| Output::Response {
-            id,
-            answer: Box::new(answer),
-        };
+        let output = move |answer| Output::Response { id, answer: Box::new(answer) };
         if let Some(page) = unread_page(self.engine(), &command) {
             let page = page.unwrap_or_else(|error| response(encode(Err(error))));
             let responses = out.replies.len();
@@ -92,15 +89,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         let respond: Respond = Box::new(move |result| output(response(encode(result))));
         let command = *command;
-        self.command(
-            Submission {
-                command,
-                operator,
-                stream,
-                respond,
-            },
-            out,
-        );
+        self.command(Submission { command, operator, stream, respond }, out);
     }
 
     pub(super) fn released_operation(
@@ -111,15 +100,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) {
         let (command, respond) = convert_operation(operation);
         let operator = Operator::default();
-        self.command(
-            Submission {
-                command,
-                operator,
-                stream,
-                respond,
-            },
-            out,
-        );
+        self.command(Submission { command, operator, stream, respond }, out);
     }
 }
 
@@ -180,15 +161,8 @@ fn custom<C: Typed>(
 
 /// Selects the page of a command that reads bodies. The caller of a shard has always read those itself.
 fn unread_page(queue: &Queue, command: &Command) -> Option<Result<ShardResponse, WireError>> {
-    let letters = |DeadPage {
-                       letters,
-                       next,
-                       more,
-                   }| ShardResponse::DeadLetters {
-        letters,
-        next,
-        more,
-    };
+    let letters =
+        |DeadPage { letters, next, more }| ShardResponse::DeadLetters { letters, next, more };
     Some(match &command.kind {
         Kind::Task(Task::Peek(peek)) => {
             messages::peek(queue, &peek.topic, peek.from, peek.limit).map(ShardResponse::Peek)

@@ -116,10 +116,6 @@ pub fn put_message(object: &mut Map<String, Value>, message: &[u8]) {
 /// Inserts the fields of `source` whose names start with `prefix`.
 fn put_fields(object: &mut Map<String, Value>, source: &impl Serialize, prefix: &str) {
     if let Value::Object(fields) = value(source) {
-        object.extend(
-            fields
-                .into_iter()
-                .filter(|(name, _)| name.starts_with(prefix)),
-        );
+        object.extend(fields.into_iter().filter(|(name, _)| name.starts_with(prefix)));
     }
 }

@@ -123,11 +123,7 @@ impl AlertsConfig {
             return Err(invalid("alerts.ignore", problem));
         }
         check_range("alerts.delay_ms", self.delay_ms, 100..=600_000)?;
-        check_range(
-            "alerts.heartbeat_interval_ms",
-            self.heartbeat_interval_ms,
-            100..=3_600_000,
-        )
+        check_range("alerts.heartbeat_interval_ms", self.heartbeat_interval_ms, 100..=3_600_000)
     }
 
     pub(crate) fn webhook(&self) -> UrlSource<'_> {

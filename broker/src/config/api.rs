@@ -103,16 +103,8 @@ impl ApiConfig {
             return invalid("api.sqs_account", problem);
         }
         check_range("api.max_connections", self.max_connections, 1..=1_000_000)?;
-        check_range(
-            "api.max_body_bytes",
-            self.max_body_bytes,
-            64 << 10..=16 << 20,
-        )?;
-        check_range(
-            "api.idle_timeout_ms",
-            self.idle_timeout_ms,
-            1_000..=3_600_000,
-        )?;
+        check_range("api.max_body_bytes", self.max_body_bytes, 64 << 10..=16 << 20)?;
+        check_range("api.idle_timeout_ms", self.idle_timeout_ms, 1_000..=3_600_000)?;
         check_range("api.stall_timeout_ms", self.stall_timeout_ms, 100..=60_000)
     }
 
@@ -172,8 +164,7 @@ impl ApiConfig {
     }
 
     fn exposed_address(&self) -> Option<SocketAddr> {
-        self.listen
-            .filter(|at| !at.ip().to_canonical().is_loopback())
+        self.listen.filter(|at| !at.ip().to_canonical().is_loopback())
     }
 }
 
@@ -219,10 +210,7 @@ mod tests {
 
     #[test]
     fn tokens_can_be_turned_off_only_on_loopback() {
-        let config = Config {
-            require_tokens: Some(false),
-            ..Config::default()
-        };
+        let config = Config { require_tokens: Some(false), ..Config::default() };
         let local = parse("listen = 'localhost:1'\ntls = 'proxy'");
         local.check_with(&config).unwrap();
         let exposed = parse("listen = ':1'\ntls = 'proxy'");

@@ -32,13 +32,7 @@ pub struct BackupConfig {
 
 impl Default for BackupConfig {
     fn default() -> Self {
-        Self {
-            to: None,
-            lag_ms: 60_000,
-            keep_ms: None,
-            with_keys: false,
-            pinned_bytes: 4 << 30,
-        }
+        Self { to: None, lag_ms: 60_000, keep_ms: None, with_keys: false, pinned_bytes: 4 << 30 }
     }
 }
 
@@ -54,15 +48,10 @@ impl BackupConfig {
 
     /// Checks that the continuous backup would outlive the data directory.
     pub(crate) fn check_outside(&self, data: &Path) -> Result<(), ConfigError> {
-        let checked = self
-            .location()?
-            .map(|location| location.check_outside(data));
+        let checked = self.location()?.map(|location| location.check_outside(data));
         checked
             .unwrap_or(Ok(()))
-            .map_err(|problem| ConfigError::Value {
-                key: "backup.to",
-                problem,
-            })
+            .map_err(|problem| ConfigError::Value { key: "backup.to", problem })
     }
 
     /// Checks that the environment has what a bucket needs. A directory is created when it is first written.
@@ -70,12 +59,10 @@ impl BackupConfig {
         let Some(location @ Location::Bucket { .. }) = self.location()? else {
             return Ok(());
         };
-        Repository::open(&location)
-            .map(drop)
-            .map_err(|error| ConfigError::Value {
-                key: "backup.to",
-                problem: format!("is set, but the broker {error}"),
-            })
+        Repository::open(&location).map(drop).map_err(|error| ConfigError::Value {
+            key: "backup.to",
+            problem: format!("is set, but the broker {error}"),
+        })
     }
 
     /// Returns the location of the continuous backup, or `None` if it is off.

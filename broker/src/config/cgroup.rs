@@ -21,9 +21,7 @@ pub(super) fn memory_limit() -> Option<u64> {
 pub(super) fn usable_memory() -> Option<u64> {
     static MACHINE: LazyLock<Option<u64>> = LazyLock::new(|| {
         let text = read_to_string("/proc/meminfo").ok()?;
-        let total = text
-            .lines()
-            .find_map(|line| line.strip_prefix("MemTotal:"))?;
+        let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         let kib: u64 = total.trim().strip_suffix(" kB")?.parse().ok()?;
         kib.checked_mul(1024)
     });
@@ -84,9 +82,7 @@ fn limits_of(directory: &Path) -> Vec<u64> {
     let files = ["memory.max", "memory.high", "memory.limit_in_bytes"].map(read);
     // In v1 this value includes ancestors that a container cannot see.
     let stat = read("memory.stat");
-    let inherited = stat
-        .lines()
-        .find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    let inherited = stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
     let texts = files.iter().map(String::as_str).chain(inherited);
     texts.filter_map(|text| text.trim().parse().ok()).collect()
 }
@@ -109,11 +105,7 @@ impl<'a> Mount<'a> {
             _ => return None,
         };
         let mut fields = mount.split(' ').skip(3);
-        Some(Self {
-            is_v2,
-            root: fields.next()?,
-            point: fields.next()?,
-        })
+        Some(Self { is_v2, root: fields.next()?, point: fields.next()? })
     }
 
     /// Returns this process's cgroup relative to the mount point. Each membership is `ID:CONTROLLERS:PATH`.
@@ -149,10 +141,7 @@ mod tests {
 
     fn limit(memberships: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
-        let proc = [
-            ("proc/self/cgroup", memberships),
-            ("proc/self/mountinfo", mounts),
-        ];
+        let proc = [("proc/self/cgroup", memberships), ("proc/self/mountinfo", mounts)];
         for (name, text) in proc.iter().chain(files) {
             let path = root.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -176,10 +165,7 @@ mod tests {
 
     #[test]
     fn v2_in_a_cgroup_namespace_reads_the_mount_point() {
-        assert_eq!(
-            limit("0::/\n", V2, &[("cg/memory.max", "7000\n")]),
-            Some(7_000)
-        );
+        assert_eq!(limit("0::/\n", V2, &[("cg/memory.max", "7000\n")]), Some(7_000));
     }
 
     #[test]
@@ -188,10 +174,7 @@ mod tests {
         let mounts =
             format!("{V2}40 36 0:36 /docker/a\\134x2db /mem rw - cgroup cgroup rw,memory\n");
         let own = ("mem/memory.limit_in_bytes", "9000\n");
-        let inherited = (
-            "mem/memory.stat",
-            "cache 1\nhierarchical_memory_limit 8000\n",
-        );
+        let inherited = ("mem/memory.stat", "cache 1\nhierarchical_memory_limit 8000\n");
         let unlimited = ("mem/memory.limit_in_bytes", "9223372036854771712\n");
         assert_eq!(limit(memberships, &mounts, &[own]), Some(9_000));
         assert_eq!(limit(memberships, &mounts, &[own, inherited]), Some(8_000));
@@ -210,14 +193,8 @@ mod tests {
     fn a_budget_that_does_not_fit_gets_a_warning() {
         assert_eq!(warning(384 << 20, 512 << 20), None);
         let explicit = warning(2 << 30, 512 << 20).unwrap();
-        assert!(
-            explicit.contains("is 2GiB") && explicit.contains("of 512MiB"),
-            "{explicit}"
-        );
+        assert!(explicit.contains("is 2GiB") && explicit.contains("of 512MiB"), "{explicit}");
         let tiny = warning(192 << 20, 128 << 20).unwrap();
-        assert!(
-            tiny.contains("of 128MiB") && tiny.contains("at least 256MiB"),
-            "{tiny}"
-        );
+        assert!(tiny.contains("of 128MiB") && tiny.contains("at least 256MiB"), "{tiny}");
     }
 }

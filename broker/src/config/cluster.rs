@@ -83,16 +83,8 @@ impl ClusterConfig {
         self.client_address()?;
         self.peer_address()?;
         self.seed_addresses()?;
-        check_range(
-            "cluster.copy_rate_bytes",
-            self.copy_rate_bytes,
-            64 << 10..=1 << 40,
-        )?;
-        check_range(
-            "cluster.election_timeout_ms",
-            self.election_timeout_ms,
-            100..=60_000,
-        )
+        check_range("cluster.copy_rate_bytes", self.copy_rate_bytes, 64 << 10..=1 << 40)?;
+        check_range("cluster.election_timeout_ms", self.election_timeout_ms, 100..=60_000)
     }
 
     /// Checks what the file alone cannot, because a flag may supply either setting.
@@ -123,20 +115,12 @@ impl ClusterConfig {
 
     /// Returns `advertise` in its normal form.
     pub(crate) fn client_address(&self) -> Result<Option<String>, ConfigError> {
-        normalize(
-            "cluster.advertise",
-            self.advertise.as_deref(),
-            Self::CLIENT_PORT,
-        )
+        normalize("cluster.advertise", self.advertise.as_deref(), Self::CLIENT_PORT)
     }
 
     /// Returns `peer_advertise` in its normal form.
     pub(crate) fn peer_address(&self) -> Result<Option<String>, ConfigError> {
-        normalize(
-            "cluster.peer_advertise",
-            self.peer_advertise.as_deref(),
-            Self::PEER_PORT,
-        )
+        normalize("cluster.peer_advertise", self.peer_advertise.as_deref(), Self::PEER_PORT)
     }
 
     /// Returns the address to bind for peers, given the clients' and the advertised peer address.

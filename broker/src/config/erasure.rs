@@ -19,9 +19,7 @@ pub struct ErasureConfig {
 
 impl Default for ErasureConfig {
     fn default() -> Self {
-        Self {
-            within_ms: 7 * DAY_MS,
-        }
+        Self { within_ms: 7 * DAY_MS }
     }
 }
 

@@ -47,9 +47,8 @@ pub(crate) struct ExtendedConfig {
 }
 
 impl Extension for ExtendedConfig {
-    const KEYS: &[&str] = &[
-        "alerts", "api", "backup", "cluster", "erasure", "problems", "process", "push", "traces",
-    ];
+    const KEYS: &[&str] =
+        &["alerts", "api", "backup", "cluster", "erasure", "problems", "process", "push", "traces"];
 
     fn check(&self) -> Result<(), ConfigError> {
         self.alerts.check()?;

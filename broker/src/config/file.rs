@@ -66,11 +66,7 @@ pub(crate) fn load<E: Extension>(
     for Entry { key, span, doubt } in entries(&text) {
         if let Some(doubt) = doubt {
             let line = line_at(text.as_bytes(), span.start);
-            tracing::warn!(
-                "{}, line {line}, `{}`: {doubt}",
-                path.display(),
-                key.escape_debug()
-            );
+            tracing::warn!("{}, line {line}, `{}`: {doubt}", path.display(), key.escape_debug());
         }
     }
     for Override { name, key, value } in overrides {
@@ -101,18 +97,11 @@ pub(super) fn deserialize<E: Extension>(
     let (mut core, mut extended) = (DeTable::new(), DeTable::new());
     for (key, value) in root.into_inner() {
         let is_extended = E::KEYS.contains(&key.get_ref().as_ref());
-        let table = if is_extended {
-            &mut extended
-        } else {
-            &mut core
-        };
+        let table = if is_extended { &mut extended } else { &mut core };
         table.insert(key, value);
     }
     let deserializer = |table| Deserializer::from(Spanned::new(span.clone(), table));
-    Ok((
-        Config::deserialize(deserializer(core))?,
-        E::deserialize(deserializer(extended))?,
-    ))
+    Ok((Config::deserialize(deserializer(core))?, E::deserialize(deserializer(extended))?))
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
@@ -121,10 +110,7 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     let path = path.to_owned();
     text.map_err(|error| match error {
         TextError::Io(source) => ConfigError::Unreadable { path, source },
-        invalid => ConfigError::Invalid {
-            path,
-            detail: invalid.to_string(),
-        },
+        invalid => ConfigError::Invalid { path, detail: invalid.to_string() },
     })
 }
 
@@ -137,10 +123,7 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
     let line = line_at(text.as_bytes(), span.start);
     let entries = entries(text);
     // Children follow their table, so the last match is the innermost key.
-    match entries
-        .iter()
-        .rfind(|entry| entry.span.contains(&span.start))
-    {
+    match entries.iter().rfind(|entry| entry.span.contains(&span.start)) {
         Some(entry) => format!("line {line}, `{}`: {message}", entry.key.escape_debug()),
         None => {
             let source = text.lines().nth(line - 1).unwrap_or_default().trim();
@@ -255,18 +238,12 @@ mod tests {
     #[test]
     fn errors_beside_and_inside_an_extension_name_the_key_and_the_line() {
         for (text, expected) in [
-            (
-                "\narchive.intervall = 1",
-                "line 2, `archive.intervall`: unknown field",
-            ),
+            ("\narchive.intervall = 1", "line 2, `archive.intervall`: unknown field"),
             (
                 "\narchive.interval_ms = \"1h\"",
                 "`archive.interval_ms` is 1h, but must be from 0ms to 1m (line 2 of ",
             ),
-            (
-                "archive.interval_ms = 1\nlisen = 1",
-                "line 2, `lisen`: unknown field",
-            ),
+            ("archive.interval_ms = 1\nlisen = 1", "line 2, `lisen`: unknown field"),
         ] {
             let error = parse_extended(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
@@ -338,30 +315,15 @@ send_window_bytes = 4194304
                 &b"\n[memory]\nbudget_bytes = \"1,5GB\""[..],
                 "line 3, `memory.budget_bytes`: the number in \"1,5GB\" is ambiguous",
             ),
-            (
-                b"\nquic.keep_alive_ms = -1",
-                "line 2, `quic.keep_alive_ms`: invalid value",
-            ),
+            (b"\nquic.keep_alive_ms = -1", "line 2, `quic.keep_alive_ms`: invalid value"),
             (
                 b"listen = 7400",
                 "line 1, `listen`: invalid type: integer `7400`, expected an address",
             ),
-            (
-                b"[log]\nmemory.budget_bytes = 1",
-                "line 2, `log.memory`: unknown field",
-            ),
-            (
-                b"tls.names = [\n\"a\",\n7]",
-                "line 3, `tls.names`: invalid type",
-            ),
-            (
-                b"quic.send_window_bytes = \"8GiB\"",
-                "`quic.send_window_bytes`: 8GiB is too large",
-            ),
-            (
-                b"\nshutdown_grace_ms = 10s",
-                "line 2, `shutdown_grace_ms = 10s`: ",
-            ),
+            (b"[log]\nmemory.budget_bytes = 1", "line 2, `log.memory`: unknown field"),
+            (b"tls.names = [\n\"a\",\n7]", "line 3, `tls.names`: invalid type"),
+            (b"quic.send_window_bytes = \"8GiB\"", "`quic.send_window_bytes`: 8GiB is too large"),
+            (b"\nshutdown_grace_ms = 10s", "line 2, `shutdown_grace_ms = 10s`: "),
             (
                 b"\n\nshutdown_grace_ms = \"1h\"",
                 "`shutdown_grace_ms` is 1h, but must be from 0ms to 10m (line 3 of ",
@@ -377,9 +339,7 @@ send_window_bytes = 4194304
 
     #[test]
     fn an_endless_file_is_refused() {
-        let error = Config::load(Some(Path::new("/dev/zero")))
-            .unwrap_err()
-            .to_string();
+        let error = Config::load(Some(Path::new("/dev/zero"))).unwrap_err().to_string();
         assert!(error.contains("limit of 4 MiB"), "{error}");
     }
 }

@@ -44,12 +44,7 @@ fn parse(number: usize, line: &str) -> Option<HeaderLine> {
     let (name, value) = line.split_once(['=', ':'])?;
     let is_assignment = line[name.len()..].starts_with('=');
     let (name, value) = header(name, value)?;
-    Some(HeaderLine {
-        number,
-        name,
-        value,
-        is_assignment,
-    })
+    Some(HeaderLine { number, name, value, is_assignment })
 }
 
 pub(super) fn header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {

@@ -13,10 +13,7 @@ pub(super) fn of<T: DeserializeOwned>() -> Vec<String> {
     while let Some(path) = pending.pop() {
         let fields = Cell::new(None);
         // The probe has no values to give, so this always fails.
-        let _ = T::deserialize(Probe {
-            path: &path,
-            fields: &fields,
-        });
+        let _ = T::deserialize(Probe { path: &path, fields: &fields });
         match fields.get() {
             Some(names) => pending.extend(names.iter().map(|name| [&path[..], &[*name]].concat())),
             None => keys.push(path.join(".")),

@@ -42,19 +42,13 @@ pub struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> Self {
-        Self {
-            budget_bytes: cgroup::default_budget(cgroup::usable_memory()),
-        }
+        Self { budget_bytes: cgroup::default_budget(cgroup::usable_memory()) }
     }
 }
 
 impl MemoryConfig {
     pub(super) fn check(&self) -> Result<(), ConfigError> {
-        check_range(
-            "memory.budget_bytes",
-            self.budget_bytes,
-            MEMORY_BYTES_MIN..=MEMORY_BYTES_MAX,
-        )
+        check_range("memory.budget_bytes", self.budget_bytes, MEMORY_BYTES_MIN..=MEMORY_BYTES_MAX)
     }
 
     /// Returns the memory limit of this process's cgroup, if it has one.

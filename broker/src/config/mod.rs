@@ -354,8 +354,7 @@ impl Config {
     /// Returns whether clients must present a token.
     #[must_use]
     pub fn tokens_required(&self) -> bool {
-        self.require_tokens
-            .unwrap_or_else(|| !self.listens_on_loopback())
+        self.require_tokens.unwrap_or_else(|| !self.listens_on_loopback())
     }
 
     /// Returns `shutdown_grace_ms` as a `Duration`.
@@ -410,11 +409,7 @@ impl DiskConfig {
                 problem: "must have its hard limits at or below its soft ones".to_string(),
             });
         }
-        check_range(
-            "disk.reserve_bytes",
-            self.reserve_bytes,
-            log.segment_bytes..=DISK_BYTES_MAX,
-        )
+        check_range("disk.reserve_bytes", self.reserve_bytes, log.segment_bytes..=DISK_BYTES_MAX)
     }
 }
 
@@ -423,27 +418,11 @@ impl QuicConfig {
         check_range("quic.max_connections", self.max_connections, 1..=1_000_000)?;
         check_range("quic.max_mtu", self.max_mtu, MTU_MIN..=MTU_MAX)?;
         check_range("quic.idle_timeout_ms", self.idle_timeout_ms, 1_000..=60_000)?;
-        check_range(
-            "quic.keep_alive_ms",
-            self.keep_alive_ms,
-            100..=self.idle_timeout_ms / 3,
-        )?;
-        check_range(
-            "quic.handshake_deadline_ms",
-            self.handshake_deadline_ms,
-            100..=60_000,
-        )?;
+        check_range("quic.keep_alive_ms", self.keep_alive_ms, 100..=self.idle_timeout_ms / 3)?;
+        check_range("quic.handshake_deadline_ms", self.handshake_deadline_ms, 100..=60_000)?;
         check_range("quic.streams_max", self.streams_max, 4..=4_096)?;
-        check_range(
-            "quic.stream_window_bytes",
-            self.stream_window_bytes,
-            64 << 10..=64 << 20,
-        )?;
-        check_range(
-            "quic.send_window_bytes",
-            self.send_window_bytes,
-            64 << 10..=256 << 20,
-        )
+        check_range("quic.stream_window_bytes", self.stream_window_bytes, 64 << 10..=64 << 20)?;
+        check_range("quic.send_window_bytes", self.send_window_bytes, 64 << 10..=256 << 20)
     }
 }
 
@@ -467,10 +446,7 @@ fn check_range<T: Copy + PartialOrd + fmt::Display + TryInto<u64>>(
         let text = number.try_into().ok().and_then(|n| with_unit(key, n));
         text.unwrap_or_else(|| number.to_string())
     });
-    Err(ConfigError::Value {
-        key,
-        problem: format!("is {value}, but must be from {min} to {max}"),
-    })
+    Err(ConfigError::Value { key, problem: format!("is {value}, but must be from {min} to {max}") })
 }
 
 /// Maximum number of additional names in the certificate. Clients parse all of them in every handshake.
@@ -550,9 +526,7 @@ mod tests {
 
     #[test]
     fn every_share_holds_the_largest_frame() {
-        let memory = MemoryConfig {
-            budget_bytes: MEMORY_BYTES_MIN,
-        };
+        let memory = MemoryConfig { budget_bytes: MEMORY_BYTES_MIN };
         assert_eq!(memory.connection_bytes(), SHARE_BYTES_MIN);
         assert!(memory.message_bytes() >= SHARE_BYTES_MIN);
         let default = MemoryConfig::default();
@@ -562,9 +536,7 @@ mod tests {
     #[test]
     fn the_parts_add_up_to_the_budget() {
         for mib in [192, 193, 512, 4096] {
-            let memory = MemoryConfig {
-                budget_bytes: mib << 20,
-            };
+            let memory = MemoryConfig { budget_bytes: mib << 20 };
             let parts = super::memory::PROCESS_BYTES
                 + memory.table_bytes()
                 + memory.stats_bytes()

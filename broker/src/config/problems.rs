@@ -19,9 +19,7 @@ pub struct ProblemsConfig {
 
 impl Default for ProblemsConfig {
     fn default() -> Self {
-        Self {
-            late_after_ms: 3_600_000,
-        }
+        Self { late_after_ms: 3_600_000 }
     }
 }
 

@@ -183,9 +183,9 @@ fn read_headers(path: &Path) -> Result<HeaderMap, String> {
     match bytes {
         0 => Err("it has no header; write one NAME=VALUE on each line".to_owned()),
         1..=HEADER_BYTES_MAX => Ok(headers),
-        _ => Err(format!(
-            "its headers have {bytes} bytes, but may have at most {HEADER_BYTES_MAX}"
-        )),
+        _ => {
+            Err(format!("its headers have {bytes} bytes, but may have at most {HEADER_BYTES_MAX}"))
+        }
     }
 }
 
@@ -256,18 +256,12 @@ mod tests {
     fn an_invalid_section_names_its_key_and_the_cause() {
         let many = format!("allow = {:?}", ["https://a"; ORIGINS_MAX + 1]);
         for (text, cause) in [
-            (
-                "allow = ['https://a', 'b']",
-                "`push.allow` has an invalid entry at position 2",
-            ),
+            ("allow = ['https://a', 'b']", "`push.allow` has an invalid entry at position 2"),
             (many.as_str(), "at most 1024"),
             ("[origins.'https://*']", "`push.origins` has a wildcard"),
             ("[origins.'https://a/b']", "write only https://a"),
             ("origins.'http://a'.ca = 'ca.pem'", "does not use https"),
-            (
-                "[origins.'https://a']\n[origins.'https://A/']",
-                "two tables",
-            ),
+            ("[origins.'https://a']\n[origins.'https://A/']", "two tables"),
         ] {
             let config: PushConfig = toml::from_str(text).unwrap();
             let error = config.check().unwrap_err().to_string();

@@ -120,10 +120,7 @@ impl EmbeddedBroker {
                 TimeStep::Awaiting(topic, subscription)
                     if progressed_at.elapsed() > HANDLER_WAIT =>
                 {
-                    return Err(ClockError::Unsettled {
-                        topic,
-                        subscription,
-                    });
+                    return Err(ClockError::Unsettled { topic, subscription });
                 }
                 TimeStep::Awaiting(..) => tokio::time::sleep(HANDLER_POLL).await,
             }

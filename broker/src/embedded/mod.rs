@@ -85,11 +85,8 @@ impl EmbeddedBroker {
     ) -> Result<Self, StartError> {
         let directory =
             TempDir::new().map_err(|e| StartError::io("make", &std::env::temp_dir(), e))?;
-        let mut config = Config {
-            listen: ([127, 0, 0, 1], 0).into(),
-            http: None,
-            ..Config::default()
-        };
+        let mut config =
+            Config { listen: ([127, 0, 0, 1], 0).into(), http: None, ..Config::default() };
         config.data = directory.path().join("data");
         config.log.segment_bytes = 16 << 20;
         config.disk.reserve_bytes = 16 << 20;
@@ -172,13 +169,7 @@ impl EmbeddedBroker {
     /// # Errors
     /// The same as [`Broker::start`]. A failed shutdown is only logged.
     pub async fn restart(self) -> Result<Self, StartError> {
-        let Self {
-            directory,
-            mut builder,
-            broker,
-            manual_time,
-            ..
-        } = self;
+        let Self { directory, mut builder, broker, manual_time, .. } = self;
         let listen = broker.listen_addr();
         builder.manual_time = manual_time.map(parking_lot::Mutex::into_inner);
         builder.config_mut().listen = listen;

@@ -117,14 +117,8 @@ mod tests {
         let keys = |print: &str| Fingerprints::from([("tls/sqs.key".into(), print.into())]);
         let problems = |own: &str, peers: [Fingerprints; 2]| {
             let peer = |(address, fingerprints): (&str, _)| {
-                let mut peer = PeerHealth {
-                    address: address.to_owned(),
-                    ..PeerHealth::default()
-                };
-                peer.contact.report = Some(Arc::new(Report {
-                    fingerprints,
-                    ..Report::default()
-                }));
+                let mut peer = PeerHealth { address: address.to_owned(), ..PeerHealth::default() };
+                peer.contact.report = Some(Arc::new(Report { fingerprints, ..Report::default() }));
                 peer
             };
             let member = MemberHealth {

@@ -36,8 +36,7 @@ impl Figures {
             self.subscriptions.push(figures);
         }
         let runnable = |view| queue.runnable(view, slice.now);
-        self.runnable
-            .extend(slice.subscriptions.iter().map(runnable));
+        self.runnable.extend(slice.subscriptions.iter().map(runnable));
         if slice.is_last {
             let totals = &mut self.totals;
             totals.push(metrics::of_topics(queue.topic_count()));

@@ -167,11 +167,7 @@ impl Health {
         };
         let is_relayed = |one: &&Finding| one.severity != Severity::Notice && !is_shared(one);
         let (mut findings, member) = (self.local_findings(), self.inner.member.get());
-        findings.extend(
-            member
-                .iter()
-                .flat_map(|it| cluster::of_clones(&it.borrow())),
-        );
+        findings.extend(member.iter().flat_map(|it| cluster::of_clones(&it.borrow())));
         let findings = findings.iter().filter(is_relayed);
         let stall = member.and_then(|member| cluster::stall(&member.borrow()));
         let backup = self.inner.observed.lock().backups.newest;

@@ -56,10 +56,10 @@ impl FindingLog {
         self.0.values_mut().for_each(|seen| seen.missed += 1);
         for finding in findings.into_iter().filter(is_logged) {
             let key = (finding.code.clone(), finding.member.clone());
-            let seen = self.0.entry(key).or_insert_with(|| Sightings {
-                missed: 1,
-                ..Sightings::default()
-            });
+            let seen = self
+                .0
+                .entry(key)
+                .or_insert_with(|| Sightings { missed: 1, ..Sightings::default() });
             seen.count();
             if seen.made >= CHECKS_BEFORE_LOGGING && seen.remedies.insert(finding.remedy.clone()) {
                 lines.push(Line::Found(finding));

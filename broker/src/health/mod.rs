@@ -135,10 +135,7 @@ impl Health {
     }
 
     fn member(&self) -> Option<MemberHealth> {
-        self.inner
-            .member
-            .get()
-            .map(|health| health.borrow().clone())
+        self.inner.member.get().map(|health| health.borrow().clone())
     }
 
     pub(crate) fn symptoms(&self) -> &Symptoms {
@@ -153,12 +150,7 @@ impl Health {
     /// first. The future does not keep the shard alive.
     pub(crate) fn endpoint_closed(&self) -> impl Future<Output = bool> + use<> {
         let mut stage = self.inner.stage.subscribe();
-        async move {
-            stage
-                .wait_for(|&now| now == Stage::EndpointClosed)
-                .await
-                .is_ok()
-        }
+        async move { stage.wait_for(|&now| now == Stage::EndpointClosed).await.is_ok() }
     }
 
     /// Fills in the parts of a status that the shard does not know.
@@ -289,11 +281,7 @@ impl Health {
         };
         Pressure {
             reason,
-            retry_after: if reason.is_some() {
-                PRESSURE_RETRY
-            } else {
-                Duration::ZERO
-            },
+            retry_after: if reason.is_some() { PRESSURE_RETRY } else { Duration::ZERO },
         }
     }
 }

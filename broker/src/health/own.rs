@@ -77,10 +77,7 @@ impl Health {
             // The shard reports a full disk, because it knows whether commits have stopped too.
             DiskLevel::ReserveGone => None,
         };
-        found.extend(
-            kind.zip(level.warning())
-                .map(|(kind, text)| kind.worded(&text)),
-        );
+        found.extend(kind.zip(level.warning()).map(|(kind, text)| kind.worded(&text)));
         let limits = self.inner.disk.warnings().iter();
         found.extend(limits.map(|text| Kind::FileSystem.worded(text)));
         if let Some(average) = self.metrics.syncs.slow_average() {
@@ -123,10 +120,8 @@ pub(super) fn of_clock(now: Timestamp) -> Option<Finding> {
 /// Explains why clients cannot connect, if they cannot.
 pub(super) fn of_stage(stage: Stage) -> Option<Finding> {
     Some(match stage {
-        Stage::Forming => Kind::Starting.finding(
-            "the broker is waiting for its seeds to form a cluster",
-            "its log says why",
-        ),
+        Stage::Forming => Kind::Starting
+            .finding("the broker is waiting for its seeds to form a cluster", "its log says why"),
         Stage::Recovering => Kind::Starting.finding("the broker is recovering its log", "wait"),
         Stage::Serving => return None,
         Stage::EndpointClosed => Kind::EndpointClosed.finding(

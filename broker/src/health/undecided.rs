@@ -25,9 +25,7 @@ pub(super) fn holds(key: &AlertKey, watched_ms: u64, rows: &[Row], tasks: &[Task
             is_early && task.is_some_and(|it| !works(it.totals.acked, it.totals.failed))
         }
         "failing" => {
-            let row = rows
-                .iter()
-                .find(|it| is_here(&it.view.topic, &it.view.name));
+            let row = rows.iter().find(|it| is_here(&it.view.topic, &it.view.name));
             row.is_some_and(|row| {
                 let counters = &row.activity.counters;
                 // Unlike a task's, its streak is not stored, and its retries may be hours apart.

@@ -81,9 +81,6 @@ mod tests {
     #[test]
     fn a_missing_file_is_none_and_not_an_error() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(
-            read_if_exists(&directory.path().join("none")).unwrap(),
-            None
-        );
+        assert_eq!(read_if_exists(&directory.path().join("none")).unwrap(), None);
     }
 }

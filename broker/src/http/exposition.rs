@@ -25,9 +25,7 @@ impl Exposition {
         }
         let open_metrics = quality(headers, "application/openmetrics-text").unwrap_or(0.0);
         let most_specific_first = ["text/plain", "text/*", "*/*"];
-        let text = most_specific_first
-            .iter()
-            .find_map(|range| quality(headers, range));
+        let text = most_specific_first.iter().find_map(|range| quality(headers, range));
         if open_metrics > 0.0 && open_metrics >= text.unwrap_or(0.0) {
             Self::OpenMetrics
         } else {
@@ -50,9 +48,7 @@ impl Exposition {
         let mut out = String::with_capacity(open_metrics.len() + 4_096);
         let mut lines = open_metrics.lines().peekable();
         while let Some(line) = lines.next() {
-            let help = line
-                .strip_prefix("# HELP ")
-                .and_then(|rest| rest.split_once(' '));
+            let help = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' '));
             let is_counter =
                 |next: &&str| next.starts_with("# TYPE ") && next.ends_with(" counter");
             if let Some((name, help)) = help
@@ -77,9 +73,7 @@ fn quality(headers: &HeaderMap, range: &str) -> Option<f32> {
     let entries = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
     let qualities = entries.filter_map(|entry| {
         let mut parts = entry.split(';').map(str::trim);
-        parts
-            .next()
-            .filter(|name| name.eq_ignore_ascii_case(range))?;
+        parts.next().filter(|name| name.eq_ignore_ascii_case(range))?;
         let q = parts.find_map(|part| part.strip_prefix(['q', 'Q'])?.strip_prefix('='));
         q.map_or(Some(1.0), |q| q.parse().ok())
     });
@@ -101,15 +95,9 @@ mod tests {
             ("text/plain; version=0.0.4", Prometheus),
             ("application/openmetrics-text;q=0", Prometheus),
             ("application/openmetrics-text;q=high", Prometheus),
-            (
-                "application/openmetrics-text; q=0.3, text/plain",
-                Prometheus,
-            ),
+            ("application/openmetrics-text; q=0.3, text/plain", Prometheus),
             ("Application/OpenMetrics-Text, */*", OpenMetrics),
-            (
-                "application/openmetrics-text;q=0.5,text/plain;q=0,*/*",
-                OpenMetrics,
-            ),
+            ("application/openmetrics-text;q=0.5,text/plain;q=0,*/*", OpenMetrics),
             (
                 "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2",
                 OpenMetrics,
@@ -126,10 +114,7 @@ mod tests {
         let source = format!("{gauge}# HELP c Calls\n# TYPE c counter\nc_total 2\n# EOF\n");
         let counter = "# HELP c_total Calls\n# TYPE c_total counter\nc_total 2\n";
         assert_eq!(OpenMetrics.convert(source.clone()), source);
-        assert_eq!(
-            Prometheus.convert(source.clone()),
-            format!("{gauge}{counter}")
-        );
+        assert_eq!(Prometheus.convert(source.clone()), format!("{gauge}{counter}"));
         assert_eq!(
             Compatible.convert(source),
             format!("{gauge}# TYPE c counter\n{counter}# EOF\n")

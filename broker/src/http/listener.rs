@@ -35,10 +35,7 @@ pub(super) struct BoundedListener {
 
 impl BoundedListener {
     pub(super) fn new(listener: TcpListener) -> Self {
-        Self {
-            listener,
-            slots: VecDeque::new(),
-        }
+        Self { listener, slots: VecDeque::new() }
     }
 
     /// Allocates a slot for a new connection, evicting the oldest connection if none is free.
@@ -62,10 +59,7 @@ impl Listener for BoundedListener {
             match self.listener.accept().await {
                 Ok((stream, peer)) => {
                     let slot = self.slot();
-                    return (
-                        BoundedConnection::new(stream, slot, CONNECTION_LIFETIME_MAX),
-                        peer,
-                    );
+                    return (BoundedConnection::new(stream, slot, CONNECTION_LIFETIME_MAX), peer);
                 }
                 // This client disconnected before it was accepted. The next may be fine.
                 Err(error) if is_connection_error(&error) => {}
@@ -102,12 +96,7 @@ pub(super) struct BoundedConnection {
 
 impl BoundedConnection {
     fn new(stream: TcpStream, slot: oneshot::Receiver<()>, lifetime: Duration) -> Self {
-        Self {
-            stream,
-            bytes_left: REQUEST_BYTES_MAX,
-            deadline: Box::pin(sleep(lifetime)),
-            slot,
-        }
+        Self { stream, bytes_left: REQUEST_BYTES_MAX, deadline: Box::pin(sleep(lifetime)), slot }
     }
 
     fn check_alive(&mut self, context: &mut Context<'_>) -> io::Result<()> {
@@ -233,10 +222,6 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         let (client, next) = &mut open[1];
         client.write_all(b"b").await.unwrap();
-        assert_eq!(
-            next.read_u8().await.unwrap(),
-            b'b',
-            "only one connection is evicted"
-        );
+        assert_eq!(next.read_u8().await.unwrap(), b'b', "only one connection is evicted");
     }
 }

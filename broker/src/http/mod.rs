@@ -102,10 +102,7 @@ async fn ready<S: HttpSource>(State(source): State<Arc<S>>) -> Response {
 /// Responds to `/ready` on the API listener, which anyone may reach. A reason's details follow its first colon or
 /// semicolon, and are left out because they may name other members.
 async fn public_readiness(source: &impl HttpSource) -> Response {
-    readiness(source, |reason| {
-        reason.split([':', ';']).next().unwrap_or_default()
-    })
-    .await
+    readiness(source, |reason| reason.split([':', ';']).next().unwrap_or_default()).await
 }
 
 async fn readiness(source: &impl HttpSource, shown: fn(&str) -> &str) -> Response {
@@ -164,11 +161,7 @@ mod tests {
 
     impl HttpSource for Fixed {
         async fn readiness(&self) -> Result<(), Vec<String>> {
-            if self.0.is_empty() {
-                Ok(())
-            } else {
-                Err(self.0.clone())
-            }
+            if self.0.is_empty() { Ok(()) } else { Err(self.0.clone()) }
         }
 
         async fn metrics(&self) -> String {
@@ -204,10 +197,7 @@ mod tests {
         let accept = "accept: application/openmetrics-text";
         let request = format!("GET /metrics HTTP/1.1\r\nhost: m\r\n{accept}\r\n\r\n");
         let metrics = send(address, &request).await;
-        assert!(
-            metrics.contains("application/openmetrics-text"),
-            "{metrics}"
-        );
+        assert!(metrics.contains("application/openmetrics-text"), "{metrics}");
         assert!(metrics.ends_with("# EOF\n"), "{metrics}");
         server.abort();
     }
@@ -217,10 +207,7 @@ mod tests {
         let (address, server) = start(&["the disk is full", "the log is damaged"]).await;
         let ready = fetch(address, "/ready").await;
         assert!(ready.starts_with("HTTP/1.1 503 "), "{ready}");
-        assert!(
-            ready.ends_with("the disk is full\nthe log is damaged\n"),
-            "{ready}"
-        );
+        assert!(ready.ends_with("the disk is full\nthe log is damaged\n"), "{ready}");
         let health = fetch(address, "/healthz").await;
         assert!(health.starts_with("HTTP/1.1 200 "), "{health}");
         server.abort();
@@ -228,9 +215,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_public_reasons_name_no_other_member() {
-        let source = Fixed(vec![
-            "no leader: it cannot reach b:7400; start it".to_owned(),
-        ]);
+        let source = Fixed(vec!["no leader: it cannot reach b:7400; start it".to_owned()]);
         let response = public_readiness(&source).await;
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         let body = axum::body::to_bytes(response.into_body(), 100).await;
@@ -253,15 +238,6 @@ mod tests {
         let listener = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let error = bind(address).await.unwrap_err();
-        assert!(
-            matches!(
-                error,
-                StartError::PortInUse {
-                    door: Listener::Http,
-                    ..
-                }
-            ),
-            "{error}"
-        );
+        assert!(matches!(error, StartError::PortInUse { door: Listener::Http, .. }), "{error}");
     }
 }

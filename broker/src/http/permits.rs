@@ -33,11 +33,7 @@ struct Held {
 impl RequestPermits {
     pub(super) fn new(body: Vec<Permit>) -> Self {
         let response = Vec::new();
-        Self(Arc::new(Mutex::new(Held {
-            body,
-            response,
-            is_crowded: false,
-        })))
+        Self(Arc::new(Mutex::new(Held { body, response, is_crowded: false })))
     }
 
     /// Returns a clone, unless the request holds no permit now.

@@ -106,10 +106,7 @@ async fn welcome(context: &Context, hello: &Hello) -> Result<Bytes, WireError> {
     }
     let serving = context.cluster.serving_now();
     let serving = serving.ok_or_else(|| Cluster::not_leader(None))?;
-    Ok(frame::encode(
-        FrameType::Welcome,
-        &control_frames::welcome(hello, serving),
-    )?)
+    Ok(frame::encode(FrameType::Welcome, &control_frames::welcome(hello, serving))?)
 }
 
 async fn administer(
@@ -147,11 +144,7 @@ async fn produce(
             let batch = Publish::decode(&charged(frame.body, permits.take_body()))?;
             let rows = producer::publish(context, caller, open, batch).await?;
             let mut encoded = BytesMut::new();
-            let ack = PublishAck {
-                handle,
-                rows,
-                ..PublishAck::default()
-            };
+            let ack = PublishAck { handle, rows, ..PublishAck::default() };
             ack.encode(&mut encoded);
             Ok(encoded.freeze())
         }
@@ -159,10 +152,7 @@ async fn produce(
             if frame.decode::<CloseProducer>()?.leaving == Leaving::ForGood {
                 producer::close(context, caller, open).await?;
             }
-            let ended = ProducerEnded {
-                handle,
-                error: None,
-            };
+            let ended = ProducerEnded { handle, error: None };
             Ok(frame::encode(FrameType::ProducerEnded, &ended)?)
         }
         found => Err(FrameError::Unexpected { found }.into()),

@@ -71,9 +71,7 @@ fn builder(tls: ClientConfig, route: Route) -> ClientBuilder {
 }
 
 fn build(builder: ClientBuilder) -> Client {
-    builder
-        .build()
-        .expect("the settings are constant, and reqwest uses the same rustls")
+    builder.build().expect("the settings are constant, and reqwest uses the same rustls")
 }
 
 /// Reads the whole body of a response, and calls `on_progress` whenever a part of it has arrived.
@@ -113,10 +111,7 @@ impl From<reqwest::Error> for RequestError {
         // The outer errors only name the library's layers.
         let text = causes(&error).last().unwrap_or(&error).to_string();
         let is_untrusted = causes(&error).any(|cause| {
-            matches!(
-                cause.downcast_ref(),
-                Some(rustls::Error::InvalidCertificate(_))
-            )
+            matches!(cause.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
         });
         match (is_untrusted, error.is_connect()) {
             (true, _) => Self::Untrusted(text),
@@ -129,9 +124,8 @@ impl From<reqwest::Error> for RequestError {
 /// Points to a proxy as a possible cause. It leaves out the variable's value, which may hold a password.
 fn proxy_hint() -> String {
     let is_set = |name: &String| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let mut names = PROXY_VARIABLES
-        .into_iter()
-        .flat_map(|name| [name.to_owned(), name.to_lowercase()]);
+    let mut names =
+        PROXY_VARIABLES.into_iter().flat_map(|name| [name.to_owned(), name.to_lowercase()]);
     names.find(is_set).map_or_else(String::new, |name| {
         format!("; {name} is set, so check the proxy, or list the host in NO_PROXY")
     })

@@ -81,12 +81,7 @@ async fn serve(
     context: &Context,
     peer: &Peer,
     reader: &mut FrameReader,
-    Request {
-        names,
-        lease,
-        topics,
-        roles,
-    }: Request,
+    Request { names, lease, topics, roles }: Request,
 ) -> Result<AckAndPublishResult, StreamError> {
     let result_bytes = match &lease {
         AckLease::Receipt(_, Some(report)) => report.text().len(),
@@ -120,11 +115,7 @@ pub(super) async fn read_messages(
     peer.windows.add_producer();
     let messages = read_outputs(context, peer, reader, other_bytes).await;
     peer.windows.remove_producer();
-    Ok(NewMessages {
-        topics,
-        messages: messages?,
-        roles,
-    })
+    Ok(NewMessages { topics, messages: messages?, roles })
 }
 
 async fn respond(
@@ -173,8 +164,6 @@ async fn read_outputs(
     let bytes = (length + other_bytes).min(FRAME_BYTES_MAX);
     let reserving = pin!(context.reserve_inbound(bytes as u64, share));
     let permit = peer.windows.while_paused(reserving).await?;
-    let frame = finish_frame(context, reader, share)
-        .await?
-        .ok_or_else(missing)?;
+    let frame = finish_frame(context, reader, share).await?.ok_or_else(missing)?;
     Ok(charged(frame.body, permit))
 }

@@ -56,10 +56,7 @@ pub async fn run(
         Call::ReadSavedValues(call) => {
             drop(permit);
             let read = Box::pin(saved_values::read(&context, &peer.caller, call)).await;
-            let result = read
-                .as_ref()
-                .map(|(list, _)| list.encode())
-                .map_err(Clone::clone);
+            let result = read.as_ref().map(|(list, _)| list.encode()).map_err(Clone::clone);
             send_reply(&context, &peer, &mut writer, id, result).await
         }
         Call::Json(route, json) => {
@@ -92,14 +89,12 @@ impl Call {
     fn read(frame: Frame) -> Result<(u64, Self), WireError> {
         let frame: CallFrame = frame.decode()?;
         let call = match frame.method {
-            RegisterWorker::NUMBER => Self::Json(
-                JsonRoute::RegisterWorker,
-                arguments::<RegisterWorker>(&frame)?.json,
-            ),
-            DeclareSettings::NUMBER => Self::Json(
-                JsonRoute::Declare,
-                arguments::<DeclareSettings>(&frame)?.json,
-            ),
+            RegisterWorker::NUMBER => {
+                Self::Json(JsonRoute::RegisterWorker, arguments::<RegisterWorker>(&frame)?.json)
+            }
+            DeclareSettings::NUMBER => {
+                Self::Json(JsonRoute::Declare, arguments::<DeclareSettings>(&frame)?.json)
+            }
             SaveValues::NUMBER => Self::SaveValues(arguments(&frame)?),
             ReadSavedValues::NUMBER => Self::ReadSavedValues(arguments(&frame)?),
             LookUpMessages::NUMBER => {
@@ -142,7 +137,5 @@ async fn send_reply(
     let result = result.map(Into::into);
     let mut frame = [frame::encode(FrameType::Reply, &ReplyFrame { id, result })?];
     let is_contended = || context.memory.is_contended(&peer.caller.share);
-    writer
-        .write_with_timeout(&mut frame, is_contended, "a reply")
-        .await
+    writer.write_with_timeout(&mut frame, is_contended, "a reply").await
 }

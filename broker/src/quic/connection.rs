@@ -146,9 +146,7 @@ async fn accept_streams(
     tracing::debug!(%remote, client = peer.client_name, token = peer.caller.token, "connection opened");
     let connection = peer.connection.clone();
     let control_task = control::run(context.clone(), peer.clone(), writer, reader);
-    context
-        .tasks
-        .spawn(close_after(connection.clone(), Box::pin(control_task)));
+    context.tasks.spawn(close_after(connection.clone(), Box::pin(control_task)));
     let mut allowance = transport::Allowance::new(&context.config.quic);
     if context.cluster.members().is_some() {
         context.tasks.spawn(close_with_leadership(
@@ -159,10 +157,7 @@ async fn accept_streams(
     }
     while let Ok((send, recv)) = connection.accept_bi().await {
         let used = allowance.take(&connection);
-        let reservation = match context
-            .memory
-            .reserve_session(STREAM_BYTES, &peer.caller.share)
-        {
+        let reservation = match context.memory.reserve_session(STREAM_BYTES, &peer.caller.share) {
             Ok(reservation) => reservation,
             Err(reason) => {
                 tracing::debug!(%remote, token = peer.caller.token, ?reason, "stream refused: not enough memory");
@@ -172,13 +167,7 @@ async fn accept_streams(
             }
         };
         let open = context.metrics.open_stream();
-        let opening = Box::pin(open_stream(
-            context.clone(),
-            peer.clone(),
-            handler,
-            send,
-            recv,
-        ));
+        let opening = Box::pin(open_stream(context.clone(), peer.clone(), handler, send, recv));
         context.tasks.spawn(async move {
             if let Some(task) = opening.await {
                 task.await;
@@ -204,10 +193,7 @@ async fn close_after(
 ) {
     let (reason, text) = match control.await {
         Some(error) => (code(error.code), error.message),
-        None => (
-            quinn::VarInt::from_u32(0),
-            "the client closed its control stream".to_owned(),
-        ),
+        None => (quinn::VarInt::from_u32(0), "the client closed its control stream".to_owned()),
     };
     // Give the last frame time to arrive, since closing discards unsent data.
     let _ = Box::pin(timeout(LINGER, connection.closed())).await;
@@ -227,11 +213,8 @@ async fn welcome(
             transport::admit(&connection, &context.config.quic);
             let welcome = control_frames::welcome(&hello, serving);
             writer.write_control(FrameType::Welcome, &welcome).await?;
-            let windows = Windows::new(
-                connection.clone(),
-                context.memory.clone(),
-                &context.config.quic,
-            );
+            let windows =
+                Windows::new(connection.clone(), context.memory.clone(), &context.config.quic);
             let peer = Peer {
                 client_name: hello.client_name,
                 caller,
@@ -270,15 +253,9 @@ async fn check_hello(
     let hello: Hello = frame.decode()?;
     control_frames::check_hello(&hello)?;
     let (serving, caller) = authenticate(context, connection, &hello, writer).await?;
-    let reservation = context
-        .memory
-        .reserve_session(CONNECTION_BYTES, &caller.share);
+    let reservation = context.memory.reserve_session(CONNECTION_BYTES, &caller.share);
     let reservation = reservation.map_err(|reason| {
-        tracing::debug!(
-            token = caller.token,
-            ?reason,
-            "connection refused: not enough memory"
-        );
+        tracing::debug!(token = caller.token, ?reason, "connection refused: not enough memory");
         let text =
             "the memory for connections is used up; close some, or raise memory.budget_bytes";
         WireError::new(reason, text)
@@ -316,10 +293,7 @@ async fn authenticate(
         }
     };
     let members = cluster.members();
-    if let Some(members) = members
-        .as_ref()
-        .filter(|_| hello.version_max >= CALLS_SINCE_VERSION)
-    {
+    if let Some(members) = members.as_ref().filter(|_| hello.version_max >= CALLS_SINCE_VERSION) {
         control::write_members(writer, members).await?;
     }
     let leader = members.and_then(|members| members.leader);

@@ -67,26 +67,15 @@ async fn serve(
     mut registration: Registration,
 ) -> Result<(), StreamError> {
     // Boxed, because the session lasts far longer than its opening.
-    let opened = Box::pin(consume::open_session(
-        context,
-        &peer.caller,
-        &mut registration,
-        first.decode()?,
-    ))
-    .await?;
+    let opened =
+        Box::pin(consume::open_session(context, &peer.caller, &mut registration, first.decode()?))
+            .await?;
     drop(first);
     let stream = registration.id;
     let session = opened.session;
     let (mode, subscription) = (opened.mode, opened.subscription);
     let result = async {
-        Box::pin(write_opened(
-            context,
-            peer,
-            writer,
-            &registration.outputs,
-            opened,
-        ))
-        .await?;
+        Box::pin(write_opened(context, peer, writer, &registration.outputs, opened)).await?;
         let (credit_tx, credit) = watch::channel(Credit::default());
         let reading = read(context, reader, (session, stream), credit_tx);
         let mut deliveries = DeliveryWriter {
@@ -114,10 +103,7 @@ async fn serve(
     }
     .await;
     // Detach however the stream ended. If the session was not closed cleanly, this starts its grace period.
-    context
-        .shard
-        .input(Input::Detach { session, stream })
-        .await?;
+    context.shard.input(Input::Detach { session, stream }).await?;
     result
 }
 
@@ -154,14 +140,7 @@ async fn read(
             current.max_messages = current.max_messages.max(credit.credit.max_messages);
             current.max_bytes = current.max_bytes.max(credit.credit.max_bytes);
         });
-        context
-            .shard
-            .input(Input::Credit {
-                stream,
-                session,
-                credit,
-            })
-            .await?;
+        context.shard.input(Input::Credit { stream, session, credit }).await?;
     }
     Ok(())
 }
@@ -224,10 +203,7 @@ impl DeliveryWriter<'_> {
     }
 
     fn credit_bytes_left(&self) -> u64 {
-        self.credit
-            .borrow()
-            .max_bytes
-            .saturating_sub(self.sent.max_bytes)
+        self.credit.borrow().max_bytes.saturating_sub(self.sent.max_bytes)
     }
 
     /// Returns true if the shard can learn of these sent messages on its next wake-up, instead of being woken now.
@@ -256,9 +232,7 @@ impl DeliveryWriter<'_> {
             let void = void.collect();
             self.drop_unsent(void).await?;
         }
-        let writing = self
-            .writer
-            .write_control(FrameType::ConsumerNotice, &notice);
+        let writing = self.writer.write_control(FrameType::ConsumerNotice, &notice);
         with_write_timeout(writing, || false, "a notice").await
     }
 
@@ -268,11 +242,7 @@ impl DeliveryWriter<'_> {
         if ranges.is_empty() {
             return Ok(());
         }
-        let input = Input::Dropped {
-            stream: self.stream,
-            session: self.session,
-            ranges,
-        };
+        let input = Input::Dropped { stream: self.stream, session: self.session, ranges };
         self.context.shard.input(input).await?;
         Ok(())
     }
@@ -284,18 +254,13 @@ impl DeliveryWriter<'_> {
             self.context.memory.is_contended(&self.peer.caller.share)
         };
         let what = "its deliveries";
-        self.writer
-            .write_with_timeout(chunks, is_contended, what)
-            .await
+        self.writer.write_with_timeout(chunks, is_contended, what).await
     }
 
     /// Reads and sends one frame of pending deliveries.
     async fn send_frame(&mut self) -> Result<(), StreamError> {
         // 1. Size the frame and reserve its memory, which is held until QUIC has taken the frame.
-        let bytes = self
-            .credit_bytes_left()
-            .min(self.frame_bytes)
-            .max(self.next_bytes);
+        let bytes = self.credit_bytes_left().min(self.frame_bytes).max(self.next_bytes);
         let (memory, share) = (&self.context.memory, &self.peer.caller.share);
         self.sent_at = Instant::now();
         if memory.has_waiters(share) {
@@ -311,20 +276,10 @@ impl DeliveryWriter<'_> {
             }
         };
         // 2. Read the bodies. Messages that are gone or corrupt are dropped from `pending`.
-        let gathered = gather(
-            self.context,
-            self.subscription,
-            &mut self.readahead,
-            &mut self.pending,
-            bytes,
-        )
-        .await?;
-        let Gathered {
-            frame,
-            dropped,
-            corrupt,
-            needed_bytes,
-        } = gathered;
+        let gathered =
+            gather(self.context, self.subscription, &mut self.readahead, &mut self.pending, bytes)
+                .await?;
+        let Gathered { frame, dropped, corrupt, needed_bytes } = gathered;
         self.drop_unsent(dropped).await?;
         // 3. If the first message did not fit, there is no frame, and the next call reserves its size. After a frame
         //    with a single message, expect the next to be as large, which saves that second read.
@@ -353,10 +308,7 @@ impl DeliveryWriter<'_> {
         // 5. Report corruption to the shard. A stream consumer is also notified of the gap.
         if let Some((topic, first, next)) = corrupt {
             self.context.metrics.corrupt_read();
-            self.context
-                .shard
-                .input(Input::Damaged { topic, first, next })
-                .await?;
+            self.context.shard.input(Input::Damaged { topic, first, next }).await?;
             if self.mode == SubscriptionMode::Stream {
                 self.notice(ConsumerNotice::Corrupt { first, next }).await?;
             }

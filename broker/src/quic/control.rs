@@ -77,11 +77,7 @@ impl ControlStream<'_> {
             inbound::read_frame(self.context, &mut reader, share, kinds).await?
         {
             let (id, request) = decode(&frame)?;
-            let slot = self
-                .peer
-                .windows
-                .while_paused(pin!(self.admin.admit(&request)))
-                .await;
+            let slot = self.peer.windows.while_paused(pin!(self.admin.admit(&request))).await;
             // Boxed to keep the task of an idle connection small.
             Box::pin(self.admin.submit(id, request, slot, permit)).await?;
         }
@@ -96,9 +92,7 @@ impl ControlStream<'_> {
         let mut draining = self.context.draining.clone();
         let mut drain_seen = false;
         let cluster = &self.context.cluster;
-        let mut members = cluster
-            .members()
-            .filter(|_| self.peer.version >= CALLS_SINCE_VERSION);
+        let mut members = cluster.members().filter(|_| self.peer.version >= CALLS_SINCE_VERSION);
         loop {
             let output = tokio::select! {
                 output = outputs.recv() => output,
@@ -140,9 +134,7 @@ impl ControlStream<'_> {
         };
         let mut frame = [encode_response(completed.id, completed.response)?];
         let is_contended = || self.context.memory.is_contended(&self.peer.caller.share);
-        writer
-            .write_with_timeout(&mut frame, is_contended, "a response")
-            .await?;
+        writer.write_with_timeout(&mut frame, is_contended, "a response").await?;
         drop(completed.resources);
         Ok(())
     }
@@ -150,15 +142,7 @@ impl ControlStream<'_> {
     async fn go_away(&self, writer: &mut FrameWriter, reason: &str) -> Result<(), StreamError> {
         let deadline_ms = u32::try_from(self.context.config.shutdown_grace_ms).unwrap_or(u32::MAX);
         let reason = reason.to_owned();
-        writer
-            .write_control(
-                FrameType::GoAway,
-                &GoAway {
-                    deadline_ms,
-                    reason,
-                },
-            )
-            .await
+        writer.write_control(FrameType::GoAway, &GoAway { deadline_ms, reason }).await
     }
 }
 
@@ -168,7 +152,5 @@ async fn wait_for_drain(draining: &mut watch::Receiver<bool>) -> bool {
 }
 
 pub async fn write_members(writer: &mut FrameWriter, members: &Members) -> Result<(), StreamError> {
-    writer
-        .write_control(FrameType::Members, &members.encode())
-        .await
+    writer.write_control(FrameType::Members, &members.encode()).await
 }

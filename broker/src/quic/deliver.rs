@@ -66,9 +66,7 @@ pub async fn gather(
         let Some(mut run) = pending.pop_front() else {
             break;
         };
-        let max_count = run
-            .count
-            .min(DELIVER_MESSAGES_MAX - builder.head.messages());
+        let max_count = run.count.min(DELIVER_MESSAGES_MAX - builder.head.messages());
         let bytes_left = builder.bytes_left(limit);
         match reader.read(&run, pending, max_count, bytes_left).await {
             Ok(bodies) if bytes_of(&bodies) > limit => {
@@ -114,9 +112,7 @@ pub async fn gather(
     }
     let frame = builder.finish();
     if is_full && frame.is_none() {
-        return Err(StreamError::Gone(
-            "a message does not fit into a frame".to_owned(),
-        ));
+        return Err(StreamError::Gone("a message does not fit into a frame".to_owned()));
     }
     Ok(Gathered {
         // If there is a frame, send it first. The large message then starts the next one.
@@ -145,11 +141,7 @@ fn bytes_of(bodies: &[Run]) -> usize {
 
 /// Returns the leases of the first `count` messages of a run.
 pub fn range(run: &DeliveryRun, count: u32) -> LeaseRange {
-    LeaseRange {
-        offset: run.offset,
-        count,
-        delivery: run.delivery,
-    }
+    LeaseRange { offset: run.offset, count, delivery: run.delivery }
 }
 
 fn drop_front(run: &mut DeliveryRun, count: u32) -> LeaseRange {
@@ -279,10 +271,7 @@ mod tests {
         assert_eq!(builder.push(&run, &[body], &Bytes::new()), 3);
         let frame = builder.finish().unwrap();
         let mut wire = BytesMut::new();
-        frame
-            .chunks
-            .iter()
-            .for_each(|chunk| wire.extend_from_slice(chunk));
+        frame.chunks.iter().for_each(|chunk| wire.extend_from_slice(chunk));
         let decoded = decode(&mut wire).unwrap().unwrap();
         assert_eq!(decoded.kind, FrameType::Deliver);
         let got = decode_deliver(decoded.body).unwrap();

@@ -45,11 +45,7 @@ pub struct FrameReader {
 
 impl FrameReader {
     pub fn new(stream: RecvStream) -> Self {
-        Self {
-            stream,
-            buffer: BytesMut::new(),
-            windows: None,
-        }
+        Self { stream, buffer: BytesMut::new(), windows: None }
     }
 
     /// Accounts for all further reads in the connection's receive window.
@@ -65,11 +61,7 @@ impl FrameReader {
                 return Ok(Some(header));
             }
             if !self.fill(READ_AHEAD_BYTES).await? {
-                return if self.buffer.is_empty() {
-                    Ok(None)
-                } else {
-                    Err(truncated())
-                };
+                return if self.buffer.is_empty() { Ok(None) } else { Err(truncated()) };
             }
         }
     }
@@ -145,11 +137,7 @@ impl FrameReader {
                 windows.expect_frame(HEADER_BYTES + length, missing);
             }
             // Do not read past a large frame: a few bytes of the next one would keep its allocation alive.
-            let max_bytes = if length > READ_AHEAD_BYTES {
-                missing
-            } else {
-                READ_AHEAD_BYTES
-            };
+            let max_bytes = if length > READ_AHEAD_BYTES { missing } else { READ_AHEAD_BYTES };
             if !self.fill(max_bytes).await? {
                 return Err(truncated());
             }
@@ -208,10 +196,7 @@ pub struct FrameWriter {
 
 impl FrameWriter {
     pub fn new(stream: SendStream) -> Self {
-        Self {
-            stream,
-            windows: None,
-        }
+        Self { stream, windows: None }
     }
 
     /// Charges all further writes to the connection's send window.
@@ -248,10 +233,7 @@ impl FrameWriter {
         mut is_contended: impl FnMut() -> bool,
         what: &'static str,
     ) -> Result<(), StreamError> {
-        if chunks
-            .iter()
-            .all(|chunk| chunk.len() <= ZERO_COPY_BYTES_MAX)
-        {
+        if chunks.iter().all(|chunk| chunk.len() <= ZERO_COPY_BYTES_MAX) {
             let writing = self.write_chunks(chunks, Traffic::Bulk);
             return with_write_timeout(writing, is_contended, what).await;
         }
@@ -345,10 +327,7 @@ mod tests {
     fn the_reader_releases_a_large_frame_even_if_the_next_has_started() {
         const LARGE_BYTES: usize = 4 * READ_AHEAD_BYTES;
         let data = tempfile::tempdir().unwrap();
-        let config = Config {
-            data: data.path().to_path_buf(),
-            ..Config::default()
-        };
+        let config = Config { data: data.path().to_path_buf(), ..Config::default() };
         let runtime = runtime();
         let [(_server, here), (_client, there)] = connected(&config, &runtime, &runtime);
         here.set_send_window(2 * LARGE_BYTES as u64);
@@ -369,10 +348,7 @@ mod tests {
             sending.write_all(&[last, start].concat()).await.unwrap();
             let large = reader.next().await.unwrap().unwrap();
             assert_eq!(large.body.len(), LARGE_BYTES);
-            assert!(
-                large.body.is_unique(),
-                "the reader must not share the frame's allocation"
-            );
+            assert!(large.body.is_unique(), "the reader must not share the frame's allocation");
             sending.write_all(rest).await.unwrap();
             let next = reader.next().await.unwrap().unwrap();
             assert_eq!(next.kind, FrameType::Renew);

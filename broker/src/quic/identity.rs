@@ -13,8 +13,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use millpond_protocol::limits::UDP_PAYLOAD_MIN;
 use millpond_net::udp::ConnectionIds;
+use millpond_protocol::limits::UDP_PAYLOAD_MIN;
 use quinn::EndpointConfig;
 use ring::hmac;
 
@@ -59,9 +59,8 @@ fn load_or_create(data: &Path) -> Result<Keys, StartError> {
     std::fs::create_dir_all(&directory)
         .map_err(|error| StartError::io("create", &directory, error))?;
     let mut bytes = [0; IDENTITY_BYTES];
-    getrandom::fill(&mut bytes).map_err(|error| StartError::NoRandomness {
-        problem: error.to_string(),
-    })?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| StartError::NoRandomness { problem: error.to_string() })?;
     replace(&path, &bytes, Readers::Owner)
         .map_err(|error| StartError::io("write", &path, error))?;
     Ok(Keys::decode(&bytes).expect("an array of exactly the identity's length"))
@@ -70,10 +69,7 @@ fn load_or_create(data: &Path) -> Result<Keys, StartError> {
 impl Keys {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (reset, rest) = bytes.split_first_chunk()?;
-        Some(Self {
-            reset: *reset,
-            connection_id: u64::from_le_bytes(rest.try_into().ok()?),
-        })
+        Some(Self { reset: *reset, connection_id: u64::from_le_bytes(rest.try_into().ok()?) })
     }
 }
 

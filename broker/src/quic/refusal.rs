@@ -36,9 +36,7 @@ pub fn unauthenticated(context: &Context, error: ServiceError) -> WireError {
 
 /// Refuses a client that could not be authenticated while commits are stalled.
 pub fn stalled_without_details() -> WireError {
-    recovering(format!(
-        "{STALLED_PREFIX}, and the token is missing or unknown"
-    ))
+    recovering(format!("{STALLED_PREFIX}, and the token is missing or unknown"))
 }
 
 /// Returns the reason under which a refusal counts, or `None` for a redirect to the leader, which is no failure.

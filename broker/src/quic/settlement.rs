@@ -60,10 +60,7 @@ pub async fn run(
         Ok(open) => open,
         Err(error) => return writer.end(&error.into()).await,
     };
-    let name = SessionResume {
-        session: open.session,
-        token: open.token,
-    };
+    let name = SessionResume { session: open.session, token: open.token };
     if let Some(session) = context.job_sessions.find(&peer.caller, name) {
         let serving = jobs::settlement::serve(&context, &peer, &session, &mut writer, reader);
         let result = Box::pin(serving).await;
@@ -135,11 +132,7 @@ impl SettlementWindow {
     fn release(&self, inputs: usize) {
         let mut in_flight = self.in_flight.lock();
         let inputs = inputs.min(in_flight.inputs.len());
-        let offsets: u64 = in_flight
-            .inputs
-            .drain(..inputs)
-            .map(|(offsets, _)| offsets)
-            .sum();
+        let offsets: u64 = in_flight.inputs.drain(..inputs).map(|(offsets, _)| offsets).sum();
         in_flight.offsets -= offsets;
         drop(in_flight);
         self.released.notify_one();
@@ -160,9 +153,7 @@ async fn reserve_for_response(
     }
     // Release the frame's permit before waiting. Streams that each held one and waited for more could deadlock.
     drop(permit);
-    Box::pin(context.reserve_inbound(bytes, &peer.caller.share))
-        .await
-        .map(Some)
+    Box::pin(context.reserve_inbound(bytes, &peer.caller.share)).await.map(Some)
 }
 
 fn reason_bytes(outcome: &Outcome) -> usize {
@@ -190,13 +181,7 @@ async fn read(
                 offsets = acks.iter().map(|run| u64::from(run.run)).sum();
                 permit = reserve_for_response(context, peer, (frame.body.len(), permit), offsets)
                     .await?;
-                Input::Settle {
-                    stream,
-                    session,
-                    acks,
-                    items: Vec::new(),
-                    awaited,
-                }
+                Input::Settle { stream, session, acks, items: Vec::new(), awaited }
             }
             FrameType::Settle => {
                 // Check the item count, which comes first, before decoding: a decoded item is much larger than its
@@ -207,26 +192,15 @@ async fn read(
                     return Err(WireError::new(ErrorCode::TooLarge, text).into());
                 }
                 let Settle { items } = frame.decode()?;
-                if items
-                    .iter()
-                    .any(|item| reason_bytes(&item.outcome) > REASON_BYTES_MAX)
-                {
+                if items.iter().any(|item| reason_bytes(&item.outcome) > REASON_BYTES_MAX) {
                     let text = format!("a reason has at most {REASON_BYTES_MAX} bytes; shorten it");
                     return Err(WireError::new(ErrorCode::TooLarge, text).into());
                 }
-                Input::Settle {
-                    stream,
-                    session,
-                    acks: Vec::new(),
-                    items,
-                    awaited: true,
-                }
+                Input::Settle { stream, session, acks: Vec::new(), items, awaited: true }
             }
-            FrameType::Commit => Input::Commit {
-                stream,
-                session,
-                next: decode_commit(&frame.body)?,
-            },
+            FrameType::Commit => {
+                Input::Commit { stream, session, next: decode_commit(&frame.body)? }
+            }
             FrameType::Renew => {
                 context.shard.input(Input::Renew { session }).await?;
                 continue;
@@ -256,12 +230,7 @@ async fn write(
             // Boxed to keep the task of an idle consumer small.
             let writing = writer.write_control(FrameType::Settled, &settled);
             let is_contended = || context.memory.is_contended(&peer.caller.share);
-            Box::pin(with_write_timeout(
-                writing,
-                is_contended,
-                "its settlement results",
-            ))
-            .await?;
+            Box::pin(with_write_timeout(writing, is_contended, "its settlement results")).await?;
             // Free the buffer, or an idle stream would keep its peak capacity.
             settled.refused = Vec::new();
         }
@@ -288,11 +257,8 @@ fn coalesce(
             Some(Output::Settled { count, refused }) => {
                 results += 1;
                 let base = settled.upto;
-                let named = |(ordinal, code, state)| SettleRefused {
-                    ordinal: base + ordinal,
-                    code,
-                    state,
-                };
+                let named =
+                    |(ordinal, code, state)| SettleRefused { ordinal: base + ordinal, code, state };
                 settled.refused.extend(refused.into_iter().map(named));
                 settled.upto += count;
             }
@@ -303,11 +269,7 @@ fn coalesce(
         }
         let is_full = settled.refused.len() as u64 >= SETTLE_OFFSETS_MAX;
         // A received output must be handled, so do not receive one in the last iteration.
-        next = if !is_full && nth < COALESCE_MAX {
-            outputs.try_recv()
-        } else {
-            None
-        };
+        next = if !is_full && nth < COALESCE_MAX { outputs.try_recv() } else { None };
     }
     (results, None)
 }
@@ -333,10 +295,7 @@ mod tests {
         assert!(is_admitted(SETTLE_OFFSETS_MAX).await);
         assert!(is_admitted(IN_FLIGHT_OFFSETS_MAX - SETTLE_OFFSETS_MAX).await);
         assert!(!is_admitted(1).await);
-        assert!(
-            is_admitted(0).await,
-            "inputs that cover no offsets are not blocked"
-        );
+        assert!(is_admitted(0).await, "inputs that cover no offsets are not blocked");
         window.release(1);
         assert!(is_admitted(SETTLE_OFFSETS_MAX).await);
         assert!(!is_admitted(1).await);

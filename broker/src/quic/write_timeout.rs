@@ -70,9 +70,6 @@ mod tests {
     #[tokio::test]
     async fn a_slowly_read_frame_is_written() {
         let slow = tokio::time::sleep(2 * INTERVAL);
-        assert_eq!(
-            run_until_timeout(slow, INTERVAL, Duration::MAX, || false).await,
-            Some(())
-        );
+        assert_eq!(run_until_timeout(slow, INTERVAL, Duration::MAX, || false).await, Some(()));
     }
 }

@@ -16,11 +16,8 @@ use tokio::task::coop::cooperative;
 
 /// Creates a mailbox and its sender.
 pub fn mailbox<T>() -> (Sender<T>, Mailbox<T>) {
-    let inner = Arc::new(Mutex::new(MailboxState {
-        values: VecDeque::new(),
-        waker: None,
-        is_open: true,
-    }));
+    let inner =
+        Arc::new(Mutex::new(MailboxState { values: VecDeque::new(), waker: None, is_open: true }));
     (Sender(Arc::clone(&inner)), Mailbox(inner))
 }
 

@@ -21,11 +21,7 @@ pub(crate) struct RateLimit {
 
 impl RateLimit {
     pub fn new(per_s: u32, now: Instant) -> Self {
-        Self {
-            per_s: per_s.max(1),
-            started: now,
-            empty_at: Mutex::new(Duration::ZERO),
-        }
+        Self { per_s: per_s.max(1), started: now, empty_at: Mutex::new(Duration::ZERO) }
     }
 
     pub fn per_s(&self) -> u32 {

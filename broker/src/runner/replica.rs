@@ -441,8 +441,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             && self.replica.applies.is_empty()
             && !self.shard.has_running_jobs();
         if let Some(install) = self.replica.install.take_if(|_| is_ready) {
-            self.shard
-                .install_copy(install.import, install.last, install.membership)?;
+            self.shard.install_copy(install.import, install.last, install.membership)?;
             self.tokens.invalidate();
             let _ = install.done.send(());
         }

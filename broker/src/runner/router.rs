@@ -29,13 +29,7 @@ pub struct Router<S: Storage> {
 
 impl<S: Storage> Router<S> {
     pub fn new(cache: Arc<Cache>, metrics: Arc<BrokerMetrics>, work_items: Sender<Job<S>>) -> Self {
-        Self {
-            streams: HashMap::new(),
-            once: HashMap::new(),
-            cache,
-            metrics,
-            work_items,
-        }
+        Self { streams: HashMap::new(), once: HashMap::new(), cache, metrics, work_items }
     }
 
     /// Drains the outbox.
@@ -113,9 +107,7 @@ impl<S: Storage> Router<S> {
     /// Notifies every stream. Each one checks whether it uses the revoked token.
     fn revoke(&self, name: &str) {
         for sender in self.streams.values() {
-            sender.send(Output::Revoked {
-                token: name.to_owned(),
-            });
+            sender.send(Output::Revoked { token: name.to_owned() });
         }
     }
 }

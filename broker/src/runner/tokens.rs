@@ -201,10 +201,7 @@ mod tests {
 
     fn apply(queue: &mut Queue, record: &Record<'_>) {
         let next = queue.last_timestamp().0 + 1;
-        let id = RecordId {
-            index: LogIndex(next),
-            record: 0,
-        };
+        let id = RecordId { index: LogIndex(next), record: 0 };
         queue.apply(id, Timestamp(next), record, &mut Vec::new());
     }
 

@@ -73,11 +73,7 @@ impl Waiters {
         table.next_number += 1;
         let (entry, (sender, woken)) = ((awaited, table.next_number), oneshot::channel());
         table.senders.insert(entry, sender);
-        Some(Watch {
-            waiters: self.clone(),
-            entry,
-            woken,
-        })
+        Some(Watch { waiters: self.clone(), entry, woken })
     }
 
     /// Wakes the requests that the records of a round may concern.

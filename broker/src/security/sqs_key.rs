@@ -132,10 +132,7 @@ mod tests {
     fn the_derivation_is_stable() {
         let pair = SqsKey([1; 32]).pair(&[2; 32]);
         assert_eq!(pair.access_key_id, "MPSJOCWBF2YLI3SGTZ23");
-        assert_eq!(
-            pair.secret_access_key,
-            "Y2PNK2DRWQQK2LCRK23FYVZYHFHHEVUTFZRDNJTF"
-        );
+        assert_eq!(pair.secret_access_key, "Y2PNK2DRWQQK2LCRK23FYVZYHFHHEVUTFZRDNJTF");
         let secret = SqsKey([1; 32]).push_secret("t/s/2");
         assert_eq!(secret[..8], [136, 1, 1, 172, 239, 201, 222, 35]);
     }

@@ -36,10 +36,7 @@ impl<'a> Ask<'a> {
 
     /// Returns another request within the same period of serving.
     pub fn with_new_stream(&self) -> Self {
-        Self {
-            stream: self.context.new_stream(),
-            ..*self
-        }
+        Self { stream: self.context.new_stream(), ..*self }
     }
 
     pub async fn save(&self, save: Save) -> Result<Done, WireError> {
@@ -71,8 +68,7 @@ impl<'a> Ask<'a> {
             let _ = sender.send(exchanged);
             Output::Done(Box::new(Ok(Done::Nothing)))
         });
-        self.ask(Question::Exchange(Box::new(exchange), respond))
-            .await?;
+        self.ask(Question::Exchange(Box::new(exchange), respond)).await?;
         result.try_recv().map_err(|_| outcome_unknown())?
     }
 
@@ -148,10 +144,7 @@ fn done(output: Output) -> Result<Done, WireError> {
 }
 
 pub(super) fn stopped() -> WireError {
-    WireError::new(
-        ErrorCode::Draining,
-        "the broker is shutting down; try again",
-    )
+    WireError::new(ErrorCode::Draining, "the broker is shutting down; try again")
 }
 
 pub fn outcome_unknown() -> WireError {

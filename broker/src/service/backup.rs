@@ -72,11 +72,7 @@ impl Captures {
 
     /// Ends the captures that `is_ended` accepts. Their files are closed on another thread, which may take a while.
     async fn end_if(&self, mut is_ended: impl FnMut(&OpenCapture) -> bool) {
-        let ended: Vec<_> = self
-            .open
-            .lock()
-            .extract_if(.., |open| is_ended(open))
-            .collect();
+        let ended: Vec<_> = self.open.lock().extract_if(.., |open| is_ended(open)).collect();
         if !ended.is_empty() {
             let _ = spawn_blocking(move || drop(ended)).await;
         }
@@ -96,9 +92,7 @@ pub(super) async fn add_configured_keys(context: &Context, caller: &Caller, comm
     if let Kind::Task(Task::BeginBackup(call)) = &mut command.kind
         && context.captures.with_keys
     {
-        call.with_keys |= rights::check(context, caller, Need::Unlimited)
-            .await
-            .is_ok();
+        call.with_keys |= rights::check(context, caller, Need::Unlimited).await.is_ok();
     }
 }
 
@@ -146,15 +140,8 @@ async fn capture(
         let capture = capturing.run()?;
         let mut keys = Vec::new();
         for name in KEY_FILES {
-            let bytes = keys_in
-                .as_ref()
-                .map(|directory| read_if_exists(&directory.join(name)));
-            keys.extend(
-                bytes
-                    .transpose()?
-                    .flatten()
-                    .map(|bytes| (name.to_owned(), bytes.into())),
-            );
+            let bytes = keys_in.as_ref().map(|directory| read_if_exists(&directory.join(name)));
+            keys.extend(bytes.transpose()?.flatten().map(|bytes| (name.to_owned(), bytes.into())));
         }
         let parts = capture.parts().iter().map(|part| BackupPart {
             file: part.file.clone(),
@@ -187,9 +174,7 @@ async fn capture(
             used: Instant::now(),
         });
         let oldest = open.iter().min_by_key(|open| open.used);
-        oldest
-            .map(|oldest| oldest.id)
-            .filter(|_| open.len() > CAPTURES_MAX)
+        oldest.map(|oldest| oldest.id).filter(|_| open.len() > CAPTURES_MAX)
     };
     captures.opened.notify_one();
     captures.end_if(|open| Some(open.id) == oldest).await;
@@ -210,13 +195,8 @@ pub async fn read(context: &Context, call: ReadBackup) -> Result<BackupBytes, Wi
                     upload fell more than `backup.pinned_bytes` behind";
         WireError::new(ErrorCode::SessionEnded, text)
     };
-    let found = context
-        .captures
-        .open
-        .lock()
-        .iter_mut()
-        .find(|open| open.id == call.capture)
-        .map(|open| {
+    let found =
+        context.captures.open.lock().iter_mut().find(|open| open.id == call.capture).map(|open| {
             open.used = Instant::now();
             (open.capture.clone(), open.serving)
         });
@@ -224,10 +204,7 @@ pub async fn read(context: &Context, call: ReadBackup) -> Result<BackupBytes, Wi
     let index = capture.index();
     let read = on_disk(move || {
         let part = call.part as usize;
-        let read = capture.read(
-            part,
-            call.start..call.start.saturating_add(call.bytes.into()),
-        )?;
+        let read = capture.read(part, call.start..call.start.saturating_add(call.bytes.into()))?;
         capture.release_before(part);
         let warning = read.corrupt.map(|entries| {
             let file = &capture.parts()[part].file;
@@ -258,9 +235,7 @@ pub async fn watch(context: Arc<Context>, pinned_bytes_max: u64) {
     let captures = &context.captures;
     loop {
         let serving = context.cluster.serving_now();
-        captures
-            .end_if(|open| open.used.elapsed() > IDLE_TIMEOUT || open.serving != serving)
-            .await;
+        captures.end_if(|open| open.used.elapsed() > IDLE_TIMEOUT || open.serving != serving).await;
         let held = |open: &OpenCapture| (open.id, open.capture.clone());
         let open: Vec<_> = captures.open.lock().iter().map(held).collect();
         if open.is_empty() {
@@ -269,9 +244,7 @@ pub async fn watch(context: Arc<Context>, pinned_bytes_max: u64) {
             continue;
         }
         let measure = move || -> Vec<_> {
-            let sizes = open
-                .into_iter()
-                .map(|(id, capture)| (capture.pinned_bytes(), id));
+            let sizes = open.into_iter().map(|(id, capture)| (capture.pinned_bytes(), id));
             sizes.collect()
         };
         let sizes = spawn_blocking(measure).await.unwrap_or_default();
@@ -298,10 +271,7 @@ async fn yield_to_publishers(context: &Context, bytes: u32) {
     let (since, load_before) = std::mem::replace(&mut *context.captures.last_read.lock(), now);
     let load = now.1.saturating_sub(load_before) as f64;
     if load > BUSY_BYTES_PER_S * since.elapsed().as_secs_f64() {
-        tokio::time::sleep(Duration::from_secs_f64(
-            f64::from(bytes) / YIELDING_BYTES_PER_S,
-        ))
-        .await;
+        tokio::time::sleep(Duration::from_secs_f64(f64::from(bytes) / YIELDING_BYTES_PER_S)).await;
     }
 }
 
@@ -321,8 +291,5 @@ fn unreadable(error: &io::Error) -> WireError {
         }
         _ => ErrorCode::Busy,
     };
-    WireError::new(
-        code,
-        format!("the broker cannot read its log for a backup: {error}"),
-    )
+    WireError::new(code, format!("the broker cannot read its log for a backup: {error}"))
 }

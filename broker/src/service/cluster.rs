@@ -66,14 +66,8 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn single(serving: Serving) -> Self {
-        let (_, routing) = watch::channel(Routing {
-            serving: Some(serving),
-            ..Routing::default()
-        });
-        Self {
-            routing,
-            admin: None,
-        }
+        let (_, routing) = watch::channel(Routing { serving: Some(serving), ..Routing::default() });
+        Self { routing, admin: None }
     }
 
     pub fn member(routing: watch::Receiver<Routing>, admin: Arc<dyn ClusterAdmin>) -> Self {
@@ -121,22 +115,19 @@ impl Cluster {
             if let Some(address) = named {
                 return Leader::Other(address);
             }
-            self.wait_for(|now| now.serving.is_some() || now.members.leader.is_some())
-                .await;
+            self.wait_for(|now| now.serving.is_some() || now.members.leader.is_some()).await;
         }
     }
 
     /// Waits until no member is known to lead. Never completes on a single broker.
     pub(crate) async fn leader_lost(&self) {
-        self.wait_for(|now| now.serving.is_none() && now.members.leader.is_none())
-            .await;
+        self.wait_for(|now| now.serving.is_none() && now.members.leader.is_none()).await;
     }
 
     /// Waits until a member other than the one at `address` is known to lead.
     pub async fn leader_replaced(&self, address: &str) {
         let is_other = |leader: &String| leader != address;
-        self.wait_for(|now| now.members.leader.as_ref().is_some_and(is_other))
-            .await;
+        self.wait_for(|now| now.members.leader.as_ref().is_some_and(is_other)).await;
     }
 
     /// Opens a tunnel to the member that clients know as `address`.
@@ -152,9 +143,7 @@ impl Cluster {
 
     /// Returns the members' addresses, or `None` on a single broker.
     pub fn members(&self) -> Option<Members> {
-        self.admin
-            .as_ref()
-            .map(|_| self.routing.borrow().members.clone())
+        self.admin.as_ref().map(|_| self.routing.borrow().members.clone())
     }
 
     /// Waits until this broker no longer serves as `serving`, and returns the error for its clients. Never completes
@@ -182,8 +171,7 @@ impl Cluster {
     /// changed, or a slow commit has advanced. Never completes on a single broker.
     pub async fn members_to_send(&self, known: &Members) -> Members {
         let steps = self.routing.borrow().slow_commit_steps;
-        self.wait_for(|now| now.members != *known || now.slow_commit_steps != steps)
-            .await;
+        self.wait_for(|now| now.members != *known || now.slow_commit_steps != steps).await;
         self.routing.borrow().members.clone()
     }
 

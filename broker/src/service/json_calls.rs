@@ -36,9 +36,6 @@ pub(crate) struct JsonBody {
 
 impl JsonBody {
     pub fn new(json: String, permit: Option<Permit>) -> Self {
-        Self {
-            bytes: json.into(),
-            memory: permit.into_iter().collect(),
-        }
+        Self { bytes: json.into(), memory: permit.into_iter().collect() }
     }
 }

@@ -143,14 +143,8 @@ impl Context {
     pub async fn register(&self) -> Result<Registration, Stopped> {
         let id = self.new_stream();
         let (sender, outputs) = mailbox::mailbox();
-        self.shard
-            .send(Message::Register(id, sender.clone()))
-            .await?;
-        Ok(Registration {
-            id,
-            outputs,
-            sender,
-        })
+        self.shard.send(Message::Register(id, sender.clone())).await?;
+        Ok(Registration { id, outputs, sender })
     }
 
     fn new_stream(&self) -> StreamId {
@@ -170,8 +164,7 @@ impl Context {
         }
         let started = Instant::now();
         let permit = self.memory.acquire(bytes, Class::Inbound, share).await;
-        self.metrics
-            .observe_credit_wait(ErrorCode::Memory, started.elapsed());
+        self.metrics.observe_credit_wait(ErrorCode::Memory, started.elapsed());
         Ok(permit?)
     }
 }
@@ -220,19 +213,10 @@ mod tests {
     #[tokio::test]
     async fn opening_a_session_skips_the_revocation_of_another_token() {
         let (sender, outputs) = mailbox::mailbox();
-        let mut registration = Registration {
-            id: StreamId(1),
-            outputs,
-            sender: sender.clone(),
-        };
-        sender.send(Output::Revoked {
-            token: "other".to_owned(),
-        });
+        let mut registration = Registration { id: StreamId(1), outputs, sender: sender.clone() };
+        sender.send(Output::Revoked { token: "other".to_owned() });
         sender.send(Output::SettlementsOpened);
         let response = registration.open_response().await;
-        assert!(
-            matches!(response, Output::SettlementsOpened),
-            "{response:?}"
-        );
+        assert!(matches!(response, Output::SettlementsOpened), "{response:?}");
     }
 }

@@ -248,8 +248,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub fn set_admission(&mut self, disk_low: bool, no_leases: bool) {
         self.admission.disk_low = disk_low;
         self.admission.no_leases = no_leases;
-        self.queue
-            .hold_leases(no_leases.then_some("the disk reserve is used up"));
+        self.queue.hold_leases(no_leases.then_some("the disk reserve is used up"));
     }
 
     /// Begins a graceful shutdown: refuses publishes and stops granting leases, but still accepts settlements.

@@ -124,24 +124,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     fn propose(&mut self, proposal: Proposal, out: &mut Outbox<S>) {
         match proposal {
-            Proposal::Lease {
-                record,
-                session,
-                subscription,
-                topic,
-                ranges,
-            } => {
+            Proposal::Lease { record, session, subscription, topic, ranges } => {
                 if self.queue.delivers_after_commit(subscription) {
-                    let stream = self
-                        .attached
-                        .get(&session)
-                        .map(|attachment| attachment.deliveries);
-                    let deliveries = HeldDeliveries {
-                        session,
-                        stream,
-                        topic,
-                        ranges,
-                    };
+                    let stream =
+                        self.attached.get(&session).map(|attachment| attachment.deliveries);
+                    let deliveries = HeldDeliveries { session, stream, topic, ranges };
                     return self.push(&record, Origin::Deliver(Box::new(deliveries)));
                 }
                 self.push_unawaited(&record);
@@ -166,13 +153,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             Proposal::Take { record, taker } => self.propose_take(&record, taker, out),
             Proposal::NothingToTake { taker } => self.nothing_to_take(StreamId(taker), out),
-            Proposal::Stream {
-                session,
-                topic,
-                offset,
-                count,
-                ..
-            } => {
+            Proposal::Stream { session, topic, offset, count, .. } => {
                 let run = DeliveryRun {
                     topic,
                     offset,
@@ -190,12 +171,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(super) fn deliver_held(&mut self, held: HeldDeliveries, out: &mut Outbox<S>) {
         let session = held.session;
         // If the session has resumed since, its resume response listed these leases, and the client releases them.
-        if self
-            .attached
-            .get(&session)
-            .map(|attachment| attachment.deliveries)
-            != held.stream
-        {
+        if self.attached.get(&session).map(|attachment| attachment.deliveries) != held.stream {
             return;
         }
         let mut refused = BTreeSet::new();
@@ -223,18 +199,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let (count, delivery) = (1, run.delivery);
         for offset in (run.offset.0..).take(run.count as usize).map(Offset) {
             if refused.contains(&offset) {
-                let lease = LeaseRange {
-                    offset,
-                    count,
-                    delivery,
-                };
+                let lease = LeaseRange { offset, count, delivery };
                 self.queue.dropped(session, &[lease]);
             } else {
-                let single = DeliveryRun {
-                    offset,
-                    count,
-                    ..run.clone()
-                };
+                let single = DeliveryRun { offset, count, ..run.clone() };
                 self.deliver(session, single, out);
             }
         }
@@ -249,12 +217,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         for offset in (run.offset.0..).take(run.count as usize).map(Offset) {
             let elsewhere = body_ref(&self.queue, run.topic, offset).map(Box::new);
-            let single = DeliveryRun {
-                offset,
-                count: 1,
-                elsewhere,
-                ..run.clone()
-            };
+            let single = DeliveryRun { offset, count: 1, elsewhere, ..run.clone() };
             self.notify(session, Output::Deliver(single), out);
         }
     }

@@ -100,27 +100,15 @@ impl SettlePlan {
     fn merge(self, refused: Vec<Refusal>, extends: Vec<(u64, ErrorCode, MessageState)>) -> Output {
         let mut all = extends;
         all.reserve_exact(refused.len());
-        for Refusal {
-            ordinal,
-            code,
-            state,
-        } in refused
-        {
+        for Refusal { ordinal, code, state } in refused {
             let position = match ordinal.checked_sub(self.acks) {
                 None => ordinal,
-                Some(item) => self
-                    .item_ordinals
-                    .get(item as usize)
-                    .copied()
-                    .unwrap_or(ordinal),
+                Some(item) => self.item_ordinals.get(item as usize).copied().unwrap_or(ordinal),
             };
             all.push((position, code, state));
         }
         all.sort_unstable_by_key(|&(ordinal, ..)| ordinal);
-        Output::Settled {
-            count: self.count,
-            refused: all,
-        }
+        Output::Settled { count: self.count, refused: all }
     }
 }
 
@@ -177,75 +165,28 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             (
                 Origin::OpenProducer { stream, handle },
-                Outcome::ProducerOpened {
-                    topic,
-                    producer,
-                    epoch,
-                    last_sequence,
-                },
+                Outcome::ProducerOpened { topic, producer, epoch, last_sequence },
             ) => {
-                let opened = Output::ProducerOpened {
-                    handle,
-                    topic,
-                    producer,
-                    epoch,
-                    last_sequence,
-                };
+                let opened =
+                    Output::ProducerOpened { handle, topic, producer, epoch, last_sequence };
                 out.replies.push((stream, opened));
             }
             (
-                Origin::Publish {
-                    stream,
-                    handle,
-                    count,
-                    bytes,
-                    ..
-                },
+                Origin::Publish { stream, handle, count, bytes, .. },
                 Outcome::Published { rows, .. } | Outcome::Keyed { rows, .. },
             ) => {
                 let messages = u64::from(count);
-                out.replies.push((
-                    stream,
-                    Output::Published {
-                        handle,
-                        rows,
-                        messages,
-                        bytes,
-                    },
-                ));
+                out.replies.push((stream, Output::Published { handle, rows, messages, bytes }));
             }
             (
-                Origin::Publish {
-                    stream,
-                    handle,
-                    previous,
-                    count,
-                    bytes,
-                },
-                Outcome::PublishRefused {
-                    last_accepted,
-                    error,
-                },
+                Origin::Publish { stream, handle, previous, count, bytes },
+                Outcome::PublishRefused { last_accepted, error },
             ) => {
-                let refused = Output::PublishRefused {
-                    handle,
-                    previous,
-                    count,
-                    bytes,
-                    last_accepted,
-                    error,
-                };
+                let refused =
+                    Output::PublishRefused { handle, previous, count, bytes, last_accepted, error };
                 out.replies.push((stream, refused));
             }
-            (
-                Origin::CreateForConsumer {
-                    stream,
-                    mut open,
-                    token,
-                    start,
-                },
-                outcome,
-            ) => {
+            (Origin::CreateForConsumer { stream, mut open, token, start }, outcome) => {
                 if let Outcome::Error(error) = outcome
                     && error.code != ErrorCode::AlreadyExists
                 {
@@ -256,24 +197,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
             (
-                Origin::OpenSession {
-                    stream,
-                    session,
-                    token,
-                    names,
-                },
+                Origin::OpenSession { stream, session, token, names },
                 Outcome::SessionOpened { .. },
             ) => {
                 self.session_opened(stream, session, token, &names, false, out);
             }
-            (
-                Origin::Settle {
-                    stream,
-                    session,
-                    plan,
-                },
-                Outcome::Settled { refused, .. },
-            ) => {
+            (Origin::Settle { stream, session, plan }, Outcome::Settled { refused, .. }) => {
                 let extends = self.retry_extensions(session, &plan.extends);
                 out.replies.push((stream, plan.merge(refused, extends)));
             }
@@ -286,14 +215,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     _ if is_void => vec![(0, ErrorCode::LeaseLost, MessageState::Ready)],
                     _ => Vec::new(),
                 };
-                out.replies
-                    .push((stream, Output::Settled { count: 1, refused }));
+                out.replies.push((stream, Output::Settled { count: 1, refused }));
             }
             (Origin::CloseSession { stream, session }, _) => {
                 self.pending_seeks.remove(&session);
                 if let Some(attachment) = self.attached.remove(&session) {
-                    out.replies
-                        .push((attachment.deliveries, Output::SessionClosed));
+                    out.replies.push((attachment.deliveries, Output::SessionClosed));
                 }
                 out.replies.push((stream, Output::SessionClosed));
             }
@@ -322,11 +249,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(super) fn route_effects(&mut self, out: &mut Outbox<S>) {
         for effect in std::mem::take(&mut self.effects) {
             match effect {
-                Effect::LeasesLost {
-                    session,
-                    leases,
-                    reason,
-                } => {
+                Effect::LeasesLost { session, leases, reason } => {
                     self.notify(
                         session,
                         Output::Notice(ConsumerNotice::LeasesLost { leases, reason }),
@@ -338,11 +261,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     if let Some(seek) = self.pending_seeks.get_mut(&session) {
                         *seek = PendingSeek::To(from);
                     }
-                    self.notify(
-                        session,
-                        Output::Notice(ConsumerNotice::Active { from }),
-                        out,
-                    );
+                    self.notify(session, Output::Notice(ConsumerNotice::Active { from }), out);
                 }
                 Effect::TakerEnded { taker } => self.take_deleted(StreamId(taker), out),
                 // A fenced producer finds out from the response to its next publish.
@@ -373,13 +292,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         if let Some(attachment) = self.attached.remove(&session) {
             let error = WireError::new(code, "the session has ended; open a new one");
-            out.replies.extend(
-                attachment
-                    .settlements
-                    .map(|stream| (stream, Output::End(error.clone()))),
-            );
             out.replies
-                .push((attachment.deliveries, Output::End(error)));
+                .extend(attachment.settlements.map(|stream| (stream, Output::End(error.clone()))));
+            out.replies.push((attachment.deliveries, Output::End(error)));
         }
     }
 
@@ -397,30 +312,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         };
         match origin {
-            Origin::Publish {
-                stream,
-                handle,
-                previous,
-                count,
-                bytes,
-            } => {
+            Origin::Publish { stream, handle, previous, count, bytes } => {
                 let last_accepted = millpond_protocol::Sequence::default();
                 out.replies.push((
                     stream,
-                    Output::PublishRefused {
-                        handle,
-                        previous,
-                        count,
-                        bytes,
-                        last_accepted,
-                        error,
-                    },
+                    Output::PublishRefused { handle, previous, count, bytes, last_accepted, error },
                 ));
             }
             Origin::OpenProducer { stream, handle } => {
                 let error = Some(error);
-                out.replies
-                    .push((stream, Output::ProducerEnded { handle, error }));
+                out.replies.push((stream, Output::ProducerEnded { handle, error }));
             }
             Origin::OpenSession { stream, .. }
             | Origin::Settle { stream, .. }

@@ -17,10 +17,7 @@ struct Pages<S: Storage>(ChunkSource<S>);
 
 impl<S: Storage> PageSource for Pages<S> {
     fn read(&self, chunk: u64) -> Result<Bytes, String> {
-        let read = self
-            .0
-            .read(ChunkId(chunk))
-            .map_err(|error| error.to_string())?;
+        let read = self.0.read(ChunkId(chunk)).map_err(|error| error.to_string())?;
         read.ok_or_else(|| format!("the snapshot has no chunk {chunk}"))
     }
 }

@@ -8,10 +8,7 @@ const MIB: u64 = 1 << 20;
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum CopyState {
     /// The copy is arriving, is interrupted, or is being verified.
-    Receiving {
-        received_bytes: u64,
-        total_bytes: u64,
-    },
+    Receiving { received_bytes: u64, total_bytes: u64 },
     /// The rest of the copy does not fit. Under a quota, `free_bytes` can exceed `needed_bytes`.
     NoSpace { needed_bytes: u64, free_bytes: u64 },
 }
@@ -19,19 +16,13 @@ pub enum CopyState {
 impl fmt::Display for CopyState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Receiving {
-                received_bytes,
-                total_bytes,
-            } => write!(
+            Self::Receiving { received_bytes, total_bytes } => write!(
                 f,
                 "is receiving a copy of the log, and has {} of {} MiB",
                 received_bytes.div_ceil(MIB),
                 total_bytes.div_ceil(MIB)
             ),
-            Self::NoSpace {
-                needed_bytes,
-                free_bytes,
-            } => {
+            Self::NoSpace { needed_bytes, free_bytes } => {
                 write!(
                     f,
                     "has no space for a copy of the log, which needs {} MiB more, ",

@@ -75,11 +75,7 @@ mod tests {
                 None => (connection, sent, lost) = (connection + 1, 10, 8),
             }
             now += Duration::from_secs(1);
-            let counts = PacketCounts {
-                connection,
-                sent,
-                lost,
-            };
+            let counts = PacketCounts { connection, sent, lost };
             loss.note(counts, now);
         }
         loss.percent()

@@ -49,10 +49,7 @@ pub async fn run(
     if extent == Extent::DryRun {
         return print_count(&count(client, job, format).await?, action, format);
     }
-    let loses = matches!(
-        action,
-        EditAction::Cancel | EditAction::DeadLetter | EditAction::Purge
-    );
+    let loses = matches!(action, EditAction::Cancel | EditAction::DeadLetter | EditAction::Purge);
     if (loses || due_warning(&job.edit).is_some()) && confirm.asks(format) {
         let count = count(client, job, format).await?;
         if count.matched == 0 {
@@ -104,10 +101,9 @@ pub async fn warn_of_skipping(client: &Client, job: &BulkEdit, format: Format) {
     let is_limited =
         topic.is_ok_and(|view| view.config.max_messages.or(view.config.max_bytes).is_some());
     let may_skip = match client.subscription(&job.topic, name).await {
-        Ok(view) => client
-            .topic(&view.dead_letter)
-            .await
-            .is_ok_and(|dead| dead.config.retention_ms > 0),
+        Ok(view) => {
+            client.topic(&view.dead_letter).await.is_ok_and(|dead| dead.config.retention_ms > 0)
+        }
         // The subscription may have been deleted.
         Err(_) => true,
     };
@@ -147,10 +143,7 @@ pub async fn wait(client: &Client, status: JobStatus, format: Format) -> Result<
 pub fn check_complete(status: &JobStatus) -> Result<(), Failure> {
     match status.state {
         JobState::Finished => fail_if_skipped(status.edit.action, status.skipped),
-        _ => Err(Failure::PartlyChanged(format!(
-            "bulk action {} was cancelled",
-            status.job
-        ))),
+        _ => Err(Failure::PartlyChanged(format!("bulk action {} was cancelled", status.job))),
     }
 }
 
@@ -190,12 +183,7 @@ pub async fn follow(
 ) -> Result<JobStatus, Failure> {
     let progress = progress::bar(format, 100, "");
     while status.state == JobState::Running {
-        let JobStatus {
-            job,
-            percent,
-            changed,
-            ..
-        } = status;
+        let JobStatus { job, percent, changed, .. } = status;
         progress.set_message(format!(
             "bulk action {job}: {changed} changed (Ctrl-C leaves it running)"
         ));
@@ -214,10 +202,9 @@ pub async fn follow(
 pub fn print_stop(status: &JobStatus, object: Value, format: Format) -> Result<(), Failure> {
     let (job, done) = (status.job, describe(status.edit.action, status.changed).1);
     let action = match status.state {
-        JobState::Running => format!(
-            "stop bulk action {job} at {}%: so far, it {done}",
-            status.percent
-        ),
+        JobState::Running => {
+            format!("stop bulk action {job} at {}%: so far, it {done}", status.percent)
+        }
         _ => format!("change nothing, because bulk action {job} has already ended"),
     };
     output::dry_run(format, &action, object)
@@ -241,17 +228,15 @@ pub fn print(status: &JobStatus, format: Format) -> Result<(), Failure> {
         JobState::Running if is_redrive && total > 0 => {
             format!("redriving {total} dead letters (bulk action {job}, {changed} done)")
         }
-        JobState::Finished if is_redrive => format!(
-            "redrove {changed} of {total} dead letters{}",
-            skipped(action, status.skipped)
-        ),
+        JobState::Finished if is_redrive => {
+            format!("redrove {changed} of {total} dead letters{}", skipped(action, status.skipped))
+        }
         JobState::Running => {
             format!("bulk action {job} is running; follow it with `millpond bulk wait {job}`")
         }
-        JobState::Cancelled => format!(
-            "bulk action {job} was stopped at {}%: it {done}",
-            status.percent
-        ),
+        JobState::Cancelled => {
+            format!("bulk action {job} was stopped at {}%: it {done}", status.percent)
+        }
         _ => done,
     })
 }
@@ -270,10 +255,7 @@ pub fn describe(action: EditAction, count: u64) -> (String, String) {
         _ => ("change", "changed", ""),
     };
     let object = counted(count, noun(action));
-    (
-        format!("{verb} {object}{rest}"),
-        format!("{past} {object}{rest}"),
-    )
+    (format!("{verb} {object}{rest}"), format!("{past} {object}{rest}"))
 }
 
 /// Returns the name of a subscription with its topic, or of the topic alone.
@@ -293,10 +275,7 @@ pub async fn count(client: &Client, job: &BulkEdit, format: Format) -> Result<Ma
 fn fail_if_skipped(action: EditAction, count: u64) -> Result<(), Failure> {
     match count {
         0 => Ok(()),
-        _ => Err(Failure::PartlyChanged(format!(
-            "{} skipped",
-            counted(count, noun(action))
-        ))),
+        _ => Err(Failure::PartlyChanged(format!("{} skipped", counted(count, noun(action))))),
     }
 }
 

@@ -8,16 +8,8 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 
 /// The IDs of the options of [`ConditionArgs`].
-pub const CONDITIONS: [&str; 8] = [
-    "code",
-    "error",
-    "error_contains",
-    "error_shape",
-    "filter",
-    "search",
-    "since",
-    "until",
-];
+pub const CONDITIONS: [&str; 8] =
+    ["code", "error", "error_contains", "error_shape", "filter", "search", "since", "until"];
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct ConditionArgs {
@@ -70,9 +62,7 @@ impl ContentArgs {
         let invalid = |error| Failure::Conflict(format!("--filter: {error}"));
         selection.filter = Filter::new(&self.filter).map_err(invalid)?;
         selection.search = self.search;
-        selection
-            .check()
-            .map_err(|error| Failure::Conflict(error.message))?;
+        selection.check().map_err(|error| Failure::Conflict(error.message))?;
         for text in selection.filter.warnings() {
             output::warn(format, format!("--filter: {text}"));
         }

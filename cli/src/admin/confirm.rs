@@ -45,10 +45,8 @@ impl ConfirmArgs {
 
 /// Asks a question on the terminal, and fails unless the answer is yes.
 pub async fn ask(question: &str) -> Result<(), Failure> {
-    let failed = |error| Failure::System {
-        what: "cannot ask for confirmation (--yes skips it)",
-        error,
-    };
+    let failed =
+        |error| Failure::System { what: "cannot ask for confirmation (--yes skips it)", error };
     write!(io::stderr(), "{question} [y/N] ").map_err(failed)?;
     // Read on a separate thread, so that Ctrl-C works and the connection stays alive meanwhile.
     let answer = tokio::task::spawn_blocking(read_answer).await;

@@ -65,9 +65,7 @@ pub fn lane_fields(
     fields.extend(counts.keys.map(|keys| ("keys", keys.to_string())));
     let levels = counts.priorities.iter().enumerate().rev();
     let levels = levels.filter(|(_, count)| **count > 0);
-    let levels: Vec<_> = levels
-        .map(|(priority, count)| format!("{count} at {priority}"))
-        .collect();
+    let levels: Vec<_> = levels.map(|(priority, count)| format!("{count} at {priority}")).collect();
     if !levels.is_empty() {
         fields.push(("by priority", levels.join(", ")));
     }
@@ -79,19 +77,10 @@ pub fn lane_fields(
 
 /// Returns the lines that `subscription show` prints for the ledger. Causes that have finished no message are left out.
 pub fn ledger_fields(ledger: &Ledger) -> [(&'static str, String); 2] {
-    let finished = ledger
-        .finished()
-        .into_iter()
-        .filter(|(_, count)| *count > 0);
-    let terms = [("unfinished", ledger.unfinished)]
-        .into_iter()
-        .chain(finished);
-    let terms: Vec<_> = terms
-        .map(|(name, count)| format!("{count} {}", name.replace('_', "-")))
-        .collect();
+    let finished = ledger.finished().into_iter().filter(|(_, count)| *count > 0);
+    let terms = [("unfinished", ledger.unfinished)].into_iter().chain(finished);
+    let terms: Vec<_> =
+        terms.map(|(name, count)| format!("{count} {}", name.replace('_', "-"))).collect();
     let sum = format!("{} entered = {}", ledger.entered, terms.join(" + "));
-    [
-        ("ledger", sum),
-        ("ledger since", timestamp::short(ledger.since)),
-    ]
+    [("ledger", sum), ("ledger since", timestamp::short(ledger.since))]
 }

@@ -48,9 +48,9 @@ pub fn report_missing(
     }
     match format {
         Format::Json => output::json(&json::Deleted::MISSING),
-        Format::Human => output::line(format!(
-            "{kind} {name:?} does not exist; nothing was changed"
-        )),
+        Format::Human => {
+            output::line(format!("{kind} {name:?} does not exist; nothing was changed"))
+        }
     }
 }
 

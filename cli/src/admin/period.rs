@@ -26,10 +26,7 @@ impl PeriodArgs {
         let period = past::parse_period(self.since.as_deref(), self.until.as_deref(), &now());
         let (since, until) = period.map_err(Failure::Conflict)?;
         let ends = [("since", since), ("until", until)];
-        if since
-            .zip(until)
-            .is_some_and(|(since, until)| until <= since)
-        {
+        if since.zip(until).is_some_and(|(since, until)| until <= since) {
             return Err(Failure::Conflict(format!(
                 "--until must be later than --since, but they mean {}",
                 describe(&ends)

@@ -131,22 +131,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_search_finds_the_first_item_of_a_time_despite_gaps_and_ties() {
-        let items = [
-            (3, 10),
-            (4, 20),
-            (5, 20),
-            (900, 20),
-            (901, 30),
-            (70_000, 40),
-        ];
+        let items = [(3, 10), (4, 20), (5, 20), (900, 20), (901, 30), (70_000, 40)];
         let first_from = async |from: Offset| {
             let found = items.iter().find(|(offset, _)| *offset >= from.0);
             Ok(found.map(|(offset, at)| (Offset(*offset), BrokerTime(*at))))
         };
         for time in 0..50 {
-            let from = search(StartAt::Time(BrokerTime(time)), &first_from)
-                .await
-                .unwrap();
+            let from = search(StartAt::Time(BrokerTime(time)), &first_from).await.unwrap();
             for (offset, at) in items {
                 assert_eq!(offset >= from.0, at >= time, "{time}: {from}");
             }
@@ -159,11 +150,7 @@ mod tests {
     fn a_unix_time_is_recognised_in_each_common_unit() {
         let shown = |number| unix_time(number).map(|time| time.to_string());
         assert_eq!(shown(1_769_851_800).unwrap(), "2026-01-31T09:30:00Z");
-        for number in [
-            1_769_851_800_250,
-            1_769_851_800_250_000,
-            1_769_851_800_250_000_000,
-        ] {
+        for number in [1_769_851_800_250, 1_769_851_800_250_000, 1_769_851_800_250_000_000] {
             assert_eq!(shown(number).unwrap(), "2026-01-31T09:30:00.25Z");
         }
         for number in [0, 20_260_131, 50_000_000_000, u64::MAX] {

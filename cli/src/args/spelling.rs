@@ -36,10 +36,7 @@ pub fn matches(command: &mut Command, words: &[OsString]) -> Result<ArgMatches, 
 #[must_use]
 pub fn names_subscription(command: &Command) -> bool {
     let mut ids = command.get_positionals().map(|arg| arg.get_id().as_str());
-    matches!(
-        (ids.next(), ids.next()),
-        (Some("topic"), Some("subscription" | "name"))
-    )
+    matches!((ids.next(), ids.next()), (Some("topic"), Some("subscription" | "name")))
 }
 
 /// Returns the two names of a `TOPIC/SUBSCRIPTION` that was given where the command takes only a topic.
@@ -56,9 +53,7 @@ pub fn misplaced_subscription(mut matches: &ArgMatches) -> Option<(String, Strin
         ["topic", _] => &["name"],
         _ => &["topic", "topics", "forward"],
     };
-    let given = ids
-        .iter()
-        .filter_map(|id| matches.try_get_raw(id).ok().flatten());
+    let given = ids.iter().filter_map(|id| matches.try_get_raw(id).ok().flatten());
     let (topic, name) = given.flatten().find_map(|value| split(value.to_str()?))?;
     Some((topic.to_owned(), name.to_owned()))
 }
@@ -101,10 +96,7 @@ fn rewrite(root: &Command, words: &[OsString], after: AfterSwitch) -> Vec<OsStri
             let has_value = |letter: char| {
                 options().any(|arg| arg.get_short() == Some(letter) && takes_value(arg))
             };
-            let mut from_value = text
-                .chars()
-                .skip(1)
-                .skip_while(|letter| !has_value(*letter));
+            let mut from_value = text.chars().skip(1).skip_while(|letter| !has_value(*letter));
             let takes_next = from_value.next().is_some() && from_value.next().is_none();
             line.push(word);
             line.extend(words.next_if(|_| takes_next));

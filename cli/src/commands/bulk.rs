@@ -54,14 +54,8 @@ pub struct ListArgs {
 /// Runs a `bulk` subcommand.
 pub async fn run(command: BulkCommand, client: &Client, format: Format) -> Result<(), Failure> {
     match command {
-        BulkCommand::List(ListArgs {
-            topic,
-            subscription,
-            limit,
-        }) => {
-            let jobs = client
-                .jobs(topic.as_deref(), subscription.as_deref())
-                .await?;
+        BulkCommand::List(ListArgs { topic, subscription, limit }) => {
+            let jobs = client.jobs(topic.as_deref(), subscription.as_deref()).await?;
             // Bulk actions outlive their topic and subscription, so a name is checked only if it matches none.
             match (jobs.is_empty(), &topic, &subscription) {
                 (true, Some(topic), Some(name)) => drop(client.subscription(topic, name).await?),
@@ -97,9 +91,7 @@ fn show(job: &JobStatus, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&Job::from(job));
     }
-    let names = [
-        "number", "target", "action", "state", "examined", "changed", "skipped",
-    ];
+    let names = ["number", "target", "action", "state", "examined", "changed", "skipped"];
     let mut fields: Vec<_> = names.into_iter().zip(row(job)).collect();
     fields.push(("selection", conditions(job, 8 << 10)));
     fields.extend(job.edit.at.map(|at| ("due", timestamp::rfc3339(at))));
@@ -140,18 +132,13 @@ fn conditions(job: &JobStatus, chars_max: usize) -> String {
     if let Some(ms) = job.selection.failing_for_ms {
         selection["failing_for"] = millpond_parse::duration::format_exact(ms).into();
     }
-    for (name, time) in [
-        ("since", job.selection.since),
-        ("until", job.selection.until),
-    ] {
+    for (name, time) in [("since", job.selection.since), ("until", job.selection.until)] {
         if let Some(time) = time {
             selection[name] = timestamp::short(time).into();
         }
     }
     let given = selection.as_object().into_iter().flatten();
-    let given: Vec<_> = given
-        .map(|(name, value): (_, &Value)| format!("{name} {value}"))
-        .collect();
+    let given: Vec<_> = given.map(|(name, value): (_, &Value)| format!("{name} {value}")).collect();
     match given.is_empty() {
         true => "all".to_owned(),
         false => text::short(given.join(", ").as_bytes(), chars_max),

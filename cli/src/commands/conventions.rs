@@ -28,12 +28,7 @@ const HARMLESS: &[&str] = &[
 ];
 
 /// An option's name, its letter, the name of its value, and values that it must take.
-type Convention = (
-    &'static str,
-    Option<char>,
-    Option<&'static str>,
-    &'static [&'static str],
-);
+type Convention = (&'static str, Option<char>, Option<&'static str>, &'static [&'static str]);
 
 /// The options that express a shared idea.
 #[rustfmt::skip]
@@ -75,11 +70,7 @@ fn leaves() -> Vec<(String, Command)> {
             found.push((path.to_owned(), command.clone()));
         }
         for child in command.get_subcommands() {
-            add(
-                child,
-                format!("{path} {}", child.get_name()).trim_start(),
-                found,
-            );
+            add(child, format!("{path} {}", child.get_name()).trim_start(), found);
         }
     }
     let mut root = definition().disable_help_subcommand(true);
@@ -91,10 +82,9 @@ fn leaves() -> Vec<(String, Command)> {
 }
 
 fn option<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
-    command.get_arguments().find(|arg| {
-        arg.get_long_and_visible_aliases()
-            .is_some_and(|names| names.contains(&name))
-    })
+    command
+        .get_arguments()
+        .find(|arg| arg.get_long_and_visible_aliases().is_some_and(|names| names.contains(&name)))
 }
 
 fn has(command: &Command, name: &str) -> bool {
@@ -113,21 +103,12 @@ fn accepts(arg: &Arg, value: &str) -> bool {
 /// Returns the meaning of a command line, in a form that can be compared.
 fn meaning(line: &str) -> Result<String, String> {
     let words = std::iter::once("millpond").chain(line.split_whitespace());
-    parse(words)
-        .map(|cli| format!("{cli:?}"))
-        .map_err(|error| error.to_string())
+    parse(words).map(|cli| format!("{cli:?}")).map_err(|error| error.to_string())
 }
 
 /// Returns the arguments that a command needs after its topic and subscription.
 fn completion(path: &str) -> &'static str {
-    let candidates = [
-        "",
-        "7",
-        "--all",
-        "--all --delay 1h",
-        "--lease 5s",
-        "--offset 7",
-    ];
+    let candidates = ["", "7", "--all", "--all --delay 1h", "--lease 5s", "--offset 7"];
     let fits = |rest: &&str| meaning(&format!("{path} orders billing {rest}")).is_ok();
     let found = candidates.into_iter().find(fits);
     found.unwrap_or_else(|| panic!("add the arguments that `{path}` needs to this test"))
@@ -143,9 +124,7 @@ fn a_shared_idea_has_one_name_one_letter_and_one_grammar() {
             else {
                 continue;
             };
-            let named = arg
-                .get_value_names()
-                .filter(|_| arg.get_action().takes_values());
+            let named = arg.get_value_names().filter(|_| arg.get_action().takes_values());
             let found = (arg.get_short(), named.map(|names| names[0].as_str()));
             assert_eq!(found, (short, value_name), "{path} --{name}");
             for value in values {
@@ -153,15 +132,9 @@ fn a_shared_idea_has_one_name_one_letter_and_one_grammar() {
             }
         }
         let is_listing = ["list", "redrives", "keys", "dump"].contains(&command.get_name());
-        assert!(
-            !is_listing || has(&command, "limit"),
-            "{path} needs --limit"
-        );
+        assert!(!is_listing || has(&command, "limit"), "{path} needs --limit");
         for (improper, proper) in IMPROPER {
-            assert!(
-                !has(&command, improper) || has(&command, proper),
-                "{path} needs --{proper}"
-            );
+            assert!(!has(&command, improper) || has(&command, proper), "{path} needs --{proper}");
         }
         assert_eq!(has(&command, "wait"), has(&command, "no-wait"), "{path}");
         // The outbox's commands are single statements in a database.
@@ -169,10 +142,7 @@ fn a_shared_idea_has_one_name_one_letter_and_one_grammar() {
             !has(&command, "all") || has(&command, "wait") || path.starts_with("outbox"),
             "{path} starts a bulk action"
         );
-        assert!(
-            !has(&command, "delay") || has(&command, "at"),
-            "{path} needs --at"
-        );
+        assert!(!has(&command, "delay") || has(&command, "at"), "{path} needs --at");
     }
 }
 
@@ -180,10 +150,7 @@ fn a_shared_idea_has_one_name_one_letter_and_one_grammar() {
 fn an_option_has_the_same_letter_wherever_that_letter_is_free() {
     let leaves = leaves();
     let mut letters = BTreeMap::new();
-    for arg in leaves
-        .iter()
-        .flat_map(|(_, command)| command.get_arguments())
-    {
+    for arg in leaves.iter().flat_map(|(_, command)| command.get_arguments()) {
         letters.extend(arg.get_long().zip(arg.get_short()));
     }
     // A subscription's `--rate` is one of its settings, which have no letters.
@@ -225,19 +192,13 @@ fn every_destructive_command_has_a_dry_run() {
 #[test]
 fn every_verb_has_its_synonyms() {
     for (path, command) in leaves() {
-        let names: Vec<&str> = command
-            .get_visible_aliases()
-            .chain([command.get_name()])
-            .collect();
+        let names: Vec<&str> = command.get_visible_aliases().chain([command.get_name()]).collect();
         for group in verbs::SYNONYMS {
             let found = group.iter().filter(|verb| names.contains(verb)).count();
             assert!(found == 0 || found == group.len(), "{path}: {names:?}");
         }
     }
-    assert_eq!(
-        meaning("bulk info 1").unwrap(),
-        meaning("bulk show 1").unwrap()
-    );
+    assert_eq!(meaning("bulk info 1").unwrap(), meaning("bulk show 1").unwrap());
 }
 
 #[test]
@@ -245,27 +206,13 @@ fn a_subscription_is_accepted_as_it_is_printed() {
     for (path, command) in leaves() {
         // `subscription list` takes only a topic.
         let is_about_one = path.starts_with("subscription") && command.get_name() != "list";
-        let is_named = command
-            .get_arguments()
-            .any(|arg| arg.get_id() == "subscription");
-        assert_eq!(
-            names_subscription(&command),
-            is_about_one || is_named,
-            "{path}"
-        );
+        let is_named = command.get_arguments().any(|arg| arg.get_id() == "subscription");
+        assert_eq!(names_subscription(&command), is_about_one || is_named, "{path}");
         if names_subscription(&command) {
             let rest = completion(&path);
             let expected = meaning(&format!("{path} orders billing {rest}"));
-            for names in [
-                "orders/billing",
-                "orders orders/billing",
-                "-o human orders/billing",
-            ] {
-                assert_eq!(
-                    meaning(&format!("{path} {names} {rest}")),
-                    expected,
-                    "{path} {names}"
-                );
+            for names in ["orders/billing", "orders orders/billing", "-o human orders/billing"] {
+                assert_eq!(meaning(&format!("{path} {names} {rest}")), expected, "{path} {names}");
             }
         }
     }
@@ -282,10 +229,7 @@ fn every_command_has_a_description() {
 fn a_boolean_setting_is_accepted_in_every_form() {
     let mut count = 0;
     for (path, command) in leaves() {
-        for arg in command
-            .get_arguments()
-            .filter(|arg| arg.get_action().takes_values())
-        {
+        for arg in command.get_arguments().filter(|arg| arg.get_action().takes_values()) {
             let is_boolean =
                 accepts(arg, "true") && accepts(arg, "false") && !accepts(arg, "maybe");
             assert_eq!(is_switch(arg), is_boolean, "{path} {arg}");
@@ -295,24 +239,14 @@ fn a_boolean_setting_is_accepted_in_every_form() {
             let Some(name) = arg.get_long().filter(|_| is_boolean) else {
                 continue;
             };
-            let names = if names_subscription(&command) {
-                "orders billing"
-            } else {
-                "orders"
-            };
+            let names = if names_subscription(&command) { "orders billing" } else { "orders" };
             let with = |form: &str| {
                 meaning(&format!("{path} {} {names}", form.replace('X', name))).unwrap()
             };
             let (on, off) = (with("--X"), with("--no-X"));
             assert_ne!(on, off, "{path} --{name}");
-            assert!(
-                with("--X=true") == on && with("--X true") == on,
-                "{path} --{name}"
-            );
-            assert!(
-                with("--X=false") == off && with("--X false") == off,
-                "{path} --{name}"
-            );
+            assert!(with("--X=true") == on && with("--X true") == on, "{path} --{name}");
+            assert!(with("--X=false") == off && with("--X false") == off, "{path} --{name}");
             count += 1;
         }
     }
@@ -322,44 +256,20 @@ fn a_boolean_setting_is_accepted_in_every_form() {
 #[test]
 fn only_names_and_switches_are_rewritten() {
     for (line, same) in [
-        (
-            "subscription create --fair true work",
-            "subscription create --fair=true true work",
-        ),
-        (
-            "subscription show orders/-x -o json",
-            "-o json subscription show -- orders -x",
-        ),
-        (
-            "subscription seek -- orders/billing 7",
-            "subscription seek orders billing 7",
-        ),
-        (
-            "dead-letters ls --search a/b a/b",
-            "dead-letters list a b --search=a/b",
-        ),
-        (
-            "message cancel -yan 5 a/b",
-            "message cancel a b --yes --all --limit=5",
-        ),
-        (
-            "message cancel -yan5 a/b",
-            "message cancel a b --yes --all --limit=5",
-        ),
+        ("subscription create --fair true work", "subscription create --fair=true true work"),
+        ("subscription show orders/-x -o json", "-o json subscription show -- orders -x"),
+        ("subscription seek -- orders/billing 7", "subscription seek orders billing 7"),
+        ("dead-letters ls --search a/b a/b", "dead-letters list a b --search=a/b"),
+        ("message cancel -yan 5 a/b", "message cancel a b --yes --all --limit=5"),
+        ("message cancel -yan5 a/b", "message cancel a b --yes --all --limit=5"),
         ("receive -x ./bin/run a/b", "receive a b --exec=./bin/run"),
         ("--data a/b receive c/d", "receive c d --data=a/b"),
-        (
-            "message reschedule a/b -a --in 1h",
-            "message reschedule a b -a --delay=1h",
-        ),
+        ("message reschedule a/b -a --in 1h", "message reschedule a b -a --delay=1h"),
     ] {
         assert_eq!(meaning(line).unwrap(), meaning(same).unwrap(), "{line}");
     }
     let sent = meaning("send orders a/b -- --no-fair -- -").unwrap();
-    assert!(
-        sent.contains(r#"["a/b", "--no-fair", "--", "-"]"#),
-        "{sent}"
-    );
+    assert!(sent.contains(r#"["a/b", "--no-fair", "--", "-"]"#), "{sent}");
     for line in [
         "subscription show orders/",
         "subscription show orders/billing billing",

@@ -48,9 +48,7 @@ pub async fn run(args: &ExportArgs, client: &Client, format: Format) -> Result<(
             ),
         );
     }
-    let queues = live
-        .values()
-        .filter(|topic| topic.subscriptions.contains_key(SQS_SUBSCRIPTION));
+    let queues = live.values().filter(|topic| topic.subscriptions.contains_key(SQS_SUBSCRIPTION));
     if let count @ 1.. = queues.count() as u64 {
         let queues = counted(count, "SQS queue");
         output::warn(

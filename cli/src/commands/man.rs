@@ -30,17 +30,12 @@ pub fn run(args: &ManArgs, format: Format) -> Result<(), Failure> {
     };
     let mut files = Vec::new();
     let written = std::fs::create_dir_all(dir).and_then(|()| write_all(&command, dir, &mut files));
-    written.map_err(|error| Failure::ManPages {
-        dir: dir.clone(),
-        error,
-    })?;
+    written.map_err(|error| Failure::ManPages { dir: dir.clone(), error })?;
     match format {
         Format::Json => output::json(&json!({"directory": dir.to_string_lossy(), "files": files})),
-        Format::Human => output::line(format!(
-            "wrote {} man pages to {}",
-            files.len(),
-            dir.display()
-        )),
+        Format::Human => {
+            output::line(format!("wrote {} man pages to {}", files.len(), dir.display()))
+        }
     }
 }
 
@@ -51,9 +46,7 @@ fn write_all(command: &Command, dir: &Path, files: &mut Vec<String>) -> io::Resu
     render(command, &mut page)?;
     std::fs::write(dir.join(&name), page)?;
     files.push(name);
-    let mut children = command
-        .get_subcommands()
-        .filter(|child| !child.is_hide_set());
+    let mut children = command.get_subcommands().filter(|child| !child.is_hide_set());
     children.try_for_each(|child| write_all(child, dir, files))
 }
 

@@ -214,13 +214,7 @@ fn row(message: &PeekedMessage) -> Vec<String> {
         ),
         Err(_) => (String::new(), String::new(), "(corrupt)".to_owned()),
     };
-    vec![
-        message.offset.to_string(),
-        timestamp::short(message.published_at),
-        key,
-        bytes,
-        payload,
-    ]
+    vec![message.offset.to_string(), timestamp::short(message.published_at), key, bytes, payload]
 }
 
 const COLUMNS: [Column; 5] = [

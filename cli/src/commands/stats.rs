@@ -52,20 +52,14 @@ impl Span {
     /// Says below a table that its counts cover less than this period, if they do.
     pub fn note_cut(self, counted_since: Option<Timestamp>, now: Timestamp) -> Result<(), Failure> {
         self.cut_at(counted_since, now).map_or(Ok(()), |since| {
-            output::line(format!(
-                "\nThe totals and times are {}.",
-                since_start(since)
-            ))
+            output::line(format!("\nThe totals and times are {}.", since_start(since)))
         })
     }
 }
 
 /// Describes the start of the broker's counts.
 pub fn since_start(since: Timestamp) -> String {
-    format!(
-        "since {}, when the broker began to count",
-        timestamp::short(since)
-    )
+    format!("since {}, when the broker began to count", timestamp::short(since))
 }
 
 const ROWS_MAX: usize = 12;
@@ -89,11 +83,7 @@ pub async fn run(args: &StatsArgs, client: &Client, format: Format) -> Result<()
     }
     let steps = stats.points.len().div_ceil(ROWS_MAX).max(1);
     let rows = stats.points.chunks(steps).map(row);
-    output::table(
-        &COLUMNS,
-        rows,
-        "no statistics yet; try again in a few seconds",
-    )?;
+    output::table(&COLUMNS, rows, "no statistics yet; try again in a few seconds")?;
     if let Some(last) = stats.points.last() {
         args.span.note_cut(stats.counted_since, last.end)?;
     }
@@ -126,9 +116,5 @@ pub fn times(durations: Durations) -> String {
 
 /// Formats a duration, from a second on in whole seconds.
 pub fn rough(ms: u64) -> String {
-    format_ms(if ms < 1_000 {
-        ms
-    } else {
-        (ms + 500) / 1_000 * 1_000
-    })
+    format_ms(if ms < 1_000 { ms } else { (ms + 500) / 1_000 * 1_000 })
 }

@@ -77,16 +77,14 @@ pub async fn run(command: TokenCommand, client: &Client, format: Format) -> Resu
                 Format::Human => output::line(pair_text(&pair)),
             }
         }
-        TokenCommand::Revoke {
-            name,
-            if_exists,
-            confirm,
-        } => match revoke(client, &name, confirm, format).await {
-            Err(failure) if if_exists && existence::is_missing(&failure) => {
-                existence::report_missing(format, "token", &name, confirm)
+        TokenCommand::Revoke { name, if_exists, confirm } => {
+            match revoke(client, &name, confirm, format).await {
+                Err(failure) if if_exists && existence::is_missing(&failure) => {
+                    existence::report_missing(format, "token", &name, confirm)
+                }
+                result => result,
             }
-            result => result,
-        },
+        }
     }
 }
 
@@ -189,9 +187,7 @@ async fn revoke(
         ),
     };
     if confirm.is_dry_run() {
-        let request = Request::TokenRevoke {
-            name: name.to_owned(),
-        };
+        let request = Request::TokenRevoke { name: name.to_owned() };
         client.dry_run_request(request).await?;
         if is_last {
             output::warn(format, format!("this is {last}; without one, {lockout}"));
@@ -201,10 +197,8 @@ async fn revoke(
     }
     let asks = is_last && confirm.asks(format);
     if asks {
-        confirm::ask(&format!(
-            "This is {last}. Without one, {lockout}.\nRevoke token {name}?"
-        ))
-        .await?;
+        confirm::ask(&format!("This is {last}. Without one, {lockout}.\nRevoke token {name}?"))
+            .await?;
     }
     client.revoke_token(name).await?;
     if is_last && !asks {

@@ -64,11 +64,9 @@ pub enum TopicCommand {
 /// Runs a `topic` subcommand.
 pub async fn run(command: TopicCommand, client: &Client, format: Format) -> Result<(), Failure> {
     match command {
-        TopicCommand::Create {
-            name,
-            if_not_exists,
-            settings,
-        } => create(client, &name, &settings.change, if_not_exists, format).await,
+        TopicCommand::Create { name, if_not_exists, settings } => {
+            create(client, &name, &settings.change, if_not_exists, format).await
+        }
         TopicCommand::List(limit) => {
             let views = limit.first(client.list_topics().await?);
             match format {
@@ -88,32 +86,16 @@ pub async fn run(command: TopicCommand, client: &Client, format: Format) -> Resu
                 Format::Human => show(&topic),
             }
         }
-        TopicCommand::Update {
-            name,
-            settings,
-            confirm,
-        } => update(client, name, &settings.change, confirm, format).await,
+        TopicCommand::Update { name, settings, confirm } => {
+            update(client, name, &settings.change, confirm, format).await
+        }
         TopicCommand::Purge { name, confirm } => {
             let request = Request::TopicPurge { name };
-            change::run_and_print(
-                client,
-                request,
-                confirm,
-                json::value(&json::Done::YES),
-                format,
-            )
-            .await
+            change::run_and_print(client, request, confirm, json::value(&json::Done::YES), format)
+                .await
         }
-        TopicCommand::Delete {
-            name,
-            force,
-            if_exists,
-            confirm,
-        } => {
-            let request = Request::TopicDelete {
-                name: name.clone(),
-                force,
-            };
+        TopicCommand::Delete { name, force, if_exists, confirm } => {
+            let request = Request::TopicDelete { name: name.clone(), force };
             let object = json::value(&json::Deleted::EXISTED);
             match change::run_and_print(client, request, confirm, object, format).await {
                 Err(failure) if if_exists && existence::is_missing(&failure) => {
@@ -147,10 +129,7 @@ async fn create(
     for text in resolved.warnings(view.dead_letters, [], Spelling::Flags) {
         output::warn(format, text);
     }
-    let object = json::Created {
-        object: json::Topic::from(&view),
-        created: true,
-    };
+    let object = json::Created { object: json::Topic::from(&view), created: true };
     match format {
         Format::Json => output::json(&object),
         Format::Human => output::line(format!("created topic {name}")),
@@ -164,9 +143,7 @@ async fn update(
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let TopicDetails {
-        view: old, rules, ..
-    } = details::topic(client, &name).await?;
+    let TopicDetails { view: old, rules, .. } = details::topic(client, &name).await?;
     let config = old.config;
     let resolved = settings::resolve_update(&TopicSettings { config, rules }, change)?;
     let (patch, rules) = resolved.update();
@@ -181,19 +158,10 @@ async fn update(
     for text in warnings {
         output::warn(format, text);
     }
-    let request = Request::TopicUpdate {
-        name: name.clone(),
-        patch: patch.clone(),
-    };
+    let request = Request::TopicUpdate { name: name.clone(), patch: patch.clone() };
     if confirm.is_dry_run() {
-        return change::dry_run(
-            client,
-            &request,
-            &SubscriptionRules::new(),
-            json!({}),
-            format,
-        )
-        .await;
+        return change::dry_run(client, &request, &SubscriptionRules::new(), json!({}), format)
+            .await;
     }
     let changed = if rules.is_empty() {
         change::run(client, request, confirm, format).await?
@@ -205,11 +173,7 @@ async fn update(
     let Response::Topic(view) = &changed.response else {
         return Err(Changed::unexpected());
     };
-    if changed
-        .counts
-        .impact()
-        .is_some_and(|impact| impact.blocks_publishes)
-    {
+    if changed.counts.impact().is_some_and(|impact| impact.blocks_publishes) {
         output::warn(
             format,
             "the topic is at or over its limit, so publishes are refused until consumers catch up",
@@ -237,8 +201,7 @@ pub fn table(views: &[TopicView]) -> String {
             size::format(view.bytes),
             view.delayed.to_string(),
             view.subscriptions.to_string(),
-            view.dead_letters
-                .map_or_else(String::new, |n| n.to_string()),
+            view.dead_letters.map_or_else(String::new, |n| n.to_string()),
         ]
     };
     output::table_text(&columns, views.iter().map(row), "no topics")
@@ -257,14 +220,8 @@ fn show(topic: &TopicDetails) -> Result<(), Failure> {
         ("subscriptions", view.subscriptions.to_string()),
         ("created", timestamp::short(view.created_at)),
         ("retention", duration::format_ms(config.retention_ms)),
-        (
-            "max bytes",
-            config.max_bytes.map_or_else(none, size::format),
-        ),
-        (
-            "max messages",
-            config.max_messages.map_or_else(none, |n| n.to_string()),
-        ),
+        ("max bytes", config.max_bytes.map_or_else(none, size::format)),
+        ("max messages", config.max_messages.map_or_else(none, |n| n.to_string())),
         ("on limit", on_limit(config.on_limit).to_owned()),
         ("ttl", config.ttl_ms.map_or_else(none, duration::format_ms)),
     ];
@@ -272,18 +229,13 @@ fn show(topic: &TopicDetails) -> Result<(), Failure> {
         fields.push(("dead letters", letters.to_string()));
     }
     if unclaimed > 0 {
-        fields.push((
-            "unclaimed",
-            format!("{unclaimed}, which no subscription awaits"),
-        ));
+        fields.push(("unclaimed", format!("{unclaimed}, which no subscription awaits")));
     }
     if let Some(ledger) = &topic.ledger {
         fields.extend_from_slice(&details::ledger_fields(ledger));
     }
-    let rules = details::rule_fields(&TopicSettings {
-        config: config.clone(),
-        rules: rules.clone(),
-    });
+    let rules =
+        details::rule_fields(&TopicSettings { config: config.clone(), rules: rules.clone() });
     fields.extend(rules.iter().map(|(label, value)| (&**label, value.clone())));
     output::fields(&fields)
 }

@@ -56,9 +56,7 @@ async fn is_same(global: &GlobalArgs, api: String, reached: &Welcome) -> Option<
         ..global.clone()
     };
     let limit = global.connect_timeout.unwrap_or(COMPARE_TIMEOUT);
-    let connected = tokio::time::timeout(limit, connect_within(&other, limit))
-        .await
-        .ok()?;
+    let connected = tokio::time::timeout(limit, connect_within(&other, limit)).await.ok()?;
     match connected.as_ref().map(Client::welcome) {
         Ok(welcome) => Some(welcome?.store_id == reached.store_id),
         // An older broker cannot be asked. It is taken for the local one if that is old too.

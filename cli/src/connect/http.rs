@@ -31,9 +31,7 @@ const ERROR_CHARS_MAX: usize = 2_000;
 
 /// Returns whether a value of `--server` names API listeners.
 pub fn is_http(server: &str) -> bool {
-    let mut schemes = server
-        .split(',')
-        .filter_map(|one| one.trim().split_once("://"));
+    let mut schemes = server.split(',').filter_map(|one| one.trim().split_once("://"));
     schemes.any(|(scheme, _)| matches!(&*scheme.to_ascii_lowercase(), "http" | "https"))
 }
 
@@ -42,15 +40,11 @@ pub fn parse_urls(list: &str) -> Result<Vec<Url>, Failure> {
     let invalid = |why: &str| Failure::Conflict(format!("the broker's URL is invalid: {why}"));
     let count = list.split(',').count();
     if count > SEEDS_MAX {
-        return Err(invalid(&format!(
-            "it lists {count} addresses, but the limit is {SEEDS_MAX}"
-        )));
+        return Err(invalid(&format!("it lists {count} addresses, but the limit is {SEEDS_MAX}")));
     }
     let parse = |one: &str| {
         if !is_http(one) {
-            return Err(invalid(
-                "every address in the list must start with https:// or http://",
-            ));
+            return Err(invalid("every address in the list must start with https:// or http://"));
         }
         let url = Url::parse(one).map_err(|error| invalid(&error.to_string()))?;
         match url.username().is_empty() && url.password().is_none() && url.query().is_none() {
@@ -74,9 +68,7 @@ pub fn is_loopback(url: &Url) -> bool {
 
 /// Returns the TLS settings for plain HTTP. Without any, reqwest would load the system's roots, which may be missing.
 pub fn unused_tls() -> ClientConfig {
-    ClientConfig::builder()
-        .with_root_certificates(RootCertStore::empty())
-        .with_no_client_auth()
+    ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
 }
 
 /// Connects through the first of `urls` that serves. `tls_name` replaces their hosts in the check of the certificate.
@@ -86,22 +78,16 @@ pub async fn connect(
     tls_name: Option<&str>,
     timeout: Duration,
 ) -> Result<Client, Error> {
-    let listeners = urls
-        .iter()
-        .map(|url| ApiListener::new(&builder, url, tls_name, timeout));
+    let listeners = urls.iter().map(|url| ApiListener::new(&builder, url, tls_name, timeout));
     let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
-    let boxed = listeners
-        .iter()
-        .map(|one| Box::new(one.clone()) as Box<dyn Listener>);
+    let boxed = listeners.iter().map(|one| Box::new(one.clone()) as Box<dyn Listener>);
     match connect_over_http(builder, boxed.collect()).await {
         // A member without a leader holds a request for as long as the default connect timeout.
         Err(Error::Connect(cause)) => {
             let reasons =
                 futures_util::future::join_all(listeners.iter().map(ApiListener::unreadiness))
                     .await;
-            Err(Error::Connect(
-                reasons.into_iter().flatten().next().unwrap_or(cause),
-            ))
+            Err(Error::Connect(reasons.into_iter().flatten().next().unwrap_or(cause)))
         }
         result => result,
     }
@@ -141,9 +127,7 @@ impl ApiListener {
                 Err(_) => named.set_host(Some(name)).ok(),
             };
             set.ok_or_else(|| {
-                Error::Tls(format!(
-                    "--tls-server-name is {name:?}, which is not a host name"
-                ))
+                Error::Tls(format!("--tls-server-name is {name:?}, which is not a host name"))
             })?;
         }
         let tls = match is_plain(url) {
@@ -180,21 +164,14 @@ impl ApiListener {
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
-        let sent = request
-            .header(CONTENT_TYPE, WIRE_MEDIA_TYPE)
-            .body(frames)
-            .send()
-            .await;
+        let sent = request.header(CONTENT_TYPE, WIRE_MEDIA_TYPE).body(frames).send().await;
         let response = sent.map_err(|error| self.failure(&error))?;
         let status = response.status();
         let media_type = response.headers().get(CONTENT_TYPE);
         if status == StatusCode::OK && media_type.is_some_and(|given| given == WIRE_MEDIA_TYPE) {
             return self.read(response, HEADER_BYTES + RESPONSE_BYTES_MAX).await;
         }
-        let body = self
-            .read(response, ERROR_BYTES_MAX)
-            .await
-            .unwrap_or_default();
+        let body = self.read(response, ERROR_BYTES_MAX).await.unwrap_or_default();
         Err(match serde_json::from_slice::<ApiError>(&body) {
             Ok(error) if status == StatusCode::NOT_FOUND && error.code == ErrorCode::Malformed => {
                 PostError::Unsent(Error::Version(format!(
@@ -218,11 +195,7 @@ impl ApiListener {
 
     async fn read(&self, mut response: Response, bytes_max: usize) -> Result<BytesMut, PostError> {
         let mut body = BytesMut::new();
-        while let Some(chunk) = response
-            .chunk()
-            .await
-            .map_err(|error| self.failure(&error))?
-        {
+        while let Some(chunk) = response.chunk().await.map_err(|error| self.failure(&error))? {
             if body.len() + chunk.len() > bytes_max {
                 return Err(PostError::Lost(format!(
                     "the response of {} is larger than {bytes_max} bytes",
@@ -238,20 +211,13 @@ impl ApiListener {
     async fn unreadiness(&self) -> Option<String> {
         let request = self.client.get(format!("{}/ready", self.base));
         let response = request.timeout(READINESS_TIMEOUT).send().await.ok()?;
-        let is_text = response
-            .headers()
-            .get(CONTENT_TYPE)?
-            .as_bytes()
-            .starts_with(b"text/plain");
+        let is_text = response.headers().get(CONTENT_TYPE)?.as_bytes().starts_with(b"text/plain");
         if response.status() != StatusCode::SERVICE_UNAVAILABLE || !is_text {
             return None;
         }
         let reasons = self.read(response, ERROR_BYTES_MAX).await.ok()?;
         let reasons = text::short(reasons.trim_ascii(), ERROR_CHARS_MAX);
-        Some(format!(
-            "the broker at {} is not ready: {reasons}",
-            self.shown
-        ))
+        Some(format!("the broker at {} is not ready: {reasons}", self.shown))
     }
 
     /// Classifies a response that comes from a proxy or from another server.

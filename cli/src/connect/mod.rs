@@ -105,18 +105,14 @@ fn builder_with(global: &GlobalArgs, trust: &Trust, timeout: Duration) -> Client
 }
 
 async fn connect_within(global: &GlobalArgs, timeout: Duration) -> Result<Client, Failure> {
-    let urls = is_http(&global.server)
-        .then(|| http::parse_urls(&global.server))
-        .transpose()?;
+    let urls = is_http(&global.server).then(|| http::parse_urls(&global.server)).transpose()?;
     let trust = match &urls {
         // No certificate will be checked, so a missing CA does not matter.
         Some(urls) if urls.iter().all(http::is_plain) => Trust::System,
         _ => trust(global)?,
     };
-    let (builder, tls_name) = (
-        builder_with(global, &trust, timeout),
-        global.tls_server_name.as_deref(),
-    );
+    let (builder, tls_name) =
+        (builder_with(global, &trust, timeout), global.tls_server_name.as_deref());
     let connected = match &urls {
         Some(urls) => Box::pin(http::connect(builder, urls, tls_name, timeout)).await,
         None => builder.connect(&global.server).await,
@@ -163,9 +159,7 @@ fn warn_of_foreign_token(global: &GlobalArgs) {
 
 fn warn_of_unencrypted_token(global: &GlobalArgs) {
     let urls = http::parse_urls(&global.server).unwrap_or_default();
-    let is_exposed = urls
-        .iter()
-        .any(|url| http::is_plain(url) && !http::is_loopback(url));
+    let is_exposed = urls.iter().any(|url| http::is_plain(url) && !http::is_loopback(url));
     if is_exposed && global.has_token() {
         let source = match global.is_server_from_url() {
             true => "MILLPOND_URL",
@@ -227,9 +221,7 @@ const CA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 fn ca_path(ca: Option<&Path>, data: Option<&Path>) -> PathBuf {
     match ca {
         Some(file) => file.to_owned(),
-        None => data
-            .unwrap_or(Path::new(DEFAULT_DATA))
-            .join(CA_IN_DATA_DIRECTORY),
+        None => data.unwrap_or(Path::new(DEFAULT_DATA)).join(CA_IN_DATA_DIRECTORY),
     }
 }
 

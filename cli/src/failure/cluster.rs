@@ -26,11 +26,7 @@ pub enum ClusterError {
     #[error("broker {address} did not start: {cause}{}", port_hint(cause))]
     DevStart { address: SocketAddr, cause: String },
     #[error("the cluster could not {goal} within {waited:?}; the brokers last logged:{logs}")]
-    DevStalled {
-        goal: &'static str,
-        waited: Duration,
-        logs: String,
-    },
+    DevStalled { goal: &'static str, waited: Duration, logs: String },
 }
 
 /// A broker's error about an address names a flag of `serve`, which `cluster dev` and `demo` do not have.

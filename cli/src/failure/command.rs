@@ -63,9 +63,5 @@ pub enum CommandError {
          it, or make the command exit with another code to retry it",
         text::short(.reason.as_bytes(), .reason.len()), .exit.code()
     )]
-    NotStarted {
-        offset: u64,
-        exit: CommandExit,
-        reason: String,
-    },
+    NotStarted { offset: u64, exit: CommandExit, reason: String },
 }

@@ -24,11 +24,7 @@ pub enum InputError {
     )]
     TooMuchText { limit: usize },
     #[error("invalid JSON: {problem} (line {line}, column {column})")]
-    Json {
-        problem: String,
-        line: u64,
-        column: usize,
-    },
+    Json { problem: String, line: u64, column: usize },
     #[error(
         "expected a JSON object such as {{\"payload\": \"text\"}}, but found {0:?}; \
          to send the lines of a file as they are, use --file without --input"
@@ -52,27 +48,15 @@ pub enum InputError {
     )]
     PayloadType,
     #[error("{field:?} must be {expected}")]
-    FieldType {
-        field: String,
-        expected: &'static str,
-    },
+    FieldType { field: String, expected: &'static str },
     #[error("the option {name:?} {problem}")]
-    Option {
-        name: &'static str,
-        problem: &'static str,
-    },
+    Option { name: &'static str, problem: &'static str },
     #[error("the object has both {0:?} and {1:?}: remove one")]
     BothFields(String, String),
     #[error("{field:?} is not valid base64: {error}")]
-    Base64 {
-        field: String,
-        error: base64::DecodeError,
-    },
+    Base64 { field: String, error: base64::DecodeError },
     #[error("{field:?} is not valid: {error}")]
-    Duration {
-        field: &'static str,
-        error: DurationError,
-    },
+    Duration { field: &'static str, error: DurationError },
     #[error(
         "the message would expire before it is due: its ttl ({}) must be longer than its delay ({})",
         format_exact(*.ttl_ms),

@@ -49,10 +49,7 @@ pub enum Failure {
     #[error("cannot write to standard output: {0}")]
     Stdout(io::Error),
     #[error("{what}: {error}")]
-    System {
-        what: &'static str,
-        error: io::Error,
-    },
+    System { what: &'static str, error: io::Error },
     #[error("line {line} is longer than {limit} bytes, the limit for one message")]
     LineTooLong { line: u64, limit: usize },
     #[error(transparent)]
@@ -107,12 +104,7 @@ pub enum Failure {
     #[error(
         "{step}: {cause}; {done} of the {total} changes were made, and it is safe to apply the file again"
     )]
-    Unapplied {
-        step: String,
-        done: usize,
-        total: usize,
-        cause: Box<Self>,
-    },
+    Unapplied { step: String, done: usize, total: usize, cause: Box<Self> },
     #[error("the broker does not keep up with {0} messages a second; lower --rate or --size")]
     RateTooHigh(u32),
     #[error("the cluster broke a guarantee; see the output above")]
@@ -180,10 +172,7 @@ impl Failure {
     #[must_use]
     pub fn at_line(self, line: Option<u64>) -> Self {
         match line {
-            Some(line) => Self::AtLine {
-                line,
-                cause: Box::new(self),
-            },
+            Some(line) => Self::AtLine { line, cause: Box::new(self) },
             None => self,
         }
     }
@@ -239,11 +228,7 @@ impl Failure {
             Self::NoCa(_)
             | Self::SystemRoots { .. }
             | Self::Cluster(ClusterError::NotTransferred { .. }) => true,
-            Self::Partial {
-                is_repeatable,
-                cause,
-                ..
-            } => *is_repeatable && cause.is_retriable(),
+            Self::Partial { is_repeatable, cause, .. } => *is_repeatable && cause.is_retriable(),
             Self::PartlyReturned { cause, .. } | Self::Unapplied { cause, .. } => {
                 cause.is_retriable()
             }
@@ -354,11 +339,7 @@ mod tests {
     #[test]
     fn a_partial_send_is_no_more_retriable_than_its_cause() {
         let cause = Box::new(Failure::LineTooLong { line: 3, limit: 5 });
-        let partial = Failure::Partial {
-            sent: 2,
-            is_repeatable: true,
-            cause,
-        };
+        let partial = Failure::Partial { sent: 2, is_repeatable: true, cause };
         assert_eq!(partial.exit_code(), PARTIAL);
         assert!(!partial.is_retriable());
         assert_eq!(partial.json()["error"]["class"], "request_fatal");
@@ -374,12 +355,9 @@ mod tests {
     #[test]
     fn the_error_reference_lists_every_exit_code() {
         // Scan the sources, so that a new constant or signal cannot be overlooked.
-        let constants = include_str!("mod.rs")
-            .lines()
-            .filter_map(|line| line.split_once(": u8 = "));
-        let signals = include_str!("stop.rs")
-            .lines()
-            .filter_map(|line| line.split_once(" => "));
+        let constants =
+            include_str!("mod.rs").lines().filter_map(|line| line.split_once(": u8 = "));
+        let signals = include_str!("stop.rs").lines().filter_map(|line| line.split_once(" => "));
         let codes = constants
             .chain(signals)
             .filter_map(|(_, code)| code.trim_end_matches([';', ',']).parse().ok());
@@ -401,14 +379,7 @@ mod tests {
         assert_eq!(unknown.json()["error"]["retriable"], false);
         assert!(unknown.to_string().ends_with("before you retry"));
         let cause = Box::new(unknown);
-        assert!(
-            !Failure::Partial {
-                sent: 2,
-                is_repeatable: true,
-                cause
-            }
-            .is_retriable()
-        );
+        assert!(!Failure::Partial { sent: 2, is_repeatable: true, cause }.is_retriable());
         let nothing_done = Failure::Client(Error::Timeout { what: "it" });
         assert_eq!(nothing_done.exit_code(), RETRY);
     }

@@ -24,26 +24,17 @@ pub struct Problems {
 
 impl Problem {
     pub fn at(line: usize, message: &str) -> Self {
-        Self {
-            line: Some(line),
-            ..Self::of_file(message)
-        }
+        Self { line: Some(line), ..Self::of_file(message) }
     }
 
     pub fn of_file(message: &str) -> Self {
-        Self {
-            line: None,
-            message: text::short(message.as_bytes(), MESSAGE_CHARS_MAX),
-        }
+        Self { line: None, message: text::short(message.as_bytes(), MESSAGE_CHARS_MAX) }
     }
 }
 
 impl Problems {
     pub fn one(file: &str, problem: Problem) -> Self {
-        Self {
-            file: file.to_owned(),
-            problems: vec![problem],
-        }
+        Self { file: file.to_owned(), problems: vec![problem] }
     }
 
     /// Fails if there are any problems.

@@ -72,9 +72,7 @@ pub fn json_list(items: impl Iterator<Item: Serialize>) -> Result<(), Failure> {
 /// Writes raw bytes to standard output and flushes it. Fails if it is closed.
 pub fn bytes(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    out.write_all(bytes)
-        .and_then(|()| out.flush())
-        .map_err(Failure::Stdout)
+    out.write_all(bytes).and_then(|()| out.flush()).map_err(Failure::Stdout)
 }
 
 /// Returns true if standard output is a pipe or socket whose reader has gone.
@@ -164,10 +162,8 @@ pub fn fields(fields: &[(&str, String)]) -> Result<(), Failure> {
 #[must_use]
 pub fn fields_text(fields: &[(&str, String)]) -> String {
     let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let lines: Vec<String> = fields
-        .iter()
-        .map(|(name, value)| format!("{name:width$}  {value}"))
-        .collect();
+    let lines: Vec<String> =
+        fields.iter().map(|(name, value)| format!("{name:width$}  {value}")).collect();
     lines.join("\n")
 }
 

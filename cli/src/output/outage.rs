@@ -16,10 +16,7 @@ pub fn fields(free: &OutageFailures) -> [(&'static str, String); 2] {
     let [first, last] = [free.first_at, free.last_at].map(timestamp::short);
     let error = text::short(free.error.as_bytes(), free.error.len());
     [
-        (
-            "outage failures",
-            format!("{} at no cost, from {first} to {last}", free.count),
-        ),
+        ("outage failures", format!("{} at no cost, from {first} to {last}", free.count)),
         ("outage error", format!("{error} (code {})", free.code)),
     ]
 }

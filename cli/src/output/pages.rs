@@ -17,11 +17,7 @@ pub struct Pages {
 impl Pages {
     #[must_use]
     pub fn new(format: Format, columns: &[Column]) -> Self {
-        Self {
-            format,
-            table: Table::new(columns),
-            has_rows: false,
-        }
+        Self { format, table: Table::new(columns), has_rows: false }
     }
 
     /// Prints a page, converting each item with the function for the format.

@@ -10,22 +10,12 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// Starts a spinner with a message and the elapsed time.
 pub fn spinner(format: Format, message: impl Into<String>) -> ProgressBar {
-    start(
-        format,
-        ProgressBar::new_spinner(),
-        "{spinner} {msg}, {elapsed}",
-        message.into(),
-    )
+    start(format, ProgressBar::new_spinner(), "{spinner} {msg}, {elapsed}", message.into())
 }
 
 /// Starts a bar that is full at position `total`.
 pub fn bar(format: Format, total: u64, message: impl Into<String>) -> ProgressBar {
-    start(
-        format,
-        ProgressBar::new(total),
-        "{bar:20} {percent:>3}% {wide_msg}",
-        message.into(),
-    )
+    start(format, ProgressBar::new(total), "{bar:20} {percent:>3}% {wide_msg}", message.into())
 }
 
 fn start(format: Format, bar: ProgressBar, template: &str, message: String) -> ProgressBar {

@@ -109,10 +109,7 @@ impl Table {
             Column::Left(_) | Column::Right(_) | Column::Id(_) => Some(needed),
         };
         let columns = self.columns.iter().zip(&self.needed);
-        let mut layout = Layout {
-            widths: columns.map(narrowest).collect(),
-            gap: 2,
-        };
+        let mut layout = Layout { widths: columns.map(narrowest).collect(), gap: 2 };
         let available = match screen {
             Screen::Pipe { columns } => columns.unwrap_or(usize::MAX),
             Screen::Terminal { columns } => {
@@ -239,9 +236,7 @@ mod tests {
     const TIME: &str = "2026-01-31 09:30:00Z";
 
     fn row(name: &str, error: &str, payload: &str) -> Vec<String> {
-        [name, "1234567", error, TIME, payload]
-            .map(String::from)
-            .into()
+        [name, "1234567", error, TIME, payload].map(String::from).into()
     }
 
     fn render(row: Vec<String>, screen: Screen) -> Vec<String> {
@@ -284,10 +279,7 @@ mod tests {
             let lines = render(row, Screen::Terminal { columns });
             let widest = lines.iter().map(|line| terminal::width(line)).max();
             // A wide character may leave one cell unused.
-            assert!(
-                (columns - 1..=columns).contains(&widest.unwrap()),
-                "{lines:#?}"
-            );
+            assert!((columns - 1..=columns).contains(&widest.unwrap()), "{lines:#?}");
             for whole in [name, "1234567", TIME, "eeeeeeeeee", "注文注文"] {
                 assert!(lines.iter().any(|line| line.contains(whole)), "{lines:#?}");
             }
@@ -300,10 +292,7 @@ mod tests {
         let (id, error) = ("i".repeat(36), "e".repeat(40));
         let row = vec!["7".to_owned(), id.clone(), error.clone()];
         let lines = Table::new(&columns).render([row], Screen::Terminal { columns: 60 });
-        assert_eq!(
-            lines[1..],
-            [format!("    7  {error}"), format!("  ID: {id}")]
-        );
+        assert_eq!(lines[1..], [format!("    7  {error}"), format!("  ID: {id}")]);
     }
 
     #[test]
@@ -323,16 +312,12 @@ mod tests {
 
     #[test]
     fn later_batches_repeat_the_header_only_on_a_terminal_whose_columns_moved() {
-        for (screen, expected) in [
-            (PIPE, [0, 2, 1, 1]),
-            (Screen::Terminal { columns: 120 }, [0, 2, 1, 2]),
-        ] {
+        for (screen, expected) in
+            [(PIPE, [0, 2, 1, 1]), (Screen::Terminal { columns: 120 }, [0, 2, 1, 2])]
+        {
             let mut table = Table::new(&COLUMNS);
-            let counts = [None, Some("a"), Some("b"), Some("a longer name")].map(|name| {
-                table
-                    .render(name.map(|name| row(name, "e", "p")), screen)
-                    .len()
-            });
+            let counts = [None, Some("a"), Some("b"), Some("a longer name")]
+                .map(|name| table.render(name.map(|name| row(name, "e", "p")), screen).len());
             assert_eq!(counts, expected);
         }
     }

@@ -30,9 +30,7 @@ impl Screen {
             return Self::Pipe { columns };
         }
         let measured = || terminal_size_of(io::stdout()).map(|(Width(count), _)| count.into());
-        Self::Terminal {
-            columns: columns.or_else(measured).unwrap_or(COLUMNS_DEFAULT),
-        }
+        Self::Terminal { columns: columns.or_else(measured).unwrap_or(COLUMNS_DEFAULT) }
     }
 }
 

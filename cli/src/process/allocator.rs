@@ -14,10 +14,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Blocks from 4 MiB on are mapped, and a heap keeps up to 8 MiB at its top. Lower values cost page faults for every
 /// batch of messages.
-const THRESHOLDS: [(&str, &str); 2] = [
-    ("MALLOC_MMAP_THRESHOLD_", "4194304"),
-    ("MALLOC_TRIM_THRESHOLD_", "8388608"),
-];
+const THRESHOLDS: [(&str, &str); 2] =
+    [("MALLOC_MMAP_THRESHOLD_", "4194304"), ("MALLOC_TRIM_THRESHOLD_", "8388608")];
 /// Marks the second execution. The thresholds cannot, because glibc removes them for a binary with capabilities.
 const MARKER: &str = "MILLPOND_ALLOCATOR_TUNED";
 

@@ -9,10 +9,7 @@ use crate::process::platform;
 
 /// Has this process killed when its parent ends. Fails if `parent` has ended already. Call it on the main thread.
 pub fn die_with(parent: i32) -> Result<(), Failure> {
-    let failed = |error| Failure::System {
-        what: "cannot watch the parent process",
-        error,
-    };
+    let failed = |error| Failure::System { what: "cannot watch the parent process", error };
     platform::watch_parent(parent).map_err(failed)?;
     match Pid::as_raw(getppid()) == parent {
         true => Ok(()),

@@ -18,10 +18,7 @@ pub struct Signals {
 impl Signals {
     /// Installs the signal handlers, replacing the default action of killing the process.
     pub fn listen() -> Result<Self, Failure> {
-        let failed = |error| Failure::System {
-            what: "cannot listen for signals",
-            error,
-        };
+        let failed = |error| Failure::System { what: "cannot listen for signals", error };
         let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let mut quit = signal(SignalKind::quit()).map_err(failed)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;

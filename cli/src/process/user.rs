@@ -28,9 +28,7 @@ pub fn give_directory(path: &Path, ids: (u32, u32)) -> io::Result<()> {
     fs::create_dir_all(&path)?;
     let own = fs::symlink_metadata(&path)?;
     if own.is_symlink() && own.uid() != 0 {
-        return Err(io::Error::other(
-            "it is a symbolic link that root does not own",
-        ));
+        return Err(io::Error::other("it is a symbolic link that root does not own"));
     }
     if path.canonicalize()?.parent().is_none() {
         return Err(io::Error::other("it is the root directory"));

@@ -60,12 +60,9 @@ fn parse_up_to(text: &str, now: &Zoned, latest: &Zoned) -> Result<Timestamp, Str
         }
         Err(error) => return Err(error.to_string()),
     };
-    let time = zone
-        .to_ambiguous_timestamp(local)
-        .unambiguous()
-        .map_err(|_| {
-            format!("a clock change skips or repeats {local}; add its offset, as in {local}+01:00")
-        })?;
+    let time = zone.to_ambiguous_timestamp(local).unambiguous().map_err(|_| {
+        format!("a clock change skips or repeats {local}; add its offset, as in {local}+01:00")
+    })?;
     u64::try_from(time.as_microsecond())
         .map(Timestamp)
         .map_err(|_| TimeError::BeforeEpoch(text.to_owned()).to_string())
@@ -111,9 +108,7 @@ fn informal(text: &str, now: &Zoned, latest: &Zoned) -> Result<(DateTime, TimeZo
         name if name.contains('/') => timestamp::time_zone(name)?,
         offset if offset.starts_with(['+', '-']) => {
             let sample = format!("2000-01-01T00:00{offset}");
-            let offset = Pieces::parse(&sample)
-                .ok()
-                .and_then(|it| it.to_numeric_offset());
+            let offset = Pieces::parse(&sample).ok().and_then(|it| it.to_numeric_offset());
             TimeZone::fixed(offset.ok_or_else(invalid)?)
         }
         name if name.chars().all(char::is_alphabetic) => {
@@ -203,11 +198,7 @@ mod tests {
             ("90m ago", "2027-01-03 12:30:00Z"),
             ("2027-01-01 10:26:40Z", "2027-01-01 10:26:40Z"),
         ] {
-            assert_eq!(
-                parse(text, &now).map(timestamp::short),
-                Ok(utc.to_owned()),
-                "{text}"
-            );
+            assert_eq!(parse(text, &now).map(timestamp::short), Ok(utc.to_owned()), "{text}");
         }
     }
 

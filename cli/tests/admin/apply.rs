@@ -20,11 +20,7 @@ fn file(server: &Server, text: &str) -> String {
 
 fn topics(server: &Server) -> Vec<Value> {
     let list = server.json("topic list");
-    list.as_array()
-        .unwrap()
-        .iter()
-        .map(|topic| topic["name"].clone())
-        .collect()
+    list.as_array().unwrap().iter().map(|topic| topic["name"].clone()).collect()
 }
 
 #[track_caller]
@@ -41,29 +37,17 @@ fn a_file_applies_once_and_its_export_rebuilds_the_broker() {
     let diff = broker.good(&format!("{apply} --dry-run")).out;
     assert_says(
         &diff,
-        &[
-            "+ subscription orders.eu/billing\n",
-            "    rate = \"100/s\"\n",
-            "8 to create",
-        ],
+        &["+ subscription orders.eu/billing\n", "    rate = \"100/s\"\n", "8 to create"],
     );
     assert_eq!(topics(&broker).len(), 0);
 
-    assert_says(
-        &broker.good(&apply).out,
-        &["8 created, 0 updated, 0 deleted"],
-    );
+    assert_says(&broker.good(&apply).out, &["8 created, 0 updated, 0 deleted"]);
     let billing = broker.json("subscription show orders.eu billing");
     assert_eq!(billing["config"]["max_attempts"], 8);
     assert_eq!(billing["rules"]["max_retrying"], 10_000);
     assert_eq!(
         topics(&broker),
-        [
-            "failures",
-            "orders.eu",
-            "orders.eu.mail.dead",
-            "orders.eu.poll.dead"
-        ]
+        ["failures", "orders.eu", "orders.eu.mail.dead", "orders.eu.poll.dead"]
     );
     assert_eq!(broker.good(&format!("{apply} --prune")).out, "no changes\n");
 
@@ -71,12 +55,7 @@ fn a_file_applies_once_and_its_export_rebuilds_the_broker() {
     broker.good("subscription update orders.eu poll --max-attempts 200 --max-deliveries 100");
     let exported = broker.good("export").out;
     assert!(!exported.contains("poll.dead"), "{exported}");
-    assert_eq!(
-        broker
-            .good(&format!("{} --prune", file(&broker, &exported)))
-            .out,
-        "no changes\n"
-    );
+    assert_eq!(broker.good(&format!("{} --prune", file(&broker, &exported))).out, "no changes\n");
     let other = Broker::fresh();
     file(&other, &exported);
     let mut from_stdin = other.command("apply -f -");
@@ -84,10 +63,7 @@ fn a_file_applies_once_and_its_export_rebuilds_the_broker() {
     assert_eq!(run(from_stdin).code, 0);
     assert_eq!(other.good("export").out, exported);
     let one = other.json("export failures");
-    assert_eq!(
-        one,
-        json!({"topics": {"failures": {"subscriptions": {"alerts": {}}}}})
-    );
+    assert_eq!(one, json!({"topics": {"failures": {"subscriptions": {"alerts": {}}}}}));
     assert_says(&other.ends_with(1, "export missing").err, &["missing"]);
 }
 
@@ -107,10 +83,7 @@ fn an_omitted_setting_returns_to_its_default_and_an_omitted_object_stays() {
         ],
     );
     let applied = broker.json(&apply);
-    assert_eq!(
-        applied["changes"][1]["settings"]["max_attempts"],
-        json!({"from": 8, "to": 16})
-    );
+    assert_eq!(applied["changes"][1]["settings"]["max_attempts"], json!({"from": 8, "to": 16}));
     let topic = broker.json("export")["topics"]["orders.eu"].take();
     assert_eq!(topic.as_object().unwrap().len(), 1, "{topic}");
     assert_eq!(topic["subscriptions"]["billing"], json!({}));
@@ -123,10 +96,7 @@ fn an_omitted_setting_returns_to_its_default_and_an_omitted_object_stays() {
     broker.good(&format!("{apply} --prune"));
     assert_eq!(topics(&broker), ["orders.eu", "orders.eu.billing.dead"]);
     // The broker deletes this topic together with the subscription.
-    let apply = file(
-        &broker,
-        "[topics.'orders.eu']\n[topics.'orders.eu.billing.dead']",
-    );
+    let apply = file(&broker, "[topics.'orders.eu']\n[topics.'orders.eu.billing.dead']");
     broker.good(&format!("{apply} --prune"));
     assert_eq!(broker.good(&format!("{apply} --prune")).out, "no changes\n");
 }
@@ -159,16 +129,10 @@ fn a_file_with_any_problem_changes_nothing() {
     );
     let moved =
         refused("[topics.new]\n[topics.orders.subscriptions.work]\ndead_letter = 'elsewhere'");
-    assert_says(
-        &moved.err,
-        &["topics.toml:3: ", "1 dead letter in orders.work.dead"],
-    );
+    assert_says(&moved.err, &["topics.toml:3: ", "1 dead letter in orders.work.dead"]);
     let empty = broker.ends_with(1, &format!("{} --prune --force", file(&broker, "")));
     assert_says(&empty.err, &["the file has no topics"]);
-    assert_says(
-        &broker.ends_with(1, "apply -f /dev/zero").err,
-        &["limit of 64 MiB"],
-    );
+    assert_says(&broker.ends_with(1, "apply -f /dev/zero").err, &["limit of 64 MiB"]);
     assert_eq!(broker.good("export").out, before);
 }
 
@@ -185,26 +149,16 @@ fn pruning_asks_first_and_spares_dead_letters_without_force() {
     assert_eq!(code, 1, "{screen}");
     assert_says(
         &screen,
-        &[
-            "4 unfinished messages will be left in the topic",
-            PROMPT,
-            "nothing was changed",
-        ],
+        &["4 unfinished messages will be left in the topic", PROMPT, "nothing was changed"],
     );
     assert_eq!((backlog(&broker), topics(&broker).len()), (4.into(), 2));
 
     broker.good("subscription create orders.work.dead alerts");
     let in_use = file(&broker, "[topics.orders.subscriptions.work]");
     let diff = broker.good(&format!("{in_use} --prune --dry-run")).out;
-    assert_says(
-        &diff,
-        &["kept subscription orders.work.dead/alerts", "0 to delete"],
-    );
+    assert_says(&diff, &["kept subscription orders.work.dead/alerts", "0 to delete"]);
 
-    let shrink = file(
-        &broker,
-        "[topics.orders]\nmax_messages = 1\non_limit = 'drop'",
-    );
+    let shrink = file(&broker, "[topics.orders]\nmax_messages = 1\non_limit = 'drop'");
     let (code, screen) = on_terminal(&broker, &format!("millpond {shrink}"), "n\n");
     assert_eq!((code, backlog(&broker)), (1, 4.into()), "{screen}");
 
@@ -212,13 +166,7 @@ fn pruning_asks_first_and_spares_dead_letters_without_force() {
     broker.good("subscription delete orders work");
     broker.good(&prune);
     let again = broker.good(&prune).out;
-    assert_says(
-        &again,
-        &[
-            "kept topic orders.work.dead: it holds 1 dead letter",
-            "no changes",
-        ],
-    );
+    assert_says(&again, &["kept topic orders.work.dead: it holds 1 dead letter", "no changes"]);
     broker.good(&format!("{prune} --force"));
     assert_eq!(topics(&broker), ["orders"]);
 }
@@ -243,34 +191,19 @@ fn a_missing_scope_is_found_before_any_change() {
     let broker = Broker::fresh();
     broker.good("topic create b --retention 1d");
     let token = |name, scope| {
-        broker
-            .good(&format!("token new {name} --allow {scope}"))
-            .out
-            .trim()
-            .to_owned()
+        broker.good(&format!("token new {name} --allow {scope}")).out.trim().to_owned()
     };
     let (narrow, viewer) = (token("narrow", "admin:a*"), token("viewer", "read:*"));
     let apply = file(&broker, "[topics.b]");
-    let diff = broker
-        .good(&format!("{apply} --dry-run --token {viewer}"))
-        .out;
+    let diff = broker.good(&format!("{apply} --dry-run --token {viewer}")).out;
     assert_says(&diff, &["~ topic b"]);
     for (text, refused) in [
-        (
-            "[topics.a]\n[topics.c]",
-            "topics.toml:2: cannot create topic c",
-        ),
+        ("[topics.a]\n[topics.c]", "topics.toml:2: cannot create topic c"),
         ("[topics.c]", "cannot create topic c"),
-        (
-            "[topics.a.subscriptions.s]\ndead_letter = 'c'",
-            "cannot create subscription a/s",
-        ),
+        ("[topics.a.subscriptions.s]\ndead_letter = 'c'", "cannot create subscription a/s"),
     ] {
         for option in ["--dry-run", "--prune"] {
-            let run = broker.run(&format!(
-                "{} {option} --token {narrow}",
-                file(&broker, text)
-            ));
+            let run = broker.run(&format!("{} {option} --token {narrow}", file(&broker, text)));
             assert_ne!(run.code, 0, "{run:?}");
             assert_says(&run.err, &[refused]);
         }
@@ -315,10 +248,7 @@ fn sqs_queues_export_without_a_change_and_are_pruned_only_on_request() {
     assert_says(&exported.err, &["3 SQS queues"]);
     assert_says(&exported.out, &["dead_letter = \"b\""]);
     let apply = file(&broker, &exported.out);
-    assert_eq!(
-        broker.good(&format!("{apply} --prune --prune-sqs")).out,
-        "no changes\n"
-    );
+    assert_eq!(broker.good(&format!("{apply} --prune --prune-sqs")).out, "no changes\n");
     let copy = Broker::fresh();
     copy.good(&apply);
     assert_says(&copy.good("export").out, &["dead_letter = \"c\""]);
@@ -327,11 +257,7 @@ fn sqs_queues_export_without_a_change_and_are_pruned_only_on_request() {
     let kept = broker.good(&prune).out;
     assert_says(
         &kept,
-        &[
-            "kept subscription a/sqs",
-            "kept topic b: it is an SQS queue",
-            "no changes",
-        ],
+        &["kept subscription a/sqs", "kept topic b: it is an SQS queue", "no changes"],
     );
     broker.good(&format!("{prune} --prune-sqs"));
     assert_eq!(topics(&broker), ["a"]);
@@ -346,10 +272,7 @@ fn the_new_subscriptions_of_a_topic_are_created_together() {
     // Alone, the first would dead-letter the stale message, and the topic would remove it.
     let table = |nth| format!("[topics.orders.subscriptions.s{nth}]\nfilter = [\"!region\"]\n");
     broker.good(&file(&broker, &String::from_iter((0..9).map(table))));
-    assert_eq!(
-        broker.json("subscription show orders s8")["ledger"]["entered"],
-        2
-    );
+    assert_eq!(broker.json("subscription show orders s8")["ledger"]["entered"], 2);
 }
 
 #[test]
@@ -358,16 +281,11 @@ fn a_backlog_that_a_new_subscription_leaves_out_is_reported_and_kept() {
     broker.good("topic create orders");
     broker.good("send orders a b c");
     assert_says(
-        &broker
-            .good("subscription create orders monitor --from latest")
-            .err,
+        &broker.good("subscription create orders monitor --from latest").err,
         &["3 unclaimed"],
     );
     let topic = broker.json("topic show orders");
-    assert_eq!(
-        [&topic["unclaimed"], &topic["ledger"]["unfinished"]],
-        [3, 3]
-    );
+    assert_eq!([&topic["unclaimed"], &topic["ledger"]["unfinished"]], [3, 3]);
     assert_says(&broker.good("status").out, &["topic orders", "3 unclaimed"]);
     broker.good("subscription create orders billing");
     assert!(!broker.good("status").out.contains("unclaimed"));

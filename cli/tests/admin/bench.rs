@@ -17,10 +17,7 @@ fn the_bench_measures_each_workload_within_its_limit_and_removes_its_topics() {
     let names: Vec<_> = results.iter().map(|result| &result["workload"]).collect();
     assert_eq!(names, ["publish", "consume", "latency"]);
     for result in results {
-        assert!(
-            (1..=200).contains(&result["messages"].as_u64().unwrap()),
-            "{result}"
-        );
+        assert!((1..=200).contains(&result["messages"].as_u64().unwrap()), "{result}");
         let us = |name: &str| result["latency"][name].as_f64().unwrap();
         assert!(
             0.0 < us("p50_us") && us("p50_us") <= us("p99_us") && us("p99_us") <= us("max_us"),
@@ -32,19 +29,12 @@ fn the_bench_measures_each_workload_within_its_limit_and_removes_its_topics() {
     assert_eq!(queueing, [true, true, false]);
     assert_eq!(broker.json("topic list"), json!([]));
 
-    let text = broker
-        .good("bench --duration 100ms --only latency --rate 10")
-        .out;
+    let text = broker.good("bench --duration 100ms --only latency --rate 10").out;
     assert!(text.contains("P99") && !text.contains("consume"), "{text}");
     assert!(!text.contains("queueing"), "{text}");
     let large = broker.json("bench --duration 100ms --only latency --size 2MiB");
     assert_eq!(large["rate"], 4);
-    assert!(
-        broker
-            .ends_with(2, "bench --max-bytes 2KiB")
-            .err
-            .contains("--max-bytes")
-    );
+    assert!(broker.ends_with(2, "bench --max-bytes 2KiB").err.contains("--max-bytes"));
 }
 
 #[test]
@@ -54,14 +44,9 @@ fn a_small_bench_counts_only_what_it_sends_in_the_measured_time() {
     let figure = |nth: usize, name: &str| report["results"][nth][name].as_f64().unwrap();
     // No message can have taken longer than the measurement that counts it.
     for nth in 0..3 {
-        let longest_us = report["results"][nth]["latency"]["max_us"]
-            .as_f64()
-            .unwrap();
+        let longest_us = report["results"][nth]["latency"]["max_us"].as_f64().unwrap();
         // The histogram rounds upwards.
-        assert!(
-            longest_us * 0.98 <= figure(nth, "seconds") * 1e6,
-            "{report}"
-        );
+        assert!(longest_us * 0.98 <= figure(nth, "seconds") * 1e6, "{report}");
     }
     let published = figure(0, "messages") + figure(0, "warm_up_messages");
     assert_eq!(published as u64, figure(1, "messages") as u64, "{report}");
@@ -71,13 +56,9 @@ fn a_small_bench_counts_only_what_it_sends_in_the_measured_time() {
 #[test]
 fn the_bench_runs_every_job_of_its_tasks_and_removes_their_queue() {
     let broker = Broker::fresh();
-    let token = broker
-        .good("token new bench --allow admin:millpond-bench-*")
-        .out;
-    let report = broker.json(&format!(
-        "bench --only tasks --duration 200ms --clients 3 --token {}",
-        token.trim()
-    ));
+    let token = broker.good("token new bench --allow admin:millpond-bench-*").out;
+    let report = broker
+        .json(&format!("bench --only tasks --duration 200ms --clients 3 --token {}", token.trim()));
     let settings = ["size", "in_flight", "clients", "concurrency"].map(|name| &report[name]);
     assert_eq!(settings, [200, 64, 3, 32]);
     let [result] = report["results"].as_array().unwrap().as_slice() else {
@@ -106,12 +87,8 @@ fn the_bench_runs_every_job_of_its_tasks_and_removes_their_queue() {
 fn a_bench_of_tasks_keeps_their_history_and_leaves_the_queue_of_another_alone() {
     let broker = Broker::fresh();
     let bench = Running::start(broker.command("bench --only tasks --in-flight 1 --duration 5m"));
-    broker.wait_for("topic list", |topics| {
-        topics[0]["next_offset"].as_u64() > Some(50)
-    });
-    broker.wait_for("task list --limit 100", |tasks| {
-        tasks.as_array().unwrap().len() == 50
-    });
+    broker.wait_for("topic list", |topics| topics[0]["next_offset"].as_u64() > Some(50));
+    broker.wait_for("task list --limit 100", |tasks| tasks.as_array().unwrap().len() == 50);
     let queue = broker.json("topic show millpond-bench-tasks");
     assert_eq!(queue["rules"]["history_ms"], 86_400_000, "{queue}");
 
@@ -135,10 +112,7 @@ fn the_bench_reads_and_commits_a_whole_stream() {
     assert_eq!(results[1]["messages"], 2_500, "{results}");
     assert_eq!(results[1]["latency"]["count"], 3, "{results}");
     let text = broker.good(flags).out;
-    assert!(
-        text.contains("of publish and stream are mostly queueing"),
-        "{text}"
-    );
+    assert!(text.contains("of publish and stream are mostly queueing"), "{text}");
     assert_eq!(broker.json("topic list"), json!([]));
 }
 
@@ -171,9 +145,7 @@ fn a_full_topic_holds_the_bench_to_the_rate_of_its_consumer() {
 fn an_interrupted_bench_removes_its_topics() {
     let broker = Broker::fresh();
     let bench = Running::start(broker.command("bench --only latency --rate 20 --duration 5m"));
-    broker.wait_for("topic list", |topics| {
-        topics[0]["next_offset"].as_u64() > Some(0)
-    });
+    broker.wait_for("topic list", |topics| topics[0]["next_offset"].as_u64() > Some(0));
     signal(bench.child.id(), "INT");
     assert_eq!(bench.end().0, 130);
     assert_eq!(broker.json("topic list"), json!([]));

@@ -52,21 +52,11 @@ fn a_due_time_in_the_past_gets_a_warning() {
     let broker = with_backlog();
     for rest in ["--all --dry-run", "--all", "--offset 0"] {
         let warning = broker
-            .good(&format!(
-                "message reschedule orders work --at 2020-01-01T00:00:00Z {rest}"
-            ))
+            .good(&format!("message reschedule orders work --at 2020-01-01T00:00:00Z {rest}"))
             .err;
-        assert!(
-            warning.contains("ago, so the messages are due at once"),
-            "{warning}"
-        );
+        assert!(warning.contains("ago, so the messages are due at once"), "{warning}");
     }
-    assert_eq!(
-        broker
-            .good("message reschedule orders work --all --in 1h")
-            .err,
-        ""
-    );
+    assert_eq!(broker.good("message reschedule orders work --all --in 1h").err, "");
 }
 
 #[test]
@@ -86,10 +76,7 @@ fn a_command_without_a_subscription_points_to_a_message_that_one_has_postponed()
     broker.good("message reschedule orders work --offset 0 --in 1h");
     for line in ["list orders", "cancel orders --all"] {
         let shown = broker.good(&format!("message {line}"));
-        assert!(
-            shown.err.contains("`millpond message list orders work`"),
-            "{shown:?}"
-        );
+        assert!(shown.err.contains("`millpond message list orders work`"), "{shown:?}");
     }
     let partly = broker.ends_with(5, "message run-now orders --offset 0,1");
     assert_eq!(partly.out.matches("due already").count(), 1, "{partly:?}");
@@ -108,9 +95,7 @@ fn a_seek_reports_the_redriven_messages_that_it_keeps() {
     broker.good("message dead-letter orders work --offset 0");
     broker.good("dead-letters redrive orders work --all --wait");
     for rest in ["now --dry-run", "3"] {
-        let shown = broker
-            .good(&format!("subscription seek orders work {rest}"))
-            .out;
+        let shown = broker.good(&format!("subscription seek orders work {rest}")).out;
         assert!(shown.contains("1 redriven or rerun message"), "{shown}");
     }
     let seek = |to| broker.json(&format!("subscription seek orders work {to}"));

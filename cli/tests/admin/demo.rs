@@ -22,14 +22,9 @@ impl Demo {
     fn start(flags: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut command = millpond();
-        command
-            .args(["demo", "-o", "json"])
-            .args(flags)
-            .env("TMPDIR", dir.path());
+        command.args(["demo", "-o", "json"]).args(flags).env("TMPDIR", dir.path());
         // The settings of another broker must not matter.
-        command
-            .env("MILLPOND_TOKEN", "stale")
-            .env("MILLPOND_DATA", dir.path().join("other"));
+        command.env("MILLPOND_TOKEN", "stale").env("MILLPOND_DATA", dir.path().join("other"));
         let collector = TcpListener::bind("127.0.0.1:0").unwrap();
         collector.set_nonblocking(true).unwrap();
         let endpoint = format!("http://{}", collector.local_addr().unwrap());
@@ -39,12 +34,7 @@ impl Demo {
             .env("OTEL_BSP_SCHEDULE_DELAY", "1");
         let mut running = Running::start(command);
         let ready = serde_json::from_str(&running.line().unwrap()).unwrap();
-        Self {
-            running,
-            ready,
-            dir,
-            collector,
-        }
+        Self { running, ready, dir, collector }
     }
 
     /// Repeats a command until its output satisfies the predicate.
@@ -70,10 +60,7 @@ impl Demo {
     /// Returns the status of an HTTP request to the console's address.
     fn status(&self, method: &str, path: &str, token: &str) -> u16 {
         let console = text(&self.ready["console"]);
-        let address = console
-            .strip_prefix("http://")
-            .unwrap()
-            .trim_end_matches('/');
+        let address = console.strip_prefix("http://").unwrap().trim_end_matches('/');
         let request = http::request(method, address, path).bearer_auth(token);
         http::send_blocking(request).unwrap().status.as_u16()
     }
@@ -91,9 +78,7 @@ impl Demo {
 fn the_demo_narrates_an_outage_that_costs_no_attempt() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = millpond();
-    command
-        .args(["demo", "--outage", "2s"])
-        .env("TMPDIR", dir.path());
+    command.args(["demo", "--outage", "2s"]).env("TMPDIR", dir.path());
     let mut running = Running::start(command);
     // A story that is stuck must fail the test, and not hang it.
     let (pid, (_alive, ended)) = (running.child.id(), mpsc::channel::<()>());
@@ -103,9 +88,7 @@ fn the_demo_narrates_an_outage_that_costs_no_attempt() {
         }
     });
     let lines = std::iter::from_fn(|| running.line());
-    let mut story = lines
-        .skip_while(|line| !line.contains("The bank will go down"))
-        .skip(1);
+    let mut story = lines.skip_while(|line| !line.contains("The bank will go down")).skip(1);
     for expected in [
         "The bank is down",
         "has noticed the outage",
@@ -142,9 +125,7 @@ fn the_demo_of_topics_shows_each_kind_of_trouble_and_leaves_nothing_behind() {
     demo.wait_for_view("orders warehouse", |view| {
         view["breaker"]["state"] == "open" && view["breaker"]["opened_by"]["code"] == 503
     });
-    demo.wait_for("subscription keys webhooks delivery", |out| {
-        out.contains("partner-4")
-    });
+    demo.wait_for("subscription keys webhooks delivery", |out| out.contains("partner-4"));
     demo.wait_for("schedule list", |out| out.contains("stock-check"));
     demo.wait_for("stats orders billing", |out| out.contains("\"running\":{"));
     demo.wait_for_view("orders analytics", |view| {
@@ -159,11 +140,9 @@ fn the_demo_of_topics_shows_each_kind_of_trouble_and_leaves_nothing_behind() {
 fn the_demo_runs_on_a_cluster() {
     let demo = Demo::start(&["--cluster"]);
     let viewer = text(&demo.ready["read_only_token"]);
-    wait::until(WAIT_MAX, || {
-        match demo.status("GET", "/v1/cluster", &viewer) {
-            200 => Ok(()),
-            status => Err(format!("the status is {status}")),
-        }
+    wait::until(WAIT_MAX, || match demo.status("GET", "/v1/cluster", &viewer) {
+        200 => Ok(()),
+        status => Err(format!("the status is {status}")),
     });
     demo.wait_for("dead-letters list tasks run", |out| out.contains("A-10003"));
     demo.wait_for("task retry sync_contact", |_| true);

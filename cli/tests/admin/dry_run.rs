@@ -48,48 +48,21 @@ fn a_dry_run_changes_nothing_and_predicts_the_real_run() {
     let broker = with_everything();
     // Each command comes with the fields that both runs must agree on. One of them may have two names.
     let commands: &[(&str, &[&str])] = &[
-        (
-            "message reschedule orders/work --offset 5,6 --delay 2h",
-            &["changed", "results"],
-        ),
+        ("message reschedule orders/work --offset 5,6 --delay 2h", &["changed", "results"]),
         ("message run-now orders/work --offset 6", &["changed"]),
-        (
-            "message cancel orders/work --all --limit 1",
-            &["matched=changed"],
-        ),
+        ("message cancel orders/work --all --limit 1", &["matched=changed"]),
         ("message dead-letter orders/work --offset 7", &["changed"]),
-        (
-            "dead-letters resend orders/work 0 --payload new",
-            &["dead_letter"],
-        ),
-        (
-            "dead-letters purge orders/work --offset 1,2",
-            &["matched=purged"],
-        ),
-        (
-            "dead-letters redrive orders/work --offset 3 --wait",
-            &["matched=total"],
-        ),
-        (
-            "subscription update orders/work --max-age 1m",
-            &["expire_before_due", "dropped"],
-        ),
-        (
-            "topic update orders --ttl 2m --idempotency-window 0",
-            &["expire_before_due", "removed"],
-        ),
+        ("dead-letters resend orders/work 0 --payload new", &["dead_letter"]),
+        ("dead-letters purge orders/work --offset 1,2", &["matched=purged"]),
+        ("dead-letters redrive orders/work --offset 3 --wait", &["matched=total"]),
+        ("subscription update orders/work --max-age 1m", &["expire_before_due", "dropped"]),
+        ("topic update orders --ttl 2m --idempotency-window 0", &["expire_before_due", "removed"]),
         ("subscription replay orders/work 9", &["from", "replayed"]),
-        (
-            "subscription seek orders/work 9",
-            &["from", "to", "skipped", "replayed"],
-        ),
+        ("subscription seek orders/work 9", &["from", "to", "skipped", "replayed"]),
         ("schedule delete report", &["existed"]),
         ("token revoke ci", &["existed"]),
         ("topic purge orders", &["removed", "dropped"]),
-        (
-            "subscription delete orders/work",
-            &["dropped", "dead_letters_left"],
-        ),
+        ("subscription delete orders/work", &["dropped", "dead_letters_left"]),
         ("topic delete orders --force", &["removed", "existed"]),
         ("topic delete orders --if-exists", &["existed"]),
     ];
@@ -170,13 +143,8 @@ fn a_dry_run_of_a_cancellation_leaves_the_job_running() {
     let job =
         broker.json("dead-letters redrive orders/work --all --rate 1 --no-wait")["job"].take();
     for command in ["bulk", "dead-letters"] {
-        let said = broker
-            .good(&format!("{command} cancel {job} --dry-run"))
-            .out;
-        assert!(
-            said.starts_with(&format!("would stop bulk action {job}")),
-            "{said}"
-        );
+        let said = broker.good(&format!("{command} cancel {job} --dry-run")).out;
+        assert!(said.starts_with(&format!("would stop bulk action {job}")), "{said}");
     }
     assert_eq!(broker.json(&format!("bulk info {job}"))["state"], "running");
 }
@@ -218,17 +186,11 @@ fn a_dry_run_on_a_data_directory_writes_nothing() {
         let before = modified(&data);
         let run = on(&data, &format!("{line} --dry-run"));
         assert_eq!(run.code, code, "{line}: {run:?}");
-        assert!(
-            (run.out.clone() + &run.err).contains(part),
-            "{line}: {run:?}"
-        );
+        assert!((run.out.clone() + &run.err).contains(part), "{line}: {run:?}");
         assert_eq!(modified(&data), before, "{line}");
     };
     let running = on(&data, "cluster init --dry-run");
-    assert!(
-        running.code == 1 && running.err.contains("in use"),
-        "{running:?}"
-    );
+    assert!(running.code == 1 && running.err.contains("in use"), "{running:?}");
     broker.terminate();
     let missing = data.with_file_name("missing");
     assert_eq!(on(&missing, "cluster init --dry-run").code, 0);

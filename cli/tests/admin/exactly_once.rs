@@ -12,43 +12,23 @@ fn a_send_with_a_key_can_be_repeated() {
     let first = broker.json("send orders a b --idempotency-key k --priority 7");
     assert_has(&first, &json!({"appended": 2, "duplicates": 0}));
     let again = broker.json("send orders a b c --idempotency-key k");
-    assert_has(
-        &again,
-        &json!({"appended": 1, "duplicates": 2, "first_offset": 2}),
-    );
+    assert_has(&again, &json!({"appended": 1, "duplicates": 2, "first_offset": 2}));
     let peeked = broker.good("peek orders -o json").json_lines();
-    assert_eq!(
-        peeked[1]["headers"],
-        json!({"mp-priority": "7", "mp-idempotency-key": "k#2"})
-    );
+    assert_eq!(peeked[1]["headers"], json!({"mp-priority": "7", "mp-idempotency-key": "k#2"}));
 
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("input");
     let dead_letter = json!({"payload": "d", "headers": {"mp-idempotency-key": "k", "mp-dead-reason": "rejected"}});
     let unique = json!({"payload": "e", "idempotency_key": "u", "unique": true, "priority": 1});
-    std::fs::write(
-        &path,
-        format!("{}\n{dead_letter}\n{unique}\n{unique}\n", peeked[0]),
-    )
-    .unwrap();
-    let imported = broker.json(&format!(
-        "send orders --input jsonl --file {}",
-        path.display()
-    ));
+    std::fs::write(&path, format!("{}\n{dead_letter}\n{unique}\n{unique}\n", peeked[0])).unwrap();
+    let imported = broker.json(&format!("send orders --input jsonl --file {}", path.display()));
     // Exported messages lose their keys, so only the second copy of the unique job is a repeat.
     assert_has(&imported, &json!({"appended": 3, "duplicates": 1}));
 
-    let too_long = broker.ends_with(
-        1,
-        &format!("send orders a --idempotency-key {}", "k".repeat(201)),
-    );
+    let too_long =
+        broker.ends_with(1, &format!("send orders a --idempotency-key {}", "k".repeat(201)));
     assert!(too_long.err.contains("1 to 200 bytes"), "{}", too_long.err);
-    assert!(
-        broker
-            .ends_with(1, "send orders a -H mp-priority=high")
-            .err
-            .contains("one digit")
-    );
+    assert!(broker.ends_with(1, "send orders a -H mp-priority=high").err.contains("one digit"));
     broker.good("topic update orders --idempotency-window 0 --unique-max 2d");
     let rules = json!({"idempotency_window_ms": null, "unique_max_ms": 172_800_000});
     assert_has(&broker.json("topic show orders")["rules"], &rules);
@@ -70,15 +50,8 @@ fn forward_publishes_the_output_of_each_command_that_succeeds() {
     let script = "case $(cat) in a) printf one;; b) echo lost; exit 9;; c) ;; d) head -c 17000000 /dev/zero;; e) printf two;; esac";
     let forwarded = forward(script);
     assert_eq!((forwarded.code, forwarded.out.as_str()), (0, ""));
-    assert!(
-        forwarded.err.contains("wrote more than"),
-        "{}",
-        forwarded.err
-    );
-    assert_eq!(
-        broker.messages("invoices"),
-        [(0, "one".to_owned()), (1, "two".to_owned())]
-    );
+    assert!(forwarded.err.contains("wrote more than"), "{}", forwarded.err);
+    assert_eq!(broker.messages("invoices"), [(0, "one".to_owned()), (1, "two".to_owned())]);
     assert_eq!(backlog(&broker), 1);
 }
 
@@ -92,11 +65,7 @@ fn forward_fails_a_message_whose_output_would_overfill_its_own_topic() {
     command.args(["-x", "head -c 900 /dev/zero"]);
     let forwarded = run(command);
     assert_eq!(forwarded.code, 0, "{}", forwarded.err);
-    assert!(
-        forwarded.err.contains("twice its limit"),
-        "{}",
-        forwarded.err
-    );
+    assert!(forwarded.err.contains("twice its limit"), "{}", forwarded.err);
     assert_eq!(backlog(&broker), 2);
 }
 

@@ -37,13 +37,8 @@ fn a_match_has_the_state_that_a_list_selects() {
     broker.good("receive orders work --count 1 --nack");
     let shown = broker.good("message find").out;
     for (offset, state) in [("0", "retrying"), ("5", "delayed")] {
-        let mut rows = shown
-            .lines()
-            .map(|row| Vec::from_iter(row.split_whitespace()));
-        assert!(
-            rows.any(|row| row[1] == offset && row[3] == state),
-            "{shown}"
-        );
+        let mut rows = shown.lines().map(|row| Vec::from_iter(row.split_whitespace()));
+        assert!(rows.any(|row| row[1] == offset && row[3] == state), "{shown}");
     }
 }
 
@@ -75,10 +70,7 @@ fn a_last_failure_without_a_text_is_named_by_its_kind() {
     let _worker = Running::start(worker);
     wait::until(WAIT_MAX, || {
         let shown = broker.good("message find").out;
-        shown
-            .contains("(processing_timeout)")
-            .then_some(())
-            .ok_or(shown)
+        shown.contains("(processing_timeout)").then_some(()).ok_or(shown)
     });
     let explained = broker.good("message explain orders work 0").out;
     assert!(explained.contains("settle it in time"), "{explained}");

@@ -39,26 +39,18 @@ async fn every_front_end_stores_the_same_topic_settings() {
     rig.apply(&cases, |name| format!("topics.file-{name}"));
     for case in &cases {
         let [flags, _, http, rust] = case.names("");
-        rig.broker
-            .good(&format!("topic create {flags} {}", case.flags()));
+        rig.broker.good(&format!("topic create {flags} {}", case.flags()));
         rig.http("PUT", &http, case.body());
         let TopicSettings { config, rules } = case.expected.clone();
-        client
-            .create_topic_with(&rust, config, rules)
-            .await
-            .unwrap();
+        client.create_topic_with(&rust, config, rules).await.unwrap();
     }
     let declare = |name: &str| format!("topics.file-{name}-updated");
     for case in &cases {
         for name in case.names("-updated") {
-            client
-                .create_topic(&name, Default::default())
-                .await
-                .unwrap();
+            client.create_topic(&name, Default::default()).await.unwrap();
         }
         let [flags, _, http, rust] = case.names("-updated");
-        rig.broker
-            .good(&format!("topic update {flags} {}", case.flags()));
+        rig.broker.good(&format!("topic update {flags} {}", case.flags()));
         rig.preview_and_update(&http, case.body());
         let (patch, rules) = case.update.as_ref().unwrap().update();
         client.update_topic_with(&rust, patch, rules).await.unwrap();
@@ -80,8 +72,7 @@ async fn every_front_end_creates_the_same_subscription() {
     rig.apply(&cases, |name| format!("topics.t.subscriptions.file-{name}"));
     for case in &cases {
         let [flags, _, http, rust] = case.names("");
-        rig.broker
-            .good(&format!("subscription create t {flags} {}", case.flags()));
+        rig.broker.good(&format!("subscription create t {flags} {}", case.flags()));
         rig.http("PUT", &format!("t/subscriptions/{http}"), case.body());
         let SubscriptionSettings { config, rules } = case.expected.clone();
         let client = &rig.client;
@@ -109,21 +100,17 @@ async fn every_front_end_updates_a_subscription_as_its_preview_says() {
     for case in &cases {
         for name in case.names("") {
             let created =
-                rig.client
-                    .create_subscription("t", &name, Default::default(), StartAt::Earliest);
+                rig.client.create_subscription("t", &name, Default::default(), StartAt::Earliest);
             created.await.unwrap();
         }
         let [flags, _, http, rust] = case.names("");
-        rig.broker
-            .good(&format!("subscription update t {flags} {}", case.flags()));
+        rig.broker.good(&format!("subscription update t {flags} {}", case.flags()));
         let preview = rig.preview_and_update(&format!("t/subscriptions/{http}"), case.body());
         if preview["expire_before_due"] == 1 {
             counted.push(&*case.name);
         }
         let (patch, rules) = case.update.as_ref().unwrap().update("t", &rust);
-        let updated = rig
-            .client
-            .update_subscription_with("t", &rust, patch, rules);
+        let updated = rig.client.update_subscription_with("t", &rust, patch, rules);
         updated.await.unwrap();
     }
     assert_eq!(counted, ["max_age"]);
@@ -137,34 +124,20 @@ async fn every_front_end_updates_a_subscription_as_its_preview_says() {
 async fn every_front_end_gives_the_same_warnings_and_refusals() {
     let rig = Rig::start().await;
     rig.broker.good("topic create t --ttl 1h");
-    let flags = |given: &str| {
-        rig.broker
-            .run(&format!("subscription create t flags {given}"))
-    };
+    let flags = |given: &str| rig.broker.run(&format!("subscription create t flags {given}"));
     for (given, is_accepted, text) in [
         (
-            [
-                ("backoff_initial", json!("2m")),
-                ("backoff_max", json!("1m")),
-            ],
+            [("backoff_initial", json!("2m")), ("backoff_max", json!("1m"))],
             false,
             "the first wait of 2m is longer than",
         ),
-        (
-            [("lease", json!("1ms")), ("burst", json!(1))],
-            false,
-            "lease (ms) must be 1000 to",
-        ),
+        ([("lease", json!("1ms")), ("burst", json!(1))], false, "lease (ms) must be 1000 to"),
         (
             [("max_attempts", json!(200)), ("max_deliveries", json!(100))],
             true,
             "only 100 of the 200",
         ),
-        (
-            [("rate", json!("1/50min")), ("burst", json!(1))],
-            true,
-            "rounded down to 28/d",
-        ),
+        ([("rate", json!("1/50min")), ("burst", json!(1))], true, "rounded down to 28/d"),
         (
             [("max_age", json!("2h")), ("burst", json!(1))],
             true,
@@ -178,26 +151,16 @@ async fn every_front_end_gives_the_same_warnings_and_refusals() {
             update: None,
         };
         let table = case.table("topics.t.subscriptions.file");
-        let file = rig
-            .broker
-            .run(&rig.file(&format!("[topics.t]\nttl = '1h'\n{table}")));
+        let file = rig.broker.run(&rig.file(&format!("[topics.t]\nttl = '1h'\n{table}")));
         let flags = flags(&case.flags());
         let (is_ok, body) = rig.send("PUT", "t/subscriptions/http", &case.body());
         let body = body.to_string();
-        for (is_ok, said) in [
-            (file.code == 0, file.err),
-            (flags.code == 0, flags.err),
-            (is_ok, body),
-        ] {
-            assert!(
-                is_ok == is_accepted && said.contains(text),
-                "{text}: {said}"
-            );
-        }
-        for name in ["file", "flags", "http"]
-            .into_iter()
-            .filter(|_| is_accepted)
+        for (is_ok, said) in
+            [(file.code == 0, file.err), (flags.code == 0, flags.err), (is_ok, body)]
         {
+            assert!(is_ok == is_accepted && said.contains(text), "{text}: {said}");
+        }
+        for name in ["file", "flags", "http"].into_iter().filter(|_| is_accepted) {
             rig.client.delete_subscription("t", name).await.unwrap();
         }
     }
@@ -210,31 +173,15 @@ async fn jobs_tokens_and_schedules_take_values_as_people_write_them() {
     rig.broker.good("subscription create t s");
     rig.broker.good("send t a b c");
     let limited = rig.http("PATCH", "t?preview=true", json!({"max_messages": 1}));
-    assert!(
-        limited["warnings"]
-            .to_string()
-            .contains("publishes are refused"),
-        "{limited}"
-    );
-    let slow = rig
-        .broker
-        .json("message dead-letter t s --all --rate 1/hour --no-wait");
-    assert_eq!(
-        (&slow["rate_per_s"], &slow["rate_per_hour"]),
-        (&json!(null), &json!(1))
-    );
+    assert!(limited["warnings"].to_string().contains("publishes are refused"), "{limited}");
+    let slow = rig.broker.json("message dead-letter t s --all --rate 1/hour --no-wait");
+    assert_eq!((&slow["rate_per_s"], &slow["rate_per_hour"]), (&json!(null), &json!(1)));
     // The first change needs no wait, and the second comes an hour later.
-    rig.broker
-        .wait_for("subscription show t s", |shown| shown["dead"] == 1);
-    let redrive = rig
-        .broker
-        .json("dead-letters redrive t s --all --rate 10/m");
+    rig.broker.wait_for("subscription show t s", |shown| shown["dead"] == 1);
+    let redrive = rig.broker.json("dead-letters redrive t s --all --rate 10/m");
     assert_eq!(redrive["rate_per_hour"], 600);
     let body = json!({"action": "run_now", "rate": "120/min"});
-    assert_eq!(
-        rig.http("POST", "t/subscriptions/s/messages/jobs", body)["rate_per_s"],
-        2
-    );
+    assert_eq!(rig.http("POST", "t/subscriptions/s/messages/jobs", body)["rate_per_s"], 2);
 
     let schedule =
         json!({"topic": "t", "cron": "0 22-2 * * Monday, WED\n", "time_zone": "America/New York"});
@@ -249,10 +196,7 @@ async fn jobs_tokens_and_schedules_take_values_as_people_write_them() {
     let declared =
         "[topics.t.schedules.nightly]\ncron = '0 22-2 * * Monday, WED'\ntz = 'America/New York'";
     assert_eq!(rig.broker.json(&rig.file(declared))["changes"], json!([]));
-    assert_eq!(
-        rig.broker.json(&format!("bulk show {}", slow["job"]))["changed"],
-        1
-    );
+    assert_eq!(rig.broker.json(&format!("bulk show {}", slow["job"]))["changed"], 1);
 
     let token = rig.http("PUT", "../tokens/shop", json!({"publish_rate": "6000/min"}));
     assert_eq!(token["publish_rate_per_s"], 100);
@@ -264,10 +208,8 @@ const CHOSEN_DELIVERIES: &str = "chosen-deliveries";
 fn subscription_cases(rig: &Rig) -> Vec<Case<SubscriptionSettings>> {
     let mut cases = Case::of_table(rig);
     let attempts = ("max_attempts", json!(200));
-    let chosen = Case::new(
-        CHOSEN_DELIVERIES,
-        vec![attempts.clone(), ("max_deliveries", json!(100))],
-    );
+    let chosen =
+        Case::new(CHOSEN_DELIVERIES, vec![attempts.clone(), ("max_deliveries", json!(100))]);
     cases.extend([Case::new("raised-deliveries", vec![attempts]), chosen]);
     cases
 }
@@ -315,10 +257,7 @@ impl<S: Settings> Case<S> {
     }
 
     fn table(&self, header: &str) -> String {
-        let lines = self
-            .given
-            .iter()
-            .map(|(key, value)| format!("{key} = {value}\n"));
+        let lines = self.given.iter().map(|(key, value)| format!("{key} = {value}\n"));
         format!("[{header}]\n{}", lines.collect::<String>())
     }
 
@@ -336,12 +275,7 @@ impl Rig {
         let builder = Client::builder().ca_file(broker.data.join("tls/ca.pem"));
         let url = format!("millpond://{}", broker.listen);
         let client = builder.connect(&url).await.unwrap();
-        Self {
-            broker,
-            api,
-            client,
-            endpoint: (origin, listener),
-        }
+        Self { broker, api, client, endpoint: (origin, listener) }
     }
 
     /// Writes a topic file, and returns the command line that applies it.
@@ -366,14 +300,9 @@ impl Rig {
         let preview = self.http("PATCH", &format!("{path}?preview=true"), body.clone());
         assert_eq!(settings(), before, "{path}");
         let updated = self.http("PATCH", path, body);
-        for field in [
-            "removed",
-            "dropped",
-            "dead_lettered",
-            "expire_before_due",
-            "exact",
-            "warnings",
-        ] {
+        for field in
+            ["removed", "dropped", "dead_lettered", "expire_before_due", "exact", "warnings"]
+        {
             assert_eq!(preview[field], updated[field], "{field} of {path}");
         }
         assert_eq!(updated["config"], settings()[0], "{path}");
@@ -384,11 +313,7 @@ impl Rig {
         for name in case.names("") {
             let found = self.client.subscription_details("t", &name).await.unwrap();
             let (config, rules) = (found.view.config, found.rules);
-            assert_eq!(
-                SubscriptionSettings { config, rules },
-                case.expected,
-                "{name}"
-            );
+            assert_eq!(SubscriptionSettings { config, rules }, case.expected, "{name}");
         }
     }
 

@@ -25,10 +25,7 @@ fn the_history_is_shown_and_survives_a_kill_and_a_restore() {
     assert_eq!(explained["history"][0]["outcome"], "nack");
     let shown = broker.good(&explain).out;
     let by = format!("by {}", text(&explained["finished_by"]));
-    assert!(
-        shown.contains(&by) && shown.contains("FAILED AT"),
-        "{shown}"
-    );
+    assert!(shown.contains(&by) && shown.contains("FAILED AT"), "{shown}");
 
     let list = as_ops("message finished orders work");
     let finished = broker.json(&list);
@@ -67,10 +64,7 @@ fn without_a_retention_both_commands_say_how_to_keep_a_history() {
     let remedy = "topic update orders --history 1d";
     for line in ["explain orders work 0", "finished orders work"] {
         let shown = broker.good(&format!("message {line}")).out;
-        assert!(
-            shown.contains("no history") && shown.contains(remedy),
-            "{shown}"
-        );
+        assert!(shown.contains("no history") && shown.contains(remedy), "{shown}");
     }
     let outcome =
         |offset| broker.json(&format!("message explain orders work {offset}"))["outcome"].take();

@@ -29,16 +29,10 @@ fn the_ledger_is_shown_and_survives_a_kill() {
     let causes = json!({"state": "acked", "finished_as": ["acked", "cancelled", "filtered"]});
     assert_has(&broker.json(explain), &causes);
     let text = broker.good(explain).out;
-    assert!(
-        text.contains("filtered") && !text.contains("acked"),
-        "{text}"
-    );
+    assert!(text.contains("filtered") && !text.contains("acked"), "{text}");
     broker.good("topic update orders --retention 0");
     let text = broker.good(explain).out;
-    assert!(
-        text.contains("finished: acked or cancelled or filtered"),
-        "{text}"
-    );
+    assert!(text.contains("finished: acked or cancelled or filtered"), "{text}");
 }
 
 #[test]
@@ -47,18 +41,8 @@ fn a_filter_that_matches_none_of_many_messages_is_reported_until_it_matches() {
     broker.good("subscription update orders work --filter region=eu");
     broker.good(&format!("send orders{}", " x".repeat(20)));
     broker.wait_for(SHOW, |shown| shown["lanes"]["unmatched"] == 20);
-    assert!(
-        broker
-            .good(SHOW)
-            .err
-            .contains("matched none of 20 messages")
-    );
-    assert!(
-        broker
-            .good("status")
-            .out
-            .contains("orders/work (20 discarded)")
-    );
+    assert!(broker.good(SHOW).err.contains("matched none of 20 messages"));
+    assert!(broker.good("status").out.contains("orders/work (20 discarded)"));
     broker.good("send orders --header region=eu x");
     assert_eq!(broker.good(SHOW).err, "");
     assert!(!broker.good("status").out.contains("discarded"));
@@ -79,16 +63,10 @@ fn a_redrive_reports_the_dead_letters_that_have_no_room() {
     assert_has(&broker.json(named), &json!({"matched": 2, "skipped": 1}));
 
     let warning = broker.good(redrive).err;
-    assert!(
-        warning.contains("room for only 2 dead letters"),
-        "{warning}"
-    );
+    assert!(warning.contains("room for only 2 dead letters"), "{warning}");
     broker.wait_for(SHOW, |shown| shown["backlog"] == 3);
     let error = broker.ends_with(5, &format!("{redrive} --wait")).err;
-    assert!(
-        error.contains("2 of 2 dead letters were not redriven"),
-        "{error}"
-    );
+    assert!(error.contains("2 of 2 dead letters were not redriven"), "{error}");
     assert_has(&broker.json(SHOW), &json!({"backlog": 3, "dead": 2}));
 }
 
@@ -122,10 +100,7 @@ fn dead_letters_that_no_reader_has_seen_are_counted_by_the_command_that_loses_th
     let reader = "orders.work.dead reader";
     for (commands, lost) in [
         (vec!["topic purge orders.work.dead".to_owned()], 3),
-        (
-            vec!["topic update orders.work.dead --max-messages 1 --on-limit drop".to_owned()],
-            2,
-        ),
+        (vec!["topic update orders.work.dead --max-messages 1 --on-limit drop".to_owned()], 2),
         (
             vec![
                 "topic update orders.work.dead --ttl 1s".to_owned(),
@@ -182,10 +157,7 @@ fn a_job_reports_the_messages_that_it_leaves_because_they_would_expire() {
     let preview = broker.json(&format!("{reschedule} --dry-run"));
     assert_has(&preview, &json!({"matched": 5, "skipped": 1}));
     let text = broker.ends_with(5, reschedule).out;
-    assert!(
-        text.contains("skipping 1") && text.contains("expire"),
-        "{text}"
-    );
+    assert!(text.contains("skipping 1") && text.contains("expire"), "{text}");
     assert_eq!(broker.good("receive orders work --count 1").out, "f\n");
 }
 
@@ -197,9 +169,7 @@ fn a_delay_is_not_moved_past_the_expiry_in_one_subscription_or_in_a_topic_withou
     for (topic, offset) in [("orders", 5), ("idle", 0)] {
         broker.good(&format!("send {topic} --delay 10m x"));
         let reschedule = format!("message reschedule {topic} --in 30m");
-        let error = broker
-            .ends_with(1, &format!("{reschedule} --offset {offset}"))
-            .err;
+        let error = broker.ends_with(1, &format!("{reschedule} --offset {offset}")).err;
         assert!(error.contains("would expire before"), "{error}");
         broker.ends_with(5, &format!("{reschedule} --all"));
     }
@@ -218,16 +188,10 @@ fn a_redrive_reports_the_handled_dead_letters_that_a_retention_keeps() {
         ("--offset 0 --offset 1 --dry-run", 1, 1),
         ("--offset 1 --offset 2 --limit 1 --dry-run", 1, 0),
     ] {
-        assert_has(
-            &broker.json(&redrive(rest)),
-            &json!({"matched": matched, "skipped": skipped}),
-        );
+        assert_has(&broker.json(&redrive(rest)), &json!({"matched": matched, "skipped": skipped}));
     }
     for nothing in ["--offset 0", "--offset 1 --reason expired"] {
-        broker.ends_with(
-            1,
-            &format!("dead-letters redrive orders work {nothing} --dry-run"),
-        );
+        broker.ends_with(1, &format!("dead-letters redrive orders work {nothing} --dry-run"));
     }
     let purge = broker.good("dead-letters purge orders work --offset 0 --offset 9 --dry-run");
     assert_eq!(purge.out, "would purge 1 dead letter\n");

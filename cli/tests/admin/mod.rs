@@ -62,9 +62,7 @@ fn backlog(broker: &Broker) -> Value {
 /// Turns the oldest `count` messages of `work` into dead letters.
 fn dead_letter(broker: &Broker, count: u64) {
     let left = backlog(broker).as_u64().unwrap() - count;
-    broker.good(&format!(
-        "topic update orders --max-messages {left} --on-limit dead-letter"
-    ));
+    broker.good(&format!("topic update orders --max-messages {left} --on-limit dead-letter"));
     wait_for_backlog(broker, left);
 }
 

@@ -10,10 +10,7 @@ use crate::admin::{dead_letter, with_backlog};
 use crate::common::{Broker, Running, text};
 
 fn offsets(items: &[Value]) -> Vec<u64> {
-    items
-        .iter()
-        .map(|item| item["offset"].as_u64().unwrap())
-        .collect()
+    items.iter().map(|item| item["offset"].as_u64().unwrap()).collect()
 }
 
 fn time(value: &Value) -> Timestamp {
@@ -24,20 +21,14 @@ fn time(value: &Value) -> Timestamp {
 fn every_listing_starts_at_a_time_an_offset_or_an_end() {
     let broker = with_backlog();
     broker.good("send orders f g");
-    let peeked = |options: &str| {
-        broker
-            .good(&format!("peek orders {options} -o json"))
-            .json_lines()
-    };
+    let peeked =
+        |options: &str| broker.good(&format!("peek orders {options} -o json")).json_lines();
     let listed = |line: String| offsets(broker.json(&line).as_array().unwrap());
     let later = text(&peeked("--from 5 --limit 1")[0]["published_at"]);
     assert_eq!(offsets(&peeked(&format!("--from {later}"))), [5, 6]);
     assert_eq!(offsets(&peeked("--offset 2 --count 2")), [2, 3]);
     assert!(peeked("--from latest").is_empty());
-    assert_eq!(
-        listed(format!("message list orders/work --from {later}")),
-        [5, 6]
-    );
+    assert_eq!(listed(format!("message list orders/work --from {later}")), [5, 6]);
     let future = broker.ends_with(1, "peek orders --from 2999-01-01T00:00:00Z");
     assert!(future.err.contains("in the future"), "{future:?}");
 
@@ -58,11 +49,7 @@ fn dead_letters_are_resent_by_a_list_of_offsets_and_purged_without_waiting() {
     broker.good("topic update orders --max-messages none");
     let resent = broker.good("dead-letters resend orders/work --offset 0,2 --payload new -o json");
     assert_eq!(offsets(&resent.json_lines()), [5, 6]);
-    assert!(
-        broker
-            .messages("orders")
-            .ends_with(&[(5, "new".into()), (6, "new".into())])
-    );
+    assert!(broker.messages("orders").ends_with(&[(5, "new".into()), (6, "new".into())]));
     let job = broker.json("dead-letters purge orders/work --all --no-wait")["job"].take();
     assert_eq!(broker.json(&format!("bulk wait {job}"))["changed"], 2);
 }
@@ -98,12 +85,7 @@ fn a_subscription_in_place_of_a_topic_is_refused() {
 /// Returns the time at which each message of `orders` is due.
 fn due_times(broker: &Broker) -> Vec<Timestamp> {
     let listed = broker.json("message list orders/work --state delayed");
-    listed
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|message| time(&message["due"]))
-        .collect()
+    listed.as_array().unwrap().iter().map(|message| time(&message["due"])).collect()
 }
 
 #[test]
@@ -117,21 +99,14 @@ fn send_at_counts_each_delay_from_when_the_message_is_sent() {
     writeln!(input, r#"{{"payload": "first"}}"#).unwrap();
     broker.wait_for_offset("orders", 5);
     let resumed = Timestamp::now();
-    writeln!(
-        input,
-        r#"{{"payload": "second"}} {{"payload": "own", "delay": "1d"}}"#
-    )
-    .unwrap();
+    writeln!(input, r#"{{"payload": "second"}} {{"payload": "own", "delay": "1d"}}"#).unwrap();
     drop(input);
     assert_eq!(sender.end().0, 0);
 
     let due = due_times(&broker);
     // The broker's clock may differ from the wall clock by a rounding error.
     let margin = SignedDuration::from_millis(5);
-    assert!(
-        due[0] >= at - margin && due[1] >= at - margin,
-        "{at}: {due:?}"
-    );
+    assert!(due[0] >= at - margin && due[1] >= at - margin, "{at}: {due:?}");
     // The second delay excludes the time spent on waiting for input, however long the sending itself took.
     let published = time(&broker.json("peek orders --from 6 --limit 1")["published_at"]);
     assert!(due[1].duration_since(published) <= at.duration_since(resumed) + margin);

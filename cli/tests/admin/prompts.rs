@@ -10,46 +10,26 @@ fn every_destructive_command_prompts_and_declining_changes_nothing() {
     broker.good("token new only");
     for (line, count, answer) in [
         ("topic purge orders", "4 messages will be removed", "n\n"),
-        (
-            "topic delete orders --force",
-            "1 dead letter will be kept",
-            "\n",
-        ),
+        ("topic delete orders --force", "1 dead letter will be kept", "\n"),
         (
             "subscription delete orders work",
             "4 unfinished messages will be left in the topic",
             "yes please\n",
         ),
-        (
-            "dead-letters purge orders work --all",
-            "1 dead letter will be removed",
-            "\x04",
-        ),
+        ("dead-letters purge orders work --all", "1 dead letter will be removed", "\x04"),
         (
             "dead-letters purge orders work --filter mp-dead-reason^=",
             "This will purge 1 dead letter",
             "n\n",
         ),
-        (
-            "subscription seek orders work 3",
-            "2 messages will be skipped",
-            "n\n",
-        ),
+        ("subscription seek orders work 3", "2 messages will be skipped", "n\n"),
         (
             "topic update orders --max-messages 1",
             "3 unfinished messages will be dead-lettered",
             "n\n",
         ),
-        (
-            "topic update orders --ttl 1ms",
-            "4 unfinished messages will be dead-lettered",
-            "n\n",
-        ),
-        (
-            "subscription update orders work --max-age 1ms",
-            "4 unfinished messages",
-            "n\n",
-        ),
+        ("topic update orders --ttl 1ms", "4 unfinished messages will be dead-lettered", "n\n"),
+        ("subscription update orders work --max-age 1ms", "4 unfinished messages", "n\n"),
         (
             "subscription update orders work --max-age 1ms --drop-expired true",
             "4 unfinished messages will be dropped",

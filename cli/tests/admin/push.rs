@@ -24,27 +24,19 @@ impl Rig {
         let origin = format!("http://{}", endpoint.local_addr().unwrap());
         let broker = Broker::with(&format!("push.allow = ['{origin}']"));
         broker.good("topic create t");
-        Self {
-            broker,
-            url: format!("{origin}/{KEY}?key={KEY}"),
-            origin,
-            _endpoint: endpoint,
-        }
+        Self { broker, url: format!("{origin}/{KEY}?key={KEY}"), origin, _endpoint: endpoint }
     }
 
     /// Also creates the push subscription `s`.
     fn pushing() -> Self {
         let rig = Self::new();
-        rig.broker
-            .good(&format!("subscription create t s --push {}", rig.url));
+        rig.broker.good(&format!("subscription create t s --push {}", rig.url));
         rig
     }
 
     /// Returns the option that gives a command this scope.
     fn token(&self, action: &str) -> String {
-        let created = self
-            .broker
-            .json(&format!("token new {action} --allow {action}:t*"));
+        let created = self.broker.json(&format!("token new {action} --allow {action}:t*"));
         format!("--token {}", text(&created["token"]))
     }
 
@@ -113,15 +105,9 @@ fn a_url_that_cannot_be_used_is_refused_without_quoting_it() {
     for (line, expected) in [
         (format!("create t new --push {unlisted}"), "push.allow"),
         (format!("update t s --push {unlisted}"), "push.allow"),
-        (
-            format!("update t s --push {unlisted} --dry-run"),
-            "push.allow",
-        ),
+        (format!("update t s --push {unlisted} --dry-run"), "push.allow"),
         (format!("update t s --push {with_user}"), "headers_file"),
-        (
-            format!("create t new --mode stream --push {}", rig.url),
-            "queue subscription",
-        ),
+        (format!("create t new --mode stream --push {}", rig.url), "queue subscription"),
     ] {
         let refused = rig.broker.ends_with(1, &format!("subscription {line}"));
         let said = &refused.err;
@@ -134,10 +120,7 @@ fn a_url_that_cannot_be_used_is_refused_without_quoting_it() {
 fn an_exported_file_changes_nothing_whoever_exports_or_applies_it() {
     let rig = Rig::pushing();
     let broker = &rig.broker;
-    broker.good(&format!(
-        "subscription create t plain --push {} --breaker-code none",
-        rig.url
-    ));
+    broker.good(&format!("subscription create t plain --push {} --breaker-code none", rig.url));
     let rotated = rig.secrets("--rotate");
     let tokens = [rig.token("admin"), rig.token("read")];
     for exporter in &tokens {
@@ -196,8 +179,7 @@ fn a_secret_is_rotated_and_retired_in_turn_and_survives_a_restart() {
         }
     };
     refuse(&rig, "--retire", "rotate first");
-    rig.broker
-        .good("subscription push-secret t s --rotate --dry-run");
+    rig.broker.good("subscription push-secret t s --rotate --dry-run");
     assert_eq!(rig.secrets(""), json!([first]));
     let both = rig.secrets("--rotate");
     assert_eq!((&both[0]["version"], &both[1]), (&json!(2), &first));
@@ -237,10 +219,7 @@ async fn a_program_gets_the_breaker_codes_too_and_cannot_bring_back_a_secret() {
 
     let retired = SubscriptionRules::new().push_secret_versions([1]);
     let refused = client.update_rules("t", "s", retired).await.unwrap_err();
-    assert!(
-        refused.to_string().contains("rotate or retire"),
-        "{refused}"
-    );
+    assert!(refused.to_string().contains("rotate or retire"), "{refused}");
     assert_eq!(client.push_secrets("t", "s").await.unwrap(), active);
 }
 
@@ -282,9 +261,7 @@ fn a_restore_pauses_pushes_and_says_so() {
 fn an_empty_url_is_refused_as_a_flag() {
     let rig = Rig::pushing();
     for line in ["create t other", "update t s"] {
-        let refused = rig
-            .broker
-            .ends_with(2, &format!("subscription {line} --push="));
+        let refused = rig.broker.ends_with(2, &format!("subscription {line} --push="));
         assert!(refused.err.contains("the URL is empty"), "{refused:?}");
     }
     assert_eq!(rig.rules()["push_url"], json!(rig.url));
@@ -317,8 +294,5 @@ fn explain_speaks_of_the_endpoint_instead_of_workers() {
     broker.good("subscription pause t s");
     let said = broker.good("message explain t s 1").out;
     assert!(said.contains("paused"), "{said}");
-    assert!(
-        !said.contains("consumer") && !said.contains("no further push"),
-        "{said}"
-    );
+    assert!(!said.contains("consumer") && !said.contains("no further push"), "{said}");
 }

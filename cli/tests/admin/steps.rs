@@ -10,26 +10,16 @@ fn saved_values_are_shown_as_text_and_as_they_were_written() {
     let (broker, api) = with_queue();
     broker.good("send tasks {} --header millpond-task=import");
     let taken = post(api, "/v1/topics/tasks/subscriptions/run/take", &json!({}));
-    let (id, receipt) = (
-        text(&taken["messages"][0]["id"]),
-        &taken["messages"][0]["receipt"],
-    );
+    let (id, receipt) = (text(&taken["messages"][0]["id"]), &taken["messages"][0]["receipt"]);
     let save = json!([
         {"name": "ocr\u{1b}[2J", "value": "\u{9b}2J\u{202e}text", "step": true},
         {"name": "page", "value": {"result": null, "saved": []}},
         {"name": "large", "value": "x".repeat(2_000)},
     ]);
     let settlements = json!([{"receipt": receipt, "outcome": "extend", "save": save}]);
-    post(
-        api,
-        "/v1/topics/tasks/subscriptions/run/settle",
-        &settlements,
-    );
+    post(api, "/v1/topics/tasks/subscriptions/run/settle", &settlements);
 
-    for line in [
-        format!("job show {id}"),
-        "message explain tasks run 0".to_owned(),
-    ] {
+    for line in [format!("job show {id}"), "message explain tasks run 0".to_owned()] {
         let shown = broker.good(&line).out;
         let words = Vec::from_iter(shown.split_whitespace()).join(" ");
         for row in [
@@ -39,10 +29,7 @@ fn saved_values_are_shown_as_text_and_as_they_were_written() {
         ] {
             assert!(words.contains(row), "{row} in {shown}");
         }
-        assert!(
-            !shown.contains(['\u{1b}', '\u{9b}', '\u{202e}']),
-            "{shown:?}"
-        );
+        assert!(!shown.contains(['\u{1b}', '\u{9b}', '\u{202e}']), "{shown:?}");
 
         let object = broker.json(&line);
         let saved = object["saved"].as_array().unwrap();

@@ -58,10 +58,7 @@ fn limits_are_listed_and_only_the_token_reaches_a_script() {
     let own = broker.json(&format!("token sqs --token {}", text(&created["token"])));
     assert!(own == created["sqs"] && own != pair, "{own} {created}");
     let listed = broker.json("token list");
-    assert_has(
-        &listed[0],
-        &json!({"allow": ["admin:*"], "expires_at": null}),
-    );
+    assert_has(&listed[0], &json!({"allow": ["admin:*"], "expires_at": null}));
     assert_has(
         &listed[1],
         &json!({"allow": ["publish:a", "read:*"], "publish_rate_per_s": 5, "expired": false}),
@@ -84,10 +81,7 @@ fn the_audit_log_names_tokens_and_holds_no_secret() {
         run(command).code
     };
     assert_eq!(as_ops("topic create orders"), 0);
-    assert_eq!(
-        as_ops("topic update orders --max-messages 7 --idempotency-window 5m"),
-        0
-    );
+    assert_eq!(as_ops("topic update orders --max-messages 7 --idempotency-window 5m"), 0);
     assert_eq!(as_ops("topic list"), 0);
     assert_eq!(as_ops("topic create other"), 1);
     broker.ends_with(1, &format!("token revoke {token}"));
@@ -111,16 +105,10 @@ fn the_audit_log_names_tokens_and_holds_no_secret() {
 
 #[test]
 fn the_runbook_replaces_a_lost_token_when_the_api_listener_requires_tokens() {
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../docs/operate/troubleshooting.md"
-    );
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/troubleshooting.md");
     let page = std::fs::read_to_string(path).unwrap();
     let start = "millpond serve --config /etc/millpond.toml --listen 127.0.0.1:7400";
-    let (_, documented_flags) = page
-        .lines()
-        .find_map(|line| line.split_once(start))
-        .unwrap();
+    let (_, documented_flags) = page.lines().find_map(|line| line.split_once(start)).unwrap();
 
     let mut broker = Broker::fresh();
     new_token(&broker, "lost");

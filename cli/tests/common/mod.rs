@@ -216,11 +216,7 @@ impl Broker {
         let (process, ready) = serve(command);
         Self {
             process,
-            server: Server {
-                listen: ready.listen.to_string(),
-                data,
-                retry_on: &[],
-            },
+            server: Server { listen: ready.listen.to_string(), data, retry_on: &[] },
             http: ready.http.unwrap().to_string(),
             _dir: Some(dir),
         }
@@ -313,10 +309,7 @@ pub fn signal(pid: u32, name: &str) {
 }
 
 pub fn text(value: &Value) -> String {
-    value
-        .as_str()
-        .unwrap_or_else(|| panic!("{value} is not a string"))
-        .to_owned()
+    value.as_str().unwrap_or_else(|| panic!("{value} is not a string")).to_owned()
 }
 
 /// A client command that runs in the background. It is killed on drop.

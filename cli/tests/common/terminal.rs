@@ -44,12 +44,7 @@ impl Terminal {
         let name = pty::ptsname(&device, Vec::new()).unwrap();
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let terminal = rustix::fs::open(name, flags, Mode::empty()).unwrap();
-        let size = Winsize {
-            ws_row: 40,
-            ws_col: columns,
-            ws_xpixel: 0,
-            ws_ypixel: 0,
-        };
+        let size = Winsize { ws_row: 40, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&terminal, size).unwrap();
 
         let words = std::iter::once(command.get_program()).chain(command.get_args());
@@ -60,11 +55,7 @@ impl Terminal {
             .args(["--ignored", "--nocapture"])
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap())
-            .envs(
-                command
-                    .get_envs()
-                    .filter_map(|(name, it)| Some((name, it?))),
-            )
+            .envs(command.get_envs().filter_map(|(name, it)| Some((name, it?))))
             .env(WORDS_VARIABLE, serde_json::to_string(&words).unwrap())
             .stdin(terminal.try_clone().unwrap())
             .stdout(Stdio::null())

@@ -49,8 +49,7 @@ impl Load {
             0 => PRODUCERS * CHUNK - 1,
             round => 1 + 211 * (round % 5),
         };
-        self.server
-            .wait_for_offset("orders", PRODUCERS * sent + point);
+        self.server.wait_for_offset("orders", PRODUCERS * sent + point);
         self.rounds += 1;
     }
 
@@ -63,33 +62,19 @@ impl Load {
             let (code, out) = running.end();
             assert_eq!(code, 0, "{out}");
             let totals: Value = serde_json::from_str(&out).unwrap();
-            assert_eq!(
-                (&totals["appended"], &totals["duplicates"]),
-                (&json!(each), &json!(0))
-            );
+            assert_eq!((&totals["appended"], &totals["duplicates"]), (&json!(each), &json!(0)));
         }
         let left = self.server.wait_for_empty("orders", "work");
-        assert_eq!(
-            (&left["dead"], &left["floor"]),
-            (&json!(0), &json!(PRODUCERS * each))
-        );
+        assert_eq!((&left["dead"], &left["floor"]), (&json!(0), &json!(PRODUCERS * each)));
         let seen: BTreeSet<u64> = self.receivers.into_iter().flat_map(stopped).collect();
-        assert!(
-            seen.into_iter().eq(0..PRODUCERS * each),
-            "a message was never delivered"
-        );
+        assert!(seen.into_iter().eq(0..PRODUCERS * each), "a message was never delivered");
         once_in_order(&self.server.messages("orders"), each);
     }
 }
 
 /// Asserts that every producer's messages are stored exactly once, in the order in which it sent them.
 fn once_in_order(messages: &[(u64, String)], each: u64) {
-    assert!(
-        messages
-            .iter()
-            .map(|(offset, _)| *offset)
-            .eq(0..PRODUCERS * each)
-    );
+    assert!(messages.iter().map(|(offset, _)| *offset).eq(0..PRODUCERS * each));
     let mut next = BTreeMap::new();
     for (offset, payload) in messages {
         let (id, number) = payload.split_once(' ').unwrap();
@@ -114,9 +99,7 @@ fn sender(server: &Server, id: u64) -> (Running, ChildStdin) {
 }
 
 fn write(input: &mut ChildStdin, id: u64, from: u64, to: u64) {
-    let lines: String = (from..to)
-        .map(|number| format!("{id} {number}\n"))
-        .collect();
+    let lines: String = (from..to).map(|number| format!("{id} {number}\n")).collect();
     input.write_all(lines.as_bytes()).unwrap();
 }
 
@@ -129,11 +112,7 @@ struct Receiver {
 impl Drop for Receiver {
     /// Ends the process after a failed test. The thread that owns it would otherwise read for ever.
     fn drop(&mut self) {
-        if self
-            .reading
-            .as_ref()
-            .is_some_and(|thread| !thread.is_finished())
-        {
+        if self.reading.as_ref().is_some_and(|thread| !thread.is_finished()) {
             signal(self.pid, "KILL");
         }
     }
@@ -155,10 +134,7 @@ fn receiver(server: &Server) -> Receiver {
         }
         (running.end().0, offsets)
     });
-    Receiver {
-        pid,
-        reading: Some(reading),
-    }
+    Receiver { pid, reading: Some(reading) }
 }
 
 fn stopped(mut receiver: Receiver) -> Vec<u64> {

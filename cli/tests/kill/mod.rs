@@ -41,15 +41,11 @@ fn a_kill_during_publishing_loses_and_duplicates_nothing() {
     let mut total = 0;
     for round in 0..rounds() {
         let (before, after) = (1_000 + 700 * (round % 5), 300);
-        input
-            .write_all(lines(total, total + before).as_bytes())
-            .unwrap();
+        input.write_all(lines(total, total + before).as_bytes()).unwrap();
         broker.wait_for_offset("orders", total);
         broker.kill();
         total += before;
-        input
-            .write_all(lines(total, total + after).as_bytes())
-            .unwrap();
+        input.write_all(lines(total, total + after).as_bytes()).unwrap();
         broker.restart();
         total += after;
     }
@@ -57,15 +53,9 @@ fn a_kill_during_publishing_loses_and_duplicates_nothing() {
     let (code, out) = send.end();
     assert_eq!(code, 0, "{out}");
     let totals: Value = serde_json::from_str(&out).unwrap();
-    assert_eq!(
-        (&totals["appended"], &totals["duplicates"]),
-        (&json!(total), &json!(0))
-    );
+    assert_eq!((&totals["appended"], &totals["duplicates"]), (&json!(total), &json!(0)));
     let expected: Vec<(u64, String)> = (0..total).map(|n| (n, format!("message {n}"))).collect();
-    assert!(
-        broker.messages("orders") == expected,
-        "messages are missing or duplicated"
-    );
+    assert!(broker.messages("orders") == expected, "messages are missing or duplicated");
 }
 
 #[test]
@@ -80,10 +70,7 @@ fn after_kills_during_acking_every_message_is_delivered_and_finished() {
     let seen = receive_and_kill(command, &mut broker, 400);
     assert!(seen.keys().copied().eq(0..total));
     let attempts = seen.values().flatten();
-    assert!(
-        attempts.copied().all(|attempt| attempt == 1),
-        "a broker crash counted as an attempt"
-    );
+    assert!(attempts.copied().all(|attempt| attempt == 1), "a broker crash counted as an attempt");
     let left = broker.json("subscription show orders work");
     let counts = ["backlog", "in_flight", "scheduled", "dead"].map(|name| left[name].clone());
     assert_eq!(counts, [json!(0), json!(0), json!(0), json!(0)]);
@@ -105,17 +92,12 @@ fn after_kills_during_dead_lettering_each_message_is_dead_exactly_once() {
     for (offset, attempts) in &seen {
         // An attempt repeats if its nack was lost in the crash, but no attempt is skipped.
         let steps: BTreeSet<u64> = attempts.iter().copied().collect();
-        assert!(
-            attempts.is_sorted() && steps.into_iter().eq(1..=3),
-            "{offset}: {attempts:?}"
-        );
+        assert!(attempts.is_sorted() && steps.into_iter().eq(1..=3), "{offset}: {attempts:?}");
     }
     let letters = broker.json("dead-letters list orders work");
     let letters = letters.as_array().unwrap();
-    let sources: Vec<u64> = letters
-        .iter()
-        .map(|letter| letter["source_offset"].as_u64().unwrap())
-        .collect();
+    let sources: Vec<u64> =
+        letters.iter().map(|letter| letter["source_offset"].as_u64().unwrap()).collect();
     assert_eq!(sources.len() as u64, total);
     let sources: BTreeSet<u64> = sources.into_iter().collect();
     assert!(sources.iter().eq(seen.keys()));
@@ -125,18 +107,12 @@ fn after_kills_during_dead_lettering_each_message_is_dead_exactly_once() {
         let history = letter["history"].as_array().unwrap();
         let at = |item: &Value| text(&item["at"]).parse::<Timestamp>().unwrap();
         let times: Vec<Timestamp> = history.iter().map(at).collect();
-        let waits: Vec<i64> = times
-            .windows(2)
-            .map(|two| wait_us(two[0], two[1]))
-            .collect();
+        let waits: Vec<i64> = times.windows(2).map(|two| wait_us(two[0], two[1])).collect();
         assert_eq!(waits.len(), 2, "{letter}");
         assert!(waits.iter().all(|us| *us >= BACKOFF_US), "early: {letter}");
     }
     let left = broker.json("subscription show orders work");
-    assert_eq!(
-        (&left["backlog"], &left["dead"]),
-        (&json!(0), &json!(total))
-    );
+    assert_eq!((&left["backlog"], &left["dead"]), (&json!(0), &json!(total)));
 }
 
 /// The backoff of the dead-lettering test.

@@ -37,16 +37,10 @@ fn resending_a_file_after_sender_and_broker_were_killed_stores_it_once() {
     }
     let kept = broker.json("topic show orders")["next_offset"].clone();
     let totals = broker.good(&send).json();
-    assert_eq!(
-        totals["duplicates"], kept,
-        "stored messages must count as duplicates"
-    );
+    assert_eq!(totals["duplicates"], kept, "stored messages must count as duplicates");
     assert_eq!(totals["appended"], json!(total - kept.as_u64().unwrap()));
     let expected: Vec<(u64, String)> = (0..total).map(|n| (n, format!("message {n}"))).collect();
-    assert!(
-        broker.messages("orders") == expected,
-        "messages are missing or duplicated"
-    );
+    assert!(broker.messages("orders") == expected, "messages are missing or duplicated");
 }
 
 #[test]
@@ -66,10 +60,7 @@ fn a_broker_crash_costs_running_commands_no_attempt() {
     let (mut started, mut kills) = (0, 0);
     while let Some(line) = receiver.line() {
         let (offset, attempt) = line.split_once(' ').unwrap();
-        assert_eq!(
-            attempt, "1",
-            "offset {offset} lost an attempt to a broker crash"
-        );
+        assert_eq!(attempt, "1", "offset {offset} lost an attempt to a broker crash");
         *runs.entry(offset.parse().unwrap()).or_default() += 1;
         started += 1;
         if started % 50 == 0 && kills < rounds() {
@@ -97,10 +88,7 @@ fn a_redrive_resumes_after_a_kill_without_loss_or_duplicates() {
     broker.good("subscription create orders work --max-attempts 1");
     broker.good(&format!("send orders --file {}", input.path().display()));
     broker.good(&format!("receive orders work --nack --count {total}"));
-    assert_eq!(
-        broker.wait_for_empty("orders", "work")["dead"],
-        json!(total)
-    );
+    assert_eq!(broker.wait_for_empty("orders", "work")["dead"], json!(total));
     let redrive = "dead-letters redrive orders work --all --rate 100 --wait --output json";
     let mut waiting = Running::start(broker.command(redrive));
     let (mut kills, mut dead, mut half_way) = (0, total, 0);
@@ -113,29 +101,18 @@ fn a_redrive_resumes_after_a_kill_without_loss_or_duplicates() {
     }
     assert!(half_way > 0, "the redrive finished before the first kill");
     let job: Value = serde_json::from_str(&waiting.line().unwrap()).unwrap();
-    assert_eq!(
-        (&job["done"], &job["finished"]),
-        (&json!(total), &json!(true))
-    );
+    assert_eq!((&job["done"], &job["finished"]), (&json!(total), &json!(true)));
     assert_eq!(waiting.end().0, 0);
     wait_for_dead_below(&broker, total, 1);
     let receive = format!("receive orders work --count {total} --timeout 10s --output json");
     let messages = broker.good(&receive).json_lines();
-    let mut offsets: Vec<u64> = messages
-        .iter()
-        .map(|message| message["offset"].as_u64().unwrap())
-        .collect();
+    let mut offsets: Vec<u64> =
+        messages.iter().map(|message| message["offset"].as_u64().unwrap()).collect();
     offsets.sort_unstable();
-    assert!(
-        offsets.into_iter().eq(0..total),
-        "messages are missing or duplicated"
-    );
+    assert!(offsets.into_iter().eq(0..total), "messages are missing or duplicated");
     assert!(messages.iter().all(|message| message["attempt"] == 1));
     assert_eq!(broker.json("dead-letters list orders work"), json!([]));
-    assert_eq!(
-        broker.wait_for_empty("orders", "work")["floor"],
-        json!(total)
-    );
+    assert_eq!(broker.wait_for_empty("orders", "work")["floor"], json!(total));
 }
 
 /// Waits until there are fewer than `below` dead letters. Asserts that every message is either dead or in the backlog,
@@ -168,9 +145,7 @@ fn after_a_kill_a_stream_skips_nothing_and_rewinds_only_to_its_commit() {
     let mut receiver = Running::start(broker.command("receive orders audit --output json"));
     let (mut next, mut back, mut printed, mut kills) = (0, 0, 0, 0);
     while next < total {
-        let line = receiver
-            .line()
-            .expect("the receiver runs until it is terminated");
+        let line = receiver.line().expect("the receiver runs until it is terminated");
         let message: Value = serde_json::from_str(&line).unwrap();
         let offset = message["offset"].as_u64().unwrap();
         assert_eq!(text(&message["payload"]), format!("message {offset}"));
@@ -186,10 +161,7 @@ fn after_a_kill_a_stream_skips_nothing_and_rewinds_only_to_its_commit() {
             broker.restart();
         }
     }
-    assert_eq!(
-        broker.wait_for_empty("orders", "audit")["floor"],
-        json!(total)
-    );
+    assert_eq!(broker.wait_for_empty("orders", "audit")["floor"], json!(total));
     signal(receiver.child.id(), "TERM");
     assert_eq!((receiver.end().0, kills), (0, rounds()));
     assert!(back <= kills, "{back} steps back for {kills} kills");
@@ -218,8 +190,5 @@ fn delayed_messages_are_never_early_across_kills() {
         assert!(sent_at.elapsed() >= DELAY, "early: {:?}", sent_at.elapsed());
     }
     assert_eq!(receiver.end().0, 0);
-    assert_eq!(
-        broker.wait_for_empty("orders", "work")["floor"],
-        json!(total)
-    );
+    assert_eq!(broker.wait_for_empty("orders", "work")["floor"], json!(total));
 }

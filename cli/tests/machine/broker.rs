@@ -90,11 +90,7 @@ impl Process {
     pub fn once_ready(mut child: local::Process) -> Result<Self, Exit> {
         let line = child.expect_first_line(WAIT_MAX).unwrap_or_default();
         let ready = Ready::parse(&line).map_err(|_| child.expect_exit(WAIT_MAX))?;
-        Ok(Self {
-            child,
-            listen: ready.listen,
-            http: ready.http.expect("the HTTP address"),
-        })
+        Ok(Self { child, listen: ready.listen, http: ready.http.expect("the HTTP address") })
     }
 
     pub fn id(&self) -> u32 {
@@ -117,9 +113,7 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        self.child
-            .signal(signal)
-            .expect("the broker's process exists");
+        self.child.signal(signal).expect("the broker's process exists");
     }
 
     /// Returns true if the process has exited.

@@ -22,12 +22,8 @@ const BUSY_MAX: Duration = Duration::from_secs(5);
 /// Creates the directory for a disk image. It is in `/dev/shm` if possible, because syncs are faster there.
 fn image_dir() -> TempDir {
     let shared = Path::new("/dev/shm");
-    if shared.is_dir() {
-        tempfile::tempdir_in(shared)
-    } else {
-        tempfile::tempdir()
-    }
-    .expect("a temporary directory")
+    if shared.is_dir() { tempfile::tempdir_in(shared) } else { tempfile::tempdir() }
+        .expect("a temporary directory")
 }
 
 /// Makes the unmounting of a disk reach the mount namespaces that are created later as slaves. Otherwise they would keep
@@ -51,10 +47,7 @@ impl LoopDisk {
         let image = File::create(dir.path().join("image")).expect("an image");
         image.set_len(mebibytes << 20).expect("a sparse image");
         std::fs::create_dir(dir.path().join("mounted")).expect("a mount point");
-        let mut disk = Self {
-            dir,
-            is_mounted: false,
-        };
+        let mut disk = Self { dir, is_mounted: false };
         run(Command::new("mkfs.ext4").arg("-q").arg(disk.image()));
         disk.mount();
         disk
@@ -87,10 +80,7 @@ impl LoopDisk {
 
     /// Allocates all free space, including the blocks that are reserved for root.
     pub fn fill(&self) {
-        let filler = File::options()
-            .create(true)
-            .append(true)
-            .open(self.path().join("filler"));
+        let filler = File::options().create(true).append(true).open(self.path().join("filler"));
         let filler = filler.expect("the filler");
         let mut step = 1 << 30;
         while step >= 4096 {
@@ -118,10 +108,7 @@ impl LoopDisk {
     }
 
     fn mount(&mut self) {
-        run(Command::new("mount")
-            .args(["-o", "loop"])
-            .arg(self.image())
-            .arg(self.path()));
+        run(Command::new("mount").args(["-o", "loop"]).arg(self.image()).arg(self.path()));
         self.is_mounted = true;
     }
 
@@ -151,10 +138,7 @@ pub struct Frozen(PathBuf);
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        let _ = Command::new("fsfreeze")
-            .arg("--unfreeze")
-            .arg(&self.0)
-            .status();
+        let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.0).status();
     }
 }
 
@@ -184,11 +168,8 @@ impl SmallDisk {
 
     /// Takes one block after another, as long as `goes_on` returns true and there is space.
     pub fn fill_while(&self, goes_on: impl Fn() -> bool) {
-        let mut filler = OpenOptions::new()
-            .append(true)
-            .create(true)
-            .open(self.filler())
-            .expect("the filler");
+        let mut filler =
+            OpenOptions::new().append(true).create(true).open(self.filler()).expect("the filler");
         let chunk = [1; 4096];
         while goes_on() && filler.write_all(&chunk).is_ok() {}
     }
@@ -200,9 +181,7 @@ impl SmallDisk {
 
     /// Remounts the file system with `mode`, which is `ro` or `rw`.
     pub fn remount(&self, mode: &str) {
-        run(Command::new("mount")
-            .args(["-o", &format!("remount,{mode}")])
-            .arg(self.dir.path()));
+        run(Command::new("mount").args(["-o", &format!("remount,{mode}")]).arg(self.dir.path()));
     }
 
     pub fn free_bytes(&self) -> u64 {
@@ -217,10 +196,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = Command::new("umount")
-            .arg("-l")
-            .arg(self.dir.path())
-            .status();
+        let _ = Command::new("umount").arg("-l").arg(self.dir.path()).status();
     }
 }
 
@@ -247,10 +223,7 @@ pub fn run(command: &mut Command) {
 fn is_busy(command: &mut Command) -> bool {
     let output = output(command);
     let is_busy = String::from_utf8_lossy(&output.stderr).contains("target is busy");
-    assert!(
-        output.status.success() || is_busy,
-        "{command:?}: {output:?}"
-    );
+    assert!(output.status.success() || is_busy, "{command:?}: {output:?}");
     is_busy
 }
 

@@ -37,11 +37,7 @@ const ERRORS: [&str; 2] = ["EIO", "ENOSPC"];
 /// fails.
 const LATE_SYNCS: [u32; 4] = [4, 8, 20, 45];
 /// System calls, and the delay injected into them in microseconds.
-const DELAYS: [(&str, u32); 3] = [
-    ("pwrite64", 30_000),
-    ("fdatasync", 50_000),
-    ("fsync", 50_000),
-];
+const DELAYS: [(&str, u32); 3] = [("pwrite64", 30_000), ("fdatasync", 50_000), ("fsync", 50_000)];
 
 /// How long the load runs before a fault counts as not triggered.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,12 +65,7 @@ fn system_call_faults_lose_and_duplicate_nothing_acknowledged() {
         let disk = LoopDisk::new(512);
         let scratch = tempfile::tempdir().expect("a temporary directory");
         let world = World::new(disk.path().join("data"), seed);
-        let mut trial = Trial {
-            disk,
-            world,
-            scratch,
-            runs: 0,
-        };
+        let mut trial = Trial { disk, world, scratch, runs: 0 };
         trial.run(&mut counts);
         trial.world.load_for_a_while();
         trial.world.finish_and_check();
@@ -83,11 +74,7 @@ fn system_call_faults_lose_and_duplicate_nothing_acknowledged() {
     println!("durability: syscall_failures {}", counts.failures);
     println!("durability: failed_syncs {}", counts.failed_syncs);
     println!("durability: syscall_delays {}", counts.delays);
-    assert!(
-        counts.missed.is_empty(),
-        "never triggered: {:?}",
-        counts.missed
-    );
+    assert!(counts.missed.is_empty(), "never triggered: {:?}", counts.missed);
 }
 
 struct Trial {
@@ -129,9 +116,7 @@ impl Trial {
                 assert_eq!(ended.code, Some(1), "{what}: {ended:?}");
                 assert_clean_failure(&what, &ended);
             }
-            counts.note(triggered, format!("late {what}"), |counts| {
-                counts.failed_syncs += 1
-            });
+            counts.note(triggered, format!("late {what}"), |counts| counts.failed_syncs += 1);
         }
         for (call, us) in DELAYS {
             let what = format!("{call}:delay_enter={us}:when=3+4");
@@ -172,9 +157,7 @@ impl Trial {
         self.disk.cut_and_remount();
         let how = (ended.code, ended.signal);
         let (faults, took) = (&strace.injected, began.elapsed());
-        report(&format!(
-            "{faults:?}: triggered {triggered}, {how:?}, {took:.1?}"
-        ));
+        report(&format!("{faults:?}: triggered {triggered}, {how:?}, {took:.1?}"));
         if !triggered {
             report(&format!("stderr: {}", ended.stderr));
         }
@@ -205,8 +188,5 @@ fn assert_clean_failure(what: &str, ended: &Exit) {
         Some(_) => false,
         None => ended.signal == Some(9),
     };
-    assert!(
-        is_right && !ended.stderr.contains("panicked"),
-        "{what}: {ended:?}"
-    );
+    assert!(is_right && !ended.stderr.contains("panicked"), "{what}: {ended:?}");
 }

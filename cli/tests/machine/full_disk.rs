@@ -133,9 +133,7 @@ async fn create_backlog(client: &Client) {
     for topic in ["pile", "scrap"] {
         let producer = client.producer(topic).open().await.expect("a producer");
         for number in 0..BACKLOG {
-            let queued = producer
-                .enqueue(Message::new(vec![number as u8; 2_000]))
-                .await;
+            let queued = producer.enqueue(Message::new(vec![number as u8; 2_000])).await;
             drop(queued.expect("capacity"));
         }
         producer.flush().await.expect("all of them");
@@ -189,9 +187,7 @@ fn wait_for_spares(disk: &SmallDisk) {
         let spares = names.filter(|name| is_spare(&name.to_string_lossy()));
         match spares.count() {
             2.. => Ok(()),
-            spares => Err(format!(
-                "there are still only {spares} preallocated segments"
-            )),
+            spares => Err(format!("there are still only {spares} preallocated segments")),
         }
     });
 }
@@ -227,10 +223,7 @@ async fn finish_half(client: &Client) -> u64 {
     let (mut done, mut died) = (0, 0);
     while done < BACKLOG / 2 {
         let next = timeout(TIMEOUT, subscription.next()).await;
-        let delivery = next
-            .expect("a delivery in time")
-            .expect("open")
-            .expect("a delivery");
+        let delivery = next.expect("a delivery in time").expect("open").expect("a delivery");
         if delivery.offset().0.is_multiple_of(5) {
             let is_last = delivery.attempt() == 2;
             delivery.nack(Nack::new("no")).await.expect("a nack");

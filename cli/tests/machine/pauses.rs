@@ -38,10 +38,7 @@ fn a_pause_of_seconds_loses_and_duplicates_nothing() {
 async fn lease_one(client: Client) -> (Client, Subscription, Delivery) {
     // The topic already exists on later calls.
     let _ = client.create_topic("leased", TopicConfig::default()).await;
-    let config = SubscriptionConfig {
-        lease_ms: LEASE_MS,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { lease_ms: LEASE_MS, ..SubscriptionConfig::default() };
     let subscribing = client.subscribe("leased", "short");
     let opened = subscribing.create(config, StartAt::Earliest).open().await;
     let mut subscription = opened.expect("a consumer");
@@ -60,19 +57,12 @@ async fn settle_or_again(client: Client, mut subscription: Subscription, held: D
         Err(Error::LeaseLost { .. }) => {
             let again = next(&mut subscription).await.expect("a redelivery");
             assert_eq!(again.offset(), offset);
-            assert_eq!(
-                again.attempt(),
-                1,
-                "a broker pause must not count as an attempt"
-            );
+            assert_eq!(again.attempt(), 1, "a broker pause must not count as an attempt");
             again.ack().await.expect("an acknowledgement");
         }
         Err(error) => panic!("{error}"),
     }
-    let view = client
-        .subscription("leased", "short")
-        .await
-        .expect("a view");
+    let view = client.subscription("leased", "short").await.expect("a view");
     assert_eq!((view.backlog, view.dead), (0, 0), "{view:?}");
     subscription.close().await;
 }

@@ -23,11 +23,7 @@ pub struct Strace {
 
 impl Strace {
     pub fn new(output: PathBuf) -> Self {
-        Self {
-            output,
-            injected: Vec::new(),
-            searched: 0,
-        }
+        Self { output, injected: Vec::new(), searched: 0 }
     }
 
     pub fn search_libraries(mut self, dirs: usize) -> Self {
@@ -43,9 +39,8 @@ impl Strace {
     /// Returns the command line that precedes the broker's. With `-D`, the broker is the direct child and strace runs
     /// beside it.
     pub fn command_line(&self) -> Vec<String> {
-        let mut words: Vec<String> = ["strace", "-D", "-f", "-qq", "-ttt", "-T", "-yy"]
-            .map(str::to_owned)
-            .to_vec();
+        let mut words: Vec<String> =
+            ["strace", "-D", "-f", "-qq", "-ttt", "-T", "-yy"].map(str::to_owned).to_vec();
         // This is faster, but prevents signal injection (strace 6.1).
         if !self.injected.iter().any(|what| what.contains("signal=")) {
             words.push("--seccomp-bpf".to_owned());
@@ -100,11 +95,7 @@ impl Call {
 
     /// Returns the path of the descriptor in the first argument, or for `openat` in the result.
     pub fn file(&self) -> Option<&str> {
-        let text = if self.name == "openat" {
-            &self.result
-        } else {
-            &self.arguments
-        };
+        let text = if self.name == "openat" { &self.result } else { &self.arguments };
         let from = text.find('<')? + 1;
         let to = from + text[from..].find('>')?;
         Some(&text[from..to])
@@ -112,11 +103,7 @@ impl Call {
 
     /// Returns the number of that descriptor.
     fn descriptor(&self) -> Option<u32> {
-        let text = if self.name == "openat" {
-            &self.result
-        } else {
-            &self.arguments
-        };
+        let text = if self.name == "openat" { &self.result } else { &self.arguments };
         text.split('<').next()?.trim().parse().ok()
     }
 }
@@ -168,8 +155,7 @@ impl Call {
     fn end(&mut self, rest: &str, at: f64) {
         let (arguments, result) = rest.rsplit_once(" = ").unwrap_or((rest, "?"));
         let arguments = arguments.trim_end();
-        self.arguments
-            .push_str(arguments.strip_suffix(')').unwrap_or(arguments));
+        self.arguments.push_str(arguments.strip_suffix(')').unwrap_or(arguments));
         let (result, took) = match result.rsplit_once(" <") {
             Some((result, took)) => (result, took.trim_end_matches('>').parse().unwrap_or(0.0)),
             None => (result, 0.0),
@@ -207,8 +193,7 @@ pub fn durable_at(calls: &[Call], marker: &str) -> Result<f64, String> {
             && call.from >= write.to
             && call.file() == write.file()
     });
-    sync.map(|sync| sync.to)
-        .ok_or_else(|| format!("{marker} was written and never synced"))
+    sync.map(|sync| sync.to).ok_or_else(|| format!("{marker} was written and never synced"))
 }
 
 fn is_segment(path: &str) -> bool {
@@ -245,10 +230,7 @@ mod tests {
 
     #[test]
     fn a_write_through_a_syncing_descriptor_is_durable_when_it_returns() {
-        assert_eq!(
-            durable_at(&calls(&format!("{OPEN}{WRITE}")), "marker"),
-            Ok(102.0)
-        );
+        assert_eq!(durable_at(&calls(&format!("{OPEN}{WRITE}")), "marker"), Ok(102.0));
     }
 
     #[test]

@@ -52,10 +52,7 @@ fn every_acknowledgement_follows_the_sync_of_its_write() {
         MESSAGES as usize,
         "a missing sync is not noticed: {violations:?}"
     );
-    assert!(
-        violations.iter().all(|what| what.contains("never synced")),
-        "{violations:?}"
-    );
+    assert!(violations.iter().all(|what| what.contains("never synced")), "{violations:?}");
     println!("durability: acknowledgements_in_order {}", 2 * MESSAGES);
     println!("durability: missing_syncs_noticed {}", violations.len());
 }
@@ -89,16 +86,9 @@ fn a_power_cut_shows_a_missing_sync() {
 /// Creates a data directory with one topic, and stops its broker.
 fn prepared(data: std::path::PathBuf, scratch: &Path) -> Launch {
     let launch = Launch::single(data, SocketAddr::from(([127, 0, 0, 1], 0)), scratch);
-    let process = launch
-        .start(&[])
-        .unwrap_or_else(|ended| panic!("{ended:?}"));
+    let process = launch.start(&[]).unwrap_or_else(|ended| panic!("{ended:?}"));
     runtime(1).block_on(async {
-        let client = connect(
-            &format!("millpond://{}", process.listen),
-            launch.ca(),
-            "order",
-        )
-        .await;
+        let client = connect(&format!("millpond://{}", process.listen), launch.ca(), "order").await;
         let client = client.expect("a connection");
         let created = client.create_topic("orders", TopicConfig::default()).await;
         created.expect("a topic");
@@ -119,10 +109,8 @@ pub fn without_direct_io(launch: &Launch, scratch: &Path) -> Strace {
     process.terminate();
     let calls = checked.calls();
     let main = calls.first().expect("a traced call").thread;
-    let opens: Vec<&Call> = calls
-        .iter()
-        .filter(|call| call.thread == main && call.name == "openat")
-        .collect();
+    let opens: Vec<&Call> =
+        calls.iter().filter(|call| call.thread == main && call.name == "openat").collect();
     let probe = opens
         .iter()
         .position(|call| call.arguments.contains("/LOCK") && call.arguments.contains("O_DIRECT"));
@@ -138,9 +126,7 @@ fn publish(launch: &Launch, strace: &Strace) -> Vec<Acknowledged> {
     let process = process.unwrap_or_else(|ended| panic!("{ended:?}"));
     let acknowledged = runtime(1).block_on(async {
         let url = format!("millpond://{}", process.listen);
-        let client = connect(&url, launch.ca(), "order")
-            .await
-            .expect("a connection");
+        let client = connect(&url, launch.ca(), "order").await.expect("a connection");
         let producer = client.producer("orders").open().await.expect("a producer");
         let mut all = Vec::new();
         for number in 0..MESSAGES {

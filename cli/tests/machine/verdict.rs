@@ -18,9 +18,7 @@ pub fn violations(recorder: &Recorder, end: Option<End>) -> Vec<String> {
 
 /// Saves a history to a temporary file for debugging, and returns its path.
 fn save(history: &History) -> String {
-    let file = tempfile::Builder::new()
-        .prefix("millpond-history-")
-        .tempfile();
+    let file = tempfile::Builder::new().prefix("millpond-history-").tempfile();
     let kept = file.and_then(|file| {
         std::fs::write(file.path(), history.to_text())?;
         Ok(file.keep()?.1)
@@ -30,18 +28,9 @@ fn save(history: &History) -> String {
 
 /// Records that one message is sent, and then `events`. Returns the invariants that the history breaks.
 fn broken_by(events: impl FnOnce(&Recorder)) -> Vec<Invariant> {
-    let rules = SubRules {
-        max_attempts: 1,
-        max_deliveries: 1,
-        ..SubRules::default()
-    };
+    let rules = SubRules { max_attempts: 1, max_deliveries: 1, ..SubRules::default() };
     let recorder = Recorder::new(vec![TopicRules::default()], vec![rules]);
-    let sent = Sent {
-        sequence: 1,
-        digest: 1,
-        delay_ms: 0,
-        ttl_ms: 0,
-    };
+    let sent = Sent { sequence: 1, digest: 1, delay_ms: 0, ttl_ms: 0 };
     let producer = ProducerIdentity { key: 1, epoch: 0 };
     recorder.sent(producer, 0, sent, Persistent::Yes);
     events(&recorder);
@@ -50,15 +39,7 @@ fn broken_by(events: impl FnOnce(&Recorder)) -> Vec<Invariant> {
 }
 
 fn lease(session: u64, delivery: u32) -> Delivery {
-    Delivery {
-        sub: 0,
-        session,
-        offset: 0,
-        delivery,
-        attempt: 1,
-        digest: Some(1),
-        at: 0,
-    }
+    Delivery { sub: 0, session, offset: 0, delivery, attempt: 1, digest: Some(1), at: 0 }
 }
 
 #[test]

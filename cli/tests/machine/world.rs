@@ -120,11 +120,7 @@ impl World {
 
     /// Kills the broker unless it has already exited.
     pub fn kill_if_running(&mut self) -> Exit {
-        if self.has_exited() {
-            self.ended()
-        } else {
-            self.kill()
-        }
+        if self.has_exited() { self.ended() } else { self.kill() }
     }
 
     fn wait_for_end(&mut self, limit: Duration) {

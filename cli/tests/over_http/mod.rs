@@ -47,10 +47,7 @@ fn numbers(broker: &Broker, count: usize) -> (String, Vec<String>) {
     let lines: Vec<_> = (0..count).map(|number| number.to_string()).collect();
     let path = broker.data.with_file_name("input");
     std::fs::write(&path, lines.join("\n")).unwrap();
-    (
-        format!("send orders --file {} -o json", path.display()),
-        lines,
-    )
+    (format!("send orders --file {} -o json", path.display()), lines)
 }
 
 #[test]
@@ -70,18 +67,12 @@ fn commands_give_the_same_results_as_over_quic() {
         "send missing a",
     ] {
         let (ours, theirs) = (over(&url, line), broker.run(line));
-        assert_eq!(
-            (ours.code, ours.out, ours.err),
-            (theirs.code, theirs.out, theirs.err)
-        );
+        assert_eq!((ours.code, ours.out, ours.err), (theirs.code, theirs.out, theirs.err));
     }
     let backups = format!("file://{}", broker.data.with_file_name("backups").display());
     good(&format!("backup create --to {backups}"));
     good(&format!("backup verify --from {backups}"));
-    assert_says(
-        &over(&url, "doctor").out,
-        &["udp_unchecked", env!("CARGO_PKG_VERSION")],
-    );
+    assert_says(&over(&url, "doctor").out, &["udp_unchecked", env!("CARGO_PKG_VERSION")]);
     // A member that is down does not matter, and neither does the rest of a URL from the console.
     let list = format!("http://{},{url}/#/overview", port::stable_address());
     ends_with(0, &list, "topic purge orders --yes");
@@ -95,10 +86,7 @@ fn a_token_has_the_same_scopes_rate_and_audit_over_tls() {
     let url = format!("https://{api}");
     let ca = format!("--data {}", broker.data.display());
     let token = |arguments| text(&broker.json(&format!("token new {arguments}"))["token"]);
-    let (shop, ops) = (
-        token("shop --allow publish:orders --publish-rate 2"),
-        token("ops"),
-    );
+    let (shop, ops) = (token("shop --allow publish:orders --publish-rate 2"), token("ops"));
     let with =
         |code, token: &str, line| ends_with(code, &url, &format!("{line} {ca} --token {token}"));
     with(0, &ops, "topic create other --tls-server-name queue.test");
@@ -126,26 +114,16 @@ fn a_token_has_the_same_scopes_rate_and_audit_over_tls() {
     let misnamed = with(1, &ops, "status --tls-server-name other.test");
     assert_says(
         &misnamed.err,
-        &[
-            "not valid for \"other.test\"",
-            "queue.test",
-            "--tls-server-name",
-        ],
+        &["not valid for \"other.test\"", "queue.test", "--tls-server-name"],
     );
     assert_says(&ends_with(3, &url, "status").err, &["--ca FILE"]);
-    assert_says(
-        &ends_with(1, &format!("http://{api}"), "status").err,
-        &["https://"],
-    );
+    assert_says(&ends_with(1, &format!("http://{api}"), "status").err, &["https://"]);
 }
 
 #[test]
 fn web_pages_and_malformed_bodies_change_nothing() {
     let (broker, api) = start("");
-    let request = Request::TopicDelete {
-        name: "orders".to_owned(),
-        force: true,
-    };
+    let request = Request::TopicDelete { name: "orders".to_owned(), force: true };
     let delete = frame::encode(FrameType::Request, &RequestFrame { id: 1, request }).unwrap();
     let open = OpenProducer {
         handle: ProducerHandle(1),
@@ -156,16 +134,11 @@ fn web_pages_and_malformed_bodies_change_nothing() {
     let open = frame::encode(FrameType::OpenProducer, &open).unwrap();
     let status = |headers: &[(&str, &str)], body: &[u8]| {
         let request = http::request("POST", &api, "/v1/wire").body(body.to_vec());
-        let request = headers
-            .iter()
-            .fold(request, |all, &(name, value)| all.header(name, value));
+        let request = headers.iter().fold(request, |all, &(name, value)| all.header(name, value));
         http::send_blocking(request).unwrap().status.as_u16()
     };
     let frames = ("content-type", FRAMES);
-    assert_eq!(
-        status(&[frames, ("origin", "https://other.test")], &delete),
-        403
-    );
+    assert_eq!(status(&[frames, ("origin", "https://other.test")], &delete), 403);
     assert_eq!(status(&[frames, ("host", "other.test")], &delete), 403);
     assert_eq!(status(&[("content-type", "text/plain")], &delete), 415);
     assert_eq!(status(&[], &delete), 415);
@@ -183,11 +156,8 @@ fn web_pages_and_malformed_bodies_change_nothing() {
 fn after_a_lost_response_a_query_is_repeated_but_a_change_is_not() {
     let (_broker, api) = start("");
     let of_follower = r#"{"code":20,"class":"ambiguous","message":"the leader did not respond"}"#;
-    let losses = [
-        Vec::new(),
-        response("503 Unavailable", "<html>"),
-        response("504 Timeout", of_follower),
-    ];
+    let losses =
+        [Vec::new(), response("503 Unavailable", "<html>"), response("504 Timeout", of_follower)];
     for (number, loss) in losses.into_iter().enumerate() {
         let (api, mut is_first) = (api.clone(), false);
         // Loses the response to the first request of each command. A repeated creation would fail with 1.
@@ -197,10 +167,7 @@ fn after_a_lost_response_a_query_is_repeated_but_a_change_is_not() {
             if was_first { loss.clone() } else { passed }
         });
         ends_with(6, &url, &format!("token new t{number}"));
-        assert_says(
-            &ends_with(0, &url, "token list").out,
-            &[&format!("t{number}")],
-        );
+        assert_says(&ends_with(0, &url, "token list").out, &[&format!("t{number}")]);
     }
 }
 
@@ -229,10 +196,7 @@ fn send_stores_each_message_once_and_in_order_through_a_failing_proxy() {
     let (send, lines) = numbers(&broker, 9_000);
     assert_eq!(ends_with(0, &url, &send).json()["appended"], 9_000);
     assert_eq!(payloads(&broker), lines);
-    assert_says(
-        &String::from_utf8_lossy(&received.try_recv().unwrap()),
-        &["409", "fenced"],
-    );
+    assert_says(&String::from_utf8_lossy(&received.try_recv().unwrap()), &["409", "fenced"]);
 }
 
 #[test]
@@ -265,24 +229,15 @@ fn what_cannot_work_says_why() {
     assert_says(&ends_with(1, &old, "status").err, &["0.4.0", "millpond://"]);
     let redirect = format!("307 Temporary Redirect\r\nLocation: {old}");
     let moved = proxy::start(move |_, _| response(&redirect, ""));
-    assert_says(
-        &ends_with(1, &moved, "status").err,
-        &["307", "API listener"],
-    );
+    assert_says(&ends_with(1, &moved, "status").err, &["307", "API listener"]);
     for line in ["receive orders work --create", "bench"] {
         assert_says(&ends_with(2, &old, line).err, &["needs QUIC"]);
     }
-    for url in [
-        old.replace("//", "//me:secret@"),
-        format!("{old},millpond://secret"),
-    ] {
+    for url in [old.replace("//", "//me:secret@"), format!("{old},millpond://secret")] {
         assert!(!ends_with(2, &url, "status").err.contains("secret"));
     }
     let closed = format!("http://{}", port::stable_address());
-    assert_says(
-        &ends_with(3, &closed, "topic create a --connect-timeout 100ms").err,
-        &[&closed],
-    );
+    assert_says(&ends_with(3, &closed, "topic create a --connect-timeout 100ms").err, &[&closed]);
 }
 
 /// The default broker has a fixed port, so this needs a network of its own.
@@ -292,19 +247,8 @@ fn a_command_warns_if_only_millpond_api_is_set_and_names_another_broker() {
     std::fs::write(dir.path().join("small.toml"), SMALL).unwrap();
     let isolated = |script: &str| -> Command {
         let mut command = millpond_drill::internal::millpond("unshare");
-        command.args([
-            "--map-root-user",
-            "--net",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "sh",
-            "-ec",
-        ]);
-        command
-            .arg(format!("ip link set lo up\n{script}"))
-            .arg(binary())
-            .current_dir(dir.path());
+        command.args(["--map-root-user", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec"]);
+        command.arg(format!("ip link set lo up\n{script}")).arg(binary()).current_dir(dir.path());
         command
     };
     if !isolated("").status().is_ok_and(|status| status.success()) {
@@ -332,8 +276,5 @@ fn a_command_warns_if_only_millpond_api_is_set_and_names_another_broker() {
         panic!("{run:?}");
     };
     assert_says(other, &["warning:", "MILLPOND_API names another broker"]);
-    assert_says(
-        unknown,
-        &["warning:", "MILLPOND_API may name another broker"],
-    );
+    assert_says(unknown, &["warning:", "MILLPOND_API may name another broker"]);
 }

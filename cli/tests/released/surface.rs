@@ -83,14 +83,8 @@ fn everything_that_scripts_saw_in_the_release_is_still_there() {
         std::fs::write(path, lines.concat()).unwrap();
     }
     let released = std::fs::read_to_string(path).unwrap();
-    assert!(
-        released.lines().count() > 500,
-        "the released facts are incomplete"
-    );
-    let missing: Vec<_> = released
-        .lines()
-        .filter(|fact| !facts.contains(*fact))
-        .collect();
+    assert!(released.lines().count() > 500, "the released facts are incomplete");
+    let missing: Vec<_> = released.lines().filter(|fact| !facts.contains(*fact)).collect();
     assert!(missing.is_empty(), "gone since the release: {missing:#?}");
 }
 
@@ -102,9 +96,7 @@ fn add_help(path: &[&str], facts: &mut Facts) {
     // Options that every command takes are recorded once.
     let own = match help.split_once("\nCommon options:") {
         Some((before, after)) if !path.is_empty() => {
-            let later = after
-                .lines()
-                .skip_while(|line| line.is_empty() || line.starts_with(' '));
+            let later = after.lines().skip_while(|line| line.is_empty() || line.starts_with(' '));
             before.lines().chain(later).collect()
         }
         _ => help.lines().collect::<Vec<_>>(),
@@ -120,10 +112,7 @@ fn add_help(path: &[&str], facts: &mut Facts) {
             }
             (2..=6, Some(_)) => {
                 for flag in words.by_ref().take_while(|word| word.starts_with('-')) {
-                    facts.insert(format!(
-                        "flag millpond {}",
-                        [path, &[flag]].concat().join(" ")
-                    ));
+                    facts.insert(format!("flag millpond {}", [path, &[flag]].concat().join(" ")));
                 }
             }
             _ => {}
@@ -170,11 +159,7 @@ fn add_http(broker: &Broker, facts: &mut Facts) {
     for route in ["/healthz", "/ready", "/metrics"] {
         facts.insert(format!("route {route} {}", get(route).status.as_u16()));
     }
-    for sample in get("/metrics")
-        .body
-        .lines()
-        .filter(|line| line.starts_with("millpond_"))
-    {
+    for sample in get("/metrics").body.lines().filter(|line| line.starts_with("millpond_")) {
         let (name, labels) = sample.split_once(['{', ' ']).unwrap();
         facts.insert(format!("metric {name}"));
         let labels = labels.split(',').filter_map(|label| label.split_once('='));

@@ -25,12 +25,7 @@ impl Client {
         from: Offset,
     ) -> Result<ReadyList, Error> {
         let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
-        self.call(&ListReady {
-            topic,
-            subscription,
-            from,
-        })
-        .await
+        self.call(&ListReady { topic, subscription, from }).await
     }
 
     /// Like [`peek`](Self::peek), but `from` may also be a redriven message below the topic's first offset.
@@ -44,20 +39,10 @@ impl Client {
         limit: u32,
     ) -> Result<PeekPage, Error> {
         let topic = topic.to_owned();
-        match self
-            .call(&ReadMessages { topic, from, limit })
-            .await?
-            .response
-        {
-            Some(Response::Messages {
-                messages,
-                next,
-                more,
-            }) => Ok(PeekPage {
-                messages,
-                next,
-                more,
-            }),
+        match self.call(&ReadMessages { topic, from, limit }).await?.response {
+            Some(Response::Messages { messages, next, more }) => {
+                Ok(PeekPage { messages, next, more })
+            }
             _ => Err(Error::Protocol("its reply has no messages".to_owned())),
         }
     }
@@ -73,12 +58,7 @@ impl Client {
         offset: Offset,
     ) -> Result<Explanation, Error> {
         let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
-        self.call(&Explain {
-            topic,
-            subscription,
-            offset,
-        })
-        .await
+        self.call(&Explain { topic, subscription, offset }).await
     }
 
     /// Returns one page of at most `limit` finished messages below `before`, by falling offset. A subscription has them
@@ -95,14 +75,7 @@ impl Client {
         limit: u32,
     ) -> Result<FinishedPage, Error> {
         let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
-        self.call(&ListFinished {
-            topic,
-            subscription,
-            outcome,
-            before,
-            limit,
-        })
-        .await
+        self.call(&ListFinished { topic, subscription, outcome, before, limit }).await
     }
 
     /// Like [`finished_messages`](Self::finished_messages), for the jobs of one task.
@@ -164,11 +137,6 @@ impl Client {
         offset: Offset,
     ) -> Result<MessageStatus, Error> {
         let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
-        self.call(&ShowMessage {
-            topic,
-            subscription,
-            offset,
-        })
-        .await
+        self.call(&ShowMessage { topic, subscription, offset }).await
     }
 }

@@ -102,9 +102,9 @@ impl Client {
                 let reply = M::Reply::decode(&fields, UnknownTags::Skip);
                 Ok(reply.map_err(FrameError::from)?)
             }
-            ControlResponse::Response(_) => Err(Error::Protocol(
-                "it sent a request response in reply to a call".to_owned(),
-            )),
+            ControlResponse::Response(_) => {
+                Err(Error::Protocol("it sent a request response in reply to a call".to_owned()))
+            }
         }
     }
 }

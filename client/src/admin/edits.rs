@@ -66,14 +66,7 @@ impl Client {
         selection.check().map_err(Error::Rejected)?;
         let (topic, subscription) = (topic.to_owned(), subscription.map(str::to_owned));
         let selection = selection.clone();
-        self.call(&ListMessages {
-            topic,
-            subscription,
-            selection,
-            from,
-            limit,
-        })
-        .await
+        self.call(&ListMessages { topic, subscription, selection, from, limit }).await
     }
 
     /// Cancels, reschedules, runs or dead-letters up to 1,000 messages in one atomic step, or runs finished ones again.
@@ -113,10 +106,8 @@ impl Client {
         edit: impl Into<Edit>,
         offsets: &[Offset],
     ) -> Result<Vec<EditedMessage>, Error> {
-        let call = EditMessages {
-            dry_run: true,
-            ..edit_call(topic, subscription, edit.into(), offsets)?
-        };
+        let call =
+            EditMessages { dry_run: true, ..edit_call(topic, subscription, edit.into(), offsets)? };
         Ok(self.call(&call).await?.messages)
     }
 
@@ -180,13 +171,7 @@ impl Client {
         subscription: Option<&str>,
     ) -> Result<Vec<BulkActionStatus>, Error> {
         let (topic, subscription) = (topic.map(str::to_owned), subscription.map(str::to_owned));
-        Ok(self
-            .call(&ListJobs {
-                topic,
-                subscription,
-            })
-            .await?
-            .jobs)
+        Ok(self.call(&ListJobs { topic, subscription }).await?.jobs)
     }
 
     /// Returns a job's progress.
@@ -246,12 +231,7 @@ impl Client {
             page => page.map(|page| (page.found, page.ids, page.outage_failures))?,
         };
         let (letters, next) = (found.letters, found.next);
-        Ok(DeadLetterMatches {
-            letters,
-            ids,
-            outage_failures,
-            next,
-        })
+        Ok(DeadLetterMatches { letters, ids, outage_failures, next })
     }
 
     /// Counts the selected dead letters by reason, code and error text, and returns the groups, largest first.
@@ -267,8 +247,7 @@ impl Client {
         progress: impl FnMut(u64),
     ) -> Result<Vec<DeadLetterGroup>, Error> {
         let (names, counter) = ((topic, subscription), GroupCounter::default());
-        self.count_groups(names, selection, counter, |call| call, progress)
-            .await
+        self.count_groups(names, selection, counter, |call| call, progress).await
     }
 
     /// Like [`group_dead_letters`](Self::group_dead_letters), but counts the errors together that differ only in IDs,
@@ -285,8 +264,7 @@ impl Client {
     ) -> Result<Vec<DeadLetterGroup>, Error> {
         let (names, counter) = ((topic, subscription), GroupCounter::by_shape());
         let method = |of| GroupDeadLetterShapes { of };
-        self.count_groups(names, selection, counter, method, progress)
-            .await
+        self.count_groups(names, selection, counter, method, progress).await
     }
 
     async fn count_groups<M: Method<Reply = DeadLetterGroups>>(
@@ -334,31 +312,16 @@ impl Client {
         target: RedriveTarget,
     ) -> Result<Offset, Error> {
         replacement.check().map_err(Error::Rejected)?;
-        if let Some(headers) = replacement
-            .headers
-            .as_ref()
-            .filter(|headers| headers.len() > HEADERS_MAX)
+        if let Some(headers) =
+            replacement.headers.as_ref().filter(|headers| headers.len() > HEADERS_MAX)
         {
-            let bytes = headers
-                .iter()
-                .map(|(name, value)| name.len() + value.len())
-                .sum();
+            let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
             return Err(too_large(
-                MessageError::HeadersTooLong {
-                    bytes,
-                    count: headers.len(),
-                }
-                .to_string(),
+                MessageError::HeadersTooLong { bytes, count: headers.len() }.to_string(),
             ));
         }
         let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
-        let call = ResendDeadLetter {
-            topic,
-            subscription,
-            offset,
-            replacement,
-            target,
-        };
+        let call = ResendDeadLetter { topic, subscription, offset, replacement, target };
         Ok(self.call(&call).await?.offset)
     }
 }

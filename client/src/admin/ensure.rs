@@ -35,13 +35,7 @@ impl Client {
         )
         .await?;
         let differences = differences!(
-            TopicConfig {
-                retention_ms,
-                max_bytes,
-                max_messages,
-                on_limit,
-                ttl_ms
-            },
+            TopicConfig { retention_ms, max_bytes, max_messages, on_limit, ttl_ms },
             &view.config,
             config
         );
@@ -160,10 +154,7 @@ fn require_same_policy(
         Some(name) => format!("subscription {name:?} of topic {topic:?}"),
         None => format!("topic {topic:?}"),
     };
-    Err(Error::PolicyMismatch {
-        entity,
-        differences,
-    })
+    Err(Error::PolicyMismatch { entity, differences })
 }
 
 const CREATE_RETRIES: u32 = 2;

@@ -93,10 +93,7 @@ impl Client {
     /// # Errors
     /// `Rejected` if the topic does not exist; `Connect` if the connection breaks meanwhile.
     pub async fn message_id(&self, topic: &str, offset: Offset) -> Result<String, Error> {
-        let call = ShowMessageId {
-            topic: topic.to_owned(),
-            offset,
-        };
+        let call = ShowMessageId { topic: topic.to_owned(), offset };
         match self.call(&call).await {
             // The IDs of an older broker come from its store ID.
             Err(Error::Version(_)) => {}

@@ -20,8 +20,7 @@ impl Client {
         from: u64,
         limit: u32,
     ) -> Result<KeyList, Error> {
-        self.call(&list_keys(topic, subscription, from, limit))
-            .await
+        self.call(&list_keys(topic, subscription, from, limit)).await
     }
 
     /// Like [`keys`](Self::keys), but returns only the keys that are [blocked](crate::KeyStatus::is_blocked).
@@ -35,10 +34,7 @@ impl Client {
         from: u64,
         limit: u32,
     ) -> Result<KeyList, Error> {
-        let call = ListKeys {
-            only_blocked: true,
-            ..list_keys(topic, subscription, from, limit)
-        };
+        let call = ListKeys { only_blocked: true, ..list_keys(topic, subscription, from, limit) };
         self.call(&call).await
     }
 }

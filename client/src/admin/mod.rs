@@ -191,11 +191,8 @@ impl Client {
         name: &str,
         patch: SubscriptionPatch,
     ) -> Result<SubscriptionView, Error> {
-        let request = Request::SubscriptionUpdate {
-            topic: topic.to_owned(),
-            name: name.to_owned(),
-            patch,
-        };
+        let request =
+            Request::SubscriptionUpdate { topic: topic.to_owned(), name: name.to_owned(), patch };
         expect_response!(self, request, Response::Subscription(view) => view)
     }
 

@@ -12,11 +12,7 @@ impl Client {
     /// # Errors
     /// `UnknownTopic` or `UnknownSubscription`; `WrongMode` for a stream subscription; `Version` if the broker is too old.
     pub async fn push_secrets(&self, topic: &str, name: &str) -> Result<PushSecrets, Error> {
-        self.call(&ShowPushSecrets {
-            topic: topic.to_owned(),
-            subscription: name.to_owned(),
-        })
-        .await
+        self.call(&ShowPushSecrets { topic: topic.to_owned(), subscription: name.to_owned() }).await
     }
 
     /// Adds a new secret, and returns both. Requests are signed with each until the older one is
@@ -25,11 +21,8 @@ impl Client {
     /// # Errors
     /// As [`push_secrets`](Self::push_secrets), and `InvalidPolicy` if two secrets are active already.
     pub async fn rotate_push_secret(&self, topic: &str, name: &str) -> Result<PushSecrets, Error> {
-        self.call(&RotatePushSecret {
-            topic: topic.to_owned(),
-            subscription: name.to_owned(),
-        })
-        .await
+        self.call(&RotatePushSecret { topic: topic.to_owned(), subscription: name.to_owned() })
+            .await
     }
 
     /// Drops the older of two secrets, and returns the one that remains.
@@ -37,10 +30,7 @@ impl Client {
     /// # Errors
     /// As [`push_secrets`](Self::push_secrets), and `InvalidPolicy` if only one secret is active.
     pub async fn retire_push_secret(&self, topic: &str, name: &str) -> Result<PushSecrets, Error> {
-        self.call(&RetirePushSecret {
-            topic: topic.to_owned(),
-            subscription: name.to_owned(),
-        })
-        .await
+        self.call(&RetirePushSecret { topic: topic.to_owned(), subscription: name.to_owned() })
+            .await
     }
 }

@@ -56,13 +56,7 @@ pub struct SubscriptionDetails {
 /// Gives a view empty details, as for a broker of protocol version 1.
 impl From<TopicView> for TopicDetails {
     fn from(view: TopicView) -> Self {
-        Self {
-            view,
-            rules: TopicRules::new(),
-            ledger: None,
-            unclaimed: 0,
-            declared: Vec::new(),
-        }
+        Self { view, rules: TopicRules::new(), ledger: None, unclaimed: 0, declared: Vec::new() }
     }
 }
 
@@ -248,11 +242,7 @@ impl Client {
         request: Request,
         topic_rules: TopicRules,
     ) -> Result<(TopicView, Impact), Error> {
-        let call = Configure {
-            request: Some(request),
-            topic_rules,
-            ..Configure::default()
-        };
+        let call = Configure { request: Some(request), topic_rules, ..Configure::default() };
         let executed = self.call(&call).await?;
         Ok((topic_view(executed.response)?, executed.impact))
     }
@@ -262,11 +252,7 @@ impl Client {
         request: Request,
         subscription_rules: SubscriptionRules,
     ) -> Result<(SubscriptionView, Impact), Error> {
-        let call = Configure {
-            request: Some(request),
-            subscription_rules,
-            ..Configure::default()
-        };
+        let call = Configure { request: Some(request), subscription_rules, ..Configure::default() };
         let executed = self.call(&call).await?;
         Ok((subscription_view(executed.response)?, executed.impact))
     }

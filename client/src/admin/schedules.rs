@@ -42,11 +42,7 @@ impl Client {
         topic: &str,
         settings: ScheduleSettings,
     ) -> Result<ScheduleDetails, Error> {
-        let call = CreateSchedule {
-            name: name.to_owned(),
-            topic: topic.to_owned(),
-            settings,
-        };
+        let call = CreateSchedule { name: name.to_owned(), topic: topic.to_owned(), settings };
         self.store_schedule(&call).await.inspect(log_warnings)
     }
 
@@ -69,8 +65,7 @@ impl Client {
     /// # Errors
     /// As [`schedule`](Self::schedule).
     pub async fn pause_schedule(&self, name: &str) -> Result<ScheduleDetails, Error> {
-        self.update_schedule(name, ScheduleSettings::new().paused(true))
-            .await
+        self.update_schedule(name, ScheduleSettings::new().paused(true)).await
     }
 
     /// Resumes a schedule with its first occurrence from now on.
@@ -78,8 +73,7 @@ impl Client {
     /// # Errors
     /// As [`schedule`](Self::schedule).
     pub async fn resume_schedule(&self, name: &str) -> Result<ScheduleDetails, Error> {
-        self.update_schedule(name, ScheduleSettings::new().paused(false))
-            .await
+        self.update_schedule(name, ScheduleSettings::new().paused(false)).await
     }
 
     /// Publishes a schedule's message now, even if it is paused. The result's `last_offset` is that of the message.
@@ -126,9 +120,7 @@ impl Client {
                 return Ok(schedules);
             }
         }
-        Err(Error::Protocol(
-            "its list of schedules does not end".to_owned(),
-        ))
+        Err(Error::Protocol("its list of schedules does not end".to_owned()))
     }
 
     /// Sends a call that carries a message. Many large ones in a row fill the broker's memory until it has written them
@@ -154,10 +146,7 @@ fn log_warnings(details: &ScheduleDetails) {
 }
 
 fn named(name: &str) -> ScheduleName {
-    ScheduleName {
-        name: name.to_owned(),
-        topic: None,
-    }
+    ScheduleName { name: name.to_owned(), topic: None }
 }
 
 /// Refuses a call that the broker would not even decode.

@@ -66,10 +66,7 @@ impl Client {
         name: &str,
         options: TokenOptions,
     ) -> Result<CreatedToken, Error> {
-        let call = NewToken {
-            name: name.to_owned(),
-            ..options.0
-        };
+        let call = NewToken { name: name.to_owned(), ..options.0 };
         let created = self.call(&call).await?;
         for text in created.limits.warnings() {
             tracing::warn!(token = name, "{text}");
@@ -91,9 +88,7 @@ impl Client {
                 return Ok(tokens);
             }
         }
-        Err(Error::Protocol(
-            "its list of tokens does not end".to_owned(),
-        ))
+        Err(Error::Protocol("its list of tokens does not end".to_owned()))
     }
 
     /// Returns the SQS key pair of this client's own token.

@@ -42,19 +42,13 @@ impl<F: Fn(&'static str) -> Option<OsString>> Environment<F> {
 
     /// Chooses the certificates to trust. A CA file that is missing is reported when the client connects.
     pub fn trust(&self) -> Result<Trust, Error> {
-        let system_roots = Trust {
-            ca: None,
-            system_roots: true,
-        };
+        let system_roots = Trust { ca: None, system_roots: true };
         let (named, data) = (self.path("MILLPOND_CA"), self.path("MILLPOND_DATA"));
         let directory = data.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIRECTORY));
         let local = directory.join(CA_IN_DATA_DIRECTORY);
         if named.is_none() {
             if let Some(pem) = self.ca_pem()? {
-                return Ok(Trust {
-                    ca: Some(Ca::Pem(pem)),
-                    system_roots: false,
-                });
+                return Ok(Trust { ca: Some(Ca::Pem(pem)), system_roots: false });
             }
             // The data directory may be that of another broker, so its CA is trusted only in addition.
             if self.url_in_use()?.is_some() {
@@ -75,10 +69,7 @@ impl<F: Fn(&'static str) -> Option<OsString>> Environment<F> {
                 local
             }
         };
-        Ok(Trust {
-            ca: Some(Ca::File(path)),
-            system_roots: false,
-        })
+        Ok(Trust { ca: Some(Ca::File(path)), system_roots: false })
     }
 
     pub fn token(&self) -> Result<Option<Token>, Error> {
@@ -124,10 +115,7 @@ impl<F: Fn(&'static str) -> Option<OsString>> Environment<F> {
         let variable = "MILLPOND_URL";
         let text = self.text(variable)?.filter(|text| !text.trim().is_empty());
         let url = text.as_deref().map(BrokerUrl::parse).transpose();
-        url.map_err(|cause| Error::Environment {
-            variable,
-            cause: cause.to_owned(),
-        })
+        url.map_err(|cause| Error::Environment { variable, cause: cause.to_owned() })
     }
 
     fn ca_pem(&self) -> Result<Option<Vec<u8>>, Error> {
@@ -139,10 +127,7 @@ impl<F: Fn(&'static str) -> Option<OsString>> Environment<F> {
         let bytes = text.replace("\\n", "\n").into_bytes();
         match pem::certificates(&bytes) {
             Ok(_) => Ok(Some(bytes)),
-            Err(error) => Err(Error::Environment {
-                variable,
-                cause: error.to_string(),
-            }),
+            Err(error) => Err(Error::Environment { variable, cause: error.to_string() }),
         }
     }
 

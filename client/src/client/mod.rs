@@ -273,14 +273,7 @@ impl ClientBuilder {
 
     fn into_shared(self, io: IoRuntime, http: Option<Arc<HttpLink>>) -> Arc<Shared> {
         let breaker = Breaker::new(self.failures_max, self.cooldown);
-        Shared::new(
-            io,
-            http,
-            self.name,
-            self.request_timeout,
-            self.send_timeout,
-            breaker,
-        )
+        Shared::new(io, http, self.name, self.request_timeout, self.send_timeout, breaker)
     }
 
     pub(crate) fn dial_settings(&self) -> DialSettings {
@@ -374,14 +367,11 @@ impl Client {
     /// - `Timeout` or `Connect` if nothing was sent, or if the request is safe to repeat.
     /// - `Ambiguous` if the request changes something and its response was lost.
     pub async fn request(&self, request: Request) -> Result<Response, Error> {
-        match self
-            .exchange(ControlRequest::Request(Box::new(request)))
-            .await?
-        {
+        match self.exchange(ControlRequest::Request(Box::new(request))).await? {
             ControlResponse::Response(response) => Ok(*response),
-            ControlResponse::Reply(_) => Err(Error::Protocol(
-                "it sent a call reply in response to a request".to_owned(),
-            )),
+            ControlResponse::Reply(_) => {
+                Err(Error::Protocol("it sent a call reply in response to a request".to_owned()))
+            }
         }
     }
 
@@ -444,26 +434,17 @@ impl Client {
             return Box::pin(http::attempt(link, request, deadline)).await;
         }
         let link = shared.link(deadline).await.map_err(RequestFailure::Final)?;
-        request
-            .check_version(&link.welcome)
-            .map_err(RequestFailure::Final)?;
+        request.check_version(&link.welcome).map_err(RequestFailure::Final)?;
         let _using = link.users.token();
         let (reply, response) = oneshot::channel();
-        let pending = PendingRequest {
-            request: request.clone(),
-            reply,
-        };
-        const WRITE_TIMEOUT: Error = Error::Timeout {
-            what: "writing the request",
-        };
+        let pending = PendingRequest { request: request.clone(), reply };
+        const WRITE_TIMEOUT: Error = Error::Timeout { what: "writing the request" };
         match timeout_at(deadline, link.control.send(pending)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(RequestFailure::Retry(WRITE_TIMEOUT, None)),
             Err(_) => return Err(RequestFailure::Final(WRITE_TIMEOUT)),
         }
-        let response = shared
-            .progress
-            .wait(response, deadline, shared.request_renewal);
+        let response = shared.progress.wait(response, deadline, shared.request_renewal);
         let outcome = match response.await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(ControlError::Sent),
@@ -481,9 +462,7 @@ impl Client {
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client")
-            .field("name", &self.shared().name)
-            .finish_non_exhaustive()
+        f.debug_struct("Client").field("name", &self.shared().name).finish_non_exhaustive()
     }
 }
 
@@ -495,12 +474,9 @@ enum RequestFailure {
 
 fn classify_failure(request: &ControlRequest, error: ControlError) -> RequestFailure {
     match error {
-        ControlError::Unsent => RequestFailure::Retry(
-            Error::Timeout {
-                what: "connecting to the broker",
-            },
-            None,
-        ),
+        ControlError::Unsent => {
+            RequestFailure::Retry(Error::Timeout { what: "connecting to the broker" }, None)
+        }
         ControlError::Sent if request.is_idempotent() => {
             RequestFailure::Retry(no_response_error(request), None)
         }
@@ -521,9 +497,7 @@ fn classify_refusal(wire: WireError) -> RequestFailure {
 
 fn no_response_error(request: &ControlRequest) -> Error {
     if request.is_idempotent() {
-        Error::Timeout {
-            what: "waiting for the broker's response",
-        }
+        Error::Timeout { what: "waiting for the broker's response" }
     } else {
         Error::Ambiguous
     }

@@ -26,12 +26,7 @@ struct Open {
 
 impl Breaker {
     pub fn new(failures_max: u32, cooldown: Duration) -> Self {
-        Self {
-            failures_max: failures_max.max(1),
-            cooldown,
-            failures: 0,
-            open: None,
-        }
+        Self { failures_max: failures_max.max(1), cooldown, failures: 0, open: None }
     }
 
     /// Admits a request, or returns the time until the next one will be admitted.
@@ -62,11 +57,8 @@ impl Breaker {
                 open.until = now + open.cooldown;
             }
         } else if self.failures >= self.failures_max {
-            self.open = Some(Open {
-                until: now + self.cooldown,
-                cooldown: self.cooldown,
-                probe: None,
-            });
+            self.open =
+                Some(Open { until: now + self.cooldown, cooldown: self.cooldown, probe: None });
         }
     }
 }

@@ -31,11 +31,7 @@ pub struct PendingRequest {
 #[derive(Clone)]
 pub enum ControlRequest {
     Request(Box<Request>),
-    Call {
-        method: u32,
-        fields: Bytes,
-        is_idempotent: bool,
-    },
+    Call { method: u32, fields: Bytes, is_idempotent: bool },
 }
 
 /// The response to a request, or the encoded reply to a call.
@@ -180,9 +176,7 @@ impl ControlStream {
                 self.unwritten = bytes;
             }
             Err(error) => {
-                let _ = queued
-                    .reply
-                    .send(Err(ControlError::Unsendable(error.into())));
+                let _ = queued.reply.send(Err(ControlError::Unsendable(error.into())));
             }
         }
     }

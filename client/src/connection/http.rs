@@ -120,9 +120,8 @@ impl HttpLink {
             is_served: AtomicBool::new(true),
         };
         let deadline = Instant::now() + settings.connect_timeout;
-        let mut greetings: FuturesUnordered<_> = (0..link.listeners.len())
-            .map(|index| link.greet(index, deadline))
-            .collect();
+        let mut greetings: FuturesUnordered<_> =
+            (0..link.listeners.len()).map(|index| link.greet(index, deadline)).collect();
         let mut result = Err(Error::Connect("no URL was given".to_owned()));
         while result.is_err()
             && let Some(greeted) = greetings.next().await
@@ -171,9 +170,7 @@ impl HttpLink {
         request: ControlRequest,
         deadline: Instant,
     ) -> Result<ControlResponse, PostError> {
-        let frames = request
-            .encode(1)
-            .map_err(|end| PostError::Unsent(end.into()))?;
+        let frames = request.encode(1).map_err(|end| PostError::Unsent(end.into()))?;
         let frame = self.exchange(frames, deadline).await?;
         Ok(match frame.kind {
             FrameType::Response => {
@@ -198,8 +195,7 @@ impl HttpLink {
             other => other.is_err(),
         };
         if has_failed {
-            self.current
-                .store((index + 1) % self.listeners.len(), Ordering::Relaxed);
+            self.current.store((index + 1) % self.listeners.len(), Ordering::Relaxed);
         }
         result
     }
@@ -207,11 +203,7 @@ impl HttpLink {
     /// Repeats `Hello` while the broker or the tunnel to it may still be starting.
     async fn greet(&self, index: usize, deadline: Instant) -> Result<(), Error> {
         let frame = loop {
-            match self
-                .post(index, &self.hello, deadline)
-                .await
-                .map_err(PostError::into_error)
-            {
+            match self.post(index, &self.hello, deadline).await.map_err(PostError::into_error) {
                 // The last attempt needs time too, or its timeout would hide this error.
                 Err(error)
                     if error.is_retriable()

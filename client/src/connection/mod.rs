@@ -89,10 +89,7 @@ impl Link {
     fn check_release_for(&self, what: &str) -> Result<(), WireError> {
         let version = &self.welcome.broker_version;
         let mut numbers = version.split('.').map(str::parse::<u32>);
-        if matches!(
-            (numbers.next(), numbers.next()),
-            (Some(Ok(0)), Some(Ok(..5)))
-        ) {
+        if matches!((numbers.next(), numbers.next()), (Some(Ok(0)), Some(Ok(..5)))) {
             let text =
                 format!("{what} need version 0.5.0, but the broker has {version}; upgrade it");
             return Err(WireError::new(ErrorCode::Version, text));
@@ -179,11 +176,7 @@ impl Dialer {
             Some(token) => Some(blocking(move || token.load()).await?),
             None => None,
         };
-        Ok(Self {
-            settings,
-            trusted: Mutex::new(trusted),
-            token: Mutex::new(token),
-        })
+        Ok(Self { settings, trusted: Mutex::new(trusted), token: Mutex::new(token) })
     }
 
     pub fn connect_timeout(&self) -> Duration {
@@ -204,10 +197,7 @@ impl Dialer {
             let resolved = target.resolver.resolve(left).await?;
             let resolving = started.elapsed();
             let round_end = deadline.min(Instant::now() + DIAL_ROUND);
-            match self
-                .dial_round(target, &resolved.addresses, round_end, contact)
-                .await
-            {
+            match self.dial_round(target, &resolved.addresses, round_end, contact).await {
                 Ok(established) => return Ok(established),
                 Err(Some(error)) => return Err(error),
                 Err(None) if round_end < deadline => left = deadline - round_end,
@@ -412,10 +402,7 @@ impl Target {
     }
 
     fn failed(&self, why: &str) -> Error {
-        Error::Connect(format!(
-            "the broker at {} cannot be reached: {why}",
-            self.address
-        ))
+        Error::Connect(format!("the broker at {} cannot be reached: {why}", self.address))
     }
 }
 

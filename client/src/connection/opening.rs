@@ -17,9 +17,7 @@ pub async fn attempt<T>(
     what: &'static str,
     deadline: Instant,
 ) -> Result<Result<T, StreamEnd>, Error> {
-    let result = shared
-        .progress
-        .wait(opening, deadline, shared.request_renewal);
+    let result = shared.progress.wait(opening, deadline, shared.request_renewal);
     let result = result.await.map_err(|_| Error::Timeout { what })?;
     if let Ok(_) | Err(StreamEnd::Refused(_)) = &result {
         shared.succeeded();

@@ -85,10 +85,7 @@ mod tests {
     fn a_stream_that_went_down_with_its_connection_is_opened_at_once_however_often() {
         let mut reopening = Reopening::default();
         for _ in 0..100 {
-            assert_eq!(
-                reopening.after(WithConnection, u64::MAX),
-                Ok(Duration::ZERO)
-            );
+            assert_eq!(reopening.after(WithConnection, u64::MAX), Ok(Duration::ZERO));
         }
     }
 

@@ -51,12 +51,8 @@ impl IoRuntime {
     }
 }
 
-static THREADS: Mutex<Threads> = Mutex::new(Threads {
-    process: 0,
-    started: Vec::new(),
-    max: 1,
-    turns: 0,
-});
+static THREADS: Mutex<Threads> =
+    Mutex::new(Threads { process: 0, started: Vec::new(), max: 1, turns: 0 });
 
 struct Threads {
     /// The process that started them. A forked child has none of them.
@@ -94,9 +90,7 @@ fn start_thread() -> io::Result<Handle> {
         }
         Err(error) => drop(started.send(Err(error))),
     };
-    thread::Builder::new()
-        .name("millpond-io".to_owned())
-        .spawn(run)?;
+    thread::Builder::new().name("millpond-io".to_owned()).spawn(run)?;
     result.recv().map_err(io::Error::other)?
 }
 

@@ -114,9 +114,11 @@ impl Shared {
         match found {
             Ok(Ok(link)) => link.clone().ok_or(Error::Closed),
             Ok(Err(_)) => Err(Error::Closed),
-            Err(_) => Err(self.last_error.lock().clone().unwrap_or(Error::Timeout {
-                what: "connecting to the broker",
-            })),
+            Err(_) => Err(self
+                .last_error
+                .lock()
+                .clone()
+                .unwrap_or(Error::Timeout { what: "connecting to the broker" })),
         }
     }
 
@@ -158,10 +160,7 @@ impl Shared {
     /// Closes the consumers, then the producers, then the connection, and waits for all tasks. Producers come second
     /// because handlers may publish until they finish.
     pub async fn close(&self) {
-        let steps = [
-            (&self.draining, &self.sessions),
-            (&self.flushing, &self.producers),
-        ];
+        let steps = [(&self.draining, &self.sessions), (&self.flushing, &self.producers)];
         for (end, tasks) in steps {
             end.cancel();
             tasks.close();

@@ -99,9 +99,7 @@ pub(super) async fn run(
     let first_frame = match session.receipt_of(taken) {
         None if roles.is_empty() => io::encode(FrameType::AckAndPublish, &request)?,
         None => {
-            return Err(Error::Protocol(
-                "a job's delivery lacks its receipt".to_owned(),
-            ));
+            return Err(Error::Protocol("a job's delivery lacks its receipt".to_owned()));
         }
         Some(receipt) => {
             let mut call = finish_job(request, &receipt, report);
@@ -118,14 +116,11 @@ pub(super) async fn run(
                 Error::Protocol("its result does not cover the messages that were sent".to_owned())
             };
             let results = outputs.results(&runs).ok_or_else(mismatch)?.into_iter();
-            Ok(results
-                .map(|(offset, duplicate)| OutputReceipt { offset, duplicate })
-                .collect())
+            Ok(results.map(|(offset, duplicate)| OutputReceipt { offset, duplicate }).collect())
         }
-        Ok(AckAndPublishResult::LeaseLost {
-            state,
-            may_be_forgotten,
-        }) if !(may_be_forgotten && record.is_in_doubt) => {
+        Ok(AckAndPublishResult::LeaseLost { state, may_be_forgotten })
+            if !(may_be_forgotten && record.is_in_doubt) =>
+        {
             Err(Error::LeaseLost { state: Some(state) })
         }
         Err(error) if !record.is_in_doubt => Err(error),

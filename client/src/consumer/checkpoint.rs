@@ -27,10 +27,7 @@ impl StreamCheckpoint {
     /// Returns a checkpoint from its saved fields. If you have saved only the offset so far, pass the current time.
     #[must_use]
     pub fn new(next_offset: Offset, latest: Timestamp) -> Self {
-        Self {
-            next_offset,
-            latest,
-        }
+        Self { next_offset, latest }
     }
 
     /// Moves past a new message and returns true. Returns false for one that has been processed.

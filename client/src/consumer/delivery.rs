@@ -35,10 +35,7 @@ pub struct Nack {
 impl Nack {
     /// Creates a nack with this reason, code 0 and the subscription's backoff.
     pub fn new(reason: impl Into<String>) -> Self {
-        Self {
-            reason: reason.into(),
-            ..Self::default()
-        }
+        Self { reason: reason.into(), ..Self::default() }
     }
 
     /// Overrides the subscription's backoff for this retry.
@@ -70,18 +67,12 @@ pub struct Reject {
 impl Reject {
     /// Creates a reject with this reason and code 0.
     pub fn new(reason: impl Into<String>) -> Self {
-        Self {
-            reason: reason.into(),
-            ..Self::default()
-        }
+        Self { reason: reason.into(), ..Self::default() }
     }
 
     /// Creates a reject for a payload that could not be decoded.
     pub fn undecodable(reason: impl Into<String>) -> Self {
-        Self {
-            undecodable: true,
-            ..Self::new(reason)
-        }
+        Self { undecodable: true, ..Self::new(reason) }
     }
 
     /// Sets the application-defined code.
@@ -114,15 +105,8 @@ pub(crate) struct Lease {
 impl Delivery {
     #[inline]
     pub(crate) fn new(session: Arc<Session>, buffered: BufferedDelivery) -> Self {
-        let lease = Lease {
-            session,
-            taken: buffered.handle(),
-            settled: false,
-        };
-        Self {
-            received: Received::new(buffered.delivered),
-            lease,
-        }
+        let lease = Lease { session, taken: buffered.handle(), settled: false };
+        Self { received: Received::new(buffered.delivered), lease }
     }
 
     /// Returns the delivery number, starting at 1. Unlike [`attempt`](Self::attempt), it also rises after a release.
@@ -188,13 +172,10 @@ impl Delivery {
         self,
         outputs: impl IntoIterator<Item = (T, Message)>,
     ) -> Result<Vec<OutputReceipt>, AckAndSendError> {
-        let outputs = outputs
-            .into_iter()
-            .map(|(topic, message)| GroupMessage::new(topic, message));
+        let outputs = outputs.into_iter().map(|(topic, message)| GroupMessage::new(topic, message));
         let Self { received, lease } = self;
-        let sent = lease
-            .ack_and_send(outputs.collect(), received.trace_context(), Report::None)
-            .await;
+        let sent =
+            lease.ack_and_send(outputs.collect(), received.trace_context(), Report::None).await;
         sent.map_err(|(error, lease)| AckAndSendError {
             error,
             delivery: lease.map(|lease| Box::new(Self { received, lease })),
@@ -305,10 +286,7 @@ impl Lease {
     }
 
     pub fn extender(&self) -> Extender {
-        Extender {
-            session: Arc::clone(&self.session),
-            taken: self.taken,
-        }
+        Extender { session: Arc::clone(&self.session), taken: self.taken }
     }
 
     fn extend(&self) -> SettleReceipt {
@@ -383,10 +361,7 @@ impl Future for SettleReceipt {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &self.slot {
-            Ok(slot) => slot
-                .slots
-                .poll(slot.index, context)
-                .map(|(_, result)| result),
+            Ok(slot) => slot.slots.poll(slot.index, context).map(|(_, result)| result),
             Err(error) => Poll::Ready(Err(error.clone())),
         }
     }
@@ -405,11 +380,7 @@ impl From<Nack> for Outcome {
 impl From<Reject> for Outcome {
     fn from(reject: Reject) -> Self {
         Self::Reject {
-            kind: if reject.undecodable {
-                RejectKind::Undecodable
-            } else {
-                RejectKind::Rejected
-            },
+            kind: if reject.undecodable { RejectKind::Undecodable } else { RejectKind::Rejected },
             code: reject.code,
             reason: cut_reason(reject.reason),
         }
@@ -417,9 +388,7 @@ impl From<Reject> for Outcome {
 }
 
 pub(crate) fn release(delay: Option<Duration>) -> Outcome {
-    Outcome::Release {
-        delay_ms: delay.map(millis),
-    }
+    Outcome::Release { delay_ms: delay.map(millis) }
 }
 
 fn millis(delay: Duration) -> u64 {

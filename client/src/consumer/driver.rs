@@ -152,14 +152,8 @@ async fn open_once(
     };
     let first = deliveries.next().await?.expect(FrameType::ConsumerOpened)?;
     let opened: ConsumerOpened = first.decode()?;
-    request.resume = Some(SessionResume {
-        session: opened.session,
-        token: opened.token,
-    });
-    let settlements = OpenSettlements {
-        session: opened.session,
-        token: opened.token,
-    };
+    request.resume = Some(SessionResume { session: opened.session, token: opened.token });
+    let settlements = OpenSettlements { session: opened.session, token: opened.token };
     let (settle_send, responses, _) = io::open(
         connection,
         FrameType::OpenSettlements,
@@ -371,11 +365,7 @@ async fn serve_streams(
             error if error.class() == ErrorClass::RequestFatal => Err(error),
             error => {
                 tracing::info!(%error, "the broker ended a consumer's stream");
-                Ok(if error.is_retriable() {
-                    StreamsEnd::Busy
-                } else {
-                    StreamsEnd::Broken
-                })
+                Ok(if error.is_retriable() { StreamsEnd::Busy } else { StreamsEnd::Broken })
             }
         },
         StreamEnd::Malformed(what) => {

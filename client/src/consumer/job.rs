@@ -71,13 +71,7 @@ impl Job {
         decode_errors: DecodeErrorTracker,
         outputs: SharedOutputs,
     ) -> Self {
-        Self {
-            received,
-            extender,
-            source,
-            decode_errors,
-            outputs,
-        }
+        Self { received, extender, source, decode_errors, outputs }
     }
 
     /// Decodes the payload as JSON.

@@ -152,11 +152,7 @@ impl SubscribeBuilder {
     pub async fn open(self) -> Result<Subscription, Error> {
         let (topic, name) = (self.topic.clone(), self.subscription.clone());
         let session = self.open_session(SubscriptionMode::Queue).await?;
-        Ok(Subscription {
-            topic,
-            name,
-            session,
-        })
+        Ok(Subscription { topic, name, session })
     }
 
     /// Opens a consumer of a stream subscription. If [`create`](Self::create) is set, it creates a stream subscription.
@@ -167,11 +163,8 @@ impl SubscribeBuilder {
         if let Some(create) = &mut self.create {
             create.config.mode = SubscriptionMode::Stream;
         }
-        let (inner, topic, name) = (
-            Arc::clone(&self.inner),
-            self.topic.clone(),
-            self.subscription.clone(),
-        );
+        let (inner, topic, name) =
+            (Arc::clone(&self.inner), self.topic.clone(), self.subscription.clone());
         let session = self.open_session(SubscriptionMode::Stream).await?;
         let _ = timeout(ROLE_WAIT, session.0.role_known()).await;
         Ok(StreamSubscription::new(inner, topic, name, session))
@@ -214,10 +207,7 @@ impl SubscribeBuilder {
         let deadline = Instant::now() + shared.request_timeout;
         let streams = driver::open(shared, &params, None, &[], deadline).await?;
         // The subscription exists now. If it is deleted later, a reconnect must not create it again.
-        let params = ConsumerParams {
-            create: None,
-            ..params
-        };
+        let params = ConsumerParams { create: None, ..params };
         let found = streams.opened.mode;
         let origin = ack_and_publish::Origin {
             shared: Arc::downgrade(shared),
@@ -226,12 +216,7 @@ impl SubscribeBuilder {
             is_job_session: params.worker.is_some(),
         };
         let session = Arc::new(Session::new(&streams.opened, self.prefetch, origin));
-        let task = driver::run(
-            Arc::clone(&self.inner),
-            Arc::clone(&session),
-            params,
-            streams,
-        );
+        let task = driver::run(Arc::clone(&self.inner), Arc::clone(&session), params, streams);
         shared.io.spawn(shared.sessions.track_future(task));
         let handle = SessionHandle(session);
         if found == mode {

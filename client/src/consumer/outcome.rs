@@ -238,13 +238,7 @@ impl HandlerError {
     }
 
     fn new(error: BoxError, retry: Retry) -> Self {
-        Self {
-            error,
-            retry,
-            code: 0,
-            is_marked_outage: false,
-            step: None,
-        }
+        Self { error, retry, code: 0, is_marked_outage: false, step: None }
     }
 
     fn into_outage(mut self) -> Self {
@@ -447,13 +441,8 @@ mod tests {
             outcome_of(failed().context("order"), &tracker),
             outcome_of(failed().map_err(Opaque), &tracker),
             outcome_of(failed().map_err(HandlerError::from), &tracker),
-            outcome_of(
-                failed().map_err(Opaque).map_err(HandlerError::from),
-                &tracker,
-            ),
-            decode::<()>(b"{")
-                .map_err(HandlerError::from)
-                .into_outcome(),
+            outcome_of(failed().map_err(Opaque).map_err(HandlerError::from), &tracker),
+            decode::<()>(b"{").map_err(HandlerError::from).into_outcome(),
         ];
         for outcome in outcomes {
             assert!(is_undecodable(&outcome), "{outcome:?}");

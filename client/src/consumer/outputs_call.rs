@@ -75,10 +75,7 @@ impl OutputsCall {
             {
                 return Err(error);
             }
-            let attempt = shared
-                .progress
-                .wait(self.attempt(&link, read), deadline, renewal)
-                .await;
+            let attempt = shared.progress.wait(self.attempt(&link, read), deadline, renewal).await;
             let (error, wait) = match attempt.map_err(|_| Error::Timeout { what })? {
                 Ok(result) => return Ok(result),
                 Err(StreamEnd::Refused(wire)) => match wire.code.class() {
@@ -101,17 +98,10 @@ impl OutputsCall {
     async fn attempt<R>(&mut self, link: &Link, read: Read<R>) -> Result<R, StreamEnd> {
         let _slot = self.shared.ack_and_publish.acquire().await;
         let _user = link.users.token();
-        let (mut send, recv) = link
-            .connection
-            .open_bi()
-            .await
-            .map_err(|_| StreamEnd::Lost)?;
+        let (mut send, recv) = link.connection.open_bi().await.map_err(|_| StreamEnd::Lost)?;
         let header = frame::header(FrameType::Outputs, self.messages.len());
-        let mut chunks = [
-            self.first_frame.clone(),
-            Bytes::copy_from_slice(&header),
-            self.messages.clone(),
-        ];
+        let mut chunks =
+            [self.first_frame.clone(), Bytes::copy_from_slice(&header), self.messages.clone()];
         let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, true);
         // A broker that refuses the request stops reading it, and its response says why.
         if send.write_all_chunks(&mut chunks).await.is_ok() {

@@ -37,9 +37,9 @@ pub async fn read_responses(session: &Session, reader: &mut FrameReader) -> Resu
     loop {
         let frame = reader.next().await?;
         match frame.kind {
-            FrameType::Settled => session
-                .settled(&frame.decode()?)
-                .map_err(StreamEnd::Malformed)?,
+            FrameType::Settled => {
+                session.settled(&frame.decode()?).map_err(StreamEnd::Malformed)?
+            }
             FrameType::SessionClosed => return Ok(()),
             found => return Err(FrameError::Unexpected { found }.into()),
         }

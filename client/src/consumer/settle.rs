@@ -139,9 +139,7 @@ struct TimedJob {
 
 impl SettleQueue {
     pub fn ack(&mut self, lease: LeaseName, awaited: bool) -> SettleSlot {
-        let batch = self
-            .acks
-            .get_or_insert_with(|| SettleBatch::new(Rows::Acks(Vec::new())));
+        let batch = self.acks.get_or_insert_with(|| SettleBatch::new(Rows::Acks(Vec::new())));
         let Rows::Acks(rows) = &mut batch.rows else {
             unreachable!("this batch was created for acks")
         };
@@ -157,16 +155,11 @@ impl SettleQueue {
     }
 
     pub fn settle(&mut self, lease: LeaseName, outcome: Outcome) -> SettleSlot {
-        let batch = self
-            .items
-            .get_or_insert_with(|| SettleBatch::new(Rows::Items(Vec::new())));
+        let batch = self.items.get_or_insert_with(|| SettleBatch::new(Rows::Items(Vec::new())));
         let Rows::Items(rows) = &mut batch.rows else {
             unreachable!("this batch was created for items")
         };
-        rows.push(TimedItem {
-            item: SettleItem { lease, outcome },
-            at: Instant::now(),
-        });
+        rows.push(TimedItem { item: SettleItem { lease, outcome }, at: Instant::now() });
         let full = rows.len() >= SETTLE_ITEMS_MAX;
         let slot = batch.call();
         self.pending += 1;
@@ -212,9 +205,7 @@ impl SettleQueue {
     }
 
     pub fn commit(&mut self, next: Offset) -> SettleSlot {
-        let batch = self
-            .commit
-            .get_or_insert_with(|| SettleBatch::new(Rows::Commit(next)));
+        let batch = self.commit.get_or_insert_with(|| SettleBatch::new(Rows::Commit(next)));
         if let Rows::Commit(highest) = &mut batch.rows {
             *highest = next.max(*highest);
         }
@@ -274,9 +265,8 @@ impl SettleQueue {
             };
             let next = refused.peek().map_or(u64::MAX, |refused| refused.ordinal);
             let left = u64::from(batch.rows.count() - batch.resolved);
-            let accepted = left
-                .min(settled.upto - self.resolved)
-                .min(next.saturating_sub(self.resolved));
+            let accepted =
+                left.min(settled.upto - self.resolved).min(next.saturating_sub(self.resolved));
             let done = if accepted > 0 {
                 if let Rows::Commit(next) = batch.rows {
                     committed = committed.max(Some(next));
@@ -325,12 +315,7 @@ impl SettleQueue {
 
     /// Fails every pending settlement.
     pub fn fail(&mut self, error: &Error, wakeups: &mut Wakeups) {
-        let open = [
-            self.acks.take(),
-            self.items.take(),
-            self.jobs.take(),
-            self.commit.take(),
-        ];
+        let open = [self.acks.take(), self.items.take(), self.jobs.take(), self.commit.take()];
         let waiting = self.sent.drain(..).chain(self.ready.drain(..));
         for mut batch in waiting.chain(open.into_iter().flatten()) {
             let left = batch.rows.count() - batch.resolved;
@@ -363,21 +348,12 @@ impl SettleQueue {
 
 impl SettleBatch {
     fn new(rows: Rows) -> Self {
-        Self {
-            rows,
-            slots: Arc::new(Slots::new()),
-            calls: 0,
-            awaited: false,
-            resolved: 0,
-        }
+        Self { rows, slots: Arc::new(Slots::new()), calls: 0, awaited: false, resolved: 0 }
     }
 
     fn call(&mut self) -> SettleSlot {
         self.calls += 1;
-        SettleSlot {
-            slots: Arc::clone(&self.slots),
-            index: self.calls - 1,
-        }
+        SettleSlot { slots: Arc::clone(&self.slots), index: self.calls - 1 }
     }
 
     /// Resolves the next `count` rows, and returns the number of calls that this completes.
@@ -413,9 +389,7 @@ impl SettleBatch {
             }
             Rows::Items(items) => {
                 let now = Instant::now();
-                let settle = Settle {
-                    items: items.iter().map(|timed| timed.as_of(now)).collect(),
-                };
+                let settle = Settle { items: items.iter().map(|timed| timed.as_of(now)).collect() };
                 frame::encode(FrameType::Settle, &settle)
                     .expect("SETTLE_ITEMS_MAX items with truncated reasons fit in a control frame")
             }
@@ -468,10 +442,7 @@ impl Rows {
             offset: timed.item.offset,
             delivery: Delivery(timed.item.delivery),
         });
-        acks.iter()
-            .copied()
-            .chain(items.iter().map(|timed| timed.item.lease))
-            .chain(jobs)
+        acks.iter().copied().chain(items.iter().map(|timed| timed.item.lease)).chain(jobs)
     }
 
     fn jobs(&self) -> &[TimedJob] {
@@ -502,11 +473,7 @@ fn runs(leases: &[LeaseName]) -> Vec<AckRun> {
             {
                 run.run += 1;
             }
-            _ => runs.push(AckRun {
-                offset: lease.offset,
-                delivery: lease.delivery,
-                run: 1,
-            }),
+            _ => runs.push(AckRun { offset: lease.offset, delivery: lease.delivery, run: 1 }),
         }
     }
     runs
@@ -530,10 +497,7 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     fn lease(offset: u64, delivery: u32) -> LeaseName {
-        LeaseName {
-            offset: Offset(offset),
-            delivery: Delivery(delivery),
-        }
+        LeaseName { offset: Offset(offset), delivery: Delivery(delivery) }
     }
 
     fn now(slot: &SettleSlot) -> Option<SettleResult> {
@@ -545,10 +509,7 @@ mod tests {
     }
 
     fn upto(upto: u64) -> Settled {
-        Settled {
-            upto,
-            refused: vec![],
-        }
+        Settled { upto, refused: vec![] }
     }
 
     #[test]
@@ -561,9 +522,7 @@ mod tests {
     #[test]
     fn a_refusal_fails_only_its_own_settlement() {
         let mut queue = SettleQueue::default();
-        let slots: Vec<_> = (0..4)
-            .map(|offset| queue.ack(lease(offset, 1), true))
-            .collect();
+        let slots: Vec<_> = (0..4).map(|offset| queue.ack(lease(offset, 1), true)).collect();
         let nack = queue.settle(lease(9, 1), Outcome::Release { delay_ms: None });
         while queue.next().is_some() {}
         let settled = Settled {
@@ -575,9 +534,7 @@ mod tests {
             }],
         };
         queue.settled(&settled, &mut Wakeups::default()).unwrap();
-        let lost = Error::LeaseLost {
-            state: Some(MessageState::Acked),
-        };
+        let lost = Error::LeaseLost { state: Some(MessageState::Acked) };
         assert_eq!(now(&slots[1]), Some(Ok(())));
         assert_eq!(now(&slots[2]), Some(Err(lost)));
         assert_eq!(now(&slots[3]), Some(Ok(())));
@@ -588,9 +545,7 @@ mod tests {
     #[test]
     fn only_unresolved_settlements_are_resent_after_a_disconnection() {
         let mut queue = SettleQueue::default();
-        let slots: Vec<_> = (0..3)
-            .map(|offset| queue.ack(lease(offset, 1), true))
-            .collect();
+        let slots: Vec<_> = (0..3).map(|offset| queue.ack(lease(offset, 1), true)).collect();
         queue.next().unwrap();
         queue.settled(&upto(1), &mut Wakeups::default()).unwrap();
         queue.lost();
@@ -608,10 +563,7 @@ mod tests {
         let at = Instant::now();
         let left = |delay_ms: Option<u64>, passed_ms: u64| {
             let outcome = Outcome::Release { delay_ms };
-            let item = SettleItem {
-                lease: lease(1, 1),
-                outcome,
-            };
+            let item = SettleItem { lease: lease(1, 1), outcome };
             let later = at + Duration::from_micros(passed_ms * 1_000 + 999);
             match (TimedItem { item, at }.as_of(later)).outcome {
                 Outcome::Release { delay_ms } => delay_ms,

@@ -63,12 +63,7 @@ impl StreamSubscription {
         name: String,
         session: SessionHandle,
     ) -> Self {
-        Self {
-            inner,
-            topic,
-            name,
-            session,
-        }
+        Self { inner, topic, name, session }
     }
 
     /// Returns the next message, or `None` once the subscription is closed. Cancel-safe.
@@ -100,14 +95,9 @@ impl StreamSubscription {
         // Commits and the seek travel on different streams. A commit that arrived after the seek would undo it.
         let limit = self.inner.shared.request_timeout;
         let committed = timeout(limit, session.all_settled()).await;
-        committed.map_err(|_| Error::Timeout {
-            what: "waiting for the response to a commit",
-        })?;
-        let request = Request::SubscriptionSeek {
-            topic: self.topic.clone(),
-            name: self.name.clone(),
-            to,
-        };
+        committed.map_err(|_| Error::Timeout { what: "waiting for the response to a commit" })?;
+        let request =
+            Request::SubscriptionSeek { topic: self.topic.clone(), name: self.name.clone(), to };
         let client = Client::from_inner(Arc::clone(&self.inner));
         let result = client.request(request).await;
         if matches!(result, Ok(_) | Err(Error::Ambiguous)) {
@@ -137,9 +127,9 @@ impl StreamSubscription {
     ) -> Poll<Option<Result<StreamMessage, Error>>> {
         self.session.0.poll_item(context).map(|item| {
             item.map(|item| match item? {
-                Item::Message(buffered) => Ok(StreamMessage {
-                    received: Received::new(buffered.delivered),
-                }),
+                Item::Message(buffered) => {
+                    Ok(StreamMessage { received: Received::new(buffered.delivered) })
+                }
                 Item::Corrupt { first, next } => Err(Error::Corrupt { first, next }),
             })
         })

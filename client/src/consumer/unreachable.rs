@@ -42,9 +42,8 @@ const LOOKUP_PREFIX: &str = "failed to lookup address information";
 const LOOKUP_CODES: [i32; 4] = [11_001, 11_002, 11_003, 11_004];
 
 /// PostgreSQL's codes for a broken connection, too many connections, and a server that is stopping or starting.
-const SQL_STATES: [&str; 9] = [
-    "08000", "08001", "08003", "08004", "08006", "53300", "57P01", "57P02", "57P03",
-];
+const SQL_STATES: [&str; 9] =
+    ["08000", "08001", "08003", "08004", "08006", "53300", "57P01", "57P02", "57P03"];
 
 /// The most causes that are looked at, because a faulty `source` can form a cycle.
 const CAUSES_MAX: usize = 64;

@@ -133,9 +133,7 @@ impl Received {
             releases: self.parsed_header("mp-dead-releases")?,
             redrives: self.parsed_header("mp-dead-redrives")?,
             published_at: self.parsed_header("mp-dead-published-at").map(Timestamp),
-            first_attempt_at: self
-                .parsed_header("mp-dead-first-attempt-at")
-                .map(Timestamp),
+            first_attempt_at: self.parsed_header("mp-dead-first-attempt-at").map(Timestamp),
             dead_at: Timestamp(self.parsed_header("mp-dead-dead-at")?),
             consumer: self.parsed_header("mp-dead-consumer")?,
             history: history.filter_map(parse_history_line).collect(),

@@ -25,10 +25,7 @@ impl DecodeError {
 }
 
 pub(crate) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, DecodeError> {
-    serde_json::from_slice(payload).map_err(|cause| DecodeError {
-        cause,
-        job: Weak::new(),
-    })
+    serde_json::from_slice(payload).map_err(|cause| DecodeError { cause, job: Weak::new() })
 }
 
 /// Counts the [`DecodeError`]s of one job that have not been dropped yet.

@@ -31,11 +31,7 @@ pub struct Received {
 impl Received {
     #[inline]
     pub(crate) fn new(delivered: Delivered) -> Self {
-        let Delivered {
-            meta,
-            extra,
-            message: mut rest,
-        } = delivered;
+        let Delivered { meta, extra, message: mut rest } = delivered;
         let parts = match MessageView::split(&rest) {
             Ok((view, [])) => Some((
                 view.fixed_bytes(),
@@ -84,9 +80,7 @@ impl Received {
     /// Returns the key, which is empty if the message has none.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        self.key_and_headers
-            .get(..self.key_bytes)
-            .unwrap_or_default()
+        self.key_and_headers.get(..self.key_bytes).unwrap_or_default()
     }
 
     /// Returns the broker's headers, whose names start with `mp-`, followed by the publisher's.
@@ -100,8 +94,7 @@ impl Received {
     /// Returns the value of the first header with this name.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
-        self.headers()
-            .find_map(|(found, value)| (found == name).then_some(value))
+        self.headers().find_map(|(found, value)| (found == name).then_some(value))
     }
 
     /// Returns the W3C trace context that the message was published with, if it has a valid one.
@@ -135,13 +128,8 @@ impl Received {
 
     /// Returns the task that the message names. Of repeated headers the last counts, as in the broker.
     pub(crate) fn task(&self) -> Option<&str> {
-        let (_, name) = self
-            .headers()
-            .filter(|(name, _)| *name == TASK_HEADER)
-            .last()?;
-        std::str::from_utf8(name)
-            .ok()
-            .filter(|name| !name.is_empty())
+        let (_, name) = self.headers().filter(|(name, _)| *name == TASK_HEADER).last()?;
+        std::str::from_utf8(name).ok().filter(|name| !name.is_empty())
     }
 
     /// Returns the ID that a job session adds to each delivery.
@@ -173,11 +161,7 @@ mod tests {
         message.encode(Sequence(1), &mut bytes);
         let mut extra = BytesMut::new();
         put_header(&mut extra, "mp-failures", b"2");
-        Delivered {
-            meta: DeliverMeta::default(),
-            extra: extra.freeze(),
-            message: bytes.freeze(),
-        }
+        Delivered { meta: DeliverMeta::default(), extra: extra.freeze(), message: bytes.freeze() }
     }
 
     #[test]

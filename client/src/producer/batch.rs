@@ -55,10 +55,7 @@ impl Filling {
             count: 0,
             first: Sequence(0),
             last: Sequence(0),
-            results: Arc::new(BatchResults {
-                slots: Slots::new(),
-                failures: Arc::clone(failures),
-            }),
+            results: Arc::new(BatchResults { slots: Slots::new(), failures: Arc::clone(failures) }),
             senders: Vec::new(),
             created: now,
         }
@@ -157,10 +154,7 @@ impl Batch {
 
     /// Sets the result of the next `count` messages.
     pub fn resolve(&mut self, count: u32, outcome: PublishResult, wakeups: &mut Wakeups) {
-        assert!(
-            count <= self.unresolved(),
-            "cannot resolve more messages than are pending"
-        );
+        assert!(count <= self.unresolved(), "cannot resolve more messages than are pending");
         self.notify(count, outcome, wakeups);
         self.resolved += count;
     }
@@ -168,11 +162,7 @@ impl Batch {
     /// Resolves every remaining message: as a success if it is known to be stored, as `Ambiguous` if it may be, and
     /// otherwise with `error`.
     pub fn finish(&mut self, error: Error, wakeups: &mut Wakeups) {
-        let error = if self.in_doubt {
-            Error::Ambiguous
-        } else {
-            error
-        };
+        let error = if self.in_doubt { Error::Ambiguous } else { error };
         let count = self.unresolved();
         if count > 0 {
             self.resolve(count, self.stored.ok_or(error), wakeups);

@@ -110,11 +110,7 @@ impl Core {
             return Err(error.clone());
         }
         let slot = state.pipeline.push(message, sequence, Instant::now)?;
-        let writer = if state.pipeline.is_coalescing() {
-            None
-        } else {
-            state.idle_writer()
-        };
+        let writer = if state.pipeline.is_coalescing() { None } else { state.idle_writer() };
         let wake_next = state.senders_waiting > 0 && state.pipeline.has_capacity(0);
         let has_stream = state.slot.is_some();
         drop(state);
@@ -192,12 +188,9 @@ impl Core {
         handle: ProducerHandle,
         refused: &PublishRefused,
     ) -> Result<Verdict, String> {
-        self.apply_response(
-            stream,
-            handle,
-            Ok(Verdict::Continue),
-            |pipeline, wakeups| pipeline.refused(refused, Instant::now(), wakeups),
-        )
+        self.apply_response(stream, handle, Ok(Verdict::Continue), |pipeline, wakeups| {
+            pipeline.refused(refused, Instant::now(), wakeups)
+        })
     }
 
     /// Records that the producer's stream is gone.
@@ -325,11 +318,7 @@ impl Core {
         let mut state = self.state.lock();
         state.pipeline.flush();
         let last = state.pipeline.last_assigned();
-        let writer = if state.pipeline.has_unsent() {
-            state.idle_writer()
-        } else {
-            None
-        };
+        let writer = if state.pipeline.has_unsent() { state.idle_writer() } else { None };
         drop(state);
         if let Some(writer) = writer {
             writer.ready();
@@ -396,11 +385,7 @@ impl Core {
         apply: impl FnOnce(&mut Pipeline, &mut Wakeups) -> T,
     ) -> T {
         let state = self.state.lock();
-        if state.is_at(stream, handle) {
-            self.change(state, apply)
-        } else {
-            ignored
-        }
+        if state.is_at(stream, handle) { self.change(state, apply) } else { ignored }
     }
 
     fn with<T>(&self, change: impl FnOnce(&mut Pipeline, &mut Wakeups) -> T) -> T {

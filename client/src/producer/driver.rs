@@ -174,10 +174,8 @@ async fn reopen(
     resume: ProducerResume,
     store_id: [u8; 16],
 ) -> Result<OpenedProducer, Error> {
-    let mut resume = Some(ProducerResume {
-        last_known: core.accepted().max(resume.last_known),
-        ..resume
-    });
+    let mut resume =
+        Some(ProducerResume { last_known: core.accepted().max(resume.last_known), ..resume });
     loop {
         if core.is_finished() {
             return Err(Error::Closed);
@@ -214,12 +212,7 @@ async fn serve_stream(
     core: &Arc<Core>,
     stream: OpenedProducer,
 ) -> Option<RegistrationEnd> {
-    let OpenedProducer {
-        link,
-        using: _using,
-        mut registration,
-        ..
-    } = stream;
+    let OpenedProducer { link, using: _using, mut registration, .. } = stream;
     tokio::select! {
         lost = registration.lost() => return Some(lost),
         () = leave_on_broker_shutdown(core, &link) => return Some(RegistrationEnd::Reopen),

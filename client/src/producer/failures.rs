@@ -79,11 +79,8 @@ impl Failures {
         if state.by_sender.len() >= TASKS_MAX {
             state.forget_older_senders();
         }
-        let empty = Unreported {
-            messages: 0,
-            count_before: state.count,
-            highest_before: state.highest,
-        };
+        let empty =
+            Unreported { messages: 0, count_before: state.count, highest_before: state.highest };
         for (sender, messages) in senders {
             state.unreported.get_or_insert(empty).messages += u64::from(messages);
             state.by_sender.entry(sender).or_insert(empty).messages += u64::from(messages);
@@ -117,9 +114,9 @@ impl Failures {
             None => Ok(()),
             Some(_) if state.in_doubt > known => Err(Error::Ambiguous),
             // Repeating the flush would store nothing, and resending all its messages would store some twice.
-            Some(last) if last.is_retriable() => Err(Error::FlushFailed {
-                cause: Box::new(last.clone()),
-            }),
+            Some(last) if last.is_retriable() => {
+                Err(Error::FlushFailed { cause: Box::new(last.clone()) })
+            }
             Some(last) => Err(last.clone()),
         };
         (state.count, result)

@@ -104,11 +104,7 @@ impl HttpProducer {
             // The broker counts nothing between requests, so each response returns the credit of its batch.
             credit.max_messages += u64::from(batch.count);
             credit.max_bytes += batch.messages.len() as u64;
-            let acked = slot.acked(&PublishAck {
-                credit,
-                rows,
-                ..PublishAck::default()
-            });
+            let acked = slot.acked(&PublishAck { credit, rows, ..PublishAck::default() });
             let verdict = acked.and_then(|()| match refusal {
                 None => Ok(Verdict::Continue),
                 Some(error) => slot.refused(&PublishRefused {
@@ -182,17 +178,11 @@ impl HttpProducer {
         if self.params.producer_id.is_some() {
             return;
         }
-        let close = CloseProducer {
-            handle: HANDLE,
-            leaving: Leaving::ForGood,
-        };
+        let close = CloseProducer { handle: HANDLE, leaving: Leaving::ForGood };
         let close = io::encode(FrameType::CloseProducer, &close)
             .expect("the frame is far below the size limit");
         let frames = [self.open_frame(Some(resume)), close].concat();
-        let _ = self
-            .link
-            .exchange(frames.into(), Instant::now() + FINISH_TIMEOUT)
-            .await;
+        let _ = self.link.exchange(frames.into(), Instant::now() + FINISH_TIMEOUT).await;
     }
 
     fn open_frame(&self, resume: Option<ProducerResume>) -> Bytes {
@@ -208,11 +198,7 @@ impl HttpProducer {
 }
 
 fn resume_of(opened: &ProducerOpened, core: &Core) -> ProducerResume {
-    ProducerResume {
-        producer: opened.producer,
-        epoch: opened.epoch,
-        last_known: core.accepted(),
-    }
+    ProducerResume { producer: opened.producer, epoch: opened.epoch, last_known: core.accepted() }
 }
 
 /// Returns whether a refusal applies to every message, now and later. The pipeline handles any other.

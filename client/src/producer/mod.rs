@@ -175,11 +175,7 @@ impl ProducerBuilder {
         };
         let (inner, topic) = (Arc::clone(&self.inner), params.topic.clone());
         let core = if let Some(link) = shared.http.clone() {
-            let producer = HttpProducer {
-                inner,
-                link,
-                params,
-            };
+            let producer = HttpProducer { inner, link, params };
             let opened = Box::pin(producer.open(None)).await?;
             let core = new_core(&opened);
             let task = producer.run(Arc::clone(&core), opened);
@@ -191,13 +187,7 @@ impl ProducerBuilder {
             let core = new_core(&stream.opened);
             stream.begin(&core);
             let client = (!self.is_owned_by_client).then_some(inner);
-            let task = driver::run(
-                Arc::clone(shared),
-                client,
-                Arc::clone(&core),
-                params,
-                stream,
-            );
+            let task = driver::run(Arc::clone(shared), client, Arc::clone(&core), params, stream);
             shared.io.spawn(shared.producers.track_future(task));
             core
         };
@@ -250,9 +240,7 @@ impl Clone for Producer {
 
 impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Producer")
-            .field("topic", &self.handle.topic)
-            .finish_non_exhaustive()
+        f.debug_struct("Producer").field("topic", &self.handle.topic).finish_non_exhaustive()
     }
 }
 

@@ -34,10 +34,7 @@ pub struct Receipt {
 
 impl Receipt {
     pub(super) fn new(slot: Slot) -> Self {
-        Self {
-            slot,
-            has_failed: false,
-        }
+        Self { slot, has_failed: false }
     }
 
     /// Returns the sequence number assigned to the message.
@@ -49,9 +46,7 @@ impl Receipt {
 
 impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Receipt")
-            .field("sequence", &self.sequence())
-            .finish_non_exhaustive()
+        f.debug_struct("Receipt").field("sequence", &self.sequence()).finish_non_exhaustive()
     }
 }
 
@@ -65,25 +60,20 @@ impl Future for Receipt {
             true => Some(ready!(coop::poll_proceed(context))),
             false => None,
         };
-        results
-            .slots
-            .poll(slot.index, context)
-            .map(|(nth, outcome)| {
-                if let Some(budget) = &budget {
-                    budget.made_progress();
-                }
-                if outcome.is_err() && !std::mem::replace(has_failed, true) {
-                    results
-                        .failures
-                        .reported_by_receipt(slot.sender, slot.sequence);
-                }
-                let accepted = outcome?;
-                let plus = |first: Offset| Offset(first.0.saturating_add(u64::from(nth)));
-                Ok(SendReceipt {
-                    offset: accepted.offset.map(plus),
-                    duplicate: accepted.duplicate,
-                    sequence: slot.sequence,
-                })
+        results.slots.poll(slot.index, context).map(|(nth, outcome)| {
+            if let Some(budget) = &budget {
+                budget.made_progress();
+            }
+            if outcome.is_err() && !std::mem::replace(has_failed, true) {
+                results.failures.reported_by_receipt(slot.sender, slot.sequence);
+            }
+            let accepted = outcome?;
+            let plus = |first: Offset| Offset(first.0.saturating_add(u64::from(nth)));
+            Ok(SendReceipt {
+                offset: accepted.offset.map(plus),
+                duplicate: accepted.duplicate,
+                sequence: slot.sequence,
             })
+        })
     }
 }

@@ -83,12 +83,7 @@ impl Router {
         };
         let Some((&name, handler)) = self.handlers.get_key_value(name) else {
             let wait = misfit_wait(&job).unwrap_or(MISFIT_WAIT_MAX);
-            return self.postpone(
-                &job,
-                None,
-                format!("this worker has no task {name:?}"),
-                wait,
-            );
+            return self.postpone(&job, None, format!("this worker has no task {name:?}"), wait);
         };
         let effects = Arc::new(Effects {
             draining: self.draining.clone(),
@@ -120,11 +115,7 @@ impl Router {
         let policy = &handler.policy;
         let limit =
             (policy.processing_timeout).unwrap_or_else(|| job.extender.processing_timeout());
-        let code = if policy.is_timeout_an_outage {
-            OUTAGE_CODE
-        } else {
-            0
-        };
+        let code = if policy.is_timeout_an_outage { OUTAGE_CODE } else { 0 };
         let clock = Clock {
             started_at: Instant::now(),
             limit,
@@ -186,10 +177,7 @@ impl Router {
             Ok(json) => job.set_report(Report::Result(Ok(json))),
             Err(problem) => {
                 if self.may_warn(Some(task)) {
-                    tracing::warn!(
-                        problem,
-                        "a job has succeeded, but its result cannot be kept"
-                    );
+                    tracing::warn!(problem, "a job has succeeded, but its result cannot be kept");
                 }
                 job.set_report(Report::Result(Err(cut_reason(problem))));
             }
@@ -233,9 +221,7 @@ impl Router {
 
     fn may_warn(&self, task: Option<&'static str>) -> bool {
         let mut warned_at = self.warned_at.lock();
-        let is_due = warned_at
-            .get(&task)
-            .is_none_or(|at| at.elapsed() >= WARNING_EVERY);
+        let is_due = warned_at.get(&task).is_none_or(|at| at.elapsed() >= WARNING_EVERY);
         if is_due {
             warned_at.insert(task, Instant::now());
         }
@@ -251,11 +237,7 @@ fn lease_lost(job: &Job) -> Outcome {
 
 /// Returns how long to release a job that does not fit, or `None` once it has waited for an hour.
 fn misfit_wait(job: &Job) -> Option<Duration> {
-    let number = |name| {
-        String::from_utf8_lossy(job.header(name)?)
-            .parse::<u32>()
-            .ok()
-    };
+    let number = |name| String::from_utf8_lossy(job.header(name)?).parse::<u32>().ok();
     if let Some(ms) = number(JOB_MISFIT_WAIT_HEADER) {
         return (ms > 0).then(|| Duration::from_millis(ms.into()));
     }

@@ -41,17 +41,13 @@ pub(super) async fn check_broker(shared: &Shared) -> Result<(), Error> {
 pub(super) async fn register(shared: &Shared, json: String) -> Result<String, Error> {
     let mut call = RegisterWorker::default();
     call.json = json;
-    Ok(self::call(shared, &call, "registering the worker")
-        .await?
-        .json)
+    Ok(self::call(shared, &call, "registering the worker").await?.json)
 }
 
 pub(super) async fn declare(shared: &Shared, json: String) -> Result<String, Error> {
     let mut call = DeclareSettings::default();
     call.json = json;
-    Ok(self::call(shared, &call, "declaring the settings")
-        .await?
-        .json)
+    Ok(self::call(shared, &call, "declaring the settings").await?.json)
 }
 
 /// Looks jobs up. The broker may hold the request for `wait`.

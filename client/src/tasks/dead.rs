@@ -60,9 +60,7 @@ impl DeadJob {
     /// `InvalidTask` if it is a job of another task, or if its arguments do not fit, which may be why it has died.
     pub fn args<T: Task>(&self) -> Result<T, Error> {
         if !self.is::<T>() {
-            return Err(invalid::<T>(
-                "the dead job belongs to another task".to_owned(),
-            ));
+            return Err(invalid::<T>("the dead job belongs to another task".to_owned()));
         }
         codec::decode_job(&self.received).map_err(|problem| {
             invalid::<T>(format!("the dead job's arguments do not fit: {problem}"))
@@ -120,18 +118,10 @@ impl HookWorker {
         let opening = async {
             queue::unless_present(create).await?;
             let worker = client.subscribe(&topic, HOOK).waiting_for_token().worker();
-            worker
-                .concurrency(concurrency)
-                .drain_timeout(drain_timeout)
-                .open()
-                .await
+            worker.concurrency(concurrency).drain_timeout(drain_timeout).open().await
         };
         match opening.await {
-            Ok(worker) => Ok(Some(Self {
-                topic,
-                worker,
-                hook,
-            })),
+            Ok(worker) => Ok(Some(Self { topic, worker, hook })),
             Err(error) if error.code() == Some(ErrorCode::Unauthorized) => {
                 tracing::warn!(queue, %error, "the worker runs without its hook on_dead");
                 Ok(None)
@@ -142,11 +132,7 @@ impl HookWorker {
 
     /// Runs the hook until `stop` is cancelled. The queue does not depend on it, so its end is only logged.
     pub async fn serve(self, stop: CancellationToken) {
-        let Self {
-            topic,
-            worker,
-            hook,
-        } = self;
+        let Self { topic, worker, hook } = self;
         let handler = move |job| run(Arc::clone(&hook), job);
         if let Err(error) = worker.serve(handler, stop.cancelled()).await {
             tracing::error!(topic, %error, "the hook on_dead has stopped");
@@ -161,11 +147,6 @@ async fn run(hook: DeadHook, job: Job) -> Result<Outcome, HandlerError> {
         .map_err(HandlerError::permanent)?;
     let id = job.client()?.message_id(job.topic(), job.offset()).await?;
     let received = Received::clone(&job);
-    hook(DeadJob {
-        id,
-        letter,
-        received,
-    })
-    .await?;
+    hook(DeadJob { id, letter, received }).await?;
     Ok(Outcome::Reject(Reject::new(KEEP_REASON).code(KEEP_CODE)))
 }

@@ -72,9 +72,7 @@ impl<T: Task, Sender> NewJob<T, Sender> {
     pub fn after<U: Task>(mut self, parts: impl IntoIterator<Item = impl Into<NewJob<U>>>) -> Self {
         let group = self.group.get_or_insert_default();
         group.parts.get_or_insert_default();
-        let added = parts
-            .into_iter()
-            .try_for_each(|part| group.add(part.into()));
+        let added = parts.into_iter().try_for_each(|part| group.add(part.into()));
         self.try_set(|message| added.map(|()| message))
     }
 
@@ -113,9 +111,7 @@ impl GroupOptions {
         let invalid = |error: String| format!("its part {} is invalid: {error}", parts.len());
         let part = part.into_tree().1.map_err(|it| invalid(it.to_string()))?;
         if part.join {
-            return Err(invalid(
-                "it is in a group already, so it cannot join one".to_owned(),
-            ));
+            return Err(invalid("it is in a group already, so it cannot join one".to_owned()));
         }
         check_part(&part.message).map_err(invalid)?;
         if (part.part_key.clone()).is_some_and(|key| !self.part_keys.insert(key)) {
@@ -164,11 +160,7 @@ impl JobTree {
         if !(GROUP_TIMEOUT_MS_MIN..=GROUP_TIMEOUT_MS_MAX).contains(&timeout_ms) {
             return Err("after_timeout must be from 1 ms to 366 days".to_owned());
         }
-        let follow_up = |parts| FollowUp {
-            parts,
-            timeout_ms,
-            partial: options.partial,
-        };
+        let follow_up = |parts| FollowUp { parts, timeout_ms, partial: options.partial };
         Ok(Self {
             queue: queue.to_owned(),
             message,
@@ -262,8 +254,5 @@ fn read_reply(frame: Frame) -> Result<GroupStarted, StreamEnd> {
 }
 
 fn is_missing(error: &Error) -> bool {
-    matches!(
-        error.code(),
-        Some(ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription)
-    )
+    matches!(error.code(), Some(ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription))
 }

@@ -98,13 +98,7 @@ pub enum JobError {
 
 impl<T: Task> JobHandle<T> {
     fn new(client: Client, origin: Origin, is_duplicate: bool) -> Self {
-        Self {
-            client,
-            origin,
-            name: Arc::default(),
-            is_duplicate,
-            task: PhantomData,
-        }
+        Self { client, origin, name: Arc::default(), is_duplicate, task: PhantomData }
     }
 
     /// Returns the handle of a job that was just sent, with this stored key.
@@ -167,11 +161,7 @@ impl<T: Task> JobHandle<T> {
         let handle = self.clone();
         let follow_up = async move {
             let summary = handle.status().await?;
-            match summary
-                .id
-                .clone()
-                .filter(|_| summary.state != JobPhase::Unknown)
-            {
+            match summary.id.clone().filter(|_| summary.state != JobPhase::Unknown) {
                 Some(id) => Ok((handle.client, id)),
                 None => {
                     let text = error_of(summary).to_string();
@@ -234,11 +224,7 @@ impl<T: Task> JobHandle<T> {
                 }
             };
             let offsets = [offset];
-            match self
-                .client
-                .edit_messages(T::QUEUE, at, edit, &offsets)
-                .await
-            {
+            match self.client.edit_messages(T::QUEUE, at, edit, &offsets).await {
                 Ok(edited) => match edited.first().map(|one| one.result) {
                     _ if ending.is_some() => return Ok(ending == Some(true)),
                     Some(EditResult::Changed) => return Ok(true),
@@ -312,9 +298,7 @@ impl<T: Task> JobHandle<T> {
     }
 
     async fn name(&self) -> Result<&Result<JobName, String>, Error> {
-        self.name
-            .get_or_try_init(|| Box::pin(self.find_name()))
-            .await
+        self.name.get_or_try_init(|| Box::pin(self.find_name())).await
     }
 
     async fn find_name(&self) -> Result<Result<JobName, String>, Error> {
@@ -323,13 +307,10 @@ impl<T: Task> JobHandle<T> {
             Origin::Id(id) if id.parse::<MessageId>().is_err() => {
                 Ok(Err(format!("{id:?} is not the ID of a job")))
             }
-            Origin::Id(id) => self
-                .is_foreign(id)
-                .await
-                .map(|is_foreign| match is_foreign {
-                    true => Err(format!("it is no job of the task {}", T::NAME)),
-                    false => Ok(JobName::Id(id.clone())),
-                }),
+            Origin::Id(id) => self.is_foreign(id).await.map(|is_foreign| match is_foreign {
+                true => Err(format!("it is no job of the task {}", T::NAME)),
+                false => Ok(JobName::Id(id.clone())),
+            }),
             Origin::Key(key) => key.clone().map(|key| Ok(JobName::Key(key))),
             Origin::Unconfirmed => Ok(Err(
                 "it is stored, but its ID was lost; give jobs an idempotency key".to_owned(),
@@ -386,10 +367,7 @@ pub(super) fn result_of<T: Task>(found: Found) -> Result<T::Output, JobError> {
         None => codec::decode_result::<T>(found.result.as_deref()),
     };
     let summary = found.summary;
-    result.map_err(|cause| JobError::ResultLost {
-        summary: Box::new(summary),
-        cause,
-    })
+    result.map_err(|cause| JobError::ResultLost { summary: Box::new(summary), cause })
 }
 
 /// Returns the error for a job that has not succeeded.

@@ -73,12 +73,7 @@ pub(super) struct EffectsState {
 
 impl<T> TaskJob<T> {
     pub(super) fn new(args: T, received: Received, effects: Arc<Effects>) -> Self {
-        Self {
-            args,
-            received,
-            _work: effects.work.token(),
-            effects,
-        }
+        Self { args, received, _work: effects.work.token(), effects }
     }
 
     /// Returns the job's ID, which is the same in all its attempts. It makes a good idempotency key for another service.
@@ -172,9 +167,7 @@ impl<T> TaskJob<T> {
         work: impl FnOnce() -> R + Send + 'static,
     ) -> JoinHandle<R> {
         let span = tracing::Span::current();
-        self.effects
-            .work
-            .spawn_blocking(move || span.in_scope(work))
+        self.effects.work.spawn_blocking(move || span.in_scope(work))
     }
 
     /// Returns true if the worker is stopping. The handler is dropped at the drain timeout, so a long one should
@@ -240,11 +233,7 @@ impl<T: Task> TaskJob<T> {
             attempt,
         };
         let (extra, bytes) = (extra.freeze(), encoded.freeze());
-        let received = Received::new(Delivered {
-            meta,
-            extra,
-            message: bytes,
-        });
+        let received = Received::new(Delivered { meta, extra, message: bytes });
         // The handler gets the arguments as a worker would decode them, without the fields that serde skips.
         let args = codec::decode_arguments(&message.payload);
         let args = args.expect("the arguments were decoded when the job was created");
@@ -262,10 +251,7 @@ impl<T: Task> TaskJob<T> {
 pub(super) fn example_id() -> (Offset, String) {
     static EXAMPLES: AtomicU64 = AtomicU64::new(0);
     let offset = Offset(EXAMPLES.fetch_add(1, Ordering::Relaxed));
-    (
-        offset,
-        MessageId::from_parts(0, TopicId(0), offset).to_string(),
-    )
+    (offset, MessageId::from_parts(0, TopicId(0), offset).to_string())
 }
 
 /// Shows a test what a handler has done with its job. Returned by [`TaskJob::recorder`].

@@ -112,17 +112,14 @@ struct ClientTasks {
 impl ClientTasks {
     fn of(client: &Client) -> &Self {
         let any = client.inner.tasks.get_or_init(|| Box::new(Self::default()));
-        any.downcast_ref()
-            .expect("only this function fills the cell")
+        any.downcast_ref().expect("only this function fills the cell")
     }
 }
 
 /// Returns why the name or the queue of a task is invalid.
 fn check_task<T: Task>() -> Result<(), String> {
     if !(1..=TASK_NAME_BYTES_MAX).contains(&T::NAME.len()) || T::NAME.contains(char::is_control) {
-        return Err(format!(
-            "its NAME must be printable text of 1 to {TASK_NAME_BYTES_MAX} bytes"
-        ));
+        return Err(format!("its NAME must be printable text of 1 to {TASK_NAME_BYTES_MAX} bytes"));
     }
     check_topic(T::QUEUE).map_err(|error| format!("its QUEUE is invalid: {error}"))
 }
@@ -137,9 +134,7 @@ fn stored_key<T: Task>(key: &str) -> Result<String, String> {
     let bytes_max = IDEMPOTENCY_KEY_BYTES_MAX.saturating_sub(T::NAME.len() + 1);
     match key.len() {
         bytes if (1..=bytes_max).contains(&bytes) => Ok(format!("{key}@{}", T::NAME)),
-        bytes => Err(format!(
-            "a key has {bytes} bytes, but must have 1 to {bytes_max}"
-        )),
+        bytes => Err(format!("a key has {bytes} bytes, but must have 1 to {bytes_max}")),
     }
 }
 

@@ -181,10 +181,7 @@ impl<T: Task> TaskJob<T> {
 fn example_counts(parts: &[Part]) -> Option<PartCounts> {
     let mut counts = PartCounts::default();
     counts.total = parts.len() as u64;
-    counts.dead = parts
-        .iter()
-        .filter(|it| it.state == PartState::Dead)
-        .count() as u64;
+    counts.dead = parts.iter().filter(|it| it.state == PartState::Dead).count() as u64;
     counts.succeeded = counts.total - counts.dead;
     // Only such a follow-up runs after a failure.
     counts.partial = counts.dead > 0;

@@ -73,11 +73,7 @@ impl QueueProducer {
                 parts.map(|(identity, topic, _)| MessageId::from_parts(identity, topic, offset))
             }
             (Some(offset), Some(before), Some(after)) => {
-                let opening = if receipt.sequence >= after.first {
-                    after
-                } else {
-                    before
-                };
+                let opening = if receipt.sequence >= after.first { after } else { before };
                 Box::pin(ask_id(client, queue, opening.topic, offset)).await
             }
             _ => None,
@@ -160,8 +156,7 @@ async fn opened<'a>(
     queue: &str,
 ) -> Result<&'a QueueProducer, Error> {
     // Boxed, so that later sends do not reserve space for it.
-    slot.get_or_try_init(|| Box::pin(open_or_create(client, queue)))
-        .await
+    slot.get_or_try_init(|| Box::pin(open_or_create(client, queue))).await
 }
 
 async fn open_or_create(client: &Client, queue: &str) -> Result<QueueProducer, Error> {
@@ -173,11 +168,7 @@ async fn open_or_create(client: &Client, queue: &str) -> Result<QueueProducer, E
         }
         opened => opened?,
     };
-    Ok(QueueProducer {
-        producer,
-        sample: Mutex::default(),
-        subscription: OnceCell::new(),
-    })
+    Ok(QueueProducer { producer, sample: Mutex::default(), subscription: OnceCell::new() })
 }
 
 fn is_missing(error: &Error) -> bool {

@@ -135,10 +135,7 @@ impl QueueSettings {
         }
         match client.topic_details(queue).await {
             Ok(topic) => {
-                let is_default = topic
-                    .rules
-                    .history_ms
-                    .is_none_or(|ms| ms == HISTORY_DEFAULT_MS);
+                let is_default = topic.rules.history_ms.is_none_or(|ms| ms == HISTORY_DEFAULT_MS);
                 if is_default && topic.view.config.retention_ms == 0 {
                     item["history"] = "1d".into();
                 }

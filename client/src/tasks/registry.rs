@@ -134,11 +134,7 @@ impl<S: Clone + Send + Sync + 'static> Tasks<S> {
             }))
         };
         let start = Arc::new(start);
-        self.change(|catalog| {
-            catalog
-                .add::<T>(Handler { policy, start })
-                .map_err(invalid::<T>)
-        })
+        self.change(|catalog| catalog.add::<T>(Handler { policy, start }).map_err(invalid::<T>))
     }
 
     /// Makes an error of any of these handlers an [outage](HandlerError::outage) if `is_outage` is true of it or of one of
@@ -184,21 +180,17 @@ impl<S: Clone + Send + Sync + 'static> Tasks<S> {
             let running = hook(dead, state.clone());
             Box::pin(async move { running.await.into_result() })
         });
-        self.change(
-            |catalog| match catalog.dead_hooks.insert(queue.clone(), hook) {
-                Some(_) => Err(invalid_queue(&queue, "on_dead is given twice")),
-                None => Ok(()),
-            },
-        )
+        self.change(|catalog| match catalog.dead_hooks.insert(queue.clone(), hook) {
+            Some(_) => Err(invalid_queue(&queue, "on_dead is given twice")),
+            None => Ok(()),
+        })
     }
 
     /// Sets the settings of the queue with this name, which one of the tasks must have as its [`QUEUE`](Task::QUEUE).
     pub fn queue(self, name: impl Into<String>, settings: QueueSettings) -> Self {
         let name = name.into();
         self.change(|catalog| {
-            settings
-                .check()
-                .map_err(|cause| invalid_queue(&name, &cause))?;
+            settings.check().map_err(|cause| invalid_queue(&name, &cause))?;
             match catalog.settings.insert(name.clone(), settings) {
                 Some(_) => Err(invalid_queue(&name, "they are given twice")),
                 None => Ok(()),
@@ -277,10 +269,7 @@ impl Catalog {
         let schedule = handler.policy.schedule.clone();
         let handlers = self.handlers.entry(T::QUEUE).or_default();
         if handlers.insert(T::NAME, handler).is_some() {
-            return Err(format!(
-                "the queue {} has two handlers for this NAME",
-                T::QUEUE
-            ));
+            return Err(format!("the queue {} has two handlers for this NAME", T::QUEUE));
         }
         let Some(schedule) = schedule else {
             return Ok(());
@@ -288,11 +277,7 @@ impl Catalog {
         codec::decode_arguments::<T>(b"").map_err(|problem| {
             format!("the schedule in its policy has no arguments: {problem}; use `Tasks::schedule`")
         })?;
-        self.add_schedule::<T>(
-            format!("{}.{}", T::QUEUE, T::NAME),
-            "{}".to_owned(),
-            schedule,
-        )
+        self.add_schedule::<T>(format!("{}.{}", T::QUEUE, T::NAME), "{}".to_owned(), schedule)
     }
 
     fn add_schedule<T: Task>(

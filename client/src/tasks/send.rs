@@ -141,10 +141,7 @@ impl<T: Task, Sender> NewJob<T, Sender> {
     pub fn max_attempts(self, attempts: u32) -> Self {
         self.try_set(|message| match u16::try_from(attempts) {
             Ok(attempts @ 1..) => Ok(message.max_attempts(attempts)),
-            _ => Err(format!(
-                "max_attempts must be at least 1, and at most {}",
-                u16::MAX
-            )),
+            _ => Err(format!("max_attempts must be at least 1, and at most {}", u16::MAX)),
         })
     }
 
@@ -226,9 +223,7 @@ impl<T: Task, Sender> NewJob<T, Sender> {
             // Of repeated headers, the last names the task.
             let message = message.header(TASK_HEADER, T::NAME);
             message.check()?;
-            let options = self
-                .group
-                .map_or_else(GroupOptions::default, |boxed| *boxed);
+            let options = self.group.map_or_else(GroupOptions::default, |boxed| *boxed);
             JobTree::new(T::QUEUE, message, self.at_ms, options).map_err(invalid::<T>)
         });
         (self.sender, tree)

@@ -65,11 +65,7 @@ struct Refusal {
 
 impl Refusal {
     fn new(effects: &Effects, reason: String, is_permanent: bool) -> Self {
-        Self {
-            reason,
-            is_permanent,
-            step: enclosing_step(effects),
-        }
+        Self { reason, is_permanent, step: enclosing_step(effects) }
     }
 
     fn to_error(&self) -> HandlerError {
@@ -303,10 +299,7 @@ impl Steps {
         let old = self.values.iter().map(|(name, json)| (name, json.len()));
         let mut sizes = BTreeMap::from_iter(old);
         sizes.extend(added.iter().map(|it| (&it.name, it.json.len())));
-        Used {
-            names: sizes.len(),
-            bytes: sizes.values().sum(),
-        }
+        Used { names: sizes.len(), bytes: sizes.values().sum() }
     }
 }
 
@@ -356,11 +349,7 @@ impl<'a> RunningStep<'a> {
         }
         state.steps.claim(effects, name, Use::Step)?;
         state.steps.running.push(name.to_owned());
-        Ok(Self {
-            effects,
-            name,
-            is_finished: false,
-        })
+        Ok(Self { effects, name, is_finished: false })
     }
 }
 

@@ -200,11 +200,7 @@ pub(super) fn answers(reply: &str) -> Result<Vec<(usize, Answer)>, Error> {
     let lacking = |what| Error::Protocol(format!("its reply to a lookup lacks {what}"));
     let read = |json| {
         let item: ItemJson = calls::parse(json)?;
-        let answer = match (
-            item.message.zip(field(json, "message")),
-            item.id,
-            item.error,
-        ) {
+        let answer = match (item.message.zip(field(json, "message")), item.id, item.error) {
             (Some((given, json)), ..) => Answer::Found(Box::new(Found::new(given, json))),
             (None, _, Some(error)) => Answer::Refused(error.into()),
             (None, Some(id), None) => Answer::Identified(id),

@@ -32,10 +32,7 @@ impl Clock {
     }
 
     pub fn nack(self, step: Option<&str>) -> Nack {
-        let mut reason = format!(
-            "the handler exceeded the processing timeout of {:?}",
-            self.limit
-        );
+        let mut reason = format!("the handler exceeded the processing timeout of {:?}", self.limit);
         if let Some(step) = step {
             reason = in_step(&reason, step);
         }

@@ -56,10 +56,7 @@ struct Group {
 
 impl Default for Waits {
     fn default() -> Self {
-        Self {
-            groups: Mutex::default(),
-            looks: Semaphore::new(LOOKS_MAX),
-        }
+        Self { groups: Mutex::default(), looks: Semaphore::new(LOOKS_MAX) }
     }
 }
 
@@ -72,9 +69,7 @@ impl Waits {
         match answers(&reply)?.pop() {
             Some((_, Answer::Found(found))) => Ok(*found),
             Some((_, Answer::Refused(error))) => Err(error),
-            _ => Err(Error::Protocol(
-                "its reply lacks the job's state".to_owned(),
-            )),
+            _ => Err(Error::Protocol("its reply lacks the job's state".to_owned())),
         }
     }
 
@@ -86,18 +81,11 @@ impl Waits {
         name: JobName,
     ) -> (Arc<Wait>, oneshot::Receiver<Result<Found, Error>>) {
         let (sender, receiver) = oneshot::channel();
-        let wait = Arc::new(Wait {
-            queue,
-            name: Mutex::new(name),
-            sender: Mutex::new(Some(sender)),
-        });
+        let wait =
+            Arc::new(Wait { queue, name: Mutex::new(name), sender: Mutex::new(Some(sender)) });
         let mut groups = self.groups.lock();
         groups.retain(|group| group.strong_count() > 0);
-        if !groups
-            .iter()
-            .filter_map(Weak::upgrade)
-            .any(|group| group.admit(&wait))
-        {
+        if !groups.iter().filter_map(Weak::upgrade).any(|group| group.admit(&wait)) {
             let group = Arc::new(Group::default());
             *group.waits.lock() = Some(vec![Arc::clone(&wait)]);
             groups.push(Arc::downgrade(&group));
@@ -154,12 +142,10 @@ async fn poll(shared: &Shared, waits: Vec<Arc<Wait>>, waiter: &str, sequence: u6
         "messages": messages, "wait_ms": millis(LONG_POLL), "waiter": waiter, "sequence": sequence,
     });
     let reply = calls::look_up(shared, request.to_string(), LONG_POLL).await;
-    let answers = reply
-        .and_then(|reply| answers(&reply))
-        .unwrap_or_else(|error| {
-            let refused = |index| (index, Answer::Refused(error.clone()));
-            (0..waits.len()).map(refused).collect()
-        });
+    let answers = reply.and_then(|reply| answers(&reply)).unwrap_or_else(|error| {
+        let refused = |index| (index, Answer::Refused(error.clone()));
+        (0..waits.len()).map(refused).collect()
+    });
     let mut must_pause = false;
     for (index, answer) in answers {
         must_pause |= !waits.get(index).is_some_and(|wait| wait.advance(answer));

@@ -128,10 +128,7 @@ impl TaskWorkerBuilder {
         catalog.check()?;
         calls::check_broker(&client.inner.shared).await?;
         let slots = BTreeMap::from_iter(catalog.handlers.keys().map(|&queue| {
-            let slots = catalog
-                .settings_of(queue)
-                .concurrency
-                .unwrap_or(self.concurrency);
+            let slots = catalog.settings_of(queue).concurrency.unwrap_or(self.concurrency);
             (queue, slots.clamp(1, TASK_CONCURRENCY_MAX))
         }));
         let mut version = self.version.clone();
@@ -151,9 +148,7 @@ impl TaskWorkerBuilder {
         for (queue, handlers) in catalog.handlers {
             let subscribe = client.subscribe(queue, SUBSCRIPTION);
             let worker = subscribe.for_tasks_of(registration.clone()).worker();
-            let worker = worker
-                .concurrency(slots[queue])
-                .drain_timeout(self.drain_timeout);
+            let worker = worker.concurrency(slots[queue]).drain_timeout(self.drain_timeout);
             let tests = catalog.outage_tests.clone();
             let router = Router::new(
                 client.clone(),
@@ -217,21 +212,17 @@ async fn serve(
     series: [Series; 2],
     stop: CancellationToken,
 ) -> Result<WorkerStats, Error> {
-    let serving =
-        join_all(Vec::from_iter(queues.into_iter().map(
-            |(worker, router)| serve_queue(worker, router, stop.clone()),
-        )));
-    let hooks = join_all(Vec::from_iter(
-        hooks.into_iter().map(|hook| hook.serve(stop.clone())),
+    let serving = join_all(Vec::from_iter(
+        queues.into_iter().map(|(worker, router)| serve_queue(worker, router, stop.clone())),
     ));
+    let hooks = join_all(Vec::from_iter(hooks.into_iter().map(|hook| hook.serve(stop.clone()))));
     let ends = tokio::select! {
         (ends, _) = join(serving, hooks) => ends,
         never = Box::pin(registration.repeat(series)) => match never {},
         never = Box::pin(registration.announce_drain(&stop)) => match never {},
     };
     registration.leave().await;
-    ends.into_iter()
-        .try_fold(WorkerStats::default(), |sum, end| Ok(sum.plus(end?)))
+    ends.into_iter().try_fold(WorkerStats::default(), |sum, end| Ok(sum.plus(end?)))
 }
 
 async fn serve_queue(

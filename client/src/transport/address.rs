@@ -68,11 +68,7 @@ impl Address {
             Some(Host::Ipv6(ip)) => Self::from_ip(ip.into()),
             None => return Err("it has no host".to_owned()),
         };
-        Ok(Self {
-            host,
-            port: url.port().unwrap_or(PORT_DEFAULT),
-            server_name,
-        })
+        Ok(Self { host, port: url.port().unwrap_or(PORT_DEFAULT), server_name })
     }
 
     fn from_name(name: &str) -> (String, String) {
@@ -84,11 +80,7 @@ impl Address {
     }
 
     fn from_ip(ip: IpAddr) -> (String, String) {
-        let server_name = if ip.is_loopback() {
-            "localhost".to_owned()
-        } else {
-            ip.to_string()
-        };
+        let server_name = if ip.is_loopback() { "localhost".to_owned() } else { ip.to_string() };
         (ip.to_string(), server_name)
     }
 }
@@ -115,10 +107,7 @@ mod tests {
     #[test]
     fn loopback_is_called_localhost() {
         let expected = |at: &str| (at.to_owned(), "localhost".to_owned());
-        assert_eq!(
-            parsed("millpond://127.0.0.1:7400"),
-            expected("127.0.0.1:7400")
-        );
+        assert_eq!(parsed("millpond://127.0.0.1:7400"), expected("127.0.0.1:7400"));
         assert_eq!(parsed("127.0.0.1:1"), expected("127.0.0.1:1"));
         assert_eq!(parsed("[::1]:7"), expected("[::1]:7"));
         assert_eq!(parsed("localhost"), expected("localhost:7400"));
@@ -127,10 +116,7 @@ mod tests {
     #[test]
     fn another_host_is_called_by_its_name() {
         let (at, name) = parsed("millpond://queue.example:9");
-        assert_eq!(
-            (at.as_str(), name.as_str()),
-            ("queue.example:9", "queue.example")
-        );
+        assert_eq!((at.as_str(), name.as_str()), ("queue.example:9", "queue.example"));
         assert_eq!(parsed("10.0.0.7:9").1, "10.0.0.7");
     }
 
@@ -160,22 +146,10 @@ mod tests {
         let longest = vec!["a"; SEEDS_MAX].join(",");
         assert!(Address::parse_list(&longest).is_ok());
         for (text, expected) in [
-            (
-                &*format!("{longest},a"),
-                "17 addresses, but the limit is 16",
-            ),
-            (
-                "a:1,,b:2",
-                "address 2 of the list is invalid: it has no host",
-            ),
-            (
-                "a:1,b:2,",
-                "address 3 of the list is invalid: it has no host",
-            ),
-            (
-                "a:1,b:70000",
-                "address 2 of the list is invalid: invalid port",
-            ),
+            (&*format!("{longest},a"), "17 addresses, but the limit is 16"),
+            ("a:1,,b:2", "address 2 of the list is invalid: it has no host"),
+            ("a:1,b:2,", "address 3 of the list is invalid: it has no host"),
+            ("a:1,b:70000", "address 2 of the list is invalid: invalid port"),
             ("a:1,http://b:2", "the scheme must be millpond"),
             ("a:1,::1", "needs brackets, as in [::1]"),
         ] {

@@ -49,10 +49,7 @@ impl BrokerUrl {
             }
             urls.push(url);
         }
-        Ok(Self {
-            server: urls.join(","),
-            token: token_in(credentials)?,
-        })
+        Ok(Self { server: urls.join(","), token: token_in(credentials)? })
     }
 }
 

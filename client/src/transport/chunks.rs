@@ -70,10 +70,7 @@ impl ChunkBuffer {
     }
 
     fn consumed(&mut self, bytes: usize) {
-        assert!(
-            bytes <= self.bytes,
-            "cannot consume more bytes than are buffered"
-        );
+        assert!(bytes <= self.bytes, "cannot consume more bytes than are buffered");
         self.bytes -= bytes;
         if self.bytes == 0 {
             // Keep the memory use of an idle stream small.
@@ -106,10 +103,7 @@ impl Buf for ChunkBuffer {
 
     #[inline]
     fn copy_to_bytes(&mut self, bytes: usize) -> Bytes {
-        assert!(
-            bytes <= self.bytes,
-            "cannot consume more bytes than are buffered"
-        );
+        assert!(bytes <= self.bytes, "cannot consume more bytes than are buffered");
         if self.chunk().len() < bytes {
             return self.join(bytes);
         }

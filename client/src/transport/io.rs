@@ -84,11 +84,7 @@ pub struct FrameReader {
 
 impl FrameReader {
     pub fn new(stream: RecvStream) -> Self {
-        Self {
-            stream,
-            buffer: ChunkBuffer::default(),
-            chunks: vec![Bytes::new(); READ_CHUNKS],
-        }
+        Self { stream, buffer: ChunkBuffer::default(), chunks: vec![Bytes::new(); READ_CHUNKS] }
     }
 
     /// Returns the next frame. An `Error` frame and the end of the stream are returned as `StreamEnd`.
@@ -174,11 +170,7 @@ pub fn encode<T: Serialize>(kind: FrameType, value: &T) -> Result<Bytes, StreamE
 
 /// Returns the frame of a call that does not use the control stream, and so needs no ID.
 pub fn call_frame<M: Method>(arguments: &M) -> CallFrame {
-    CallFrame {
-        id: 0,
-        method: M::NUMBER,
-        fields: arguments.encode().into(),
-    }
+    CallFrame { id: 0, method: M::NUMBER, fields: arguments.encode().into() }
 }
 
 /// Opens a stream, writes its first frame, and reads the response.

@@ -20,10 +20,7 @@ impl Token {
             Self::Text(text) => return Ok(token::trim(text).to_owned()),
             Self::File(path) => path,
         };
-        let unusable = |cause: String| Error::TokenFile {
-            path: path.clone(),
-            cause,
-        };
+        let unusable = |cause: String| Error::TokenFile { path: path.clone(), cause };
         let bytes = read_file(path).map_err(|error| unusable(error.to_string()))?;
         token::from_file(&bytes).map_err(|error| unusable(error.to_string()))
     }

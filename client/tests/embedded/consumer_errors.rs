@@ -29,10 +29,7 @@ where
 }
 
 fn assert_code(errors: &[Error], code: ErrorCode) {
-    assert!(
-        errors.iter().all(|it| it.code() == Some(code)),
-        "{errors:?}"
-    );
+    assert!(errors.iter().all(|it| it.code() == Some(code)), "{errors:?}");
 }
 
 fn is_lease_lost(error: &Error) -> bool {

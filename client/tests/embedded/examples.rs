@@ -105,10 +105,7 @@ async fn the_manual_clock_example_passes() {
 
 #[tokio::test]
 async fn the_ordered_example_keeps_an_account_in_order_through_a_retry() {
-    let mut applied = timeout(TIMEOUT, ordered::apply_entries())
-        .await
-        .unwrap()
-        .unwrap();
+    let mut applied = timeout(TIMEOUT, ordered::apply_entries()).await.unwrap().unwrap();
     applied.retain(|entry| entry.starts_with("ann"));
     assert_eq!(applied, ["ann: open", "ann: deposit"]);
 }
@@ -213,9 +210,7 @@ async fn the_outbox_relay_survives_crashes_without_loss_or_duplicates() {
     keep.await.unwrap();
     client.close().await;
     let directory = tempfile::tempdir().unwrap();
-    let outbox = Outbox {
-        directory: directory.path().to_owned(),
-    };
+    let outbox = Outbox { directory: directory.path().to_owned() };
 
     // Crash in the middle of the backlog.
     write_rows(&outbox, 1..=600);
@@ -243,9 +238,7 @@ async fn the_outbox_relay_survives_crashes_without_loss_or_duplicates() {
 async fn the_outbox_relay_publishes_a_new_row_that_reuses_an_id() {
     let (broker, client) = start().await;
     let directory = tempfile::tempdir().unwrap();
-    let outbox = Outbox {
-        directory: directory.path().to_owned(),
-    };
+    let outbox = Outbox { directory: directory.path().to_owned() };
     for (count, row) in [(1, "1-5f0c"), (2, "1-a9e2")] {
         fs::write(outbox.directory.join(row), "order").unwrap();
         relay_then_crash(&broker, &outbox, count).await;
@@ -257,9 +250,7 @@ async fn the_outbox_relay_publishes_a_new_row_that_reuses_an_id() {
 async fn the_outbox_relay_stops_at_a_row_that_cannot_be_published() {
     let (_broker, client) = start().await;
     let directory = tempfile::tempdir().unwrap();
-    let outbox = Outbox {
-        directory: directory.path().to_owned(),
-    };
+    let outbox = Outbox { directory: directory.path().to_owned() };
     let too_large = "x".repeat((16 << 20) + 1);
     fs::write(outbox.directory.join("1-large"), too_large).unwrap();
     write_rows(&outbox, 2..=2);
@@ -283,9 +274,7 @@ fn write_rows(outbox: &Outbox, ids: impl Iterator<Item = u64>) {
 /// gets no chance to flush or to close its connection.
 async fn relay_then_crash(broker: &EmbeddedBroker, outbox: &Outbox, messages: u64) {
     let (builder, url) = (broker.client_builder().unwrap(), broker.url());
-    let outbox = Outbox {
-        directory: outbox.directory.clone(),
-    };
+    let outbox = Outbox { directory: outbox.directory.clone() };
     let relay = move || async move {
         let client = builder.connect(&url).await.unwrap();
         let stored = async || client.topic("orders").await.unwrap().next.0;

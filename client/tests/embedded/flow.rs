@@ -16,18 +16,9 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn start(rules: SubscriptionRules, messages: Vec<Message>) -> (EmbeddedBroker, Client) {
     let broker = EmbeddedBroker::start_with_manual_clock().await.unwrap();
     let client = broker.client().await.unwrap();
-    client
-        .ensure_topic("t", TopicConfig::default())
-        .await
-        .unwrap();
-    let config = SubscriptionConfig {
-        max_attempts: 2,
-        ..SubscriptionConfig::default()
-    };
-    client
-        .create_subscription_with("t", "s", config, StartAt::Earliest, rules)
-        .await
-        .unwrap();
+    client.ensure_topic("t", TopicConfig::default()).await.unwrap();
+    let config = SubscriptionConfig { max_attempts: 2, ..SubscriptionConfig::default() };
+    client.create_subscription_with("t", "s", config, StartAt::Earliest, rules).await.unwrap();
     let producer = client.producer("t").open().await.unwrap();
     let mut receipts = Vec::new();
     for message in messages {
@@ -63,11 +54,8 @@ async fn consume(client: &Client, service: &Arc<Service>) {
 
 #[tokio::test]
 async fn an_outage_dead_letters_nothing_and_the_backlog_drains_by_itself() {
-    let (broker, client) = start(
-        SubscriptionRules::new().breaker_after(5),
-        vec![Message::new("x"); 500],
-    )
-    .await;
+    let (broker, client) =
+        start(SubscriptionRules::new().breaker_after(5), vec![Message::new("x"); 500]).await;
     let service = Arc::new(Service::default());
     service.is_down.store(true, SeqCst);
     consume(&client, &service).await;
@@ -87,11 +75,8 @@ async fn an_outage_dead_letters_nothing_and_the_backlog_drains_by_itself() {
 
 #[tokio::test]
 async fn a_rate_holds_over_all_consumers() {
-    let (broker, client) = start(
-        SubscriptionRules::new().rate_per_second(5),
-        vec![Message::new("x"); 50],
-    )
-    .await;
+    let (broker, client) =
+        start(SubscriptionRules::new().rate_per_second(5), vec![Message::new("x"); 50]).await;
     let service = Arc::new(Service::default());
     consume(&client, &service).await;
     consume(&client, &service).await;
@@ -123,11 +108,8 @@ async fn advancing_times_a_handler_out_but_keeps_its_session() {
     held.extend().await.unwrap();
     broker.advance(302 * SECOND).await.unwrap();
     let explanation = client.explain("t", "s", Offset(0)).await.unwrap();
-    let outcomes: Vec<_> = explanation
-        .history
-        .iter()
-        .map(|attempt| attempt.outcome.as_str())
-        .collect();
+    let outcomes: Vec<_> =
+        explanation.history.iter().map(|attempt| attempt.outcome.as_str()).collect();
     assert_eq!(outcomes, ["processing_timeout"]);
     assert_eq!(subscription.next().await.unwrap().unwrap().attempt(), 2);
 }
@@ -135,8 +117,5 @@ async fn advancing_times_a_handler_out_but_keeps_its_session() {
 #[tokio::test]
 async fn a_broker_with_a_real_clock_cannot_be_advanced() {
     let broker = EmbeddedBroker::start().await.unwrap();
-    assert!(matches!(
-        broker.advance(SECOND).await,
-        Err(ClockError::NotManual)
-    ));
+    assert!(matches!(broker.advance(SECOND).await, Err(ClockError::NotManual)));
 }

@@ -96,13 +96,8 @@ async fn the_last_attempt_reflects_a_policy_update_while_the_worker_runs() {
         let admin = admin.clone();
         async move {
             let before = job.is_last_attempt().await?;
-            let patch = SubscriptionPatch {
-                max_attempts: Some(1),
-                ..SubscriptionPatch::default()
-            };
-            admin
-                .update_subscription("orders", "billing", patch)
-                .await?;
+            let patch = SubscriptionPatch { max_attempts: Some(1), ..SubscriptionPatch::default() };
+            admin.update_subscription("orders", "billing", patch).await?;
             let after = job.is_last_attempt().await?;
             Err::<(), _>(HandlerError::transient(format!("{before} {after}")))
         }
@@ -146,9 +141,7 @@ async fn a_handler_and_its_failures_are_logged_in_a_span_that_identifies_its_mes
     let (_broker, client) = start_with_subscription().await;
     publish(&client, [Message::new("")]).await;
     let log = tempfile::NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(log.reopen().unwrap());
+    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap());
     let _default = tracing::subscriber::set_default(subscriber.finish());
     // With only one dispatcher in the process, tracing lets the first thread that reaches a span decide whether it is
     // enabled. That could be another test's thread, which has no subscriber.
@@ -164,12 +157,9 @@ async fn a_handler_and_its_failures_are_logged_in_a_span_that_identifies_its_mes
     let line = text.lines().find(|line| line.ends_with("inside")).unwrap();
     let span = r#"handler{topic="orders" subscription="billing" offset=0 attempt=1 delivery=1}"#;
     assert!(line.contains(span), "{line}");
-    let failures = text
-        .lines()
-        .filter(|line| line.contains("handler{") && line.contains("no such card"));
-    let levels: Vec<_> = failures
-        .filter_map(|line| line.split_whitespace().nth(1))
-        .collect();
+    let failures =
+        text.lines().filter(|line| line.contains("handler{") && line.contains("no such card"));
+    let levels: Vec<_> = failures.filter_map(|line| line.split_whitespace().nth(1)).collect();
     assert_eq!(levels, ["WARN", "WARN", "ERROR"]);
 }
 

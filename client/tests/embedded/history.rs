@@ -10,10 +10,7 @@ use super::{drained, start};
 #[tokio::test]
 async fn finished_messages_are_counted_and_then_removed_in_steps() {
     let (_broker, client) = start().await;
-    let topic = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let topic = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     client.ensure_topic("t", topic).await.unwrap();
     let config = SubscriptionConfig::default();
     let created = client.ensure_subscription("t", "s", config, StartAt::Earliest);

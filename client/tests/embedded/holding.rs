@@ -90,10 +90,7 @@ async fn consumers_without_a_network_stop_before_others_get_their_messages() {
     let mut reader = subscribe(&remote, "audit").open_stream().await.unwrap();
     soon(reader.next()).await.unwrap().unwrap();
     let mut short_leases = {
-        let config = SubscriptionConfig {
-            lease_ms: 3_000,
-            ..SubscriptionConfig::default()
-        };
+        let config = SubscriptionConfig { lease_ms: 3_000, ..SubscriptionConfig::default() };
         let subscribe = remote.subscribe("orders", "mail");
         let opening = subscribe.create(config, StartAt::Earliest).open();
         opening.await.unwrap()
@@ -142,10 +139,7 @@ async fn a_stream_consumer_whose_runtime_hangs_hands_over_and_returns_as_a_stand
         opened.send(()).unwrap();
         blocked.recv().unwrap();
         returned.send(reader.active()).unwrap();
-        assert_eq!(
-            soon(reader.next()).await.unwrap().unwrap().offset(),
-            Offset(0)
-        );
+        assert_eq!(soon(reader.next()).await.unwrap().unwrap().offset(), Offset(0));
     });
     has_opened.await.unwrap();
     let mut standby = subscribe(&client, "audit").open_stream().await.unwrap();

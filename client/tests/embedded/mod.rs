@@ -75,11 +75,7 @@ pub async fn connect_through_relay(broker: &EmbeddedBroker) -> (Client, impl Fn(
     let builder = broker.client_builder().unwrap();
     let client = builder.connect(&relay.to_string()).await.unwrap();
     let set_cut = move |is_cut| {
-        relays.set_faults(Faults {
-            cut_up: is_cut,
-            cut_down: is_cut,
-            ..Faults::default()
-        });
+        relays.set_faults(Faults { cut_up: is_cut, cut_down: is_cut, ..Faults::default() });
     };
     (client, set_cut)
 }

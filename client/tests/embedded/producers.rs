@@ -16,10 +16,7 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(500);
 async fn fill_topic(client: &Client) {
     let keep = client.ensure_subscription("orders", "keep", Default::default(), StartAt::Earliest);
     keep.await.unwrap();
-    let limit = TopicPatch {
-        max_messages: Some(Some(1)),
-        ..TopicPatch::default()
-    };
+    let limit = TopicPatch { max_messages: Some(Some(1)), ..TopicPatch::default() };
     client.update_topic("orders", limit).await.unwrap();
     publish(client, [Message::new("fills the topic")]).await;
 }
@@ -35,10 +32,7 @@ async fn publish_by(method: u64, producer: &Producer, message: Message) -> Resul
             drop(producer.enqueue(message).await?);
             producer.flush().await
         }
-        4 => producer
-            .send_with_sequence(message, sequence)
-            .await
-            .map(drop),
+        4 => producer.send_with_sequence(message, sequence).await.map(drop),
         _ => {
             let receipt = producer.enqueue_with_sequence(message, sequence).await?;
             receipt.await.map(drop)
@@ -134,10 +128,7 @@ async fn a_numbered_producer_that_is_idle_for_over_a_week_continues() {
     let builder = client.producer("orders").id("import").first_sequence(1);
     let producer = builder.open().await.unwrap();
     producer.send(Message::new("1")).await.unwrap();
-    broker
-        .advance(Duration::from_secs(8 * 86_400))
-        .await
-        .unwrap();
+    broker.advance(Duration::from_secs(8 * 86_400)).await.unwrap();
     let receipt = producer.send(Message::new("2")).await.unwrap();
     assert_eq!(receipt.offset, Some(Offset(1)));
 }

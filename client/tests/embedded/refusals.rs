@@ -34,16 +34,10 @@ async fn a_seek_or_a_replay_past_the_end_is_refused_and_keeps_the_backlog() {
 #[tokio::test]
 async fn a_message_that_is_released_because_of_a_full_topic_keeps_its_deliveries() {
     let (broker, client) = start().await;
-    let limit = TopicConfig {
-        max_messages: Some(1),
-        ..TopicConfig::default()
-    };
+    let limit = TopicConfig { max_messages: Some(1), ..TopicConfig::default() };
     client.ensure_topic("full", limit).await.unwrap();
-    let config = SubscriptionConfig {
-        max_attempts: 1,
-        max_deliveries: 1,
-        ..SubscriptionConfig::default()
-    };
+    let config =
+        SubscriptionConfig { max_attempts: 1, max_deliveries: 1, ..SubscriptionConfig::default() };
     for topic in ["orders", "full"] {
         let created = client.ensure_subscription(topic, "s", config.clone(), StartAt::Earliest);
         created.await.unwrap();
@@ -51,10 +45,7 @@ async fn a_message_that_is_released_because_of_a_full_topic_keeps_its_deliveries
         producer.send(Message::new("first")).await.unwrap();
     }
 
-    let impatient = broker
-        .client_builder()
-        .unwrap()
-        .send_timeout(Duration::from_millis(500));
+    let impatient = broker.client_builder().unwrap().send_timeout(Duration::from_millis(500));
     let impatient = impatient.connect(&broker.url()).await.unwrap();
     let mut queue = impatient.subscribe("orders", "s").open().await.unwrap();
     let mut delivery = queue.next().await.unwrap().unwrap();

@@ -25,10 +25,7 @@ async fn an_empty_list_of_offsets_selects_nothing() {
         let edit = BulkEdit::new("orders", Some("billing"), action, selection);
         let matched = client.count_matches(&edit, |_| {}).await.unwrap().matched;
         let started = client.start_job(&edit).await.unwrap();
-        (
-            matched,
-            client.wait_for_job(started.job).await.unwrap().changed,
-        )
+        (matched, client.wait_for_job(started.job).await.unwrap().changed)
     };
     for action in [EditAction::Purge, EditAction::Redrive, EditAction::Cancel] {
         assert_eq!(changed(action, &[]).await, (0, 0), "{action:?}");

@@ -23,11 +23,7 @@ async fn concurrent_callers_all_get_the_same_topic_and_subscription() {
 #[tokio::test]
 async fn a_topic_with_other_settings_is_reported_and_left_unchanged() {
     let (_broker, client) = start().await;
-    let other = TopicConfig {
-        retention_ms: 5,
-        max_messages: Some(9),
-        ..TopicConfig::default()
-    };
+    let other = TopicConfig { retention_ms: 5, max_messages: Some(9), ..TopicConfig::default() };
     let error = client.ensure_topic("orders", other).await.unwrap_err();
     assert_eq!(
         error.to_string(),

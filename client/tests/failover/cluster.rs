@@ -18,11 +18,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn start() -> Self {
-        let members = [
-            Member::start().await,
-            Member::start().await,
-            Member::start().await,
-        ];
+        let members = [Member::start().await, Member::start().await, Member::start().await];
         Self { members }
     }
 
@@ -41,17 +37,11 @@ impl Cluster {
     }
 
     pub fn led_by(&self, leader: usize) -> Members {
-        Members {
-            leader: Some(self.members[leader].address()),
-            ..self.leaderless()
-        }
+        Members { leader: Some(self.members[leader].address()), ..self.leaderless() }
     }
 
     pub fn leaderless(&self) -> Members {
-        Members {
-            leader: None,
-            addresses: self.members.iter().map(Member::address).collect(),
-        }
+        Members { leader: None, addresses: self.members.iter().map(Member::address).collect() }
     }
 }
 
@@ -74,20 +64,12 @@ impl Member {
         let relays = Relays::new(0);
         let address = relays.add_at(SocketAddr::new(ip.parse().unwrap(), 0), broker.address);
         let address = address.unwrap();
-        Self {
-            broker,
-            relays,
-            address,
-        }
+        Self { broker, relays, address }
     }
 
     /// Drops all its packets, so that it seems to be killed.
     pub fn mute(&self) {
-        self.relays.set_faults(Faults {
-            cut_up: true,
-            cut_down: true,
-            ..Faults::default()
-        });
+        self.relays.set_faults(Faults { cut_up: true, cut_down: true, ..Faults::default() });
     }
 
     pub fn unmute(&self) {
@@ -110,27 +92,18 @@ impl Member {
         members: &Members,
     ) -> FakeConnection {
         let (connection, _, mut control) = self.broker.hello().await;
-        let welcome = Welcome {
-            version: 2,
-            store_id,
-            recovery_epoch,
-            broker_version: "fake".to_owned(),
-        };
+        let welcome =
+            Welcome { version: 2, store_id, recovery_epoch, broker_version: "fake".to_owned() };
         control.write(FrameType::Members, &members.encode()).await;
         control.write(FrameType::Welcome, &welcome).await;
-        FakeConnection {
-            connection,
-            control,
-        }
+        FakeConnection { connection, control }
     }
 
     /// Names the members to the next connection, and refuses it with `code`.
     pub async fn refuse(&self, members: &Members, code: ErrorCode) {
         let (connection, _, mut control) = self.broker.hello().await;
         control.offer(FrameType::Members, &members.encode()).await;
-        control
-            .offer(FrameType::Error, &WireError::new(code, "refused"))
-            .await;
+        control.offer(FrameType::Error, &WireError::new(code, "refused")).await;
         with_timeout(connection.closed()).await;
     }
 
@@ -151,7 +124,5 @@ impl Member {
 /// Closes a connection as a leader does when it stops serving.
 pub fn depose(connection: &FakeConnection) {
     let code = u16::from(ErrorCode::Recovering);
-    connection
-        .connection
-        .close(code.into(), b"no longer the leader");
+    connection.connection.close(code.into(), b"no longer the leader");
 }

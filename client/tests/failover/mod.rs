@@ -129,9 +129,7 @@ async fn the_first_connection_waits_through_an_election() {
     let electing = async {
         // With plain exponential backoff, these attempts would take more than the connect timeout.
         for _ in 0..16 {
-            member
-                .refuse(&cluster.leaderless(), ErrorCode::Recovering)
-                .await;
+            member.refuse(&cluster.leaderless(), ErrorCode::Recovering).await;
         }
         member.lead(1, &cluster.led_by(0)).await
     };
@@ -214,10 +212,7 @@ async fn work_in_flight_survives(fail: impl FnOnce(&Member, &FakeConnection)) {
         let (open, mut stream) = new.producer(1, WIDE).await;
         assert!(open.resume.is_some());
         let resent = stream.publish().await;
-        assert_eq!(
-            (resent.previous, resent.messages),
-            (Sequence(0), sent.messages)
-        );
+        assert_eq!((resent.previous, resent.messages), (Sequence(0), sent.messages));
         stream.ack(1, 40, 1, AckKind::Duplicate).await;
         let (id, request) = new.request().await;
         assert_eq!(request, Request::Ping);
@@ -229,14 +224,8 @@ async fn work_in_flight_survives(fail: impl FnOnce(&Member, &FakeConnection)) {
         client.request(Request::Ping),
         script
     );
-    assert_eq!(
-        (purged, pinged),
-        (Err(Error::Ambiguous), Ok(Response::Done))
-    );
-    assert_eq!(
-        with_timeout(receipt).await.unwrap().offset,
-        Some(Offset(40))
-    );
+    assert_eq!((purged, pinged), (Err(Error::Ambiguous), Ok(Response::Done)));
+    assert_eq!(with_timeout(receipt).await.unwrap().offset, Some(Offset(40)));
     assert_eq!(epoch(&client), 2);
 }
 
@@ -266,19 +255,12 @@ async fn an_idle_consumer_resumes_its_session_after_the_leader_goes_silent() {
     cluster.members[0].mute();
 
     let new = cluster.members[2].lead(2, &cluster.led_by(2)).await;
-    let resumed = ConsumerOpened {
-        resumed: true,
-        leases: vec![lease(4, 1)],
-        ..session
-    };
+    let resumed = ConsumerOpened { resumed: true, leases: vec![lease(4, 1)], ..session };
     let (open, _deliveries, mut settlements) = new.consumer(&resumed).await;
     assert_eq!(open.resume.unwrap().session, SessionId(1));
     // As after a restart, the new leader is told that the delivery has started.
     let items = settle(&mut settlements).await.items;
-    assert_eq!(
-        (items[0].lease, &items[0].outcome),
-        (lease(4, 1), &Outcome::Extend)
-    );
+    assert_eq!((items[0].lease, &items[0].outcome), (lease(4, 1), &Outcome::Extend));
 }
 
 #[tokio::test]
@@ -331,17 +313,9 @@ async fn an_idle_client_of_a_healthy_cluster_dials_no_other_member() {
     // On a slow machine, the first connection may have dialled the others too.
     tokio::time::sleep(Duration::from_millis(500)).await;
     // Every dial uses a new socket.
-    let dials = || {
-        cluster
-            .members
-            .each_ref()
-            .map(|member| member.relays.senders())
-    };
+    let dials = || cluster.members.each_ref().map(|member| member.relays.senders());
     let before = dials();
-    let closed = timeout(
-        limits::KEEP_ALIVE + limits::SILENCE_MIN,
-        connection.connection.closed(),
-    );
+    let closed = timeout(limits::KEEP_ALIVE + limits::SILENCE_MIN, connection.connection.closed());
     assert!(closed.await.is_err());
     assert_eq!(dials(), before);
 }
@@ -370,33 +344,13 @@ async fn the_cluster_calls_carry_their_arguments_and_replies() {
     view.members.push(member.clone());
     let refusal = WireError::new(ErrorCode::WrongMode, "not a member");
     let script = async {
-        reply(
-            &mut connection,
-            Call::ShowCluster(ShowCluster {}),
-            Ok(&view),
-        )
-        .await;
-        reply(
-            &mut connection,
-            Call::InviteMember(InviteMember {}),
-            Ok(&invitation),
-        )
-        .await;
+        reply(&mut connection, Call::ShowCluster(ShowCluster {}), Ok(&view)).await;
+        reply(&mut connection, Call::InviteMember(InviteMember {}), Ok(&invitation)).await;
         let to = Some("b:2".to_owned());
-        reply(
-            &mut connection,
-            Call::TransferLeader(TransferLeader { to }),
-            Ok(&member),
-        )
-        .await;
+        reply(&mut connection, Call::TransferLeader(TransferLeader { to }), Ok(&member)).await;
         for result in [Ok(&member), Err(refusal.clone())] {
             let member = "c:3".to_owned();
-            reply(
-                &mut connection,
-                Call::RemoveMember(RemoveMember { member }),
-                result,
-            )
-            .await;
+            reply(&mut connection, Call::RemoveMember(RemoveMember { member }), result).await;
         }
     };
     let calls = async {

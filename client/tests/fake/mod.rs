@@ -27,10 +27,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use serde::Serialize;
 
-pub const WIDE: Credit = Credit {
-    max_messages: 1 << 40,
-    max_bytes: 1 << 40,
-};
+pub const WIDE: Credit = Credit { max_messages: 1 << 40, max_bytes: 1 << 40 };
 /// The longest time that a test waits for an expected event.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -51,12 +48,7 @@ impl FakeBroker {
         let (config, ca_pem) = certified(change);
         let endpoint = Endpoint::server(config.clone(), "127.0.0.1:0".parse().unwrap()).unwrap();
         let address = endpoint.local_addr().unwrap();
-        Self {
-            endpoint,
-            config,
-            ca_pem,
-            address,
-        }
+        Self { endpoint, config, ca_pem, address }
     }
 
     pub fn url(&self) -> String {
@@ -95,10 +87,7 @@ impl FakeBroker {
             broker_version: "fake".to_owned(),
         };
         control.write(FrameType::Welcome, &welcome).await;
-        FakeConnection {
-            connection,
-            control,
-        }
+        FakeConnection { connection, control }
     }
 
     /// Accepts the next connection and reads its `Hello`. Skips connection attempts that the client has abandoned.
@@ -121,11 +110,7 @@ impl FakeBroker {
     /// Stops without sending `GoAway`. `start_again` reuses the port.
     pub async fn stop(self) -> Stopped {
         self.endpoint.close(0u32.into(), b"stopped");
-        let stopped = Stopped {
-            config: self.config,
-            ca_pem: self.ca_pem,
-            address: self.address,
-        };
+        let stopped = Stopped { config: self.config, ca_pem: self.ca_pem, address: self.address };
         self.endpoint.wait_idle().await;
         stopped
     }
@@ -141,11 +126,7 @@ impl Stopped {
     /// Switches to a certificate from another CA.
     pub fn renewed(self) -> Self {
         let (config, ca_pem) = certified(|_| {});
-        Self {
-            config,
-            ca_pem,
-            ..self
-        }
+        Self { config, ca_pem, ..self }
     }
 
     pub async fn start_again(self) -> FakeBroker {
@@ -159,12 +140,7 @@ impl Stopped {
             }
         })
         .await;
-        FakeBroker {
-            endpoint,
-            config: self.config,
-            ca_pem: self.ca_pem,
-            address: self.address,
-        }
+        FakeBroker { endpoint, config: self.config, ca_pem: self.ca_pem, address: self.address }
     }
 }
 
@@ -215,18 +191,13 @@ impl FakeConnection {
         deliveries.write(FrameType::ConsumerOpened, opened).await;
         let (first, mut settlements) = self.stream().await;
         first.expect(FrameType::OpenSettlements).unwrap();
-        settlements
-            .write_bytes(frame::empty(FrameType::SettlementsOpened))
-            .await;
+        settlements.write_bytes(frame::empty(FrameType::SettlementsOpened)).await;
         (open, deliveries, settlements)
     }
 
     /// Announces a shutdown.
     pub async fn go_away(&mut self) {
-        let away = GoAway {
-            deadline_ms: 60_000,
-            reason: "test".to_owned(),
-        };
+        let away = GoAway { deadline_ms: 60_000, reason: "test".to_owned() };
         self.control.write(FrameType::GoAway, &away).await;
     }
 
@@ -317,10 +288,7 @@ impl Duplex {
 
     /// Writes a frame unless the client has already left.
     pub async fn offer<T: Serialize>(&mut self, kind: FrameType, value: &T) {
-        let _ = self
-            .send
-            .write_chunk(frame::encode(kind, value).unwrap())
-            .await;
+        let _ = self.send.write_chunk(frame::encode(kind, value).unwrap()).await;
     }
 
     pub async fn write_bytes(&mut self, bytes: Bytes) {
@@ -397,10 +365,7 @@ pub fn opened(session: u64, mode: SubscriptionMode) -> ConsumerOpened {
 }
 
 pub fn lease(offset: u64, delivery: u32) -> LeaseName {
-    LeaseName {
-        offset: Offset(offset),
-        delivery: Delivery(delivery),
-    }
+    LeaseName { offset: Offset(offset), delivery: Delivery(delivery) }
 }
 
 /// Awaits an expected event, and fails the test after `TIMEOUT`.
@@ -413,12 +378,8 @@ pub async fn with_timeout<T>(what: impl Future<Output = T>) -> T {
 /// Accepts the next stream and reads its first frame. Returns `None` if the client is gone.
 pub async fn accept_stream(connection: &Connection) -> Option<(Frame, Duplex)> {
     let (send, recv) = with_timeout(connection.accept_bi()).await.ok()?;
-    let mut stream = Duplex {
-        send,
-        recv,
-        buffer: BytesMut::new(),
-        handle: ProducerHandle::default(),
-    };
+    let mut stream =
+        Duplex { send, recv, buffer: BytesMut::new(), handle: ProducerHandle::default() };
     let first = stream.next().await?;
     Some((first, stream))
 }
@@ -463,9 +424,7 @@ pub async fn credit(deliveries: &mut Duplex, messages: u64, begun: u64) {
 }
 
 pub async fn acks(settlements: &mut Duplex) -> Vec<AckRun> {
-    decode_acks(&settlements.read(FrameType::Acks).await.body)
-        .unwrap()
-        .0
+    decode_acks(&settlements.read(FrameType::Acks).await.body).unwrap().0
 }
 
 pub async fn settle(settlements: &mut Duplex) -> Settle {
@@ -474,9 +433,6 @@ pub async fn settle(settlements: &mut Duplex) -> Settle {
 }
 
 pub async fn settled(settlements: &mut Duplex, upto: u64) {
-    let settled = Settled {
-        upto,
-        refused: vec![],
-    };
+    let settled = Settled { upto, refused: vec![] };
     settlements.write(FrameType::Settled, &settled).await;
 }

@@ -23,10 +23,7 @@ fn padded(customer: u32, bytes: usize) -> NewJob<Bill> {
 /// Returns tasks that note the customers in the order of their bills.
 fn billing(seen: &Seen<u32>) -> Tasks<Seen<u32>> {
     Tasks::new(Arc::clone(seen))
-        .queue(
-            "bills",
-            millpond_client::QueueSettings::new().concurrency(1),
-        )
+        .queue("bills", millpond_client::QueueSettings::new().concurrency(1))
         .handle(|job: TaskJob<Bill>, seen| async move { seen.lock().push(job.args.customer) })
         .handle(|_: TaskJob<Close>, _| async {})
 }
@@ -142,10 +139,7 @@ async fn stored_sends_keep_their_options_and_their_group_and_are_not_listed() {
     let status = done.status().await.unwrap();
     assert_eq!(status.parts.unwrap().to_string(), "3 of 3");
     seen.lock().sort();
-    assert_eq!(
-        *seen.lock(),
-        [(vec![], None), (vec![0xff], Some(vec![0xfe]))]
-    );
+    assert_eq!(*seen.lock(), [(vec![], None), (vec![0xff], Some(vec![0xfe]))]);
     let later = client.job_by_key::<Bill>("later");
     assert_eq!(state(&later).await, JobPhase::Delayed);
 }

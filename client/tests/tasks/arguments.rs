@@ -55,10 +55,7 @@ fn whatever_a_type_writes_arrives_equal() {
     fn check<T: Task + Clone + PartialEq + std::fmt::Debug>(args: T) {
         assert_eq!(TaskJob::example(args.clone()).args, args);
     }
-    let tagged = Tagged {
-        id: u128::MAX,
-        cached: 0,
-    };
+    let tagged = Tagged { id: u128::MAX, cached: 0 };
     check(Chore::Refresh);
     check(Chore::Export("ada".into()));
     check(tagged.clone());
@@ -123,29 +120,13 @@ async fn an_older_worker_ignores_only_the_nulls_that_their_sender_has_not_meant(
     tasks_of!(Old, New, Unlimited);
 
     let (broker, client) = start_manual().await;
-    let (id, line) = (u128::MAX, |note: Option<&str>| Line {
-        note: note.map(str::to_owned),
-    });
-    let new = |lines| New {
-        id,
-        lines,
-        language: None,
-    };
+    let (id, line) = (u128::MAX, |note: Option<&str>| Line { note: note.map(str::to_owned) });
+    let new = |lines| New { id, lines, language: None };
     let unused = new(vec![line(None), line(None)]);
     assert!(payload(&unused).unwrap().ends_with(r#""language":null}"#));
     let unused = client.send(&unused).await.unwrap();
-    client
-        .send(&new(vec![line(None), line(Some("used"))]))
-        .await
-        .unwrap();
-    client
-        .send(&Unlimited {
-            id,
-            lines: vec![],
-            limit: None,
-        })
-        .await
-        .unwrap();
+    client.send(&new(vec![line(None), line(Some("used"))])).await.unwrap();
+    client.send(&Unlimited { id, lines: vec![], limit: None }).await.unwrap();
     send_raw::<Old>(&client, r#"{"id": 1, "lines": [], "language": null}"#).await;
     let tasks = Tasks::new(()).handle(move |job: TaskJob<Old>, ()| async move {
         assert_eq!((job.args.id, job.args.lines.len()), (id, 2));
@@ -162,14 +143,8 @@ fn a_send_refuses_numbers_that_json_lacks_even_where_null_would_fit() {
         let points = [("a".to_owned(), vec![None, Some(y)])].into();
         payload(&Plot { x, points })
     };
-    assert_eq!(
-        plot(1.5, 2.0).unwrap(),
-        r#"{"x":1.5,"points":{"a":[null,2.0]}}"#
-    );
-    for (refused, number) in [
-        (plot(f64::NAN, 0.0), "NaN"),
-        (plot(0.0, f32::INFINITY), "inf"),
-    ] {
+    assert_eq!(plot(1.5, 2.0).unwrap(), r#"{"x":1.5,"points":{"a":[null,2.0]}}"#);
+    for (refused, number) in [(plot(f64::NAN, 0.0), "NaN"), (plot(0.0, f32::INFINITY), "inf")] {
         let error = refused.unwrap_err();
         assert!(matches!(error, Error::InvalidTask { task: "plot", .. }));
         assert!(error.to_string().contains(number), "{error}");
@@ -289,10 +264,7 @@ async fn a_misfit_becomes_a_dead_letter_after_an_hour_however_long_its_outage_wa
     let stats = stats.unwrap();
     assert_eq!((stats.released, stats.rejected), (124, 1));
     let error = job.result(NOW).await.unwrap_err().to_string();
-    assert!(
-        error.contains("its arguments do not fit the task add: invalid type"),
-        "{error}"
-    );
+    assert!(error.contains("its arguments do not fit the task add: invalid type"), "{error}");
 }
 
 #[tokio::test]
@@ -321,16 +293,10 @@ async fn a_result_arrives_exactly_or_is_reported_as_lost() {
     assert_eq!(big.result(NOW).await, Ok((u128::MAX, TEXT.to_owned())));
     assert_eq!(longest.result(NOW).await.unwrap().len(), 65_534);
     let lost = [
-        (
-            too_long.result(NOW).await.unwrap_err(),
-            "the limit is 65536",
-        ),
+        (too_long.result(NOW).await.unwrap_err(), "the limit is 65536"),
         (odd.result(NOW).await.unwrap_err(), "NaN"),
         (secret.result(NOW).await.unwrap_err(), "kept none"),
-        (
-            mistyped.result(NOW).await.unwrap_err(),
-            "does not have the task's type",
-        ),
+        (mistyped.result(NOW).await.unwrap_err(), "does not have the task's type"),
     ];
     for (error, text) in lost {
         assert!(matches!(error, JobError::ResultLost { .. }), "{error}");
@@ -353,12 +319,7 @@ async fn more_results_than_fit_in_one_frame_are_all_kept() {
         barrier.wait().await;
         anyhow::Ok(job.args.fill.to_string().repeat(60_000))
     });
-    let _worker = client
-        .task_worker(tasks)
-        .concurrency(64)
-        .start()
-        .await
-        .unwrap();
+    let _worker = client.task_worker(tasks).concurrency(64).start().await.unwrap();
     let results = jobs.iter().map(|(job, _)| job.result(TIMEOUT));
     let results = futures_util::future::join_all(results).await;
     for (result, (_, fill)) in results.into_iter().zip(&jobs) {

@@ -18,9 +18,7 @@ async fn errors_that_are_named_once_are_outages_in_every_handler() {
         let refused = Error::from(ErrorKind::ConnectionRefused);
         Err::<(), _>(match job.args.how.as_str() {
             "anyhow" => anyhow::Error::from(refused).into(),
-            "typed" => anyhow::Error::from(std::fmt::Error)
-                .context("billing")
-                .into(),
+            "typed" => anyhow::Error::from(std::fmt::Error).context("billing").into(),
             "coded" => HandlerError::outage("down").code(503),
             "permanent" => HandlerError::permanent(refused),
             _ => Error::from(ErrorKind::NotFound).into(),
@@ -28,13 +26,9 @@ async fn errors_that_are_named_once_are_outages_in_every_handler() {
     };
     let tasks = Tasks::new(()).outage_if(is_unreachable).handle(fail);
     let tasks = tasks.outage_for(|_: &std::fmt::Error| true);
-    for (how, is_outage) in [
-        ("anyhow", true),
-        ("typed", true),
-        ("coded", true),
-        ("permanent", false),
-        ("other", false),
-    ] {
+    for (how, is_outage) in
+        [("anyhow", true), ("typed", true), ("coded", true), ("permanent", false), ("other", false)]
+    {
         let (broker, client) = start_manual().await;
         let job = call(&client, how).await;
         broker.drain(&tasks, NOW).await.unwrap();
@@ -49,10 +43,7 @@ async fn a_released_job_runs_again_after_its_delay_and_has_not_failed() {
     let (broker, client) = start_manual().await;
     let job = call(&client, "poll").await;
     let poll = |_: TaskJob<Call>, ()| async { Err::<(), _>(HandlerError::release(MINUTE)) };
-    let stats = broker
-        .drain(&Tasks::new(()).handle(poll), 150 * SECOND)
-        .await
-        .unwrap();
+    let stats = broker.drain(&Tasks::new(()).handle(poll), 150 * SECOND).await.unwrap();
     assert_eq!((stats.released, stats.nacked), (3, 0));
     assert_eq!(job.status().await.unwrap().failures, 0);
 }
@@ -75,10 +66,7 @@ async fn the_hook_gets_each_dead_job_until_it_succeeds_and_the_dead_letter_stays
     });
     broker.drain(&tasks, HOUR).await.unwrap();
     let [_, dead] = <[_; 2]>::try_from(seen.lock().clone()).unwrap();
-    assert_eq!(
-        (Some(dead.id()), dead.error.as_str()),
-        (job.id(), "declined")
-    );
+    assert_eq!((Some(dead.id()), dead.error.as_str()), (job.id(), "declined"));
     assert_eq!(dead.args::<Call>().unwrap().how, "badly");
     assert!(dead.args::<Add>().is_err());
     redrive(&client, "tasks", Offset(1)).await;
@@ -90,9 +78,7 @@ async fn the_hook_gets_each_dead_job_until_it_succeeds_and_the_dead_letter_stays
 async fn the_jobs_that_a_handler_sends_inherit_its_trace_unless_they_have_their_own() {
     let trace = |byte| TraceContext::new([byte; 16], [byte; 8]).unwrap();
     let (broker, client) = start_manual().await;
-    let first = Call {
-        how: "traced".into(),
-    };
+    let first = Call { how: "traced".into() };
     client.send(&first).trace_context(&trace(1)).await.unwrap();
     let sender = client.clone();
     let seen = Seen::default();
@@ -101,10 +87,7 @@ async fn the_jobs_that_a_handler_sends_inherit_its_trace_unless_they_have_their_
             let client = sender.clone();
             async move {
                 client.send(&Add { a: 1, b: 0 }).await?;
-                client
-                    .send(&Add { a: 2, b: 0 })
-                    .trace_context(&trace(2))
-                    .await?;
+                client.send(&Add { a: 2, b: 0 }).trace_context(&trace(2)).await?;
                 anyhow::Ok(())
             }
         })

@@ -163,10 +163,7 @@ async fn with_worker(script: impl AsyncFnOnce(&mut Script)) {
     });
     let worker = client.unwrap().task_worker(tasks);
     let answered = Vec::new();
-    let mut streams = Script {
-        connection,
-        answered,
-    };
+    let mut streams = Script { connection, answered };
     tokio::select! {
         biased;
         () = Box::pin(script(&mut streams)) => {}
@@ -247,10 +244,7 @@ async fn a_save_is_repeated_while_the_broker_has_no_room_and_fails_the_job_if_it
                 _renewal => {}
             }
         };
-        let settled = worker_arguments::<SettleJobs>(&call)
-            .unwrap()
-            .items
-            .remove(0);
+        let settled = worker_arguments::<SettleJobs>(&call).unwrap().items.remove(0);
         let Some(Outcome::Reject { reason, .. }) = settled.outcome else {
             panic!("{settled:?}");
         };

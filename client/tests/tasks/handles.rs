@@ -20,14 +20,8 @@ async fn a_stored_id_or_key_finds_only_a_job_of_its_own_task() {
     assert_eq!(by_key.status().await.unwrap().id.as_ref(), Some(&id));
 
     task!(Elsewhere as "add" in "missing" -> ());
-    assert_eq!(
-        state(&client.job::<Elsewhere>(&id)).await,
-        JobPhase::Unknown
-    );
-    assert_eq!(
-        state(&client.job_by_key::<Hang>("k")).await,
-        JobPhase::Unknown
-    );
+    assert_eq!(state(&client.job::<Elsewhere>(&id)).await, JobPhase::Unknown);
+    assert_eq!(state(&client.job_by_key::<Hang>("k")).await, JobPhase::Unknown);
     let unused = format!("{}ffff", &id[..id.len() - 4]);
     for id in [&id, "7", "", &unused] {
         let job = client.job::<Hang>(id);
@@ -46,10 +40,7 @@ async fn a_wait_times_out_with_the_jobs_state_and_may_be_repeated() {
     let Err(JobError::Timeout(status)) = job.result(SECOND / 20).await else {
         panic!("no worker runs");
     };
-    assert_eq!(
-        (status.state, status.id.as_deref()),
-        (JobPhase::Ready, job.id())
-    );
+    assert_eq!((status.state, status.id.as_deref()), (JobPhase::Ready, job.id()));
     let _worker = work(&client, Tasks::new(()).handle(add)).await;
     assert_eq!(job.result(Duration::MAX).await, Ok(2));
     assert!(job.wait(NOW).await.unwrap().finished_at.is_some());
@@ -97,10 +88,7 @@ async fn a_cancel_before_the_first_worker_creates_nothing() {
 
     let ordered = QueueSettings::new().order_by_key();
     let other = Tasks::new(()).handle(|_: TaskJob<Hang>, ()| async {});
-    broker
-        .drain(&other.queue("tasks", ordered.clone()), NOW)
-        .await
-        .unwrap();
+    broker.drain(&other.queue("tasks", ordered.clone()), NOW).await.unwrap();
     for _ in 0..2 {
         assert_eq!(ready.cancel().await, Ok(true));
     }
@@ -130,12 +118,7 @@ async fn a_handle_does_not_act_on_the_job_that_has_its_offset_in_a_new_queue() {
 #[tokio::test]
 async fn each_send_has_its_id_through_restarts_and_repeats() {
     let (mut broker, client) = start().await;
-    let send = |a: u64| {
-        client
-            .send(&Add { a, b: 0 })
-            .idempotency_key(a.to_string())
-            .into_future()
-    };
+    let send = |a: u64| client.send(&Add { a, b: 0 }).idempotency_key(a.to_string()).into_future();
     let mut jobs = Vec::new();
     for round in 0..2 {
         jobs.extend(join_all((0..3).map(|a| send(round * 5 + a))).await);

@@ -103,9 +103,7 @@ async fn redrive(client: &Client, queue: &str, offset: Offset) {
 async fn send_raw<T: Task>(client: &Client, payload: &str) -> JobHandle<T> {
     let rules = TopicRules::new().history_ms(86_400_000);
     // The topic may exist already.
-    let _ = client
-        .create_topic_with(T::QUEUE, Default::default(), rules)
-        .await;
+    let _ = client.create_topic_with(T::QUEUE, Default::default(), rules).await;
     let message = Message::new(payload.to_owned()).header("millpond-task", T::NAME);
     let producer = client.producer(T::QUEUE).open().await.unwrap();
     let offset = producer.send(message).await.unwrap().offset.unwrap();

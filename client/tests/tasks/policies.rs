@@ -17,8 +17,7 @@ async fn a_day_of_retries_passes_at_once() {
     let job = client.send(&Flaky).await.unwrap();
     let seen = Seen::default();
     let tasks = Tasks::new(Arc::clone(&seen)).handle(|job: TaskJob<Flaky>, seen| async move {
-        seen.lock()
-            .push((job.attempt(), job.is_last_attempt(), job.id().to_owned()));
+        seen.lock().push((job.attempt(), job.is_last_attempt(), job.id().to_owned()));
         Err::<(), _>(std::io::Error::other("no route")).context("cannot call the bank")
     });
     // The waits are at least half of 1, 2, 4 and 8 minutes.
@@ -53,10 +52,7 @@ async fn attempts_come_from_the_send_the_task_the_queue_or_the_default() {
     let of_queue = client.send(&OfQueue).await.unwrap();
     let plain = client.send(&Plain).await.unwrap();
     let tasks = Tasks::new(()).queue("few", QueueSettings::new().max_attempts(2));
-    let tasks = tasks
-        .handle(fail::<Own>)
-        .handle(fail::<OfQueue>)
-        .handle(fail::<Plain>);
+    let tasks = tasks.handle(fail::<Own>).handle(fail::<OfQueue>).handle(fail::<Plain>);
     broker.drain(&tasks, 4 * HOUR).await.unwrap();
     let statuses = [
         of_send.wait(NOW).await,
@@ -106,19 +102,14 @@ async fn a_rate_holds_only_its_own_task() {
         client.send(&Slow).await.unwrap();
     }
     let other = client.send(&Add { a: 1, b: 1 }).await.unwrap();
-    let tasks = Tasks::new(())
-        .handle(add)
-        .handle(|_: TaskJob<Slow>, ()| async {});
+    let tasks = Tasks::new(()).handle(add).handle(|_: TaskJob<Slow>, ()| async {});
     assert_eq!(broker.drain(&tasks, NOW).await.unwrap().acked, 3 + 1);
     assert_eq!(other.result(NOW).await, Ok(2));
     assert_eq!(broker.drain(&tasks, HOUR + MINUTE).await.unwrap().acked, 2);
     let mut query = ListTasks::default();
     query.task = Some("slow".to_owned());
     let stated = client.tasks(&query).await.unwrap().tasks.remove(0);
-    assert_eq!(
-        (stated.rate_per_day, stated.max_in_flight),
-        (Some(48), Some(7))
-    );
+    assert_eq!((stated.rate_per_day, stated.max_in_flight), (Some(48), Some(7)));
 }
 
 #[tokio::test]
@@ -147,10 +138,7 @@ async fn each_task_has_its_own_timeout_which_its_handler_can_restart() {
     let extending = client.send(&Extending).await.unwrap();
 
     let error = hang.result(TIMEOUT).await.unwrap_err().to_string();
-    assert!(
-        error.ends_with("exceeded the processing timeout of 200ms"),
-        "{error}"
-    );
+    assert!(error.ends_with("exceeded the processing timeout of 200ms"), "{error}");
     assert_eq!(patient.result(TIMEOUT).await, Ok(()));
     assert_eq!(extending.result(TIMEOUT).await, Ok(()));
     until(async || free.status().await.unwrap().outage_failures.is_some()).await;
@@ -162,11 +150,7 @@ async fn schedules_fire_and_follow_the_code() {
     task!(Hourly as "report" -> (), TaskPolicy::new().cron("0 * * * *").time_zone("Asia/Tokyo"));
     task!(Off as "report" -> (), Hourly::policy().schedule_enabled(false));
     let (broker, client) = start_manual().await;
-    let sums = ScheduleSettings::new()
-        .every(2 * HOUR)
-        .key("k")
-        .header("h", "v")
-        .priority(7);
+    let sums = ScheduleSettings::new().every(2 * HOUR).key("k").header("h", "v").priority(7);
     let seen = Seen::default();
     let tasks = Tasks::new(Arc::clone(&seen))
         .handle(|_: TaskJob<Hourly>, _| async {})
@@ -191,18 +175,12 @@ async fn a_queue_gets_the_settings_of_its_code_and_the_defaults_of_all_languages
     let (broker, client) = start_manual().await;
     let settings = QueueSettings::new().order_by_key().history(2 * DAY);
     let tasks = |settings| Tasks::new(()).handle(add).queue("tasks", settings);
-    let stated = settings
-        .clone()
-        .setting("max_in_flight", 9)
-        .topic_setting("max_messages", 99);
+    let stated = settings.clone().setting("max_in_flight", 9).topic_setting("max_messages", 99);
     broker.drain(&tasks(stated), NOW).await.unwrap();
     let queue = client.subscription_details("tasks", "run").await.unwrap();
     let (rules, config) = (queue.rules, queue.view.config);
     assert_eq!(rules.order_by_key, Some(true));
-    assert_eq!(
-        (config.max_attempts, config.max_deliveries),
-        (65_535, 1_000_000)
-    );
+    assert_eq!((config.max_attempts, config.max_deliveries), (65_535, 1_000_000));
     assert_eq!(config.max_in_flight, 9);
     let topic = client.topic_details("tasks").await.unwrap();
     assert_eq!(topic.rules.history_ms, Some(172_800_000));
@@ -245,18 +223,9 @@ async fn a_mistake_fails_the_start_of_the_worker_and_names_its_cause() {
         (only::<Still>(), "one job a day"),
         (only::<Needy>(), "missing field `a`"),
         (only::<Untimely>(), "tasks.untimely"),
-        (
-            queue("taks", QueueSettings::new()),
-            "no task of this worker",
-        ),
-        (
-            queue("tasks", QueueSettings::new().setting("filter", "a=b")),
-            "filter",
-        ),
-        (
-            queue("tasks", QueueSettings::new().setting("raet", "1/s")),
-            "raet",
-        ),
+        (queue("taks", QueueSettings::new()), "no task of this worker"),
+        (queue("tasks", QueueSettings::new().setting("filter", "a=b")), "filter"),
+        (queue("tasks", QueueSettings::new().setting("raet", "1/s")), "raet"),
     ];
     for (tasks, cause) in mistakes {
         let error = client.task_worker(tasks).start().await.unwrap_err();

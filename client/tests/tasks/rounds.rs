@@ -31,10 +31,7 @@ task!(Note as "note" -> ());
 fn a_job_costs_few_packets_and_syncs() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     // The shard is woken after this many tasks at the latest. Most of them are not the broker's here.
-    let runtime = runtime
-        .event_interval(1_000)
-        .enable_all()
-        .start_paused(true);
+    let runtime = runtime.event_interval(1_000).enable_all().start_paused(true);
     runtime.build().unwrap().block_on(measure());
 }
 
@@ -59,9 +56,7 @@ async fn measure() {
     let mut costs = Vec::new();
     for round in 1..=ROUNDS {
         let before = [packets.load(Ordering::Relaxed), syncs(&broker).await];
-        let sending = senders
-            .iter()
-            .map(|it| tokio::spawn(send_singly(it.clone())));
+        let sending = senders.iter().map(|it| tokio::spawn(send_singly(it.clone())));
         for sent in join_all(sending).await {
             sent.unwrap();
         }
@@ -105,10 +100,7 @@ async fn connect_counting(broker: &EmbeddedBroker, packets: Arc<AtomicU64>) -> C
     tokio::spawn(async move {
         let (mut datagram, mut client) = ([0; 2_048], server);
         while let Ok((length, from)) = relay.recv_from(&mut datagram).await {
-            packets.fetch_add(
-                u64::from(length < usize::from(MTU_DEFAULT)),
-                Ordering::Relaxed,
-            );
+            packets.fetch_add(u64::from(length < usize::from(MTU_DEFAULT)), Ordering::Relaxed);
             if from != server {
                 client = from;
             }
@@ -116,12 +108,7 @@ async fn connect_counting(broker: &EmbeddedBroker, packets: Arc<AtomicU64>) -> C
             relay.send_to(&datagram[..length], to).await.unwrap();
         }
     });
-    broker
-        .client_builder()
-        .unwrap()
-        .connect(&url)
-        .await
-        .unwrap()
+    broker.client_builder().unwrap().connect(&url).await.unwrap()
 }
 
 async fn syncs(broker: &EmbeddedBroker) -> u64 {
@@ -131,8 +118,7 @@ async fn syncs(broker: &EmbeddedBroker) -> u64 {
     stream.write_all(request).await.unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
-    let mut counts = text
-        .lines()
-        .filter_map(|line| line.strip_prefix("millpond_sync_seconds_count "));
+    let mut counts =
+        text.lines().filter_map(|line| line.strip_prefix("millpond_sync_seconds_count "));
     counts.next().expect(&text).parse().unwrap()
 }

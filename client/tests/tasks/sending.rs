@@ -21,19 +21,9 @@ fn noting(seen: &Seen<String>) -> Tasks<Seen<String>> {
 
 #[test]
 fn a_job_is_the_message_that_the_other_libraries_send() {
-    let job = NewJob::new(&note("x"))
-        .key("k")
-        .header("a", "b")
-        .priority(7);
-    let job = job
-        .idempotency_key("7")
-        .coalesce_key("c")
-        .ttl(HOUR)
-        .max_attempts(3);
-    let job = job
-        .backoff_initial(SECOND)
-        .debounce_max(MINUTE)
-        .debounce(SECOND);
+    let job = NewJob::new(&note("x")).key("k").header("a", "b").priority(7);
+    let job = job.idempotency_key("7").coalesce_key("c").ttl(HOUR).max_attempts(3);
+    let job = job.backoff_initial(SECOND).debounce_max(MINUTE).debounce(SECOND);
     let message = job.into_message().unwrap();
     let headers = message.headers.iter();
     let headers = headers.map(|(name, value)| format!("{name}={}", value.escape_ascii()));
@@ -47,10 +37,7 @@ fn a_job_is_the_message_that_the_other_libraries_send() {
     ];
     assert_eq!(Vec::from_iter(headers), expected);
     assert_eq!((message.delay_ms, message.ttl_ms), (1_000, 3_600_000));
-    assert_eq!(
-        (message.max_attempts, message.backoff_initial_ms),
-        (3, 1_000)
-    );
+    assert_eq!((message.max_attempts, message.backoff_initial_ms), (3, 1_000));
     assert_eq!(message.key, "k");
 }
 
@@ -66,21 +53,9 @@ fn invalid_options_are_refused() {
         (job().priority(10), "priority"),
         (job().header("mp-x", ""), "mp-x"),
         (job().debounce(SECOND), "needs a coalesce_key"),
-        (
-            job().coalesce_key("c").debounce_max(SECOND),
-            "needs debounce",
-        ),
-        (
-            job()
-                .coalesce_key("c")
-                .debounce(MINUTE)
-                .debounce_max(SECOND),
-            "at most debounce_max",
-        ),
-        (
-            job().coalesce_key("c").debounce(SECOND).delay(SECOND),
-            "cannot have a delay",
-        ),
+        (job().coalesce_key("c").debounce_max(SECOND), "needs debounce"),
+        (job().coalesce_key("c").debounce(MINUTE).debounce_max(SECOND), "at most debounce_max"),
+        (job().coalesce_key("c").debounce(SECOND).delay(SECOND), "cannot have a delay"),
         (job().coalesce_key("c").unique_key("u"), "coalesce"),
     ];
     for (job, cause) in refused {
@@ -92,20 +67,10 @@ fn invalid_options_are_refused() {
 #[test]
 fn an_outbox_row_has_every_option_or_is_refused() {
     let job = || NewJob::new(&note("x"));
-    let row = job()
-        .key("k")
-        .priority(1)
-        .delay(MINUTE)
-        .idempotency_key("7");
+    let row = job().key("k").priority(1).delay(MINUTE).idempotency_key("7");
     let row = row.into_outbox_row().unwrap();
-    assert_eq!(
-        (&*row.topic, &*row.payload),
-        ("tasks", &br#"{"text":"x"}"#[..])
-    );
-    assert_eq!(
-        (row.key.as_deref(), &*row.idempotency_key),
-        (Some("k"), "7@note")
-    );
+    assert_eq!((&*row.topic, &*row.payload), ("tasks", &br#"{"text":"x"}"#[..]));
+    assert_eq!((row.key.as_deref(), &*row.idempotency_key), (Some("k"), "7@note"));
     let headers = r#"{"millpond-task":"note","mp-delay":"60000ms","mp-priority":"1"}"#;
     assert_eq!(row.headers, headers);
     let [one, other] = [job(), job()].map(|job| job.into_outbox_row().unwrap());
@@ -118,37 +83,18 @@ fn an_outbox_row_has_every_option_or_is_refused() {
         job().header("a", "1").header("a", "2"),
     ];
     for job in refused {
-        assert!(matches!(
-            job.into_outbox_row(),
-            Err(Error::InvalidTask { .. })
-        ));
+        assert!(matches!(job.into_outbox_row(), Err(Error::InvalidTask { .. })));
     }
 }
 
 #[tokio::test]
 async fn a_key_deduplicates_within_its_task() {
     let (broker, client) = start_manual().await;
-    let first = client
-        .send(&Add { a: 1, b: 1 })
-        .idempotency_key("7")
-        .await
-        .unwrap();
-    let again = client
-        .send(&Add { a: 9, b: 9 })
-        .idempotency_key("7")
-        .await
-        .unwrap();
-    let other = client
-        .send(&note("other"))
-        .idempotency_key("7")
-        .await
-        .unwrap();
+    let first = client.send(&Add { a: 1, b: 1 }).idempotency_key("7").await.unwrap();
+    let again = client.send(&Add { a: 9, b: 9 }).idempotency_key("7").await.unwrap();
+    let other = client.send(&note("other")).idempotency_key("7").await.unwrap();
     assert_eq!(
-        [
-            first.is_duplicate(),
-            again.is_duplicate(),
-            other.is_duplicate()
-        ],
+        [first.is_duplicate(), again.is_duplicate(), other.is_duplicate()],
         [false, true, false]
     );
     let unique = || client.send(&note("unique")).unique_key("u");
@@ -170,16 +116,8 @@ async fn delays_debounces_and_priorities_decide_the_order() {
     broker.drain(&tasks, NOW).await.unwrap();
     let send = |text| client.send(&note(text));
     let at = send("at").at(SystemTime::now() + HOUR).await.unwrap();
-    let draft = send("draft")
-        .coalesce_key("doc")
-        .debounce(MINUTE)
-        .await
-        .unwrap();
-    send("final")
-        .coalesce_key("doc")
-        .debounce(MINUTE)
-        .await
-        .unwrap();
+    let draft = send("draft").coalesce_key("doc").debounce(MINUTE).await.unwrap();
+    send("final").coalesce_key("doc").debounce(MINUTE).await.unwrap();
     send("past").at(SystemTime::UNIX_EPOCH).await.unwrap();
     send("urgent").priority(9).await.unwrap();
 
@@ -205,10 +143,7 @@ async fn only_the_attempt_that_succeeds_sends_with_its_ack_and_it_keeps_its_resu
     broker.drain(&tasks, MINUTE).await.unwrap();
     assert_eq!(job.result(NOW).await, Ok(3));
     assert_eq!(*seen.lock(), ["3"]);
-    assert_eq!(
-        state(&client.job_by_key::<Mail>("m")).await,
-        JobPhase::Delayed
-    );
+    assert_eq!(state(&client.job_by_key::<Mail>("m")).await, JobPhase::Delayed);
 }
 
 #[tokio::test]

@@ -12,22 +12,13 @@ async fn a_client_can_wait_for_the_ca_file_of_its_broker() {
     let directory = tempfile::tempdir().unwrap();
     let (path, url) = (directory.path().join("ca.pem"), broker.url());
     let builder = Client::builder().ca_file(&path);
-    assert!(matches!(
-        builder.clone().connect(&url).await,
-        Err(Error::Tls(_))
-    ));
+    assert!(matches!(builder.clone().connect(&url).await, Err(Error::Tls(_))));
     let writing = async {
         sleep(SECOND / 10).await;
         std::fs::write(&path, broker.ca_pem().unwrap()).unwrap();
     };
     let connecting = timeout(TIMEOUT, builder.wait_for_broker().connect(&url));
-    assert!(
-        tokio::join!(connecting, writing)
-            .0
-            .unwrap()
-            .unwrap()
-            .is_connected()
-    );
+    assert!(tokio::join!(connecting, writing).0.unwrap().unwrap().is_connected());
 }
 
 /// Runs itself in a second process, because a test cannot safely change its own environment.
@@ -61,20 +52,13 @@ async fn a_url_may_have_the_token_and_no_error_shows_it() {
     let (broker, client) = start().await;
     client.new_token("root").await.unwrap();
     let options = TokenOptions::new().allow("publish:tasks".parse().unwrap());
-    let token = client
-        .new_token_with("sender", options)
-        .await
-        .unwrap()
-        .token;
+    let token = client.new_token_with("sender", options).await.unwrap().token;
     let connect = async |url: &str| broker.client_builder().unwrap().connect(url).await;
     let place = broker.url().replace("millpond://", "");
     let sender = connect(&format!("millpond://{token}@{place}")).await;
     let refused = sender.unwrap().new_token("other").await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::Unauthorized));
-    for url in [
-        format!("https://{token}@{place}"),
-        format!("{token}@{place}?"),
-    ] {
+    for url in [format!("https://{token}@{place}"), format!("{token}@{place}?")] {
         let error = connect(&url).await.unwrap_err();
         assert!(matches!(error, Error::InvalidUrl { .. }), "{error}");
         assert!(!error.to_string().contains(&token));
@@ -84,23 +68,13 @@ async fn a_url_may_have_the_token_and_no_error_shows_it() {
 #[tokio::test]
 async fn a_first_send_outlasts_the_request_timeout() {
     let broker = EmbeddedBroker::start().await.unwrap();
-    let builder = broker
-        .client_builder()
-        .unwrap()
-        .request_timeout(SECOND / 10);
-    let client = builder
-        .send_timeout(SECOND)
-        .connect(&broker.url())
-        .await
-        .unwrap();
+    let builder = broker.client_builder().unwrap().request_timeout(SECOND / 10);
+    let client = builder.send_timeout(SECOND).connect(&broker.url()).await.unwrap();
     broker.shutdown().await.unwrap();
     until(async || !client.is_connected()).await;
     let started = std::time::Instant::now();
     let error = client.send(&Add { a: 1, b: 2 }).await.unwrap_err();
-    assert!(
-        error.is_retriable() && started.elapsed() >= SECOND,
-        "{error}"
-    );
+    assert!(error.is_retriable() && started.elapsed() >= SECOND, "{error}");
 }
 
 #[tokio::test]
@@ -110,22 +84,11 @@ async fn a_worker_whose_token_is_revoked_goes_on_once_its_file_has_another() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, client.new_token("first").await.unwrap()).unwrap();
     let builder = broker.client_builder().unwrap().token_file(&file);
-    let own = builder
-        .request_timeout(SECOND)
-        .connect(&broker.url())
-        .await
-        .unwrap();
+    let own = builder.request_timeout(SECOND).connect(&broker.url()).await.unwrap();
     let tasks = Tasks::new(()).handle(add);
     let working = own.task_worker(tasks).run(std::future::pending());
     let rotating = async {
-        let add = async || {
-            client
-                .send(&Add { a: 1, b: 2 })
-                .await
-                .unwrap()
-                .result(TIMEOUT)
-                .await
-        };
+        let add = async || client.send(&Add { a: 1, b: 2 }).await.unwrap().result(TIMEOUT).await;
         assert_eq!(add().await, Ok(3));
         client.revoke_token("first").await.unwrap();
         sleep(2 * SECOND).await;

@@ -45,11 +45,7 @@ async fn a_retry_and_a_redrive_skip_the_finished_steps_even_after_a_restart() {
     broker.drain(&tasks, MINUTE).await.unwrap();
     assert_eq!(error_of(&job).await, r#"it is full (in step "index")"#);
     let saved = job.status().await.unwrap().saved;
-    let saved = Vec::from_iter(
-        saved
-            .iter()
-            .map(|it| (&*it.name, it.is_step, it.json.as_deref())),
-    );
+    let saved = Vec::from_iter(saved.iter().map(|it| (&*it.name, it.is_step, it.json.as_deref())));
     let ocr = Some(r#"["text",18446744073709551615]"#);
     assert_eq!(saved, [("ocr", true, ocr), ("runs", false, Some("2"))]);
 
@@ -58,10 +54,7 @@ async fn a_retry_and_a_redrive_skip_the_finished_steps_even_after_a_restart() {
     let job = client.job::<Import>(job.id().unwrap());
     redrive(&client, "tasks", Offset(0)).await;
     broker.drain(&tasks, MINUTE).await.unwrap();
-    assert_eq!(
-        job.result(NOW).await.unwrap(),
-        "text 18446744073709551615 3"
-    );
+    assert_eq!(job.result(NOW).await.unwrap(), "text 18446744073709551615 3");
     assert_eq!(*seen.lock(), ["ocr", "index", "index", "index"]);
     assert_eq!(job.status().await.unwrap().saved, []);
 }
@@ -83,10 +76,7 @@ async fn an_error_that_leaves_a_step_is_still_an_outage_and_a_panic_names_its_st
     let status = down.status().await.unwrap();
     assert_eq!((status.state, status.failures), (JobPhase::Retrying, 0));
     assert_eq!(status.error.unwrap(), r#"down (in step "inner")"#);
-    assert_eq!(
-        error_of(&broken).await,
-        r#"panic: no pages (in step "count")"#
-    );
+    assert_eq!(error_of(&broken).await, r#"panic: no pages (in step "count")"#);
     assert_eq!(stats.panicked, 1);
 }
 
@@ -192,15 +182,9 @@ async fn a_job_gets_back_all_that_it_may_save_and_dies_of_more() {
     let stats = broker.drain(&tasks, MINUTE).await.unwrap();
     assert_eq!((stats.nacked, stats.rejected, stats.panicked), (1, 1, 0));
     let error = error_of(&job).await;
-    assert!(
-        error.ends_with("1048577 bytes, but the limit is 1048576"),
-        "{error}"
-    );
+    assert!(error.ends_with("1048577 bytes, but the limit is 1048576"), "{error}");
     let saved = job.status().await.unwrap().saved;
-    assert_eq!(
-        (saved.len(), saved[0].bytes, &saved[0].json),
-        (16, 64 << 10, &None)
-    );
+    assert_eq!((saved.len(), saved[0].bytes, &saved[0].json), (16, 64 << 10, &None));
 }
 
 #[tokio::test]
@@ -248,23 +232,14 @@ async fn a_value_that_cannot_be_stored_is_a_permanent_error() {
     let [job, nan, large] = [(); 3].map(|()| TaskJob::example(Import));
     let errors = [
         (nan.save("a", &f64::NAN).await, "cannot be saved"),
-        (
-            large.save("a", &"x".repeat(64 << 10)).await,
-            "limit is 65536",
-        ),
+        (large.save("a", &"x".repeat(64 << 10)).await, "limit is 65536"),
         (job.save("", &1).await, "must have 1 to 200"),
         (job.save("é".repeat(101), &1).await, "has 202 bytes"),
-        (
-            job.step("", async || panic!("it ran")).await,
-            "must have 1 to 200",
-        ),
+        (job.step("", async || panic!("it ran")).await, "must have 1 to 200"),
     ];
     for (result, expected) in errors {
         let error = result.unwrap_err();
-        assert!(
-            error.is_permanent() && error.reason().contains(expected),
-            "{error:?}"
-        );
+        assert!(error.is_permanent() && error.reason().contains(expected), "{error:?}");
     }
     for nth in 0..1_000 {
         job.save(nth.to_string(), &nth).await.unwrap();
@@ -292,10 +267,7 @@ async fn a_name_can_be_repeated_only_by_a_save_or_after_a_failure() {
         assert!(error.is_permanent() && error.reason().contains("already used the name"));
     }
     let recorder = job.recorder();
-    assert_eq!(
-        (recorder.saved("a"), recorder.saved("b")),
-        (Some(1.into()), Some(2.into()))
-    );
+    assert_eq!((recorder.saved("a"), recorder.saved("b")), (Some(1.into()), Some(2.into())));
 }
 
 #[tokio::test]
@@ -307,18 +279,9 @@ async fn a_step_returns_its_value_as_it_is_stored() {
         cached: bool,
     }
     let job = TaskJob::example(Import);
-    let scan = |cached| Scan {
-        pages: [2, 1].into(),
-        cached,
-    };
-    assert_eq!(
-        job.step("scan", async || Ok(scan(true))).await.unwrap(),
-        scan(false)
-    );
-    assert_eq!(
-        job.recorder().saved("scan").unwrap().to_string(),
-        r#"{"pages":[1,2]}"#
-    );
+    let scan = |cached| Scan { pages: [2, 1].into(), cached };
+    assert_eq!(job.step("scan", async || Ok(scan(true))).await.unwrap(), scan(false));
+    assert_eq!(job.recorder().saved("scan").unwrap().to_string(), r#"{"pages":[1,2]}"#);
     let misfit = job.saved::<u32>("scan").unwrap_err();
     assert!(!misfit.is_permanent() && misfit.reason().contains("does not have its type"));
 
@@ -335,10 +298,7 @@ async fn a_step_cannot_send_on_ack_because_a_retry_would_skip_it() {
     let job = TaskJob::example(Import);
     let inside = job.step("notify", async || Ok(job.send_on_ack(&Pages)?));
     let reason = inside.await.unwrap_err().reason();
-    assert!(
-        reason.contains("call send_on_ack after the step"),
-        "{reason}"
-    );
+    assert!(reason.contains("call send_on_ack after the step"), "{reason}");
     job.send_on_ack(&Pages).unwrap();
     assert_eq!(job.recorder().sent::<Pages>(), [Pages]);
 }

@@ -43,19 +43,10 @@ async fn a_worker_is_listed_until_it_stops_and_takes_only_what_it_can_start() {
     // Its future can be spawned.
     let worker = tokio::spawn(worker.start()).await.unwrap().unwrap();
     until(async || *gate.runs.lock() == 2).await;
-    let workers = async || {
-        client
-            .workers(&ListWorkers::default())
-            .await
-            .unwrap()
-            .workers
-    };
+    let workers = async || client.workers(&ListWorkers::default()).await.unwrap().workers;
     let listed = workers().await.remove(0);
     assert_eq!((listed.slots, listed.running), (Some(2), 2));
-    assert_eq!(
-        (listed.version.as_deref(), listed.tasks),
-        (Some("v7"), vec!["gated".to_owned()])
-    );
+    assert_eq!((listed.version.as_deref(), listed.tasks), (Some("v7"), vec!["gated".to_owned()]));
     assert!(listed.library.unwrap().starts_with("rust 0."));
     // Heartbeats continue while every slot is busy.
     let first_seen = workers().await[0].seen_at;
@@ -171,10 +162,7 @@ async fn a_panic_costs_one_attempt_and_the_worker_goes_on() {
     });
     let stats = broker.drain(&tasks, MINUTE).await.unwrap();
     assert_eq!((stats.panicked, job.result(NOW).await), (1, Ok(2)));
-    assert_eq!(
-        job.status().await.unwrap().error.unwrap(),
-        "panic: too early"
-    );
+    assert_eq!(job.status().await.unwrap().error.unwrap(), "panic: too early");
 }
 
 #[tokio::test]
@@ -193,20 +181,14 @@ async fn a_drain_lets_jobs_finish_takes_no_more_and_releases_the_rest() {
     });
     let worker = client.task_worker(tasks).drain_timeout(2 * SECOND);
     let worker = worker.start().await.unwrap();
-    let (polite, stuck) = (
-        client.send(&Polite).await.unwrap(),
-        client.send(&Gated).await.unwrap(),
-    );
+    let (polite, stuck) = (client.send(&Polite).await.unwrap(), client.send(&Gated).await.unwrap());
     until_running(&polite).await;
     until(async || *gate.runs.lock() == 1).await;
 
     let stats = worker.stop().await.unwrap();
     assert_eq!((stats.acked, stats.released), (1, 1));
     assert_eq!(state(&polite).await, JobPhase::Succeeded);
-    assert_eq!(
-        state(&client.job_by_key::<Polite>("late")).await,
-        JobPhase::Ready
-    );
+    assert_eq!(state(&client.job_by_key::<Polite>("late")).await, JobPhase::Ready);
     let status = stuck.status().await.unwrap();
     assert!(matches!(status.state, JobPhase::Ready | JobPhase::Delayed));
     assert_eq!(status.failures, 0);
@@ -216,18 +198,13 @@ async fn a_drain_lets_jobs_finish_takes_no_more_and_releases_the_rest() {
 async fn a_deleted_queue_ends_the_whole_worker_with_an_error() {
     task!(Other as "other" in "other" -> ());
     let (_broker, client) = start().await;
-    let tasks = Tasks::new(())
-        .handle(add)
-        .handle(|_: TaskJob<Other>, ()| async {});
+    let tasks = Tasks::new(()).handle(add).handle(|_: TaskJob<Other>, ()| async {});
     let worker = work(&client, tasks).await;
     client.delete_topic("other", true).await.unwrap();
     let ended = worker.run_until(tokio::time::sleep(TIMEOUT)).await;
     let code = ended.unwrap_err().code();
     assert!(
-        matches!(
-            code,
-            Some(ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription)
-        ),
+        matches!(code, Some(ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription)),
         "{code:?}"
     );
 }
@@ -237,23 +214,11 @@ async fn a_message_that_names_no_task_becomes_a_dead_letter() {
     let (broker, client) = start_manual().await;
     let job = client.send(&Add { a: 1, b: 1 }).await.unwrap();
     let producer = client.producer("tasks").open().await.unwrap();
-    producer
-        .send(Message::new(r#"{"a":1,"b":1}"#))
-        .await
-        .unwrap();
-    let stats = broker
-        .drain(&Tasks::new(()).handle(add), NOW)
-        .await
-        .unwrap();
-    assert_eq!(
-        (stats.acked, stats.rejected, job.result(NOW).await),
-        (1, 1, Ok(2))
-    );
+    producer.send(Message::new(r#"{"a":1,"b":1}"#)).await.unwrap();
+    let stats = broker.drain(&Tasks::new(()).handle(add), NOW).await.unwrap();
+    assert_eq!((stats.acked, stats.rejected, job.result(NOW).await), (1, 1, Ok(2)));
     let explained = client.explain("tasks", "run", Offset(1)).await.unwrap();
-    assert_eq!(
-        explained.last_error(),
-        Some("the header millpond-task is missing")
-    );
+    assert_eq!(explained.last_error(), Some("the header millpond-task is missing"));
 }
 
 #[tokio::test]
@@ -273,18 +238,12 @@ async fn narrow_tokens_suffice_for_a_queue_that_exists() {
         let options = TokenOptions::new().allow(format!("{action}:tasks").parse().unwrap());
         secrets.push(admin.new_token_with(action, options).await.unwrap().token);
     }
-    let (sender, consumer) = (
-        connect(secrets.remove(0)).await,
-        connect(secrets.remove(0)).await,
-    );
+    let (sender, consumer) = (connect(secrets.remove(0)).await, connect(secrets.remove(0)).await);
 
     let job = sender.send(&Add { a: 1, b: 2 }).await.unwrap();
     let refused = sender.task_worker(tasks.clone()).start().await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::Unauthorized));
-    assert_eq!(
-        job.status().await.unwrap_err().code(),
-        Some(ErrorCode::Unauthorized)
-    );
+    assert_eq!(job.status().await.unwrap_err().code(), Some(ErrorCode::Unauthorized));
     let _worker = work(&consumer, tasks).await;
     let id = job.id().unwrap();
     assert_eq!(admin.job::<Add>(id).result(TIMEOUT).await, Ok(3));
@@ -311,11 +270,7 @@ async fn an_older_broker_gives_an_error_that_names_both_versions() {
     let looked = client.job_by_key::<Add>("k").status().await;
     for error in [started.unwrap_err(), looked.unwrap_err()] {
         assert!(matches!(error, Error::Version(_)));
-        assert!(
-            error
-                .to_string()
-                .contains("need version 0.5.0, but the broker has 0.4.0")
-        );
+        assert!(error.to_string().contains("need version 0.5.0, but the broker has 0.4.0"));
     }
 }
 

@@ -36,9 +36,7 @@ impl Census {
         let mut redelivered = 0;
         for event in &history.events {
             match event {
-                Event::Accepted {
-                    topic, messages, ..
-                } => {
+                Event::Accepted { topic, messages, .. } => {
                     for ack in messages {
                         acknowledged.insert(ack.digest, *topic);
                         sightings.extend(ack.offset.map(|offset| (ack.digest, offset)));

@@ -49,19 +49,11 @@ impl Publisher {
     }
 
     fn identity(&self) -> ProducerIdentity {
-        ProducerIdentity {
-            key: self.key,
-            epoch: 0,
-        }
+        ProducerIdentity { key: self.key, epoch: 0 }
     }
 
     pub fn sent(&self, sequence: u64) -> Sent {
-        Sent {
-            sequence,
-            digest: self.key << 32 | sequence,
-            delay_ms: 0,
-            ttl_ms: 0,
-        }
+        Sent { sequence, digest: self.key << 32 | sequence, delay_ms: 0, ttl_ms: 0 }
     }
 
     /// Publishes from the sequence after `accepted` until `stop` is set, then waits for all acks.
@@ -81,11 +73,7 @@ impl Publisher {
                 let is_paused = self.is_paused.load(Ordering::Relaxed);
                 for _ in 0..if is_paused { 0 } else { self.burst } {
                     sequence += 1;
-                    if self
-                        .send(&producer, &recorder, sequence, &receipts)
-                        .await
-                        .is_err()
-                    {
+                    if self.send(&producer, &recorder, sequence, &receipts).await.is_err() {
                         return;
                     }
                 }
@@ -108,9 +96,7 @@ impl Publisher {
         // Reserve the receipt's slot first, so that the result of every sent message gets recorded.
         let slot = receipts.reserve().await.map_err(|_| ())?;
         recorder.sent(self.identity(), self.topic, sent, self.persistent);
-        let queued = producer
-            .enqueue_with_sequence(message, Sequence(sequence))
-            .await;
+        let queued = producer.enqueue_with_sequence(message, Sequence(sequence)).await;
         match queued {
             Ok(receipt) => slot.send((sent, receipt)),
             Err(error) if error.class() == ErrorClass::Backpressure => {
@@ -163,11 +149,8 @@ impl Publisher {
 /// Returns the payload for a digest: the digest itself, then padding derived from it.
 pub fn message_payload(digest: u64) -> Bytes {
     let mixed = mix(digest);
-    let length = if digest.is_multiple_of(LARGE_EVERY) {
-        20_000 + mixed % 40_000
-    } else {
-        16 + mixed % 400
-    };
+    let length =
+        if digest.is_multiple_of(LARGE_EVERY) { 20_000 + mixed % 40_000 } else { 16 + mixed % 400 };
     let mut bytes = digest.to_le_bytes().to_vec();
     bytes.resize(length as usize, mixed as u8);
     Bytes::from(bytes)
@@ -186,9 +169,7 @@ pub fn seen(offset: Offset, message: &[u8]) -> Seen {
     Seen {
         offset: offset.0,
         sequence: view.map_or(0, |view| view.sequence().0),
-        digest: view
-            .and_then(|view| digest_of(view.payload()))
-            .unwrap_or(u64::MAX),
+        digest: view.and_then(|view| digest_of(view.payload())).unwrap_or(u64::MAX),
     }
 }
 
@@ -271,10 +252,7 @@ impl Consumer {
         let output = match how {
             SettleKind::Ack | SettleKind::Extend => delivery.ack().await,
             SettleKind::Nack { delay_ms } => {
-                let nack = Nack {
-                    delay: delay_ms.map(Duration::from_millis),
-                    ..Nack::new("no")
-                };
+                let nack = Nack { delay: delay_ms.map(Duration::from_millis), ..Nack::new("no") };
                 delivery.nack(nack).await
             }
             SettleKind::Reject => delivery.reject(Reject::new("never")).await,
@@ -291,9 +269,7 @@ impl Consumer {
             Err(Error::LeaseLost { state: Some(_) }) => self.recorder.settled(id, true),
             // The session was lost, so the outcome is unknown.
             Err(Error::LeaseLost { state: None } | Error::Ambiguous) => {}
-            Err(error) => self
-                .recorder
-                .fault(format!("{item:?} was not settled: {error}")),
+            Err(error) => self.recorder.fault(format!("{item:?} was not settled: {error}")),
         }
     }
 }

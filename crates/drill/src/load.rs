@@ -213,16 +213,9 @@ impl Load {
     }
 
     fn consume(&mut self, client: &Client, session: u64) -> Result<(), Error> {
-        let opening = client
-            .subscribe(TOPICS[1], SUBS[WORKERS])
-            .prefetch(64)
-            .open();
+        let opening = client.subscribe(TOPICS[1], SUBS[WORKERS]).prefetch(64).open();
         let subscription = self.persistent.block_on(opening)?;
-        let consumer = Consumer {
-            sub: WORKERS,
-            session,
-            recorder: self.recorder.clone(),
-        };
+        let consumer = Consumer { sub: WORKERS, session, recorder: self.recorder.clone() };
         let task = consumer.run(subscription, self.consuming.subscribe());
         self.consumers.push(self.persistent.spawn(task));
         Ok(())
@@ -231,11 +224,7 @@ impl Load {
     fn read(&mut self, client: &Client, session: u64) -> Result<(), Error> {
         let opening = client.subscribe(TOPICS[0], SUBS[READER]).open_stream();
         let stream = self.persistent.block_on(opening)?;
-        let reader = Reader {
-            sub: READER,
-            session,
-            recorder: self.recorder.clone(),
-        };
+        let reader = Reader { sub: READER, session, recorder: self.recorder.clone() };
         let task = reader.run(stream, self.consuming.subscribe());
         self.consumers.push(self.persistent.spawn(task));
         Ok(())
@@ -269,14 +258,9 @@ impl Load {
             let Ok(producer) = builder.first_sequence(progress.accepted + 1).open().await else {
                 return;
             };
-            publisher
-                .run(producer, progress.accepted, recorder, stop)
-                .await;
+            publisher.run(producer, progress.accepted, recorder, stop).await;
         });
-        self.per_process = Some(PerProcessClient {
-            runtime,
-            publishing,
-        });
+        self.per_process = Some(PerProcessClient { runtime, publishing });
     }
 
     /// Records the recovered state: the messages that have not been checked yet, and the ack floors.
@@ -289,9 +273,7 @@ impl Load {
         let mut topics = Vec::new();
         for topic in 0..TOPICS.len() {
             let name = format!("replay-{slot}");
-            let seen = self
-                .read_or_replay(&client, topic, self.checked[topic], &name)
-                .await?;
+            let seen = self.read_or_replay(&client, topic, self.checked[topic], &name).await?;
             topics.push(seen);
         }
         for (sub, slot) in floors.into_iter().enumerate() {
@@ -334,9 +316,9 @@ impl Load {
                 .block_on(async { tokio::time::timeout(WAIT_MAX, publishing).await });
             match ended {
                 Ok(ended) => ended.expect("a client's task"),
-                Err(_) => self
-                    .recorder
-                    .fault("I11: the per-process producer did not finish".to_owned()),
+                Err(_) => {
+                    self.recorder.fault("I11: the per-process producer did not finish".to_owned())
+                }
             }
         }
         let end = self.persistent.block_on(async {
@@ -371,9 +353,7 @@ impl Load {
             client.purge_topic(TOPICS[KEPT]).await?;
             let producer = client.producer(TOPICS[KEPT]).open().await?;
             if let Some(first) = stored.first() {
-                producer
-                    .send(Message::new(message_payload(first.digest)))
-                    .await?;
+                producer.send(Message::new(message_payload(first.digest))).await?;
             }
             Ok(())
         })?
@@ -386,9 +366,7 @@ impl Load {
                 task.await.expect("a client's task");
             }
         };
-        let ended = self
-            .persistent
-            .block_on(async { tokio::time::timeout(WAIT_MAX, ends).await });
+        let ended = self.persistent.block_on(async { tokio::time::timeout(WAIT_MAX, ends).await });
         if ended.is_err() {
             self.recorder.fault(format!("I11: {what} did not finish"));
         }
@@ -408,19 +386,12 @@ pub fn runtime(threads: usize) -> Runtime {
 }
 
 fn topic_rules() -> Vec<TopicRules> {
-    let rules = |keeps_all| TopicRules {
-        keeps_all,
-        ..TopicRules::default()
-    };
+    let rules = |keeps_all| TopicRules { keeps_all, ..TopicRules::default() };
     vec![rules(true), rules(false)]
 }
 
 fn sub_rules() -> Vec<SubRules> {
-    let reader = SubRules {
-        topic: 0,
-        is_stream: true,
-        ..SubRules::default()
-    };
+    let reader = SubRules { topic: 0, is_stream: true, ..SubRules::default() };
     let workers = SubRules {
         topic: 1,
         is_stream: false,
@@ -432,30 +403,19 @@ fn sub_rules() -> Vec<SubRules> {
 }
 
 async fn create(client: &Client) -> Result<(), Error> {
-    let kept = TopicConfig {
-        retention_ms: 24 * 3_600_000,
-        ..TopicConfig::default()
-    };
+    let kept = TopicConfig { retention_ms: 24 * 3_600_000, ..TopicConfig::default() };
     client.create_topic(TOPICS[0], kept).await?;
-    client
-        .create_topic(TOPICS[1], TopicConfig::default())
-        .await?;
-    let reader = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..SubscriptionConfig::default()
-    };
+    client.create_topic(TOPICS[1], TopicConfig::default()).await?;
+    let reader =
+        SubscriptionConfig { mode: SubscriptionMode::Stream, ..SubscriptionConfig::default() };
     let workers = SubscriptionConfig {
         max_attempts: ATTEMPTS_MAX,
-        backoff: Backoff::List {
-            waits_ms: WAITS_MS.to_vec(),
-        },
+        backoff: Backoff::List { waits_ms: WAITS_MS.to_vec() },
         jitter: Jitter::None,
         ..SubscriptionConfig::default()
     };
     for (sub, config) in [(READER, reader), (WORKERS, workers)] {
-        client
-            .create_subscription(TOPICS[sub], SUBS[sub], config, StartAt::Earliest)
-            .await?;
+        client.create_subscription(TOPICS[sub], SUBS[sub], config, StartAt::Earliest).await?;
     }
     Ok(())
 }
@@ -475,51 +435,29 @@ async fn read_topic(client: &Client, topic: TopicNo, from: u64) -> Result<TopicS
     messages.retain(|seen| seen.offset < view.next.0);
     // Consumers keep working meanwhile, so finished messages may have been reclaimed.
     let after = client.topic(TOPICS[topic]).await?;
-    Ok(TopicSeen {
-        topic,
-        from,
-        first_kept: after.first.0,
-        next: view.next.0,
-        messages,
-    })
+    Ok(TopicSeen { topic, from, first_kept: after.first.0, next: view.next.0, messages })
 }
 
 /// Receives all messages of the retaining topic through a new stream subscription.
 async fn replay(client: &Client, name: &str) -> Result<TopicSeen, Error> {
     let view = client.topic(TOPICS[KEPT]).await?;
-    let config = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..SubscriptionConfig::default()
-    };
-    let opening = client
-        .subscribe(TOPICS[KEPT], name)
-        .create(config, StartAt::Earliest);
+    let config =
+        SubscriptionConfig { mode: SubscriptionMode::Stream, ..SubscriptionConfig::default() };
+    let opening = client.subscribe(TOPICS[KEPT], name).create(config, StartAt::Earliest);
     let mut stream = opening.open_stream().await?;
     let mut messages: Vec<Seen> = Vec::new();
     while messages.last().map_or(0, |last| last.offset + 1) < view.next.0 {
         let message = stream.next().await.ok_or(Error::Closed)??;
-        let (offset, digest) = (
-            message.offset().0,
-            digest_of(message.payload()).unwrap_or(u64::MAX),
-        );
+        let (offset, digest) =
+            (message.offset().0, digest_of(message.payload()).unwrap_or(u64::MAX));
         // Nothing is committed, so the stream starts over after a failover.
         if offset == 0 {
             messages.clear();
         }
-        messages.push(Seen {
-            offset,
-            sequence: u64::from(digest as u32),
-            digest,
-        });
+        messages.push(Seen { offset, sequence: u64::from(digest as u32), digest });
     }
     stream.close().await;
-    Ok(TopicSeen {
-        topic: KEPT,
-        from: 0,
-        first_kept: view.first.0,
-        next: view.next.0,
-        messages,
-    })
+    Ok(TopicSeen { topic: KEPT, from: 0, first_kept: view.first.0, next: view.next.0, messages })
 }
 
 /// Waits until a subscription has no backlog.
@@ -556,9 +494,7 @@ async fn sub_end(client: &Client, sub: SubNo) -> Result<SubEnd, Error> {
         if sub == READER {
             break;
         }
-        let page = client
-            .dead_letters(TOPICS[sub], SUBS[sub], from, PAGE)
-            .await?;
+        let page = client.dead_letters(TOPICS[sub], SUBS[sub], from, PAGE).await?;
         letters.extend(page.letters.iter().map(|letter| DeadLetterSeen {
             offset: letter.source_offset.0,
             reason: letter.reason,
@@ -572,12 +508,7 @@ async fn sub_end(client: &Client, sub: SubNo) -> Result<SubEnd, Error> {
         }
         from = page.next;
     }
-    Ok(SubEnd {
-        sub,
-        floor: view.floor.0,
-        backlog: view.backlog,
-        letters,
-    })
+    Ok(SubEnd { sub, floor: view.floor.0, backlog: view.backlog, letters })
 }
 
 /// A seeded random number generator (SplitMix64).

@@ -90,16 +90,8 @@ pub enum Persistent {
 
 impl Recorder {
     pub fn new(topics: Vec<TopicRules>, subs: Vec<SubRules>) -> Self {
-        let inner = Inner {
-            topics,
-            subs,
-            ..Inner::default()
-        };
-        Self {
-            began: Instant::now(),
-            began_at: Timestamp::now(),
-            inner: Mutex::new(inner),
-        }
+        let inner = Inner { topics, subs, ..Inner::default() };
+        Self { began: Instant::now(), began_at: Timestamp::now(), inner: Mutex::new(inner) }
     }
 
     pub fn now_us(&self) -> u64 {
@@ -135,10 +127,7 @@ impl Recorder {
             inner.pending.insert(sent.digest, (producer, topic, sent));
         }
         inner.push_send(producer, topic, sent);
-        inner.push(Event::SendTaken {
-            messages: vec![sent],
-            at,
-        });
+        inner.push(Event::SendTaken { messages: vec![sent], at });
     }
 
     pub fn accepted(&self, producer: ProducerIdentity, topic: TopicNo, placed: PublishAck) {
@@ -148,11 +137,7 @@ impl Recorder {
         inner.counts.persistent += u64::from(persistent);
         let progress = inner.progress.entry(producer.key).or_default();
         progress.accepted = progress.accepted.max(placed.sequence);
-        inner.push(Event::Accepted {
-            producer,
-            topic,
-            messages: vec![placed],
-        });
+        inner.push(Event::Accepted { producer, topic, messages: vec![placed] });
     }
 
     /// Records that a message was definitely not appended.
@@ -190,13 +175,7 @@ impl Recorder {
         let id = inner.id();
         let starts = delivered.map_or(inner.starts, |(_, starts)| starts);
         inner.settling.insert(id, starts);
-        inner.push(Event::SettleTaken {
-            id,
-            sub,
-            session,
-            items: vec![item],
-            at,
-        });
+        inner.push(Event::SettleTaken { id, sub, session, items: vec![item], at });
         id
     }
 
@@ -229,10 +208,7 @@ impl Recorder {
     pub fn committed(&self, id: u64, is_refused: bool) {
         let mut inner = self.lock();
         inner.counts.settled += u64::from(!is_refused);
-        inner.push(Event::Committed {
-            id,
-            refused: is_refused,
-        });
+        inner.push(Event::Committed { id, refused: is_refused });
     }
 
     /// Records that the broker process has exited.
@@ -294,11 +270,7 @@ impl Recorder {
         // Mark every open lease as possibly lost, so that its ID may be reused. This is harmless for those that
         // survive.
         for ((sub, session), leases) in lost {
-            inner.push(Event::LeasesLost {
-                sub,
-                session,
-                leases,
-            });
+            inner.push(Event::LeasesLost { sub, session, leases });
         }
         let slot = inner.reserve();
         let pending: Vec<_> = inner.pending.values().copied().collect();
@@ -346,11 +318,7 @@ impl Recorder {
         let mut events = in_order_of_sending(inner.events_with_failovers());
         events.extend(inner.is_stopped.then_some(Event::Stopped));
         events.extend(end.map(Event::End));
-        History {
-            topics: inner.topics.clone(),
-            subs: inner.subs.clone(),
-            events,
-        }
+        History { topics: inner.topics.clone(), subs: inner.subs.clone(), events }
     }
 
     /// Runs the oracle on this recorder's `history`, and describes every violation and client error.
@@ -386,13 +354,7 @@ impl Inner {
                         .entry((new.sub, new.session, new.offset, new.delivery))
                         .or_insert(new.at);
                 }
-                Event::SettleTaken {
-                    id,
-                    sub,
-                    session,
-                    items,
-                    ..
-                } => {
+                Event::SettleTaken { id, sub, session, items, .. } => {
                     let lease = (*sub, *session, items[0].offset, items[0].delivery);
                     leased_at.insert(*id, delivered_at.get(&lease).copied().unwrap_or(0));
                 }
@@ -411,11 +373,7 @@ impl Inner {
     }
 
     fn push_send(&mut self, producer: ProducerIdentity, topic: TopicNo, sent: Sent) {
-        self.push(Event::Send {
-            producer,
-            topic,
-            messages: vec![sent],
-        });
+        self.push(Event::Send { producer, topic, messages: vec![sent] });
     }
 
     fn reserve(&mut self) -> usize {
@@ -462,11 +420,7 @@ fn in_order_of_sending(events: Vec<Event>) -> Vec<Event> {
 }
 
 pub fn settling(offset: u64, delivery: u32, how: SettleKind) -> Settlement {
-    Settlement {
-        offset,
-        delivery,
-        how,
-    }
+    Settlement { offset, delivery, how }
 }
 
 #[cfg(test)]

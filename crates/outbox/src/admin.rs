@@ -85,11 +85,7 @@ impl Admin {
     pub async fn connect(database: &Database, table: Table) -> Result<Self, Error> {
         let connection = database.connect().await?;
         let warning = row_security::check(&connection, &table, row_security::READ).await?;
-        Ok(Self {
-            connection,
-            table,
-            warning,
-        })
+        Ok(Self { connection, table, warning })
     }
 
     /// Returns the warning that row-level security may hide some rows.
@@ -108,9 +104,7 @@ impl Admin {
     /// Counts the rows, and lists at most `limit` topics and failed rows.
     pub async fn status(&self, limit: u32) -> Result<Status, Error> {
         let (connection, table) = (&self.connection, self.table.quoted());
-        connection
-            .run("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-            .await?;
+        connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
         let backlog = backlog(connection, &self.table).await?;
         let sql = format!(
             "SELECT {BACKLOG}, coalesce(topic::text, '') FROM {table} GROUP BY 4 ORDER BY count(*) DESC, 4 LIMIT {limit}"
@@ -135,12 +129,7 @@ impl Admin {
         });
         let failed_rows = failed_rows.await?;
         connection.run("COMMIT").await?;
-        Ok(Status {
-            table: self.table.to_string(),
-            backlog,
-            topics,
-            failed_rows,
-        })
+        Ok(Status { table: self.table.to_string(), backlog, topics, failed_rows })
     }
 
     /// Returns the rows that [`apply`](Self::apply) would change.
@@ -161,9 +150,7 @@ impl Admin {
             "{change} WHERE error IS NOT NULL AND id = ANY(ARRAY({})) RETURNING id",
             self.failed_ids()
         );
-        self.connection
-            .run("BEGIN ISOLATION LEVEL READ COMMITTED")
-            .await?;
+        self.connection.run("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
         let selected = self.count(&sql, selection).await?;
         self.connection.run("COMMIT").await?;
         Ok(selected)
@@ -183,13 +170,10 @@ impl Admin {
              SELECT count(*), coalesce(array_agg(id::int8) FILTER (WHERE $1 IS NOT NULL), '{{}}') FROM selected"
         );
         let limit = selection.limit.map(i64::from);
-        let arguments = [
-            (&selection.ids as _, Type::INT8_ARRAY),
-            (&limit as _, Type::INT8),
-        ];
-        let rows = self.connection.query(&sql, &arguments, |row| {
-            Ok((row.try_get(0)?, row.try_get::<_, Vec<i64>>(1)?))
-        });
+        let arguments = [(&selection.ids as _, Type::INT8_ARRAY), (&limit as _, Type::INT8)];
+        let rows = self
+            .connection
+            .query(&sql, &arguments, |row| Ok((row.try_get(0)?, row.try_get::<_, Vec<i64>>(1)?)));
         let (count, found) = rows.await?.pop().unwrap_or_default();
         let mut seen: HashSet<i64> = found.into_iter().collect();
         let named = selection.ids.unwrap_or_default().iter().copied();

@@ -10,11 +10,7 @@ pub enum Error {
     #[error("the database URL is invalid: {0}")]
     Url(String),
     #[error("cannot use {} as {parameter}: {cause}", path.display())]
-    TlsFile {
-        parameter: &'static str,
-        path: PathBuf,
-        cause: String,
-    },
+    TlsFile { parameter: &'static str, path: PathBuf, cause: String },
     /// The database is unreachable, busy or read-only.
     #[error("the database at {address} is unavailable: {cause}")]
     Unavailable { address: String, cause: String },
@@ -47,9 +43,6 @@ impl Error {
     /// Returns true if the same command may succeed later.
     #[must_use]
     pub const fn is_retriable(&self) -> bool {
-        matches!(
-            self,
-            Self::Unavailable { .. } | Self::BrokerLost | Self::StalePassword(_)
-        )
+        matches!(self, Self::Unavailable { .. } | Self::BrokerLost | Self::StalePassword(_))
     }
 }

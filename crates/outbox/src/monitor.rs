@@ -177,11 +177,7 @@ impl Monitor {
             (!link.is_up).then(|| link.problem.clone().unwrap_or_else(starting))
         });
         let reasons: Vec<String> = reasons.collect();
-        if reasons.is_empty() {
-            Ok(())
-        } else {
-            Err(reasons)
-        }
+        if reasons.is_empty() { Ok(()) } else { Err(reasons) }
     }
 
     /// Returns the metrics as OpenMetrics text.
@@ -198,21 +194,9 @@ impl State {
         let mut registry = Registry::with_prefix("millpond_outbox");
         let summary = &self.summary;
         for (name, help, value) in [
-            (
-                "published",
-                "Rows that were acknowledged and deleted",
-                summary.published,
-            ),
-            (
-                "duplicates",
-                "Published rows that the broker already had",
-                summary.duplicates,
-            ),
-            (
-                "failed",
-                "Rows that were marked with an error",
-                summary.failed,
-            ),
+            ("published", "Rows that were acknowledged and deleted", summary.published),
+            ("duplicates", "Published rows that the broker already had", summary.duplicates),
+            ("failed", "Rows that were marked with an error", summary.failed),
             ("rounds", "Rounds that committed", self.rounds),
         ] {
             registry.register(name, help, ConstCounter::new(value));
@@ -220,40 +204,18 @@ impl State {
         let errors = Family::<[(&str, &str); 1], Counter>::default();
         for dependency in Dependency::ALL {
             let count = self.links[dependency as usize].errors;
-            errors
-                .get_or_create(&[("source", dependency.name())])
-                .inc_by(count);
+            errors.get_or_create(&[("source", dependency.name())]).inc_by(count);
         }
-        registry.register(
-            "errors",
-            "Failed attempts to use the database or the broker",
-            errors,
-        );
+        registry.register("errors", "Failed attempts to use the database or the broker", errors);
 
         let is_ready = self.links.iter().all(|link| link.is_up);
         let mut gauge =
             |name, help, value: i64| registry.register(name, help, ConstGauge::new(value));
-        gauge(
-            "ready",
-            "Whether the database and the broker can be used",
-            is_ready.into(),
-        );
-        gauge(
-            "active",
-            "Whether the last round got the lock",
-            self.is_active.into(),
-        );
-        gauge(
-            "waiting_topics",
-            "Topics that accept no rows",
-            summary.waiting_topics.len() as i64,
-        );
+        gauge("ready", "Whether the database and the broker can be used", is_ready.into());
+        gauge("active", "Whether the last round got the lock", self.is_active.into());
+        gauge("waiting_topics", "Topics that accept no rows", summary.waiting_topics.len() as i64);
         if let Some(backlog) = self.backlog {
-            gauge(
-                "pending_rows",
-                "Rows that are waiting to be published",
-                backlog.pending,
-            );
+            gauge("pending_rows", "Rows that are waiting to be published", backlog.pending);
             gauge("failed_rows", "Rows that have an error", backlog.failed);
             let age = ConstGauge::new(backlog.oldest_pending_age_ms.unwrap_or(0) as f64 / 1_000.0);
             registry.register(
@@ -274,18 +236,13 @@ mod tests {
     fn a_relay_is_ready_only_with_both_dependencies() {
         let monitor = Monitor::default();
         monitor.up(Dependency::Database);
-        assert_eq!(
-            monitor.readiness().unwrap_err(),
-            ["not yet connected to the broker"]
-        );
+        assert_eq!(monitor.readiness().unwrap_err(), ["not yet connected to the broker"]);
         monitor.up(Dependency::Broker);
         assert_eq!(monitor.readiness(), Ok(()));
         monitor.down(Dependency::Database, "it restarts");
         assert_eq!(monitor.readiness().unwrap_err(), ["it restarts"]);
         assert!(
-            monitor
-                .metrics()
-                .contains("millpond_outbox_errors_total{source=\"database\"} 1\n")
+            monitor.metrics().contains("millpond_outbox_errors_total{source=\"database\"} 1\n")
         );
     }
 
@@ -298,18 +255,13 @@ mod tests {
         let names = |text: &str| -> std::collections::BTreeSet<String> {
             let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
             let names = words.filter(|word| word.starts_with("millpond_outbox_"));
-            names
-                .map(|name| name.trim_end_matches("_total").to_owned())
-                .collect()
+            names.map(|name| name.trim_end_matches("_total").to_owned()).collect()
         };
         let read = |path| {
             std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
         };
         assert_eq!(names(&read("docs/use/outbox.md")), names(&metrics));
         let used = names(&read("deploy/prometheus/outbox.yml"));
-        assert!(
-            !used.is_empty() && used.is_subset(&names(&metrics)),
-            "{used:?}"
-        );
+        assert!(!used.is_empty() && used.is_subset(&names(&metrics)), "{used:?}");
     }
 }

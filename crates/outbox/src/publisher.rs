@@ -26,11 +26,7 @@ pub struct WaitingTopic {
 
 impl Publisher {
     pub const fn new(client: Client, mode: Mode) -> Self {
-        Self {
-            client,
-            mode,
-            topics: BTreeMap::new(),
-        }
+        Self { client, mode, topics: BTreeMap::new() }
     }
 
     /// Sends rows, with all their topics at once, and returns the outcomes that arrive within the round's time. A row
@@ -48,10 +44,7 @@ impl Publisher {
                 blocked.extend(row.lane());
             }
             match row.message {
-                Ok(message) => batches
-                    .entry(row.topic)
-                    .or_default()
-                    .push((row.id, message)),
+                Ok(message) => batches.entry(row.topic).or_default().push((row.id, message)),
                 Err(reason) => outcomes.push((row.id, Outcome::failed(reason))),
             }
         }
@@ -86,10 +79,7 @@ impl Publisher {
 
     /// Returns the topics whose rows a round that starts at `now` must leave alone.
     pub fn skipped(&self, now: Instant) -> Vec<&str> {
-        let skipped = self
-            .topics
-            .iter()
-            .filter(|(_, topic)| topic.is_skipped(now));
+        let skipped = self.topics.iter().filter(|(_, topic)| topic.is_skipped(now));
         skipped.map(|(name, _)| name.as_str()).collect()
     }
 
@@ -117,15 +107,11 @@ impl Publisher {
         if self.topics.len() <= IDLE_PRODUCERS_MAX {
             return;
         }
-        let settled = self
-            .topics
-            .iter()
-            .filter(|(_, topic)| topic.in_flight_bytes() == 0);
+        let settled = self.topics.iter().filter(|(_, topic)| topic.in_flight_bytes() == 0);
         let mut settled: Vec<_> = settled.collect();
         settled.sort_by_key(|(_, topic)| std::cmp::Reverse(topic.used_at));
-        let (waiting, idle): (Vec<_>, Vec<_>) = settled
-            .into_iter()
-            .partition(|(_, topic)| topic.is_stalled());
+        let (waiting, idle): (Vec<_>, Vec<_>) =
+            settled.into_iter().partition(|(_, topic)| topic.is_stalled());
         let excess = waiting.into_iter().skip(WAITING_TOPICS_MAX);
         let excess = excess.chain(idle.into_iter().skip(IDLE_PRODUCERS_MAX));
         let excess: Vec<String> = excess.map(|(name, _)| name.clone()).collect();

@@ -160,10 +160,7 @@ impl Relay {
     }
 
     async fn round(&mut self, rounds: &mut Rounds) -> Result<Progress, Error> {
-        let connection = self
-            .connection
-            .as_ref()
-            .expect("the relay has just been prepared");
+        let connection = self.connection.as_ref().expect("the relay has just been prepared");
         let progress = match Round::try_begin(connection, &self.table).await? {
             Some(round) => rounds.run(round, &self.monitor).await?,
             None => {

@@ -51,11 +51,7 @@ impl<'a> Round<'a> {
         let sql =
             format!("SELECT pg_try_advisory_xact_lock({LOCK_CLASS}, $1::regclass::oid::int4)");
         let arguments = [(&name as _, Type::TEXT)];
-        if connection
-            .query(&sql, &arguments, |row| row.try_get::<_, bool>(0))
-            .await?
-            == [true]
-        {
+        if connection.query(&sql, &arguments, |row| row.try_get::<_, bool>(0)).await? == [true] {
             return Ok(Some(round));
         }
         connection.run("ROLLBACK").await?;
@@ -102,10 +98,7 @@ impl<'a> Round<'a> {
         let arguments = [(&ids as _, Type::INT8_ARRAY)];
         let found = self.connection.query(&sql, &arguments, |row| {
             let (id, idempotency_key) = (row.try_get(0)?, row.try_get(1)?);
-            Ok(RowId {
-                id,
-                idempotency_key,
-            })
+            Ok(RowId { id, idempotency_key })
         });
         let found: HashSet<RowId> = found.await?.into_iter().collect();
         outcomes.retain(|(row, _)| found.contains(row));
@@ -230,9 +223,7 @@ impl<'a> Round<'a> {
 
     async fn delete(&self, ids: &[i64]) -> Result<u64, Error> {
         let sql = format!("DELETE FROM {} WHERE id = ANY($1)", self.table.quoted());
-        self.connection
-            .execute(&sql, &[(&ids, Type::INT8_ARRAY)])
-            .await
+        self.connection.execute(&sql, &[(&ids, Type::INT8_ARRAY)]).await
     }
 
     async fn mark(&self, ids: &[i64], errors: &[&str]) -> Result<u64, Error> {
@@ -241,10 +232,7 @@ impl<'a> Round<'a> {
              || $2[array_position($1, id::int8)] WHERE id = ANY($1)",
             self.table.quoted()
         );
-        let arguments = [
-            (&ids as _, Type::INT8_ARRAY),
-            (&errors as _, Type::TEXT_ARRAY),
-        ];
+        let arguments = [(&ids as _, Type::INT8_ARRAY), (&errors as _, Type::TEXT_ARRAY)];
         self.connection.execute(&sql, &arguments).await
     }
 }

@@ -74,10 +74,7 @@ impl Columns<'_> {
     pub fn into_row(self, id: i64) -> Row {
         let idempotency_key = self.idempotency_key.to_owned();
         Row {
-            id: RowId {
-                id,
-                idempotency_key,
-            },
+            id: RowId { id, idempotency_key },
             topic: self.topic.to_owned(),
             key: self.key.unwrap_or_default().to_owned(),
             message: self.message(),
@@ -110,9 +107,7 @@ impl Columns<'_> {
             );
         }
         if let Some(priority) = self.priority {
-            let valid = u8::try_from(priority)
-                .ok()
-                .filter(|value| *value <= PRIORITY_MAX);
+            let valid = u8::try_from(priority).ok().filter(|value| *value <= PRIORITY_MAX);
             let refusal = || format!("the priority must be 0 to {PRIORITY_MAX}, not {priority}");
             message = message.with_priority(valid.ok_or_else(refusal)?);
         }
@@ -126,9 +121,7 @@ impl Columns<'_> {
 
 fn headers(json: &str) -> Result<Map<String, Value>, String> {
     if json.len() >= HEADERS_CHARS_MAX {
-        return Err(format!(
-            "the headers are longer than the limit of {HEADERS_BYTES_MAX} bytes"
-        ));
+        return Err(format!("the headers are longer than the limit of {HEADERS_BYTES_MAX} bytes"));
     }
     serde_json::from_str(json)
         .map(Option::unwrap_or_default)
@@ -157,20 +150,10 @@ mod tests {
             (row.priority, row.delay_seconds) = (Some(7), Some(1.0005));
         });
         let message = message.unwrap();
-        assert_eq!(
-            (&message.key[..], &message.payload[..]),
-            (&b"k"[..], &b"order"[..])
-        );
+        assert_eq!((&message.key[..], &message.payload[..]), (&b"k"[..], &b"order"[..]));
         assert_eq!(message.delay_ms, 1_001);
-        let expected = [
-            ("a", "é"),
-            ("mp-priority", "7"),
-            ("mp-idempotency-key", "once"),
-        ];
-        assert_eq!(
-            message.headers,
-            expected.map(|(name, value)| (name.to_owned(), value.into()))
-        );
+        let expected = [("a", "é"), ("mp-priority", "7"), ("mp-idempotency-key", "once")];
+        assert_eq!(message.headers, expected.map(|(name, value)| (name.to_owned(), value.into())));
     }
 
     #[test]
@@ -186,12 +169,7 @@ mod tests {
     #[test]
     fn a_time_in_the_past_means_no_delay() {
         for seconds in [-0.5, f64::NEG_INFINITY] {
-            assert_eq!(
-                message(|row| row.delay_seconds = Some(seconds))
-                    .unwrap()
-                    .delay_ms,
-                0
-            );
+            assert_eq!(message(|row| row.delay_seconds = Some(seconds)).unwrap().delay_ms, 0);
         }
     }
 
@@ -217,19 +195,10 @@ mod tests {
             (message(|row| row.payload = None), "payload"),
             (message(|row| row.headers = Some("[]")), "object"),
             (message(|row| row.headers = Some(r#"{"mp-x": ""}"#)), "mp-x"),
-            (
-                message(|row| row.headers = Some(r#"{"mp-unique-key": "u"}"#)),
-                "unique key",
-            ),
+            (message(|row| row.headers = Some(r#"{"mp-unique-key": "u"}"#)), "unique key"),
             (message(|row| row.priority = Some(256)), "priority"),
-            (
-                message(|row| row.delay_seconds = Some(f64::INFINITY)),
-                "delay",
-            ),
-            (
-                message(|row| row.idempotency_key = ""),
-                "mp-idempotency-key",
-            ),
+            (message(|row| row.delay_seconds = Some(f64::INFINITY)), "delay"),
+            (message(|row| row.idempotency_key = ""), "mp-idempotency-key"),
         ] {
             let reason = result.unwrap_err();
             assert!(reason.contains(expected), "{reason}");

@@ -59,10 +59,7 @@ pub async fn check(
         })
     });
     let policies = policies.await?;
-    let conditions: Vec<_> = commands
-        .iter()
-        .map(|command| condition(&policies, command))
-        .collect();
+    let conditions: Vec<_> = commands.iter().map(|command| condition(&policies, command)).collect();
     let sql = format!("SELECT {}", conditions.join(" AND "));
     let verdict = connection.query(&sql, &[], |row| row.try_get::<_, Option<bool>>(0));
     let table = name.to_owned();
@@ -70,9 +67,7 @@ pub async fn check(
     match verdict.await?.pop().flatten() {
         Some(true) => Ok(None),
         Some(false) => Err(error),
-        None => Ok(Some(format!(
-            "{error}, unless it is meant to serve only some rows"
-        ))),
+        None => Ok(Some(format!("{error}, unless it is meant to serve only some rows"))),
     }
 }
 
@@ -85,10 +80,7 @@ fn condition(policies: &[Policy], command: &str) -> String {
             Some(sql) => format!("({sql}) IS TRUE"),
             None => "NULL".to_owned(),
         };
-        match (
-            policy.command == "*" || policy.command == command,
-            policy.is_permissive,
-        ) {
+        match (policy.command == "*" || policy.command == command, policy.is_permissive) {
             (true, true) => any += &format!(" OR ({sql})"),
             (true, false) => all += &format!(" AND ({sql})"),
             (false, _) => {}

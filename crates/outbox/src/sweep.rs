@@ -26,11 +26,7 @@ pub struct Sweep {
 
 impl Sweep {
     pub const fn new(now: Instant) -> Self {
-        Self {
-            served: BTreeMap::new(),
-            cost: Duration::ZERO,
-            next_at: now,
-        }
+        Self { served: BTreeMap::new(), cost: Duration::ZERO, next_at: now }
     }
 
     pub fn is_running(&self) -> bool {
@@ -92,14 +88,8 @@ mod tests {
     const TOOK: Duration = Duration::from_millis(10);
 
     fn rows(names: &[(&str, &str)]) -> Vec<Row> {
-        let row = |&(topic, key)| {
-            Columns {
-                topic,
-                key: Some(key),
-                ..Columns::default()
-            }
-            .into_row(0)
-        };
+        let row =
+            |&(topic, key)| Columns { topic, key: Some(key), ..Columns::default() }.into_row(0);
         names.iter().map(row).collect()
     }
 
@@ -113,14 +103,8 @@ mod tests {
         let now = Instant::now();
         let mut sweep = Sweep::new(now);
         for (round, expected) in [
-            (
-                rows(&[("a", "1"), ("a", "2"), ("quiet", ""), ("a", "1")]),
-                "a 1",
-            ),
-            (
-                rows(&[("a", "2"), ("a", "3"), ("a", "2"), ("a", "3")]),
-                "a 1,a 2,a 3",
-            ),
+            (rows(&[("a", "1"), ("a", "2"), ("quiet", ""), ("a", "1")]), "a 1"),
+            (rows(&[("a", "2"), ("a", "3"), ("a", "2"), ("a", "3")]), "a 1,a 2,a 3"),
             (rows(&[("a", "4"), ("a", "5")]), "a"),
             (rows(&[("b", ""), ("b", "")]), "a,b"),
             (rows(&[("c", "1"), ("c", "2")]), "a,b,c"),

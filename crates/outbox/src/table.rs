@@ -90,10 +90,7 @@ impl FromStr for Table {
         if parts.len() > 2 {
             return Err(TableNameError::Dots);
         }
-        Ok(Self {
-            name: name.to_owned(),
-            quoted: parts.join("."),
-        })
+        Ok(Self { name: name.to_owned(), quoted: parts.join(".") })
     }
 }
 

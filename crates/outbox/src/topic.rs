@@ -177,9 +177,8 @@ impl Topic {
             Mode::Continuous => builder,
             Mode::Once => builder.send_timeout(ONCE_TIMEOUT),
         };
-        let producer = timeout_at(deadline, Box::pin(builder.open()))
-            .await
-            .unwrap_or(Err(TIMEOUT))?;
+        let producer =
+            timeout_at(deadline, Box::pin(builder.open())).await.unwrap_or(Err(TIMEOUT))?;
         if !std::mem::replace(&mut self.has_logged_start, true)
             && let Ok(Ok(details)) =
                 timeout_at(deadline, Box::pin(client.topic_details(&self.name))).await
@@ -218,20 +217,13 @@ impl Topic {
                     Err(_) => break,
                 };
                 (next, in_flight_bytes) = (next + 1, in_flight_bytes + bytes);
-                self.in_flight.push_back(InFlight {
-                    row: row.clone(),
-                    receipt,
-                    bytes,
-                });
+                self.in_flight.push_back(InFlight { row: row.clone(), receipt, bytes });
             }
             let Some(oldest) = self.in_flight.front_mut() else {
                 return Ok(());
             };
             let result = (&mut oldest.receipt).await;
-            let sent = self
-                .in_flight
-                .pop_front()
-                .expect("its receipt was just awaited");
+            let sent = self.in_flight.pop_front().expect("its receipt was just awaited");
             in_flight_bytes -= sent.bytes;
             let is_stored = result.is_ok();
             outcomes.extend(self.settle(result).map(|outcome| (sent.row, outcome)));
@@ -266,10 +258,7 @@ impl Topic {
 
     fn pressure(&self) -> Option<Error> {
         let pressure = self.producer.as_ref()?.pressure()?;
-        Some(Error::Backpressure {
-            reason: pressure.reason,
-            retry_after: pressure.retry_after,
-        })
+        Some(Error::Backpressure { reason: pressure.reason, retry_after: pressure.retry_after })
     }
 
     /// Makes the topic wait. An error that may pass by itself is reported only if it lasts.
@@ -324,9 +313,7 @@ fn log_window(topic: &str, window_ms: u64) {
 }
 
 const RECOMMENDED_WINDOW_MS: u64 = 24 * 3_600_000;
-const TIMEOUT: Error = Error::Timeout {
-    what: "waiting for the broker",
-};
+const TIMEOUT: Error = Error::Timeout { what: "waiting for the broker" };
 
 #[cfg(test)]
 mod tests {

@@ -39,9 +39,7 @@ pub fn parse(text: &str) -> Result<SocketAddr, AddressError> {
         .rsplit_once(':')
         .filter(|_| !text.ends_with(']'))
         .ok_or_else(|| AddressError::MissingPort(text.to_owned()))?;
-    let port = port
-        .parse()
-        .map_err(|_| AddressError::Port(port.to_owned()))?;
+    let port = port.parse().map_err(|_| AddressError::Port(port.to_owned()))?;
     match host {
         "" | "*" => Ok((Ipv4Addr::UNSPECIFIED, port).into()),
         _ if host.eq_ignore_ascii_case("localhost") => Ok((Ipv4Addr::LOCALHOST, port).into()),
@@ -53,10 +51,7 @@ pub fn parse(text: &str) -> Result<SocketAddr, AddressError> {
 /// Parses an address that others are to connect to, and returns it as `HOST:PORT`. A host name is not resolved.
 pub fn advertised(text: &str, default_port: u16) -> Result<String, AddressError> {
     let text = strip_scheme(text.trim());
-    let bare_ip = text
-        .trim_matches(['[', ']'])
-        .parse()
-        .map(|ip| SocketAddr::new(ip, default_port));
+    let bare_ip = text.trim_matches(['[', ']']).parse().map(|ip| SocketAddr::new(ip, default_port));
     if let Ok(address) = text.parse::<SocketAddr>().or(bare_ip) {
         return match (address.ip().is_unspecified(), address.port()) {
             (true, _) => Err(AddressError::Unreachable(text.to_owned())),
@@ -65,11 +60,9 @@ pub fn advertised(text: &str, default_port: u16) -> Result<String, AddressError>
         };
     }
     let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) => (
-            host,
-            port.parse()
-                .map_err(|_| AddressError::Port(port.to_owned()))?,
-        ),
+        Some((host, port)) => {
+            (host, port.parse().map_err(|_| AddressError::Port(port.to_owned()))?)
+        }
         None => (text, default_port),
     };
     match (host, port) {
@@ -80,9 +73,7 @@ pub fn advertised(text: &str, default_port: u16) -> Result<String, AddressError>
 }
 
 fn strip_scheme(text: &str) -> &str {
-    let rest = text
-        .strip_prefix("millpond://")
-        .or_else(|| text.strip_prefix("http://"));
+    let rest = text.strip_prefix("millpond://").or_else(|| text.strip_prefix("http://"));
     rest.map_or(text, |rest| rest.trim_end_matches('/'))
 }
 
@@ -93,10 +84,7 @@ fn is_host_name(host: &str) -> bool {
 }
 
 fn resolve(host: &str, port: u16) -> Result<SocketAddr, AddressError> {
-    let failed = |reason: String| AddressError::Resolve {
-        host: host.to_owned(),
-        reason,
-    };
+    let failed = |reason: String| AddressError::Resolve { host: host.to_owned(), reason };
     (host, port)
         .to_socket_addrs()
         .map_err(|error| failed(error.to_string()))?
@@ -147,16 +135,7 @@ mod tests {
         ] {
             assert_eq!(advertised(text, 9).as_deref(), Ok(normal));
         }
-        for text in [
-            "0.0.0.0:7",
-            ":7",
-            "[::]",
-            "a:0",
-            "10.0.1",
-            "a b",
-            "a:port",
-            "7400",
-        ] {
+        for text in ["0.0.0.0:7", ":7", "[::]", "a:0", "10.0.1", "a b", "a:port", "7400"] {
             assert!(advertised(text, 9).is_err(), "{text}");
         }
     }

@@ -53,10 +53,7 @@ mod tests {
         for text in ["", "-1", "1.5", "1,5", "1,50", "1000,000", ",100", "5k"] {
             assert_eq!(parse::<u64>(text), Err(CountError::Number(text.into())));
         }
-        assert_eq!(
-            parse::<u64>("5.000"),
-            Err(CountError::Point("5.000".into()))
-        );
+        assert_eq!(parse::<u64>("5.000"), Err(CountError::Point("5.000".into())));
         assert_eq!(parse::<u8>("256"), Err(CountError::TooLarge("256".into())));
     }
 }

@@ -46,10 +46,7 @@ fn thousands_points(text: &str) -> impl Iterator<Item = (&str, &str)> {
 
 fn point_warning(text: &str, number: &str) -> String {
     let decimal = match number.ends_with('0') {
-        true => number
-            .trim_end_matches('0')
-            .trim_end_matches('.')
-            .to_owned(),
+        true => number.trim_end_matches('0').trim_end_matches('.').to_owned(),
         false => format!("{number}0"),
     };
     let [decimal, whole] = [decimal, number.replace('.', "")]
@@ -65,9 +62,7 @@ fn sum_warning(text: &str) -> Option<String> {
     units.sort_by(f64::total_cmp);
     let is_list = text.contains([' ', ',']) && units.windows(2).any(|pair| pair[0] == pair[1]);
     let sum = duration::format_exact(duration::parse_ms(text).ok().filter(|_| is_list)?);
-    Some(format!(
-        "{text:?} is read as one duration, not as a list; write {sum} if you mean that"
-    ))
+    Some(format!("{text:?} is read as one duration, not as a list; write {sum} if you mean that"))
 }
 
 #[cfg(test)]
@@ -88,10 +83,8 @@ mod tests {
             (duration_doubt("5.000ms"), "5ms", "5000ms"),
             (duration_doubt("86.400 s"), "86.4 s", "86400 s"),
         ] {
-            let (warning, advice) = (
-                warning.unwrap(),
-                format!("write {decimal} if you mean that, or else {whole}"),
-            );
+            let (warning, advice) =
+                (warning.unwrap(), format!("write {decimal} if you mean that, or else {whole}"));
             assert!(warning.ends_with(&advice), "{warning}");
         }
     }
@@ -108,13 +101,7 @@ mod tests {
         }
         assert_eq!(rate::parse_per_hour("1.667/s"), Ok(6_001));
         assert_eq!(rate_doubt("1.667/s"), None);
-        for text in [
-            "10.500s",
-            "PT10.500S",
-            "00:00:10.500",
-            "10.5 s",
-            "10s 500ms",
-        ] {
+        for text in ["10.500s", "PT10.500S", "00:00:10.500", "10.5 s", "10s 500ms"] {
             assert_eq!(duration::parse_ms(text), Ok(10_500), "{text}");
             assert_eq!(duration_doubt(text), None);
         }

@@ -103,10 +103,7 @@ pub fn format_exact(ms: u64) -> String {
     UNITS
         .into_iter()
         .find(|&(_, unit_ms)| ms > 0 && ms.is_multiple_of(unit_ms))
-        .map_or_else(
-            || format!("{ms}ms"),
-            |(unit, unit_ms)| format!("{}{unit}", ms / unit_ms),
-        )
+        .map_or_else(|| format!("{ms}ms"), |(unit, unit_ms)| format!("{}{unit}", ms / unit_ms))
 }
 
 /// Formats milliseconds in their two largest units, such as `2h 30m`, `1s 500ms` or `0ms`.
@@ -126,11 +123,7 @@ pub fn format_ms(ms: u64) -> String {
             break;
         }
     }
-    if parts.is_empty() {
-        "0ms".to_owned()
-    } else {
-        parts.join(" ")
-    }
+    if parts.is_empty() { "0ms".to_owned() } else { parts.join(" ") }
 }
 
 fn span_ms(span: Span) -> Result<f64, DurationError> {
@@ -176,13 +169,8 @@ fn split_while(text: &str, accept: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !accept(c)).unwrap_or(text.len()))
 }
 
-const UNITS: [(&str, u64); 5] = [
-    ("d", 86_400_000),
-    ("h", 3_600_000),
-    ("m", 60_000),
-    ("s", 1_000),
-    ("ms", 1),
-];
+const UNITS: [(&str, u64); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 /// About 3,000 years, far below the point where an `f64` loses milliseconds.
 const MS_MAX: f64 = 1e14;
 
@@ -275,12 +263,7 @@ mod tests {
 
     #[test]
     fn the_exact_format_parses_back() {
-        for (ms, text) in [
-            (0, "0ms"),
-            (1_500, "1500ms"),
-            (90_000, "90s"),
-            (7_200_000, "2h"),
-        ] {
+        for (ms, text) in [(0, "0ms"), (1_500, "1500ms"), (90_000, "90s"), (7_200_000, "2h")] {
             assert_eq!(format_exact(ms), text);
             assert_eq!(parse_ms(text), Ok(ms));
         }

@@ -40,9 +40,8 @@ impl<R: Read> Decoder<R> {
         while !self.at_end && !is_enough(&self.undecoded) {
             self.read_more()?;
         }
-        let marked = BYTE_ORDER_MARKS
-            .into_iter()
-            .find(|(mark, _)| self.undecoded.starts_with(mark));
+        let marked =
+            BYTE_ORDER_MARKS.into_iter().find(|(mark, _)| self.undecoded.starts_with(mark));
         Ok(match marked {
             Some((mark, encoding)) => {
                 self.undecoded.drain(..mark.len());

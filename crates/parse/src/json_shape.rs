@@ -64,10 +64,7 @@ mod tests {
             let mut shape = JsonShape::default();
             shape.add(&text[..at]);
             shape.add(&text[at..]);
-            assert_eq!(
-                (shape.values, shape.depth_max, shape.string_bytes),
-                (7, 3, 7)
-            );
+            assert_eq!((shape.values, shape.depth_max, shape.string_bytes), (7, 3, 7));
         }
     }
 }

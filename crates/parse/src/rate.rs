@@ -51,10 +51,7 @@ impl Rate {
     }
 
     fn fraction(self, period_ms: u64) -> (u128, u128) {
-        (
-            self.millionths * u128::from(period_ms),
-            u128::from(self.period_ms) * MILLION,
-        )
+        (self.millionths * u128::from(period_ms), u128::from(self.period_ms) * MILLION)
     }
 }
 
@@ -75,10 +72,7 @@ pub fn parse(text: &str) -> Result<Rate, RateError> {
     match (millionths, period_ms.map_err(RateError::Period)?) {
         (0, _) => Err(RateError::Zero),
         (_, 0) => Err(RateError::TooHigh),
-        (_, period_ms) => Ok(Rate {
-            millionths,
-            period_ms,
-        }),
+        (_, period_ms) => Ok(Rate { millionths, period_ms }),
     }
 }
 
@@ -122,9 +116,7 @@ pub fn parse_per_second(text: &str) -> Result<u32, RateError> {
 #[must_use]
 pub fn format(per_hour: u64) -> String {
     let units = [("s", 3_600), ("m", 60)];
-    let unit = units
-        .into_iter()
-        .find(|(_, factor)| per_hour.is_multiple_of(*factor));
+    let unit = units.into_iter().find(|(_, factor)| per_hour.is_multiple_of(*factor));
     let (name, factor) = unit.unwrap_or(("h", 1));
     format!("{}/{name}", per_hour / factor)
 }
@@ -174,10 +166,7 @@ mod tests {
     #[test]
     fn a_rate_per_day_is_exact() {
         for (text, printed) in [("3/day", "3/d"), ("47/d", "47/d"), ("48 per day", "2/h")] {
-            assert_eq!(
-                parse_per_day(text).map(format_per_day).as_deref(),
-                Ok(printed)
-            );
+            assert_eq!(parse_per_day(text).map(format_per_day).as_deref(), Ok(printed));
         }
         assert!(parse_per_day("1/2d").is_err());
     }

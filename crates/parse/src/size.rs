@@ -130,12 +130,9 @@ mod tests {
 
     #[test]
     fn the_exact_format_parses_back() {
-        for (bytes, text) in [
-            (0, "0B"),
-            (1_025, "1025B"),
-            (1_536 << 20, "1536MiB"),
-            (2_000_000_000, "2GB"),
-        ] {
+        for (bytes, text) in
+            [(0, "0B"), (1_025, "1025B"), (1_536 << 20, "1536MiB"), (2_000_000_000, "2GB")]
+        {
             assert_eq!(format_exact(bytes), text);
             assert_eq!(parse(text), Ok(bytes));
         }

@@ -21,10 +21,7 @@ pub enum TextError {
 /// device or a log, from filling memory.
 pub fn read(input: impl Read, bytes_max: u64) -> Result<String, TextError> {
     let mut bytes = Vec::new();
-    match Decoder::new(input)
-        .take(bytes_max + 1)
-        .read_to_end(&mut bytes)
-    {
+    match Decoder::new(input).take(bytes_max + 1).read_to_end(&mut bytes) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             let line = line_at(&bytes, bytes.len());
             return Err(TextError::Encoding { line, error });
@@ -33,9 +30,8 @@ pub fn read(input: impl Read, bytes_max: u64) -> Result<String, TextError> {
         Ok(count) if count as u64 > bytes_max => return Err(TextError::TooLarge { bytes_max }),
         Ok(_) => {}
     }
-    let text = str::from_utf8(&bytes).map_err(|error| TextError::NotUtf8 {
-        line: line_at(&bytes, error.valid_up_to()),
-    })?;
+    let text = str::from_utf8(&bytes)
+        .map_err(|error| TextError::NotUtf8 { line: line_at(&bytes, error.valid_up_to()) })?;
     // TOML allows CRLF, but not a carriage return alone.
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }

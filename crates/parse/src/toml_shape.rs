@@ -102,10 +102,8 @@ pub fn parts(text: &str, headers_max: usize) -> Result<Vec<Part<'_>>, ShapeError
             let line = section_start.lines + 1;
             return Err(ShapeError::Section { line });
         }
-        now.lines += text.as_bytes()[start..now.bytes]
-            .iter()
-            .filter(|byte| **byte == b'\n')
-            .count();
+        now.lines +=
+            text.as_bytes()[start..now.bytes].iter().filter(|byte| **byte == b'\n').count();
     }
     parts.push(part(part_start, now));
     Ok(parts)
@@ -118,13 +116,7 @@ mod tests {
     #[test]
     fn a_large_text_is_cut_only_before_headers() {
         let section = "[a]\nb = [\n[1],\n]\nc = '''\n[d]\n'''\n";
-        assert_eq!(
-            parts(section, 1).unwrap(),
-            [Part {
-                first_line: 1,
-                text: section
-            }]
-        );
+        assert_eq!(parts(section, 1).unwrap(), [Part { first_line: 1, text: section }]);
         let text = section.repeat(20_000);
         let parts = parts(&text, 20_000).unwrap();
         assert_eq!(parts.len(), 3);

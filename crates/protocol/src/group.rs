@@ -62,11 +62,7 @@ impl After {
     /// Returns a wait of at most seven days, in which all of these parts must succeed.
     #[must_use]
     pub const fn new(parts: Vec<GroupMessage>) -> Self {
-        Self {
-            parts,
-            timeout_ms: GROUP_TIMEOUT_MS_DEFAULT,
-            partial: false,
-        }
+        Self { parts, timeout_ms: GROUP_TIMEOUT_MS_DEFAULT, partial: false }
     }
 }
 
@@ -135,11 +131,7 @@ impl Flattened {
             }
             check_roles(&roles, position(places.len()))?;
         }
-        Ok(GroupOutputs {
-            outputs,
-            roles,
-            tops: self.tops,
-        })
+        Ok(GroupOutputs { outputs, roles, tops: self.tops })
     }
 }
 
@@ -260,10 +252,7 @@ mod tests {
     }
 
     fn follow_up(topic: &str, parts: Vec<GroupMessage>) -> GroupMessage {
-        GroupMessage {
-            after: Some(After::new(parts)),
-            ..job(topic)
-        }
+        GroupMessage { after: Some(After::new(parts)), ..job(topic) }
     }
 
     #[test]
@@ -272,13 +261,7 @@ mod tests {
         let trees = [job("d"), follow_up("c", vec![job("b"), nested, job("a")])];
         let encoded = GroupOutputs::encode(trees).unwrap();
         let links = Vec::from_iter(encoded.roles.iter().map(|it| (it.output, it.part_of)));
-        let expected = [
-            (4, None),
-            (2, Some(0)),
-            (3, Some(0)),
-            (0, Some(2)),
-            (1, Some(0)),
-        ];
+        let expected = [(4, None), (2, Some(0)), (3, Some(0)), (0, Some(2)), (1, Some(0))];
         assert_eq!(links, expected);
         assert_eq!(encoded.tops, [0, 1]);
     }

@@ -31,11 +31,7 @@ impl Queue {
     ) -> Result<Record<'a>, WireError> {
         let (outputs, messages) = self.find_outputs(Some(ack), topics, messages, finishing, now)?;
         self.reserve_outputs(Some(ack), (&outputs, messages), false, now)?;
-        Ok(Record::Step(Box::new(AckAndPublishRecord {
-            ack,
-            outputs,
-            messages,
-        })))
+        Ok(Record::Step(Box::new(AckAndPublishRecord { ack, outputs, messages })))
     }
 
     /// Divides a request's messages among their topics, and looks up their keys. Also returns the bytes that they take.
@@ -61,12 +57,8 @@ impl Queue {
         let resends = ack.map_or(Resends::BySendId, |_| Resends::Known);
         let (mut outputs, mut rest) = (Vec::with_capacity(topics.len()), messages);
         for &(id, count) in topics {
-            let missing = || {
-                WireError::new(
-                    ErrorCode::UnknownTopic,
-                    "the topic of an output does not exist",
-                )
-            };
+            let missing =
+                || WireError::new(ErrorCode::UnknownTopic, "the topic of an output does not exist");
             let topic = self.topics.get(&id).ok_or_else(missing)?;
             let own = (0..count).zip(views(rest));
             let check = self.find_claims(topic, own.clone(), resends, now, |claim, message| {
@@ -76,12 +68,7 @@ impl Queue {
             })?;
             let bytes: usize = own.map(|(_, message)| message.bytes().len()).sum();
             rest = &rest[bytes..];
-            outputs.push(AckOutput {
-                topic: id,
-                count,
-                bytes: bytes as u32,
-                check,
-            });
+            outputs.push(AckOutput { topic: id, count, bytes: bytes as u32, check });
         }
         Ok((outputs, &messages[..messages.len() - rest.len()]))
     }
@@ -147,19 +134,12 @@ impl Queue {
                 return false;
             }
             // However it finished the claimant: after a resend, the chain continues from a copy.
-            if own
-                .rules
-                .filter
-                .as_ref()
-                .is_none_or(|filter| filter.matches(successor))
-            {
+            if own.rules.filter.as_ref().is_none_or(|filter| filter.matches(successor)) {
                 return true;
             }
         }
         // The chain may pass through several subscriptions and topics.
-        let mut finished_in = self
-            .subscriptions_of(topic)
-            .filter(|sub| sub.is_finished(claimant));
+        let mut finished_in = self.subscriptions_of(topic).filter(|sub| sub.is_finished(claimant));
         finished_in.any(|sub| match sub.ack_results.get(claimant) {
             Some(request) => !request.runs.is_empty(),
             None => self.may_have_run_a_copy(sub, claimant),
@@ -170,9 +150,7 @@ impl Queue {
     /// or redriven to the topic, or its dead letter.
     fn may_have_run_a_copy(&self, sub: &Subscription, job: u64) -> bool {
         let dead = sub.dead_topic.and_then(|id| self.topics.get(&id));
-        let mut handlers = dead
-            .into_iter()
-            .flat_map(|dead| self.subscriptions_of(dead));
+        let mut handlers = dead.into_iter().flat_map(|dead| self.subscriptions_of(dead));
         (sub.dead.contains(job) || sub.closed.contains(job))
             && (sub.ack_results.has_any_from(job)
                 || handlers.any(|handler| handler.ack_results.has_any_from(0)))
@@ -186,10 +164,7 @@ impl Queue {
         let needing = self.subscriptions_of(topic).filter(needs_it);
         match needing.map(|sub| sub.id).eq([ack.subscription]) {
             true => {
-                let size = topic
-                    .returned
-                    .size(offset)
-                    .or_else(|| topic.sizes.get(offset));
+                let size = topic.returned.size(offset).or_else(|| topic.sizes.get(offset));
                 Usage::of(1, size.unwrap_or(0))
             }
             false => Usage::default(),

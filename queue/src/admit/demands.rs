@@ -49,10 +49,7 @@ impl Demands {
         let terms = topic.coalesced.get(offset);
         let terms =
             terms.filter(|terms| matches!(terms.origin, Origin::Plain | Origin::Debounced))?;
-        let (own, sent_at) = (
-            topic.overrides_of(offset),
-            topic.index.published_by(offset)?,
-        );
+        let (own, sent_at) = (topic.overrides_of(offset), topic.index.published_by(offset)?);
         let by_topic = topic.config.ttl_ms.map(|ms| sent_at.plus_ms(ms));
         Some(Self {
             terms,

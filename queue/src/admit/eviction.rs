@@ -62,14 +62,9 @@ impl Queue {
             walk.steps_left = EXPIRE_MAX;
         }
         if walk.needs_sorted {
-            end = sorting
-                .clone()
-                .filter_map(Subscription::first_unsorted)
-                .fold(end, u64::min);
+            end = sorting.clone().filter_map(Subscription::first_unsorted).fold(end, u64::min);
         }
-        let tested_end = sorting
-            .filter_map(Subscription::untested_from)
-            .fold(topic.next, u64::min);
+        let tested_end = sorting.filter_map(Subscription::untested_from).fold(topic.next, u64::min);
         if tested_end < topic.next {
             walk.left = walk.left - self.held_from(topic, tested_end);
             walk.eviction.awaits_sorter = true;
@@ -79,15 +74,10 @@ impl Queue {
 
     /// Returns all that the limit evicts if no filter excludes anything. Returns `None` if that takes too many rows to tell.
     pub(crate) fn whole_eviction(&self, topic: &Topic) -> Option<Eviction> {
-        let returned: u64 = self
-            .subscriptions_of(topic)
-            .map(|sub| sub.arrivals.offsets().len())
-            .sum();
+        let returned: u64 =
+            self.subscriptions_of(topic).map(|sub| sub.arrivals.offsets().len()).sum();
         let walk = (returned <= EXPIRE_MAX).then(|| self.begin_walk(topic))?;
-        Some(
-            walk.map(|walk| self.finish_walk(walk, topic.next))
-                .unwrap_or_default(),
-        )
+        Some(walk.map(|walk| self.finish_walk(walk, topic.next)).unwrap_or_default())
     }
 
     /// Returns `None` if the topic evicts nothing.
@@ -96,10 +86,8 @@ impl Queue {
         {
             return None;
         }
-        let holders = Vec::from_iter(
-            self.subscriptions_of(topic)
-                .filter(|sub| !sub.arrivals.is_empty()),
-        );
+        let holders =
+            Vec::from_iter(self.subscriptions_of(topic).filter(|sub| !sub.arrivals.is_empty()));
         let oldest = holders.iter().enumerate().flat_map(|(nth, sub)| {
             sub.arrivals
                 .in_order()
@@ -122,9 +110,10 @@ impl Queue {
     fn finish_walk(&self, mut walk: Walk<'_>, end: u64) -> Eviction {
         let topic = walk.topic;
         for (key, needed) in &self.measured(topic).blocks {
-            let returned = walk.holders.iter().fold(Mask::NONE, |all, sub| {
-                all | sub.arrivals.offsets().mask(*key)
-            });
+            let returned = walk
+                .holders
+                .iter()
+                .fold(Mask::NONE, |all, sub| all | sub.arrivals.offsets().mask(*key));
             // Pass over a whole block if the rest is still too much, and no returned message is in it or has its turn there.
             let (whole, block_end) = (self.held_in_block(topic, *key, needed), chunk(*key).end);
             if returned == Mask::NONE
@@ -140,11 +129,7 @@ impl Queue {
                 if offset >= end || walk.is_over() {
                     return walk.eviction;
                 }
-                let freed = if returned.contains(offset) {
-                    Usage::default()
-                } else {
-                    counted
-                };
+                let freed = if returned.contains(offset) { Usage::default() } else { counted };
                 walk.take(freed, offset + 1);
             }
         }
@@ -155,9 +140,7 @@ impl Queue {
     /// Returns what the messages from `from` on count towards the limit.
     fn held_from(&self, topic: &Topic, from: u64) -> Usage {
         let (cache, first) = (self.measured(topic), from / CHUNK);
-        let in_first = self
-            .held_messages(topic, first)
-            .filter(|(offset, _)| *offset >= from);
+        let in_first = self.held_messages(topic, first).filter(|(offset, _)| *offset >= from);
         let later = cache
             .blocks
             .range(first + 1..)
@@ -196,9 +179,7 @@ impl Walk<'_> {
 
     /// Returns the place in line of the oldest returned message.
     fn next_place(&self) -> u64 {
-        self.returned
-            .front()
-            .map_or(u64::MAX, |(at, ..)| self.topic.place_of_return(*at))
+        self.returned.front().map_or(u64::MAX, |(at, ..)| self.topic.place_of_return(*at))
     }
 
     fn is_over(&self) -> bool {

@@ -46,12 +46,7 @@ impl Queue {
     ) -> Result<Record<'a>, WireError> {
         self.check_group_level()?;
         let (outputs, messages) = self.find_outputs(ack, topics, messages, finishing, now)?;
-        let mut record = GroupRecord {
-            ack,
-            outputs,
-            members: Vec::new(),
-            messages,
-        };
+        let mut record = GroupRecord { ack, outputs, members: Vec::new(), messages };
         let listed = listed_messages(&record);
         if listed.len() != record.count() as usize {
             return Err(malformed("the request has fewer messages than it states"));
@@ -191,10 +186,7 @@ impl Queue {
             subscription: sub.id,
             parent: role.part_of.map(Parent::Listed).or(joined),
             key: role.part_key.as_deref().map(key_digest),
-            wait: role.timeout_ms.map(|timeout_ms| Wait {
-                timeout_ms,
-                is_partial: role.partial,
-            }),
+            wait: role.timeout_ms.map(|timeout_ms| Wait { timeout_ms, is_partial: role.partial }),
         };
         match unsuitable(&member, &message, sub) {
             None => Ok(member),

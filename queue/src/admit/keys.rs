@@ -92,25 +92,17 @@ impl Queue {
         check: &KeyCheck,
         batching: Batching,
     ) -> Result<(), WireError> {
-        let is_known = |index| {
-            check
-                .repeats
-                .binary_search_by_key(&index, |(at, _)| *at)
-                .is_ok()
-        };
+        let is_known = |index| check.repeats.binary_search_by_key(&index, |(at, _)| *at).is_ok();
         let new = messages.filter(|(index, _)| !is_known(*index));
         let new = new.map(|(_, message)| message);
         // Finding the repeats within the batch is slow, and matters only if the batch would be refused with them.
-        self.check_messages(topic, new.clone(), batching)
-            .or_else(|_| {
-                let mut seen = BTreeSet::new();
-                let is_first = |message: &MessageView<'a>| {
-                    message
-                        .idempotency_key()
-                        .is_none_or(|key| seen.insert(key.bytes))
-                };
-                self.check_messages(topic, new.filter(is_first), batching)
-            })
+        self.check_messages(topic, new.clone(), batching).or_else(|_| {
+            let mut seen = BTreeSet::new();
+            let is_first = |message: &MessageView<'a>| {
+                message.idempotency_key().is_none_or(|key| seen.insert(key.bytes))
+            };
+            self.check_messages(topic, new.filter(is_first), batching)
+        })
     }
 
     /// Returns whether a claim holds at `now`. `is_finishing` tells whether to treat a message as finished.
@@ -135,10 +127,7 @@ impl Queue {
             None => {
                 offset >= topic.first
                     && !topic.reclaimed.contains(offset)
-                    && !self
-                        .edits
-                        .cancelled(topic.id)
-                        .is_some_and(|set| set.contains(offset))
+                    && !self.edits.cancelled(topic.id).is_some_and(|set| set.contains(offset))
             }
         }
     }
@@ -161,9 +150,7 @@ impl Queue {
                     false => Position::Next,
                 };
             let waiting = self.coalesces_into(topic, &message, position, now)?;
-            let claim = message
-                .idempotency_key()
-                .and_then(|key| topic.claim_on(key.bytes));
+            let claim = message.idempotency_key().and_then(|key| topic.claim_on(key.bytes));
             let claim = claim.filter(|claim| holds(*claim, &message));
             let sent = match resends {
                 Resends::Known => None,

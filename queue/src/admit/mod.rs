@@ -153,12 +153,10 @@ impl Queue {
 
     /// Returns the age up to which some subscription still delivers a message.
     fn longest_max_age(&self, topic: &Topic) -> MaxAge {
-        let ages = self
-            .subscriptions_of(topic)
-            .map(|sub| match sub.is_queue() {
-                true => sub.config.max_age_ms.map_or(MaxAge::None, MaxAge::Ms),
-                false => MaxAge::Ignored,
-            });
+        let ages = self.subscriptions_of(topic).map(|sub| match sub.is_queue() {
+            true => sub.config.max_age_ms.map_or(MaxAge::None, MaxAge::Ms),
+            false => MaxAge::Ignored,
+        });
         ages.max().unwrap_or(MaxAge::None)
     }
 }
@@ -177,12 +175,7 @@ enum Batching {
 }
 
 impl Batching {
-    const ATOMIC: Self = Self::Atomic {
-        freed: Usage {
-            messages: 0,
-            bytes: 0,
-        },
-    };
+    const ATOMIC: Self = Self::Atomic { freed: Usage { messages: 0, bytes: 0 } };
 }
 
 /// How long a subscription lets a message wait, from the strictest to the most lenient.
@@ -253,20 +246,12 @@ fn check_delay(topic: &Topic, message: MessageView<'_>, max_age: MaxAge) -> Resu
 
 /// Formats a duration in the largest unit that divides it.
 pub(crate) fn duration(ms: u64) -> String {
-    let units = [
-        (86_400_000, "d"),
-        (3_600_000, "h"),
-        (60_000, "m"),
-        (1_000, "s"),
-    ];
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
     let (unit_ms, name) = unit.unwrap_or((1, "ms"));
     format!("{}{name}", ms / unit_ms)
 }
 
 fn reservation(publish: &PublishRecord<'_>) -> Usage {
-    Usage {
-        messages: u64::from(publish.count),
-        bytes: publish.messages.len() as u64,
-    }
+    Usage { messages: u64::from(publish.count), bytes: publish.messages.len() as u64 }
 }

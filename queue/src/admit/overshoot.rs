@@ -48,11 +48,7 @@ impl Queue {
         if (is_part || !has_follow_ups) && check(Batching::BesideFollowUps { freed }).is_ok() {
             return Ok(());
         }
-        let mut awaited = AwaitedRoom {
-            topic: topic.id,
-            at: now,
-            is_at_bound: false,
-        };
+        let mut awaited = AwaitedRoom { topic: topic.id, at: now, is_at_bound: false };
         let awaits_parts = is_part && self.follow_up_count(topic) >= self.held(topic).messages;
         if let Some((sub, source)) = self.subscription_and_topic(ack.subscription)
             && let Some(waits) =

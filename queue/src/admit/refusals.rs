@@ -40,10 +40,7 @@ impl Queue {
             seconds: 1,
             is_lasting: self.refusing_since(topic, now).is_some(),
             end: (topic.next, now),
-            needed: Usage {
-                messages: u64::from(size.0),
-                bytes: size.1 as u64,
-            },
+            needed: Usage { messages: u64::from(size.0), bytes: size.1 as u64 },
         };
         let continues = |it: &Refusals| next.is_lasting || now.ms_since(it.last_at) < QUIET_MS;
         if let Some(before) = topic.refusals.filter(continues) {

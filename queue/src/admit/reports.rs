@@ -33,9 +33,8 @@ impl Queue {
         let may_keep =
             self.keeps_history(subscription) || self.history.topic_updated_at > self.last;
         let is_overfull = self.store.is_overfull();
-        let no_room = shortage
-            .of_results
-            .or(is_overfull.then_some("the broker was short of memory"));
+        let no_room =
+            shortage.of_results.or(is_overfull.then_some("the broker was short of memory"));
         let items = reports.filter_map(|(lease, report)| {
             // A group keeps the results of its parts, whatever their history.
             let sub = || self.subscriptions.get(&subscription);
@@ -54,12 +53,8 @@ impl Queue {
             Some((lease, report))
         });
         let items = Vec::from_iter(items);
-        (!items.is_empty() && self.has_level(Level::Causes)).then_some(Record::Reports(
-            ReportsRecord {
-                subscription,
-                items,
-            },
-        ))
+        (!items.is_empty() && self.has_level(Level::Causes))
+            .then_some(Record::Reports(ReportsRecord { subscription, items }))
     }
 
     fn note_progress(&mut self, id: SubscriptionId, lease: LeaseName, json: &str, now: Timestamp) {
@@ -67,15 +62,9 @@ impl Queue {
             return;
         };
         self.history.progress.sweep(now, |(id, offset, taken_at)| {
-            let run = self
-                .subscriptions
-                .get(&id)
-                .and_then(|sub| sub.leases.get(offset));
-            run.and_then(|run| run.term)
-                .is_some_and(|term| term.taken_at == taken_at)
+            let run = self.subscriptions.get(&id).and_then(|sub| sub.leases.get(offset));
+            run.and_then(|run| run.term).is_some_and(|term| term.taken_at == taken_at)
         });
-        self.history
-            .progress
-            .set((id, lease.offset.0, term.taken_at), json);
+        self.history.progress.set((id, lease.offset.0, term.taken_at), json);
     }
 }

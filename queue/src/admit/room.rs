@@ -241,10 +241,7 @@ impl Queue {
                 && !self.unclaimed(topic, offset..offset + 1).is_empty()
         };
         topic.returned.offsets().contains(offset)
-            || topic
-                .ledger
-                .as_ref()
-                .is_some_and(|it| !it.is_handled(offset) && !is_left_out())
+            || topic.ledger.as_ref().is_some_and(|it| !it.is_handled(offset) && !is_left_out())
             || subs.any(|sub| offset >= sub.ack_floor && !sub.is_finished(offset))
     }
 

@@ -43,21 +43,13 @@ impl Queue {
         room: SaveRoom,
     ) -> Result<SaveRecord, WireError> {
         self.check_saving_level()?;
-        let mut record = SaveRecord {
-            subscription,
-            lease,
-            lease_ms,
-            values: Vec::new(),
-        };
+        let mut record = SaveRecord { subscription, lease, lease_ms, values: Vec::new() };
         if self.saving_term(subscription, lease).is_none() {
             return Ok(record);
         }
         record.values = last_of_each_name(values);
         check_save_limits(&record.values)?;
-        let (saved, offset) = (
-            &self.subscriptions[&subscription].saved_values,
-            lease.offset.0,
-        );
+        let (saved, offset) = (&self.subscriptions[&subscription].saved_values, lease.offset.0);
         let has_room = match room {
             SaveRoom::All => true,
             SaveRoom::BegunJobs => saved.size(offset).is_some(),
@@ -133,11 +125,7 @@ pub(crate) fn check_job_limits(
     let stored = names.iter().map(|it| (&*it.name, it.json_bytes as usize));
     let new = values.iter().map(|it| (it.name.as_str(), it.json.len()));
     let mut of_library = BTreeMap::new();
-    of_library.extend(
-        stored
-            .chain(new)
-            .filter(|(name, _)| name.starts_with(LIBRARY_VALUE_PREFIX)),
-    );
+    of_library.extend(stored.chain(new).filter(|(name, _)| name.starts_with(LIBRARY_VALUE_PREFIX)));
     check_totals(
         count - of_library.len().min(LIBRARY_VALUES_MARGIN),
         json_bytes - of_library.values().sum::<usize>().min(LIBRARY_BYTES_MARGIN),

@@ -160,10 +160,7 @@ impl Queue {
     /// have not. Those redriven below an ack floor are in both. Without subscriptions, so are all unhandled ones.
     fn unfinished_masks(&self, topic: &Topic, key: u64) -> (Mask, Mask) {
         if topic.subscriptions.is_empty() {
-            let unhandled = topic
-                .ledger
-                .as_ref()
-                .map_or(Mask::ALL, |it| it.unhandled_mask(key));
+            let unhandled = topic.ledger.as_ref().map_or(Mask::ALL, |it| it.unhandled_mask(key));
             return (unhandled, unhandled);
         }
         let returned = topic.returned.offsets().mask(key);
@@ -200,9 +197,7 @@ impl Queue {
             .iter()
             .rev()
             .filter_map(|id| self.subscriptions.get(id));
-        let others = self
-            .subscriptions_of(topic)
-            .filter(|sub| sub.sorting.is_none());
+        let others = self.subscriptions_of(topic).filter(|sub| sub.sorting.is_none());
         for sub in sorting.chain(others) {
             let bounds = unclaimed.bounds();
             if bounds.is_empty() {

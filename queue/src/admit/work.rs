@@ -48,20 +48,13 @@ impl Queue {
             Record::Step(record) => (1 + u64::from(record.count())) * SETTLEMENT_WORK,
             Record::Group(record) => (1 + u64::from(record.count())) * MOVE_WORK,
             Record::Groups(GroupsRecord::Step) => GROUP_STEP_COST_MAX,
-            Record::Lease {
-                subscription,
-                ranges,
-                ..
-            } => self.lease_work(*subscription, ranges),
+            Record::Lease { subscription, ranges, .. } => self.lease_work(*subscription, ranges),
             Record::Take(take) | Record::WorkerTake(take) => {
                 self.lease_work(take.subscription, &take.ranges)
             }
-            Record::Settle {
-                subscription,
-                acks,
-                items,
-                ..
-            } => self.settle_work(*subscription, acks, items.len() as u64),
+            Record::Settle { subscription, acks, items, .. } => {
+                self.settle_work(*subscription, acks, items.len() as u64)
+            }
             Record::SettleGroups(record) => {
                 self.settle_work(record.subscription, &[], record.count())
             }
@@ -84,10 +77,7 @@ impl Queue {
                 let from = self.topics.get(topic).map(|it| it.ttl_floor.max(it.first));
                 expiry_work(from, below.0)
             }
-            Record::Expire(Expired::MaxAge {
-                subscription,
-                below,
-            }) => {
+            Record::Expire(Expired::MaxAge { subscription, below }) => {
                 let sub = self.subscriptions.get(subscription);
                 expiry_work(sub.map(|it| it.age_floor.max(it.ack_floor)), below.0)
             }
@@ -123,9 +113,7 @@ impl Queue {
             }),
             Record::LetGo { topic, ranges } => self.topics.get(topic).map_or(0, |topic| {
                 let messages: u64 = ranges.iter().map(|run| u64::from(run.count)).sum();
-                messages
-                    .min(topic.overrides.len())
-                    .min(STEP_ROWS_MAX as u64)
+                messages.min(topic.overrides.len()).min(STEP_ROWS_MAX as u64)
             }),
             // These are bounded, and mostly reach their bound.
             Record::Bulk(_) | Record::Claims(_) => STEP_ROWS_MAX as u64,

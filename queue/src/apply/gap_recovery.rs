@@ -56,11 +56,7 @@ impl Queue {
             }),
             None => {
                 for id in self.topics.keys() {
-                    self.gap_recovery
-                        .uncertain
-                        .entry(*id)
-                        .or_default()
-                        .push(gap);
+                    self.gap_recovery.uncertain.entry(*id).or_default().push(gap);
                 }
             }
         }
@@ -76,11 +72,7 @@ impl Queue {
     #[must_use]
     pub fn open_losses(&self) -> Vec<Record<'static>> {
         let open = self.gap_recovery.open.iter();
-        let record = |(&(from, to), &messages_max)| Record::Skip {
-            from,
-            to,
-            messages_max,
-        };
+        let record = |(&(from, to), &messages_max)| Record::Skip { from, to, messages_max };
         open.map(record).collect()
     }
 
@@ -173,11 +165,7 @@ impl Queue {
         let first = topic.append(count, bytes, self.last, &mut self.dirty);
         self.counters.lost += count;
         self.wake_topic(id);
-        Some(LostRun {
-            topic: id,
-            first: Offset(first),
-            end,
-        })
+        Some(LostRun { topic: id, first: Offset(first), end })
     }
 
     /// Recreates a topic whose creation record was lost, with its name and the default settings.
@@ -192,10 +180,7 @@ impl Queue {
         if self.topic_names.contains_key(hint.name) {
             return;
         }
-        let at = RecordMeta {
-            record_id: Default::default(),
-            timestamp,
-        };
+        let at = RecordMeta { record_id: Default::default(), timestamp };
         let next = std::mem::replace(&mut self.next_topic, hint.topic.0);
         self.new_topic(at, hint.name, TopicConfig::default());
         self.next_topic = self.next_topic.max(next);
@@ -210,11 +195,7 @@ impl Queue {
             self.forget_producer(other);
         }
         self.dirty.mark(dirty::producer(key));
-        if self
-            .producers
-            .get(key)
-            .is_some_and(|known| known.topic != topic)
-        {
+        if self.producers.get(key).is_some_and(|known| known.topic != topic) {
             self.forget_producer(key);
         }
         if self.producers.get(key).is_none() {
@@ -247,9 +228,7 @@ impl Queue {
         if self.is_recovering_gap() {
             return Outcome::Done;
         }
-        let GapRecovery {
-            ended, uncertain, ..
-        } = std::mem::take(&mut self.gap_recovery);
+        let GapRecovery { ended, uncertain, .. } = std::mem::take(&mut self.gap_recovery);
         let entries = ended.keys().map(|(from, to)| to.0 - from.0 + 1);
         let ids = entries.sum::<u64>().saturating_mul(IDS_PER_ENTRY);
         let capped = u32::try_from(ids).unwrap_or(u32::MAX).min(IDS_SKIPPED_MAX);
@@ -277,8 +256,7 @@ impl Queue {
         topic.book(first..end, Cause::NotAddressed);
         topic.reclaimed.insert_range(first, end);
         let reclaimed = |at| dirty::reclaimed(id, at);
-        self.dirty
-            .mark_span(reclaimed, dirty::SETS_SHIFT, first, end);
+        self.dirty.mark_span(reclaimed, dirty::SETS_SHIFT, first, end);
         for sub in Vec::from_iter(topic.subscriptions.values().copied()) {
             self.finish(sub, first..end, Cause::NotAddressed);
         }

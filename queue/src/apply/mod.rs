@@ -62,10 +62,7 @@ impl Queue {
         let queued = self.behind_reset(record);
         let record = queued.as_ref().unwrap_or(record);
         let work_before = self.work();
-        let at = RecordMeta {
-            record_id,
-            timestamp,
-        };
+        let at = RecordMeta { record_id, timestamp };
         self.begin_for_operator(record);
         self.begin_with_rights(record);
         let outcome = self.apply_record(at, record, out);
@@ -124,26 +121,17 @@ impl Queue {
             Record::Bulk(record) => self.apply_bulk(at, record, out),
             Record::Schedule(record) => self.apply_schedule(at, record),
             Record::Declared(record) => self.apply_declared(record),
-            Record::Lease {
-                subscription,
-                session,
-                ranges,
-            } => self.lease(at, *subscription, *session, ranges, out),
-            Record::Settle {
-                subscription,
-                session,
-                acks,
-                items,
-            } => {
+            Record::Lease { subscription, session, ranges } => {
+                self.lease(at, *subscription, *session, ranges, out)
+            }
+            Record::Settle { subscription, session, acks, items } => {
                 let items = items.iter().map(SettleItem::from);
                 self.settle(at, *subscription, *session, acks, items)
             }
             Record::SettleGroups(record) => self.settle_groups(at, record),
-            Record::Commit {
-                subscription,
-                session,
-                next,
-            } => self.commit(*subscription, *session, *next),
+            Record::Commit { subscription, session, next } => {
+                self.commit(*subscription, *session, *next)
+            }
             Record::Expire(expired) => self.expire(at, expired, out),
             Record::Start { recovery_epoch } => self.start(at, *recovery_epoch),
             Record::TopicCreate { name, config } => self.topic_create(at, name, config),
@@ -155,75 +143,51 @@ impl Queue {
             Record::WithRules(with) => self.apply_with_rules(at, with, out),
             Record::TopicPurge { topic } => self.topic_purge(*topic, out),
             Record::TopicDelete { topic } => self.topic_delete(*topic, out),
-            Record::SubscriptionCreate {
-                topic,
-                name,
-                config,
-                start,
-            } => self.subscription_create(at, *topic, name, config, *start),
-            Record::SubscriptionUpdate {
-                subscription,
-                patch,
-            } => self.subscription_update(at, *subscription, patch, out),
+            Record::SubscriptionCreate { topic, name, config, start } => {
+                self.subscription_create(at, *topic, name, config, *start)
+            }
+            Record::SubscriptionUpdate { subscription, patch } => {
+                self.subscription_update(at, *subscription, patch, out)
+            }
             Record::SubscriptionPause { subscription } => self.pause(*subscription, true),
             Record::SubscriptionResume { subscription } => self.pause(*subscription, false),
             Record::SubscriptionSeek { subscription, to } => {
                 self.seek(*subscription, *to, Keep::Nothing, out)
             }
-            Record::SubscriptionRewind {
-                subscription,
-                to,
-                keep,
-            } => self.seek(*subscription, *to, *keep, out),
+            Record::SubscriptionRewind { subscription, to, keep } => {
+                self.seek(*subscription, *to, *keep, out)
+            }
             Record::SubscriptionDelete { subscription } => {
                 self.subscription_delete(at, *subscription, out)
             }
-            Record::OpenProducer {
-                topic,
-                producer_id,
-                resume,
-            } => self.open_producer(at, *topic, *producer_id, *resume, out),
+            Record::OpenProducer { topic, producer_id, resume } => {
+                self.open_producer(at, *topic, *producer_id, *resume, out)
+            }
             Record::CloseProducer { producer, epoch } => self.close_producer(*producer, *epoch),
-            Record::SessionOpen {
-                subscription,
-                session,
-                token,
-                consumer_name,
-            } => self.session_open(at, *subscription, *session, *token, consumer_name),
-            Record::SessionEnd {
-                session,
-                clean,
-                begun,
-                story,
-            } => self.session_end(at, *session, *clean, begun, story.as_ref(), out),
+            Record::SessionOpen { subscription, session, token, consumer_name } => {
+                self.session_open(at, *subscription, *session, *token, consumer_name)
+            }
+            Record::SessionEnd { session, clean, begun, story } => {
+                self.session_end(at, *session, *clean, begun, story.as_ref(), out)
+            }
             Record::Trim { topic, first } => self.trim_record(at, *topic, *first, out),
-            Record::Redrive {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-                rate_per_s,
-                target,
-            } => self.redrive(
-                at,
-                *topic,
-                (source_topic, subscription),
-                filter,
-                (*rate_per_s, *target),
-                None,
-            ),
-            Record::RedriveStep {
-                bulk_action,
-                letters,
-                next,
-            } => self.redrive_step(at, *bulk_action, letters, *next, out),
+            Record::Redrive { topic, source_topic, subscription, filter, rate_per_s, target } => {
+                self.redrive(
+                    at,
+                    *topic,
+                    (source_topic, subscription),
+                    filter,
+                    (*rate_per_s, *target),
+                    None,
+                )
+            }
+            Record::RedriveStep { bulk_action, letters, next } => {
+                self.redrive_step(at, *bulk_action, letters, *next, out)
+            }
             Record::RedriveCancel { bulk_action } => self.redrive_cancel(*bulk_action),
-            Record::DeadPurge {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-            } => self.dead_purge(*topic, (source_topic, subscription), filter, out),
+            Record::DeadPurge { topic, source_topic, subscription, filter } => {
+                self.dead_purge(*topic, (source_topic, subscription), filter, out)
+            }
             Record::TokenAdd { name, hash } => {
                 self.token_add(at, name, hash, &TokenLimits::default())
             }
@@ -232,28 +196,19 @@ impl Queue {
             }
             Record::TokenRevoke { name } => self.token_revoke(name),
             Record::Mark(_) | Record::IdentifiedMark(..) | Record::Digest(_) => Outcome::Done,
-            Record::Skip {
-                from,
-                to,
-                messages_max,
-            } => self.close_gap(*from, *to, *messages_max),
+            Record::Skip { from, to, messages_max } => self.close_gap(*from, *to, *messages_max),
             Record::Damaged { topic, ranges } => self.damaged(at, *topic, ranges, out),
             Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges),
             Record::ForgetFinished { topic, keep } => self.forget_finished(*topic, *keep),
-            Record::EraseFinished {
-                subscription,
-                offsets,
-                before,
-            } => self.erase_finished(*subscription, offsets, *before),
+            Record::EraseFinished { subscription, offsets, before } => {
+                self.erase_finished(*subscription, offsets, *before)
+            }
         }
     }
 }
 
 fn unknown_topic() -> Outcome {
-    Outcome::error(
-        ErrorCode::UnknownTopic,
-        "the topic does not exist; create it first",
-    )
+    Outcome::error(ErrorCode::UnknownTopic, "the topic does not exist; create it first")
 }
 
 fn unknown_subscription() -> Outcome {

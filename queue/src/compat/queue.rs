@@ -86,9 +86,7 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         let mut effects = Vec::new();
-        let outcome = self
-            .0
-            .apply(record_id, timestamp, &convert(record), &mut effects);
+        let outcome = self.0.apply(record_id, timestamp, &convert(record), &mut effects);
         out.extend(effects.iter().filter_map(Convert::<Effect>::convert));
         convert(&outcome)
     }

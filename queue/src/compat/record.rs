@@ -151,21 +151,9 @@ impl<'a> Record<'a> {
         match *self {
             Self::Admitted(publish) | Self::Append(publish) => Some(publish),
             Self::Keyed(ref keyed) => Some(keyed.publish),
-            Self::Publish {
-                topic,
-                producer,
-                epoch,
-                previous,
-                count,
-                messages,
-            } => Some(PublishRecord {
-                topic,
-                producer,
-                epoch,
-                previous,
-                count,
-                messages,
-            }),
+            Self::Publish { topic, producer, epoch, previous, count, messages } => {
+                Some(PublishRecord { topic, producer, epoch, previous, count, messages })
+            }
             _ => None,
         }
     }
@@ -189,18 +177,11 @@ impl<'a> Record<'a> {
             internal::Record::WithRules(with) => (convert(with.parts().0), with.parts().1.clone()),
             _ => {
                 let (topic, patch) = (TopicId(u32::MAX), TopicPatch::default());
-                (
-                    Self::TopicUpdate { topic, patch },
-                    Rules::Topic(TopicRules::default()),
-                )
+                (Self::TopicUpdate { topic, patch }, Rules::Topic(TopicRules::default()))
             }
         };
         let whole = whole.clone();
-        Some(Self::WithRules(Box::new(WithRules {
-            whole,
-            record,
-            rules,
-        })))
+        Some(Self::WithRules(Box::new(WithRules { whole, record, rules })))
     }
 
     fn carried(&self) -> Option<internal::Record<'a>> {

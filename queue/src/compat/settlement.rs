@@ -8,15 +8,7 @@ impl From<Settlement> for internal::Settlement {
     fn from(settlement: Settlement) -> Self {
         match settlement {
             Settlement::Ack => Self::Ack,
-            Settlement::Nack {
-                delay_ms,
-                code,
-                reason,
-            } => Self::Nack {
-                delay_ms,
-                code,
-                reason,
-            },
+            Settlement::Nack { delay_ms, code, reason } => Self::Nack { delay_ms, code, reason },
             Settlement::Reject { kind, code, reason } => Self::Reject { kind, code, reason },
             Settlement::Release { delay_ms } => Self::Release { delay_ms },
             Settlement::Extend { lease_ms } => Self::Extend { lease_ms },

@@ -23,25 +23,14 @@ fn a_released_program_publishes_edits_and_takes_at_every_level() {
         let (mut queue, mut effects) = (Queue::default(), Vec::new());
         let mut apply = |queue: &mut Queue, record: &Record<'_>| {
             let now = Queue::last_timestamp(queue).next();
-            let id = RecordId {
-                index: LogIndex(now.0),
-                record: 0,
-            };
+            let id = RecordId { index: LogIndex(now.0), record: 0 };
             queue.apply(id, now, record, &mut effects)
         };
         apply(&mut queue, &Record::Level(level.number()));
-        let create = Record::TopicCreate {
-            name: "orders",
-            config: Default::default(),
-        };
-        let ruled = create
-            .clone()
-            .with_rules(Rules::Topic(TopicRules::default()))
-            .unwrap();
+        let create = Record::TopicCreate { name: "orders", config: Default::default() };
+        let ruled = create.clone().with_rules(Rules::Topic(TopicRules::default())).unwrap();
         assert_eq!(ruled.without_rules(), &create);
-        let Outcome::TopicCreated(topic) = apply(&mut queue, &ruled) else {
-            panic!("no topic")
-        };
+        let Outcome::TopicCreated(topic) = apply(&mut queue, &ruled) else { panic!("no topic") };
         let create = Record::SubscriptionCreate {
             topic,
             name: "billing",
@@ -55,24 +44,14 @@ fn a_released_program_publishes_edits_and_takes_at_every_level() {
         let mut message = bytes::BytesMut::new();
         Message::new("order").encode(Sequence(1), &mut message);
         for offset in 0..2 {
-            let append = queue
-                .admit_append(PublishRecord::without_producer(topic, 1, &message))
-                .unwrap();
-            assert_eq!(
-                apply(&mut queue, &append).appended()[0].base,
-                Offset(offset)
-            );
+            let append =
+                queue.admit_append(PublishRecord::without_producer(topic, 1, &message)).unwrap();
+            assert_eq!(apply(&mut queue, &append).appended()[0].base, Offset(offset));
         }
-        let (collection, now) = (
-            Collection::Subscription(subscription),
-            queue.last_timestamp(),
-        );
-        let change = queue
-            .resolve_change(&collection, &EditAction::Cancel.into(), "ops", now)
-            .unwrap();
-        let cancel = queue
-            .edit_record(collection, change, &[Offset(0)], now)
-            .unwrap();
+        let (collection, now) = (Collection::Subscription(subscription), queue.last_timestamp());
+        let change =
+            queue.resolve_change(&collection, &EditAction::Cancel.into(), "ops", now).unwrap();
+        let cancel = queue.edit_record(collection, change, &[Offset(0)], now).unwrap();
         assert!(matches!(apply(&mut queue, &cancel), Outcome::Edited(_)));
 
         let mut queue = Queue::restore(Options::default(), queue.chunks().into_iter()).unwrap();
@@ -87,13 +66,9 @@ fn a_released_program_publishes_edits_and_takes_at_every_level() {
         queue.add_taker(subscription, waiting, now).unwrap();
         let mut proposals = Vec::new();
         queue.dispatch(now, 100, &mut proposals);
-        let Some(Proposal::Take { record, taker }) = proposals.pop() else {
-            panic!("no take")
-        };
+        let Some(Proposal::Take { record, taker }) = proposals.pop() else { panic!("no take") };
         assert_eq!(taker, waiting);
-        let Outcome::Taken(taken) = apply(&mut queue, &record) else {
-            panic!("nothing taken")
-        };
+        let Outcome::Taken(taken) = apply(&mut queue, &record) else { panic!("nothing taken") };
         assert_eq!((taken.len(), taken[0].lease.offset), (1, Offset(1)));
 
         queue.add_taker(subscription, waiting, now).unwrap();

@@ -9,11 +9,7 @@ use crate::state::volatile::timers::Timer;
 
 impl Queue {
     pub(super) fn on_bulk_action_timer(&mut self, key: u64, now: Timestamp) {
-        let Some(action) = self
-            .bulk_actions
-            .all
-            .get(&key)
-            .filter(|action| !action.pace.proposed)
+        let Some(action) = self.bulk_actions.all.get(&key).filter(|action| !action.pace.proposed)
         else {
             return;
         };
@@ -25,11 +21,7 @@ impl Queue {
 
     /// Returns the step of a bulk action whose turn it is, or else leaves it to the owner of the log.
     pub(super) fn propose_step(&mut self, key: u64, now: Timestamp) -> Option<Proposal> {
-        let action = self
-            .bulk_actions
-            .all
-            .get(&key)
-            .filter(|action| !action.pace.proposed)?;
+        let action = self.bulk_actions.all.get(&key).filter(|action| !action.pace.proposed)?;
         let step = self.next_step(key)?;
         if self.waits_for_sorting(key) {
             self.scheduler.bulk_actions_behind_sorting.insert(key);
@@ -45,9 +37,7 @@ impl Queue {
         if record.is_some() || self.scheduler.bulk_actions_to_read.contains(&key) {
             self.bulk_actions.all.get_mut(&key)?.pace.begin(now);
         } else {
-            self.scheduler
-                .timers
-                .arm(Timer::BulkAction(key), after_snapshot(now));
+            self.scheduler.timers.arm(Timer::BulkAction(key), after_snapshot(now));
         }
         record.map(Proposal::Log)
     }
@@ -61,11 +51,7 @@ impl Queue {
     }
 
     fn waits_for_sorting(&self, key: u64) -> bool {
-        let action = self
-            .bulk_actions
-            .all
-            .get(&key)
-            .filter(|action| action.is_running());
+        let action = self.bulk_actions.all.get(&key).filter(|action| action.is_running());
         action.is_some_and(|action| self.sorted_end(action) == action.next)
     }
 }

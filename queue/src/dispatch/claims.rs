@@ -31,11 +31,7 @@ impl Queue {
         // A removal is a change like any other, so it waits while the tables are full. The steps of different topics
         // are spaced as well, so that a round of dispatch reads only about one step's rows.
         if self.store.is_full() || now < self.scheduler.sweep_paused_until {
-            let pause_ms = if self.store.is_full() {
-                TABLES_FULL_RETRY_MS
-            } else {
-                0
-            };
+            let pause_ms = if self.store.is_full() { TABLES_FULL_RETRY_MS } else { 0 };
             return self.arm_sweep(id, now.plus_ms(pause_ms));
         }
         let (from, mut sweep) = match claims.sweep.cursor {
@@ -54,13 +50,11 @@ impl Queue {
         topic.claims.sweep = sweep;
         if has_expired {
             let topic = id;
-            out.push(Proposal::Log(Record::Claims(Box::new(
-                ClaimRecord::Sweep {
-                    topic,
-                    from,
-                    through,
-                },
-            ))));
+            out.push(Proposal::Log(Record::Claims(Box::new(ClaimRecord::Sweep {
+                topic,
+                from,
+                through,
+            }))));
         }
         if rows > SWEEP_STEP_MAX / 16 {
             self.scheduler.sweep_paused_until = now.plus_ms(SWEEP_PAUSE_MS);

@@ -80,10 +80,7 @@ impl Queue {
         let of = |range: &LeaseRange| (range.offset.0..).take(range.count as usize);
         let wanted = ranges.iter().flat_map(of);
         let ranges = runs(wanted.filter(|at| *at >= sub.start && !sub.is_finished(*at)));
-        (!ranges.is_empty()).then_some(Record::Damaged {
-            topic: sub.topic,
-            ranges,
-        })
+        (!ranges.is_empty()).then_some(Record::Damaged { topic: sub.topic, ranges })
     }
 
     /// Extends the session's deadline, because the consumer has shown that it is alive.
@@ -111,10 +108,7 @@ impl Queue {
         self.renew(id, now);
         let gone = (ErrorCode::SessionEnded, MessageState::Gone);
         let session = self.sessions.get_mut(&id).ok_or(gone)?;
-        let sub = self
-            .subscriptions
-            .get_mut(&session.subscription)
-            .ok_or(gone)?;
+        let sub = self.subscriptions.get_mut(&session.subscription).ok_or(gone)?;
         let topic = self.topics.get(&sub.topic).ok_or(gone)?;
         let offset = lease.offset.0;
         let clock = ProcessingClock {
@@ -139,9 +133,7 @@ impl Queue {
         };
         session.live.attached = false;
         session.live.deadline = now.plus_ms(SESSION_GRACE_MS);
-        self.scheduler
-            .timers
-            .arm(Timer::Session(id), session.live.deadline);
+        self.scheduler.timers.arm(Timer::Session(id), session.live.deadline);
         if let Some(sub) = self.subscriptions.get_mut(&session.subscription) {
             sub.dispatch.sessions_with_credit.remove(&id);
         }
@@ -269,10 +261,7 @@ fn drop_old_clocks(session: &mut Session, leases: &Leases) {
     let counts = |clock: &ProcessingClock| {
         leases.between(clock.first, clock.end).any(|run| {
             let is_same_lease = (run.session, run.delivery) == (id, clock.delivery);
-            is_same_lease
-                && run
-                    .started_at
-                    .is_none_or(|started_at| started_at == clock.at)
+            is_same_lease && run.started_at.is_none_or(|started_at| started_at == clock.at)
         })
     };
     session.live.clocks.retain(counts);

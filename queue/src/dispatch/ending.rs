@@ -135,16 +135,8 @@ fn lost_record(
     let started: Vec<_> = runs.iter().filter(|run| run.started_at.is_some()).collect();
     let culprit = sub.culprit(started.iter().flat_map(|run| run.first..run.end), level);
     let story = culprit.and_then(|first| {
-        let run = LeaseRun {
-            first,
-            end: first + 1,
-            ..*sub.leases.get(first)?
-        };
-        Some(failure_history(
-            sub,
-            &run,
-            &failure(session, FailureKind::SessionLost, now),
-        ))
+        let run = LeaseRun { first, end: first + 1, ..*sub.leases.get(first)? };
+        Some(failure_history(sub, &run, &failure(session, FailureKind::SessionLost, now)))
     });
     let run = |run: &&LeaseRun| OffsetRun {
         offset: Offset(run.first),

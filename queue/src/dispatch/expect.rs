@@ -47,12 +47,9 @@ impl Queue {
             | Record::Bulk(BulkRecord::Begin(BulkOperation::Rewind(subscription, ..))) => {
                 self.scheduler.expected.seeking.insert(*subscription);
             }
-            Record::Settle {
-                subscription,
-                session,
-                acks,
-                ..
-            } => self.expect_acks(*subscription, *session, acks),
+            Record::Settle { subscription, session, acks, .. } => {
+                self.expect_acks(*subscription, *session, acks)
+            }
             Record::SettleTaken(record) => {
                 for item in &record.items {
                     let kind = match item.settlement {
@@ -77,21 +74,15 @@ impl Queue {
             return;
         };
         let is_near_limit = sub.free_leases() < u64::from(TAKE_MESSAGES_MAX);
-        let is_current = || {
-            self.timed_lease(id, lease)
-                .is_some_and(|(run, _)| run.session == holder)
-        };
+        let is_current =
+            || self.timed_lease(id, lease).is_some_and(|(run, _)| run.session == holder);
         // `apply` does not check `max_in_flight`, so only an ack that is certain to end its lease may count.
         if is_near_limit && is_current() {
             let acked = self.scheduler.expected.acked.entry(id).or_default();
             acked.insert(lease.offset.0);
             self.wake(id);
         }
-        let ack = AckRun {
-            offset: lease.offset,
-            delivery: lease.delivery,
-            run: 1,
-        };
+        let ack = AckRun { offset: lease.offset, delivery: lease.delivery, run: 1 };
         self.expect_acks(id, holder, &[ack]);
     }
 

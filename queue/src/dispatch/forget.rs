@@ -40,9 +40,8 @@ impl Queue {
     /// Estimates the part of [`Self::remembered`] that is in tables: results, stack traces, endings and attempts.
     #[must_use]
     pub fn remembered_table_bytes(&self) -> u64 {
-        let each = self
-            .histories()
-            .map(|(topic, messages)| messages * self.history_row_bytes(topic));
+        let each =
+            self.histories().map(|(topic, messages)| messages * self.history_row_bytes(topic));
         each.sum()
     }
 

@@ -20,18 +20,12 @@ impl Queue {
             return;
         }
         if redrive.pace.not_before > now {
-            self.scheduler
-                .timers
-                .arm(Timer::BulkAction(key), redrive.pace.not_before);
+            self.scheduler.timers.arm(Timer::BulkAction(key), redrive.pace.not_before);
             return;
         }
         let rate = BulkActionRate::per_second(redrive.rate_per_s);
         let max = BulkActionPace::step_max(rate);
-        let max = max.min(
-            (redrive.total - redrive.done)
-                .try_into()
-                .unwrap_or(usize::MAX),
-        );
+        let max = max.min((redrive.total - redrive.done).try_into().unwrap_or(usize::MAX));
         let mut next = redrive.end;
         let mut letters = Vec::new();
         if let Some(topic) = self.topics.get(&redrive.topic) {
@@ -77,10 +71,7 @@ impl Queue {
             return;
         };
         if task.pace.not_before > now {
-            return self
-                .scheduler
-                .timers
-                .arm(Timer::Move(id), task.pace.not_before);
+            return self.scheduler.timers.arm(Timer::Move(id), task.pace.not_before);
         }
         let rate = BulkActionRate::per_second(task.view.rate_per_s);
         let max = BulkActionPace::step_max(rate);

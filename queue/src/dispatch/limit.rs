@@ -19,10 +19,8 @@ impl Queue {
         now: Timestamp,
         out: &mut Vec<Proposal>,
     ) {
-        let Some(topic) = self
-            .topics
-            .get(&id)
-            .filter(|it| it.config.on_limit != OnLimit::RefusePublish)
+        let Some(topic) =
+            self.topics.get(&id).filter(|it| it.config.on_limit != OnLimit::RefusePublish)
         else {
             return;
         };
@@ -30,9 +28,7 @@ impl Queue {
             let eviction = self.next_eviction(topic, topic.next);
             if eviction.awaits_sorter {
                 // Sorting sets the timer too, but a cancel or a deletion may end the wait first.
-                self.scheduler
-                    .timers
-                    .arm(Timer::Topic(id), after_snapshot(now));
+                self.scheduler.timers.arm(Timer::Topic(id), after_snapshot(now));
             }
             (eviction.end, !eviction.returned.is_empty())
         } else {
@@ -68,9 +64,7 @@ impl Queue {
             || sorting.clone().any(|sub| sub.lanes.is_some());
         let mut end = self.eviction_end(topic, if has_rows { EXPIRE_MAX } else { u64::MAX }, &[]);
         if makes_dead_letters {
-            end = sorting
-                .filter_map(|sub| sub.first_unsorted())
-                .fold(end, u64::min);
+            end = sorting.filter_map(|sub| sub.first_unsorted()).fold(end, u64::min);
         }
         (end, oldest_redriven.is_some_and(|oldest| oldest < end))
     }

@@ -99,9 +99,7 @@ impl Queue {
             let (before, work_before) = (out.len(), self.work());
             out.extend(self.propose_step(key, now));
             bytes += out[before..].iter().map(Proposal::bytes).sum::<usize>();
-            work += self
-                .work_since(work_before, &out[before..])
-                .max(BULK_ACTION_STEP_WORK_MIN);
+            work += self.work_since(work_before, &out[before..]).max(BULK_ACTION_STEP_WORK_MIN);
         }
         out.extend(self.propose_group_step());
         self.next_wakeup(now).is_some_and(|at| at <= now)
@@ -144,10 +142,7 @@ impl Queue {
     /// Returns the next runnable subscription in round-robin order.
     fn next_runnable(&self) -> Option<SubscriptionId> {
         let runnable = &self.scheduler.runnable;
-        let after = (
-            Bound::Excluded(self.scheduler.last_served),
-            Bound::Unbounded,
-        );
+        let after = (Bound::Excluded(self.scheduler.last_served), Bound::Unbounded);
         runnable.range(after).next().or(runnable.first()).copied()
     }
 }

@@ -115,10 +115,7 @@ impl Queue {
                 continue;
             };
             let ranges = mark_recalled(session, sub, 0, |sent_at| sent_at <= outage.since);
-            count += ranges
-                .iter()
-                .map(|range| u64::from(range.count))
-                .sum::<u64>();
+            count += ranges.iter().map(|range| u64::from(range.count)).sum::<u64>();
             if !ranges.is_empty() {
                 out.push(Proposal::Log(Record::Expire(Expired::Recalled {
                     subscription: id,
@@ -140,11 +137,7 @@ impl Queue {
             return None;
         }
         let average_bytes = self.topics.get(&sub.topic)?.average_bytes();
-        let others = sub
-            .dispatch
-            .sessions_with_credit
-            .iter()
-            .filter(|id| **id != lagging);
+        let others = sub.dispatch.sessions_with_credit.iter().filter(|id| **id != lagging);
         let mut found = None;
         for session in others.filter_map(|id| self.sessions.get(id)) {
             let has_capacity =

@@ -52,27 +52,17 @@ impl Queue {
         // Treat leases that are still only proposed as if they were dispatched now. Their clocks are backdated so that
         // they run out after `hold_max`.
         let config = &sub.config;
-        let in_transit = config
-            .processing_timeout_ms
-            .saturating_sub(config.hold_max_ms);
+        let in_transit = config.processing_timeout_ms.saturating_sub(config.hold_max_ms);
         let at = Timestamp(now.0.saturating_sub(in_transit * 1_000));
         for (&(first, delivery), proposed) in &sub.dispatch.overlay {
             if proposed.session == id {
-                listing.proposed.push(ProcessingClock {
-                    at,
-                    first,
-                    end: proposed.end,
-                    delivery,
-                });
+                listing.proposed.push(ProcessingClock { at, first, end: proposed.end, delivery });
             }
         }
         if level >= Level::Causes {
             session.live.suspect = session.live.suspect.or(suspect);
         } else if session.leases == 1 {
-            session.live.isolated = session
-                .live
-                .isolated
-                .or(suspect.map(|lease| lease.offset.0));
+            session.live.isolated = session.live.isolated.or(suspect.map(|lease| lease.offset.0));
         }
         Some(Attached {
             topic: sub.topic,
@@ -145,9 +135,7 @@ impl Listing {
         }
         // A session's own runs are in no order, so they can only be read all at once.
         let own = (session.leases < STEP_MAX).then(|| sub.leases.of(session.id));
-        let all = own
-            .is_none()
-            .then(|| sub.leases.between(self.from, u64::MAX));
+        let all = own.is_none().then(|| sub.leases.between(self.from, u64::MAX));
         let (mut left, mut passed) = (STEP_MAX, 0);
         for run in own.iter().flatten().chain(all.into_iter().flatten()) {
             let first = run.first.max(self.from);
@@ -193,8 +181,7 @@ impl Listing {
             let mut runs = sub.leases.between(clock.first, clock.end);
             let cost = runs.by_ref().take(left as usize).count() as u64;
             if let Some(&LeaseRun { first, .. }) = runs.next() {
-                self.earlier_clocks
-                    .push_front(ProcessingClock { first, ..clock });
+                self.earlier_clocks.push_front(ProcessingClock { first, ..clock });
                 clock.end = first;
             }
             left -= cost.max(1);

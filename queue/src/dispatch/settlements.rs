@@ -40,12 +40,7 @@ impl Queue {
             });
         }
         self.enrich(session, &mut items);
-        Record::Settle {
-            subscription,
-            session,
-            acks,
-            items,
-        }
+        Record::Settle { subscription, session, acks, items }
     }
 
     /// Fills in `begun_at` and `history`, including the current failure, before a settlement is encoded.
@@ -121,9 +116,9 @@ impl Attempts<'_> {
         }
         let started_at = self.started_at(item.lease);
         item.begun_at = match item.outcome {
-            Outcome::Release { .. } => self
-                .sub
-                .start_of_release(item.lease, started_at, self.level),
+            Outcome::Release { .. } => {
+                self.sub.start_of_release(item.lease, started_at, self.level)
+            }
             _ => started_at,
         };
     }
@@ -180,11 +175,7 @@ fn nack_delay_ms(outcome: &Outcome) -> Option<u64> {
 /// Returns the delay of a nack that has one, and its code and reason.
 fn delayed_nack(outcome: &Outcome) -> Option<(u64, (u32, &str))> {
     match outcome {
-        Outcome::Nack {
-            delay_ms,
-            code,
-            reason,
-        } => Some(((*delay_ms)?, (*code, reason.as_str()))),
+        Outcome::Nack { delay_ms, code, reason } => Some(((*delay_ms)?, (*code, reason.as_str()))),
         _ => None,
     }
 }

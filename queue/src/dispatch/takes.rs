@@ -49,10 +49,7 @@ impl Queue {
             return refused(ErrorCode::InvalidPolicy, text);
         }
         if taker.lease_ms > TIMED_LEASE_MS_MAX {
-            let text = format!(
-                "a lease may last at most 12 hours, not {} ms",
-                taker.lease_ms
-            );
+            let text = format!("a lease may last at most 12 hours, not {} ms", taker.lease_ms);
             return refused(ErrorCode::InvalidPolicy, text);
         }
         let Some(sub) = self.subscriptions.get(&id) else {
@@ -78,9 +75,7 @@ impl Queue {
             return;
         };
         let is_first = sub.dispatch.takers.is_empty();
-        sub.dispatch
-            .takers
-            .insert(taker, choice, &sub.dispatch.workers);
+        sub.dispatch.takers.insert(taker, choice, &sub.dispatch.workers);
         sub.dispatch.last_take_at = Some(now);
         self.scheduler.timers.arm(Timer::Takers(id), taker.until);
         if is_first {
@@ -200,17 +195,9 @@ impl Queue {
             } else if let (LoggedSettlement::Release { .. }, Some(sub)) = (&settlement, sub) {
                 taken_at = sub.start_of_release(lease, taken_at, self.rule_level());
             }
-            TakenSettlement {
-                lease,
-                settlement,
-                taken_at,
-                history: history.unwrap_or_default(),
-            }
+            TakenSettlement { lease, settlement, taken_at, history: history.unwrap_or_default() }
         });
-        Record::SettleTaken(SettleTakenRecord {
-            subscription,
-            items: items.collect(),
-        })
+        Record::SettleTaken(SettleTakenRecord { subscription, items: items.collect() })
     }
 
     /// Proposes to end the timed leases that are overdue. A subscription has at most one such proposal pending.
@@ -231,10 +218,7 @@ impl Queue {
         let leases = runs.flat_map(|run| (run.first..run.end).map(move |offset| (offset, run)));
         for (offset, run) in leases.take(EXPIRE_MAX as usize) {
             let Some(term) = run.term else { continue };
-            let lease = LeaseName {
-                offset: Offset(offset),
-                delivery: Delivery(run.delivery),
-            };
+            let lease = LeaseName { offset: Offset(offset), delivery: Delivery(run.delivery) };
             // A client cannot settle or extend while the broker is away, so a restart must not cost it an attempt.
             let spans_restart =
                 term.taken_at < started_at && term.deadline <= started_at.plus_ms(SESSION_GRACE_MS);
@@ -253,13 +237,7 @@ impl Queue {
             let consumer = sub.leases.taker_of(run).unwrap_or(TAKER_NAME);
             let story = FailureHistory {
                 begun_at: Some(term.taken_at),
-                history: history(
-                    sub.retries.get(offset).as_deref(),
-                    failure,
-                    consumer,
-                    term,
-                    now,
-                ),
+                history: history(sub.retries.get(offset).as_deref(), failure, consumer, term, now),
             };
             failed.push(Overdue { lease, story });
         }
@@ -293,9 +271,7 @@ impl Queue {
         // Deliveries may be suspended before the pass runs, and only this timer ends the takes then.
         let sub = self.subscriptions.get(&id);
         if let Some((until, _)) = sub.and_then(|sub| sub.dispatch.takers.first_deadline()) {
-            self.scheduler
-                .timers
-                .arm(Timer::Takers(id), next_check(until, now));
+            self.scheduler.timers.arm(Timer::Takers(id), next_check(until, now));
         }
     }
 
@@ -315,10 +291,7 @@ impl Queue {
         let first_deadline = sub.leases.first_deadline().filter(|_| !sub.paused);
         let mut before = first_deadline.map_or(now.next(), |deadline| deadline.min(now.next()));
         // Likewise, a take should not end empty because a ready message has yet to be sorted or to reach its lane.
-        let is_unsorted = self
-            .topics
-            .get(&sub.topic)
-            .is_some_and(|topic| sub.has_unsorted(topic));
+        let is_unsorted = self.topics.get(&sub.topic).is_some_and(|topic| sub.has_unsorted(topic));
         if !sub.paused && (is_unsorted || sub.dispatch.lanes.is_deferred) {
             before = before.min(Timestamp(now.0.saturating_sub(TAKE_SORT_WAIT_MS * 1_000)));
         }
@@ -338,10 +311,7 @@ impl Queue {
         };
         while let Some((until, taker)) = sub.dispatch.takers.first_deadline() {
             if until >= before {
-                return self
-                    .scheduler
-                    .timers
-                    .arm(Timer::Takers(id), next_check(until, now));
+                return self.scheduler.timers.arm(Timer::Takers(id), next_check(until, now));
             }
             sub.dispatch.takers.remove(taker);
             if self.scheduler.worker_takes.end_wait(taker, id) {

@@ -70,9 +70,7 @@ impl Queue {
         for id in &topic.active_subscriptions.with_max_age {
             let sub = self.subscriptions.get(id);
             if let Some(ms) = sub.and_then(|sub| sub.config.max_age_ms) {
-                self.scheduler
-                    .timers
-                    .arm(Timer::Subscription(*id), now.plus_ms(ms));
+                self.scheduler.timers.arm(Timer::Subscription(*id), now.plus_ms(ms));
             }
         }
     }
@@ -96,28 +94,17 @@ impl Queue {
             return;
         };
         let end = topic.index.older_end(now, age, topic.next);
-        let from = sub
-            .dispatch
-            .age_proposed
-            .max(sub.age_floor)
-            .max(sub.ack_floor);
+        let from = sub.dispatch.age_proposed.max(sub.age_floor).max(sub.ack_floor);
         if end > from && self.store.is_full() {
-            self.scheduler
-                .timers
-                .arm(Timer::Subscription(id), after_snapshot(now));
+            self.scheduler.timers.arm(Timer::Subscription(id), after_snapshot(now));
         } else if end > from {
             let below = end.min(from + EXPIRE_MAX);
             sub.dispatch.age_proposed = below;
-            out.push(log(Expired::MaxAge {
-                subscription: id,
-                below: Offset(below),
-            }));
+            out.push(log(Expired::MaxAge { subscription: id, below: Offset(below) }));
         } else if from < topic.next
             && let Some(expires_at) = topic.index.reaches_age_at(from, age)
         {
-            self.scheduler
-                .timers
-                .arm(Timer::Subscription(id), expires_at.max(now.next()));
+            self.scheduler.timers.arm(Timer::Subscription(id), expires_at.max(now.next()));
         }
     }
 
@@ -149,10 +136,7 @@ impl Queue {
         self.propose_reclaim_spent(id, now, out);
         match may_add_rows {
             true => self.propose_limit_trim(id, now, out),
-            false => self
-                .scheduler
-                .timers
-                .arm(Timer::Topic(id), after_snapshot(now)),
+            false => self.scheduler.timers.arm(Timer::Topic(id), after_snapshot(now)),
         }
     }
 
@@ -164,14 +148,9 @@ impl Queue {
         };
         let from = topic.expirations_proposed.map_or(Unbounded, Excluded);
         let until = Included((now, u64::MAX));
-        let is_empty = topic
-            .expirations_proposed
-            .is_some_and(|last| last >= (now, u64::MAX));
+        let is_empty = topic.expirations_proposed.is_some_and(|last| last >= (now, u64::MAX));
         if !is_empty {
-            let expired = topic
-                .expirations
-                .keys((from, until))
-                .take(EXPIRE_MAX as usize);
+            let expired = topic.expirations.keys((from, until)).take(EXPIRE_MAX as usize);
             let expired: Vec<_> = expired.collect();
             if let Some(last) = expired.last() {
                 topic.expirations_proposed = Some(*last);
@@ -199,23 +178,16 @@ impl Queue {
             // Without subscriptions, a whole range expires at once. Only per-message state has to be removed one by
             // one.
             let below = match topic.subscriptions.is_empty() {
-                true => topic
-                    .offset_after_overrides(from, EXPIRE_OVERRIDES_MAX)
-                    .unwrap_or(end),
+                true => topic.offset_after_overrides(from, EXPIRE_OVERRIDES_MAX).unwrap_or(end),
                 false => from + EXPIRE_MAX,
             };
             let below = end.min(below);
             topic.ttl_proposed = below;
-            out.push(log(Expired::TopicTtl {
-                topic: id,
-                below: Offset(below),
-            }));
+            out.push(log(Expired::TopicTtl { topic: id, below: Offset(below) }));
         } else if from < topic.next
             && let Some(expires_at) = topic.index.reaches_age_at(from, ttl)
         {
-            self.scheduler
-                .timers
-                .arm(Timer::Topic(id), expires_at.max(now.next()));
+            self.scheduler.timers.arm(Timer::Topic(id), expires_at.max(now.next()));
         }
     }
 
@@ -241,9 +213,7 @@ impl Queue {
         if end < topic.next
             && let Some(expires_at) = topic.index.reaches_age_at(end, retention)
         {
-            self.scheduler
-                .timers
-                .arm(Timer::Topic(id), expires_at.max(now.next()));
+            self.scheduler.timers.arm(Timer::Topic(id), expires_at.max(now.next()));
         }
     }
 
@@ -278,10 +248,7 @@ impl Queue {
             session.live.clocks.pop_front();
             let end = clock.end.min(clock.first + left);
             if end < clock.end {
-                let rest = ProcessingClock {
-                    first: end,
-                    ..clock
-                };
+                let rest = ProcessingClock { first: end, ..clock };
                 session.live.clocks.push_front(rest);
             }
             let clock = ProcessingClock { end, ..clock };
@@ -334,24 +301,14 @@ impl Queue {
         // Step 4: re-arm the timer, and propose the records.
         let next = session.next_deadline(processing, next_hold);
         if next > now || !session.is_empty() {
-            self.scheduler
-                .timers
-                .arm(Timer::Session(id), next.max(now.next()));
+            self.scheduler.timers.arm(Timer::Session(id), next.max(now.next()));
         }
         let subscription = sub.id;
         if !overdue.is_empty() {
-            out.push(log(Expired::Processing {
-                subscription,
-                session: id,
-                items: overdue,
-            }));
+            out.push(log(Expired::Processing { subscription, session: id, items: overdue }));
         }
         if !held.is_empty() {
-            out.push(log(Expired::Held {
-                subscription,
-                session: id,
-                ranges: held,
-            }));
+            out.push(log(Expired::Held { subscription, session: id, ranges: held }));
         }
     }
 
@@ -364,9 +321,7 @@ impl Queue {
             out.push(log(Expired::Producers { producers }));
         } else if let Some((used, _)) = self.producers.least_recently_used() {
             let at = used.plus_ms(PRODUCER_IDLE_MS).next();
-            self.scheduler
-                .timers
-                .arm(Timer::Producers, at.max(now.next()));
+            self.scheduler.timers.arm(Timer::Producers, at.max(now.next()));
         }
     }
 }
@@ -393,10 +348,7 @@ fn log(expired: Expired) -> Proposal {
 }
 
 pub(super) fn trim(topic: TopicId, first: u64) -> Proposal {
-    Proposal::Log(Record::Trim {
-        topic,
-        first: Offset(first),
-    })
+    Proposal::Log(Record::Trim { topic, first: Offset(first) })
 }
 
 /// Groups ascending offsets into runs.
@@ -405,10 +357,7 @@ pub(super) fn runs(offsets: impl Iterator<Item = u64>) -> Vec<OffsetRun> {
     for at in offsets {
         match runs.last_mut() {
             Some(run) if run.offset.0 + u64::from(run.count) == at => run.count += 1,
-            _ => runs.push(OffsetRun {
-                offset: Offset(at),
-                count: 1,
-            }),
+            _ => runs.push(OffsetRun { offset: Offset(at), count: 1 }),
         }
     }
     runs
@@ -420,9 +369,7 @@ pub(super) fn failure_history(
     last: &Failure,
 ) -> FailureHistory {
     let mut last = last.clone();
-    last.duration_ms = run
-        .started_at
-        .map_or(0, |started_at| last.at.ms_since(started_at));
+    last.duration_ms = run.started_at.map_or(0, |started_at| last.at.ms_since(started_at));
     FailureHistory {
         begun_at: run.started_at,
         history: history_with(sub.retries.get(run.first).as_deref(), &last),
@@ -469,16 +416,9 @@ fn overdue_items(
 ) -> impl Iterator<Item = Overdue> {
     (run.first..run.end).map(move |offset| {
         let end = offset + 1;
-        let one = LeaseRun {
-            first: offset,
-            end,
-            ..run
-        };
+        let one = LeaseRun { first: offset, end, ..run };
         Overdue {
-            lease: LeaseName {
-                offset: Offset(offset),
-                delivery: Delivery(run.delivery),
-            },
+            lease: LeaseName { offset: Offset(offset), delivery: Delivery(run.delivery) },
             story: failure_history(sub, &one, &last),
         }
     })

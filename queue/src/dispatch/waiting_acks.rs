@@ -68,9 +68,7 @@ impl Subscription {
             })
         };
         let items = Vec::from_iter(overdue.iter().filter_map(renewal));
-        (!items.is_empty()).then_some(Record::SettleTaken(SettleTakenRecord {
-            subscription: self.id,
-            items,
-        }))
+        (!items.is_empty())
+            .then_some(Record::SettleTaken(SettleTakenRecord { subscription: self.id, items }))
     }
 }

@@ -103,10 +103,7 @@ impl Queue {
     /// that was served longest ago. Only a pass shows how many messages are ready, so slots are allotted first, and those
     /// that a subscription cannot fill are allotted again.
     fn deal(&mut self, take: &WorkerTake, now: Timestamp, out: &mut Vec<Proposal>) -> u32 {
-        let candidates = take
-            .parts
-            .iter()
-            .filter_map(|part| self.take_candidate(*part, now));
+        let candidates = take.parts.iter().filter_map(|part| self.take_candidate(*part, now));
         let mut candidates: Vec<_> = candidates.collect();
         let turns = candidates.iter().enumerate();
         let mut turns: BinaryHeap<_> = turns
@@ -130,9 +127,7 @@ impl Queue {
                 if candidate.capacity > 0 {
                     candidate.capacity -= 1;
                     (free, bytes) = (free - 1, bytes + candidate.average_bytes);
-                    *allotted
-                        .entry((candidate.in_lanes, last_dealt, index))
-                        .or_default() += 1;
+                    *allotted.entry((candidate.in_lanes, last_dealt, index)).or_default() += 1;
                     turns.push(Reverse((running + 1, last_dealt, index)));
                 }
             }
@@ -145,10 +140,8 @@ impl Queue {
             let unused = count - self.serve_part(candidate.part, count, now, out);
             if unused > 0 {
                 candidate.capacity = 0;
-                (free, bytes) = (
-                    free + unused,
-                    bytes - u64::from(unused) * candidate.average_bytes,
-                );
+                (free, bytes) =
+                    (free + unused, bytes - u64::from(unused) * candidate.average_bytes);
             }
         }
     }
@@ -182,13 +175,7 @@ impl Queue {
         now: Timestamp,
         out: &mut Vec<Proposal>,
     ) -> u32 {
-        let served = self.serve(
-            part.subscription,
-            Some(part.taker),
-            now,
-            count as usize,
-            out,
-        );
+        let served = self.serve(part.subscription, Some(part.taker), now, count as usize, out);
         if served.dispatched > 0
             && let Some(sub) = self.subscriptions.get_mut(&part.subscription)
         {
@@ -219,10 +206,7 @@ impl Queue {
                 let count = part.taker.count.min(take.count);
                 self.begin_wait(
                     part.subscription,
-                    Taker {
-                        count,
-                        ..part.taker
-                    },
+                    Taker { count, ..part.taker },
                     open.choices.get(&part.subscription),
                     now,
                 );

@@ -14,53 +14,34 @@ impl Queue {
         for (id, group) in groups.rows.range(..) {
             self.check_group(id, &group);
         }
-        assert_eq!(
-            groups.agenda.len(),
-            groups.rows.len(),
-            "only groups are visited"
-        );
+        assert_eq!(groups.agenda.len(), groups.rows.len(), "only groups are visited");
         let mut keys = 0;
         for (id, part) in groups.parts.range(..) {
             assert!(groups.rows.contains(id.group), "a part has a group");
             let link = groups.link((part.subscription, part.offset));
             assert_eq!(link.and_then(|it| it.part), Some(id), "a part is linked");
-            assert!(
-                part.key.is_none_or(|key| groups.keys.contains(key)),
-                "a part holds its key"
-            );
+            assert!(part.key.is_none_or(|key| groups.keys.contains(key)), "a part holds its key");
             keys += u64::from(part.key.is_some());
             self.check_part(&part);
         }
         assert_eq!(groups.keys.len(), keys, "only parts hold keys");
-        let has_succeeded = |id| {
-            groups
-                .parts
-                .get(id)
-                .is_some_and(|it| it.state.has_succeeded())
-        };
+        let has_succeeded = |id| groups.parts.get(id).is_some_and(|it| it.state.has_succeeded());
         assert!(
             groups.results.keys(..).all(has_succeeded),
             "only a part that has succeeded has a result"
         );
         for (_, link) in groups.links.range(..) {
             assert!(
-                link.part
-                    .map_or(link.is_follow_up, |id| groups.parts.contains(id)),
+                link.part.map_or(link.is_follow_up, |id| groups.parts.contains(id)),
                 "a link leads to a group"
             );
         }
         for (place, copy) in groups.copies.range(..) {
-            assert!(
-                groups.rows.contains((place.0, copy.origin)),
-                "a copy has a group"
-            );
+            assert!(groups.rows.contains((place.0, copy.origin)), "a copy has a group");
         }
         for id in groups.deleted.keys(..) {
             let mut members = groups.members(SubscriptionId(id as u32));
-            assert!(
-                members.next().is_some(),
-                "a deleted subscription is kept for its members"
-            );
+            assert!(members.next().is_some(), "a deleted subscription is kept for its members");
         }
         for sub in self.subscriptions.values() {
             self.check_members(sub);
@@ -82,10 +63,7 @@ impl Queue {
             );
             *counts.of(part.state) += 1;
         }
-        assert_eq!(
-            group.counts, counts,
-            "I28: the counts are those of the parts"
-        );
+        assert_eq!(group.counts, counts, "I28: the counts are those of the parts");
         if let Some(sub) = self.runner(group.home.id) {
             assert_eq!(
                 sub.groups.is_unreleased(group.offset(id)),
@@ -96,11 +74,7 @@ impl Queue {
         if self.is_waiting(id, group) {
             let soon = self.last.plus_ms(crate::limits::GROUP_PAUSE_MS);
             let is_decided = counts.open() == 0 || group.cascade.is_some();
-            let latest = if is_decided {
-                soon
-            } else {
-                soon.max(group.deadline)
-            };
+            let latest = if is_decided { soon } else { soon.max(group.deadline) };
             assert!(group.visit_at <= latest, "I29: no follow-up waits for ever");
         }
     }
@@ -121,26 +95,18 @@ impl Queue {
                 !is_unfinished && sub.is_none_or(|sub| !sub.dead.contains(part.offset))
             }
         };
-        assert!(
-            is_right,
-            "I28: a part has the state of its message: {part:?}"
-        );
+        assert!(is_right, "I28: a part has the state of its message: {part:?}");
     }
 
     fn check_members(&self, sub: &Subscription) {
         assert!(
-            self.groups
-                .members(sub.groups.known_as)
-                .eq(sub.groups.all.iter()),
+            self.groups.members(sub.groups.known_as).eq(sub.groups.all.iter()),
             "a subscription lists its members"
         );
         sub.groups.unreleased.check_invariants();
         let mut waiting = 0;
         for offset in sub.groups.unreleased.offsets().iter() {
-            assert!(
-                self.is_unreleased((sub.topic, Offset(offset))),
-                "only follow-ups are held"
-            );
+            assert!(self.is_unreleased((sub.topic, Offset(offset))), "only follow-ups are held");
             let is_held = sub.retries.get(offset).and_then(|it| it.due()) == Some(NEVER);
             // A deletion in steps drops retry entries before it finishes their messages.
             assert!(
@@ -149,10 +115,6 @@ impl Queue {
             );
             waiting += u64::from(is_held);
         }
-        assert_eq!(
-            sub.retries.awaiting_parts(),
-            waiting,
-            "only follow-ups are never due"
-        );
+        assert_eq!(sub.retries.awaiting_parts(), waiting, "only follow-ups are never due");
     }
 }

@@ -16,10 +16,7 @@ impl Queue {
     /// Panics if an invariant is violated. It visits the whole state, so it is meant for tests and debugging.
     pub fn check_invariants(&self) {
         self.producers.check_invariants();
-        assert!(
-            self.tables().all(AnyTable::is_consistent),
-            "tables are consistent"
-        );
+        assert!(self.tables().all(AnyTable::is_consistent), "tables are consistent");
         // The tables of one owner are listed together.
         let ids = Vec::from_iter(self.tables().map(AnyTable::id));
         for of_owner in ids.chunk_by(|a, b| a.0 == b.0) {
@@ -92,10 +89,7 @@ impl Queue {
                 }
             }
             for (offset, retry) in sub.retries.iter() {
-                assert!(
-                    !sub.is_finished(offset),
-                    "a message with a retry entry is unfinished"
-                );
+                assert!(!sub.is_finished(offset), "a message with a retry entry is unfinished");
                 let is_leased = sub.leases.get(offset).is_some();
                 assert!(
                     is_leased == retry.due().is_none() || (sub.is_held() && !sub.is_seeking),
@@ -134,8 +128,7 @@ impl Queue {
     fn check_ledger(&self, sub: &Subscription, next: u64) {
         assert_eq!(sub.ledger.is_some(), self.has_level(Level::Accounting));
         assert!(
-            sub.ledger
-                .is_none_or(|ledger| ledger.is_balanced(sub.backlog(next), next)),
+            sub.ledger.is_none_or(|ledger| ledger.is_balanced(sub.backlog(next), next)),
             "I7: every message that entered is unfinished or has a cause: {:?}",
             self.ledger(sub.id)
         );
@@ -160,10 +153,7 @@ impl Queue {
             "I25: no message is removed without a cause"
         );
         assert!(
-            ledger
-                .head
-                .counts
-                .is_balanced(ledger.count_unhandled(0..topic.next), topic.next),
+            ledger.head.counts.is_balanced(ledger.count_unhandled(0..topic.next), topic.next),
             "I25: every message is unhandled or counted under one cause"
         );
     }
@@ -171,17 +161,11 @@ impl Queue {
     fn check_usage(&self, topic: &Topic) {
         let returned = &topic.returned;
         assert!(
-            returned
-                .offsets()
-                .iter()
-                .all(|at| self.is_reopened(topic.id, at)),
+            returned.offsets().iter().all(|at| self.is_reopened(topic.id, at)),
             "a returned message is unfinished below an ack floor"
         );
         assert_eq!(
-            (
-                returned.sum(0..topic.first),
-                returned.sum(0..u64::MAX).messages
-            ),
+            (returned.sum(0..topic.first), returned.sum(0..u64::MAX).messages),
             (returned.trimmed(), returned.offsets().len()),
             "the sums of the returned messages are up to date"
         );
@@ -243,24 +227,13 @@ impl Queue {
             "every dead letter has its source"
         );
         for (_, letter) in topic.dead_letters.range(..) {
-            assert!(
-                self.pins.has_body(letter.body),
-                "a dead letter's body is pinned"
-            );
-            assert!(
-                self.pins.has_record(letter.place),
-                "a dead letter's failure record is pinned"
-            );
+            assert!(self.pins.has_body(letter.body), "a dead letter's body is pinned");
+            assert!(self.pins.has_record(letter.place), "a dead letter's failure record is pinned");
         }
         for sub in topic.subscriptions.values() {
-            let first_needed = self
-                .subscriptions
-                .get(sub)
-                .map_or(u64::MAX, |sub| sub.first_needed(topic));
-            assert!(
-                topic.first <= first_needed,
-                "the topic keeps unfinished messages"
-            );
+            let first_needed =
+                self.subscriptions.get(sub).map_or(u64::MAX, |sub| sub.first_needed(topic));
+            assert!(topic.first <= first_needed, "the topic keeps unfinished messages");
             let sub = self.subscriptions.get(sub);
             let mut reclaimed = topic.reclaimed.iter();
             let finished = |at| sub.is_none_or(|sub| sub.is_finished(at));
@@ -274,10 +247,7 @@ impl Queue {
             expected.note(sub);
         }
         assert_eq!(
-            (
-                &topic.active_subscriptions.with_consumers,
-                &topic.active_subscriptions.with_max_age
-            ),
+            (&topic.active_subscriptions.with_consumers, &topic.active_subscriptions.with_max_age),
             (&expected.with_consumers, &expected.with_max_age),
             "`active_subscriptions` is up to date"
         );

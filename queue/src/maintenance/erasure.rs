@@ -40,10 +40,7 @@ impl Topic {
             return false;
         }
         // The scan has yet to reach the later ones.
-        let (start, end) = (
-            offsets.start.max(self.first),
-            offsets.end.min(self.spent_scanned),
-        );
+        let (start, end) = (offsets.start.max(self.first), offsets.end.min(self.spent_scanned));
         if start < end {
             self.maybe_spent.remove_below(self.first);
             self.maybe_spent.insert_range(start, end);
@@ -208,10 +205,7 @@ impl Queue {
         for _ in 0..TOPICS_MAX {
             let Some((&id, topic)) = self.topics.range(TopicId(search.topic)..).next() else {
                 // A bulk action outlasts its topic, and a record without ranges needs none.
-                found.extend(
-                    self.has_stale_selections()
-                        .then_some((TopicId(0), Vec::new())),
-                );
+                found.extend(self.has_stale_selections().then_some((TopicId(0), Vec::new())));
                 search.is_done = true;
                 break;
             };

@@ -42,9 +42,7 @@ impl Queue {
     /// Returns a producer's last accepted sequence, or 0 if there is none or the producer is unknown.
     #[must_use]
     pub fn last_accepted(&self, producer: ProducerKey) -> Sequence {
-        self.producers
-            .get(producer)
-            .map_or(Sequence(0), |found| found.last)
+        self.producers.get(producer).map_or(Sequence(0), |found| found.last)
     }
 
     /// Estimates how many of the bodies published in `first..end` may still be read. The result is 0 exactly if none
@@ -58,10 +56,7 @@ impl Queue {
     #[must_use]
     pub fn live_bodies(&self, topic: TopicId, first: Offset, end: Offset) -> LiveBodies {
         let pinned = self.pins.bodies_between(topic, first, end);
-        let mut live = LiveBodies {
-            count: pinned,
-            ..LiveBodies::default()
-        };
+        let mut live = LiveBodies { count: pinned, ..LiveBodies::default() };
         let Some(state) = self.topics.get(&topic) else {
             return live;
         };
@@ -100,13 +95,9 @@ impl Queue {
         let kept = kept_for_replay + finished.count_between(from, to - kept_for_replay);
         let of_each = state.subscriptions.values();
         let of_each = of_each.filter_map(|id| self.subscriptions.get(id));
-        let wanted: u64 = of_each
-            .map(|subscription| subscription.unfinished_between(from, to))
-            .sum();
-        let unhandled = state
-            .ledger
-            .as_ref()
-            .map_or(0, |it| it.count_unhandled(from..to));
+        let wanted: u64 =
+            of_each.map(|subscription| subscription.unfinished_between(from, to)).sum();
+        let unhandled = state.ledger.as_ref().map_or(0, |it| it.count_unhandled(from..to));
         (wanted.max(unhandled), kept)
     }
 
@@ -133,9 +124,7 @@ impl Queue {
             touches
         });
         // Compaction drops whatever lies between the runs, so a disagreement between the two queries would lose messages.
-        let ends = [offsets.start]
-            .into_iter()
-            .chain(runs.iter().map(|run| run.end));
+        let ends = [offsets.start].into_iter().chain(runs.iter().map(|run| run.end));
         let starts = runs.iter().map(|run| run.start).chain([offsets.end]);
         let is_gone = |(from, to)| from >= to || self.is_reclaimed(topic, Offset(from), Offset(to));
         debug_assert!(ends.zip(starts).all(is_gone));
@@ -194,10 +183,7 @@ impl Queue {
             if needed > at {
                 let stop = needed.min(state.reclaimed.next_present(at).unwrap_or(end));
                 let stop = stop.min(at.saturating_add(u64::from(u32::MAX)));
-                runs.push(OffsetRun {
-                    offset: Offset(at),
-                    count: (stop - at) as u32,
-                });
+                runs.push(OffsetRun { offset: Offset(at), count: (stop - at) as u32 });
                 at = stop;
             } else {
                 at = self.unneeded_from(state, at, end);
@@ -214,10 +200,7 @@ impl Queue {
             .as_ref()?
             .handled
             .next_present(topic.next_retained(topic.handled_scanned))?;
-        let end = self
-            .needed(id)
-            .unwrap_or(topic.next)
-            .min(topic.replay_end(now));
+        let end = self.needed(id).unwrap_or(topic.next).min(topic.replay_end(now));
         (first < end).then_some(first..end)
     }
 
@@ -246,10 +229,8 @@ impl Queue {
                 && let Some(topic) = self.topics.get_mut(&id)
             {
                 topic.left_to_reclaim = ranges[nth..].to_vec();
-                topic.left_to_reclaim[0] = OffsetRun {
-                    offset: end,
-                    count: (whole_end - end.0) as u32,
-                };
+                topic.left_to_reclaim[0] =
+                    OffsetRun { offset: end, count: (whole_end - end.0) as u32 };
                 self.scheduler.timers.arm(Timer::Topic(id), self.last);
                 break;
             }
@@ -302,9 +283,9 @@ impl Queue {
         // The bodies of dead letters and aliases are pinned at other offsets. A redrive needs the alias that has died.
         let alias = topic.aliases.first_in(at..end);
         let alias = match alias.filter(|_| self.has_level(Level::Failures)) {
-            Some(first) => (self.subscriptions_of(topic))
-                .filter_map(|sub| sub.dead.first_in(first..end))
-                .min(),
+            Some(first) => {
+                (self.subscriptions_of(topic)).filter_map(|sub| sub.dead.first_in(first..end)).min()
+            }
             None => alias,
         };
         let references = [topic.dead_letters.first_in(at..end), alias];
@@ -352,9 +333,7 @@ impl Queue {
             let Range { start, end } = bounds(topic);
             let end = self.topics.get(&topic).map_or(end, |it| it.next.min(end));
             let runs = self.split_at_references(topic, start, start..end.max(start));
-            let runs = runs
-                .into_iter()
-                .map(|run| Offset(run.start)..Offset(run.end));
+            let runs = runs.into_iter().map(|run| Offset(run.start)..Offset(run.end));
             let kept = runs.filter(|run| !self.is_reclaimed(topic, run.start, run.end));
             bodies.extend(kept.map(|run| (topic, run)));
         }

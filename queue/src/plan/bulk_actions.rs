@@ -37,13 +37,7 @@ impl Queue {
     /// at once.
     #[must_use]
     pub fn stepped_purge(&self, record: &Record<'_>) -> Option<Record<'static>> {
-        let Record::DeadPurge {
-            topic,
-            source_topic,
-            subscription,
-            filter,
-        } = record
-        else {
+        let Record::DeadPurge { topic, source_topic, subscription, filter } = record else {
             return None;
         };
         let at_once_max = self.store.scaled(PURGE_AT_ONCE_MAX as usize) as u64;
@@ -111,9 +105,8 @@ impl Queue {
             return bulk_action.end;
         };
         let frontier = self.subscriptions.get(&id).and_then(|sub| sub.frontier());
-        frontier.map_or(bulk_action.end, |frontier| {
-            frontier.max(bulk_action.next).min(bulk_action.end)
-        })
+        frontier
+            .map_or(bulk_action.end, |frontier| frontier.max(bulk_action.next).min(bulk_action.end))
     }
 
     /// Returns the matches of a step and the offset that follows them, or `None` if they depend on the log.
@@ -141,9 +134,7 @@ impl Queue {
             if left == 0 {
                 return Break(());
             }
-            let topic = is_republished
-                .then(|| self.topic_of_orphan(&letter))
-                .flatten();
+            let topic = is_republished.then(|| self.topic_of_orphan(&letter)).flatten();
             needs_log = !is_certain || topic.is_some_and(|id| self.filters_of_all(id).is_some());
             if needs_log {
                 return Break(());
@@ -181,17 +172,10 @@ impl Queue {
         let with_filters = |offset| {
             let source = || self.topic_of_orphan(&*self.dead_letter_at(stored_in?, offset)?);
             let topic = named.or_else(source)?;
-            let filters = by_topic
-                .entry(topic)
-                .or_insert_with(|| self.filters_of_all(topic));
+            let filters = by_topic.entry(topic).or_insert_with(|| self.filters_of_all(topic));
             Some((offset, filters.clone()?))
         };
-        slice
-            .candidates
-            .iter()
-            .map(|it| it.offset)
-            .filter_map(with_filters)
-            .collect()
+        slice.candidates.iter().map(|it| it.offset).filter_map(with_filters).collect()
     }
 
     /// Returns the record of a bulk action's step, which changes `offsets` and continues at `next`.
@@ -226,9 +210,7 @@ impl Queue {
             .all
             .get(&bulk_action)
             .ok_or_else(|| unknown_bulk_action(bulk_action))?;
-        let BulkActionPlan {
-            collection, change, ..
-        } = &found.plan;
+        let BulkActionPlan { collection, change, .. } = &found.plan;
         if self.waits_for_snapshot(change) {
             let text = "bulk actions wait until a snapshot is written";
             return Err(WireError::new(ErrorCode::Memory, text));
@@ -240,17 +222,10 @@ impl Queue {
         skipped.extend(excluded);
         let items = self.edit_items(collection, change, &offsets, now);
         let record = match skipped.is_empty() || !self.has_level(Level::Accounting) {
-            true => EditRecord::BulkActionStep {
-                bulk_action,
-                items,
-                next,
-            },
-            false => EditRecord::BulkActionStepSkipping {
-                bulk_action,
-                items,
-                expiring: skipped,
-                next,
-            },
+            true => EditRecord::BulkActionStep { bulk_action, items, next },
+            false => {
+                EditRecord::BulkActionStepSkipping { bulk_action, items, expiring: skipped, next }
+            }
         };
         Ok(record.into())
     }
@@ -273,10 +248,9 @@ impl Queue {
         now: Timestamp,
     ) -> bool {
         match (collection, change) {
-            (Collection::DeadLetters { topic, .. }, Change::Redrive(_)) => self
-                .topics
-                .get(topic)
-                .is_some_and(|dead| !self.is_redrivable(dead, offset)),
+            (Collection::DeadLetters { topic, .. }, Change::Redrive(_)) => {
+                self.topics.get(topic).is_some_and(|dead| !self.is_redrivable(dead, offset))
+            }
             _ => self.would_expire_first(collection, change, offset, now),
         }
     }

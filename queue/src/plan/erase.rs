@@ -96,10 +96,7 @@ impl Queue {
             return erasure;
         }
         let from = call.from.max(call.offset.unwrap_or_default());
-        let (mut at, is_spent) = (
-            from.0.max(topic.first_remembered()),
-            self.task_slice_limit(),
-        );
+        let (mut at, is_spent) = (from.0.max(topic.first_remembered()), self.task_slice_limit());
         let mut runs = sub.history.retained.ascending(at).peekable();
         for step in 0.. {
             let Some(job) = jobs.first_from(at) else {
@@ -134,9 +131,7 @@ impl Queue {
                 && !sub.history.was_removed_after(offset, ending.at)
             {
                 erasure.offsets.push(Offset(offset));
-                erasure
-                    .unread
-                    .extend(jobs.is_unread(offset).then_some(Offset(offset)));
+                erasure.unread.extend(jobs.is_unread(offset).then_some(Offset(offset)));
             }
         }
         erasure
@@ -153,9 +148,8 @@ impl Queue {
         let end = [erasure.next, call.offset.map(Offset::next)];
         let end = end.into_iter().flatten().min().unwrap_or(Offset(u64::MAX));
         let members = &sub.groups.all;
-        let members = std::iter::successors(members.next_present(from.0), |at| {
-            members.next_present(at + 1)
-        });
+        let members =
+            std::iter::successors(members.next_present(from.0), |at| members.next_present(at + 1));
         let is_selected = |(part, at): (PartId, Timestamp)| {
             let task = || self.groups.parts.get(part).map(|it| it.task.to_string());
             let has_task = |tasks: &Vec<String>| task().is_some_and(|it| tasks.contains(&it));

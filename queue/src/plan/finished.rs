@@ -46,9 +46,7 @@ impl Queue {
             causes.flat_map(|cause| labels.iter().map(move |&label| Series { label, cause }));
         FinishedCursor {
             index,
-            series: series
-                .filter(|it| index.first_block(*it, 0).is_some())
-                .collect(),
+            series: series.filter(|it| index.first_block(*it, 0).is_some()).collect(),
             covered_from: outcomes.map_or(u64::MAX, |_| index.covered_from(tasks.is_some())),
             by_task: tasks.map(|tasks| self.task_cursor(topic, tasks)),
             block: None,
@@ -61,20 +59,13 @@ impl Queue {
 impl FinishedCursor<'_> {
     /// Returns whether every offset below `end` is a candidate.
     pub fn finds_all_below(&self, end: u64) -> bool {
-        end <= self.covered_from
-            && self
-                .by_task
-                .as_ref()
-                .is_none_or(|it| end <= it.indexed_from)
+        end <= self.covered_from && self.by_task.as_ref().is_none_or(|it| end <= it.indexed_from)
     }
 
     /// Returns the first candidate from `from` on.
     pub fn first_from(&mut self, mut from: u64) -> Option<u64> {
         if from < self.covered_from {
-            let first = self
-                .by_task
-                .as_mut()
-                .map_or(Some(from), |it| it.first_from(from));
+            let first = self.by_task.as_mut().map_or(Some(from), |it| it.first_from(from));
             match first {
                 Some(first) if first < self.covered_from => return Some(first),
                 _ => from = self.covered_from,
@@ -95,19 +86,14 @@ impl FinishedCursor<'_> {
     pub fn last_below(&mut self, end: u64) -> Option<u64> {
         self.last_covered_below(end).or_else(|| {
             let end = end.min(self.covered_from);
-            self.by_task
-                .as_mut()
-                .map_or(end.checked_sub(1), |it| it.last_below(end))
+            self.by_task.as_mut().map_or(end.checked_sub(1), |it| it.last_below(end))
         })
     }
 
     /// Returns whether only the body can tell the task of the candidate that it has just returned.
     pub fn is_unread(&self, offset: u64) -> bool {
         match offset < self.covered_from {
-            true => self
-                .by_task
-                .as_ref()
-                .is_some_and(|it| !it.is_certain(offset)),
+            true => self.by_task.as_ref().is_some_and(|it| !it.is_certain(offset)),
             false => self.unread.binary_search(&offset).is_ok(),
         }
     }
@@ -150,27 +136,21 @@ impl FinishedCursor<'_> {
             slots.remove_all(slots_of(&left_out, number));
             let maybe_removed = slots.common(slots_of(&removed, number)).offsets(number);
             let more = slots.len()
-                - maybe_removed
-                    .filter(|at| sub.history.ends_in_removal(*at))
-                    .count() as u64;
+                - maybe_removed.filter(|at| sub.history.ends_in_removal(*at)).count() as u64;
             if call.limit.is_some_and(|limit| count + more >= limit) {
                 break;
             }
             (count, next) = (count + more, number + 1);
         }
-        let rest = self
-            .first_block(next)
-            .map(|number| Offset(number * BLOCK_OFFSETS));
+        let rest = self.first_block(next).map(|number| Offset(number * BLOCK_OFFSETS));
         (next > first).then_some((count, rest))
     }
 
     /// Returns the candidates of each of these blocks, up to the last one that has any.
     fn unions(&self, numbers: Range<u64>) -> Vec<Slots> {
         let mut all = Vec::new();
-        for (number, slots) in self
-            .series
-            .iter()
-            .flat_map(|it| self.index.blocks(*it, numbers.clone()))
+        for (number, slots) in
+            self.series.iter().flat_map(|it| self.index.blocks(*it, numbers.clone()))
         {
             let place = (number - numbers.start) as usize;
             all.resize(all.len().max(place + 1), Slots::default());
@@ -180,10 +160,7 @@ impl FinishedCursor<'_> {
     }
 
     fn first_block(&self, from: u64) -> Option<u64> {
-        self.series
-            .iter()
-            .filter_map(|it| self.index.first_block(*it, from))
-            .min()
+        self.series.iter().filter_map(|it| self.index.first_block(*it, from)).min()
     }
 
     fn last_covered_below(&mut self, mut end: u64) -> Option<u64> {
@@ -214,10 +191,7 @@ impl FinishedCursor<'_> {
                 }
             }
         }
-        self.found = found
-            .offsets(number)
-            .filter(|at| *at >= self.covered_from)
-            .collect();
+        self.found = found.offsets(number).filter(|at| *at >= self.covered_from).collect();
         self.unread = unread.offsets(number).collect();
     }
 }

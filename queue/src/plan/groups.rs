@@ -88,9 +88,7 @@ impl Queue {
         change: &Change,
         offset: u64,
     ) -> Option<(GroupId, CascadeKind)> {
-        let kind = self
-            .cascade_of(change)
-            .filter(|_| !self.groups.is_empty())?;
+        let kind = self.cascade_of(change).filter(|_| !self.groups.is_empty())?;
         let (place, link) = match (collection, change) {
             (Collection::DeadLetters { topic, .. }, Change::Redrive(_)) => {
                 let letter = self.dead_letter_at(*topic, Offset(offset))?;
@@ -136,9 +134,9 @@ impl Queue {
         match change {
             Change::Cancel | Change::CancelRunning => Some(CascadeKind::Cancel),
             Change::Redrive(RedriveTarget::Subscription) => Some(CascadeKind::Redrive),
-            Change::Redrive(RedriveTarget::Topic) | Change::RunAgain => self
-                .has_level(Level::Failures)
-                .then_some(CascadeKind::Redrive),
+            Change::Redrive(RedriveTarget::Topic) | Change::RunAgain => {
+                self.has_level(Level::Failures).then_some(CascadeKind::Redrive)
+            }
             _ => None,
         }
     }
@@ -220,11 +218,7 @@ impl Queue {
     ) -> Option<(PartId, Timestamp)> {
         let part = self.link_of(id, offset)?.1.part?;
         let (sub, topic) = self.subscription_and_topic(id)?;
-        let result = self
-            .groups
-            .results
-            .get(part)
-            .filter(|it| it.value.is_ok())?;
+        let result = self.groups.results.get(part).filter(|it| it.value.is_ok())?;
         let has_history = !sub.history.endings(offset, topic).is_empty();
         (sub.is_finished(offset) && !has_history).then_some((part, result.at))
     }
@@ -279,8 +273,5 @@ pub(crate) fn may_edit(limits: &TokenLimits, queue: &QueueName) -> bool {
 /// Returns whether a change to a follow-up is refused unless its caller may reach all the parts. The others have never
 /// needed that right, so they reach the parts that they may.
 pub(crate) fn needs_whole_reach(change: &Change) -> bool {
-    !matches!(
-        change,
-        Change::RunAgain | Change::Redrive(RedriveTarget::Topic)
-    )
+    !matches!(change, Change::RunAgain | Change::Redrive(RedriveTarget::Topic))
 }

@@ -147,9 +147,7 @@ impl Queue {
     /// stream subscription, which has no state per message.
     pub(crate) fn first_progress(&self, operation: BulkOperation) -> Option<Progress> {
         let topic = self.topics.get(&self.topic_of_reset(operation)?)?;
-        let purge = || Action::Purge {
-            count: self.purge_count(topic),
-        };
+        let purge = || Action::Purge { count: self.purge_count(topic) };
         let mut low = 0;
         let (action, turn) = match operation {
             BulkOperation::Seek(..) | BulkOperation::Rewind(..) => {
@@ -176,13 +174,7 @@ impl Queue {
             Action::Seek(sub) | Action::Rebuild(sub) | Action::Abandon(sub) => vec![sub],
             Action::Purge { .. } => topic.subscriptions.values().copied().collect(),
         };
-        Some(Progress {
-            action,
-            held,
-            low,
-            turn,
-            high: topic.next,
-        })
+        Some(Progress { action, held, low, turn, high: topic.next })
     }
 
     /// Returns whether deleting an SQS queue of this topic is sure to remove the topic too.
@@ -229,9 +221,7 @@ impl Queue {
 
     /// Returns whether these messages have few enough rows for one step. It reads no more keys than that.
     fn fits(&self, scope: Scope<'_>, Range { start, end }: Range<u64>) -> bool {
-        let Scope {
-            topic, rows_max, ..
-        } = scope;
+        let Scope { topic, rows_max, .. } = scope;
         let overrides = topic.overrides.keys(start..end);
         let of_topic = overrides
             .chain(topic.delays.offsets(start, end))
@@ -256,10 +246,9 @@ impl Queue {
             rows += skipped_rows(sub, skipped.clone(), rows_max);
             // A seek to a time reads when the delays ended.
             let ended = topic.delays.ended.offsets();
-            rows += ended.count_between(
-                skipped.start.max(sub.ack_floor).min(skipped.end),
-                skipped.end,
-            ) as usize;
+            rows += ended
+                .count_between(skipped.start.max(sub.ack_floor).min(skipped.end), skipped.end)
+                as usize;
             if sub.keeps_history(topic) {
                 let left = (rows_max + 1).saturating_sub(rows);
                 rows += sub.history_rows(start..end).take(left).count();
@@ -275,6 +264,5 @@ fn skipped_rows(sub: &Subscription, Range { start, end }: Range<u64>, max: usize
         return sub.unfinished_between(start, end) as usize;
     }
     let runs = sub.leases.between(start, end).take(max + 1);
-    runs.map(|run| (run.end.min(end) - run.first.max(start)) as usize)
-        .sum()
+    runs.map(|run| (run.end.min(end) - run.first.max(start)) as usize).sum()
 }

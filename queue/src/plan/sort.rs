@@ -39,10 +39,7 @@ pub(crate) struct LaneRule {
 impl LaneRule {
     /// Returns `None` if the subscription has no lanes.
     pub fn of(sub: &Subscription) -> Option<Self> {
-        Some(Self {
-            layout: sub.lanes.as_ref()?.layout,
-            salt: (sub.created_at.0, sub.id.0.into()),
-        })
+        Some(Self { layout: sub.lanes.as_ref()?.layout, salt: (sub.created_at.0, sub.id.0.into()) })
     }
 
     pub fn lane_of(self, message: &MessageView<'_>) -> LaneId {
@@ -188,8 +185,7 @@ impl Part {
     fn push(&mut self, offset: Offset, message: Option<&MessageView<'_>>, added: &[u8]) -> usize {
         if let Some(jobs) = &mut self.indexed {
             let label = message.map_or(Label::UNKNOWN, Label::of);
-            jobs.labels
-                .extend((label != Label::NONE).then_some((offset, label.0)));
+            jobs.labels.extend((label != Label::NONE).then_some((offset, label.0)));
             jobs.end = offset.next();
             return 1;
         }
@@ -199,10 +195,7 @@ impl Part {
             return 1;
         };
         let filter = self.filters.iter().find(|(end, _)| offset.0 < *end);
-        let second = self
-            .second_chance
-            .as_ref()
-            .filter(|(offsets, _)| offsets.contains(&offset.0));
+        let second = self.second_chance.as_ref().filter(|(offsets, _)| offsets.contains(&offset.0));
         let is_match = filter.is_none_or(|(_, filter)| filter.matches_with(message, added))
             || second.is_some_and(|(_, filter)| filter.matches_with(message, added))
             || planted::is(Bug::BacklogNotFiltered);
@@ -219,14 +212,8 @@ impl Part {
             return starts_run.into();
         }
         let verdict = match rule {
-            Some(rule) => Verdict::Read {
-                lane: rule.lane_of(message),
-                matches: is_match,
-            },
-            None => Verdict::Tested {
-                count: 1,
-                matches: is_match.into(),
-            },
+            Some(rule) => Verdict::Read { lane: rule.lane_of(message), matches: is_match },
+            None => Verdict::Tested { count: 1, matches: is_match.into() },
         };
         self.sorted.push(SortedMessage { offset, verdict });
         1
@@ -249,21 +236,14 @@ impl Part {
                     messages,
                 }));
             }
-            (_, Some(tasks), None) => TaskChange::Sort {
-                generation,
-                messages,
-                tasks,
-            },
+            (_, Some(tasks), None) => TaskChange::Sort { generation, messages, tasks },
             (_, Some(tasks), Some(from)) => TaskChange::SortDead {
                 from: Offset(from),
                 offsets: messages.iter().map(|message| message.offset).collect(),
                 tasks,
             },
         };
-        Record::Tasks(Box::new(TaskRecord {
-            subscription,
-            change,
-        }))
+        Record::Tasks(Box::new(TaskRecord { subscription, change }))
     }
 }
 
@@ -347,10 +327,8 @@ impl Queue {
     /// Returns a step that reads messages for a task index. No delivery waits for those, so they come last.
     fn index_step(&self, sub: &Subscription) -> Option<SortStep> {
         let (wanted, jobs) = self.jobs_to_index(sub)?;
-        let leader = Part {
-            indexed: Some(jobs),
-            ..Part::new(sub, 0..u64::MAX, self.rule_level())?
-        };
+        let leader =
+            Part { indexed: Some(jobs), ..Part::new(sub, 0..u64::MAX, self.rule_level())? };
         Some(SortStep {
             leader,
             followers: Vec::new(),
@@ -380,12 +358,8 @@ impl Queue {
     fn next_to_sort(&mut self) -> Option<SubscriptionId> {
         loop {
             let to_sort = &self.scheduler.to_sort;
-            let later = to_sort
-                .range((Excluded(self.scheduler.last_sorted), Unbounded))
-                .next();
-            let id = *later
-                .or(to_sort.first())
-                .filter(|_| !self.store.is_full())?;
+            let later = to_sort.range((Excluded(self.scheduler.last_sorted), Unbounded)).next();
+            let id = *later.or(to_sort.first()).filter(|_| !self.store.is_full())?;
             if self.needs_sorting(id) {
                 return Some(id);
             }

@@ -38,9 +38,7 @@ impl Queue {
         }
         let of_subscription = |sub: &Subscription| {
             let dead = [sub.dead.first_in(from..), sub.parked.next_present(from)];
-            dead.into_iter()
-                .flatten()
-                .fold(sub.next_unfinished(from), u64::min)
+            dead.into_iter().flatten().fold(sub.next_unfinished(from), u64::min)
         };
         let queues = self.subscriptions_of(topic).filter(|sub| sub.is_queue());
         queues.map(of_subscription).fold(remembered, u64::min)

@@ -38,10 +38,7 @@ impl Queue {
         check_statement(&statement)?;
         self.check_room_for_tasks(id, &statement, now)?;
         self.forget_workers(now, |workers| {
-            let listed_ms = workers
-                .lost(now)
-                .last()
-                .map(|it| now.ms_since(it.seen_at) + 1);
+            let listed_ms = workers.lost(now).last().map(|it| now.ms_since(it.seen_at) + 1);
             listed_ms.unwrap_or(0).max(WORKER_REMEMBERED_MS)
         });
         let Some(workers) = self.subscriptions.get(&id).map(|it| &it.dispatch.workers) else {
@@ -50,10 +47,7 @@ impl Queue {
         let mut statements = workers.all.values().map(|worker| &worker.statement);
         let shared = statements.find(|known| ***known == statement).cloned();
         let earlier = workers.all.get(&registration.id);
-        let start = Timestamp(
-            now.0
-                .saturating_sub(registration.uptime_ms.saturating_mul(1_000)),
-        );
+        let start = Timestamp(now.0.saturating_sub(registration.uptime_ms.saturating_mul(1_000)));
         let started_at = earlier.map_or(start, |worker| worker.started_at);
         let state = earlier.map_or(DeclarationState::InForce, |worker| worker.state);
         // A worker that was lost while it drained may be started again with the same id.
@@ -107,15 +101,7 @@ impl Queue {
     /// Returns `None` if the subscription does not know the worker.
     #[must_use]
     pub fn declaration_state(&self, id: SubscriptionId, worker: &str) -> Option<DeclarationState> {
-        Some(
-            self.subscriptions
-                .get(&id)?
-                .dispatch
-                .workers
-                .all
-                .get(worker)?
-                .state,
-        )
+        Some(self.subscriptions.get(&id)?.dispatch.workers.all.get(worker)?.state)
     }
 
     /// Notes whether the settings that a worker has for its queue are in force, and so whether its policies count.
@@ -125,10 +111,7 @@ impl Queue {
         worker: &str,
         state: DeclarationState,
     ) {
-        if let Some(workers) = self
-            .subscriptions
-            .get_mut(&id)
-            .map(|it| &mut it.dispatch.workers)
+        if let Some(workers) = self.subscriptions.get_mut(&id).map(|it| &mut it.dispatch.workers)
             && let Some(worker) = workers.all.get_mut(worker)
             && std::mem::replace(&mut worker.state, state) != state
         {
@@ -172,20 +155,11 @@ impl Queue {
     /// Returns a warning for each setting that a worker has stated, and that applies only once the level is raised.
     #[must_use]
     pub fn statement_warnings(&self, id: SubscriptionId, worker: &str) -> Vec<String> {
-        let sub = self
-            .subscriptions
-            .get(&id)
-            .filter(|_| !self.has_level(Level::NEWEST));
+        let sub = self.subscriptions.get(&id).filter(|_| !self.has_level(Level::NEWEST));
         let worker = sub.and_then(|sub| sub.dispatch.workers.all.get(worker));
-        let policies = worker
-            .into_iter()
-            .flat_map(|it| it.statement.policies.values());
+        let policies = worker.into_iter().flat_map(|it| it.statement.policies.values());
         let stated = policies.fold(TaskRules::new(), |all, one| all.or(one.clone()));
-        Vec::from_iter(
-            stated
-                .given()
-                .filter_map(|rule| self.check_rule_level(rule).err()),
-        )
+        Vec::from_iter(stated.given().filter_map(|rule| self.check_rule_level(rule).err()))
     }
 
     /// Returns the record that brings the stored policies into line with those of the live workers, if they differ. Unless
@@ -201,10 +175,7 @@ impl Queue {
         if change.is_none() {
             sub.dispatch.workers.compared_at = now;
         }
-        change.map(|change| TaskRecord {
-            subscription: id,
-            change,
-        })
+        change.map(|change| TaskRecord { subscription: id, change })
     }
 
     /// Notes a take by a library's worker that does not register. Returns the record that withdraws the stored policies,
@@ -245,18 +216,10 @@ impl Queue {
         let limits = TaskLimits::from(&overrides);
         // At level 4, every override that has passed the checks fits the older record.
         let change = match TaskRules::from(limits) != overrides {
-            true => TaskChange::ControlRules {
-                task,
-                resets,
-                paused,
-                overrides: StoredRules(overrides),
-            },
-            false => TaskChange::Control {
-                task,
-                resets,
-                paused,
-                limits,
-            },
+            true => {
+                TaskChange::ControlRules { task, resets, paused, overrides: StoredRules(overrides) }
+            }
+            false => TaskChange::Control { task, resets, paused, limits },
         };
         Ok(record(id, change))
     }
@@ -297,9 +260,7 @@ impl Queue {
             let subs = ids.filter_map(|id| queue.subscriptions.get(id));
             let workers = subs.flat_map(|sub| sub.dispatch.workers.all.values());
             let mut seen = BTreeSet::new();
-            let distinct = workers
-                .clone()
-                .filter(|it| seen.insert(Arc::as_ptr(&it.statement)));
+            let distinct = workers.clone().filter(|it| seen.insert(Arc::as_ptr(&it.statement)));
             let stated: usize = distinct.map(|it| it.statement.policies.len()).sum();
             stated + tasks <= STATED_TASKS_MAX
                 && workers.count() + registrations <= REGISTRATIONS_MAX
@@ -338,9 +299,7 @@ fn changed_policies(sub: &Subscription, level: Level, now: Timestamp) -> Option<
     let (statements, tasks) = (sub.dispatch.workers.ranked(now), sub.tasks());
     let (first, best_state) = *statements.first()?;
     let is_any_in_force = best_state == DeclarationState::InForce;
-    let kept = tasks
-        .map(|it| it.stored())
-        .filter(|it| it.is_stated && !is_any_in_force);
+    let kept = tasks.map(|it| it.stored()).filter(|it| it.is_stated && !is_any_in_force);
     let default_attempts = kept.map_or(first.default_attempts, |it| it.default_attempts);
     let mut wanted = BTreeMap::new();
     for (statement, state) in &statements {
@@ -348,15 +307,12 @@ fn changed_policies(sub: &Subscription, level: Level, now: Timestamp) -> Option<
         let counts = is_any_in_force && *state != DeclarationState::Refused;
         for (name, policy) in &statement.policies {
             if counts || stored_policy(sub, name).is_none() {
-                wanted
-                    .entry(name)
-                    .or_insert_with(|| as_stored(policy, statement, level));
+                wanted.entry(name).or_insert_with(|| as_stored(policy, statement, level));
             }
         }
     }
-    let changed = wanted
-        .into_iter()
-        .filter(|(name, policy)| stored_policy(sub, name) != Some(policy));
+    let changed =
+        wanted.into_iter().filter(|(name, policy)| stored_policy(sub, name) != Some(policy));
     let changed = changed.map(|(name, policy)| (name.clone(), policy));
     let policies = Vec::from_iter(changed.take(STATEMENT_TASKS_MAX));
     let head = tasks.map(|it| (it.stored().is_stated, it.stored().default_attempts));
@@ -404,9 +360,7 @@ fn check_statement(statement: &Statement) -> Result<(), WireError> {
 }
 
 fn check_rules(rules: &TaskRules) -> Result<(), String> {
-    rules
-        .check()
-        .or_else(|it| within(it.name, it.found, it.min, it.max))
+    rules.check().or_else(|it| within(it.name, it.found, it.min, it.max))
 }
 
 fn check_name(name: &str) -> Result<(), WireError> {
@@ -424,8 +378,5 @@ fn invalid(text: String) -> WireError {
 }
 
 fn record(subscription: SubscriptionId, change: TaskChange) -> Record<'static> {
-    Record::Tasks(Box::new(TaskRecord {
-        subscription,
-        change,
-    }))
+    Record::Tasks(Box::new(TaskRecord { subscription, change }))
 }

@@ -16,21 +16,10 @@ fn settle() -> Record<'static> {
     Record::Settle {
         subscription: SubscriptionId(3),
         session: SessionId(5),
-        acks: vec![AckRun {
-            offset: Offset(7),
-            delivery: Delivery(1),
-            run: 4,
-        }],
+        acks: vec![AckRun { offset: Offset(7), delivery: Delivery(1), run: 4 }],
         items: vec![SettleEntry {
-            lease: LeaseName {
-                offset: Offset(11),
-                delivery: Delivery(2),
-            },
-            outcome: Outcome::Nack {
-                delay_ms: None,
-                code: 9,
-                reason: "no".into(),
-            },
+            lease: LeaseName { offset: Offset(11), delivery: Delivery(2) },
+            outcome: Outcome::Nack { delay_ms: None, code: 9, reason: "no".into() },
             begun_at: Some(Timestamp(5)),
             history: vec![HistoryItem {
                 at: Timestamp(4),
@@ -59,10 +48,7 @@ fn the_bytes_of_a_publish_are_fixed_for_ever() {
     assert_eq!(record.kind(), 22);
     let admitted = Record::Admitted(record.as_publish().unwrap());
     assert_eq!(Record::decode(22, &golden), Ok(record));
-    assert_eq!(
-        (admitted.kind(), bytes_of(&admitted)),
-        (23, golden.to_vec())
-    );
+    assert_eq!((admitted.kind(), bytes_of(&admitted)), (23, golden.to_vec()));
     assert_eq!(Record::decode(23, &golden), Ok(admitted));
 }
 
@@ -88,9 +74,7 @@ fn the_bytes_of_a_token_with_limits_are_fixed_for_ever() {
 fn the_bytes_of_a_settlement_are_fixed_for_ever() {
     let mut golden = vec![3, 0, 0, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0];
     golden.extend([7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 4, 0, 0, 0]);
-    golden.extend([
-        1, 11, 2, 0, 0, 9, 2, b'n', b'o', 1, 5, 1, 4, 3, 1, b'c', 0, 8,
-    ]);
+    golden.extend([1, 11, 2, 0, 0, 9, 2, b'n', b'o', 1, 5, 1, 4, 3, 1, b'c', 0, 8]);
     assert_eq!(bytes_of(&settle()), golden);
     assert_eq!(Record::decode(33, &golden), Ok(settle()));
 }
@@ -100,34 +84,22 @@ fn the_bytes_of_a_lease_and_a_commit_are_fixed_for_ever() {
     let lease = Record::Lease {
         subscription: SubscriptionId(3),
         session: SessionId(5),
-        ranges: vec![LeaseRange {
-            offset: Offset(7),
-            count: 8,
-            delivery: Delivery(9),
-        }],
+        ranges: vec![LeaseRange { offset: Offset(7), count: 8, delivery: Delivery(9) }],
     };
     let mut golden = vec![3, 0, 0, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0];
     golden.extend([7, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 9, 0, 0, 0]);
     assert_eq!(bytes_of(&lease), golden);
     assert_eq!(Record::decode(32, &golden), Ok(lease));
-    let commit = Record::Commit {
-        subscription: SubscriptionId(3),
-        session: SessionId(5),
-        next: Offset(6),
-    };
-    let golden = [
-        3, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0,
-    ];
+    let commit =
+        Record::Commit { subscription: SubscriptionId(3), session: SessionId(5), next: Offset(6) };
+    let golden = [3, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0];
     assert_eq!(bytes_of(&commit), golden);
     assert_eq!(Record::decode(34, &golden), Ok(commit));
 }
 
 #[test]
 fn the_bytes_of_cold_records_are_fixed_for_ever() {
-    let create = Record::TopicCreate {
-        name: "a",
-        config: TopicConfig::default(),
-    };
+    let create = Record::TopicCreate { name: "a", config: TopicConfig::default() };
     assert_eq!(bytes_of(&create), [1, b'a', 0, 0, 0, 0, 0]);
     let mark = Record::Mark(RecoveryHint {
         next_topic: 2,
@@ -151,34 +123,20 @@ fn the_bytes_of_cold_records_are_fixed_for_ever() {
     let mut golden = vec![2, 3, 4, 1, 1, 1, b'a', 5, 0xac, 2, 6];
     golden.extend([1, 7, 1, 1, 1, b'b', 8, 9]);
     assert_eq!(bytes_of(&mark), golden);
-    let skip = Record::Skip {
-        from: LogIndex(1),
-        to: LogIndex(2),
-        messages_max: 3,
-    };
+    let skip = Record::Skip { from: LogIndex(1), to: LogIndex(2), messages_max: 3 };
     assert_eq!(bytes_of(&skip), [1, 2, 3]);
-    let expire = Record::Expire(Expired::TopicTtl {
-        topic: TopicId(1),
-        below: Offset(300),
-    });
+    let expire = Record::Expire(Expired::TopicTtl { topic: TopicId(1), below: Offset(300) });
     assert_eq!(bytes_of(&expire), [3, 1, 0xac, 2]);
     let recall = Record::Expire(Expired::Recalled {
         subscription: SubscriptionId(1),
         session: SessionId(2),
-        ranges: vec![LeaseRange {
-            offset: Offset(3),
-            count: 4,
-            delivery: Delivery(5),
-        }],
+        ranges: vec![LeaseRange { offset: Offset(3), count: 4, delivery: Delivery(5) }],
     });
     assert_eq!(bytes_of(&recall), [6, 1, 2, 1, 3, 4, 5]);
     let end = Record::SessionEnd {
         session: SessionId(1),
         clean: false,
-        begun: vec![OffsetRun {
-            offset: Offset(2),
-            count: 1,
-        }],
+        begun: vec![OffsetRun { offset: Offset(2), count: 1 }],
         story: Some(FailureHistory::default()),
     };
     assert_eq!(bytes_of(&end), [1, 0, 1, 2, 1, 1, 0, 0]);
@@ -198,10 +156,7 @@ fn the_bytes_of_cold_records_are_fixed_for_ever() {
     };
     let declared = Record::Declared(Box::new(DeclaredRecord {
         object: DeclaredObject::Subscription(SubscriptionId(2)),
-        declared: Declared {
-            fingerprints: vec![7],
-            settings: [("s".to_owned(), setting)].into(),
-        },
+        declared: Declared { fingerprints: vec![7], settings: [("s".to_owned(), setting)].into() },
     }));
     let bytes = b"\x01\x02\x01\x07\x01\x01s\x01\x01a\x01b\x01\x01c\x09";
     assert_eq!(Record::decode(91, bytes), Ok(declared));
@@ -213,15 +168,8 @@ fn the_bytes_of_cold_records_are_fixed_for_ever() {
 fn the_bytes_of_a_sort_are_fixed_for_ever() {
     let (key, priority) = (KeyHash(6), 7);
     let (lane, matches) = (LaneId { key, priority }, true);
-    let tested = Verdict::Tested {
-        count: 9,
-        matches: 300,
-    };
-    let verdicts = [
-        Verdict::Unreadable { matches },
-        Verdict::Read { lane, matches },
-        tested,
-    ];
+    let tested = Verdict::Tested { count: 9, matches: 300 };
+    let verdicts = [Verdict::Unreadable { matches }, Verdict::Read { lane, matches }, tested];
     let messages = (3..).map(Offset).zip(verdicts);
     let record = Record::Lanes(Box::new(LaneRecord::Sort {
         subscription: SubscriptionId(1),
@@ -237,10 +185,7 @@ fn the_bytes_of_a_sort_are_fixed_for_ever() {
 
 #[test]
 fn the_bytes_of_the_records_of_tasks_are_fixed_for_ever() {
-    let rate = TaskRate {
-        per_day: 5,
-        burst: Some(6),
-    };
+    let rate = TaskRate { per_day: 5, burst: Some(6) };
     let policy = TaskPolicy {
         max_attempts: Some(2),
         backoff_ms: Some((3, 4)),
@@ -252,32 +197,18 @@ fn the_bytes_of_the_records_of_tasks_are_fixed_for_ever() {
     for name in [Some("a"), None, Some("a")] {
         tasks.push(name);
     }
-    let lease = LeaseName {
-        offset: Offset(2),
-        delivery: Delivery(3),
-    };
-    let state = TaskChange::State {
-        default_attempts: Some(9),
-        policies: vec![("a".to_owned(), policy)],
-    };
+    let lease = LeaseName { offset: Offset(2), delivery: Delivery(3) };
+    let state =
+        TaskChange::State { default_attempts: Some(9), policies: vec![("a".to_owned(), policy)] };
     let control = TaskChange::Control {
         task: "a".to_owned(),
         resets: true,
         paused: Some(false),
-        limits: TaskLimits {
-            rate: Some(rate),
-            max_in_flight: None,
-        },
+        limits: TaskLimits { rate: Some(rate), max_in_flight: None },
     };
-    let sort = TaskChange::Sort {
-        generation: Timestamp(2),
-        messages: Vec::new(),
-        tasks,
-    };
+    let sort = TaskChange::Sort { generation: Timestamp(2), messages: Vec::new(), tasks };
     let (from, offsets, tasks) = (Offset(2), vec![Offset(3)], TaskNames::default());
-    let set_aside = TaskChange::SetAside {
-        offsets: offsets.clone(),
-    };
+    let set_aside = TaskChange::SetAside { offsets: offsets.clone() };
     let leases = vec![(lease, "b".to_owned())];
     let rules = StoredRules(millpond_protocol::rules::TaskRules::new().outage_max_ms(5));
     let state_rules = TaskChange::StateRules {
@@ -300,30 +231,17 @@ fn the_bytes_of_the_records_of_tasks_are_fixed_for_ever() {
         (index, &[1, 10, 2, 3, 6, 1, 4, 5]),
         (state_rules, &[1, 7, 1, 9, 1, 1, b'a', 6, 1, 8, 3, 1, 1, 5]),
         (control_rules, &[1, 8, 1, b'a', 1, 0, 6, 1, 8, 3, 1, 1, 5]),
-        (
-            state,
-            &[1, 0, 1, 9, 1, 1, b'a', 1, 2, 1, 3, 4, 1, 69, 5, 1, 6, 7],
-        ),
+        (state, &[1, 0, 1, 9, 1, 1, b'a', 1, 2, 1, 3, 4, 1, 69, 5, 1, 6, 7]),
         (TaskChange::Withdraw, &[1, 1]),
         (control, &[1, 2, 1, b'a', 1, 1, 0, 1, 5, 1, 6, 0]),
         (sort, &[1, 3, 2, 0, 1, 1, b'a', 3, 1, 0, 0, 1, 0]),
-        (
-            TaskChange::SortDead {
-                from,
-                offsets,
-                tasks,
-            },
-            &[1, 4, 2, 1, 3, 0, 0],
-        ),
+        (TaskChange::SortDead { from, offsets, tasks }, &[1, 4, 2, 1, 3, 0, 0]),
         (set_aside, &[1, 5, 1, 3]),
         (TaskChange::Unrunnable { leases }, &[1, 6, 1, 2, 3, 1, b'b']),
     ];
     for (change, bytes) in golden {
         let subscription = SubscriptionId(1);
-        let record = Record::Tasks(Box::new(TaskRecord {
-            subscription,
-            change,
-        }));
+        let record = Record::Tasks(Box::new(TaskRecord { subscription, change }));
         assert_eq!(bytes_of(&record), bytes);
         assert_eq!(Record::decode(82, bytes), Ok(record));
     }
@@ -339,11 +257,7 @@ fn a_settlement_or_lease_with_too_many_offsets_is_malformed() {
     let settle = |run| Record::Settle {
         subscription: SubscriptionId(3),
         session: SessionId(5),
-        acks: vec![AckRun {
-            offset: Offset(0),
-            delivery: Delivery(1),
-            run,
-        }],
+        acks: vec![AckRun { offset: Offset(0), delivery: Delivery(1), run }],
         items: Vec::new(),
     };
     let max = settle(SETTLE_OFFSETS_MAX as u32);
@@ -368,9 +282,7 @@ fn a_settlement_or_lease_with_too_many_offsets_is_malformed() {
 fn trailing_bytes_are_an_error() {
     let mut bytes = bytes_of(&Record::TopicPurge { topic: TopicId(1) });
     bytes.push(0);
-    let error = RecordError::Layout {
-        kind: kind::TopicPurge,
-    };
+    let error = RecordError::Layout { kind: kind::TopicPurge };
     assert_eq!(Record::decode(kind::TopicPurge, &bytes), Err(error));
 }
 
@@ -393,22 +305,10 @@ proptest! {
 #[test]
 fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
     let subscription = SubscriptionId(3);
-    let lease = LeaseName {
-        offset: Offset(7),
-        delivery: Delivery(2),
-    };
-    let ranges = vec![LeaseRange {
-        offset: Offset(7),
-        count: 4,
-        delivery: Delivery(2),
-    }];
+    let lease = LeaseName { offset: Offset(7), delivery: Delivery(2) };
+    let ranges = vec![LeaseRange { offset: Offset(7), count: 4, delivery: Delivery(2) }];
     let (kind, lease_ms) = (LeaseKind::Visibility, 100);
-    let leases = TakeRecord {
-        subscription,
-        kind,
-        lease_ms,
-        ranges,
-    };
+    let leases = TakeRecord { subscription, kind, lease_ms, ranges };
     let take = Record::Take(leases.clone());
     let items = vec![TakenSettlement {
         lease,
@@ -416,34 +316,18 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         taken_at: Some(Timestamp(5)),
         history: Vec::new(),
     }];
-    let settle = Record::SettleTaken(SettleTakenRecord {
-        subscription,
-        items,
-    });
+    let settle = Record::SettleTaken(SettleTakenRecord { subscription, items });
     let (failed, released) = (Vec::new(), vec![lease]);
-    let timed_out = Record::TimedOut(TimedOutRecord {
-        subscription,
-        failed,
-        released,
-    });
+    let timed_out = Record::TimedOut(TimedOutRecord { subscription, failed, released });
     let change = QueueChange {
         labels: vec![("k".into(), Some("v".into()))],
         max_age_ms: Some(8),
-        dead_letter: Some(Some(DeadLetterLink {
-            topic: "d".into(),
-            max_deliveries: 5,
-        })),
+        dead_letter: Some(Some(DeadLetterLink { topic: "d".into(), max_deliveries: 5 })),
         is_setting: true,
     };
     let sqs_queue = |record| Record::Labelled(Box::new(record));
-    let fair = SqsQueueRecord::ShareFairly {
-        subscription,
-        change: QueueChange::default(),
-    };
-    let named = Record::Named(Box::new(NamedRecord {
-        consumer: "w".into(),
-        record: take.clone(),
-    }));
+    let fair = SqsQueueRecord::ShareFairly { subscription, change: QueueChange::default() };
+    let named = Record::Named(Box::new(NamedRecord { consumer: "w".into(), record: take.clone() }));
     let rewind = Record::SubscriptionRewind {
         subscription,
         to: StartPosition::At(Offset(7)),
@@ -452,30 +336,11 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
     let (identity, store) = (Identity(5), Identity(6));
     let golden: [(Record<'_>, u8, &[u8]); 13] = [
         (rewind, 16, &[3, 2, 7, 1, 9]),
+        (Record::Identity(IdentityRecord { identity, store }), 96, &[5, 6]),
+        (Record::IdentifiedMark(RecoveryHint::default(), identity), 97, &[0, 0, 0, 0, 0, 5]),
+        (Record::ForgetFinished { topic: TopicId(3), keep: 9 }, 47, &[3, 9]),
         (
-            Record::Identity(IdentityRecord { identity, store }),
-            96,
-            &[5, 6],
-        ),
-        (
-            Record::IdentifiedMark(RecoveryHint::default(), identity),
-            97,
-            &[0, 0, 0, 0, 0, 5],
-        ),
-        (
-            Record::ForgetFinished {
-                topic: TopicId(3),
-                keep: 9,
-            },
-            47,
-            &[3, 9],
-        ),
-        (
-            Record::EraseFinished {
-                subscription,
-                offsets: vec![Offset(7)],
-                before: Timestamp(9),
-            },
+            Record::EraseFinished { subscription, offsets: vec![Offset(7)], before: Timestamp(9) },
             48,
             &[3, 1, 7, 9],
         ),
@@ -486,21 +351,11 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         (settle, 37, &[3, 1, 7, 2, 6, 9, 1, 5, 0]),
         (timed_out, 38, &[3, 0, 1, 7, 2]),
         (
-            sqs_queue(SqsQueueRecord::Update {
-                subscription,
-                change,
-            }),
+            sqs_queue(SqsQueueRecord::Update { subscription, change }),
             72,
             &[1, 3, 1, 1, b'k', 1, 1, b'v', 1, 8, 1, 1, 1, b'd', 5, 1],
         ),
-        (
-            sqs_queue(SqsQueueRecord::CancelMove {
-                subscription,
-                task: 6,
-            }),
-            72,
-            &[5, 3, 6],
-        ),
+        (sqs_queue(SqsQueueRecord::CancelMove { subscription, task: 6 }), 72, &[5, 3, 6]),
     ];
     for (record, kind, bytes) in golden {
         assert_eq!((record.kind(), &bytes_of(&record)[..]), (kind, bytes));

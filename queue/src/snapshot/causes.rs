@@ -27,10 +27,7 @@ pub(super) enum CausesChunk {
 impl CausesChunk {
     /// Returns `None` if the chunk is of another kind.
     pub fn of(id: u64) -> Option<Self> {
-        let (topic, sub) = (
-            TopicId(dirty::entity(id)),
-            SubscriptionId(dirty::entity(id)),
-        );
+        let (topic, sub) = (TopicId(dirty::entity(id)), SubscriptionId(dirty::entity(id)));
         let place = dirty::place_of_period(id);
         let kinds = [
             (dirty::period_heads(topic), Self::PeriodHeads(topic)),
@@ -43,9 +40,7 @@ impl CausesChunk {
             (dirty::kept_by_hook(sub, id), Self::KeptByHook(sub)),
             (dirty::retest(sub, 0), Self::Retest(sub)),
         ];
-        kinds
-            .into_iter()
-            .find_map(|(of_kind, kind)| (of_kind == id).then_some(kind))
+        kinds.into_iter().find_map(|(of_kind, kind)| (of_kind == id).then_some(kind))
     }
 }
 
@@ -58,9 +53,7 @@ impl Queue {
             if ledger.saved.replace(ledger.head) != Some(ledger.head) {
                 self.dirty.mark(dirty::topic_ledger(*id));
             }
-            ledger
-                .handled
-                .take_changed(|part| self.dirty.mark(dirty::handled(*id, part)));
+            ledger.handled.take_changed(|part| self.dirty.mark(dirty::handled(*id, part)));
             if std::mem::take(&mut topic.finished.has_changed) {
                 self.dirty.mark(dirty::period_heads(*id));
                 for (place, period) in topic.finished.periods.iter_mut().enumerate() {
@@ -70,14 +63,10 @@ impl Queue {
             }
         }
         for (id, sub) in &mut self.subscriptions {
-            sub.closed
-                .take_changed(|part| self.dirty.mark(dirty::closed(*id, part)));
-            sub.foreign
-                .take_changed(|part| self.dirty.mark(dirty::foreign(*id, part)));
-            sub.overtaken
-                .take_changed(|part| self.dirty.mark(dirty::overtaken(*id, part)));
-            sub.kept_by_hook
-                .take_changed(|part| self.dirty.mark(dirty::kept_by_hook(*id, part)));
+            sub.closed.take_changed(|part| self.dirty.mark(dirty::closed(*id, part)));
+            sub.foreign.take_changed(|part| self.dirty.mark(dirty::foreign(*id, part)));
+            sub.overtaken.take_changed(|part| self.dirty.mark(dirty::overtaken(*id, part)));
+            sub.kept_by_hook.take_changed(|part| self.dirty.mark(dirty::kept_by_hook(*id, part)));
         }
     }
 
@@ -91,11 +80,8 @@ impl Queue {
         let set = match kind {
             CausesChunk::Ledger(id) => {
                 let (head, handled) = (decode(chunk, bytes)?, SavedSet::default());
-                topics.get_mut(&id).ok_or(ORPHAN)?.ledger = Some(TopicLedger {
-                    head,
-                    saved: Some(head),
-                    handled,
-                });
+                topics.get_mut(&id).ok_or(ORPHAN)?.ledger =
+                    Some(TopicLedger { head, saved: Some(head), handled });
                 return Ok(());
             }
             CausesChunk::PeriodHeads(id) => {
@@ -113,17 +99,15 @@ impl Queue {
                 subs.get_mut(&id).ok_or(ORPHAN)?.filters.retest = Some(decode(chunk, bytes)?);
                 return Ok(());
             }
-            CausesChunk::Handled(id) => topics
-                .get_mut(&id)
-                .and_then(|topic| Some(&mut topic.ledger.as_mut()?.handled)),
+            CausesChunk::Handled(id) => {
+                topics.get_mut(&id).and_then(|topic| Some(&mut topic.ledger.as_mut()?.handled))
+            }
             CausesChunk::Closed(id) => subs.get_mut(&id).map(|sub| &mut sub.closed),
             CausesChunk::Foreign(id) => subs.get_mut(&id).map(|sub| &mut sub.foreign),
             CausesChunk::Overtaken(id) => subs.get_mut(&id).map(|sub| &mut sub.overtaken),
             CausesChunk::KeptByHook(id) => subs.get_mut(&id).map(|sub| &mut sub.kept_by_hook),
         };
-        let is_valid = set
-            .ok_or(ORPHAN)?
-            .restore_part(chunk, &decode::<Vec<_>>(chunk, bytes)?);
+        let is_valid = set.ok_or(ORPHAN)?.restore_part(chunk, &decode::<Vec<_>>(chunk, bytes)?);
         is_valid.then_some(()).ok_or(RestoreError::Chunk { chunk })
     }
 

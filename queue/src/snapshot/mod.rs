@@ -187,10 +187,7 @@ impl Queue {
     /// # Panics
     /// Panics if the previous snapshot has not been completed.
     pub fn begin_snapshot(&mut self) {
-        assert!(
-            self.dirty.pending.is_none(),
-            "the previous snapshot is not complete"
-        );
+        assert!(self.dirty.pending.is_none(), "the previous snapshot is not complete");
         for sub in self.subscriptions.values_mut() {
             if std::mem::replace(&mut sub.saved_ledger, sub.ledger) != sub.ledger {
                 self.dirty.mark(dirty::ledger(sub.id, 0));
@@ -204,10 +201,7 @@ impl Queue {
             {
                 self.dirty.mark(dirty::lanes(sub.id, 0));
             }
-            if sub
-                .tasks_mut()
-                .is_some_and(|it| std::mem::take(&mut it.is_changed))
-            {
+            if sub.tasks_mut().is_some_and(|it| std::mem::take(&mut it.is_changed)) {
                 self.dirty.mark(dirty::tasks(sub.id, 0));
                 self.dirty.mark(dirty::outages(sub.id, 0));
             }
@@ -329,10 +323,9 @@ impl Queue {
             (0, dirty::DECLARED) => encode_list(self.declared.iter()),
             (0, dirty::FAIR_FROM) => encode_unless_empty(self.fair_from.0 == 0, &self.fair_from),
             (0, dirty::IDENTITIES) => encode(self.identities.head.as_ref()?),
-            (0, _) => encode_unless_empty(
-                self.bulk_actions.legacy.is_empty(),
-                &self.bulk_actions.legacy,
-            ),
+            (0, _) => {
+                encode_unless_empty(self.bulk_actions.legacy.is_empty(), &self.bulk_actions.legacy)
+            }
             (1, _) if part == 1 => {
                 let floor = self.topics.get(&topic)?.sqs_floor;
                 encode_unless_empty(floor == 0, &floor)
@@ -444,12 +437,7 @@ impl Queue {
                 reopened: sub.reopened.chunk_bytes(key),
                 parked: sub.parked.chunk_bytes(key),
             };
-            let sets = [
-                &chunk.done,
-                &chunk.ready_set,
-                &chunk.reopened,
-                &chunk.parked,
-            ];
+            let sets = [&chunk.done, &chunk.ready_set, &chunk.reopened, &chunk.parked];
             encode_unless_empty(sets.into_iter().all(Vec::is_empty), &chunk)
         })
     }
@@ -479,9 +467,7 @@ impl Queue {
         // The terms of the timed runs follow in the same order, if there are any, and then their takes.
         let mut terms: Vec<_> = runs.iter().filter_map(|run| run.term).collect();
         if planted::is(Bug::DeadlineNotInSnapshot) {
-            terms
-                .iter_mut()
-                .for_each(|term| term.deadline = term.taken_at);
+            terms.iter_mut().for_each(|term| term.deadline = term.taken_at);
         }
         let takes: Vec<_> = sub.leases.takes.iter().collect();
         match (terms.is_empty(), takes.is_empty()) {

@@ -66,11 +66,7 @@ impl Queue {
         let is_old = format < FORMAT_WITH_TABLES;
         let is_table = |id: u64| is_page(id) || is_descriptor(id);
         let is_foreign = |id: &&u64| {
-            if is_old {
-                is_table(**id)
-            } else {
-                is_legacy(**id)
-            }
+            if is_old { is_table(**id) } else { is_legacy(**id) }
         };
         if let Some(&chunk) = chunks.keys().find(is_foreign) {
             return Err(RestoreError::Chunk { chunk });
@@ -127,8 +123,7 @@ impl Queue {
             (0, dirty::BULK_ACTIONS) if self.has_level(Level::Causes) => {
                 let alone =
                     decode(id, bytes).map(|bulk_actions| (bulk_actions, Default::default()));
-                self.bulk_actions
-                    .restore(alone.or_else(|_| decode(id, bytes))?)
+                self.bulk_actions.restore(alone.or_else(|_| decode(id, bytes))?)
             }
             (0, dirty::BULK_ACTIONS) => self.bulk_actions.all = decode(id, bytes)?,
             (0, dirty::CANCELLED) => {
@@ -189,9 +184,7 @@ impl Queue {
             (15, _) if id == dirty::tasks(sub, 0) => self.read_tasks(sub, bytes)?,
             (15, _) if id == dirty::outages(sub, 0) => {
                 let sub = self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?;
-                sub.tasks_mut()
-                    .ok_or(ORPHAN)?
-                    .restore_outages(decode(id, bytes)?);
+                sub.tasks_mut().ok_or(ORPHAN)?.restore_outages(decode(id, bytes)?);
                 sub.dispatch.watch.has_new_failures = true;
             }
             (15, _)
@@ -206,11 +199,7 @@ impl Queue {
             }
             (15, _) => {
                 let sqs_queue: SqsQueue = decode(id, bytes)?;
-                if sqs_queue
-                    .moves
-                    .iter()
-                    .any(|task| task.view.rate_per_s == Some(0))
-                {
+                if sqs_queue.moves.iter().any(|task| task.view.rate_per_s == Some(0)) {
                     return Err(RestoreError::Chunk { chunk: id });
                 }
                 self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.sqs_queue = sqs_queue;
@@ -248,8 +237,7 @@ impl Queue {
     fn read_reclaimed(&mut self, id: TopicId, chunk: &ReclaimedChunk) -> Result<()> {
         let topic = self.topics.get_mut(&id).ok_or(ORPHAN)?;
         if chunk.reclaimed == [1] {
-            self.dirty
-                .mark(dirty::reclaimed(id, chunk.key << SETS_SHIFT));
+            self.dirty.mark(dirty::reclaimed(id, chunk.key << SETS_SHIFT));
         }
         if topic.reclaimed.set_chunk(chunk.key, &chunk.reclaimed) {
             Ok(())
@@ -270,14 +258,8 @@ impl Queue {
             let dead = self.topics.get_mut(&dead).ok_or(ORPHAN)?;
             dead.sources.insert(id);
         }
-        let sub = Subscription::new(
-            id,
-            chunk.topic,
-            name,
-            chunk.config,
-            chunk.created_at,
-            &self.store,
-        );
+        let sub =
+            Subscription::new(id, chunk.topic, name, chunk.config, chunk.created_at, &self.store);
         let sub = Subscription {
             rules,
             dead_topic: chunk.dead_topic,
@@ -362,31 +344,21 @@ impl Queue {
     /// Rebuilds the derived state, and checks that the chunks are consistent with each other.
     fn derive(&mut self) -> Result<()> {
         if !self.index_schedules() {
-            return Err(RestoreError::Contradiction(
-                "the tables of schedules disagree",
-            ));
+            return Err(RestoreError::Contradiction("the tables of schedules disagree"));
         }
         let has_ledgers = self.has_level(Level::Causes);
         for (id, topic) in &mut self.topics {
             let rows = topic.index.rows.make_contiguous();
             rows.sort_by_key(|row| row.first);
             let rising = rows.windows(2).all(|pair| pair[0].before <= pair[1].before);
-            let within = rows
-                .last()
-                .is_none_or(|row| row.before <= topic.index.total);
+            let within = rows.last().is_none_or(|row| row.before <= topic.index.total);
             if topic.first > topic.next || !rising || !within {
-                return Err(RestoreError::Contradiction(
-                    "a topic's index is out of order",
-                ));
+                return Err(RestoreError::Contradiction("a topic's index is out of order"));
             }
-            let fits = topic
-                .ledger
-                .as_ref()
-                .map(|it| it.head.floor.max(it.handled.end()) <= topic.next);
+            let fits =
+                topic.ledger.as_ref().map(|it| it.head.floor.max(it.handled.end()) <= topic.next);
             if fits != has_ledgers.then_some(true) {
-                return Err(RestoreError::Contradiction(
-                    "a ledger does not fit its topic",
-                ));
+                return Err(RestoreError::Contradiction("a ledger does not fit its topic"));
             }
             if !topic.finished.derive() || topic.finished.offsets().end() > topic.next {
                 return Err(RestoreError::Contradiction(
@@ -399,10 +371,7 @@ impl Queue {
             topic.ttl_proposed = topic.ttl_floor;
             topic.delays.derive();
             topic.coalesced.derive();
-            topic
-                .delays
-                .head()
-                .map(|head| self.delay_heads.insert((head, *id)));
+            topic.delays.head().map(|head| self.delay_heads.insert((head, *id)));
         }
         for sub in self.subscriptions.values_mut() {
             let next = self.topics.get(&sub.topic).map_or(0, |topic| topic.next);
@@ -456,11 +425,7 @@ impl Queue {
 }
 
 fn read_full(set: &mut OffsetSet, chunk: &FullChunk) -> Result<()> {
-    if set.set_full(chunk.span, &chunk.full) {
-        Ok(())
-    } else {
-        Err(INVALID_SET)
-    }
+    if set.set_full(chunk.span, &chunk.full) { Ok(()) } else { Err(INVALID_SET) }
 }
 
 pub(super) const ORPHAN: RestoreError =

@@ -58,14 +58,9 @@ fn estimate(topic: &mut Topic) {
     // Sizes in a snapshot that claims an older format cannot be trusted.
     topic.sizes.remove(0..u64::MAX);
     let rows = topic.index.rows.iter().map(|row| (row.first, row.before));
-    let ends = rows
-        .clone()
-        .skip(1)
-        .chain([(topic.next, topic.index.total)]);
+    let ends = rows.clone().skip(1).chain([(topic.next, topic.index.total)]);
     for ((first, before), (end, after)) in rows.zip(ends) {
-        let end = end
-            .min(topic.next)
-            .min(first.saturating_add(ROW_MESSAGES_MAX));
+        let end = end.min(topic.next).min(first.saturating_add(ROW_MESSAGES_MAX));
         let bytes = after - before;
         let Some(average) = bytes.checked_div(end.saturating_sub(first)) else {
             continue;
@@ -75,13 +70,9 @@ fn estimate(topic: &mut Topic) {
         let mut at = topic.reclaimed.next_absent(first.max(topic.first));
         while at < end {
             let stop = if at < larger_end { larger_end } else { end };
-            let stop = topic
-                .reclaimed
-                .next_present(at)
-                .map_or(stop, |reclaimed| reclaimed.min(stop));
-            topic
-                .sizes
-                .push(at..stop, average + u64::from(at < larger_end));
+            let stop =
+                topic.reclaimed.next_present(at).map_or(stop, |reclaimed| reclaimed.min(stop));
+            topic.sizes.push(at..stop, average + u64::from(at < larger_end));
             at = topic.reclaimed.next_absent(stop);
         }
     }

@@ -34,10 +34,7 @@ impl Queue {
     #[must_use]
     pub fn page_sweep(&self) -> PageSweep {
         let tables = self.tables().filter(|table| table.bytes() > 0);
-        PageSweep {
-            tables: tables.map(AnyTable::id).collect(),
-            from: 0,
-        }
+        PageSweep { tables: tables.map(AnyTable::id).collect(), from: 0 }
     }
 
     /// Continues a sweep by one step, unless a snapshot is in progress. Returns whether it is complete.
@@ -89,10 +86,7 @@ impl Queue {
     #[must_use]
     pub fn table_usage(&self) -> TableUsage {
         let (memory_bytes, page_reads) = self.store.usage();
-        TableUsage {
-            memory_bytes,
-            page_reads,
-        }
+        TableUsage { memory_bytes, page_reads }
     }
 
     /// Estimates the size of the pages that a snapshot would have now. It visits every partition.
@@ -111,10 +105,7 @@ impl Queue {
     /// Resumes first deliveries if the tables held them back and no longer do.
     pub(crate) fn wake_if_tables_emptied(&mut self, was_full: bool) {
         if was_full && !self.store.holds_deliveries() {
-            let waiting = self
-                .subscriptions
-                .values()
-                .filter(|sub| sub.has_consumers());
+            let waiting = self.subscriptions.values().filter(|sub| sub.has_consumers());
             self.scheduler.runnable.extend(waiting.map(|sub| sub.id));
         }
     }
@@ -214,13 +205,10 @@ impl Queue {
             if !table.restore(chunk, descriptor) {
                 return Err(INVALID);
             }
-            self.store
-                .restore(chunk, source.is_none().then(|| bytes.clone()));
+            self.store.restore(chunk, source.is_none().then(|| bytes.clone()));
         }
         if let Some(source) = source {
-            pages
-                .iter()
-                .for_each(|page| self.store.restore(*page, None));
+            pages.iter().for_each(|page| self.store.restore(*page, None));
             self.store.snapshot_installed(source);
             return Ok(());
         }

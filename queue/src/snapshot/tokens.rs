@@ -45,10 +45,7 @@ pub(super) fn decode_tokens(chunk: u64, bytes: &[u8]) -> Result<Tokens> {
             Err(_) => return Err(unreadable()),
         };
     }
-    Ok(Tokens {
-        by_name,
-        changes: 0,
-    })
+    Ok(Tokens { by_name, changes: 0 })
 }
 
 #[cfg(test)]
@@ -59,29 +56,18 @@ mod tests {
 
     #[test]
     fn limits_follow_the_bytes_of_older_formats() {
-        let token = Token {
-            hash: [7; 32],
-            created_at: Timestamp(5),
-            limits: TokenLimits::default(),
-        };
+        let token =
+            Token { hash: [7; 32], created_at: Timestamp(5), limits: TokenLimits::default() };
         let mut tokens = Tokens::default();
         tokens.by_name.insert("n".to_owned(), token);
         let old = [&[1, 1, b'n'][..], &[7; 32], &[5]].concat();
         assert_eq!(encode_tokens(&tokens).unwrap(), old);
         assert_eq!(decode_tokens(1, &old).unwrap().by_name, tokens.by_name);
 
-        tokens
-            .by_name
-            .get_mut("n")
-            .unwrap()
-            .limits
-            .publish_rate_per_s = Some(9);
+        tokens.by_name.get_mut("n").unwrap().limits.publish_rate_per_s = Some(9);
         let with_tag = |tag| [&old[..], &[1, 1, b'n', 6, 1, tag, 3, 1, 1, 9]].concat();
         assert_eq!(encode_tokens(&tokens).unwrap(), with_tag(3));
-        assert_eq!(
-            decode_tokens(1, &with_tag(3)).unwrap().by_name,
-            tokens.by_name
-        );
+        assert_eq!(decode_tokens(1, &with_tag(3)).unwrap().by_name, tokens.by_name);
         let newer = decode_tokens(1, &with_tag(99)).err();
         assert_eq!(newer, Some(RestoreError::Format(FORMAT + 1)));
     }

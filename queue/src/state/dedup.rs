@@ -54,12 +54,7 @@ impl Producer {
                 run.count += count;
                 run.batches += ends;
             }
-            _ => self.runs.push_back(SequenceRun {
-                first,
-                count,
-                offset,
-                batches: ends,
-            }),
+            _ => self.runs.push_back(SequenceRun { first, count, offset, batches: ends }),
         }
         while let Some(run) = self.runs.front() {
             // Drop the oldest run only if more than the promised number of batches end after it, because the first of
@@ -118,12 +113,7 @@ pub fn push_ack(rows: &mut Vec<AckRow>, sequence: Sequence, kind: AckKind, offse
         row.last_sequence = sequence;
         return;
     }
-    rows.push(AckRow {
-        last_sequence: sequence,
-        offset: Offset(offset),
-        count: 1,
-        kind,
-    });
+    rows.push(AckRow { last_sequence: sequence, offset: Offset(offset), count: 1, kind });
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -182,16 +172,11 @@ impl Producers {
 
     /// Returns the producers last used before `then`, oldest first.
     pub fn idle_before(&self, then: Timestamp) -> impl Iterator<Item = ProducerKey> {
-        self.idle
-            .range(..(then, ProducerKey(0)))
-            .map(|(_, key)| *key)
+        self.idle.range(..(then, ProducerKey(0))).map(|(_, key)| *key)
     }
 
     pub fn of_topic(&self, topic: TopicId) -> Vec<ProducerKey> {
-        let of = self
-            .all
-            .iter()
-            .filter(|(_, producer)| producer.topic == topic);
+        let of = self.all.iter().filter(|(_, producer)| producer.topic == topic);
         of.map(|(key, _)| *key).collect()
     }
 
@@ -208,11 +193,7 @@ impl Producers {
     }
 
     pub fn check_invariants(&self) {
-        assert_eq!(
-            self.idle.len(),
-            self.all.len(),
-            "every producer has a last use"
-        );
+        assert_eq!(self.idle.len(), self.all.len(), "every producer has a last use");
         let bytes: u64 = self.all.values().map(Producer::bytes).sum();
         assert_eq!(bytes, self.bytes, "the byte count matches the producers");
     }

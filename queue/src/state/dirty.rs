@@ -192,10 +192,7 @@ pub const PERIOD_PARTS: u64 = PARTS / PERIODS_MAX as u64;
 
 /// Returns the id of the chunk for a part of the period in this place.
 pub fn period(id: TopicId, place: usize, part: u64) -> u64 {
-    topic(
-        id,
-        5 * PARTS + place as u64 * PERIOD_PARTS + part % PERIOD_PARTS,
-    )
+    topic(id, 5 * PARTS + place as u64 * PERIOD_PARTS + part % PERIOD_PARTS)
 }
 
 /// Returns the place that the id of a period's chunk names.

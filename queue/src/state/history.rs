@@ -78,9 +78,7 @@ impl SharedHistory {
     /// Removes and returns the mark of the first subscription from `from` on, wrapping around.
     pub fn pop_stale(&mut self, from: u64) -> Option<(SubscriptionId, Range<u64>)> {
         let stale = &mut self.stale;
-        let (id, offsets) = stale
-            .pop_first_in(from..)
-            .or_else(|| stale.pop_first_in(..))?;
+        let (id, offsets) = stale.pop_first_in(from..).or_else(|| stale.pop_first_in(..))?;
         Some((SubscriptionId(id as u32), offsets))
     }
 

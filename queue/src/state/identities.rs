@@ -66,21 +66,14 @@ impl Identities {
     /// Makes an identity the current one, and returns the row for the runs that this ends.
     pub fn begin(&mut self, record: IdentityRecord, now: Timestamp) -> Run {
         let previous = self.current().unwrap_or(record.store);
-        let head = self.head.get_or_insert_with(|| Head {
-            store: record.store,
-            ..Head::default()
-        });
+        let head = self.head.get_or_insert_with(|| Head { store: record.store, ..Head::default() });
         head.count += 1;
         push_recent(&mut head.recent, record.identity);
         if head.store != record.store {
             push_recent(&mut head.former_stores, (head.store, head.count));
             head.store = record.store;
         }
-        Run {
-            identity: previous,
-            ended_by: head.count,
-            ended_at: now,
-        }
+        Run { identity: previous, ended_by: head.count, ended_at: now }
     }
 
     pub fn current(&self) -> Option<Identity> {

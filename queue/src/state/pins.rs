@@ -120,8 +120,7 @@ impl Pins {
     pub fn count_records(&self, first: LogIndex, last: LogIndex) -> u64 {
         debug_assert!(self.pending.is_empty(), "a log record is being applied");
         let at = |index, record| RecordId { index, record };
-        self.records
-            .count(at(first, 0)..=at(last.max(first), u32::MAX))
+        self.records.count(at(first, 0)..=at(last.max(first), u32::MAX))
     }
 
     pub fn records_between(
@@ -131,8 +130,7 @@ impl Pins {
     ) -> impl Iterator<Item = RecordId> {
         debug_assert!(self.pending.is_empty(), "a log record is being applied");
         let at = |index, record| RecordId { index, record };
-        self.records
-            .keys(at(first, 0)..=at(last.max(first), u32::MAX))
+        self.records.keys(at(first, 0)..=at(last.max(first), u32::MAX))
     }
 }
 

@@ -36,10 +36,7 @@ pub struct Bloom {
 
 impl BloomMemory {
     pub fn new(bytes_max: usize) -> Self {
-        Self {
-            bytes_max,
-            ..Self::default()
-        }
+        Self { bytes_max, ..Self::default() }
     }
 
     /// Returns a filter of these digests, unless there are none or no fold can make room for it.
@@ -56,12 +53,7 @@ impl BloomMemory {
             let (word, bits) = position(*digest, unfolded);
             words[word >> folds] |= bits;
         }
-        Some(Bloom {
-            words,
-            unfolded,
-            folds,
-            memory: Arc::clone(&self.bytes),
-        })
+        Some(Bloom { words, unfolded, folds, memory: Arc::clone(&self.bytes) })
     }
 
     /// Adapts the size of new filters to the memory in use. If the existing ones must shrink too, returns the number of
@@ -136,10 +128,7 @@ mod tests {
             hasher.write_u64(number);
             hasher.finish()
         };
-        let (memory, digests) = (
-            BloomMemory::new(1_000),
-            Vec::from_iter((0..1_000).map(digest)),
-        );
+        let (memory, digests) = (BloomMemory::new(1_000), Vec::from_iter((0..1_000).map(digest)));
         let false_positives = |filter: &Bloom| {
             assert!(digests.iter().all(|digest| filter.may_contain(*digest)));
             let others = (1_000..11_000).filter(|number| filter.may_contain(digest(*number)));

@@ -103,11 +103,7 @@ impl<H> Undo<H> {
             };
             let was_present = was_present.or(after.as_ref().map(|change| change.hides_row))?;
             let value = after.and_then(|change| change.value);
-            (was_present || value.is_some()).then_some(Redo {
-                key,
-                value,
-                was_present,
-            })
+            (was_present || value.is_some()).then_some(Redo { key, value, was_present })
         };
         self.entries.into_iter().filter_map(undo).collect()
     }

@@ -97,10 +97,7 @@ impl Key for RecordId {
 
     fn unpack(packed: u128) -> Self {
         let (index, record) = split(packed);
-        Self {
-            index: LogIndex(index),
-            record: record as u32,
-        }
+        Self { index: LogIndex(index), record: record as u32 }
     }
 }
 

@@ -95,13 +95,7 @@ const LOAD_AFTER_CHANGES: usize = 32;
 
 impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
     pub fn new(id: TableId, store: &Store) -> Self {
-        Self {
-            id,
-            store: store.clone(),
-            partitions: BTreeMap::new(),
-            len: 0,
-            key: PhantomData,
-        }
+        Self { id, store: store.clone(), partitions: BTreeMap::new(), len: 0, key: PhantomData }
     }
 
     pub fn len(&self) -> u64 {
@@ -194,9 +188,7 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
     /// Returns the value of a key, or inserts `value` if the key has none.
     pub fn get_or_insert(&mut self, key: K, value: H) -> Option<V> {
         let key = key.pack();
-        self.add_with(key, |partition, store| {
-            partition.get_or_insert(key, value, store)
-        })
+        self.add_with(key, |partition, store| partition.get_or_insert(key, value, store))
     }
 
     /// Changes a row in place. Returns `None` if there is no such row.
@@ -324,9 +316,7 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         };
         self.len -= partition.len;
         self.store.add_work(1);
-        let held = partition
-            .ticket
-            .filter(|_| self.store.is_held(partition.ticket));
+        let held = partition.ticket.filter(|_| self.store.is_held(partition.ticket));
         let Some(ticket) = held else {
             return partition.discard(&self.store);
         };

@@ -58,10 +58,7 @@ pub struct PageWriter {
 
 impl PageWriter {
     pub fn with_capacity(bytes: usize) -> Self {
-        Self {
-            bytes: Vec::with_capacity(bytes),
-            ..Self::default()
-        }
+        Self { bytes: Vec::with_capacity(bytes), ..Self::default() }
     }
 
     /// Appends a row, or a deletion if `value` is `None`. Keys must ascend.
@@ -86,8 +83,7 @@ impl PageWriter {
         let base = &self.bytes[self.base.clone().unwrap_or_default()];
         let prefix = base.iter().zip(value).take_while(|(a, b)| a == b).count();
         let suffix = &value[prefix..];
-        self.bytes
-            .number(1 + 2 * suffix.len() as u64 + u64::from(prefix > 0));
+        self.bytes.number(1 + 2 * suffix.len() as u64 + u64::from(prefix > 0));
         if prefix > 0 {
             self.bytes.number(prefix as u64);
         }
@@ -110,9 +106,7 @@ impl PageWriter {
     }
 
     pub fn filter(&self) -> KeyFilter {
-        KeyFilter {
-            absent: self.present.map(|word| !word),
-        }
+        KeyFilter { absent: self.present.map(|word| !word) }
     }
 
     pub fn finish(mut self) -> Bytes {
@@ -147,16 +141,7 @@ impl Cursor {
     /// Returns a cursor at the first row whose key is at least `key`. A key above `last` makes the page invalid.
     pub fn seek(page: Bytes, key: u128, last: u128) -> Result<Self, Invalid> {
         let (at, end) = group_of(&page, key).ok_or(Invalid)?;
-        let mut cursor = Self {
-            page,
-            at,
-            end,
-            last,
-            rows: 0,
-            base: None,
-            key: None,
-            value: None,
-        };
+        let mut cursor = Self { page, at, end, last, rows: 0, base: None, key: None, value: None };
         loop {
             cursor.advance()?;
             if cursor.key.is_none_or(|found| found >= key) {

@@ -155,24 +155,14 @@ impl<V, H> Default for Partition<V, H> {
 impl<V: Row, H: Holder<V>> Partition<V, H> {
     /// Returns the partition that a descriptor describes and its start, unless the descriptor contradicts itself.
     pub fn restore(chunk: u64, descriptor: Descriptor) -> Option<(u128, Self)> {
-        let Descriptor {
-            start, len, pages, ..
-        } = descriptor;
+        let Descriptor { start, len, pages, .. } = descriptor;
         let is_valid =
             |page: &PageRef| is_page(page.id) && start <= page.first && page.first <= page.last;
-        let rows: u64 = pages
-            .iter()
-            .map(|page| u64::from(page.rows.min(page.bytes)))
-            .sum();
+        let rows: u64 = pages.iter().map(|page| u64::from(page.rows.min(page.bytes))).sum();
         if len == 0 || u64::from(len) > rows || !pages.iter().all(is_valid) {
             return None;
         }
-        let partition = Self {
-            len: len.into(),
-            pages,
-            descriptor: Some(chunk),
-            ..Self::default()
-        };
+        let partition = Self { len: len.into(), pages, descriptor: Some(chunk), ..Self::default() };
         Some((start, partition))
     }
 
@@ -269,10 +259,7 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
                 if let Some(found) = stored(&self.pages, key, store) {
                     return Some(found);
                 }
-                entry.insert(Change {
-                    value: Some(value),
-                    hides_row: false,
-                });
+                entry.insert(Change { value: Some(value), hides_row: false });
                 added += Change::<H>::BYTES;
             }
         }
@@ -324,10 +311,7 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
             }
             Entry::Vacant(entry) => {
                 let value = H::hold(known.or_else(|| stored(&self.pages, key, store))?);
-                entry.insert(Change {
-                    value: None,
-                    hides_row: true,
-                });
+                entry.insert(Change { value: None, hides_row: true });
                 self.charge(Change::<H>::BYTES, 0, store);
                 value
             }
@@ -349,9 +333,7 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
     fn save_entry(&mut self, key: u128, store: &Store) {
         store.count(Cost::Search);
         let (len, entries) = (self.len, BTreeMap::new());
-        let undo = self
-            .undo
-            .get_or_insert_with(|| Box::new(Undo { len, entries }));
+        let undo = self.undo.get_or_insert_with(|| Box::new(Undo { len, entries }));
         if let Entry::Vacant(entry) = undo.entries.entry(key) {
             let saved = entry.insert(self.changes.get(&key).cloned());
             let value = saved.as_ref().and_then(|change| change.value.as_ref());
@@ -421,14 +403,9 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
         }
         let changed = std::mem::take(&mut self.changes).into_iter();
         rows.extend(changed.filter_map(|(key, change)| Some((key, change.value?))));
-        let heap = rows
-            .iter()
-            .map(|(_, value)| heap_bytes::<V, H>(Some(value)));
+        let heap = rows.iter().map(|(_, value)| heap_bytes::<V, H>(Some(value)));
         let bytes = heap.sum::<usize>() + rows.len() * Change::<H>::BYTES;
-        let change = |value| Change {
-            value: Some(value),
-            hides_row: false,
-        };
+        let change = |value| Change { value: Some(value), hides_row: false };
         let changes = rows.into_iter().map(|(key, value)| (key, change(value)));
         self.changes = changes.collect();
         let queued = self.ticket.map_or(0, |_| QUEUED_BYTES);
@@ -515,12 +492,7 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
             store.add_work((store.scaled(FLUSH_WORK) + self.changes.len() + written / 2) as u64);
         }
         let describe = |start, len, pages| {
-            let descriptor = Descriptor {
-                table,
-                start,
-                len,
-                pages,
-            };
+            let descriptor = Descriptor { table, start, len, pages };
             let chunk = store.put(DESCRIPTOR, descriptor.encode(), epoch);
             Self::restore(chunk, descriptor)
         };
@@ -590,12 +562,7 @@ pub fn export(table: TableId, writer: PageWriter, chunks: &mut Vec<(u64, Bytes)>
         id
     };
     let page = PageRef::of(writer, |page| put(PAGE, page));
-    let descriptor = Descriptor {
-        table,
-        start: page.first,
-        len: page.rows,
-        pages: vec![page],
-    };
+    let descriptor = Descriptor { table, start: page.first, len: page.rows, pages: vec![page] };
     put(DESCRIPTOR, descriptor.encode());
 }
 
@@ -614,9 +581,7 @@ fn find<V: Row>(pages: &[PageRef], key: u128, store: &Store) -> Option<Cursor> {
     };
     let pages = pages.iter().rev();
     let pages = pages.filter(|page| page.first <= key && key <= page.last);
-    let mut cursors = pages
-        .filter(may_contain)
-        .filter_map(|page| page.seek(key, store));
+    let mut cursors = pages.filter(may_contain).filter_map(|page| page.seek(key, store));
     cursors.find(|cursor| cursor.key == Some(key))
 }
 

@@ -124,12 +124,7 @@ impl<'a, V: Row, H: Holder<V>> Rows<'a, V, H> {
         bounds: (u128, u128),
         store: &'a Store,
     ) -> Self {
-        Self {
-            partitions,
-            merge: None,
-            bounds,
-            store,
-        }
+        Self { partitions, merge: None, bounds, store }
     }
 
     /// Moves to the next row and returns its key.

@@ -334,10 +334,8 @@ impl Store {
         state.reads += 1;
         self.count(Cost::PageRead);
         let source = state.source.as_ref();
-        let read = source.map_or_else(
-            || Err("a page is missing".to_owned()),
-            |source| source.read(id),
-        );
+        let read =
+            source.map_or_else(|| Err("a page is missing".to_owned()), |source| source.read(id));
         let bytes = read.map_err(|error| self.0.fault.set(error)).ok()?;
         self.cache(&mut state, id, bytes.clone());
         Some(bytes)
@@ -362,9 +360,7 @@ impl Store {
     /// Adds the tables' chunks to the snapshot in progress, which must hold no partition any more.
     pub fn finish_snapshot(&self, delta: &mut SnapshotDelta) {
         let mut state = self.lock();
-        let Writes {
-            chunks, removed, ..
-        } = std::mem::take(&mut state.closing);
+        let Writes { chunks, removed, .. } = std::mem::take(&mut state.closing);
         self.0.held_below.store(0, Relaxed);
         state.sent = chunks.keys().copied().collect();
         delta.dirty.extend(chunks);
@@ -424,9 +420,7 @@ impl Store {
         state.resident.insert(id, Slot::new(bytes, true));
         state.clock.push_back(id);
         self.evict(state);
-        let State {
-            clock, resident, ..
-        } = state;
+        let State { clock, resident, .. } = state;
         if clock.len() > 2 * resident.len() {
             clock.retain(|id| resident.get(id).is_some_and(|slot| slot.is_written));
         }
@@ -457,9 +451,7 @@ impl Store {
         if slot.is_written {
             state.cached_bytes -= weight(&slot.bytes);
         } else {
-            self.0
-                .unwritten_bytes
-                .fetch_sub(weight(&slot.bytes), Relaxed);
+            self.0.unwritten_bytes.fetch_sub(weight(&slot.bytes), Relaxed);
         }
         Some(slot.bytes)
     }
@@ -509,11 +501,7 @@ impl Writes {
 
 impl Slot {
     fn new(bytes: Bytes, is_written: bool) -> Self {
-        Self {
-            bytes,
-            is_written,
-            was_read: false,
-        }
+        Self { bytes, is_written, was_read: false }
     }
 }
 

@@ -32,11 +32,7 @@ struct Rig {
 impl Rig {
     fn new(budget: u64) -> Self {
         let store = Store::new(budget);
-        Self {
-            table: Table::new(ID, &store),
-            store,
-            disk: Disk::default(),
-        }
+        Self { table: Table::new(ID, &store), store, disk: Disk::default() }
     }
 
     fn relieve(&mut self) -> usize {
@@ -348,10 +344,7 @@ fn consecutive_edits_decode_their_partition_and_scattered_ones_do_not() {
         (0..2_000).for_each(|key| rig.table.insert_new(key, 7));
         rig.snapshot();
         for nth in 0..100 {
-            assert_eq!(
-                rig.table.edit_in_run(500 + nth * step, |value| *value),
-                Some(7)
-            );
+            assert_eq!(rig.table.edit_in_run(500 + nth * step, |value| *value), Some(7));
         }
         assert_eq!(rig.rows().len(), 2_000);
         rig.table.partitions[&0].changes.len()

@@ -17,22 +17,14 @@ impl Rig {
         offset: u64,
         topics: &[TopicId],
     ) -> Result<AckAndPublishResult, ErrorCode> {
-        let ack = PublishingAck {
-            subscription,
-            holder: SessionId(1),
-            lease: lease(offset, 1),
-        };
-        if let Some(result) = self
-            .queue
-            .known_ack_result(ack, 2 * topics.len() as u32, self.now)
-        {
+        let ack = PublishingAck { subscription, holder: SessionId(1), lease: lease(offset, 1) };
+        if let Some(result) = self.queue.known_ack_result(ack, 2 * topics.len() as u32, self.now) {
             return Ok(result);
         }
         let bytes = batch(&keyed(&"..".repeat(topics.len())), 1..);
         let topics = Vec::from_iter(topics.iter().map(|topic| (*topic, 2)));
         let record =
-            self.queue
-                .admit_ack_and_publish(ack, &topics, &bytes, &Default::default(), self.now);
+            self.queue.admit_ack_and_publish(ack, &topics, &bytes, &Default::default(), self.now);
         match self.apply(&record.map_err(|error| error.code)?) {
             Outcome::Step { result, .. } => Ok(result),
             other => panic!("{other:?}"),
@@ -51,47 +43,25 @@ fn leased(rig: &mut Rig, count: u32) -> (SubscriptionId, TopicId) {
 }
 
 fn done(offset: u64, is_resent: bool) -> Result<AckAndPublishResult, ErrorCode> {
-    let runs = vec![OutputRun {
-        offset: Offset(offset),
-        count: 2,
-        is_repeat: false,
-    }];
+    let runs = vec![OutputRun { offset: Offset(offset), count: 2, is_repeat: false }];
     Ok(AckAndPublishResult::Done { runs, is_resent })
 }
 
 fn acked(may_be_forgotten: bool) -> Result<AckAndPublishResult, ErrorCode> {
-    Ok(AckAndPublishResult::LeaseLost {
-        state: MessageState::Acked,
-        may_be_forgotten,
-    })
+    Ok(AckAndPublishResult::LeaseLost { state: MessageState::Acked, may_be_forgotten })
 }
 
 #[test]
 fn one_full_topic_refuses_the_whole_request_and_reserves_nothing() {
     let mut rig = Rig::new();
     let (sub, _) = leased(&mut rig, 1);
-    let limit = |max| TopicConfig {
-        max_messages: Some(max),
-        ..TopicConfig::default()
-    };
-    let (roomy, full) = (
-        rig.topic_with("roomy", limit(2)),
-        rig.topic_with("full", limit(2)),
-    );
+    let limit = |max| TopicConfig { max_messages: Some(max), ..TopicConfig::default() };
+    let (roomy, full) = (rig.topic_with("roomy", limit(2)), rig.topic_with("full", limit(2)));
     rig.publish(full, 1);
     let tiny = rig.topic_with("tiny", limit(1));
-    assert_eq!(
-        rig.ack_and_publish(sub, 0, &[roomy, tiny]),
-        Err(ErrorCode::TooLarge)
-    );
-    assert_eq!(
-        rig.ack_and_publish(sub, 0, &[roomy, full]),
-        Err(ErrorCode::BacklogLimit)
-    );
-    assert_eq!(
-        rig.ack_and_publish(sub, 0, &[roomy, TopicId(99)]),
-        Err(ErrorCode::UnknownTopic)
-    );
+    assert_eq!(rig.ack_and_publish(sub, 0, &[roomy, tiny]), Err(ErrorCode::TooLarge));
+    assert_eq!(rig.ack_and_publish(sub, 0, &[roomy, full]), Err(ErrorCode::BacklogLimit));
+    assert_eq!(rig.ack_and_publish(sub, 0, &[roomy, TopicId(99)]), Err(ErrorCode::UnknownTopic));
     assert_eq!(rig.view(sub).in_flight, 1);
     assert_eq!(rig.ack_and_publish(sub, 0, &[roomy]), done(0, false));
     assert_eq!((rig.view(sub).in_flight, rig.view(sub).backlog), (0, 0));
@@ -108,19 +78,10 @@ fn a_resend_gets_its_first_result_until_that_is_forgotten() {
         rig.ack_and_publish(sub, offset, &[output]).unwrap();
     }
     rig.end(1);
-    assert_eq!(
-        rig.ack_and_publish(sub, 0, &[output]),
-        done(2 * ACK_RESULTS_KEPT_MAX, true)
-    );
+    assert_eq!(rig.ack_and_publish(sub, 0, &[output]), done(2 * ACK_RESULTS_KEPT_MAX, true));
     assert_eq!(rig.ack_and_publish(sub, 0, &[]), acked(false));
-    assert_eq!(
-        rig.ack_and_publish(sub, ACK_RESULTS_KEPT_MAX, &[output]),
-        acked(true)
-    );
-    assert_eq!(
-        rig.queue.topic_view(output).unwrap().next.0,
-        2 * ACK_RESULTS_KEPT_MAX + 2
-    );
+    assert_eq!(rig.ack_and_publish(sub, ACK_RESULTS_KEPT_MAX, &[output]), acked(true));
+    assert_eq!(rig.queue.topic_view(output).unwrap().next.0, 2 * ACK_RESULTS_KEPT_MAX + 2);
 }
 
 #[test]
@@ -150,10 +111,7 @@ fn a_request_frees_an_ordered_key_and_its_outputs_follow() {
     let Outcome::SubscriptionCreated(sub) = rig.apply(&create.with_rules(rules).unwrap()) else {
         panic!("the subscription is created");
     };
-    rig.publish_messages(
-        topic,
-        &[Message::new("1").key("k"), Message::new("2").key("k")],
-    );
+    rig.publish_messages(topic, &[Message::new("1").key("k"), Message::new("2").key("k")]);
     rig.consumer(sub, 1, 10);
     assert_eq!(rig.offsets(), [0]);
     assert_eq!(rig.ack_and_publish(sub, 0, &[topic]), done(2, false));
@@ -174,33 +132,13 @@ fn a_replay_after_the_loss_of_the_lease_still_applies_the_request() {
 
 #[test]
 fn the_bytes_of_a_request_are_fixed_for_ever() {
-    let ack = PublishingAck {
-        subscription: SubscriptionId(3),
-        holder: SessionId(4),
-        lease: lease(5, 6),
-    };
-    let check = KeyCheck {
-        next: Offset(8),
-        repeats: Vec::new(),
-    };
-    let outputs = vec![AckOutput {
-        topic: TopicId(7),
-        count: 1,
-        bytes: 2,
-        check,
-    }];
-    let record = Record::Step(Box::new(AckAndPublishRecord {
-        ack,
-        outputs,
-        messages: b"xy",
-    }));
-    let mut golden = [
-        &[0; 24][..],
-        &[1, 0, 0, 0, 10, 0, 0, 0],
-        b"xy",
-        &[3, 4, 5, 6, 1, 7, 1, 2, 8, 0],
-    ]
-    .concat();
+    let ack =
+        PublishingAck { subscription: SubscriptionId(3), holder: SessionId(4), lease: lease(5, 6) };
+    let check = KeyCheck { next: Offset(8), repeats: Vec::new() };
+    let outputs = vec![AckOutput { topic: TopicId(7), count: 1, bytes: 2, check }];
+    let record = Record::Step(Box::new(AckAndPublishRecord { ack, outputs, messages: b"xy" }));
+    let mut golden =
+        [&[0; 24][..], &[1, 0, 0, 0, 10, 0, 0, 0], b"xy", &[3, 4, 5, 6, 1, 7, 1, 2, 8, 0]].concat();
     let mut bytes = Vec::new();
     record.encode(&mut bytes);
     assert_eq!((record.kind(), &bytes), (87, &golden));
@@ -222,15 +160,9 @@ fn the_second_of_two_requests_in_one_group_stores_the_successor_of_a_unique_job(
         rig.open(subscription, session);
         rig.lease(subscription, session, 0, 1);
         let (holder, lease) = (SessionId(session), lease(0, 1));
-        let ack = PublishingAck {
-            subscription,
-            holder,
-            lease,
-        };
+        let ack = PublishingAck { subscription, holder, lease };
         requests.push(
-            rig.queue
-                .admit_ack_and_publish(ack, &[(topic, 1)], &job, &finishing, rig.now)
-                .unwrap(),
+            rig.queue.admit_ack_and_publish(ack, &[(topic, 1)], &job, &finishing, rig.now).unwrap(),
         );
         finishing.insert((subscription, Offset(0)));
     }
@@ -251,18 +183,14 @@ impl Rig {
     ) -> Result<bool, ErrorCode> {
         self.grant(session, 1);
         self.run();
-        let run = self.queue.subscriptions[&subscription]
-            .leases
-            .of(SessionId(session))[0];
+        let run = self.queue.subscriptions[&subscription].leases.of(SessionId(session))[0];
         let ack = PublishingAck {
             subscription,
             holder: SessionId(session),
             lease: lease(run.first, run.delivery),
         };
-        let (bytes, next) = (
-            batch(std::slice::from_ref(successor), 1..),
-            self.queue.topics[&topic].next,
-        );
+        let (bytes, next) =
+            (batch(std::slice::from_ref(successor), 1..), self.queue.topics[&topic].next);
         let record = self.queue.admit_ack_and_publish(
             ack,
             &[(topic, 1)],
@@ -368,14 +296,7 @@ fn a_chain_through_two_topics_goes_on_from_a_resent_copy_or_a_dead_letter() {
         let first = if is_resent {
             rig.publish(topic, 1);
             let (letter, target) = ((dead, Offset(0)), Default::default());
-            rig.apply(
-                &crate::internal::EditRecord::Resent {
-                    topic,
-                    letter,
-                    target,
-                }
-                .into(),
-            );
+            rig.apply(&crate::internal::EditRecord::Resent { topic, letter, target }.into());
             (sub, 1)
         } else {
             let handler = rig.sub(dead, "handler");
@@ -405,10 +326,7 @@ fn a_unique_job_that_was_redriven_to_its_topic_hands_its_key_on_too() {
 #[test]
 fn a_chain_waits_at_the_bound_for_a_subscription_that_lags() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(1),
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { max_messages: Some(1), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let (sub, other) = (rig.sub(topic, "a"), rig.sub(topic, "b"));
     rig.publish(topic, 1);
@@ -416,10 +334,7 @@ fn a_chain_waits_at_the_bound_for_a_subscription_that_lags() {
     rig.consumer(other, 2, 2);
     let job = Message::new("x");
     assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
-    assert_eq!(
-        rig.run_job((sub, 1), topic, &job),
-        Err(ErrorCode::BacklogLimit)
-    );
+    assert_eq!(rig.run_job((sub, 1), topic, &job), Err(ErrorCode::BacklogLimit));
     rig.acks(other, 2, &[(0, 1, 2)]);
     assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
     assert_eq!(rig.queue.topic_usage(topic).messages, 1);
@@ -429,10 +344,7 @@ fn a_chain_waits_at_the_bound_for_a_subscription_that_lags() {
 fn only_acks_take_their_topic_to_twice_its_limit_at_every_level() {
     for level in [Level::First, Level::NEWEST] {
         let mut rig = Rig::at(level);
-        let config = TopicConfig {
-            max_messages: Some(4),
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { max_messages: Some(4), ..TopicConfig::default() };
         let topic = rig.topic_with("t", config);
         let sub = rig.sub(topic, "s");
         rig.publish(topic, 4);

@@ -24,11 +24,9 @@ pub(super) fn acks(outcome: &Outcome) -> Vec<(u64, AckKind)> {
     let (Outcome::Keyed { rows, .. } | Outcome::Published { rows, .. }) = outcome else {
         panic!("{outcome:?}");
     };
-    let each = rows.iter().flat_map(|row| {
-        (row.offset.0..)
-            .take(row.count as usize)
-            .map(|at| (at, row.kind))
-    });
+    let each = rows
+        .iter()
+        .flat_map(|row| (row.offset.0..).take(row.count as usize).map(|at| (at, row.kind)));
     each.collect()
 }
 
@@ -76,27 +74,12 @@ fn repeats_in_the_middle_split_a_batch_into_runs() {
     let topic = rig.topic("t");
     rig.append_keyed(topic, &keyed("ab"));
     let outcome = rig.append_keyed(topic, &keyed("bc.acd"));
-    let expected = [
-        (1, Repeat),
-        (2, Appended),
-        (3, Appended),
-        (0, Repeat),
-        (2, Repeat),
-        (4, Appended),
-    ];
+    let expected =
+        [(1, Repeat), (2, Appended), (3, Appended), (0, Repeat), (2, Repeat), (4, Appended)];
     assert_eq!(acks(&outcome), expected);
-    let runs = outcome
-        .appended()
-        .iter()
-        .map(|run| (run.base.0, run.count, run.skip));
+    let runs = outcome.appended().iter().map(|run| (run.base.0, run.count, run.skip));
     assert_eq!(Vec::from_iter(runs), [(2, 2, 1), (4, 1, 5)]);
-    assert_eq!(
-        (
-            rig.queue.counters().key_repeats,
-            rig.queue.counters().published
-        ),
-        (3, 5)
-    );
+    assert_eq!((rig.queue.counters().key_repeats, rig.queue.counters().published), (3, 5));
 }
 
 #[test]
@@ -117,24 +100,15 @@ fn a_resend_without_the_key_never_gets_the_new_kind_of_ack() {
         let record = rig.queue.admit_keyed(publish(&with), rig.now).unwrap();
         assert_eq!(acks(&rig.apply(&record)), expected);
     }
-    assert_eq!(
-        acks(&rig.offer(publish(&without))),
-        [(0, Duplicate), (0, Duplicate)]
-    );
+    assert_eq!(acks(&rig.offer(publish(&without))), [(0, Duplicate), (0, Duplicate)]);
 }
 
 #[test]
 fn a_refused_publish_claims_nothing_and_a_repeat_needs_no_room() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(2),
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { max_messages: Some(2), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
-    assert_eq!(
-        code(&rig.append_keyed(topic, &keyed("abc"))),
-        Some(ErrorCode::TooLarge)
-    );
+    assert_eq!(code(&rig.append_keyed(topic, &keyed("abc"))), Some(ErrorCode::TooLarge));
     assert_eq!(
         acks(&rig.append_keyed(topic, &keyed("cbc"))),
         [(0, Appended), (1, Appended), (0, Repeat)]
@@ -144,21 +118,11 @@ fn a_refused_publish_claims_nothing_and_a_repeat_needs_no_room() {
     rig.apply(&Record::TopicPurge { topic });
     let (producer, epoch, _) = rig.open_producer(topic, Some("p"));
     let messages = &batch(&keyed("a"), 1..);
-    let stale = PublishRecord {
-        topic,
-        producer,
-        epoch,
-        previous: Sequence(0),
-        count: 1,
-        messages,
-    };
+    let stale = PublishRecord { topic, producer, epoch, previous: Sequence(0), count: 1, messages };
     let record = rig.queue.admit_keyed(stale, rig.now).unwrap();
     rig.open_producer(topic, Some("p"));
     assert_eq!(code(&rig.apply(&record)), Some(ErrorCode::ProducerFenced));
-    assert_eq!(
-        acks(&rig.append_keyed(topic, &keyed("ab"))),
-        [(2, Appended), (1, Repeat)]
-    );
+    assert_eq!(acks(&rig.append_keyed(topic, &keyed("ab"))), [(2, Appended), (1, Repeat)]);
 }
 
 #[test]
@@ -198,22 +162,12 @@ fn expired_claims_are_removed_in_steps_also_after_a_restart() {
     fill(&mut rig, 150..300);
     rig.run_for(HOUR_MS / 2 + 1_000);
     assert_eq!(rig.queue.claim_count(), 100);
-    assert_eq!(
-        rig.log
-            .iter()
-            .filter(|logged| logged.kind == kind::Claims)
-            .count(),
-        5
-    );
+    assert_eq!(rig.log.iter().filter(|logged| logged.kind == kind::Claims).count(), 5);
     rig.apply(&Record::Start { recovery_epoch: 1 });
     rig.run_for(HOUR_MS / 2);
     assert_eq!(rig.queue.claim_count(), 0);
     rig.run_for(1_000);
-    assert!(
-        rig.queue
-            .next_wakeup(rig.now)
-            .is_none_or(|at| at > rig.now.plus_ms(HOUR_MS))
-    );
+    assert!(rig.queue.next_wakeup(rig.now).is_none_or(|at| at > rig.now.plus_ms(HOUR_MS)));
 }
 
 #[test]
@@ -248,19 +202,13 @@ fn an_sqs_queue_is_created_with_its_rules_or_not_at_all() {
             rules,
         }))
     };
-    assert_eq!(
-        code(&rig.apply(&create(999))),
-        Some(ErrorCode::InvalidPolicy)
-    );
+    assert_eq!(code(&rig.apply(&create(999))), Some(ErrorCode::InvalidPolicy));
     assert_eq!(rig.queue.topic_id("q"), None);
     rig.apply(&create(300_000));
     let topic = rig.queue.topic_id("q").unwrap();
     rig.append_keyed(topic, &keyed("a"));
     let claimant = |ms| rig.queue.claimant(topic, b"a", rig.now.plus_ms(ms));
-    assert_eq!(
-        (claimant(299_999), claimant(300_000)),
-        (Some(Offset(0)), None)
-    );
+    assert_eq!((claimant(299_999), claimant(300_000)), (Some(Offset(0)), None));
 }
 
 #[test]
@@ -269,11 +217,7 @@ fn a_key_finds_its_message_after_the_window_until_the_history_ends() {
     let topic = rig.topic("t");
     let rules = crate::internal::Rules::Topic(TopicRules::new().history_ms(3 * HOUR_MS));
     let patch = Default::default();
-    rig.apply(
-        &Record::TopicUpdate { topic, patch }
-            .with_rules(rules)
-            .unwrap(),
-    );
+    rig.apply(&Record::TopicUpdate { topic, patch }.with_rules(rules).unwrap());
     let sub = rig.sub(topic, "s");
     rig.append_keyed(topic, &keyed("ab"));
     rig.consumer(sub, 1, 1);
@@ -292,10 +236,9 @@ fn a_key_finds_its_message_after_the_window_until_the_history_ends() {
 
 #[test]
 fn a_key_finds_a_waiting_or_dead_message_in_any_topic_and_is_free_after_the_window() {
-    for (level, expected) in [
-        (Level::Causes, [None; 3]),
-        (Level::Tasks, [None, Some(Offset(1)), Some(Offset(2))]),
-    ] {
+    for (level, expected) in
+        [(Level::Causes, [None; 3]), (Level::Tasks, [None, Some(Offset(1)), Some(Offset(2))])]
+    {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");
@@ -361,11 +304,7 @@ fn generated_keys_read_no_old_pages_however_many_are_claimed() {
             queue.claimant(topic, message.idempotency_key().unwrap().bytes, rig.now)
         };
         let before = queue.store.usage().1;
-        assert!(
-            batch(CLAIMS / 1_000)
-                .iter()
-                .all(|it| claimant(it).is_none())
-        );
+        assert!(batch(CLAIMS / 1_000).iter().all(|it| claimant(it).is_none()));
         let reads = queue.store.usage().1 - before;
         assert_eq!(claimant(&batch(7)[5]), Some(Offset(7_005)));
         reads
@@ -376,36 +315,14 @@ fn generated_keys_read_no_old_pages_however_many_are_claimed() {
 
 #[test]
 fn the_bytes_of_the_records_and_the_digests_are_fixed_for_ever() {
-    let check = KeyCheck {
-        next: Offset(7),
-        repeats: vec![(1, Offset(6))],
-    };
+    let check = KeyCheck { next: Offset(7), repeats: vec![(1, Offset(6))] };
     let publish = PublishRecord::without_producer(TopicId(1), 2, b"xy");
-    let keyed = [
-        &[1][..],
-        &[0; 23],
-        &[2, 0, 0, 0, 4, 0, 0, 0],
-        b"xy",
-        &[7, 1, 1, 6],
-    ]
-    .concat();
-    let sweep = ClaimRecord::Sweep {
-        topic: TopicId(1),
-        from: 2,
-        through: 3,
-    };
+    let keyed = [&[1][..], &[0; 23], &[2, 0, 0, 0, 4, 0, 0, 0], b"xy", &[7, 1, 1, 6]].concat();
+    let sweep = ClaimRecord::Sweep { topic: TopicId(1), from: 2, through: 3 };
     for (record, kind, golden) in [
-        (
-            Record::Keyed(Box::new(KeyedPublish { publish, check })),
-            85,
-            keyed,
-        ),
+        (Record::Keyed(Box::new(KeyedPublish { publish, check })), 85, keyed),
         (Record::Claims(Box::new(sweep)), 86, vec![0, 1, 2, 3]),
-        (
-            Record::Claims(Box::new(ClaimRecord::Clear { topic: TopicId(1) })),
-            86,
-            vec![1, 1],
-        ),
+        (Record::Claims(Box::new(ClaimRecord::Clear { topic: TopicId(1) })), 86, vec![1, 1]),
     ] {
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
@@ -423,8 +340,5 @@ fn the_bytes_of_the_records_and_the_digests_are_fixed_for_ever() {
     rig.append_keyed(topic, &[Message::new("x").with_idempotency_key(key)]);
     let claims = &rig.queue.topics[&topic].claims;
     let hash = claims.digest(key.as_bytes()) % (1 << 80);
-    assert_eq!(
-        claims.rows.first_in(..),
-        Some(0x0123_abcd_ef01 << 80 | hash)
-    );
+    assert_eq!(claims.rows.first_in(..), Some(0x0123_abcd_ef01 << 80 | hash));
 }

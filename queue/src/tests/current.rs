@@ -19,10 +19,9 @@ fn with_one_run_early(level: Level) -> (Rig, TopicId, SubscriptionId) {
 
 #[test]
 fn a_delayed_message_that_has_run_is_not_listed_counted_or_cancelled() {
-    for (level, result) in [
-        (Level::Accounting, EditResult::Changed),
-        (Level::NEWEST, EditResult::Finished),
-    ] {
+    for (level, result) in
+        [(Level::Accounting, EditResult::Changed), (Level::NEWEST, EditResult::Finished)]
+    {
         let (mut rig, topic, sub) = with_one_run_early(level);
         let delayed = Collection::Delayed(topic);
         let both = [(0, PendingState::Delayed), (1, PendingState::Leased)];
@@ -64,9 +63,7 @@ fn dead_letters_that_are_handled_out_of_order_leave_the_list_at_once() {
     let sub = rig.sub(topic, "s");
     let reader = rig.sub(rig.queue.topic_id("t.s.dead").unwrap(), "reader");
     rig.publish(topic, 4);
-    let kill = Change::DeadLetter {
-        operator: "ann".into(),
-    };
+    let kill = Change::DeadLetter { operator: "ann".into() };
     rig.edit(&Collection::Subscription(sub), kill, &[0, 1, 2, 3]);
     rig.consumer(reader, 1, 10);
     rig.run();
@@ -79,20 +76,16 @@ fn dead_letters_that_are_handled_out_of_order_leave_the_list_at_once() {
 
 #[test]
 fn a_topic_takes_dead_letters_although_its_reader_was_created_first() {
-    for (level, refusal) in [
-        (Level::Accounting, Some(ErrorCode::DeadLetterCycle)),
-        (Level::NEWEST, None),
-    ] {
+    for (level, refusal) in
+        [(Level::Accounting, Some(ErrorCode::DeadLetterCycle)), (Level::NEWEST, None)]
+    {
         let mut rig = Rig::at(level);
         let (topic, failed) = (rig.topic("t"), rig.topic("failed"));
         let reader = rig.sub(failed, "alert");
         let outcome = rig.apply(&Record::SubscriptionCreate {
             topic,
             name: "s",
-            config: SubscriptionConfig {
-                dead_letter: Some("failed".into()),
-                ..plain()
-            },
+            config: SubscriptionConfig { dead_letter: Some("failed".into()), ..plain() },
             start: StartPosition::Earliest,
         });
         assert_eq!(code(&outcome), refusal);

@@ -17,10 +17,7 @@ fn nothing_is_proposed_twice() {
     for proposal in first.iter().chain(&second) {
         rig.enact(proposal, &mut got);
     }
-    assert_eq!(
-        got.iter().map(|got| got.offset).collect::<Vec<_>>(),
-        [0, 1, 2]
-    );
+    assert_eq!(got.iter().map(|got| got.offset).collect::<Vec<_>>(), [0, 1, 2]);
     assert_eq!(rig.dispatch(), []);
     assert_eq!(rig.queue.subscriptions[&sub].dispatch.count, 0);
 }
@@ -34,10 +31,7 @@ fn a_seek_does_not_reuse_the_delivery_number_of_a_pending_proposal() {
     rig.consumer(sub, 1, 10);
     let in_transit = rig.dispatch();
     assert_eq!(in_transit.len(), 1);
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::At(Offset(0)),
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::At(Offset(0)) });
     assert_ne!(rig.dispatch(), in_transit);
 }
 
@@ -54,18 +48,10 @@ fn due_retries_are_at_most_half_while_new_messages_wait() {
     }
     rig.wait(2_000);
     rig.grant(1, 4);
-    assert_eq!(
-        rig.offsets(),
-        [3, 1, 10, 11],
-        "by (due, offset), then by offset"
-    );
+    assert_eq!(rig.offsets(), [3, 1, 10, 11], "by (due, offset), then by offset");
     for expected in [0, 12, 2, 13] {
         rig.grant(1, 1);
-        assert_eq!(
-            rig.offsets(),
-            [expected],
-            "retries and new messages alternate"
-        );
+        assert_eq!(rig.offsets(), [expected], "retries and new messages alternate");
     }
     rig.grant(1, 100);
     assert_eq!(rig.offsets().len(), 12);
@@ -95,13 +81,7 @@ fn byte_credit_assumes_the_average_size_until_messages_are_sent() {
     let messages: Vec<_> = (0..10).map(|_| Message::new(vec![0; 84])).collect();
     rig.publish_messages(topic, &messages);
     rig.open(sub, 1);
-    let credit = ConsumerCredit {
-        credit: Credit {
-            max_messages: 100,
-            max_bytes: 350,
-        },
-        begun: 0,
-    };
+    let credit = ConsumerCredit { credit: Credit { max_messages: 100, max_bytes: 350 }, begun: 0 };
     rig.queue.credit(SessionId(1), credit, rig.now);
     assert_eq!(rig.offsets(), [0, 1, 2, 3]);
     rig.queue.sent(SessionId(1), 4, 50);
@@ -116,17 +96,9 @@ fn a_dropped_delivery_uses_no_credit_and_is_not_counted_as_started() {
     rig.publish(topic, 12);
     rig.consumer(sub, 1, 6);
     assert_eq!(rig.offsets(), [0, 1, 2, 3, 4, 5]);
-    let damaged = LeaseRange {
-        offset: Offset(2),
-        count: 2,
-        delivery: Delivery(1),
-    };
+    let damaged = LeaseRange { offset: Offset(2), count: 2, delivery: Delivery(1) };
     rig.queue.dropped(SessionId(1), &[damaged]);
-    assert_eq!(
-        rig.offsets(),
-        [6, 7],
-        "dropped messages return their credit"
-    );
+    assert_eq!(rig.offsets(), [6, 7], "dropped messages return their credit");
     // The consumer has received 0, 1, 4, 5, 6 and 7, and has started the first four.
     rig.report_started(1, 4);
     let leases = &rig.queue.subscriptions[&sub].leases;
@@ -178,10 +150,7 @@ fn subscriptions_take_turns() {
         subs.push(sub);
     }
     let mut out = Vec::new();
-    assert!(
-        rig.queue.dispatch(rig.now, 3_072, &mut out),
-        "there is more"
-    );
+    assert!(rig.queue.dispatch(rig.now, 3_072, &mut out), "there is more");
     let mut sessions: Vec<_> = out
         .iter()
         .map(|proposal| match proposal {
@@ -215,10 +184,7 @@ fn storm(rig: &mut Rig, of: fn(u64) -> Message) -> SubscriptionId {
     let messages: Vec<_> = (0..2 * MANY).map(of).collect();
     rig.publish_messages(topic, &messages);
     rig.consumer(sub, 100, 2 * MANY);
-    for Got {
-        offset, delivery, ..
-    } in rig.run()
-    {
+    for Got { offset, delivery, .. } in rig.run() {
         if offset % 2 == 1 {
             rig.ack(sub, 100, offset, delivery);
         } else {

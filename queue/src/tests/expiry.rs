@@ -28,10 +28,7 @@ fn a_delayed_message_is_never_early_and_blocks_no_other() {
     rig.consumer(sub, 1, 10);
     assert_eq!(rig.view(sub).scheduled, 2);
     let got = rig.run_for(6_000);
-    let got: Vec<_> = got
-        .iter()
-        .map(|(at, got)| (*at, got.offset, got.attempt))
-        .collect();
+    let got: Vec<_> = got.iter().map(|(at, got)| (*at, got.offset, got.attempt)).collect();
     assert_eq!(got, [(0, 1, 1), (999, 2, 1), (4_999, 0, 1)]);
     rig.acks(sub, 1, &[(0, 1, 3)]);
     assert_eq!(rig.view(sub).backlog, 0);
@@ -62,10 +59,7 @@ fn a_delayed_message_reaches_subscriptions_that_come_later() {
     let second = rig.sub(topic, "second");
     rig.consumer(second, 2, 10);
     let got = rig.run_for(3_000);
-    let mut got: Vec<_> = got
-        .iter()
-        .map(|(_, got)| (got.session, got.offset))
-        .collect();
+    let mut got: Vec<_> = got.iter().map(|(_, got)| (got.session, got.offset)).collect();
     got.sort_unstable();
     assert_eq!(got, [(1, 0), (2, 0), (2, 1)]);
 }
@@ -75,20 +69,13 @@ fn a_message_past_its_ttl_is_dead_lettered_as_expired() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
-    rig.publish_messages(
-        topic,
-        &[with_ttl(1_000), with_ttl(3_000), Message::new("x")],
-    );
+    rig.publish_messages(topic, &[with_ttl(1_000), with_ttl(3_000), Message::new("x")]);
     rig.run_for(1_100);
     assert_eq!(rig.dead_letters("t", "s").len(), 1);
     rig.consumer(sub, 1, 1);
     assert_eq!(rig.offsets(), [1]);
     rig.run_for(3_000);
-    assert_eq!(
-        rig.view(sub).in_flight,
-        1,
-        "a leased message does not expire"
-    );
+    assert_eq!(rig.view(sub).in_flight, 1, "a leased message does not expire");
     rig.nack(sub, 1, 1, 1);
     let letters = rig.dead_letters("t", "s");
     assert_eq!(letters[1].1.reason, DeadReason::Expired);
@@ -110,16 +97,10 @@ fn a_message_past_its_ttl_is_not_delivered() {
 #[test]
 fn the_topic_ttl_applies_to_messages_without_their_own() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        ttl_ms: Some(10_000),
-        ..Default::default()
-    };
+    let config = TopicConfig { ttl_ms: Some(10_000), ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
-    rig.publish_messages(
-        topic,
-        &[Message::new("x"), with_ttl(60_000), Message::new("x")],
-    );
+    rig.publish_messages(topic, &[Message::new("x"), with_ttl(60_000), Message::new("x")]);
     rig.run_for(9_900);
     assert_eq!(rig.view(sub).dead, 0, "never early");
     rig.run_for(1_200);
@@ -132,10 +113,7 @@ fn the_topic_ttl_applies_to_messages_without_their_own() {
 
 /// Creates a topic with a TTL of 10 s.
 fn short_lived(rig: &mut Rig) -> TopicId {
-    let config = TopicConfig {
-        ttl_ms: Some(10_000),
-        ..Default::default()
-    };
+    let config = TopicConfig { ttl_ms: Some(10_000), ..Default::default() };
     rig.topic_with("t", config)
 }
 
@@ -147,11 +125,7 @@ fn without_subscriptions_a_longer_ttl_does_not_keep_later_messages() {
     rig.wait(1_500);
     rig.publish_messages(topic, &[with_attempts(), with_attempts()]);
     rig.run_for(13_000);
-    assert_eq!(
-        rig.queue.first_kept(topic),
-        Offset(0),
-        "its own TTL has not passed"
-    );
+    assert_eq!(rig.queue.first_kept(topic), Offset(0), "its own TTL has not passed");
     assert!(rig.queue.is_reclaimed(topic, Offset(1), Offset(3)));
     assert_eq!(rig.queue.topics[&topic].overrides.len(), 1);
     let sub = rig.sub(topic, "s");
@@ -164,11 +138,7 @@ fn without_subscriptions_a_longer_ttl_does_not_keep_later_messages() {
 #[test]
 fn without_subscriptions_messages_past_their_own_ttl_free_space() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        ttl_ms: Some(10_000),
-        max_messages: Some(2),
-        ..Default::default()
-    };
+    let config = TopicConfig { ttl_ms: Some(10_000), max_messages: Some(2), ..Default::default() };
     let topic = rig.topic_with("t", config);
     rig.publish_messages(topic, &[with_ttl(5_000), with_ttl(15_000)]);
     let full = rig.try_publish(topic, &[Message::new("x")]);
@@ -184,12 +154,8 @@ fn without_subscriptions_one_long_ttl_does_not_keep_a_topic_full() {
     let mut rig = Rig::new();
     let limits = [(Some(3), None), (None, Some(75))];
     for (name, (max_messages, max_bytes)) in ["count", "bytes"].into_iter().zip(limits) {
-        let config = TopicConfig {
-            ttl_ms: Some(10_000),
-            max_messages,
-            max_bytes,
-            ..Default::default()
-        };
+        let config =
+            TopicConfig { ttl_ms: Some(10_000), max_messages, max_bytes, ..Default::default() };
         let topic = rig.topic_with(name, config);
         rig.publish_messages(topic, &[with_ttl(60_000)]);
         rig.wait(1_500);
@@ -206,10 +172,7 @@ fn without_subscriptions_one_long_ttl_does_not_keep_a_topic_full() {
 /// Gives the topic a TTL that all its messages have exceeded, and returns how many records it takes to remove them.
 fn expire_all(rig: &mut Rig, topic: TopicId) -> usize {
     rig.wait(11_000);
-    let patch = TopicPatch {
-        ttl_ms: Some(Some(10_000)),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { ttl_ms: Some(Some(10_000)), ..TopicPatch::default() };
     rig.apply(&Record::TopicUpdate { topic, patch });
     let before = rig.log.len();
     rig.run();
@@ -262,11 +225,8 @@ fn startup_reclaims_expired_messages_that_an_older_version_kept() {
 #[test]
 fn retained_messages_survive_their_subscription_once_the_ttl_is_removed() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        ttl_ms: Some(10_000),
-        retention_ms: 3_600_000,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { ttl_ms: Some(10_000), retention_ms: 3_600_000, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 2);
@@ -274,10 +234,7 @@ fn retained_messages_survive_their_subscription_once_the_ttl_is_removed() {
     rig.run();
     rig.ack(sub, 1, 0, 2);
     rig.run_for(13_000);
-    let patch = TopicPatch {
-        ttl_ms: Some(None),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { ttl_ms: Some(None), ..TopicPatch::default() };
     rig.apply(&Record::TopicUpdate { topic, patch });
     rig.apply(&Record::SubscriptionDelete { subscription: sub });
     rig.run();
@@ -306,10 +263,7 @@ fn deleting_the_last_subscription_reclaims_expired_messages() {
     let mut rig = Rig::new();
     let topic = short_lived(&mut rig);
     let sub = rig.sub(topic, "s");
-    rig.publish_messages(
-        topic,
-        &[Message::new("x"), with_ttl(5_000), Message::new("x")],
-    );
+    rig.publish_messages(topic, &[Message::new("x"), with_ttl(5_000), Message::new("x")]);
     rig.consumer(sub, 1, 1);
     rig.run_for(13_000);
     assert_eq!((rig.view(sub).in_flight, rig.view(sub).dead), (1, 2));
@@ -321,11 +275,7 @@ fn deleting_the_last_subscription_reclaims_expired_messages() {
 #[test]
 fn an_ack_beside_an_expiry_does_not_keep_the_next_message_alive() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        ttl_ms: Some(10_000),
-        retention_ms: 0,
-        ..Default::default()
-    };
+    let config = TopicConfig { ttl_ms: Some(10_000), retention_ms: 0, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.consumer(sub, 1, 1);
@@ -356,10 +306,7 @@ fn a_max_age_record_is_clamped_to_the_end_of_the_topic() {
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 2);
-    rig.apply(&Record::Expire(Expired::MaxAge {
-        subscription: sub,
-        below: Offset(5),
-    }));
+    rig.apply(&Record::Expire(Expired::MaxAge { subscription: sub, below: Offset(5) }));
     assert_eq!(rig.view(sub).dead, 2);
     // Later messages are not affected.
     rig.publish(topic, 4);
@@ -370,10 +317,7 @@ fn a_max_age_record_is_clamped_to_the_end_of_the_topic() {
 fn an_unfinished_message_dies_at_max_age() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_age_ms: Some(20_000),
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_age_ms: Some(20_000), ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 2);
     rig.consumer(sub, 1, 1);
@@ -384,11 +328,7 @@ fn an_unfinished_message_dies_at_max_age() {
     rig.run_for(2_500);
     let letters = rig.dead_letters("t", "s");
     assert_eq!(letters.len(), 2);
-    assert!(
-        letters
-            .iter()
-            .all(|(_, letter)| letter.reason == DeadReason::MaxAge)
-    );
+    assert!(letters.iter().all(|(_, letter)| letter.reason == DeadReason::MaxAge));
     assert_eq!(letters[0].1.failures, 1);
 }
 
@@ -398,10 +338,7 @@ fn a_retry_scheduled_without_max_age_expires_when_it_is_set_again() {
     let topic = rig.topic("t");
     let max_age = |ms| Record::SubscriptionUpdate {
         subscription: SubscriptionId(1),
-        patch: SubscriptionPatch {
-            max_age_ms: Some(ms),
-            ..Default::default()
-        },
+        patch: SubscriptionPatch { max_age_ms: Some(ms), ..Default::default() },
     };
     let sub = rig.sub(topic, "s");
     assert_eq!(sub, SubscriptionId(1));
@@ -418,11 +355,7 @@ fn a_retry_scheduled_without_max_age_expires_when_it_is_set_again() {
     rig.apply(&max_age(Some(20_000)));
     assert!(rig.run_for(5_000).is_empty());
     let letters = rig.dead_letters("t", "s");
-    assert_eq!(
-        letters.len(),
-        1,
-        "an undeliverable message must be dead-lettered"
-    );
+    assert_eq!(letters.len(), 1, "an undeliverable message must be dead-lettered");
     assert_eq!(letters[0].1.reason, DeadReason::MaxAge);
 }
 
@@ -431,10 +364,7 @@ fn a_retry_scheduled_without_max_age_expires_when_it_is_set_again() {
 fn a_leased_message_survives_if_its_ttl_or_max_age_is_raised() {
     let mut rig = Rig::new();
     let topic = short_lived(&mut rig);
-    let config = SubscriptionConfig {
-        max_age_ms: Some(10_000),
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_age_ms: Some(10_000), ..plain() };
     let aged = rig.topic("aged");
     let subs = [rig.sub(topic, "s"), rig.sub_with(aged, "s", config)];
     for (session, (topic, sub)) in (1..).zip([topic, aged].into_iter().zip(subs)) {
@@ -446,17 +376,11 @@ fn a_leased_message_survives_if_its_ttl_or_max_age_is_raised() {
     rig.run();
     rig.apply(&Record::TopicUpdate {
         topic,
-        patch: TopicPatch {
-            ttl_ms: Some(None),
-            ..Default::default()
-        },
+        patch: TopicPatch { ttl_ms: Some(None), ..Default::default() },
     });
     rig.apply(&Record::SubscriptionUpdate {
         subscription: subs[1],
-        patch: SubscriptionPatch {
-            max_age_ms: Some(Some(60_000)),
-            ..Default::default()
-        },
+        patch: SubscriptionPatch { max_age_ms: Some(Some(60_000)), ..Default::default() },
     });
     for (session, sub) in (1..).zip(subs) {
         rig.settle(sub, session, 0, 1, release());
@@ -491,10 +415,7 @@ fn a_ttl_earlier_than_an_already_proposed_one_still_expires() {
 #[test]
 fn finished_messages_are_kept_for_replay_as_long_as_configured() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        retention_ms: 60_000,
-        ..Default::default()
-    };
+    let config = TopicConfig { retention_ms: 60_000, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 2);
@@ -504,11 +425,7 @@ fn finished_messages_are_kept_for_replay_as_long_as_configured() {
     rig.run_for(59_000);
     assert_eq!(rig.queue.first_kept(topic), Offset(0));
     rig.run_for(2_500);
-    assert_eq!(
-        rig.queue.first_kept(topic),
-        Offset(1),
-        "unfinished messages are kept"
-    );
+    assert_eq!(rig.queue.first_kept(topic), Offset(1), "unfinished messages are kept");
     rig.grant(1, 1);
     rig.run();
     rig.ack(sub, 1, 1, 1);

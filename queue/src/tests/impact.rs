@@ -36,10 +36,7 @@ impl Rig {
     }
 
     fn replayable_topic(&mut self) -> TopicId {
-        let config = TopicConfig {
-            retention_ms: 100 * HOUR,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { retention_ms: 100 * HOUR, ..TopicConfig::default() };
         self.topic_with("t", config)
     }
 
@@ -56,11 +53,7 @@ impl Rig {
 }
 
 fn message(delay_ms: u64, ttl_ms: u64) -> Message {
-    Message {
-        delay_ms,
-        ttl_ms,
-        ..Message::new("x")
-    }
+    Message { delay_ms, ttl_ms, ..Message::new("x") }
 }
 
 fn limit(max_messages: u64, on_limit: OnLimit) -> TopicPatch {
@@ -72,10 +65,7 @@ fn limit(max_messages: u64, on_limit: OnLimit) -> TopicPatch {
 }
 
 fn ttl(ms: u64) -> TopicPatch {
-    TopicPatch {
-        ttl_ms: Some(Some(ms)),
-        ..TopicPatch::default()
-    }
+    TopicPatch { ttl_ms: Some(Some(ms)), ..TopicPatch::default() }
 }
 
 #[test]
@@ -84,19 +74,13 @@ fn a_seek_can_both_skip_and_replay_and_counts_no_dead_letter() {
     let topic = rig.replayable_topic();
     let sub = rig.partly_finished(topic);
     let forward = rig.counted_seek(sub, 3);
-    assert_eq!(
-        (forward.from, forward.to),
-        (Some(Offset(2)), Some(Offset(3)))
-    );
+    assert_eq!((forward.from, forward.to), (Some(Offset(2)), Some(Offset(3))));
     assert_eq!((forward.dropped, forward.replayed), (1, 1));
     assert_eq!(rig.view(sub).backlog, 6);
     let back = rig.counted_seek(sub, 0);
     assert_eq!((back.dropped, back.replayed), (0, 3));
     let past_the_end = rig.counted_seek(sub, 99);
-    assert_eq!(
-        (past_the_end.to, past_the_end.dropped),
-        (Some(Offset(10)), 9)
-    );
+    assert_eq!((past_the_end.to, past_the_end.dropped), (Some(Offset(10)), 9));
 }
 
 #[test]
@@ -137,26 +121,18 @@ fn a_seek_back_counts_replayed_messages_that_are_too_old() {
 
 #[test]
 fn a_seek_back_counts_the_messages_that_its_replay_pushes_out_of_a_full_topic() {
-    for (on_limit, dropped, dead_lettered) in [
-        (OnLimit::Drop, 1, 0),
-        (OnLimit::DeadLetter, 0, 1),
-        (OnLimit::RefusePublish, 0, 0),
-    ] {
+    for (on_limit, dropped, dead_lettered) in
+        [(OnLimit::Drop, 1, 0), (OnLimit::DeadLetter, 0, 1), (OnLimit::RefusePublish, 0, 0)]
+    {
         let mut rig = Rig::new();
         let topic = rig.topic("t");
         let sub = rig.partly_finished(topic);
         // The six unfinished messages just fit. Replaying message 4 leaves no room for message 2.
         rig.counted_update(topic, limit(6, on_limit));
         let seek = rig.counted_seek(sub, 2);
-        assert_eq!(
-            (seek.replayed, seek.dropped, seek.dead_lettered),
-            (1, dropped, dead_lettered)
-        );
+        assert_eq!((seek.replayed, seek.dropped, seek.dead_lettered), (1, dropped, dead_lettered));
         let view = rig.view(sub);
-        assert_eq!(
-            (view.backlog, view.dead),
-            (7 - dropped - dead_lettered, 1 + dead_lettered)
-        );
+        assert_eq!((view.backlog, view.dead), (7 - dropped - dead_lettered, 1 + dead_lettered));
     }
 }
 
@@ -183,9 +159,7 @@ fn a_purge_counts_a_message_once_however_many_subscriptions_need_it() {
     let first = rig.partly_finished(topic);
     let second = rig.sub(topic, "other");
     rig.counted_seek(second, 4);
-    let unsubscribe = Record::SubscriptionDelete {
-        subscription: first,
-    };
+    let unsubscribe = Record::SubscriptionDelete { subscription: first };
     let unsubscribe = rig.queue.impact(&unsubscribe, rig.now);
     assert_eq!((unsubscribe.dropped, unsubscribe.dead_letters_left), (6, 1));
     let purge = rig.counted(&Record::TopicPurge { topic });
@@ -194,25 +168,17 @@ fn a_purge_counts_a_message_once_however_many_subscriptions_need_it() {
 
 #[test]
 fn a_lower_limit_counts_only_the_unfinished_messages_that_it_evicts() {
-    for (on_limit, dropped, dead_lettered) in [
-        (OnLimit::Drop, 3, 0),
-        (OnLimit::DeadLetter, 0, 3),
-        (OnLimit::RefusePublish, 0, 0),
-    ] {
+    for (on_limit, dropped, dead_lettered) in
+        [(OnLimit::Drop, 3, 0), (OnLimit::DeadLetter, 0, 3), (OnLimit::RefusePublish, 0, 0)]
+    {
         let mut rig = Rig::new();
         let topic = rig.topic("t");
         let sub = rig.partly_finished(topic);
         let impact = rig.counted_update(topic, limit(3, on_limit));
-        assert_eq!(
-            (impact.dropped, impact.dead_lettered),
-            (dropped, dead_lettered)
-        );
+        assert_eq!((impact.dropped, impact.dead_lettered), (dropped, dead_lettered));
         assert_eq!(impact.blocks_publishes, on_limit == OnLimit::RefusePublish);
         let view = rig.view(sub);
-        assert_eq!(
-            (view.backlog, view.dead),
-            (6 - dropped - dead_lettered, 1 + dead_lettered)
-        );
+        assert_eq!((view.backlog, view.dead), (6 - dropped - dead_lettered, 1 + dead_lettered));
     }
 }
 
@@ -233,10 +199,7 @@ fn a_shorter_retention_counts_the_finished_messages_that_it_removes() {
     let mut rig = Rig::new();
     let topic = rig.replayable_topic();
     rig.partly_finished(topic);
-    let patch = TopicPatch {
-        retention_ms: Some(0),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { retention_ms: Some(0), ..TopicPatch::default() };
     let impact = rig.counted_update(topic, patch);
     assert_eq!((impact.removed, impact.dropped), (2, 0));
     assert_eq!(rig.queue.first_kept(topic), Offset(2));
@@ -251,11 +214,7 @@ fn a_shorter_ttl_counts_old_messages_and_those_that_wait_too_long() {
     rig.run_for(2 * HOUR);
     rig.publish_messages(
         topic,
-        &[
-            message(5 * HOUR, 0),
-            message(1_000, 0),
-            message(5 * HOUR, 9 * HOUR),
-        ],
+        &[message(5 * HOUR, 0), message(1_000, 0), message(5 * HOUR, 9 * HOUR)],
     );
     rig.consumer(sub, 1, 1);
     assert_eq!(rig.offsets(), [0]);
@@ -272,10 +231,7 @@ fn a_ttl_drops_old_messages_in_a_topic_without_subscriptions() {
     rig.publish_messages(topic, &[message(0, 0), message(0, 0), message(0, 9 * HOUR)]);
     rig.run_for(2 * HOUR);
     let impact = rig.counted_update(topic, ttl(HOUR));
-    assert_eq!(
-        (impact.removed, impact.dropped, impact.dead_lettered),
-        (2, 2, 0)
-    );
+    assert_eq!((impact.removed, impact.dropped, impact.dead_lettered), (2, 2, 0));
     assert_eq!(rig.queue.first_kept(topic), Offset(2));
 }
 
@@ -285,21 +241,12 @@ fn a_shorter_max_age_counts_retries_that_are_due_too_late() {
     let topic = rig.topic("t");
     let backoff = Backoff::Fixed { wait_ms: 2 * HOUR };
     let subscription = rig.sub_with(topic, "s", SubscriptionConfig { backoff, ..plain() });
-    rig.publish_messages(
-        topic,
-        &[message(0, 0), message(0, 0), message(2 * HOUR, 9 * HOUR)],
-    );
+    rig.publish_messages(topic, &[message(0, 0), message(0, 0), message(2 * HOUR, 9 * HOUR)]);
     rig.consumer(subscription, 1, 1);
     rig.run();
     rig.nack(subscription, 1, 0, 1);
-    let patch = SubscriptionPatch {
-        max_age_ms: Some(Some(HOUR)),
-        ..SubscriptionPatch::default()
-    };
-    let impact = rig.counted(&Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    });
+    let patch = SubscriptionPatch { max_age_ms: Some(Some(HOUR)), ..SubscriptionPatch::default() };
+    let impact = rig.counted(&Record::SubscriptionUpdate { subscription, patch });
     assert_eq!((impact.dead_lettered, impact.expire_before_due), (0, 2));
 }
 
@@ -308,13 +255,8 @@ fn update(
     patch: SubscriptionPatch,
     rules: SubscriptionRules,
 ) -> Record<'static> {
-    let update = Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    };
-    update
-        .with_rules(crate::internal::Rules::Subscription(rules))
-        .unwrap()
+    let update = Record::SubscriptionUpdate { subscription, patch };
+    update.with_rules(crate::internal::Rules::Subscription(rules)).unwrap()
 }
 
 #[test]
@@ -333,10 +275,8 @@ fn a_shorter_max_age_is_counted_by_the_rules_that_follow_the_update() {
         rig.run_for(2 * HOUR);
         let mut rules = SubscriptionRules::new();
         rules.drop_expired = change;
-        let patch = SubscriptionPatch {
-            max_age_ms: Some(Some(HOUR)),
-            ..SubscriptionPatch::default()
-        };
+        let patch =
+            SubscriptionPatch { max_age_ms: Some(Some(HOUR)), ..SubscriptionPatch::default() };
         let impact = rig.counted(&update(sub, patch, rules));
         let dead = if drops { 0 } else { 10 };
         assert_eq!((impact.dropped, impact.dead_lettered), (10 - dead, dead));
@@ -353,46 +293,17 @@ fn a_preview_refuses_what_the_update_refuses() {
     let mode = SubscriptionMode::Stream;
     let stream = rig.sub_with(topic, "stream", SubscriptionConfig { mode, ..plain() });
     let (none, no_rules) = (SubscriptionPatch::default, SubscriptionRules::new);
-    let dead_letter = |name: &str| SubscriptionPatch {
-        dead_letter: Some(name.to_owned()),
-        ..none()
-    };
-    let no_attempts = SubscriptionPatch {
-        max_attempts: Some(0),
-        ..none()
-    };
+    let dead_letter =
+        |name: &str| SubscriptionPatch { dead_letter: Some(name.to_owned()), ..none() };
+    let no_attempts = SubscriptionPatch { max_attempts: Some(0), ..none() };
     for (record, expected) in [
-        (
-            update(sub, no_attempts, no_rules()),
-            ErrorCode::InvalidPolicy,
-        ),
-        (
-            update(sub, none(), no_rules().breaker_after(1)),
-            ErrorCode::InvalidPolicy,
-        ),
-        (
-            update(sub, none(), no_rules().order_by_key(true)),
-            ErrorCode::InvalidPolicy,
-        ),
-        (
-            update(stream, none(), no_rules().fair(true)),
-            ErrorCode::WrongMode,
-        ),
-        (
-            update(sub, dead_letter("other"), no_rules()),
-            ErrorCode::NotEmpty,
-        ),
-        (
-            update(empty, dead_letter("t"), no_rules()),
-            ErrorCode::DeadLetterCycle,
-        ),
-        (
-            Record::TopicUpdate {
-                topic,
-                patch: ttl(0),
-            },
-            ErrorCode::InvalidPolicy,
-        ),
+        (update(sub, no_attempts, no_rules()), ErrorCode::InvalidPolicy),
+        (update(sub, none(), no_rules().breaker_after(1)), ErrorCode::InvalidPolicy),
+        (update(sub, none(), no_rules().order_by_key(true)), ErrorCode::InvalidPolicy),
+        (update(stream, none(), no_rules().fair(true)), ErrorCode::WrongMode),
+        (update(sub, dead_letter("other"), no_rules()), ErrorCode::NotEmpty),
+        (update(empty, dead_letter("t"), no_rules()), ErrorCode::DeadLetterCycle),
+        (Record::TopicUpdate { topic, patch: ttl(0) }, ErrorCode::InvalidPolicy),
     ] {
         let refused = rig.queue.preview(&record, rig.now).unwrap_err();
         assert_eq!(refused.code, expected);
@@ -417,10 +328,9 @@ fn counts_say_when_a_filter_has_yet_to_test_their_messages() {
 
 #[test]
 fn only_at_the_first_level_does_a_new_filter_put_the_backlog_at_risk() {
-    for (level, is_at_risk) in [
-        (crate::internal::Level::First, true),
-        (crate::internal::Level::NEWEST, false),
-    ] {
+    for (level, is_at_risk) in
+        [(crate::internal::Level::First, true), (crate::internal::Level::NEWEST, false)]
+    {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");
@@ -430,10 +340,7 @@ fn only_at_the_first_level_does_a_new_filter_put_the_backlog_at_risk() {
         assert_eq!((impact.dropped, impact.depends_on_filter), (0, is_at_risk));
         rig.run_for(2 * HOUR);
         let impact = rig.counted_update(topic, ttl(HOUR));
-        assert_eq!(
-            (impact.dead_lettered, impact.depends_on_filter),
-            (10, is_at_risk)
-        );
+        assert_eq!((impact.dead_lettered, impact.depends_on_filter), (10, is_at_risk));
     }
 }
 
@@ -455,15 +362,8 @@ fn a_redriven_message_is_counted_by_the_rules_that_follow_the_update_too() {
         target: RedriveTarget::Subscription,
     });
     rig.run_for(2 * HOUR);
-    let patch = SubscriptionPatch {
-        max_age_ms: Some(Some(HOUR)),
-        ..SubscriptionPatch::default()
-    };
-    let impact = rig.counted(&update(
-        sub,
-        patch,
-        SubscriptionRules::new().drop_expired(true),
-    ));
+    let patch = SubscriptionPatch { max_age_ms: Some(Some(HOUR)), ..SubscriptionPatch::default() };
+    let impact = rig.counted(&update(sub, patch, SubscriptionRules::new().drop_expired(true)));
     assert_eq!((impact.dropped, impact.dead_lettered), (1, 0));
     assert_eq!((rig.view(sub).backlog, rig.view(sub).dead), (0, 0));
 }

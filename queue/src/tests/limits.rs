@@ -13,11 +13,7 @@ const PLAIN: u64 = 16;
 const DELAYED: u64 = 40;
 
 fn limited(max_bytes: u64, on_limit: OnLimit) -> TopicConfig {
-    TopicConfig {
-        max_bytes: Some(max_bytes),
-        on_limit,
-        ..Default::default()
-    }
+    TopicConfig { max_bytes: Some(max_bytes), on_limit, ..Default::default() }
 }
 
 fn of_size(bytes: u64) -> Message {
@@ -85,10 +81,7 @@ fn a_subscription_pins_the_messages_that_only_it_needs() {
 #[test]
 fn the_size_includes_finished_messages_while_retention_keeps_them() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        retention_ms: 10_000,
-        ..Default::default()
-    };
+    let config = TopicConfig { retention_ms: 10_000, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let subs = subscriptions_with_consumers(&mut rig, topic, 1);
     rig.publish_messages(topic, &[later("x"), of_size(1_000)]);
@@ -112,10 +105,7 @@ fn a_limit_drops_just_enough_and_counts_it() {
         assert_eq!(rig.queue.dropped_by_limit(topic), 0, "it is exactly full");
         rig.publish_messages(topic, &[of_size(21)]);
         rig.run();
-        assert_eq!(
-            (rig.queue.dropped_by_limit(topic), size(&rig, topic)),
-            (2, 101)
-        );
+        assert_eq!((rig.queue.dropped_by_limit(topic), size(&rig, topic)), (2, 101));
         let reported = rig.queue.take_unreported_drops();
         assert_eq!((reported["t"].messages, reported["t"].bytes), (2, 920));
         assert!(rig.queue.take_unreported_drops().is_empty());
@@ -156,10 +146,7 @@ fn a_duplicate_is_acknowledged_even_if_it_would_now_be_refused() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     rig.publish_messages(topic, &[of_size(1_000)]);
-    let patch = TopicPatch {
-        max_bytes: Some(Some(100)),
-        ..Default::default()
-    };
+    let patch = TopicPatch { max_bytes: Some(Some(100)), ..Default::default() };
     rig.apply(&Record::TopicUpdate { topic, patch });
     rig.producers.get_mut(&topic).unwrap().1 = 0;
     let again = rig.try_publish(topic, &[of_size(1_000)]);
@@ -188,45 +175,21 @@ fn publishes_that_are_admitted_but_not_applied_count_for_the_limit() {
 
 #[test]
 fn a_delay_that_no_subscription_would_outlast_is_refused() {
-    let stream = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
-    let aged = |ms| SubscriptionConfig {
-        max_age_ms: Some(ms),
-        ..plain()
-    };
+    let stream = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
+    let aged = |ms| SubscriptionConfig { max_age_ms: Some(ms), ..plain() };
     // The delay is one minute: (topic's TTL, message's TTL, subscriptions, the limit that the refusal names).
     let cases = [
-        (
-            Some(60_000),
-            0,
-            vec![],
-            Some("the topic's time to live (1m)"),
-        ),
+        (Some(60_000), 0, vec![], Some("the topic's time to live (1m)")),
         (Some(60_001), 0, vec![plain()], None),
         (Some(1_000), 60_001, vec![plain()], None),
-        (
-            None,
-            1_500,
-            vec![plain()],
-            Some("its own time to live (1500ms)"),
-        ),
-        (
-            None,
-            0,
-            vec![aged(1_000), aged(2_000)],
-            Some("every subscription (2s)"),
-        ),
+        (None, 1_500, vec![plain()], Some("its own time to live (1500ms)")),
+        (None, 0, vec![aged(1_000), aged(2_000)], Some("every subscription (2s)")),
         (None, 0, vec![aged(1_000), plain()], None),
         (Some(1_000), 0, vec![plain(), stream], None),
     ];
     for (ttl_ms, own_ttl_ms, subs, expected) in cases {
         let mut rig = Rig::new();
-        let config = TopicConfig {
-            ttl_ms,
-            ..Default::default()
-        };
+        let config = TopicConfig { ttl_ms, ..Default::default() };
         let topic = rig.topic_with("t", config);
         for (nth, config) in subs.into_iter().enumerate() {
             rig.sub_with(topic, &format!("s{nth}"), config);
@@ -255,10 +218,7 @@ fn past_the_memory_budget_totals_and_delayed_messages_stay_exact() {
     for _ in 0..blocks {
         rig.publish_messages(topic, &block);
     }
-    assert_eq!(
-        size(&rig, topic),
-        blocks * (CHUNK * 150 - 200 + DELAYED + 1)
-    );
+    assert_eq!(size(&rig, topic), blocks * (CHUNK * 150 - 200 + DELAYED + 1));
     let chunks = rig.queue.chunks().into_iter();
     let stored = chunks.filter(|(id, _)| *id == dirty::sizes(topic, 0));
     let stored: usize = stored.map(|(_, bytes)| bytes.len()).sum();
@@ -315,11 +275,7 @@ fn a_batch_that_would_not_fit_the_empty_topic_is_refused_for_good_unless_its_pro
     let size = batch(&[Message::new("x")], 1..).len() as u64;
     for (max_messages, max_bytes) in [(Some(3), None), (None, Some(3 * size))] {
         let mut rig = Rig::new();
-        let config = TopicConfig {
-            max_messages,
-            max_bytes,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { max_messages, max_bytes, ..TopicConfig::default() };
         let topic = rig.topic_with("t", config);
         let messages = vec![Message::new("x"); 4];
         let too_large = Some(ErrorCode::TooLarge);
@@ -331,10 +287,7 @@ fn a_batch_that_would_not_fit_the_empty_topic_is_refused_for_good_unless_its_pro
         let bytes = batch(&messages, 1..);
         let append = PublishRecord::without_producer(topic, 4, &bytes);
         let refused = rig.queue.admit_append(append).unwrap_err();
-        assert_eq!(
-            (Some(refused.code), refused.retry_after_ms),
-            (too_large, None)
-        );
+        assert_eq!((Some(refused.code), refused.retry_after_ms), (too_large, None));
         let keyed = super::claims::keyed("abcd");
         assert_eq!(code(&rig.append_keyed(topic, &keyed)), too_large);
         rig.publish(topic, 3);

@@ -61,10 +61,8 @@ fn first_deliveries_go_on_after_a_late_ack() {
 
 #[test]
 fn first_deliveries_go_on_when_retries_expire() {
-    let (mut rig, topic, _) = at_limit(TopicConfig {
-        ttl_ms: Some(60_000),
-        ..TopicConfig::default()
-    });
+    let (mut rig, topic, _) =
+        at_limit(TopicConfig { ttl_ms: Some(60_000), ..TopicConfig::default() });
     rig.run_for(50_000);
     let young = rig.publish(topic, 2);
     let got = rig.run_for(11_000);

@@ -133,25 +133,15 @@ impl Rig {
         self.now = self.now.next();
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
-        let record_id = RecordId {
-            index: LogIndex(self.log.len() as u64 + 1),
-            record: 0,
-        };
+        let record_id = RecordId { index: LogIndex(self.log.len() as u64 + 1), record: 0 };
         let read = Record::decode(record.kind(), &bytes).unwrap();
         assert_eq!(&read, record, "a record decodes to itself");
         crate::compat::tests::check_round_trip(record.kind(), &bytes);
-        let outcome = self
-            .queue
-            .apply(record_id, self.now, &read, &mut self.effects);
+        let outcome = self.queue.apply(record_id, self.now, &read, &mut self.effects);
         if !self.is_large {
             self.queue.check_invariants();
         }
-        self.log.push(Logged {
-            record_id,
-            timestamp: self.now,
-            kind: record.kind(),
-            bytes,
-        });
+        self.log.push(Logged { record_id, timestamp: self.now, kind: record.kind(), bytes });
         outcome
     }
 
@@ -209,10 +199,7 @@ impl Rig {
     /// Opens a session with credit for `credit` messages.
     fn consumer(&mut self, subscription: SubscriptionId, session: u64, credit: u64) {
         let opened = self.open(subscription, session);
-        assert!(
-            matches!(opened, Outcome::SessionOpened { .. }),
-            "{opened:?}"
-        );
+        assert!(matches!(opened, Outcome::SessionOpened { .. }), "{opened:?}");
         self.grant(session, credit);
     }
 
@@ -242,10 +229,7 @@ impl Rig {
     /// Publishes with the rig's producer for this topic, and returns the first offset.
     fn publish_messages(&mut self, topic: TopicId, messages: &[Message]) -> u64 {
         match self.try_publish(topic, messages) {
-            Outcome::Published {
-                appended: Some(run),
-                ..
-            } => run.base.0,
+            Outcome::Published { appended: Some(run), .. } => run.base.0,
             other => panic!("{other:?}"),
         }
     }
@@ -281,28 +265,18 @@ impl Rig {
         }
         if let Err(error) = self.queue.check_publish(&publish) {
             let last_accepted = self.queue.last_accepted(publish.producer);
-            return Outcome::PublishRefused {
-                last_accepted,
-                error,
-            };
+            return Outcome::PublishRefused { last_accepted, error };
         }
         let record = self.queue.admit(publish);
         self.apply(&record)
     }
 
     fn open_producer(&mut self, topic: TopicId, name: Option<&str>) -> (ProducerKey, Epoch, u64) {
-        let outcome = self.apply(&Record::OpenProducer {
-            topic,
-            producer_id: name,
-            resume: None,
-        });
+        let outcome = self.apply(&Record::OpenProducer { topic, producer_id: name, resume: None });
         match outcome {
-            Outcome::ProducerOpened {
-                producer,
-                epoch,
-                last_sequence,
-                ..
-            } => (producer, epoch, last_sequence.0),
+            Outcome::ProducerOpened { producer, epoch, last_sequence, .. } => {
+                (producer, epoch, last_sequence.0)
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -334,24 +308,15 @@ impl Rig {
 
     fn enact(&mut self, proposal: &Proposal, got: &mut Vec<Got>) {
         match proposal {
-            Proposal::Lease {
-                record,
-                session,
-                ranges,
-                ..
-            } => {
+            Proposal::Lease { record, session, ranges, .. } => {
                 self.apply(record);
                 for range in ranges {
-                    got.extend(
-                        (range.offset.0..)
-                            .take(range.count as usize)
-                            .map(|offset| Got {
-                                session: session.0,
-                                offset,
-                                delivery: range.delivery.0,
-                                attempt: range.attempt,
-                            }),
-                    );
+                    got.extend((range.offset.0..).take(range.count as usize).map(|offset| Got {
+                        session: session.0,
+                        offset,
+                        delivery: range.delivery.0,
+                        attempt: range.attempt,
+                    }));
                 }
             }
             Proposal::Log(record) => {
@@ -364,17 +329,14 @@ impl Rig {
                 self.taken.push((taker.id, taken));
             }
             Proposal::NothingToTake { taker } => self.taken.push((*taker, Vec::new())),
-            Proposal::Stream {
-                session,
-                offset,
-                count,
-                ..
-            } => got.extend((offset.0..).take(*count as usize).map(|offset| Got {
-                session: session.0,
-                offset,
-                delivery: 0,
-                attempt: 0,
-            })),
+            Proposal::Stream { session, offset, count, .. } => {
+                got.extend((offset.0..).take(*count as usize).map(|offset| Got {
+                    session: session.0,
+                    offset,
+                    delivery: 0,
+                    attempt: 0,
+                }))
+            }
         }
     }
 
@@ -402,11 +364,7 @@ impl Rig {
 
     /// Leases never-delivered messages to this session directly, bypassing dispatch.
     fn lease(&mut self, subscription: SubscriptionId, session: u64, offset: u64, count: u32) {
-        let range = LeaseRange {
-            offset: Offset(offset),
-            count,
-            delivery: Delivery(1),
-        };
+        let range = LeaseRange { offset: Offset(offset), count, delivery: Delivery(1) };
         self.apply(&Record::Lease {
             subscription,
             session: SessionId(session),
@@ -450,16 +408,10 @@ impl Rig {
         session: u64,
         items: impl IntoIterator<Item = (LeaseName, Settlement)>,
     ) -> Outcome {
-        let entry = |(lease, outcome)| SettleEntry {
-            lease,
-            outcome,
-            begun_at: None,
-            history: Vec::new(),
-        };
+        let entry =
+            |(lease, outcome)| SettleEntry { lease, outcome, begun_at: None, history: Vec::new() };
         let items = items.into_iter().map(entry).collect();
-        let record = self
-            .queue
-            .settle_record(sub, SessionId(session), Vec::new(), items);
+        let record = self.queue.settle_record(sub, SessionId(session), Vec::new(), items);
         self.apply(&record)
     }
 
@@ -484,20 +436,14 @@ impl Rig {
     fn dead_letters(&self, topic: &str, sub: &str) -> Vec<(u64, crate::internal::DeadLetter)> {
         let dead = self.queue.dead_topic(topic, sub).unwrap();
         let page = self.queue.dead_letters(dead, topic, sub, Offset(0), 1_000);
-        page.letters
-            .into_iter()
-            .map(|(at, letter)| (at.0, letter))
-            .collect()
+        page.letters.into_iter().map(|(at, letter)| (at.0, letter)).collect()
     }
 
     /// Replays the log in full, and again from a snapshot that starts halfway and is serialized while replay continues.
     fn check_replay(&mut self) {
         let want = self.queue.chunks();
         // With so little memory, most changes are flushed at once, which must make no difference.
-        let options = Options {
-            retry_bytes_max: 8 << 10,
-            ..self.queue.options.clone()
-        };
+        let options = Options { retry_bytes_max: 8 << 10, ..self.queue.options.clone() };
         let mut again = queue_at(options, self.first_level);
         let mut half = Vec::new();
         for (at, logged) in self.log.iter().enumerate() {
@@ -525,11 +471,7 @@ impl Rig {
             replay(&mut restored, logged);
         }
         restored.check_invariants();
-        assert_eq!(
-            restored.chunks(),
-            want,
-            "snapshot and suffix make the same state"
-        );
+        assert_eq!(restored.chunks(), want, "snapshot and suffix make the same state");
         assert_eq!(digests(&restored), digests(&self.queue));
     }
 }
@@ -563,33 +505,19 @@ fn batch(messages: &[Message], sequences: impl IntoIterator<Item = u64>) -> Vec<
 
 /// Returns the default configuration without jitter.
 fn plain() -> SubscriptionConfig {
-    SubscriptionConfig {
-        jitter: millpond_protocol::Jitter::None,
-        ..Default::default()
-    }
+    SubscriptionConfig { jitter: millpond_protocol::Jitter::None, ..Default::default() }
 }
 
 fn lease(offset: u64, delivery: u32) -> LeaseName {
-    LeaseName {
-        offset: Offset(offset),
-        delivery: Delivery(delivery),
-    }
+    LeaseName { offset: Offset(offset), delivery: Delivery(delivery) }
 }
 
 fn nack() -> Settlement {
-    Settlement::Nack {
-        delay_ms: None,
-        code: 5,
-        reason: "no".into(),
-    }
+    Settlement::Nack { delay_ms: None, code: 5, reason: "no".into() }
 }
 
 fn reject() -> Settlement {
-    Settlement::Reject {
-        kind: RejectKind::Rejected,
-        code: 6,
-        reason: "never".into(),
-    }
+    Settlement::Reject { kind: RejectKind::Rejected, code: 6, reason: "never".into() }
 }
 
 fn release() -> Settlement {
@@ -597,20 +525,13 @@ fn release() -> Settlement {
 }
 
 fn settled(count: u64) -> Outcome {
-    Outcome::Settled {
-        count,
-        refused: Vec::new(),
-    }
+    Outcome::Settled { count, refused: Vec::new() }
 }
 
 fn late(state: millpond_protocol::control::MessageState) -> Outcome {
     Outcome::Settled {
         count: 1,
-        refused: vec![Refusal {
-            ordinal: 0,
-            code: ErrorCode::LeaseLost,
-            state,
-        }],
+        refused: vec![Refusal { ordinal: 0, code: ErrorCode::LeaseLost, state }],
     }
 }
 

@@ -61,10 +61,7 @@ fn the_new_part_of_a_repeated_batch_is_appended() {
         panic!();
     };
     let appended = appended.unwrap();
-    assert_eq!(
-        (appended.base, appended.count, appended.skip),
-        (Offset(2), 2, 2)
-    );
+    assert_eq!((appended.base, appended.count, appended.skip), (Offset(2), 2, 2));
 }
 
 #[test]
@@ -103,18 +100,8 @@ fn offsets_are_known_for_the_last_1024_batches() {
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
     for batch in 0..1_030u64 {
-        publish(
-            &mut rig,
-            topic,
-            (key, 1),
-            2 * batch,
-            &[2 * batch + 1, 2 * batch + 2],
-        );
-        rig.queue
-            .topics
-            .get_mut(&topic)
-            .unwrap()
-            .append(1, 1, rig.now, &mut rig.queue.dirty);
+        publish(&mut rig, topic, (key, 1), 2 * batch, &[2 * batch + 1, 2 * batch + 2]);
+        rig.queue.topics.get_mut(&topic).unwrap().append(1, 1, rig.now, &mut rig.queue.dirty);
         rig.log.clear();
     }
     let known = publish(&mut rig, topic, (key, 1), 12, &[13]);
@@ -145,10 +132,7 @@ fn a_new_epoch_fences_the_old_one() {
     publish(&mut rig, topic, (key, epoch.0), 0, &[1]);
     let (again, newer, last) = rig.open_producer(topic, Some("p"));
     assert_eq!((again, newer, last), (key, Epoch(2), 1));
-    let fenced = Effect::ProducerFenced {
-        producer: key,
-        epoch: Epoch(2),
-    };
+    let fenced = Effect::ProducerFenced { producer: key, epoch: Epoch(2) };
     assert_eq!(rig.take_effects(), [fenced]);
     let old = publish(&mut rig, topic, (key, 1), 1, &[2]);
     assert_eq!(code(&old), Some(ErrorCode::ProducerFenced));
@@ -162,44 +146,16 @@ fn an_anonymous_producers_state_lives_as_long_as_its_stream() {
     let topic = rig.topic("t");
     let (key, epoch, _) = rig.open_producer(topic, None);
     publish(&mut rig, topic, (key, 1), 0, &[1]);
-    let resume = |last_known| ProducerResume {
-        producer: key,
-        epoch,
-        last_known: Sequence(last_known),
-    };
-    let open = |resume| Record::OpenProducer {
-        topic,
-        producer_id: None,
-        resume: Some(resume),
-    };
+    let resume =
+        |last_known| ProducerResume { producer: key, epoch, last_known: Sequence(last_known) };
+    let open = |resume| Record::OpenProducer { topic, producer_id: None, resume: Some(resume) };
     let resumed = rig.apply(&open(resume(1)));
-    assert!(
-        matches!(
-            resumed,
-            Outcome::ProducerOpened {
-                epoch: Epoch(2),
-                ..
-            }
-        ),
-        "{resumed:?}"
-    );
+    assert!(matches!(resumed, Outcome::ProducerOpened { epoch: Epoch(2), .. }), "{resumed:?}");
     assert_eq!(rig.apply(&open(resume(1))), resumed);
-    rig.apply(&Record::CloseProducer {
-        producer: key,
-        epoch: Epoch(1),
-    });
-    assert!(
-        rig.queue.producers.get(key).is_some(),
-        "an old epoch closes nothing"
-    );
-    rig.apply(&Record::CloseProducer {
-        producer: key,
-        epoch: Epoch(2),
-    });
-    assert_eq!(
-        code(&rig.apply(&open(resume(1)))),
-        Some(ErrorCode::ProducerStateExpired)
-    );
+    rig.apply(&Record::CloseProducer { producer: key, epoch: Epoch(1) });
+    assert!(rig.queue.producers.get(key).is_some(), "an old epoch closes nothing");
+    rig.apply(&Record::CloseProducer { producer: key, epoch: Epoch(2) });
+    assert_eq!(code(&rig.apply(&open(resume(1)))), Some(ErrorCode::ProducerStateExpired));
 }
 
 #[test]
@@ -220,14 +176,10 @@ fn a_producer_idle_for_seven_days_is_forgotten() {
 
 #[test]
 fn the_dedup_table_evicts_the_least_recently_used_producers() {
-    let mut rig = Rig::with(Options {
-        dedup_bytes_max: 2_000,
-        ..Options::default()
-    });
+    let mut rig = Rig::with(Options { dedup_bytes_max: 2_000, ..Options::default() });
     let topic = rig.topic("t");
-    let keys: Vec<_> = (0..20)
-        .map(|n| rig.open_producer(topic, Some(&format!("p{n}"))).0)
-        .collect();
+    let keys: Vec<_> =
+        (0..20).map(|n| rig.open_producer(topic, Some(&format!("p{n}"))).0).collect();
     assert!(rig.queue.producers.bytes() <= 2_000);
     assert!(rig.queue.producers.get(keys[0]).is_none());
     assert!(rig.queue.producers.get(keys[19]).is_some());
@@ -248,11 +200,8 @@ fn a_malformed_batch_changes_nothing() {
 #[test]
 fn a_topic_at_its_limit_refuses_until_consumers_catch_up() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(2),
-        retention_ms: 1_000_000,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(2), retention_ms: 1_000_000, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 2);
@@ -261,23 +210,15 @@ fn a_topic_at_its_limit_refuses_until_consumers_catch_up() {
     rig.consumer(sub, 1, 10);
     rig.run();
     rig.ack(sub, 1, 0, 1);
-    assert_eq!(
-        rig.publish(topic, 1),
-        2,
-        "messages kept only for replay are trimmed"
-    );
+    assert_eq!(rig.publish(topic, 1), 2, "messages kept only for replay are trimmed");
 }
 
 #[test]
 fn a_publish_at_the_limit_trims_as_few_retained_messages_as_possible() {
     for (max_messages, max_bytes) in [(Some(3), None), (None, Some(3 * 17))] {
         let mut rig = Rig::new();
-        let config = TopicConfig {
-            max_messages,
-            max_bytes,
-            retention_ms: 3_600_000,
-            ..Default::default()
-        };
+        let config =
+            TopicConfig { max_messages, max_bytes, retention_ms: 3_600_000, ..Default::default() };
         let topic = rig.topic_with("t", config);
         let subs = subscriptions_with_consumers(&mut rig, topic, 1);
         for _ in 0..5 {
@@ -293,11 +234,8 @@ fn a_publish_at_the_limit_trims_as_few_retained_messages_as_possible() {
 #[test]
 fn over_its_limit_a_topic_may_drop_the_oldest() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(3),
-        on_limit: OnLimit::Drop,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(3), on_limit: OnLimit::Drop, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 2);
@@ -306,24 +244,15 @@ fn over_its_limit_a_topic_may_drop_the_oldest() {
     rig.publish(topic, 3);
     rig.run();
     let view = rig.view(sub);
-    assert_eq!(
-        (view.floor, view.backlog, view.in_flight, view.dead),
-        (Offset(2), 3, 0, 0)
-    );
-    assert!(matches!(
-        rig.take_effects()[..],
-        [Effect::LeasesLost { .. }]
-    ));
+    assert_eq!((view.floor, view.backlog, view.in_flight, view.dead), (Offset(2), 3, 0, 0));
+    assert!(matches!(rig.take_effects()[..], [Effect::LeasesLost { .. }]));
 }
 
 #[test]
 fn a_topic_that_drops_its_oldest_spares_redriven_messages() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(3),
-        on_limit: OnLimit::Drop,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(3), on_limit: OnLimit::Drop, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let behind = rig.sub(topic, "behind");
     let sub = rig.sub(topic, "s");
@@ -338,51 +267,32 @@ fn a_topic_that_drops_its_oldest_spares_redriven_messages() {
     rig.publish(topic, 2);
     rig.grant(1, 10);
     assert_eq!(rig.offsets(), [1, 3, 4]);
-    assert_eq!(
-        rig.view(behind).floor,
-        Offset(3),
-        "the limit evicted messages"
-    );
+    assert_eq!(rig.view(behind).floor, Offset(3), "the limit evicted messages");
     assert_eq!(rig.ack(sub, 1, 0, 2), settled(1));
 }
 
 #[test]
 fn over_its_limit_a_topic_may_dead_letter_the_oldest() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_bytes: Some(50),
-        on_limit: OnLimit::DeadLetter,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_bytes: Some(50), on_limit: OnLimit::DeadLetter, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 5);
     rig.run();
     assert_eq!(rig.view(sub).dead, 3, "two messages of 17 bytes fit");
     let letters = rig.dead_letters("t", "s");
-    assert_eq!(
-        letters[0].1.reason,
-        millpond_protocol::control::DeadReason::Expired
-    );
-    assert!(
-        rig.queue.is_live(topic, Offset(0)),
-        "a letter keeps its body"
-    );
+    assert_eq!(letters[0].1.reason, millpond_protocol::control::DeadReason::Expired);
+    assert!(rig.queue.is_live(topic, Offset(0)), "a letter keeps its body");
 }
 
 #[test]
 fn an_evicted_lease_frees_its_slot_and_its_dead_letter_counts_the_delivery() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(1),
-        on_limit: OnLimit::DeadLetter,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(1), on_limit: OnLimit::DeadLetter, ..Default::default() };
     let topic = rig.topic_with("t", config);
-    let config = SubscriptionConfig {
-        max_in_flight: 1,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_in_flight: 1, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.consumer(sub, 1, 10);
     for offset in 0..2 {
@@ -426,11 +336,7 @@ pub(super) fn finish(rig: &mut Rig, subs: &[SubscriptionId]) {
 fn messages_about_to_be_evicted_are_not_delivered() {
     for on_limit in [OnLimit::DeadLetter, OnLimit::Drop] {
         let mut rig = Rig::new();
-        let config = TopicConfig {
-            max_messages: Some(3),
-            on_limit,
-            ..Default::default()
-        };
+        let config = TopicConfig { max_messages: Some(3), on_limit, ..Default::default() };
         let topic = rig.topic_with("t", config);
         subscriptions_with_consumers(&mut rig, topic, 1);
         rig.publish(topic, 5);
@@ -441,20 +347,14 @@ fn messages_about_to_be_evicted_are_not_delivered() {
 #[test]
 fn due_retries_and_delays_about_to_be_evicted_are_not_delivered() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(3),
-        on_limit: OnLimit::Drop,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(3), on_limit: OnLimit::Drop, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let subs = subscriptions_with_consumers(&mut rig, topic, 1);
     rig.publish(topic, 1);
     rig.run();
     rig.nack(subs[0], 1, 0, 1);
-    let delayed = |delay_ms| Message {
-        delay_ms,
-        ..Message::new("x")
-    };
+    let delayed = |delay_ms| Message { delay_ms, ..Message::new("x") };
     rig.publish_messages(topic, &[delayed(1_000), delayed(5_000)]);
     rig.wait(2_000);
     // This record moves the first delayed message to `ready_set`. The second becomes due without a record.
@@ -484,12 +384,8 @@ fn one_message_that_waits_does_not_keep_a_topic_full() {
         for (max_messages, max_bytes) in [(Some(3), None), (None, Some(75))] {
             for subs in 1..=2 {
                 let mut rig = Rig::new();
-                let config = TopicConfig {
-                    max_messages,
-                    max_bytes,
-                    on_limit,
-                    ..Default::default()
-                };
+                let config =
+                    TopicConfig { max_messages, max_bytes, on_limit, ..Default::default() };
                 let topic = delayed_then_acked(&mut rig, config, 1, subs);
                 let view = rig.view(rig.queue.subscription_id(topic, "s1").unwrap());
                 let left = (view.backlog, view.scheduled, view.dead);
@@ -502,11 +398,8 @@ fn one_message_that_waits_does_not_keep_a_topic_full() {
 #[test]
 fn a_message_counts_once_however_many_subscriptions_have_not_finished_it() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(20),
-        on_limit: OnLimit::Drop,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(20), on_limit: OnLimit::Drop, ..Default::default() };
     let topic = rig.topic_with("t", config);
     let subs = subscriptions_with_consumers(&mut rig, topic, 20);
     rig.publish_messages(topic, &[later("x")]);
@@ -528,10 +421,7 @@ fn a_message_counts_once_however_many_subscriptions_have_not_finished_it() {
 #[test]
 fn large_messages_that_wait_among_small_ones_count_with_all_their_bytes() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_bytes: Some(10_000),
-        ..Default::default()
-    };
+    let config = TopicConfig { max_bytes: Some(10_000), ..Default::default() };
     let topic = rig.topic_with("t", config);
     let subs = subscriptions_with_consumers(&mut rig, topic, 1);
     let large = [later(vec![0; 1_000])];
@@ -547,10 +437,7 @@ fn large_messages_that_wait_among_small_ones_count_with_all_their_bytes() {
 #[test]
 fn large_messages_that_are_finished_do_not_count_with_a_small_one_that_waits() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_bytes: Some(3 << 20),
-        ..Default::default()
-    };
+    let config = TopicConfig { max_bytes: Some(3 << 20), ..Default::default() };
     let topic = rig.topic_with("t", config);
     let subs = subscriptions_with_consumers(&mut rig, topic, 1);
     rig.publish_messages(topic, &[later("x")]);
@@ -590,10 +477,7 @@ fn a_limit_set_later_spares_a_delayed_message_among_large_finished_ones() {
 #[test]
 fn finished_messages_between_delayed_ones_do_not_count_for_the_limit() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_bytes: Some(10 << 20),
-        ..Default::default()
-    };
+    let config = TopicConfig { max_bytes: Some(10 << 20), ..Default::default() };
     let topic = rig.topic_with("t", config);
     let subs = subscriptions_with_consumers(&mut rig, topic, 1);
     for _ in 0..150 {
@@ -609,10 +493,7 @@ fn finished_messages_between_delayed_ones_do_not_count_for_the_limit() {
 fn the_cost_of_a_limit_check_does_not_grow_with_the_topic() {
     use crate::state::offsets::set::{CHUNK, CHUNKS_COUNTED};
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_bytes: Some(1 << 20),
-        ..Default::default()
-    };
+    let config = TopicConfig { max_bytes: Some(1 << 20), ..Default::default() };
     let topic = rig.topic_with("t", config);
     let subs = subscriptions_with_consumers(&mut rig, topic, 1);
     for _ in 0..70 {
@@ -645,11 +526,8 @@ fn the_cost_of_a_limit_check_does_not_grow_with_the_topic() {
 #[test]
 fn a_limit_evicts_as_few_delayed_messages_as_possible() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(3),
-        on_limit: OnLimit::DeadLetter,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(3), on_limit: OnLimit::DeadLetter, ..Default::default() };
     let topic = delayed_then_acked(&mut rig, config, 2, 1);
     rig.publish(topic, 2);
     rig.run();

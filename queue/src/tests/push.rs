@@ -35,18 +35,13 @@ fn the_revision_changes_with_the_list_and_with_nothing_else() {
         backoff: Some(Backoff::Fixed { wait_ms: 5 }),
         ..SubscriptionPatch::default()
     };
-    rig.apply(&Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    });
+    rig.apply(&Record::SubscriptionUpdate { subscription, patch });
     assert_changed(&rig, true);
     rig.set_rules(subscription, SubscriptionRules::new().push_url(""));
     assert_changed(&rig, true);
     rig.set_rules(other, push());
     assert_changed(&rig, true);
-    rig.apply(&Record::SubscriptionDelete {
-        subscription: other,
-    });
+    rig.apply(&Record::SubscriptionDelete { subscription: other });
     assert_changed(&rig, true);
 }
 
@@ -61,24 +56,13 @@ fn push_rules_need_a_queue_subscription_and_the_second_level() {
         none().push_secret_versions([2]),
     ] {
         for (level, mode, expected) in [
-            (
-                Level::First,
-                SubscriptionMode::Queue,
-                Some(ErrorCode::InvalidPolicy),
-            ),
-            (
-                Level::Accounting,
-                SubscriptionMode::Stream,
-                Some(ErrorCode::WrongMode),
-            ),
+            (Level::First, SubscriptionMode::Queue, Some(ErrorCode::InvalidPolicy)),
+            (Level::Accounting, SubscriptionMode::Stream, Some(ErrorCode::WrongMode)),
             (Level::Accounting, SubscriptionMode::Queue, None),
         ] {
             let mut rig = Rig::at(level);
             let topic = rig.topic("t");
-            let config = SubscriptionConfig {
-                mode,
-                ..SubscriptionConfig::default()
-            };
+            let config = SubscriptionConfig { mode, ..SubscriptionConfig::default() };
             let sub = rig.sub_with(topic, "s", config);
             assert_eq!(code(&rig.set_rules(sub, rules.clone())), expected);
         }
@@ -116,11 +100,7 @@ fn rotating_and_retiring_alternate_and_never_reuse_a_version() {
 fn pushed_at(level: Level) -> (Rig, SubscriptionId) {
     let mut rig = Rig::at(level);
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts: 1,
-        max_deliveries: 1,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 1, max_deliveries: 1, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.set_rules(sub, push().breaker_codes(PUSH_BREAKER_CODES));
     rig.publish(topic, 1);
@@ -145,11 +125,7 @@ fn a_default_code_opens_the_breaker_unless_the_pusher_can_give_excuses() {
         (Level::Causes, PUSH_CONSUMER, false),
     ] {
         let (mut rig, sub) = pushed_at(level);
-        let nack = Action::Nack {
-            delay_ms: None,
-            code: 502,
-            reason: String::new(),
-        };
+        let nack = Action::Nack { delay_ms: None, code: 502, reason: String::new() };
         settle_as(&mut rig, sub, consumer, nack);
         assert_eq!(rig.queue.is_breaker_open(sub), opens);
         assert_eq!(rig.view(sub).dead, u64::from(!opens));
@@ -162,19 +138,11 @@ fn an_excused_failure_costs_nothing_and_only_an_outage_opens_the_breaker() {
     let deferred = Excuse::Deferred.nack(429, String::new(), Some(500));
     for _ in 0..3 {
         settle_as(&mut rig, sub, PUSH_CONSUMER, deferred.clone());
-        assert_eq!(
-            (rig.view(sub).scheduled, rig.queue.is_breaker_open(sub)),
-            (1, false)
-        );
+        assert_eq!((rig.view(sub).scheduled, rig.queue.is_breaker_open(sub)), (1, false));
         assert!(rig.view(sub).stalled.unwrap().contains("code 429"));
         rig.wait(501);
     }
-    settle_as(
-        &mut rig,
-        sub,
-        PUSH_CONSUMER,
-        Excuse::Outage.nack(502, String::new(), None),
-    );
+    settle_as(&mut rig, sub, PUSH_CONSUMER, Excuse::Outage.nack(502, String::new(), None));
     let opened_by = rig.queue.breaker_status(sub).unwrap().opened_by;
     assert_eq!((opened_by.unwrap().code, rig.view(sub).dead), (502, 0));
 
@@ -263,10 +231,7 @@ fn from_level_4_on_the_first_probe_is_the_newest_message_and_its_ack_closes_the_
 
 #[test]
 fn from_level_4_on_the_wait_between_probes_grows_with_the_outage() {
-    for (level, expected) in [
-        (Level::Causes, 29_000..=60_000),
-        (Level::Tasks, 2_000..=5_000),
-    ] {
+    for (level, expected) in [(Level::Causes, 29_000..=60_000), (Level::Tasks, 2_000..=5_000)] {
         let (mut rig, sub) = pushed_at(level);
         for _ in 0..10 {
             let nack = Excuse::Outage.nack(502, String::new(), None);
@@ -283,22 +248,14 @@ fn from_level_4_on_the_wait_between_probes_grows_with_the_outage() {
 #[test]
 fn a_410_explains_a_pause_until_the_next_resume() {
     let (mut rig, subscription) = pushed_at(Level::Causes);
-    settle_as(
-        &mut rig,
-        subscription,
-        PUSH_CONSUMER,
-        Excuse::Gone.nack(0, String::new(), None),
-    );
+    settle_as(&mut rig, subscription, PUSH_CONSUMER, Excuse::Gone.nack(0, String::new(), None));
     rig.apply(&Record::SubscriptionPause { subscription });
     rig.set_rules(subscription, SubscriptionRules::new().breaker_codes([]));
     rig.restart_from_snapshot();
     assert!(rig.view(subscription).stalled.unwrap().contains("410"));
     rig.apply(&Record::SubscriptionResume { subscription });
     rig.apply(&Record::SubscriptionPause { subscription });
-    assert_eq!(
-        rig.view(subscription).stalled.unwrap(),
-        "the subscription is paused"
-    );
+    assert_eq!(rig.view(subscription).stalled.unwrap(), "the subscription is paused");
 }
 
 #[test]

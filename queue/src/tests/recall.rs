@@ -10,11 +10,7 @@ const FAST: u64 = 2;
 fn hoarding() -> (Rig, TopicId, SubscriptionId) {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts: 1,
-        max_deliveries: 1,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 1, max_deliveries: 1, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 100);
     rig.consumer(sub, SLOW, 1_000);
@@ -145,11 +141,7 @@ fn closing_a_session_uses_up_no_delivery_from_the_third_level_on() {
     for (level, dead) in [(Level::Accounting, 3), (Level::Causes, 0)] {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
-        let config = SubscriptionConfig {
-            max_attempts: 1,
-            max_deliveries: 1,
-            ..plain()
-        };
+        let config = SubscriptionConfig { max_attempts: 1, max_deliveries: 1, ..plain() };
         let sub = rig.sub_with(topic, "s", config);
         rig.publish(topic, 3);
         rig.consumer(sub, 1, 3);

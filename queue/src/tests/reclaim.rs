@@ -11,16 +11,12 @@ fn reclaim(rig: &mut Rig, topic: TopicId, ranges: Vec<OffsetRun>) {
 }
 
 fn run(offset: u64, count: u32) -> OffsetRun {
-    OffsetRun {
-        offset: Offset(offset),
-        count,
-    }
+    OffsetRun { offset: Offset(offset), count }
 }
 
 /// Returns which of the topic's first ten messages can be reclaimed.
 fn unneeded(rig: &Rig, topic: TopicId) -> Vec<OffsetRun> {
-    rig.queue
-        .unneeded_between(topic, Offset(0), Offset(10), usize::MAX)
+    rig.queue.unneeded_between(topic, Offset(0), Offset(10), usize::MAX)
 }
 
 /// Creates ten messages, of which the only subscription has finished 2, 3, 4 and 7.
@@ -43,10 +39,7 @@ fn finished_messages_are_reclaimed_permanently() {
     assert_eq!(unneeded(&rig, topic), []);
     assert!(rig.queue.is_reclaimed(topic, Offset(2), Offset(5)));
     assert!(!rig.queue.is_reclaimed(topic, Offset(2), Offset(6)));
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::At(Offset(0)),
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::At(Offset(0)) });
     assert_eq!(rig.view(sub).backlog, 6);
 }
 
@@ -54,10 +47,7 @@ fn finished_messages_are_reclaimed_permanently() {
 fn a_needed_message_is_not_reclaimed_even_if_proposed() {
     let (mut rig, topic, sub) = with_holes();
     let proposed = unneeded(&rig, topic);
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::At(Offset(3)),
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::At(Offset(3)) });
     reclaim(&mut rig, topic, proposed);
     // The seek has finished the messages below its target, and needs the rest again.
     assert_eq!(rig.queue.first_kept(topic), Offset(3));
@@ -72,10 +62,7 @@ fn a_new_subscription_skips_reclaimed_messages() {
     reclaim(&mut rig, topic, vec![run(0, 10)]);
     // This holds even after the subscription that finished them is deleted.
     rig.apply(&Record::SubscriptionDelete { subscription: sub });
-    let stream = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
+    let stream = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
     let queue = rig.sub(topic, "queue");
     let stream = rig.sub_with(topic, "stream", stream);
     assert_eq!(rig.view(queue).backlog, 6);
@@ -84,27 +71,17 @@ fn a_new_subscription_skips_reclaimed_messages() {
     assert_eq!(rig.offsets(), [0, 1, 5, 6, 8, 9]);
     rig.consumer(stream, 3, 100);
     assert_eq!(rig.offsets(), [0, 1, 5, 6, 8, 9]);
-    rig.apply(&Record::Commit {
-        subscription: stream,
-        session: SessionId(3),
-        next: Offset(2),
-    });
+    rig.apply(&Record::Commit { subscription: stream, session: SessionId(3), next: Offset(2) });
     assert_eq!(rig.view(stream).floor, Offset(5));
 }
 
 #[test]
 fn messages_beyond_the_limit_are_not_kept_for_replay() {
     let (mut rig, topic, _) = with_holes();
-    let patch = TopicPatch {
-        retention_ms: Some(3_600_000),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { retention_ms: Some(3_600_000), ..TopicPatch::default() };
     rig.apply(&Record::TopicUpdate { topic, patch });
     assert_eq!(unneeded(&rig, topic), []);
-    let patch = TopicPatch {
-        max_messages: Some(Some(6)),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { max_messages: Some(Some(6)), ..TopicPatch::default() };
     rig.apply(&Record::TopicUpdate { topic, patch });
     assert_eq!(unneeded(&rig, topic), [run(2, 2)]);
 }
@@ -125,10 +102,7 @@ fn a_dead_message_keeps_its_body() {
 #[test]
 fn messages_reclaimed_out_of_order_keep_no_overrides() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(3),
-        ..Default::default()
-    };
+    let config = TopicConfig { max_messages: Some(3), ..Default::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.consumer(sub, 1, 2_000);

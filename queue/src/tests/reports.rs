@@ -22,10 +22,7 @@ impl Jobs {
         // The rig's replay takes a snapshot between any two records, and a broker only between log entries.
         rig.is_large = true;
         let topic = rig.topic("t");
-        let (patch, rules) = (
-            TopicPatch::default(),
-            TopicRules::new().history_ms(history_ms),
-        );
+        let (patch, rules) = (TopicPatch::default(), TopicRules::new().history_ms(history_ms));
         let update = Record::TopicUpdate { topic, patch }.with_rules(Rules::Topic(rules));
         rig.apply(&update.unwrap());
         let sub = rig.sub(topic, "s");
@@ -45,9 +42,7 @@ impl Jobs {
     fn settle(&mut self, lease: LeaseName, action: Action, report: Report) -> bool {
         let (reports, shortage) = ([(lease, report)].into_iter(), ReportShortage::default());
         if let Some(record) =
-            self.rig
-                .queue
-                .admit_reports(self.sub, reports, shortage, self.rig.now)
+            self.rig.queue.admit_reports(self.sub, reports, shortage, self.rig.now)
         {
             self.rig.apply(&record);
         }
@@ -61,15 +56,9 @@ impl Jobs {
     /// Acknowledges messages in one record, so that their endings share a run.
     fn ack_together(&mut self, leases: [LeaseName; 2], json: &str) {
         let (sub, rig) = (self.sub, &mut self.rig);
-        let reports = leases
-            .into_iter()
-            .map(|it| (it, Report::Result(json.to_owned())));
-        let reports = rig
-            .queue
-            .admit_reports(sub, reports, ReportShortage::default(), rig.now);
-        let acks = rig
-            .queue
-            .settle_taken_record(sub, leases.map(|it| (it, Action::Ack)));
+        let reports = leases.into_iter().map(|it| (it, Report::Result(json.to_owned())));
+        let reports = rig.queue.admit_reports(sub, reports, ReportShortage::default(), rig.now);
+        let acks = rig.queue.settle_taken_record(sub, leases.map(|it| (it, Action::Ack)));
         rig.apply(&reports.unwrap());
         rig.apply(&acks);
     }
@@ -78,11 +67,7 @@ impl Jobs {
         let (delay_ms, code, reason) = (Some(0), 0, String::new());
         assert!(self.settle(
             lease,
-            Action::Nack {
-                delay_ms,
-                code,
-                reason
-            },
+            Action::Nack { delay_ms, code, reason },
             Report::Stack(stack.to_owned())
         ));
     }
@@ -97,11 +82,7 @@ impl Jobs {
     }
 
     fn progress(&mut self, lease: LeaseName, json: &str) {
-        self.settle(
-            lease,
-            Action::Extend { lease_ms: None },
-            Report::Progress(json.to_owned()),
-        );
+        self.settle(lease, Action::Extend { lease_ms: None }, Report::Progress(json.to_owned()));
     }
 
     fn explain(&self, offset: u64) -> Explanation {
@@ -130,14 +111,9 @@ impl Jobs {
 #[test]
 fn the_record_has_these_bytes() {
     let reports = [Report::Result, Report::ResultError, Report::Stack];
-    let items = reports
-        .map(|report| (lease(7, 2), report("1".to_owned())))
-        .into();
+    let items = reports.map(|report| (lease(7, 2), report("1".to_owned()))).into();
     let subscription = SubscriptionId(3);
-    let record = Record::Reports(crate::internal::ReportsRecord {
-        subscription,
-        items,
-    });
+    let record = Record::Reports(crate::internal::ReportsRecord { subscription, items });
     let mut bytes = vec![record.kind()];
     record.encode(&mut bytes);
     let items = [0, 1, 2].map(|variant| [7, 2, variant, 1, b'1']);
@@ -155,16 +131,10 @@ fn a_result_survives_a_restart_and_goes_with_the_history() {
     jobs.rig.restart_from_snapshot();
     jobs.pass(HOUR_MS - 1_000);
     let found = jobs.explain(0);
-    assert_eq!(
-        (found.result.as_deref(), found.duration_ms),
-        (Some("7"), Some(1_500))
-    );
+    assert_eq!((found.result.as_deref(), found.duration_ms), (Some("7"), Some(1_500)));
     assert_eq!(found.stacks[0].failed_at, [found.history[0].at]);
     jobs.pass(2_000);
-    assert_eq!(
-        (jobs.explain(0).result, jobs.stacks(0), jobs.has_rows()),
-        (None, vec![], false)
-    );
+    assert_eq!((jobs.explain(0).result, jobs.stacks(0), jobs.has_rows()), (None, vec![], false));
 }
 
 #[test]
@@ -190,15 +160,11 @@ fn a_replayed_message_does_not_show_the_result_of_its_earlier_run() {
     jobs.ack(lease, "1");
     assert!(jobs.explain(0).result.is_some());
     let (subscription, to) = (jobs.sub, StartPosition::Earliest);
-    jobs.rig
-        .apply(&Record::SubscriptionSeek { subscription, to });
+    jobs.rig.apply(&Record::SubscriptionSeek { subscription, to });
     assert_eq!(jobs.explain(0).result, None);
     let lease = jobs.take();
     jobs.rig.act(jobs.sub, lease, Action::Ack).unwrap();
-    assert_eq!(
-        (jobs.explain(0).result, jobs.explain(0).duration_ms),
-        (None, None)
-    );
+    assert_eq!((jobs.explain(0).result, jobs.explain(0).duration_ms), (None, None));
     jobs.pass(2 * HOUR_MS);
     assert!(!jobs.has_rows());
 }
@@ -266,10 +232,7 @@ fn progress_belongs_to_one_lease_and_ended_ones_make_room() {
 #[test]
 fn large_results_stay_within_the_memory_and_in_small_pages() {
     let (retry_bytes_max, disk) = (4 << 20, Disk::default());
-    let options = Options {
-        retry_bytes_max,
-        ..Options::default()
-    };
+    let options = Options { retry_bytes_max, ..Options::default() };
     let mut jobs = Jobs::new(Rig::with(options), HOUR_MS);
     // Large rows follow a page of small ones, which a flush would otherwise leave alone.
     let result = |nth: usize| format!("{nth}{}", "0".repeat(if nth < 300 { 0 } else { 65_000 }));
@@ -282,13 +245,7 @@ fn large_results_stay_within_the_memory_and_in_small_pages() {
         assert!(jobs.rig.queue.table_usage().memory_bytes < retry_bytes_max + (1 << 20));
     }
     disk.write(&mut jobs.rig.queue);
-    assert!(
-        disk.0
-            .lock()
-            .unwrap()
-            .values()
-            .all(|chunk| chunk.len() < 128 << 10)
-    );
+    assert!(disk.0.lock().unwrap().values().all(|chunk| chunk.len() < 128 << 10));
     assert!(jobs.rig.queue.remembered().bytes > 300 * 64_000);
     jobs.rig.queue = disk.restore();
     assert!((0..600).all(|nth| jobs.explain(nth as u64).result == Some(result(nth))));
@@ -296,21 +253,14 @@ fn large_results_stay_within_the_memory_and_in_small_pages() {
 
 #[test]
 fn a_result_gives_way_to_its_ack_when_no_snapshot_makes_room() {
-    let options = Options {
-        retry_bytes_max: 1 << 20,
-        ..Options::default()
-    };
+    let options = Options { retry_bytes_max: 1 << 20, ..Options::default() };
     let mut jobs = Jobs::new(Rig::with(options), HOUR_MS);
     let leases = Vec::from_iter((0..60).map(|_| jobs.start()));
     for lease in leases {
         assert!(jobs.ack(lease, &format!("{}{}", lease.offset.0, "0".repeat(65_000))));
     }
     assert!(jobs.explain(0).result.is_some());
-    assert!(
-        jobs.explain(59)
-            .result_error
-            .is_some_and(|it| it.contains("short of memory"))
-    );
+    assert!(jobs.explain(59).result_error.is_some_and(|it| it.contains("short of memory")));
     assert!(jobs.rig.queue.table_usage().memory_bytes < 3 << 20);
 }
 
@@ -363,10 +313,7 @@ fn a_forgotten_success_does_not_come_back_without_its_result() {
 
         jobs.sub = own;
         let forgotten = jobs.explain(0);
-        assert_eq!(
-            (forgotten.outcome.is_some(), forgotten.result),
-            (comes_back, None)
-        );
+        assert_eq!((forgotten.outcome.is_some(), forgotten.result), (comes_back, None));
         assert_eq!(jobs.explain(1).result.as_deref(), Some("7"));
         jobs.pass(1_000);
     }

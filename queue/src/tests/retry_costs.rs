@@ -39,9 +39,7 @@ fn drain(rig: &mut Rig, sub: SubscriptionId, count: u64) -> (u64, f64) {
         for proposal in rig.dispatch() {
             rig.enact(&proposal, &mut Vec::new());
             if let Proposal::Lease { ranges: leased, .. } = proposal {
-                let acks = leased
-                    .iter()
-                    .map(|it| (it.offset.0, it.delivery.0, it.count));
+                let acks = leased.iter().map(|it| (it.offset.0, it.delivery.0, it.count));
                 rig.acks(sub, 1, &Vec::from_iter(acks));
                 ranges += leased.len() as u64;
             }
@@ -65,10 +63,7 @@ fn overdue_jittered_retries_are_delivered_in_long_runs() {
 #[test]
 fn a_dead_letter_costs_few_operations_from_its_death_to_its_ack() {
     const COUNT: u64 = 10 * PREFETCH;
-    let config = SubscriptionConfig {
-        max_attempts: 1,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 1, ..plain() };
     let (mut rig, sub) = just_failed(COUNT, config);
     let before_snapshot = rig.queue.work();
     rig.queue.snapshot();
@@ -117,11 +112,8 @@ fn nacks_that_differ_only_in_their_delays_share_a_group_and_keep_their_delays() 
     rig.run();
     let delay_of = |offset: u64| 5_000 - 100 * offset;
     let nacks = (0..50).map(|offset| {
-        let nack = Settlement::Nack {
-            delay_ms: Some(delay_of(offset)),
-            code: 5,
-            reason: "no".into(),
-        };
+        let nack =
+            Settlement::Nack { delay_ms: Some(delay_of(offset)), code: 5, reason: "no".into() };
         (lease(offset, 1), nack)
     });
     assert_eq!(rig.settle_all(sub, 1, nacks), settled(50));

@@ -20,14 +20,9 @@ fn for_subscription(record: Record<'static>, text: &str) -> Record<'static> {
 }
 
 fn update(max_attempts: u32) -> Record<'static> {
-    let patch = SubscriptionPatch {
-        max_attempts: Some(max_attempts),
-        ..SubscriptionPatch::default()
-    };
-    Record::SubscriptionUpdate {
-        subscription: SUB,
-        patch,
-    }
+    let patch =
+        SubscriptionPatch { max_attempts: Some(max_attempts), ..SubscriptionPatch::default() };
+    Record::SubscriptionUpdate { subscription: SUB, patch }
 }
 
 fn topic_update(text: &str) -> Record<'static> {
@@ -59,10 +54,9 @@ fn settings(queue: &Queue) -> (u32, Option<&str>) {
 fn settings_and_rules_change_together_or_not_at_all() {
     let mut rig = described();
     assert_eq!(settings(&rig.queue), (16, Some("S")));
-    for invalid in [
-        for_subscription(update(0), "valid"),
-        for_subscription(update(3), &"x".repeat(1_025)),
-    ] {
+    for invalid in
+        [for_subscription(update(0), "valid"), for_subscription(update(3), &"x".repeat(1_025))]
+    {
         let outcome = rig.apply(&invalid);
         assert!(matches!(outcome, Outcome::Error(error) if error.code == ErrorCode::InvalidPolicy));
         assert_eq!(settings(&rig.queue), (16, Some("S")));
@@ -91,10 +85,7 @@ fn an_incremental_snapshot_has_the_changed_rules() {
 fn rules_fit_only_the_records_that_configure_their_object() {
     let rules = || Rules::Topic(TopicRules::new());
     assert_eq!(update(3).with_rules(rules()), None);
-    assert_eq!(
-        Record::TopicPurge { topic: TOPIC }.with_rules(rules()),
-        None
-    );
+    assert_eq!(Record::TopicPurge { topic: TOPIC }.with_rules(rules()), None);
     assert_eq!(topic_update("T").with_rules(rules()), None);
     let nested = Record::decode(kind::WithRules, &[kind::WithRules, 0, 1, 0]);
     assert!(matches!(nested, Err(RecordError::Layout { .. })));

@@ -14,10 +14,7 @@ use crate::limits::CANCELLED_LEASES_MAX;
 const HOUR_MS: u64 = 3_600_000;
 
 pub(super) fn retained() -> TopicConfig {
-    TopicConfig {
-        retention_ms: HOUR_MS,
-        ..TopicConfig::default()
-    }
+    TopicConfig { retention_ms: HOUR_MS, ..TopicConfig::default() }
 }
 
 /// Returns topic `t` with `count` messages, all of which session 1 of subscription `s` holds.
@@ -49,10 +46,7 @@ fn a_cancelled_running_message_loses_its_lease_and_its_ack_is_refused() {
     assert_eq!(rig.ack(sub, 1, 1, 1), late(MessageState::Gone));
     assert_eq!(rig.ack(sub, 1, 0, 1), settled(1));
     let ledger = rig.queue.ledger(sub).unwrap();
-    assert_eq!(
-        (ledger.acked, ledger.cancelled, ledger.unfinished),
-        (1, 1, 1)
-    );
+    assert_eq!((ledger.acked, ledger.cancelled, ledger.unfinished), (1, 1, 1));
 }
 
 #[test]
@@ -91,10 +85,7 @@ fn a_cancelled_probe_leaves_the_breaker_open_and_is_followed_by_another() {
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
     let rules = SubscriptionRules::new().breaker_after(2);
-    assert_eq!(
-        rig.set_rules(sub, rules.breaker_probe_ms(1_000)),
-        Outcome::Done
-    );
+    assert_eq!(rig.set_rules(sub, rules.breaker_probe_ms(1_000)), Outcome::Done);
     rig.publish(topic, 2);
     rig.consumer(sub, 1, 100);
     for got in rig.run() {
@@ -104,11 +95,7 @@ fn a_cancelled_probe_leaves_the_breaker_open_and_is_followed_by_another() {
     let probes = rig.run_for(1_500);
     assert_eq!(probes.len(), 1);
     let probe = probes[0].1.offset;
-    rig.edit(
-        &Collection::Subscription(sub),
-        Change::CancelRunning,
-        &[probe],
-    );
+    rig.edit(&Collection::Subscription(sub), Change::CancelRunning, &[probe]);
     assert_eq!(rig.queue.breaker_status(sub).unwrap().state, "open");
     let probes = rig.run_for(1_500);
     assert!(probes.len() == 1 && probes[0].1.offset != probe);
@@ -153,10 +140,7 @@ fn a_message_that_runs_again_outlasts_its_retention() {
 
 #[test]
 fn the_ttl_of_a_message_that_runs_again_starts_anew() {
-    let config = TopicConfig {
-        ttl_ms: Some(10_000),
-        ..retained()
-    };
+    let config = TopicConfig { ttl_ms: Some(10_000), ..retained() };
     let (mut rig, _, sub, messages) = all_leased(config, 1);
     rig.ack(sub, 1, 0, 1);
     rig.end(1);
@@ -172,10 +156,8 @@ fn the_ttl_of_a_message_that_runs_again_starts_anew() {
 fn messages_run_again_only_while_the_topic_has_room() {
     let (mut rig, topic, sub, messages) = all_leased(retained(), 4);
     rig.acks(sub, 1, &[(1, 1, 3)]);
-    let patch = millpond_protocol::policy::TopicPatch {
-        max_messages: Some(Some(3)),
-        ..Default::default()
-    };
+    let patch =
+        millpond_protocol::policy::TopicPatch { max_messages: Some(Some(3)), ..Default::default() };
     rig.apply(&Record::TopicUpdate { topic, patch });
     let results = rig.edit(&messages, Change::RunAgain, &[1, 2, 3]);
     assert_eq!(results, [Changed, Changed, NoRoom]);

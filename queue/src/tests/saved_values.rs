@@ -140,11 +140,7 @@ fn a_name_keeps_its_place_and_its_last_value() {
     (jobs.rig.queue).explain_reports(jobs.sub, lease.offset, jobs.rig.now, &mut explanation);
     let shown = explanation.saved.iter();
     let shown = Vec::from_iter(shown.map(|it| (&*it.name, it.bytes, it.json.as_deref())));
-    let expected = [
-        ("page", 1, Some("2")),
-        ("z", 4, Some("null")),
-        ("a", 1_025, None),
-    ];
+    let expected = [("page", 1, Some("2")), ("z", 4, Some("null")), ("a", 1_025, None)];
     assert_eq!(shown, expected);
 }
 
@@ -155,14 +151,7 @@ fn values_survive_whatever_lets_their_job_continue() {
         |jobs, lease| jobs.act(lease, Action::GiveBack),
         |jobs, lease| {
             let (delay_ms, code, reason) = (Some(0), 0, String::new());
-            jobs.act(
-                lease,
-                Action::Nack {
-                    delay_ms,
-                    code,
-                    reason,
-                },
-            );
+            jobs.act(lease, Action::Nack { delay_ms, code, reason });
         },
         |jobs, _| drop(jobs.rig.run_for(HOUR_MS)),
         |jobs, _| drop(jobs.rig.apply(&Record::Restored)),
@@ -208,12 +197,7 @@ fn values_go_when_their_job_can_no_longer_continue() {
         },
         |jobs, lease| {
             jobs.reject(lease);
-            redrive(
-                &mut jobs.rig,
-                DeadFilter::default(),
-                None,
-                RedriveTarget::Topic,
-            );
+            redrive(&mut jobs.rig, DeadFilter::default(), None, RedriveTarget::Topic);
             assert!(jobs.next_values().is_empty(), "a copy starts with none");
         },
     ];
@@ -239,8 +223,7 @@ fn a_seek_keeps_the_values_of_the_dead_jobs_among_those_that_it_skips() {
     let mut jobs = Jobs::new(Rig::new());
     let leases = Vec::from_iter((0..5).map(|_| jobs.start()));
     for lease in &leases {
-        jobs.save(*lease, "page", &lease.offset.0.to_string())
-            .unwrap();
+        jobs.save(*lease, "page", &lease.offset.0.to_string()).unwrap();
     }
     jobs.reject(leases[2]);
     jobs.seek(StartPosition::At(Offset(4)));
@@ -269,10 +252,7 @@ fn a_parked_job_keeps_its_values_for_as_long_as_it_is_parked() {
         let topic = jobs.rig.queue.dead_topic("t", "s").unwrap();
         jobs.sub = jobs.rig.sub(topic, "readers");
         let lease = jobs.take();
-        assert!(
-            jobs.values(lease).is_empty(),
-            "values belong to one subscription"
-        );
+        assert!(jobs.values(lease).is_empty(), "values belong to one subscription");
         jobs.save(lease, "own", "2").unwrap();
         jobs.reject(lease);
         if is_purged {
@@ -297,10 +277,7 @@ fn apply_refuses_a_save_whose_lease_has_ended_since_its_admission() {
     assert_eq!(jobs.rig.queue.saved_values(jobs.sub, stale), None);
 
     // A save that is known to be stale leaves nothing in the log that would have to be erased.
-    assert_eq!(
-        jobs.admit(stale, "3", SaveRoom::NoGrowth).unwrap().values,
-        []
-    );
+    assert_eq!(jobs.admit(stale, "3", SaveRoom::NoGrowth).unwrap().values, []);
     assert_eq!(jobs.save(lease(u64::MAX, 1), "page", "4"), LOST);
 }
 
@@ -347,10 +324,7 @@ fn a_save_past_a_limit_stores_nothing_and_leaves_the_lease() {
     let values = (0..16).map(|nth| SavedValue::new(format!("{nth:0200}"), &*largest));
     jobs.rig.save(jobs.sub, large, values.collect()).unwrap();
     assert_eq!(jobs.save(large, "more", "1"), too_large);
-    let exchange = vec![
-        SavedValue::new("more", "1"),
-        SavedValue::new("0".repeat(200), "1"),
-    ];
+    let exchange = vec![SavedValue::new("more", "1"), SavedValue::new("0".repeat(200), "1")];
     assert_eq!(jobs.rig.save(jobs.sub, large, exchange), Ok(()));
 
     let names =
@@ -399,8 +373,7 @@ fn the_cost_of_a_save_depends_on_neither_earlier_saves_nor_other_names() {
         disk.write(&mut jobs.rig.queue);
         let before = jobs.rig.queue.work();
         for nth in numbers {
-            jobs.save(lease, &name(nth), &format!("1{nth:0999}"))
-                .unwrap();
+            jobs.save(lease, &name(nth), &format!("1{nth:0999}")).unwrap();
         }
         jobs.rig.queue.work() - before
     };
@@ -416,10 +389,7 @@ fn the_cost_of_a_save_depends_on_neither_earlier_saves_nor_other_names() {
 #[test]
 fn values_wait_for_a_snapshot_instead_of_outgrowing_the_memory() {
     let (retry_bytes_max, disk) = (2 << 20, Disk::default());
-    let mut rig = Rig::with(Options {
-        retry_bytes_max,
-        ..Options::default()
-    });
+    let mut rig = Rig::with(Options { retry_bytes_max, ..Options::default() });
     rig.is_large = true;
     let mut jobs = Jobs::new(rig);
     let leases = Vec::from_iter((0..10).map(|_| jobs.start()));
@@ -430,8 +400,7 @@ fn values_wait_for_a_snapshot_instead_of_outgrowing_the_memory() {
             assert_eq!(code, ErrorCode::Memory);
             refusals += 1;
             disk.write(&mut jobs.rig.queue);
-            jobs.save(lease, &nth.to_string(), &json(lease, nth))
-                .unwrap();
+            jobs.save(lease, &nth.to_string(), &json(lease, nth)).unwrap();
         }
         assert!(jobs.rig.queue.table_usage().memory_bytes < 3 * retry_bytes_max);
     }

@@ -48,11 +48,7 @@ impl Rig {
         topic: TopicId,
         settings: ScheduleSettings,
     ) -> Result<(), WireError> {
-        let call = CreateSchedule {
-            name: name.to_owned(),
-            topic: String::new(),
-            settings,
-        };
+        let call = CreateSchedule { name: name.to_owned(), topic: String::new(), settings };
         let plan = self.queue.plan_schedule::<NoCron>(&call, topic, self.now)?;
         self.apply_plan(&plan);
         Ok(())
@@ -64,10 +60,7 @@ impl Rig {
     }
 
     fn run_now(&mut self) {
-        let target = ScheduleName {
-            name: "s".to_owned(),
-            topic: None,
-        };
+        let target = ScheduleName { name: "s".to_owned(), topic: None };
         let plan = self.queue.plan_schedule_run::<NoCron>(&target, self.now);
         self.apply_plan(&plan.unwrap());
     }
@@ -82,10 +75,7 @@ impl Rig {
 }
 
 fn details(queue: &Queue, now: Timestamp) -> ScheduleDetails {
-    let target = ScheduleName {
-        name: "s".to_owned(),
-        topic: None,
-    };
+    let target = ScheduleName { name: "s".to_owned(), topic: None };
     queue.schedule::<NoCron>(&target, now).unwrap()
 }
 
@@ -102,10 +92,7 @@ fn what_was_declared_is_in_the_snapshot_and_goes_with_its_object() {
     ];
     let declare = |object: &DeclaredObject| DeclaredRecord {
         object: object.clone(),
-        declared: Declared {
-            fingerprints: vec![7],
-            ..Declared::default()
-        },
+        declared: Declared { fingerprints: vec![7], ..Declared::default() },
     };
     let count = |rig: &Rig| (rig.queue.declared.len(), rig.queue.declared_bytes);
     rig.queue.snapshot();
@@ -130,8 +117,7 @@ fn a_slot_overlaps_until_every_subscription_has_finished_the_last_message() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let subs = [rig.sub(topic, "a"), rig.sub(topic, "b")];
-    rig.schedule("s", topic, each_second().overlap(Overlap::Skip))
-        .unwrap();
+    rig.schedule("s", topic, each_second().overlap(Overlap::Skip)).unwrap();
     assert_eq!(rig.tick().fired, 1);
     for (session, sub) in (1..).zip(subs) {
         assert_eq!(rig.tick().dropped_overlap, session);
@@ -146,17 +132,13 @@ fn a_slot_overlaps_until_every_subscription_has_finished_the_last_message() {
 #[test]
 fn a_slot_overlaps_any_unfinished_message_of_its_schedule() {
     // One slot and two runs by hand, of which one is still running.
-    for (level, running) in [
-        (Level::NEWEST, 0),
-        (Level::NEWEST, 1),
-        (Level::NEWEST, 2),
-        (Level::First, 0),
-    ] {
+    for (level, running) in
+        [(Level::NEWEST, 0), (Level::NEWEST, 1), (Level::NEWEST, 2), (Level::First, 0)]
+    {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "a");
-        rig.schedule("s", topic, each_second().overlap(Overlap::Skip))
-            .unwrap();
+        rig.schedule("s", topic, each_second().overlap(Overlap::Skip)).unwrap();
         rig.tick();
         rig.run_now();
         rig.run_now();
@@ -187,10 +169,7 @@ fn a_schedule_remembers_its_oldest_and_its_newest_unfinished_messages() {
 #[test]
 fn a_full_topic_blocks_a_schedule_with_a_reason_and_its_deletion_removes_the_schedule() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(1),
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { max_messages: Some(1), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     rig.schedule("s", topic, each_second()).unwrap();
     rig.tick();
@@ -198,10 +177,7 @@ fn a_full_topic_blocks_a_schedule_with_a_reason_and_its_deletion_removes_the_sch
     assert_eq!(rig.queue.schedule_totals().blocked, 1);
     rig.apply(&Record::TopicDelete { topic });
     let totals = rig.queue.schedule_totals();
-    assert_eq!(
-        (totals.schedules, totals.blocked, rig.queue.next_firing()),
-        (0, 0, None)
-    );
+    assert_eq!((totals.schedules, totals.blocked, rig.queue.next_firing()), (0, 0, None));
     let other = rig.topic("u");
     rig.schedule("s", other, each_second()).unwrap();
 }
@@ -212,15 +188,11 @@ fn firings_after_lost_entries_keep_their_offsets_and_are_not_repeated() {
     let topic = rig.topic("t");
     rig.schedule("s", topic, each_second()).unwrap();
     let mut salvaged = queue_at(Options::default(), Level::NEWEST);
-    rig.log
-        .iter()
-        .for_each(|logged| replay(&mut salvaged, logged));
+    rig.log.iter().for_each(|logged| replay(&mut salvaged, logged));
     rig.tick();
     let lost = rig.log.len();
     let mut hint = Vec::new();
-    rig.queue
-        .recovery_hint(&[(topic, ProducerKey(0))])
-        .encode(&mut hint);
+    rig.queue.recovery_hint(&[(topic, ProducerKey(0))]).encode(&mut hint);
     let expected = rig.tick();
 
     salvaged.skip_lost_entries(&Loss {
@@ -233,9 +205,7 @@ fn firings_after_lost_entries_keep_their_offsets_and_are_not_repeated() {
         panic!("not a hint");
     };
     salvaged.apply_recovery_hint(rig.now, &hint);
-    rig.log[lost..]
-        .iter()
-        .for_each(|logged| replay(&mut salvaged, logged));
+    rig.log[lost..].iter().for_each(|logged| replay(&mut salvaged, logged));
     assert_eq!(details(&salvaged, rig.now), expected);
     assert_eq!(salvaged.next_firing(), expected.next_at);
 }
@@ -243,39 +213,21 @@ fn firings_after_lost_entries_keep_their_offsets_and_are_not_repeated() {
 #[test]
 fn settings_past_their_limits_are_refused_with_the_cause() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_bytes: Some(1 << 10),
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { max_bytes: Some(1 << 10), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let many = (0..65).fold(each_second(), |settings, _| settings.header("a", "b"));
     for (settings, cause) in [
-        (
-            ScheduleSettings::new(),
-            "needs a cron expression or an interval",
-        ),
+        (ScheduleSettings::new(), "needs a cron expression or an interval"),
         (each_second().cron("c"), "only one of them"),
         (each_second().time_zone("UTC"), "only to a cron expression"),
-        (
-            each_second().every(Duration::from_millis(999)),
-            "from 1 second",
-        ),
-        (
-            ScheduleSettings::new().cron("c".repeat(257)),
-            "limit is 256",
-        ),
+        (each_second().every(Duration::from_millis(999)), "from 1 second"),
+        (ScheduleSettings::new().cron("c".repeat(257)), "limit is 256"),
         (ScheduleSettings::new().cron("never"), "matches no date"),
         (each_second().priority(10), "from 0 to 9"),
         (each_second().header("MP-unique-key", "k"), "reserved"),
         (many, "65 headers"),
-        (
-            each_second().payload(vec![0; 64 << 10]).key("k"),
-            "65537 bytes",
-        ),
-        (
-            each_second().payload(vec![0; 1_000]),
-            "holds at most 1024 bytes",
-        ),
+        (each_second().payload(vec![0; 64 << 10]).key("k"), "65537 bytes"),
+        (each_second().payload(vec![0; 1_000]), "holds at most 1024 bytes"),
     ] {
         let error = rig.schedule("s", topic, settings).unwrap_err();
         assert!(error.message.contains(cause), "{error}");
@@ -286,22 +238,14 @@ fn settings_past_their_limits_are_refused_with_the_cause() {
 #[test]
 fn the_most_schedules_with_the_largest_messages_stay_within_the_memory_of_the_tables() {
     const BUDGET: u64 = 8 << 20;
-    let mut rig = Rig::with(Options {
-        retry_bytes_max: BUDGET,
-        ..Options::default()
-    });
+    let mut rig = Rig::with(Options { retry_bytes_max: BUDGET, ..Options::default() });
     rig.is_large = true;
     let (topic, disk) = (rig.topic("t"), Disk::default());
     for number in 0..SCHEDULES_MAX {
         // One in twenty is large, which is four times the budget. They differ from their first byte on.
-        let size = if number % 20 == 0 {
-            SCHEDULE_MESSAGE_BYTES_MAX
-        } else {
-            1
-        };
+        let size = if number % 20 == 0 { SCHEDULE_MESSAGE_BYTES_MAX } else { 1 };
         let settings = each_second().payload(vec![(number / 20) as u8; size]);
-        rig.schedule(&format!("s{number}"), topic, settings)
-            .unwrap();
+        rig.schedule(&format!("s{number}"), topic, settings).unwrap();
         rig.log.clear();
         if rig.queue.wants_snapshot() {
             disk.write(&mut rig.queue);
@@ -321,11 +265,7 @@ fn the_most_schedules_with_the_largest_messages_stay_within_the_memory_of_the_ta
     assert_eq!(message.payload, vec![2; SCHEDULE_MESSAGE_BYTES_MAX]);
     let reads = rig.queue.table_usage().page_reads;
     rig.apply(&Record::TopicDelete { topic });
-    assert_eq!(
-        rig.queue.table_usage().page_reads,
-        reads,
-        "no message is read"
-    );
+    assert_eq!(rig.queue.table_usage().page_reads, reads, "no message is read");
 }
 
 #[test]
@@ -336,12 +276,7 @@ fn the_records_of_schedules_have_these_bytes() {
     let progress = ScheduleProgress {
         next: Some(Timestamp(9)),
         last_fired: Some(Timestamp(8)),
-        counts: SlotCounts {
-            fired: 1,
-            missed: 2,
-            overlap: 3,
-            paused: 4,
-        },
+        counts: SlotCounts { fired: 1, missed: 2, overlap: 3, paused: 4 },
     };
     let put = |timing, message| {
         let schedule = Schedule {
@@ -354,39 +289,23 @@ fn the_records_of_schedules_have_these_bytes() {
         };
         ScheduleChange::Put { schedule, message }
     };
-    let cron = Timing::Cron {
-        expression: "e".to_owned(),
-        zone: "z".to_owned(),
-    };
+    let cron = Timing::Cron { expression: "e".to_owned(), zone: "z".to_owned() };
     let golden: [(_, &[u8]); 4] = [
-        (
-            put(Timing::Every { ms: 6 }, None),
-            &[0, 0, 6, 1, 0, 1, 5, 1, 9, 1, 8, 1, 2, 3, 4, 0],
-        ),
+        (put(Timing::Every { ms: 6 }, None), &[0, 0, 6, 1, 0, 1, 5, 1, 9, 1, 8, 1, 2, 3, 4, 0]),
         (
             put(cron, Some("m".into())),
             b"\0\x01\x01e\x01z\x01\0\x01\x05\x01\x09\x01\x08\x01\x02\x03\x04\x01\x01m",
         ),
         (
-            ScheduleChange::Advance {
-                progress,
-                has_published: true,
-            },
+            ScheduleChange::Advance { progress, has_published: true },
             &[1, 1, 9, 1, 8, 1, 2, 3, 4, 1],
         ),
         (ScheduleChange::Delete, &[2]),
     ];
     for (change, bytes) in golden {
-        let record = ScheduleRecord {
-            name: "s".to_owned(),
-            topic: TopicId(7),
-            change,
-        };
+        let record = ScheduleRecord { name: "s".to_owned(), topic: TopicId(7), change };
         let bytes = [&[1, b's', 7], bytes].concat();
-        assert_eq!(
-            Record::decode(90, &bytes),
-            Ok(Record::Schedule(record.into()))
-        );
+        assert_eq!(Record::decode(90, &bytes), Ok(Record::Schedule(record.into())));
     }
 }
 
@@ -448,10 +367,7 @@ fn the_last_job_has_succeeded_only_if_no_subscription_has_failed_it() {
 fn a_job_from_before_level_4_has_an_outcome_only_while_the_history_has_it() {
     for (retention_ms, state) in [(0, State::Forgotten), (3_600_000, State::Succeeded)] {
         let mut rig = Rig::at(Level::Causes);
-        let config = TopicConfig {
-            retention_ms,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { retention_ms, ..TopicConfig::default() };
         let topic = rig.topic_with("t", config);
         let sub = rig.sub(topic, "a");
         rig.schedule("s", topic, each_second()).unwrap();
@@ -468,8 +384,7 @@ fn the_view_says_which_job_a_slot_overlaps_and_why_it_is_unfinished() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "a");
-    rig.schedule("s", topic, each_second().overlap(Overlap::Skip))
-        .unwrap();
+    rig.schedule("s", topic, each_second().overlap(Overlap::Skip)).unwrap();
     let waits = "the job at offset 0 waits in a: the subscription has no consumers";
     assert_eq!(rig.tick().overlapping.as_deref(), Some(waits));
     rig.consumer(sub, 1, 1);

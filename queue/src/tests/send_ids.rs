@@ -74,11 +74,8 @@ fn a_producer_that_copies_a_send_id_stores_a_new_job() {
     finish(&mut rig, sub, 0);
     let (producer, epoch, _) = rig.open_producer(topic, None);
     let messages = &batch(&[job.header(SEND_ID_HEADER, "a")], 1..);
-    let publish = PublishRecord {
-        producer,
-        epoch,
-        ..PublishRecord::without_producer(topic, 1, messages)
-    };
+    let publish =
+        PublishRecord { producer, epoch, ..PublishRecord::without_producer(topic, 1, messages) };
     let record = rig.queue.admit_keyed(publish, rig.now).unwrap();
     assert_eq!(acks(&rig.apply(&record)), [(1, Appended)]);
 }

@@ -17,10 +17,7 @@ fn a_message_is_delivered_acknowledged_and_trimmed() {
     assert_eq!(rig.view(sub).in_flight, 3);
     assert_eq!(rig.acks(sub, 1, &[(0, 1, 3)]), settled(3));
     let view = rig.view(sub);
-    assert_eq!(
-        (view.backlog, view.in_flight, view.floor),
-        (0, 0, Offset(3))
-    );
+    assert_eq!((view.backlog, view.in_flight, view.floor), (0, 0, Offset(3)));
     assert_eq!(rig.queue.first_kept(topic), Offset(3));
     assert!(!rig.queue.is_live(topic, Offset(2)));
 }
@@ -58,11 +55,7 @@ fn a_run_of_retries_is_leased_and_acknowledged_across_pages_and_gaps() {
     rig.apply(&Record::Lease {
         subscription: sub,
         session: SessionId(1),
-        ranges: vec![LeaseRange {
-            offset: Offset(0),
-            count: COUNT,
-            delivery: Delivery(2),
-        }],
+        ranges: vec![LeaseRange { offset: Offset(0), count: COUNT, delivery: Delivery(2) }],
     });
     let effects = rig.take_effects();
     let [Effect::LeasesLost { leases, .. }] = &effects[..] else {
@@ -72,10 +65,7 @@ fn a_run_of_retries_is_leased_and_acknowledged_across_pages_and_gaps() {
     assert_eq!(rig.view(sub).in_flight, u64::from(COUNT) - 2);
     rig.acks(sub, 1, &[(0, 2, COUNT)]);
     let view = rig.view(sub);
-    assert_eq!(
-        (view.backlog, view.in_flight, view.floor),
-        (1, 0, Offset(later))
-    );
+    assert_eq!((view.backlog, view.in_flight, view.floor), (1, 0, Offset(later)));
     let waiting = rig.queue.subscriptions[&sub].retries.iter();
     assert!(waiting.map(|(offset, _)| offset).eq([later]));
 }
@@ -92,11 +82,7 @@ fn a_nacked_message_comes_again_after_its_backoff_and_not_before() {
     assert_eq!(rig.view(sub).scheduled, 1);
     let due = rig.view(sub).next_due.unwrap();
     assert_eq!(due, rig.now.plus_ms(1_000));
-    assert_eq!(
-        rig.queue.next_wakeup(rig.now),
-        Some(rig.now),
-        "the nack woke the subscription"
-    );
+    assert_eq!(rig.queue.next_wakeup(rig.now), Some(rig.now), "the nack woke the subscription");
     assert_eq!(rig.offsets(), [] as [u64; 0]);
     rig.now = Timestamp(due.0 - 2);
     assert_eq!(rig.offsets(), [] as [u64; 0]);
@@ -137,17 +123,9 @@ fn a_nacks_own_delay_wins_and_is_clamped_to_thirty_days() {
     rig.consumer(sub, 1, 100);
     rig.run();
     for (offset, delay_ms, wait) in [(0, 5, 5), (1, u64::MAX, 30 * 24 * 3_600_000)] {
-        let nack = Settlement::Nack {
-            delay_ms: Some(delay_ms),
-            code: 0,
-            reason: String::new(),
-        };
+        let nack = Settlement::Nack { delay_ms: Some(delay_ms), code: 0, reason: String::new() };
         rig.settle(sub, 1, offset, 1, nack);
-        let due = rig.queue.subscriptions[&sub]
-            .retries
-            .get(offset)
-            .unwrap()
-            .due();
+        let due = rig.queue.subscriptions[&sub].retries.get(offset).unwrap().due();
         assert_eq!(due, Some(rig.now.plus_ms(wait)));
     }
 }
@@ -184,15 +162,8 @@ fn a_changed_policy_applies_at_the_next_failure() {
         backoff: Some(Backoff::Fixed { wait_ms: 7 }),
         ..Default::default()
     };
-    rig.apply(&Record::SubscriptionUpdate {
-        subscription: sub,
-        patch,
-    });
-    assert_eq!(
-        rig.view(sub).dead,
-        0,
-        "a policy change dead-letters nothing"
-    );
+    rig.apply(&Record::SubscriptionUpdate { subscription: sub, patch });
+    assert_eq!(rig.view(sub).dead, 0, "a policy change dead-letters nothing");
     rig.wait(1_000);
     rig.run();
     rig.nack(sub, 1, 0, 2);
@@ -278,13 +249,7 @@ fn a_stale_nack_changes_nothing() {
         rig.queue.renew(SessionId(1), rig.now);
         rig.run();
     }
-    let failures = |rig: &Rig| {
-        rig.queue.subscriptions[&sub]
-            .retries
-            .get(0)
-            .unwrap()
-            .failures
-    };
+    let failures = |rig: &Rig| rig.queue.subscriptions[&sub].retries.get(0).unwrap().failures;
     assert_eq!(failures(&rig), 1, "the processing timeout was charged");
     assert_eq!(rig.nack(sub, 1, 0, 1), late(MessageState::Leased));
     assert_eq!(failures(&rig), 1);
@@ -302,15 +267,9 @@ fn repeating_a_settlement_is_fine_and_another_one_is_late() {
         assert_eq!(rig.ack(sub, 1, 0, 1), settled(1));
         assert_eq!(rig.nack(sub, 1, 1, 1), settled(1));
         assert_eq!(rig.settle(sub, 1, 2, 1, reject()), settled(1));
-        assert_eq!(
-            rig.settle(sub, 1, 3, 1, Settlement::Release { delay_ms: Some(9) }),
-            settled(1)
-        );
+        assert_eq!(rig.settle(sub, 1, 3, 1, Settlement::Release { delay_ms: Some(9) }), settled(1));
     }
-    assert_eq!(
-        rig.settle(sub, 1, 1, 1, reject()),
-        late(MessageState::Scheduled)
-    );
+    assert_eq!(rig.settle(sub, 1, 1, 1, reject()), late(MessageState::Scheduled));
     let retries = &rig.queue.subscriptions[&sub].retries;
     assert_eq!(retries.get(1).unwrap().failures, 1);
     assert_eq!(retries.get(3).unwrap().releases, 1);
@@ -326,15 +285,8 @@ fn refused_settlements_are_identified_by_their_ordinal() {
     rig.consumer(sub, 1, 2);
     rig.run();
     let outcome = rig.acks(sub, 1, &[(0, 1, 1), (1, 9, 1), (1, 1, 2)]);
-    let refusal = |ordinal, state| Refusal {
-        ordinal,
-        code: ErrorCode::LeaseLost,
-        state,
-    };
-    let refused = vec![
-        refusal(1, MessageState::Leased),
-        refusal(3, MessageState::Ready),
-    ];
+    let refusal = |ordinal, state| Refusal { ordinal, code: ErrorCode::LeaseLost, state };
+    let refused = vec![refusal(1, MessageState::Leased), refusal(3, MessageState::Ready)];
     assert_eq!(outcome, Outcome::Settled { count: 4, refused });
 }
 
@@ -342,10 +294,7 @@ fn refused_settlements_are_identified_by_their_ordinal() {
 fn waiting_retries_use_up_neither_credit_nor_max_in_flight() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_in_flight: 2,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_in_flight: 2, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 6);
     rig.consumer(sub, 1, 100);
@@ -366,10 +315,7 @@ fn pause_stops_deliveries_and_charges_nothing() {
     rig.consumer(sub, 1, 100);
     rig.apply(&Record::SubscriptionPause { subscription: sub });
     assert_eq!(rig.offsets(), [] as [u64; 0]);
-    assert_eq!(
-        rig.view(sub).stalled.as_deref(),
-        Some("the subscription is paused")
-    );
+    assert_eq!(rig.view(sub).stalled.as_deref(), Some("the subscription is paused"));
     rig.apply(&Record::SubscriptionResume { subscription: sub });
     assert_eq!(rig.run()[0].attempt, 1);
 }
@@ -377,13 +323,7 @@ fn pause_stops_deliveries_and_charges_nothing() {
 #[test]
 fn at_level_2_seek_acks_below_readies_above_and_revokes_leases() {
     let mut rig = Rig::at(Level::Accounting);
-    let topic = rig.topic_with(
-        "t",
-        TopicConfig {
-            retention_ms: 1_000_000,
-            ..Default::default()
-        },
-    );
+    let topic = rig.topic_with("t", TopicConfig { retention_ms: 1_000_000, ..Default::default() });
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 6);
     rig.consumer(sub, 1, 4);
@@ -391,10 +331,7 @@ fn at_level_2_seek_acks_below_readies_above_and_revokes_leases() {
     rig.ack(sub, 1, 2, 1);
     rig.nack(sub, 1, 3, 1);
     rig.take_effects();
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::At(Offset(1)),
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::At(Offset(1)) });
     let lost = Effect::LeasesLost {
         session: SessionId(1),
         leases: vec![lease(0, 1), lease(1, 1)],
@@ -404,14 +341,8 @@ fn at_level_2_seek_acks_below_readies_above_and_revokes_leases() {
     assert_eq!(rig.view(sub).backlog, 5);
     rig.grant(1, 100);
     let got = rig.run();
-    assert_eq!(
-        got.iter().map(|got| got.offset).collect::<Vec<_>>(),
-        [1, 2, 3, 4, 5]
-    );
-    assert!(
-        got.iter().all(|got| got.attempt == 1 && got.delivery == 3),
-        "{got:?}"
-    );
+    assert_eq!(got.iter().map(|got| got.offset).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
+    assert!(got.iter().all(|got| got.attempt == 1 && got.delivery == 3), "{got:?}");
     assert_eq!(
         rig.ack(sub, 1, 1, 1),
         late(MessageState::Leased),
@@ -430,10 +361,7 @@ fn seek_does_not_redeliver_dead_letters() {
     rig.sub(topic, "keeps");
     rig.acks(sub, 1, &[(0, 1, 1), (2, 1, 1)]);
     rig.settle(sub, 1, 1, 1, reject());
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::Earliest,
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::Earliest });
     rig.grant(1, 100);
     assert_eq!(rig.offsets(), [0, 2]);
 }
@@ -446,55 +374,28 @@ fn an_ack_counts_although_the_lease_was_lost_in_a_crash() {
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 3);
     rig.open(sub, 1);
-    assert_eq!(
-        rig.ack(sub, 1, 0, 1),
-        late(MessageState::Ready),
-        "nothing crashed yet"
-    );
+    assert_eq!(rig.ack(sub, 1, 0, 1), late(MessageState::Ready), "nothing crashed yet");
     rig.apply(&Record::Start { recovery_epoch: 1 });
     assert_eq!(rig.acks(sub, 1, &[(0, 1, 2)]), settled(2));
     assert_eq!(rig.view(sub).floor, Offset(2));
-    assert_eq!(
-        rig.ack(sub, 9, 2, 1),
-        late(MessageState::Ready),
-        "no such session"
-    );
-    assert_eq!(
-        rig.ack(sub, 1, 2, 2),
-        late(MessageState::Ready),
-        "a number never given"
-    );
-    assert_eq!(
-        rig.ack(sub, 1, 3, 1),
-        late(MessageState::Gone),
-        "no such message"
-    );
+    assert_eq!(rig.ack(sub, 9, 2, 1), late(MessageState::Ready), "no such session");
+    assert_eq!(rig.ack(sub, 1, 2, 2), late(MessageState::Ready), "a number never given");
+    assert_eq!(rig.ack(sub, 1, 3, 1), late(MessageState::Gone), "no such message");
     rig.consumer(sub, (1 << 32) | 2, 10);
     assert_eq!(rig.offsets(), [2]);
-    assert_eq!(
-        rig.ack(sub, 1, 2, 1),
-        late(MessageState::Leased),
-        "a newer lease is untouched"
-    );
+    assert_eq!(rig.ack(sub, 1, 2, 1), late(MessageState::Leased), "a newer lease is untouched");
 }
 
 #[test]
 fn a_messages_own_attempts_may_exceed_the_default_delivery_limit() {
     for (level, failures, reason) in [
         (crate::internal::Level::NEWEST, 150, DeadReason::MaxAttempts),
-        (
-            crate::internal::Level::First,
-            100,
-            DeadReason::MaxDeliveries,
-        ),
+        (crate::internal::Level::First, 100, DeadReason::MaxDeliveries),
     ] {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");
-        let message = Message {
-            max_attempts: 150,
-            ..Message::new("x")
-        };
+        let message = Message { max_attempts: 150, ..Message::new("x") };
         rig.publish_messages(topic, &[message]);
         rig.consumer(sub, 1, 1_000);
         while let [got] = rig.run()[..] {

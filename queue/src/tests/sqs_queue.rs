@@ -36,10 +36,7 @@ impl Rig {
         subscription: SubscriptionId,
         change: QueueChange,
     ) -> Result<Outcome, ErrorCode> {
-        self.sqs_queue(SqsQueueRecord::Update {
-            subscription,
-            change,
-        })
+        self.sqs_queue(SqsQueueRecord::Update { subscription, change })
     }
 
     /// Receives every ready message once and lets its timeout end.
@@ -55,11 +52,7 @@ impl Rig {
         destination: Option<TopicId>,
         rate_per_s: Option<u32>,
     ) {
-        let start = SqsQueueRecord::StartMove {
-            subscription,
-            destination,
-            rate_per_s,
-        };
+        let start = SqsQueueRecord::StartMove { subscription, destination, rate_per_s };
         self.sqs_queue(start).unwrap();
     }
 
@@ -69,21 +62,12 @@ impl Rig {
 }
 
 fn link(topic: &str) -> QueueChange {
-    let link = DeadLetterLink {
-        topic: topic.into(),
-        max_deliveries: 1,
-    };
-    QueueChange {
-        dead_letter: Some(Some(link)),
-        ..QueueChange::default()
-    }
+    let link = DeadLetterLink { topic: topic.into(), max_deliveries: 1 };
+    QueueChange { dead_letter: Some(Some(link)), ..QueueChange::default() }
 }
 
 fn label(key: &str, value: Option<String>) -> QueueChange {
-    QueueChange {
-        labels: vec![(key.into(), value)],
-        ..QueueChange::default()
-    }
+    QueueChange { labels: vec![(key.into(), value)], ..QueueChange::default() }
 }
 
 fn messages(count: usize) -> Vec<Message> {
@@ -93,10 +77,7 @@ fn messages(count: usize) -> Vec<Message> {
 #[test]
 fn a_refused_creation_leaves_nothing_behind() {
     let mut rig = Rig::new();
-    assert_eq!(
-        rig.try_create("a", link("missing")),
-        Err(ErrorCode::InvalidPolicy)
-    );
+    assert_eq!(rig.try_create("a", link("missing")), Err(ErrorCode::InvalidPolicy));
     let large = label("k", Some("v".repeat(LABEL_BYTES_MAX)));
     assert_eq!(rig.try_create("a", large), Err(ErrorCode::LimitReached));
     // The name of its default dead-letter topic is too long.
@@ -121,8 +102,7 @@ fn a_queue_starts_after_the_messages_that_were_deleted_with_its_predecessor() {
             change: QueueChange::default(),
         });
         other.unwrap();
-        rig.sqs_queue(SqsQueueRecord::Delete { subscription })
-            .unwrap();
+        rig.sqs_queue(SqsQueueRecord::Delete { subscription }).unwrap();
         rig.publish_messages(topic, &messages(1));
         rig.restart_from_snapshot();
         let (_, subscription) = rig.create("a", QueueChange::default());
@@ -132,16 +112,12 @@ fn a_queue_starts_after_the_messages_that_were_deleted_with_its_predecessor() {
 
 #[test]
 fn a_queue_has_the_default_backoff_except_at_the_first_level() {
-    for (level, expected) in [
-        (Level::First, Backoff::Fixed { wait_ms: 0 }),
-        (Level::Accounting, Backoff::default()),
-    ] {
+    for (level, expected) in
+        [(Level::First, Backoff::Fixed { wait_ms: 0 }), (Level::Accounting, Backoff::default())]
+    {
         let mut rig = Rig::at(level);
         let (_, sub) = rig.create("a", QueueChange::default());
-        assert_eq!(
-            rig.queue.subscription_config(sub).unwrap().backoff,
-            expected
-        );
+        assert_eq!(rig.queue.subscription_config(sub).unwrap().backoff, expected);
     }
 }
 
@@ -151,27 +127,18 @@ fn labels_change_by_key_survive_a_restart_and_are_limited_in_total() {
     let large = || label("large", Some("v".repeat(60_000)));
     let (_, sub) = rig.create("a", large());
     rig.update(sub, label("small", Some("1".into()))).unwrap();
-    assert_eq!(
-        rig.try_create("a", QueueChange::default()),
-        Err(ErrorCode::AlreadyExists)
-    );
+    assert_eq!(rig.try_create("a", QueueChange::default()), Err(ErrorCode::AlreadyExists));
     assert_eq!(rig.try_create("b", large()), Err(ErrorCode::LimitReached));
     rig.update(sub, label("large", None)).unwrap();
     rig.create("b", large());
     rig.restart_from_snapshot();
-    assert_eq!(
-        *rig.queue.labels(sub).unwrap(),
-        [("small".into(), "1".into())].into()
-    );
+    assert_eq!(*rig.queue.labels(sub).unwrap(), [("small".into(), "1".into())].into());
 }
 
 #[test]
 fn an_expired_message_is_dropped_whether_it_waits_or_is_leased() {
     let mut rig = Rig::new();
-    let change = QueueChange {
-        max_age_ms: Some(60_000),
-        ..QueueChange::default()
-    };
+    let change = QueueChange { max_age_ms: Some(60_000), ..QueueChange::default() };
     let (topic, sub) = rig.create("a", change);
     rig.append(topic, &messages(11)).unwrap();
     rig.take(sub, Visibility, 100_000);
@@ -187,14 +154,8 @@ fn dead_letters_pass_down_a_chain_and_keep_their_body() {
     let (last_topic, last) = rig.create("last", QueueChange::default());
     let (_, middle) = rig.create("middle", link("last"));
     let (topic, first) = rig.create("first", link("middle"));
-    assert_eq!(
-        rig.update(last, link("first")),
-        Err(ErrorCode::DeadLetterCycle)
-    );
-    assert_eq!(
-        rig.update(last, link("last")),
-        Err(ErrorCode::DeadLetterCycle)
-    );
+    assert_eq!(rig.update(last, link("first")), Err(ErrorCode::DeadLetterCycle));
+    assert_eq!(rig.update(last, link("last")), Err(ErrorCode::DeadLetterCycle));
     rig.append(topic, &messages(1)).unwrap();
     rig.fail_all(first);
     assert_eq!(rig.take(middle, Visibility, 10)[0].receives, 2);
@@ -216,15 +177,11 @@ fn a_deleted_target_is_replaced_by_the_default_until_it_is_created_again() {
     let mut rig = Rig::new();
     let (_, subscription) = rig.create("dlq", QueueChange::default());
     let (topic, source) = rig.create("a", link("dlq"));
-    rig.sqs_queue(SqsQueueRecord::Delete { subscription })
-        .unwrap();
+    rig.sqs_queue(SqsQueueRecord::Delete { subscription }).unwrap();
     assert_eq!(rig.queue.topic_id("dlq"), None);
     rig.append(topic, &messages(1)).unwrap();
     rig.fail_all(source);
-    assert_eq!(
-        (rig.view(source).dead_letter.as_str(), rig.view(source).dead),
-        ("a.q.dead", 1)
-    );
+    assert_eq!((rig.view(source).dead_letter.as_str(), rig.view(source).dead), ("a.q.dead", 1));
     let (_, dlq) = rig.create("dlq", QueueChange::default());
     rig.append(topic, &messages(1)).unwrap();
     rig.fail_all(source);
@@ -238,8 +195,7 @@ fn deleting_a_queue_keeps_a_topic_that_another_subscription_uses() {
     let (topic, subscription) = rig.create("a", QueueChange::default());
     let native = rig.sub(topic, "native");
     rig.append(topic, &messages(1)).unwrap();
-    rig.sqs_queue(SqsQueueRecord::Delete { subscription })
-        .unwrap();
+    rig.sqs_queue(SqsQueueRecord::Delete { subscription }).unwrap();
     assert_eq!(rig.backlogs([native]), [1]);
     assert_eq!(rig.queue.topics_with("q", "", None).count(), 0);
 }
@@ -257,10 +213,7 @@ fn a_move_returns_each_dead_letter_only_to_the_subscription_in_which_it_failed()
     rig.run();
     assert_eq!(rig.backlogs([dlq, a, b, native]), [0, 2, 3, 2]);
     let task = &rig.queue.moves(dlq)[0];
-    assert_eq!(
-        (task.total, task.moved, &task.state),
-        (5, 5, &MoveState::Completed)
-    );
+    assert_eq!((task.total, task.moved, &task.state), (5, 5, &MoveState::Completed));
 }
 
 #[test]
@@ -275,8 +228,7 @@ fn a_move_keeps_its_rate_across_a_restart_and_stops_when_cancelled() {
     rig.restart_from_snapshot();
     rig.run_for(950);
     let task = rig.queue.moves(subscription)[0].id;
-    rig.sqs_queue(SqsQueueRecord::CancelMove { subscription, task })
-        .unwrap();
+    rig.sqs_queue(SqsQueueRecord::CancelMove { subscription, task }).unwrap();
     rig.run_for(60_000);
     assert_eq!(rig.backlogs([subscription, other]), [80, 20]);
     assert_eq!(rig.queue.moves(subscription)[0].state, MoveState::Cancelled);
@@ -289,10 +241,7 @@ fn a_move_without_a_destination_fails_at_a_message_that_has_no_source() {
     rig.append(topic, &messages(1)).unwrap();
     rig.start_move(sub, None, None);
     rig.run();
-    assert!(matches!(
-        rig.queue.moves(sub)[0].state,
-        MoveState::Failed(_)
-    ));
+    assert!(matches!(rig.queue.moves(sub)[0].state, MoveState::Failed(_)));
     assert_eq!(rig.backlogs([sub]), [1]);
 }
 
@@ -313,11 +262,7 @@ fn the_switch_to_fair_sharing_leaves_an_ordered_queue_as_it_is() {
     let (_, standard) = rig.create("standard", QueueChange::default());
     for (subscription, expected) in [(ordered, (true, false)), (standard, (false, true))] {
         let change = QueueChange::default();
-        rig.sqs_queue(SqsQueueRecord::ShareFairly {
-            subscription,
-            change,
-        })
-        .unwrap();
+        rig.sqs_queue(SqsQueueRecord::ShareFairly { subscription, change }).unwrap();
         let rules = rig.queue.subscription_rules(subscription).unwrap();
         assert_eq!((rules.is_ordered(), rules.is_fair()), expected);
     }

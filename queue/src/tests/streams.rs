@@ -6,65 +6,34 @@ use super::*;
 
 fn stream(rig: &mut Rig) -> (TopicId, SubscriptionId) {
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
+    let config = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 5);
     (topic, sub)
 }
 
 fn commit(rig: &mut Rig, subscription: SubscriptionId, session: u64, next: u64) -> Outcome {
-    rig.apply(&Record::Commit {
-        subscription,
-        session: SessionId(session),
-        next: Offset(next),
-    })
+    rig.apply(&Record::Commit { subscription, session: SessionId(session), next: Offset(next) })
 }
 
 #[test]
 fn one_consumer_reads_in_order_and_the_others_stand_by() {
     let mut rig = Rig::new();
     let (_, sub) = stream(&mut rig);
-    assert!(matches!(
-        rig.open(sub, 1),
-        Outcome::SessionOpened { active: true, .. }
-    ));
-    assert!(matches!(
-        rig.open(sub, 2),
-        Outcome::SessionOpened { active: false, .. }
-    ));
+    assert!(matches!(rig.open(sub, 1), Outcome::SessionOpened { active: true, .. }));
+    assert!(matches!(rig.open(sub, 2), Outcome::SessionOpened { active: false, .. }));
     rig.grant(1, 3);
     rig.grant(2, 3);
     let got = rig.run();
     assert!(got.iter().all(|got| got.session == 1 && got.delivery == 0));
-    assert_eq!(
-        got.iter().map(|got| got.offset).collect::<Vec<_>>(),
-        [0, 1, 2]
-    );
-    assert_eq!(
-        code(&commit(&mut rig, sub, 2, 1)),
-        Some(ErrorCode::NotActive)
-    );
-    assert_eq!(
-        commit(&mut rig, sub, 1, 2),
-        Outcome::Committed { next: Offset(2) }
-    );
-    assert_eq!(
-        commit(&mut rig, sub, 1, 1),
-        Outcome::Committed { next: Offset(2) }
-    );
-    assert_eq!(
-        code(&commit(&mut rig, sub, 1, 9)),
-        Some(ErrorCode::OffsetOutOfRange)
-    );
+    assert_eq!(got.iter().map(|got| got.offset).collect::<Vec<_>>(), [0, 1, 2]);
+    assert_eq!(code(&commit(&mut rig, sub, 2, 1)), Some(ErrorCode::NotActive));
+    assert_eq!(commit(&mut rig, sub, 1, 2), Outcome::Committed { next: Offset(2) });
+    assert_eq!(commit(&mut rig, sub, 1, 1), Outcome::Committed { next: Offset(2) });
+    assert_eq!(code(&commit(&mut rig, sub, 1, 9)), Some(ErrorCode::OffsetOutOfRange));
     rig.take_effects();
     rig.end(1);
-    let active = Effect::Active {
-        session: SessionId(2),
-        from: Offset(2),
-    };
+    let active = Effect::Active { session: SessionId(2), from: Offset(2) };
     assert_eq!(rig.take_effects(), [active]);
     assert_eq!(rig.offsets(), [2, 3, 4]);
 }
@@ -76,11 +45,7 @@ fn a_standby_takes_over_when_the_active_one_does_not_come_back() {
     rig.consumer(sub, 1, 10);
     rig.consumer(sub, 2, 10);
     rig.run_for(100_000);
-    assert_eq!(
-        rig.queue.subscriptions[&sub].active,
-        Some(SessionId(1)),
-        "it need not renew"
-    );
+    assert_eq!(rig.queue.subscriptions[&sub].active, Some(SessionId(1)), "it need not renew");
     rig.queue.detach(SessionId(1), rig.now);
     rig.run_for(9_000);
     assert_eq!(rig.queue.subscriptions[&sub].active, Some(SessionId(1)));
@@ -122,10 +87,7 @@ fn seek_moves_the_reader() {
     let (topic, sub) = stream(&mut rig);
     rig.consumer(sub, 1, 100);
     rig.run();
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::At(Offset(2)),
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::At(Offset(2)) });
     assert_eq!(rig.offsets(), [2, 3, 4]);
     assert_eq!(rig.queue.first_kept(topic), Offset(2));
 }
@@ -138,10 +100,7 @@ fn settlements_and_commits_are_for_their_modes() {
     assert_eq!(code(&rig.ack(sub, 1, 0, 1)), Some(ErrorCode::WrongMode));
     let queue = rig.sub(topic, "q");
     rig.consumer(queue, 2, 1);
-    assert_eq!(
-        code(&commit(&mut rig, queue, 2, 1)),
-        Some(ErrorCode::WrongMode)
-    );
+    assert_eq!(code(&commit(&mut rig, queue, 2, 1)), Some(ErrorCode::WrongMode));
 }
 
 /// Each dispatched dead letter uses memory until it has been sent.
@@ -153,16 +112,10 @@ fn dead_letters_are_dispatched_only_as_fast_as_they_are_sent() {
     rig.publish(topic, 1_000);
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun {
-            offset: Offset(0),
-            count: 1_000,
-        }],
+        ranges: vec![crate::internal::OffsetRun { offset: Offset(0), count: 1_000 }],
     });
     let dead = rig.queue.dead_topic("t", "s").unwrap();
-    let config = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
+    let config = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
     let sub = rig.sub_with(dead, "reader", config);
     rig.consumer(sub, 1, u64::MAX);
     assert_eq!(rig.offsets(), Vec::from_iter(0..256));
@@ -177,10 +130,7 @@ fn stream_deliveries_dropped_by_a_seek_are_not_scanned() {
     let mut rig = Rig::new();
     let (_, sub) = stream(&mut rig);
     rig.consumer(sub, 1, 5);
-    let most = crate::internal::LeaseRange {
-        offset: Offset(0),
-        count: u32::MAX,
-        delivery: Delivery(0),
-    };
+    let most =
+        crate::internal::LeaseRange { offset: Offset(0), count: u32::MAX, delivery: Delivery(0) };
     assert_eq!(rig.queue.unreadable(SessionId(1), &[most; 1_000]), None);
 }

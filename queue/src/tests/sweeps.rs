@@ -8,22 +8,14 @@ use crate::limits::RETRY_SWEEP_MIN;
 const MANY: u64 = RETRY_SWEEP_MIN as u64;
 
 fn nack_for(delay_ms: u64) -> Settlement {
-    Settlement::Nack {
-        delay_ms: Some(delay_ms),
-        code: 0,
-        reason: String::new(),
-    }
+    Settlement::Nack { delay_ms: Some(delay_ms), code: 0, reason: String::new() }
 }
 
 /// Has session 1 fail `count` messages, and leaves it no credit. The last offset is due in a second, and each one before
 /// it a millisecond later.
 fn failed_in_reverse(rig: &mut Rig, count: u64) -> SubscriptionId {
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts: 100,
-        max_deliveries: 100,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 100, max_deliveries: 100, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, count);
     rig.consumer(sub, 1, count);
@@ -70,9 +62,7 @@ fn low_offsets_that_keep_failing_do_not_starve_high_ones() {
         let got = rig.run();
         let first = round % 4 * MANY;
         assert!(got.iter().map(|got| got.offset).eq(first..first + MANY));
-        let nacks = got
-            .iter()
-            .map(|got| (lease(got.offset, got.delivery), nack_for(0)));
+        let nacks = got.iter().map(|got| (lease(got.offset, got.delivery), nack_for(0)));
         assert_eq!(rig.settle_all(sub, 1, nacks), settled(MANY));
     }
 }
@@ -97,14 +87,9 @@ fn retries_that_a_sweep_passed_as_expired_are_delivered_once_a_policy_revives_th
     let mut rig = Rig::new();
     let subscription = failed_in_reverse(&mut rig, MANY);
     let set_max_age = |rig: &mut Rig, max_age_ms| {
-        let patch = SubscriptionPatch {
-            max_age_ms: Some(max_age_ms),
-            ..SubscriptionPatch::default()
-        };
-        rig.apply(&Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        });
+        let patch =
+            SubscriptionPatch { max_age_ms: Some(max_age_ms), ..SubscriptionPatch::default() };
+        rig.apply(&Record::SubscriptionUpdate { subscription, patch });
     };
     set_max_age(&mut rig, Some(1_000));
     rig.wait(3_000);
@@ -121,8 +106,7 @@ fn a_sweep_delivers_nothing_early_if_the_clock_goes_back() {
     failed_in_reverse(&mut rig, MANY);
     rig.grant(1, 1);
     let mut proposals = Vec::new();
-    rig.queue
-        .dispatch(rig.now.plus_ms(2_000), 1, &mut proposals);
+    rig.queue.dispatch(rig.now.plus_ms(2_000), 1, &mut proposals);
     assert_eq!(proposals.len(), 1);
     rig.wait(1_000);
     assert_eq!(take(&mut rig, 5), [MANY - 1]);

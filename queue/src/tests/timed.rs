@@ -14,10 +14,7 @@ impl Rig {
     ) -> Result<u64, ErrorCode> {
         let bytes = batch(messages, 1..);
         let publish = PublishRecord::without_producer(topic, messages.len() as u32, &bytes);
-        let record = self
-            .queue
-            .admit_append(publish)
-            .map_err(|error| error.code)?;
+        let record = self.queue.admit_append(publish).map_err(|error| error.code)?;
         match self.apply(&record) {
             Outcome::Published { appended, .. } => Ok(appended.unwrap().base.0),
             other => panic!("{other:?}"),
@@ -52,10 +49,7 @@ impl Rig {
     ) -> Vec<TakenMessage> {
         self.wait_for(sub, 0, kind, lease_ms, 0);
         self.run();
-        let (_, taken) = self
-            .taken
-            .pop()
-            .expect("a take that does not wait has a result at once");
+        let (_, taken) = self.taken.pop().expect("a take that does not wait has a result at once");
         taken
     }
 
@@ -79,9 +73,7 @@ impl Rig {
         let Outcome::Settled { refused, .. } = self.apply(&record) else {
             panic!("the record was refused");
         };
-        refused
-            .first()
-            .map_or(Ok(()), |refusal| Err((refusal.code, refusal.state)))
+        refused.first().map_or(Ok(()), |refusal| Err((refusal.code, refusal.state)))
     }
 
     /// Restores the state from a snapshot, as a restart does.
@@ -108,22 +100,12 @@ fn lost(state: MessageState) -> Result<(), (ErrorCode, MessageState)> {
 #[test]
 fn a_refused_append_does_not_affect_the_next() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(2),
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { max_messages: Some(2), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let message = Message::new("x");
-    assert_eq!(
-        rig.append(topic, &vec![message.clone(); 3]),
-        Err(ErrorCode::TooLarge)
-    );
+    assert_eq!(rig.append(topic, &vec![message.clone(); 3]), Err(ErrorCode::TooLarge));
     assert_eq!(rig.append(topic, std::slice::from_ref(&message)), Ok(0));
-    assert_eq!(
-        rig.append(topic, &[message]),
-        Ok(1),
-        "equal messages are not duplicates"
-    );
+    assert_eq!(rig.append(topic, &[message]), Ok(1), "equal messages are not duplicates");
 }
 
 #[test]
@@ -141,20 +123,14 @@ fn a_visibility_timeout_survives_a_restart_and_ends_without_backoff() {
 
 #[test]
 fn a_native_lease_that_runs_out_is_a_failure_with_a_backoff() {
-    let (mut rig, _, sub) = one_message(SubscriptionConfig {
-        max_attempts: 2,
-        ..plain()
-    });
+    let (mut rig, _, sub) = one_message(SubscriptionConfig { max_attempts: 2, ..plain() });
     rig.take(sub, Native, 500);
     rig.run_for(1_400);
     assert_eq!(rig.take(sub, Native, 500), []);
     rig.wait(101);
     assert_eq!(rig.take(sub, Native, 500)[0].attempt, 2);
     rig.run_for(501);
-    assert_eq!(
-        rig.dead_letters("t", "s")[0].1.reason,
-        DeadReason::MaxAttempts
-    );
+    assert_eq!(rig.dead_letters("t", "s")[0].1.reason, DeadReason::MaxAttempts);
 }
 
 #[test]
@@ -174,9 +150,7 @@ fn an_extension_wins_over_a_timeout_that_was_proposed_before_it_was_applied() {
     let lease = rig.take_leases(sub, Native, 500)[0];
     rig.wait(500);
     let proposals = rig.dispatch();
-    let extend = Action::Extend {
-        lease_ms: Some(1_000),
-    };
+    let extend = Action::Extend { lease_ms: Some(1_000) };
     assert_eq!(rig.act(sub, lease, extend), Ok(()));
     rig.enact(&proposals[0], &mut Vec::new());
     rig.run_for(990);
@@ -190,13 +164,8 @@ fn no_lease_lasts_beyond_twelve_hours_from_its_take() {
     let (mut rig, _, sub) = one_message(plain());
     let lease = rig.take_leases(sub, Visibility, 60_000)[0];
     rig.wait(1_000);
-    let hide = |ms| Action::Hide {
-        ms: TIMED_LEASE_MS_MAX - ms,
-    };
-    assert_eq!(
-        rig.act(sub, lease, hide(999)).unwrap_err().0,
-        ErrorCode::InvalidPolicy
-    );
+    let hide = |ms| Action::Hide { ms: TIMED_LEASE_MS_MAX - ms };
+    assert_eq!(rig.act(sub, lease, hide(999)).unwrap_err().0, ErrorCode::InvalidPolicy);
     assert_eq!(rig.act(sub, lease, hide(1_001)), Ok(()));
 }
 
@@ -212,10 +181,7 @@ fn an_earlier_take_can_delete_or_lengthen_but_not_shorten_a_later_visibility_tim
     assert_eq!(rig.act(sub, old, Action::Delete), Ok(()));
     assert_eq!(rig.view(sub).backlog, 0);
     assert_eq!(rig.act(sub, old, Action::Delete), Ok(()));
-    assert_eq!(
-        rig.act(sub, old, Action::Hide { ms: 1 }),
-        lost(MessageState::Acked)
-    );
+    assert_eq!(rig.act(sub, old, Action::Hide { ms: 1 }), lost(MessageState::Acked));
 }
 
 #[test]
@@ -234,24 +200,12 @@ fn a_late_settlement_never_touches_a_session_or_a_later_native_lease() {
     let (mut rig, _, sub) = one_message(plain());
     let hidden = rig.take_leases(sub, Visibility, 0)[0];
     let native = rig.take_leases(sub, Native, 1_000)[0];
-    assert_eq!(
-        rig.act(sub, hidden, Action::Delete),
-        lost(MessageState::Leased)
-    );
-    assert_eq!(
-        rig.act(sub, native, Action::Release { delay_ms: None }),
-        Ok(())
-    );
+    assert_eq!(rig.act(sub, hidden, Action::Delete), lost(MessageState::Leased));
+    assert_eq!(rig.act(sub, native, Action::Release { delay_ms: None }), Ok(()));
     rig.consumer(sub, 1, 1);
     assert_eq!(rig.offsets(), [0]);
-    assert_eq!(
-        rig.act(sub, hidden, Action::Delete),
-        lost(MessageState::Leased)
-    );
-    assert_eq!(
-        rig.act(sub, native, Action::Ack),
-        lost(MessageState::Leased)
-    );
+    assert_eq!(rig.act(sub, hidden, Action::Delete), lost(MessageState::Leased));
+    assert_eq!(rig.act(sub, native, Action::Ack), lost(MessageState::Leased));
 }
 
 #[test]
@@ -265,18 +219,12 @@ fn a_seek_invalidates_only_the_takes_of_messages_that_it_replays() {
     assert_eq!(rig.view(subscription).backlog, 0);
     rig.apply(&Record::SubscriptionSeek { subscription, to });
     assert_eq!(rig.take(subscription, Visibility, 60_000).len(), 1);
-    assert_eq!(
-        rig.act(subscription, old, Action::Delete),
-        lost(MessageState::Leased)
-    );
+    assert_eq!(rig.act(subscription, old, Action::Delete), lost(MessageState::Leased));
 }
 
 #[test]
 fn a_message_that_is_given_back_was_never_received() {
-    let (mut rig, _, sub) = one_message(SubscriptionConfig {
-        max_deliveries: 1,
-        ..plain()
-    });
+    let (mut rig, _, sub) = one_message(SubscriptionConfig { max_deliveries: 1, ..plain() });
     let lease = rig.take_leases(sub, Visibility, 60_000)[0];
     assert_eq!(rig.act(sub, lease, Action::GiveBack), Ok(()));
     rig.wait(5);
@@ -290,13 +238,7 @@ fn waiting_takes_are_served_in_order_by_a_publish_a_delay_and_a_timeout() {
     let topic = rig.topic("t");
     let sub = rig.sub_with(topic, "s", plain());
     for id in 1..=4 {
-        rig.wait_for(
-            sub,
-            id,
-            Visibility,
-            if id == 1 { 3_000 } else { 60_000 },
-            10_000,
-        );
+        rig.wait_for(sub, id, Visibility, if id == 1 { 3_000 } else { 60_000 }, 10_000);
     }
     let mut delayed = Message::new("later");
     delayed.delay_ms = 1_000;
@@ -309,13 +251,8 @@ fn waiting_takes_are_served_in_order_by_a_publish_a_delay_and_a_timeout() {
         };
         results.push(rig.taken.drain(..).map(offsets).collect::<Vec<_>>());
     }
-    let expected = [
-        vec![(1, Some(0))],
-        vec![(2, Some(1))],
-        vec![(3, Some(0))],
-        vec![],
-        vec![(4, None)],
-    ];
+    let expected =
+        [vec![(1, Some(0))], vec![(2, Some(1))], vec![(3, Some(0))], vec![], vec![(4, None)]];
     assert_eq!(results, expected);
 }
 
@@ -346,9 +283,6 @@ fn a_take_ends_on_time_while_paused_or_held_and_at_once_when_its_subscription_is
     rig.wait_for(subscription, 8, Native, 1, 60_000);
     assert!(rig.queue.cancel_taker(subscription, 8));
     rig.apply(&Record::SubscriptionDelete { subscription });
-    assert!(
-        rig.take_effects()
-            .contains(&Effect::TakerEnded { taker: 7 })
-    );
+    assert!(rig.take_effects().contains(&Effect::TakerEnded { taker: 7 }));
     assert!(!rig.queue.cancel_taker(subscription, 7));
 }

@@ -7,10 +7,7 @@ use crate::limits::DUE_TIMES_READ_MAX;
 const HOUR: u64 = 3_600_000;
 
 fn delayed(delay_ms: u64) -> Message {
-    Message {
-        delay_ms,
-        ..Message::new("x")
-    }
+    Message { delay_ms, ..Message::new("x") }
 }
 
 fn pinned(rig: &Rig, subs: [SubscriptionId; 3]) -> [u64; 3] {
@@ -43,10 +40,7 @@ fn pinned_bytes_count_messages_that_no_other_subscription_needs() {
 fn a_topic_is_read_soon_while_it_has_a_consumer_or_a_short_backlog() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    assert!(
-        !rig.queue.is_read_soon(topic, u64::MAX),
-        "there is no subscription"
-    );
+    assert!(!rig.queue.is_read_soon(topic, u64::MAX), "there is no subscription");
     let subs = ["a", "b"].map(|name| rig.sub(topic, name));
     rig.publish(topic, 10);
     let bytes = rig.queue.topic_view(topic).unwrap().bytes;
@@ -63,10 +57,7 @@ fn a_topic_is_read_soon_while_it_has_a_consumer_or_a_short_backlog() {
     assert!(rig.queue.is_read_soon(topic, bytes), "one has caught up");
     assert!(!rig.queue.is_read_soon(topic, 0));
 
-    let by = crate::internal::Requester {
-        consumer: None,
-        token: None,
-    };
+    let by = crate::internal::Requester { consumer: None, token: None };
     rig.queue.note_consumer(subs[0], &by, rig.now);
     rig.publish(topic, 1);
     assert!(rig.queue.is_read_soon(topic, 0), "between two takes");
@@ -81,11 +72,7 @@ fn subscriptions_of_several_topics_are_listed_up_to_a_limit() {
     let topics = ["t", "u"].map(|name| rig.topic(name));
     let subs = topics.map(|topic| ["a", "b"].map(|name| rig.sub(topic, name)));
     rig.publish(topics[0], 3);
-    let all: Vec<_> = subs
-        .into_iter()
-        .flatten()
-        .map(|sub| rig.view(sub))
-        .collect();
+    let all: Vec<_> = subs.into_iter().flatten().map(|sub| rig.view(sub)).collect();
     for limit in 0..6 {
         let listed = rig.queue.subscriptions(topics, rig.now, limit);
         assert_eq!(listed, all[..limit.min(4)]);
@@ -172,19 +159,12 @@ fn a_message_that_died_before_it_was_due_is_not_counted_as_scheduled() {
     rig.is_legacy = true;
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
-    let message = Message {
-        delay_ms: 2_000,
-        ttl_ms: 1_000,
-        ..Message::new("x")
-    };
+    let message = Message { delay_ms: 2_000, ttl_ms: 1_000, ..Message::new("x") };
     rig.publish_messages(topic, &[Message::new("x"), message]);
     rig.wait(1_000);
     rig.run();
     let view = rig.view(sub);
-    assert_eq!(
-        (view.backlog, view.ready, view.scheduled, view.dead),
-        (1, 1, 0, 1)
-    );
+    assert_eq!((view.backlog, view.ready, view.scheduled, view.dead), (1, 1, 0, 1));
 }
 
 #[test]
@@ -192,10 +172,7 @@ fn a_delayed_message_before_the_start_is_not_counted_as_scheduled() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     rig.sub(topic, "s");
-    let message = Message {
-        delay_ms: 2_000,
-        ..Message::new("x")
-    };
+    let message = Message { delay_ms: 2_000, ..Message::new("x") };
     rig.publish_messages(topic, &[message]);
     rig.apply(&Record::SubscriptionCreate {
         topic,
@@ -217,11 +194,8 @@ fn a_message_counts_as_ready_from_the_moment_its_visibility_timeout_ends() {
     let subscription = rig.sub(topic, "s");
     rig.publish(topic, 3);
     for (offset, count, lease_ms) in [(0, 2, 0), (2, 1, 1_000)] {
-        let range = crate::internal::LeaseRange {
-            offset: Offset(offset),
-            count,
-            delivery: Delivery(1),
-        };
+        let range =
+            crate::internal::LeaseRange { offset: Offset(offset), count, delivery: Delivery(1) };
         rig.apply(&Record::Take(crate::internal::TakeRecord {
             subscription,
             kind: crate::internal::LeaseKind::Visibility,
@@ -262,9 +236,7 @@ fn the_earliest_of_more_due_times_than_a_query_reads_is_found_and_followed() {
     rig.wait(10 * HOUR);
     rig.run();
     while rig.queue.topics[&topic].delays.len() > 0 {
-        rig.apply(&Record::Bulk(crate::internal::BulkRecord::EndDelays {
-            topic,
-        }));
+        rig.apply(&Record::Bulk(crate::internal::BulkRecord::EndDelays { topic }));
     }
     let hours = |rig: &Rig| rig.view(sub).oldest_ready_ms.map(|ms| ms / HOUR);
     assert_eq!([hours(&rig), hours(&rig)], [Some(1), Some(9)]);

@@ -31,11 +31,7 @@ fn start(rig: &mut Rig, sub: SubscriptionId, holder: SessionId) {
 }
 
 fn refuse(rig: &mut Rig, subscription: SubscriptionId, holder: SessionId) {
-    let ack = PublishingAck {
-        subscription,
-        holder,
-        lease: lease(0, 1),
-    };
+    let ack = PublishingAck { subscription, holder, lease: lease(0, 1) };
     rig.queue.note_waiting_ack(ack, rig.now);
 }
 

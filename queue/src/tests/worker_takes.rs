@@ -11,14 +11,7 @@ use crate::internal::{
 fn with_backlogs(rig: &mut Rig, backlogs: &[u64]) -> Vec<SubscriptionId> {
     let create = |(index, backlog): (usize, &u64)| {
         let topic = rig.topic(&format!("t{index}"));
-        let sub = rig.sub_with(
-            topic,
-            "s",
-            SubscriptionConfig {
-                max_attempts: 1,
-                ..plain()
-            },
-        );
+        let sub = rig.sub_with(topic, "s", SubscriptionConfig { max_attempts: 1, ..plain() });
         (0..*backlog).for_each(|_| _ = rig.publish(topic, 1));
         sub
     };
@@ -26,35 +19,16 @@ fn with_backlogs(rig: &mut Rig, backlogs: &[u64]) -> Vec<SubscriptionId> {
 }
 
 fn request(id: u64, subs: &[SubscriptionId], count: u32, until: Timestamp) -> WorkerTake {
-    let taker = Taker {
-        id,
-        count: 1_000,
-        bytes: 1 << 20,
-        kind: LeaseKind::Native,
-        lease_ms: 500,
-        until,
-    };
-    let parts = subs.iter().map(|&subscription| TakePart {
-        subscription,
-        taker,
-        running: 0,
-    });
-    WorkerTake {
-        choices: Default::default(),
-        count,
-        suspects: 1,
-        parts: parts.collect(),
-    }
+    let taker =
+        Taker { id, count: 1_000, bytes: 1 << 20, kind: LeaseKind::Native, lease_ms: 500, until };
+    let parts = subs.iter().map(|&subscription| TakePart { subscription, taker, running: 0 });
+    WorkerTake { choices: Default::default(), count, suspects: 1, parts: parts.collect() }
 }
 
 fn take(rig: &mut Rig, take: WorkerTake) -> Vec<LeaseName> {
     rig.queue.add_worker_take(take.parts[0].taker.id, take);
     rig.run();
-    rig.taken
-        .drain(..)
-        .flat_map(|(_, taken)| taken)
-        .map(|message| message.lease)
-        .collect()
+    rig.taken.drain(..).flat_map(|(_, taken)| taken).map(|message| message.lease).collect()
 }
 
 fn in_flight(rig: &Rig, subs: &[SubscriptionId]) -> Vec<u64> {
@@ -65,9 +39,7 @@ fn in_flight(rig: &Rig, subs: &[SubscriptionId]) -> Vec<u64> {
 fn slots_go_to_the_subscriptions_that_run_the_fewest_and_can_fill_them() {
     let mut rig = Rig::new();
     let subs = with_backlogs(&mut rig, &[20, 20, 20, 1, 0, 20]);
-    rig.apply(&Record::SubscriptionPause {
-        subscription: subs[5],
-    });
+    rig.apply(&Record::SubscriptionPause { subscription: subs[5] });
     let mut wanted = request(1, &subs, 13, rig.now);
     (wanted.parts[0].running, wanted.parts[1].taker.count) = (4, 2);
     take(&mut rig, wanted);
@@ -98,18 +70,10 @@ fn a_waiting_take_ends_once_and_leaves_nothing_behind() {
         rig.publish(rig.queue.topic_id(topic).unwrap(), 2);
     }
     rig.run_for(200);
-    let ended: Vec<_> = rig
-        .taken
-        .iter()
-        .map(|(id, taken)| (*id, taken.len()))
-        .collect();
+    let ended: Vec<_> = rig.taken.iter().map(|(id, taken)| (*id, taken.len())).collect();
     assert_eq!(ended, [(1, 2), (3, 2), (4, 0)]);
     assert!(rig.queue.scheduler.worker_takes.open.is_empty());
-    assert!(
-        !subs
-            .iter()
-            .any(|sub| rig.queue.subscriptions[sub].has_consumers())
-    );
+    assert!(!subs.iter().any(|sub| rig.queue.subscriptions[sub].has_consumers()));
 }
 
 #[test]
@@ -117,13 +81,7 @@ fn only_a_suspect_is_charged_and_other_messages_pass_it() {
     let mut rig = Rig::new();
     let subs = with_backlogs(&mut rig, &[2]);
     let next = |rig: &mut Rig, suspects| {
-        take(
-            rig,
-            WorkerTake {
-                suspects,
-                ..request(1, &subs, 9, rig.now)
-            },
-        )
+        take(rig, WorkerTake { suspects, ..request(1, &subs, 9, rig.now) })
     };
     for delivery in [1, 2] {
         assert_eq!(next(&mut rig, 0), [lease(0, delivery), lease(1, delivery)]);
@@ -138,10 +96,7 @@ fn only_a_suspect_is_charged_and_other_messages_pass_it() {
         assert_eq!(next(&mut rig, suspects), [survivor]);
         assert_eq!(rig.act(subs[0], survivor, Action::Ack), Ok(()));
     }
-    assert_eq!(
-        (rig.view(subs[0]).backlog, rig.dead_letters("t0", "s").len()),
-        (0, 1)
-    );
+    assert_eq!((rig.view(subs[0]).backlog, rig.dead_letters("t0", "s").len()), (0, 1));
 }
 
 #[test]

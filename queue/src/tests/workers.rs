@@ -9,10 +9,7 @@ const RENEW: Action = Action::Extend { lease_ms: None };
 fn with_messages(level: Level, max_attempts: u32, count: usize) -> (Rig, SubscriptionId) {
     let mut rig = Rig::at(level);
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.append(topic, &vec![Message::new("x"); count]).unwrap();
     (rig, sub)
@@ -113,10 +110,7 @@ fn a_native_lease_can_be_extended_after_an_outage_and_other_leases_end_on_time()
 }
 
 fn requester(consumer: Option<&str>) -> Requester {
-    Requester {
-        consumer: consumer.map(Into::into),
-        token: Some("token".into()),
-    }
+    Requester { consumer: consumer.map(Into::into), token: Some("token".into()) }
 }
 
 fn take_as(rig: &mut Rig, sub: SubscriptionId, consumer: Option<&str>) -> LeaseName {
@@ -132,19 +126,12 @@ fn take_as(rig: &mut Rig, sub: SubscriptionId, consumer: Option<&str>) -> LeaseN
 }
 
 fn nack(reason: &str) -> Action {
-    Action::Nack {
-        delay_ms: Some(0),
-        code: 0,
-        reason: reason.into(),
-    }
+    Action::Nack { delay_ms: Some(0), code: 0, reason: reason.into() }
 }
 
 #[test]
 fn a_failure_names_the_settler_or_else_the_taker_or_else_the_token() {
-    let expected = [
-        (Level::Accounting, ["b", "a", "token", "c"]),
-        (Level::First, ["take"; 4]),
-    ];
+    let expected = [(Level::Accounting, ["b", "a", "token", "c"]), (Level::First, ["take"; 4])];
     for (level, expected) in expected {
         let (mut rig, sub) = with_messages(level, 5, 1);
         for (taker, settler) in [(Some("a"), Some("b")), (Some("a"), None), (None, None)] {
@@ -161,16 +148,10 @@ fn a_failure_names_the_settler_or_else_the_taker_or_else_the_token() {
         let takers = rig.queue.takers(sub, 10, rig.now);
         assert_eq!((&*takers[0].name, takers[0].leases), (expected[3], 1));
         let lease_ms = Some(2 * SESSION_GRACE_MS);
-        assert_eq!(
-            rig.act(sub, lease(0, 4), Action::Extend { lease_ms }),
-            Ok(())
-        );
+        assert_eq!(rig.act(sub, lease(0, 4), Action::Extend { lease_ms }), Ok(()));
         rig.run_for(2 * SESSION_GRACE_MS + 1);
         let history = rig.queue.explain(sub, Offset(0), rig.now).unwrap().history;
-        assert_eq!(
-            Vec::from_iter(history.iter().map(|it| &*it.consumer)),
-            expected
-        );
+        assert_eq!(Vec::from_iter(history.iter().map(|it| &*it.consumer)), expected);
     }
 }
 
@@ -178,10 +159,7 @@ fn a_failure_names_the_settler_or_else_the_taker_or_else_the_token() {
 fn a_retry_keeps_the_exception_of_a_long_traceback() {
     let frames = "  File \"a.py\", line 1, in f\n    f()\n".repeat(10);
     let text = format!("Traceback (most recent call last):\n{frames}KeyError: 7\n");
-    for (level, kept) in [
-        (Level::Accounting, "KeyError: 7"),
-        (Level::First, &text[..256]),
-    ] {
+    for (level, kept) in [(Level::Accounting, "KeyError: 7"), (Level::First, &text[..256])] {
         let (mut rig, sub) = with_messages(level, 5, 1);
         let lease = rig.take_leases(sub, Native, 500)[0];
         assert_eq!(rig.act(sub, lease, nack(&text)), Ok(()));

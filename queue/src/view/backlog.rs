@@ -232,9 +232,7 @@ pub(super) fn awaiting_runs(
             && (sub.awaits_run(offset, topic, now)
                 || (sub.coalesce_key(offset, topic)).is_some_and(|key| !keys.insert(key)))
         {
-            *counts
-                .entry(sub.task_id(offset).unwrap_or_default())
-                .or_default() += 1;
+            *counts.entry(sub.task_id(offset).unwrap_or_default()).or_default() += 1;
         }
     }
     counts

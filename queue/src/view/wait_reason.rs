@@ -13,7 +13,5 @@ pub(super) fn reason(code: &str, text: impl Into<String>, command: Option<String
 
 pub(super) fn update_command(sub: &Subscription, topic: &Topic, option: &str) -> Option<String> {
     let (topic, name) = (&topic.name, &sub.name);
-    Some(format!(
-        "millpond subscription update {topic} {name} {option}"
-    ))
+    Some(format!("millpond subscription update {topic} {name} {option}"))
 }

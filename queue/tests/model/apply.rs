@@ -40,10 +40,7 @@ impl Applied<'_> {
         match (self.code(), reasons) {
             (None, []) => true,
             (Some(code), [_, ..]) if reasons.contains(&code) => false,
-            (found, _) => panic!(
-                "got {found:?}, expected one of {reasons:?}: {:?}",
-                self.outcome
-            ),
+            (found, _) => panic!("got {found:?}, expected one of {reasons:?}: {:?}", self.outcome),
         }
     }
 }
@@ -79,9 +76,7 @@ impl Model {
                     ),
                 ])) {
                     let (topic, new) = (self.topics.get_mut(topic).unwrap(), new.unwrap());
-                    if new
-                        .ttl_ms
-                        .is_none_or(|new| topic.config.ttl_ms.is_some_and(|old| new > old))
+                    if new.ttl_ms.is_none_or(|new| topic.config.ttl_ms.is_some_and(|old| new > old))
                     {
                         topic.outlived = 0;
                     }
@@ -90,41 +85,31 @@ impl Model {
             }
             Record::TopicPurge { topic } => self.topic_purge(*topic, applied),
             Record::TopicDelete { topic } => self.topic_delete(*topic, applied),
-            Record::SubscriptionCreate {
-                topic,
-                name,
-                config,
-                start,
-            } => self.sub_create(*topic, name, config, *start, applied),
-            Record::SubscriptionUpdate {
-                subscription,
-                patch,
-            } => self.sub_update(*subscription, patch, applied),
+            Record::SubscriptionCreate { topic, name, config, start } => {
+                self.sub_create(*topic, name, config, *start, applied)
+            }
+            Record::SubscriptionUpdate { subscription, patch } => {
+                self.sub_update(*subscription, patch, applied)
+            }
             Record::SubscriptionPause { subscription } => self.pause(*subscription, true, applied),
             Record::SubscriptionResume { subscription } => {
                 self.pause(*subscription, false, applied)
             }
-            Record::SubscriptionSeek {
-                subscription,
-                to: target,
-            } => self.seek(*subscription, *target, Keep::Nothing, applied),
-            Record::SubscriptionRewind {
-                subscription,
-                to,
-                keep,
-            } => self.seek(*subscription, *to, *keep, applied),
+            Record::SubscriptionSeek { subscription, to: target } => {
+                self.seek(*subscription, *target, Keep::Nothing, applied)
+            }
+            Record::SubscriptionRewind { subscription, to, keep } => {
+                self.seek(*subscription, *to, *keep, applied)
+            }
             Record::SubscriptionDelete { subscription } => {
                 if applied.accepted(&self.unknown_sub(*subscription)) {
                     self.leave_returned(*subscription, applied);
                     self.sub_delete(*subscription, applied);
                 }
             }
-            Record::OpenProducer {
-                topic,
-                producer_id,
-                resume,
-                ..
-            } => self.open_producer(*topic, *producer_id, *resume, applied),
+            Record::OpenProducer { topic, producer_id, resume, .. } => {
+                self.open_producer(*topic, *producer_id, *resume, applied)
+            }
             Record::CloseProducer { producer, epoch } => {
                 let known = self.producers.get(producer);
                 if known.is_some_and(|known| known.name.is_none() && known.epoch == *epoch) {
@@ -134,25 +119,14 @@ impl Model {
             Record::Publish { .. } | Record::Admitted(_) => {
                 let publish = record.as_publish().unwrap();
                 let batch = Batch::read(publish.previous, publish.count, publish.messages);
-                self.publish(
-                    publish.topic,
-                    publish.producer,
-                    publish.epoch,
-                    &batch,
-                    applied,
-                );
+                self.publish(publish.topic, publish.producer, publish.epoch, &batch, applied);
             }
-            Record::SessionOpen {
-                subscription,
-                session,
-                token,
-                ..
-            } => self.session_open(*subscription, *session, *token, applied),
-            Record::Commit {
-                subscription,
-                session,
-                next,
-            } => self.commit(*subscription, *session, *next, applied),
+            Record::SessionOpen { subscription, session, token, .. } => {
+                self.session_open(*subscription, *session, *token, applied)
+            }
+            Record::Commit { subscription, session, next } => {
+                self.commit(*subscription, *session, *next, applied)
+            }
             Record::Append(publish) => self.append_all(publish, applied),
             Record::Take(take) => self.take(take, applied),
             Record::SettleTaken(settle) => self.settle_taken(settle, applied),
@@ -242,10 +216,7 @@ impl Model {
         if self.topics.get(&id).is_some_and(is_kept)
             && (applied.core).is_reclaimed(id, Offset(offset), Offset(offset + 1))
         {
-            assert!(
-                self.may_reclaim(id, offset),
-                "offset {offset} of {id:?} is still needed"
-            );
+            assert!(self.may_reclaim(id, offset), "offset {offset} of {id:?} is still needed");
             let topic = self.topics.get_mut(&id).unwrap();
             topic.gone.insert(offset);
             topic.messages[offset as usize].letter = None;
@@ -309,10 +280,7 @@ impl Model {
     }
 
     pub fn fresh_id(&mut self, kind: u64, id: u64) {
-        assert!(
-            self.ids.insert(kind << 56 | id),
-            "an id was used twice: {kind} {id}"
-        );
+        assert!(self.ids.insert(kind << 56 | id), "an id was used twice: {kind} {id}");
     }
 
     fn topic_create(&mut self, name: &str, config: &TopicConfig, applied: &Applied<'_>) {
@@ -353,22 +321,15 @@ impl Model {
             self.topics.get_mut(&id).unwrap().is_dead = true;
             return id;
         }
-        let id = core
-            .topic_id(name)
-            .expect("the core creates a missing dead-letter topic");
-        let config = core
-            .topic_view(id)
-            .expect("it was just found by its name")
-            .config;
+        let id = core.topic_id(name).expect("the core creates a missing dead-letter topic");
+        let config = core.topic_view(id).expect("it was just found by its name").config;
         self.add_topic(id, name, config, true);
         id
     }
 
     fn topic_purge(&mut self, id: TopicId, applied: &Applied<'_>) {
-        if !applied.accepted(&reasons(&[(
-            !self.topics.contains_key(&id),
-            ErrorCode::UnknownTopic,
-        )])) {
+        if !applied.accepted(&reasons(&[(!self.topics.contains_key(&id), ErrorCode::UnknownTopic)]))
+        {
             return;
         }
         for sub in self.subs_of(id) {
@@ -381,10 +342,7 @@ impl Model {
         }
         let topic = self.topics.get_mut(&id).unwrap();
         topic.first = topic.next();
-        topic
-            .messages
-            .iter_mut()
-            .for_each(|message| message.letter = None);
+        topic.messages.iter_mut().for_each(|message| message.letter = None);
     }
 
     /// Drops a message from a subscription, unless it is already finished.
@@ -413,10 +371,7 @@ impl Model {
             applied.accepted(&[ErrorCode::UnknownTopic]);
             return;
         };
-        let in_use = self
-            .subs
-            .values()
-            .any(|sub| sub.topic != id && sub.dead_topic == topic.name);
+        let in_use = self.subs.values().any(|sub| sub.topic != id && sub.dead_topic == topic.name);
         if in_use && applied.code().is_some() {
             return;
         }
@@ -430,10 +385,7 @@ impl Model {
         self.remove_topic(id, applied);
         for (dead, topic) in &mut self.topics {
             for (offset, message) in topic.messages.iter_mut().enumerate() {
-                let is_kept = applied
-                    .core
-                    .dead_letter_at(*dead, Offset(offset as u64))
-                    .is_some();
+                let is_kept = applied.core.dead_letter_at(*dead, Offset(offset as u64)).is_some();
                 if message.body.0 == id && !is_kept {
                     message.letter = None;
                 }
@@ -459,10 +411,7 @@ impl Model {
             }
         }
         for session in self.sessions_of(id) {
-            let ended = Effect::SessionEnded {
-                session,
-                code: ErrorCode::Deleted,
-            };
+            let ended = Effect::SessionEnded { session, code: ErrorCode::Deleted };
             assert!(
                 applied.effects.contains(&ended),
                 "{ended:?} is missing in {:?}",
@@ -530,9 +479,7 @@ impl Model {
 
     /// Like [`Self::is_needed`], but ignores redriven messages, whose bodies are kept separately.
     pub fn is_unread(&self, topic: TopicId, offset: u64) -> bool {
-        self.is_wanted(topic, offset, |item| {
-            !item.is_finished() && item.redrives == 0
-        })
+        self.is_wanted(topic, offset, |item| !item.is_finished() && item.redrives == 0)
     }
 
     fn is_wanted(&self, topic: TopicId, offset: u64, counts: impl Fn(&Item) -> bool) -> bool {
@@ -565,14 +512,8 @@ impl Model {
     fn adopt_first(&mut self, applied: &Applied<'_>) {
         for id in self.topics.keys().copied().collect::<Vec<_>>() {
             let (first, reported) = (self.topics[&id].first, applied.core.first_kept(id).0);
-            assert!(
-                reported >= first,
-                "the first offset moved back from {first} to {reported}"
-            );
-            assert!(
-                reported <= self.topics[&id].next(),
-                "{reported} is beyond the end"
-            );
+            assert!(reported >= first, "the first offset moved back from {first} to {reported}");
+            assert!(reported <= self.topics[&id].next(), "{reported} is beyond the end");
             for offset in first..reported {
                 assert!(
                     !self.is_unread(id, offset) || self.is_expired(id, offset, applied.stamp),
@@ -589,18 +530,12 @@ impl Sub {
     /// Returns the first unfinished offset at or after `from`.
     pub fn unfinished_after(&self, from: u64) -> u64 {
         let rest = self.items.iter().enumerate().skip(from as usize);
-        let first = rest
-            .filter(|(_, item)| !item.is_finished())
-            .map(|(at, _)| at as u64)
-            .next();
+        let first = rest.filter(|(_, item)| !item.is_finished()).map(|(at, _)| at as u64).next();
         first.unwrap_or(self.items.len() as u64)
     }
 }
 
 /// Returns the codes whose condition is true.
 pub fn reasons(all: &[(bool, ErrorCode)]) -> Vec<ErrorCode> {
-    all.iter()
-        .filter(|(holds, _)| *holds)
-        .map(|(_, code)| *code)
-        .collect()
+    all.iter().filter(|(holds, _)| *holds).map(|(_, code)| *code).collect()
 }

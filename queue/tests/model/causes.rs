@@ -12,9 +12,7 @@ impl Model {
         let topic = &self.topics[&id];
         let mut subs = self.subs.values().filter(|sub| sub.topic == id);
         at >= topic.first
-            && ![&topic.gone, &topic.cancelled, &topic.handled]
-                .iter()
-                .any(|set| set.contains(&at))
+            && ![&topic.gone, &topic.cancelled, &topic.handled].iter().any(|set| set.contains(&at))
             && !subs.any(|sub| sub.awaited.contains(&at) && !sub.awaits(at) && !sub.is_parking(at))
     }
 
@@ -24,23 +22,17 @@ impl Model {
     }
 
     pub fn unclaimed_from(&self, id: TopicId, first: u64) -> Vec<u64> {
-        (first..self.topics[&id].next())
-            .filter(|at| self.is_unclaimed(id, *at))
-            .collect()
+        (first..self.topics[&id].next()).filter(|at| self.is_unclaimed(id, *at)).collect()
     }
 
     /// Notes the messages that the current record has finished.
     pub fn note_handled(&mut self) {
         for sub in self.subs.values_mut() {
             let topic = self.topics.get_mut(&sub.topic).unwrap();
-            topic.handled.extend(
-                sub.awaited
-                    .iter()
-                    .filter(|at| !sub.awaits(**at) && !sub.is_parking(**at)),
-            );
-            sub.awaited = (topic.first..topic.next())
-                .filter(|at| sub.awaits(*at))
-                .collect();
+            topic
+                .handled
+                .extend(sub.awaited.iter().filter(|at| !sub.awaits(**at) && !sub.is_parking(**at)));
+            sub.awaited = (topic.first..topic.next()).filter(|at| sub.awaits(*at)).collect();
         }
     }
 
@@ -60,15 +52,12 @@ impl Model {
     /// Keeps each returned message of a subscription that is being deleted: at its offset, or else as a copy.
     pub fn leave_returned(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
         let topic_id = self.subs[&id].topic;
-        for (at, item) in (0..)
-            .zip(self.subs[&id].items.clone())
-            .filter(|(_, item)| item.has_returned())
+        for (at, item) in
+            (0..).zip(self.subs[&id].items.clone()).filter(|(_, item)| item.has_returned())
         {
             let topic = self.topics.get_mut(&topic_id).unwrap();
             let (message, copy) = (topic.messages[at as usize].clone(), topic.next());
-            let ttl_ms = Some(message.ttl_ms)
-                .filter(|ms| *ms > 0)
-                .or(topic.config.ttl_ms);
+            let ttl_ms = Some(message.ttl_ms).filter(|ms| *ms > 0).or(topic.config.ttl_ms);
             let may_be_old = at < topic.outlived
                 || ttl_ms.is_some_and(|ms| message.published.plus_ms(ms) <= applied.stamp);
             let is_copied = applied.core.body_of(topic_id, Offset(copy))
@@ -89,10 +78,7 @@ impl Model {
             if !is_copied && evicts && self.subs.iter().any(is_awaited) {
                 continue;
             }
-            assert!(
-                is_copied,
-                "I25: {at} is lost with its subscription: {item:?}"
-            );
+            assert!(is_copied, "I25: {at} is lost with its subscription: {item:?}");
             topic.handled.insert(at);
             self.add_unclaimed_copy(topic_id, at, applied);
         }
@@ -133,8 +119,6 @@ impl Sub {
     }
 
     fn is_parking(&self, at: u64) -> bool {
-        self.items
-            .get(at as usize)
-            .is_some_and(|item| item.state == State::Dead && item.is_parked)
+        self.items.get(at as usize).is_some_and(|item| item.state == State::Dead && item.is_parked)
     }
 }

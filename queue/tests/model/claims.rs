@@ -61,10 +61,7 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 fn message(choice: u8) -> Message {
-    let (mut message, key) = (
-        Message::new(vec![choice; usize::from(choice % 7)]),
-        [choice % 6],
-    );
+    let (mut message, key) = (Message::new(vec![choice; usize::from(choice % 7)]), [choice % 6]);
     message.delay_ms = if choice > 230 { 700 } else { 0 };
     match choice / 6 % 4 {
         0 => message,
@@ -116,24 +113,12 @@ struct World {
 
 impl World {
     fn new(subscriptions: usize) -> Self {
-        let mut world = Self {
-            queue: Queue::new(options()),
-            ..Self::default()
-        };
-        world.apply(&Record::Level(
-            millpond_queue::internal::Level::NEWEST.number(),
-        ));
-        let config = TopicConfig {
-            retention_ms: 3_600_000,
-            ..TopicConfig::default()
-        };
+        let mut world = Self { queue: Queue::new(options()), ..Self::default() };
+        world.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
         world.apply(&Record::TopicCreate { name: "t", config });
         world.run(&Op::Windows(2_000, 6_000));
-        world.apply(&Record::OpenProducer {
-            topic: TOPIC,
-            producer_id: Some("p"),
-            resume: None,
-        });
+        world.apply(&Record::OpenProducer { topic: TOPIC, producer_id: Some("p"), resume: None });
         let config = SubscriptionConfig {
             backoff: Backoff::Fixed { wait_ms: 0 },
             jitter: Jitter::None,
@@ -143,18 +128,12 @@ impl World {
         };
         for name in ["a", "b"].into_iter().take(subscriptions) {
             let (config, start) = (config.clone(), StartPosition::Earliest);
-            let Outcome::SubscriptionCreated(id) = world.apply(&Record::SubscriptionCreate {
-                topic: TOPIC,
-                name,
-                config,
-                start,
-            }) else {
+            let Outcome::SubscriptionCreated(id) =
+                world.apply(&Record::SubscriptionCreate { topic: TOPIC, name, config, start })
+            else {
                 panic!("the subscription is created");
             };
-            world.subs.push(Sub {
-                id,
-                ..Sub::default()
-            });
+            world.subs.push(Sub { id, ..Sub::default() });
         }
         world
     }
@@ -163,10 +142,7 @@ impl World {
         (self.now, self.records) = (self.now.next(), self.records + 1);
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
-        let place = RecordId {
-            index: LogIndex(self.records),
-            record: 0,
-        };
+        let place = RecordId { index: LogIndex(self.records), record: 0 };
         let record = Record::decode(record.kind(), &bytes).unwrap();
         self.queue.apply(place, self.now, &record, &mut Vec::new())
     }
@@ -177,42 +153,26 @@ impl World {
             Op::Resend => self.resend(),
             Op::Take(sub) if sub < self.subs.len() => {
                 let (kind, until) = (LeaseKind::Native, self.now);
-                let taker = Taker {
-                    id: 1,
-                    count: 2,
-                    bytes: u64::MAX,
-                    kind,
-                    lease_ms: 3_000,
-                    until,
-                };
-                self.queue
-                    .add_taker(self.subs[sub].id, taker, self.now)
-                    .unwrap();
+                let taker =
+                    Taker { id: 1, count: 2, bytes: u64::MAX, kind, lease_ms: 3_000, until };
+                self.queue.add_taker(self.subs[sub].id, taker, self.now).unwrap();
             }
             Op::Settle(nth, how) => self.settle(nth, how),
             Op::AckAndPublish(nth, ref messages) => self.ack_and_publish(nth, messages),
             Op::Advance(ms) => self.now = self.now.plus_ms(ms),
             Op::Windows(window_ms, unique_ms) => {
                 self.windows_ms = (window_ms, unique_ms);
-                let rules = TopicRules::new()
-                    .idempotency_window_ms(window_ms)
-                    .unique_max_ms(unique_ms);
-                let update = Record::TopicUpdate {
-                    topic: TOPIC,
-                    patch: TopicPatch::default(),
-                };
+                let rules =
+                    TopicRules::new().idempotency_window_ms(window_ms).unique_max_ms(unique_ms);
+                let update = Record::TopicUpdate { topic: TOPIC, patch: TopicPatch::default() };
                 self.apply(&update.with_rules(Rules::Topic(rules)).unwrap());
             }
             Op::Seek if !self.subs.is_empty() => {
                 let sub = &mut self.subs[0];
-                sub.leases
-                    .retain(|offset, _| sub.unfinished.contains(offset));
+                sub.leases.retain(|offset, _| sub.unfinished.contains(offset));
                 sub.unfinished = (self.first..self.next).collect();
                 let subscription = sub.id;
-                self.apply(&Record::SubscriptionSeek {
-                    subscription,
-                    to: StartPosition::Earliest,
-                });
+                self.apply(&Record::SubscriptionSeek { subscription, to: StartPosition::Earliest });
             }
             Op::Purge => {
                 self.first = self.next;
@@ -221,9 +181,7 @@ impl World {
             }
             Op::Clear => {
                 self.claims.clear();
-                self.apply(&Record::Claims(Box::new(ClaimRecord::Clear {
-                    topic: TOPIC,
-                })));
+                self.apply(&Record::Claims(Box::new(ClaimRecord::Clear { topic: TOPIC })));
             }
             Op::Restart => {
                 self.queue = Queue::restore(options(), self.queue.chunks().into_iter()).unwrap();
@@ -234,11 +192,7 @@ impl World {
         self.dispatch();
         assert_eq!(self.queue.topic_view(TOPIC).unwrap().next.0, self.next);
         for sub in &self.subs {
-            let backlog = self
-                .queue
-                .subscription_view(sub.id, self.now)
-                .unwrap()
-                .backlog;
+            let backlog = self.queue.subscription_view(sub.id, self.now).unwrap().backlog;
             assert_eq!(backlog, sub.unfinished.len() as u64);
         }
     }
@@ -287,9 +241,7 @@ impl World {
         let holding = claims.filter(|(_, claim)| {
             self.now < claim.expires_at && (!claim.is_unique || is_unfinished(claim.offset))
         });
-        holding
-            .map(|(key, claim)| (key.clone(), claim.offset))
-            .collect()
+        holding.map(|(key, claim)| (key.clone(), claim.offset)).collect()
     }
 
     /// I18: a message is stored exactly if no claim on its key holds, and otherwise gets the claimant's offset.
@@ -309,17 +261,11 @@ impl World {
                 holding.insert(key.bytes.to_vec(), offset);
                 self.claims.insert(
                     key.bytes.to_vec(),
-                    Claim {
-                        offset,
-                        expires_at,
-                        is_unique: key.is_unique,
-                    },
+                    Claim { offset, expires_at, is_unique: key.is_unique },
                 );
             }
             self.next += 1;
-            self.subs
-                .iter_mut()
-                .for_each(|sub| _ = sub.unfinished.insert(offset));
+            self.subs.iter_mut().for_each(|sub| _ = sub.unfinished.insert(offset));
             (offset, false)
         };
         choices.iter().map(store).collect()
@@ -342,9 +288,8 @@ impl World {
             encoded.push((after, choices, encode(choices, after.unwrap_or(0))));
         }
         let mut holding = self.holding();
-        let admitted = encoded
-            .iter()
-            .map(|(after, choices, bytes)| self.admit(*after, choices.len(), bytes));
+        let admitted =
+            encoded.iter().map(|(after, choices, bytes)| self.admit(*after, choices.len(), bytes));
         for (record, (after, choices, _)) in Vec::from_iter(admitted).iter().zip(&encoded) {
             let outcome = self.apply(record);
             let expected = self.store(choices, &mut holding);
@@ -364,10 +309,7 @@ impl World {
         let bytes = encode(&choices, after);
         let record = self.admit(Some(after), choices.len(), &bytes);
         let outcome = self.apply(&record);
-        assert_eq!(
-            (results_of(&outcome), stored_by(&outcome)),
-            (expected, Vec::new())
-        );
+        assert_eq!((results_of(&outcome), stored_by(&outcome)), (expected, Vec::new()));
     }
 
     fn settle(&mut self, nth: usize, how: u8) {
@@ -378,21 +320,14 @@ impl World {
         let (settlement, finishes) = match how {
             0 => (Settlement::Release { delay_ms: None }, false),
             // Only the other subscription seeks, so the model needs no rule for a seek past dead letters.
-            1 if sub == 1 => (
-                Settlement::Reject {
-                    kind: RejectKind::Rejected,
-                    code,
-                    reason,
-                },
-                true,
-            ),
+            1 if sub == 1 => {
+                (Settlement::Reject { kind: RejectKind::Rejected, code, reason }, true)
+            }
             _ => (Settlement::Ack, true),
         };
         let is_current = self.subs[sub].leases.get(&offset) == Some(&(lease, true));
         let is_ack = settlement == Settlement::Ack;
-        let record = self
-            .queue
-            .settle_taken_record(self.subs[sub].id, [(lease, settlement)]);
+        let record = self.queue.settle_taken_record(self.subs[sub].id, [(lease, settlement)]);
         let is_accepted =
             matches!(self.apply(&record), Outcome::Settled { refused, .. } if refused.is_empty());
         if is_current {
@@ -423,10 +358,7 @@ impl World {
         match self.queue.known_ack_result(ack, count, self.now) {
             Some(result @ AckAndPublishResult::Done { is_resent, .. }) => {
                 assert!(is_resent);
-                return assert_eq!(
-                    Some(&outputs_of(&result)),
-                    earlier.map(|(_, results)| results)
-                );
+                return assert_eq!(Some(&outputs_of(&result)), earlier.map(|(_, results)| results));
             }
             Some(AckAndPublishResult::LeaseLost { .. }) => {
                 assert_eq!(earlier, None);
@@ -460,10 +392,7 @@ impl World {
         let Outcome::Step { result, .. } = &outcome else {
             panic!("{outcome:?}");
         };
-        assert_eq!(
-            (&outputs_of(result), stored_by(&outcome)),
-            (&expected, stored_of(&expected))
-        );
+        assert_eq!((&outputs_of(result), stored_by(&outcome)), (&expected, stored_of(&expected)));
         // Should the record ever be logged twice, the second has no effect.
         assert_eq!(stored_by(&self.apply(&record)), []);
         self.requests.insert((sub, offset), (lease, expected));
@@ -472,10 +401,7 @@ impl World {
 
 /// With so little memory, the rows are in pages, which have Bloom filters.
 fn options() -> Options {
-    Options {
-        retry_bytes_max: 4 << 10,
-        ..Options::default()
-    }
+    Options { retry_bytes_max: 4 << 10, ..Options::default() }
 }
 
 fn results_of(outcome: &Outcome) -> Results {
@@ -483,9 +409,7 @@ fn results_of(outcome: &Outcome) -> Results {
         panic!("{outcome:?}");
     };
     let each = rows.iter().flat_map(|row| {
-        (row.offset.0..)
-            .take(row.count as usize)
-            .map(|at| (at, row.kind == AckKind::Repeat))
+        (row.offset.0..).take(row.count as usize).map(|at| (at, row.kind == AckKind::Repeat))
     });
     each.collect()
 }
@@ -494,26 +418,21 @@ fn outputs_of(result: &AckAndPublishResult) -> Results {
     let AckAndPublishResult::Done { runs, .. } = result else {
         panic!("{result:?}");
     };
-    let each = runs.iter().flat_map(|run| {
-        (run.offset.0..)
-            .take(run.count as usize)
-            .map(|at| (at, run.is_repeat))
-    });
+    let each = runs
+        .iter()
+        .flat_map(|run| (run.offset.0..).take(run.count as usize).map(|at| (at, run.is_repeat)));
     each.collect()
 }
 
 /// Returns the index in the record and the offset of each stored message, as the segment index gets them.
 fn stored_by(outcome: &Outcome) -> Vec<(u32, u64)> {
     let runs = outcome.appended().iter();
-    runs.flat_map(|run| (run.skip..run.skip + run.count).zip(run.base.0..))
-        .collect()
+    runs.flat_map(|run| (run.skip..run.skip + run.count).zip(run.base.0..)).collect()
 }
 
 fn stored_of(results: &Results) -> Vec<(u32, u64)> {
     let stored = (0..).zip(results).filter(|(_, (_, is_repeat))| !is_repeat);
-    stored
-        .map(|(index, (offset, _))| (index, *offset))
-        .collect()
+    stored.map(|(index, (offset, _))| (index, *offset)).collect()
 }
 
 proptest! {

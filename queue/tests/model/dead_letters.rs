@@ -14,18 +14,8 @@ use crate::state::*;
 impl Model {
     pub fn apply_dead_letter_record(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
         match record {
-            Record::Redrive {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-                rate_per_s,
-                target,
-            } => {
-                let all = DeadFilter {
-                    limit: None,
-                    ..filter.clone()
-                };
+            Record::Redrive { topic, source_topic, subscription, filter, rate_per_s, target } => {
+                let all = DeadFilter { limit: None, ..filter.clone() };
                 let letters = self.matching(*topic, source_topic, subscription, &all);
                 let are_handled = letters.iter().all(|at| self.is_handled(*topic, *at));
                 let total = (letters.len() as u64).min(filter.limit.unwrap_or(u64::MAX));
@@ -83,22 +73,12 @@ impl Model {
                     redrive.letters.clear();
                 }
             }
-            Record::DeadPurge {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-            } => {
+            Record::DeadPurge { topic, source_topic, subscription, filter } => {
                 let letters = self.matching(*topic, source_topic, subscription, filter);
                 if letters.is_empty() && applied.code().is_some() {
                     return;
                 }
-                assert_eq!(
-                    *applied.outcome,
-                    Outcome::Purged {
-                        count: letters.len() as u64
-                    }
-                );
+                assert_eq!(*applied.outcome, Outcome::Purged { count: letters.len() as u64 });
                 for at in &letters {
                     self.take_letter(*topic, *at, applied);
                 }
@@ -121,9 +101,7 @@ impl Model {
             letter.topic_name == source
                 && letter.sub_name == sub
                 && (filter.offsets.is_empty() || filter.offsets.contains(&Offset(*at)))
-                && filter
-                    .reason
-                    .is_none_or(|reason| letter.reasons.contains(&reason))
+                && filter.reason.is_none_or(|reason| letter.reasons.contains(&reason))
         });
         let limit = filter.limit.map_or(usize::MAX, |limit| limit as usize);
         mine.map(|(_, at, _)| at).take(limit).collect()
@@ -179,11 +157,7 @@ impl Model {
             if !goes_to || !self.can_arrive(known.dead, at.0, known.target) {
                 continue;
             }
-            self.redrives
-                .get_mut(&redrive)
-                .unwrap()
-                .letters
-                .remove(&at.0);
+            self.redrives.get_mut(&redrive).unwrap().letters.remove(&at.0);
             let Some(letter) = self.take_letter(known.dead, at.0, applied) else {
                 continue;
             };
@@ -222,11 +196,7 @@ impl Model {
             return;
         }
         let item = self.item(sub, letter.offset);
-        assert_eq!(
-            item.state,
-            State::Dead,
-            "a message with a dead letter must be dead: {item:?}"
-        );
+        assert_eq!(item.state, State::Dead, "a message with a dead letter must be dead: {item:?}");
         self.make_ready_again(sub, letter.offset, applied);
     }
 
@@ -343,10 +313,7 @@ impl Model {
             let at = self.topics[&dead].next();
             let letter = applied.core.dead_letter_at(dead, Offset(at));
             let Some(letter) = letter else {
-                panic!(
-                    "no dead letter at {at} of {dead_name} for {:?}",
-                    self.new_dead_letters[0]
-                );
+                panic!("no dead letter at {at} of {dead_name} for {:?}", self.new_dead_letters[0]);
             };
             let fits = |death: &ExpectedLetter| {
                 death.dead_topic == dead_name
@@ -387,16 +354,8 @@ impl Model {
 
 fn check_letter(letter: &DeadLetter, death: &ExpectedLetter) {
     let item = &death.item;
-    assert!(
-        death.reasons.contains(&letter.reason),
-        "{letter:?} but {death:?}"
-    );
-    let reported = (
-        letter.failures,
-        letter.deliveries,
-        letter.releases,
-        letter.redrives,
-    );
+    assert!(death.reasons.contains(&letter.reason), "{letter:?} but {death:?}");
+    let reported = (letter.failures, letter.deliveries, letter.releases, letter.redrives);
     let real = (item.failures, item.deliveries, item.releases, item.redrives);
     let since = (
         item.failures,
@@ -412,11 +371,7 @@ fn check_letter(letter: &DeadLetter, death: &ExpectedLetter) {
     assert_eq!(*letter.source_topic, *death.topic_name);
     assert_eq!(*letter.subscription, *death.sub_name);
     assert_eq!((letter.body.0, letter.body.1.0), death.body);
-    assert_eq!(
-        (letter.dead_at, letter.place),
-        (death.at, death.place),
-        "{letter:?}"
-    );
+    assert_eq!((letter.dead_at, letter.place), (death.at, death.place), "{letter:?}");
     // The first attempt's time may be set only after a delivery, and must be set after a failure.
     let tried = letter.first_attempt_at.is_some();
     let was_seen = item.deliveries > 0 || item.leases_at_spared_take > 0;

@@ -126,10 +126,7 @@ impl World {
 
     fn apply(&mut self, record: &Record<'_>) -> Outcome {
         self.now = self.now.next();
-        let place = RecordId {
-            index: LogIndex(self.now.0),
-            record: 0,
-        };
+        let place = RecordId { index: LogIndex(self.now.0), record: 0 };
         self.queue.apply(place, self.now, record, &mut Vec::new())
     }
 
@@ -188,16 +185,9 @@ impl World {
                 settlements.push((lease, Settlement::Ack));
                 continue;
             }
-            let ack = PublishingAck {
-                subscription,
-                holder: LeaseKind::Native.holder(),
-                lease,
-            };
+            let ack = PublishingAck { subscription, holder: LeaseKind::Native.holder(), lease };
             let topics = [(target, shape.outputs)];
-            match self
-                .queue
-                .admit_ack_and_publish(ack, &topics, &outputs, &finishing, self.now)
-            {
+            match self.queue.admit_ack_and_publish(ack, &topics, &outputs, &finishing, self.now) {
                 Ok(record) => {
                     finishing.insert((subscription, lease.offset));
                     admitted.push((record, generation + 1));
@@ -209,8 +199,7 @@ impl World {
             let first = self.queue.topic_view(target).unwrap().next.0;
             self.apply(record);
             let offsets = first..first + u64::from(shape.outputs);
-            self.generations
-                .extend(offsets.map(|offset| ((target, offset), *generation)));
+            self.generations.extend(offsets.map(|offset| ((target, offset), *generation)));
             let bound = shape.limit * if shape.is_ring { 2 } else { 1 };
             let held = self.queue.topic_usage(target).messages;
             assert!(held <= bound.into(), "I27: the topic holds {held} messages");

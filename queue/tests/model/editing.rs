@@ -95,10 +95,7 @@ impl World {
 
     pub fn check_bulk_actions(&self) {
         for (key, bulk_action) in &self.model.bulk_actions {
-            let found = self
-                .core
-                .bulk_action_status(*key)
-                .expect("I15: the bulk action is kept");
+            let found = self.core.bulk_action_status(*key).expect("I15: the bulk action is kept");
             assert_eq!(
                 (found.state, found.changed, found.skipped),
                 bulk_action.progress(),
@@ -144,9 +141,7 @@ impl World {
             (2, _) => Change::Reschedule(Timestamp(1)),
             (3, _) => Change::Reschedule(self.now.plus_ms(50)),
             (4, _) => Change::Reschedule(self.now.plus_ms(8_000)),
-            (5, Collection::Subscription(_)) => Change::DeadLetter {
-                operator: "ops".to_owned(),
-            },
+            (5, Collection::Subscription(_)) => Change::DeadLetter { operator: "ops".to_owned() },
             (_, Collection::Subscription(_)) if a % 2 == 1 => Change::CancelRunning,
             _ => Change::Cancel,
         };
@@ -167,10 +162,7 @@ impl World {
         let now = self.now.next();
         let preview = self.core.preview_edit(&collection, &change, &offsets, now);
         let record = self.core.edit_record(collection, change, &offsets, now);
-        assert_eq!(
-            self.commit(&record.unwrap()),
-            Outcome::Edited(preview.unwrap())
-        );
+        assert_eq!(self.commit(&record.unwrap()), Outcome::Edited(preview.unwrap()));
     }
 
     /// Changes the due times of a bulk action's next messages, which may take them out of its selection.
@@ -185,9 +177,7 @@ impl World {
             false => Change::Reschedule(self.now.plus_ms(8_000)),
         };
         let offsets: Vec<_> = (bulk_action.next..bulk_action.end).map(Offset).collect();
-        let record = self
-            .core
-            .edit_record(collection, change, &offsets, self.now);
+        let record = self.core.edit_record(collection, change, &offsets, self.now);
         self.commit(&record.unwrap());
     }
 
@@ -205,11 +195,7 @@ impl World {
         let letters: Vec<_> = self.model.letters().collect();
         if let Some((topic, _, letter)) = pick(&letters, a).filter(|_| b >= 128) {
             let (source_topic, subscription) = (letter.topic_name.clone(), letter.sub_name.clone());
-            collection = Collection::DeadLetters {
-                topic,
-                source_topic,
-                subscription,
-            };
+            collection = Collection::DeadLetters { topic, source_topic, subscription };
             change = match b % 4 {
                 0 => Change::Purge,
                 1 => Change::Redrive(RedriveTarget::Topic),
@@ -232,10 +218,7 @@ impl World {
         };
         self.commit(&EditRecord::StartBulkAction(plan).into());
         // Dispatch ends most bulk actions in one step, so a short step is repeated before it gets to them.
-        if let Some(bulk_action) = self
-            .running_bulk_actions()
-            .pop()
-            .filter(|_| a.is_multiple_of(3))
+        if let Some(bulk_action) = self.running_bulk_actions().pop().filter(|_| a.is_multiple_of(3))
         {
             let step = self.next_step(bulk_action, 1);
             self.commit(&step);
@@ -247,34 +230,20 @@ impl World {
     fn next_step(&mut self, key: u64, max: usize) -> Record<'static> {
         self.model.stepped_by_hand.insert(key);
         self.adopt_due_times();
-        let (bulk_action, step) = (
-            &self.model.bulk_actions[&key],
-            self.core.next_step(key).unwrap(),
-        );
+        let (bulk_action, step) =
+            (&self.model.bulk_actions[&key], self.core.next_step(key).unwrap());
         assert_eq!(step.search.offsets, bulk_action.next..bulk_action.end);
-        let selected = self
-            .core
-            .select(&step.search, max.min(step.offsets_max), self.now);
+        let selected = self.core.select(&step.search, max.min(step.offsets_max), self.now);
         let next = selected.next;
         assert!(
             bulk_action.next < next.0 && next.0 <= bulk_action.end,
             "I15: {bulk_action:?} goes on at {next}"
         );
-        let offsets: Vec<_> = selected
-            .candidates
-            .iter()
-            .map(|found| found.offset)
-            .collect();
+        let offsets: Vec<_> = selected.candidates.iter().map(|found| found.offset).collect();
         let matches = (bulk_action.next..next.0)
             .filter(|at| self.model.is_candidate(&bulk_action.plan, *at, self.now));
-        assert_eq!(
-            offsets,
-            Vec::from_iter(matches.map(Offset)),
-            "{bulk_action:?}"
-        );
-        self.core
-            .step_record(key, &offsets, next, self.now)
-            .unwrap()
+        assert_eq!(offsets, Vec::from_iter(matches.map(Offset)), "{bulk_action:?}");
+        self.core.step_record(key, &offsets, next, self.now).unwrap()
     }
 }
 

@@ -59,19 +59,9 @@ impl Model {
             }
         }
         match (record, applied.outcome) {
-            (
-                EditRecord::Edit {
-                    collection,
-                    change,
-                    items,
-                },
-                Outcome::Edited(found),
-            ) => {
+            (EditRecord::Edit { collection, change, items }, Outcome::Edited(found)) => {
                 let edit = |item: &EditItem| {
-                    (
-                        item.offset,
-                        self.edit(collection, change, item.offset.0, applied),
-                    )
+                    (item.offset, self.edit(collection, change, item.offset.0, applied))
                 };
                 let expected: Vec<_> = items.iter().map(edit).collect();
                 let found: Vec<_> = found.iter().map(|one| (one.offset, one.result)).collect();
@@ -106,36 +96,21 @@ impl Model {
                 }
                 self.bulk_actions.insert(status.job, bulk_action);
             }
+            (EditRecord::BulkActionStep { bulk_action, items, next }, Outcome::BulkAction(_)) => {
+                self.bulk_action_step(*bulk_action, items, *next, applied)
+            }
             (
-                EditRecord::BulkActionStep {
-                    bulk_action,
-                    items,
-                    next,
-                },
-                Outcome::BulkAction(_),
-            ) => self.bulk_action_step(*bulk_action, items, *next, applied),
-            (
-                EditRecord::BulkActionStepSkipping {
-                    bulk_action: key,
-                    items,
-                    expiring,
-                    next,
-                },
+                EditRecord::BulkActionStepSkipping { bulk_action: key, items, expiring, next },
                 Outcome::BulkAction(_),
             ) => {
                 let bulk_action = self.bulk_actions.get_mut(key).unwrap();
                 assert!(
-                    matches!(
-                        bulk_action.plan.change,
-                        Change::Reschedule(_) | Change::Redrive(_)
-                    ),
+                    matches!(bulk_action.plan.change, Change::Reschedule(_) | Change::Redrive(_)),
                     "{bulk_action:?}"
                 );
                 if bulk_action.state() == BulkActionState::Running {
-                    bulk_action.skipped += expiring
-                        .iter()
-                        .filter(|at| at.0 >= bulk_action.next)
-                        .count() as u64;
+                    bulk_action.skipped +=
+                        expiring.iter().filter(|at| at.0 >= bulk_action.next).count() as u64;
                 }
                 self.bulk_action_step(*key, items, *next, applied)
             }
@@ -155,10 +130,7 @@ impl Model {
         let (bulk_action, (_, mut offsets, next)) =
             (&self.bulk_actions[&key], step_of(step).unwrap());
         assert_eq!(bulk_action.state(), BulkActionState::Running);
-        assert!(
-            bulk_action.next < next.0 && next.0 <= bulk_action.end,
-            "I15: {bulk_action:?}"
-        );
+        assert!(bulk_action.next < next.0 && next.0 <= bulk_action.end, "I15: {bulk_action:?}");
         if let EditRecord::BulkActionStepSkipping { expiring, .. } = step {
             offsets.extend(expiring);
         }
@@ -168,10 +140,7 @@ impl Model {
                 if self.subs.get(&id).is_some_and(|sub| matches!(sub.items[at as usize].state, State::Scheduled { from, to } if from != to)));
             let is_right =
                 offsets.contains(&Offset(at)) == self.is_candidate(&bulk_action.plan, at, now);
-            assert!(
-                is_right || is_jittered,
-                "{at} in {step:?} of {bulk_action:?}"
-            );
+            assert!(is_right || is_jittered, "{at} in {step:?} of {bulk_action:?}");
         }
     }
 
@@ -189,10 +158,9 @@ impl Model {
             Collection::Delayed(id) | Collection::DeadLetters { topic: id, .. } => {
                 self.topics.get(id).map(|topic| (topic.first, topic.next()))
             }
-            Collection::Subscription(id) => self
-                .subs
-                .get(id)
-                .map(|sub| (sub.unfinished_after(0), sub.items.len() as u64)),
+            Collection::Subscription(id) => {
+                self.subs.get(id).map(|sub| (sub.unfinished_after(0), sub.items.len() as u64))
+            }
         };
         range.unwrap_or_default()
     }
@@ -283,25 +251,16 @@ impl Model {
                     && (selection.code.is_none() || selection.code == code)
             }),
             dead => self.letter_in(dead, at).is_some_and(|letter| {
-                selection
-                    .reason
-                    .is_none_or(|reason| letter.reasons == [reason])
+                selection.reason.is_none_or(|reason| letter.reasons == [reason])
             }),
         }
     }
 
     fn letter_in(&self, collection: &Collection, at: u64) -> Option<&ExpectedLetter> {
-        let Collection::DeadLetters {
-            topic,
-            source_topic,
-            subscription,
-        } = collection
-        else {
+        let Collection::DeadLetters { topic, source_topic, subscription } = collection else {
             return None;
         };
-        let letter = self.topics.get(topic)?.messages[at as usize]
-            .letter
-            .as_ref();
+        let letter = self.topics.get(topic)?.messages[at as usize].letter.as_ref();
         letter
             .filter(|letter| letter.topic_name == *source_topic && letter.sub_name == *subscription)
     }
@@ -535,18 +494,10 @@ fn due_of(change: &Change, now: Timestamp) -> Timestamp {
 
 /// Returns the bulk action, the offsets to change and the next offset of a step.
 pub fn step_of(record: &EditRecord) -> Option<(u64, Vec<Offset>, Offset)> {
-    let (EditRecord::BulkActionStep {
-        bulk_action, next, ..
-    }
-    | EditRecord::BulkActionStepSkipping {
-        bulk_action, next, ..
-    }) = record
+    let (EditRecord::BulkActionStep { bulk_action, next, .. }
+    | EditRecord::BulkActionStepSkipping { bulk_action, next, .. }) = record
     else {
         return None;
     };
-    Some((
-        *bulk_action,
-        record.items().iter().map(|item| item.offset).collect(),
-        *next,
-    ))
+    Some((*bulk_action, record.items().iter().map(|item| item.offset).collect(), *next))
 }

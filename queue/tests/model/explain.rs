@@ -12,14 +12,7 @@ use crate::state::*;
 use crate::world::World;
 
 /// The reasons under which a message is not delivered at all.
-const BARRING: [&str; 6] = [
-    "delayed",
-    "backoff",
-    "expired",
-    "max_retrying",
-    "paused",
-    "broker",
-];
+const BARRING: [&str; 6] = ["delayed", "backoff", "expired", "max_retrying", "paused", "broker"];
 
 impl World {
     /// Compares the explanation of every message with the model.
@@ -47,8 +40,7 @@ impl World {
         let (item, now) = (&sub.items[at as usize], self.now);
         let found = self.core.explain(sub.id, Offset(at), now).unwrap();
         let context = || format!("offset {at} at {now:?}: {found:?} {item:?} {sub:?}");
-        self.model
-            .check_state(sub.id, at, found.state.unwrap(), now);
+        self.model.check_state(sub.id, at, found.state.unwrap(), now);
         if !item.is_finished() {
             let expected = (item.failures, item.receives(), item.redrives);
             let counts = (found.failures, found.deliveries, found.redrives);
@@ -87,18 +79,8 @@ impl World {
         let since = outage.map(|outage| outage.since);
         let probe_at = outage.map(|outage| outage.probe_at);
         assert_eq!(
-            (
-                &*found.state,
-                found.opened_at,
-                found.next_probe_at,
-                found.in_flight_limit
-            ),
-            (
-                state,
-                since,
-                probe_at.filter(|_| !sub.has_probe()),
-                sub.breaker.ramp
-            ),
+            (&*found.state, found.opened_at, found.next_probe_at, found.in_flight_limit),
+            (state, since, probe_at.filter(|_| !sub.has_probe()), sub.breaker.ramp),
             "{sub:?}"
         );
     }
@@ -106,21 +88,14 @@ impl World {
     /// Returns when the outage of each subscription began.
     pub fn outages(&self) -> BTreeMap<SubscriptionId, Timestamp> {
         let subs = self.model.subs.values();
-        subs.filter_map(|sub| Some((sub.id, sub.breaker.outage?.since)))
-            .collect()
+        subs.filter_map(|sub| Some((sub.id, sub.breaker.outage?.since))).collect()
     }
 
     /// Checks that the consumers are notified of each breaker that the last record opened or closed, and of no other.
     pub fn check_breaker_changes(&mut self, before: &BTreeMap<SubscriptionId, Timestamp>) {
         let after = self.outages();
-        let changed = self
-            .model
-            .subs
-            .keys()
-            .filter(|id| before.get(id) != after.get(id));
-        let expected: Vec<_> = changed
-            .map(|id| (*id, self.model.sessions_of(*id)))
-            .collect();
+        let changed = self.model.subs.keys().filter(|id| before.get(id) != after.get(id));
+        let expected: Vec<_> = changed.map(|id| (*id, self.model.sessions_of(*id))).collect();
         let found: Vec<_> = std::iter::from_fn(|| self.core.next_breaker_change()).collect();
         assert_eq!(found, expected);
     }
@@ -131,20 +106,13 @@ impl World {
             return;
         };
         let (id, ranges) = match record {
-            Record::Lease {
-                subscription,
-                ranges,
-                ..
-            } => (*subscription, ranges),
+            Record::Lease { subscription, ranges, .. } => (*subscription, ranges),
             Record::Take(take) => (take.subscription, &take.ranges),
             other => panic!("not a delivery: {other:?}"),
         };
         for lease in names(ranges) {
             let found = self.core.explain(id, lease.offset, self.now).unwrap();
-            let bar = found
-                .reasons
-                .iter()
-                .find(|why| BARRING.contains(&&*why.code));
+            let bar = found.reasons.iter().find(|why| BARRING.contains(&&*why.code));
             assert_eq!(bar, None, "{lease:?} is delivered nevertheless");
         }
     }

@@ -51,9 +51,7 @@ impl Spending {
         let spans = (1..).zip(self.grants.iter().rev());
         let spans =
             spans.map(|(count, first): (u32, _)| burst as f64 + earned(*first) - f64::from(count));
-        let carried = self
-            .carried
-            .map(|(at, left)| left + earned(at) - self.grants.len() as f64);
+        let carried = self.carried.map(|(at, left)| left + earned(at) - self.grants.len() as f64);
         spans.chain(carried).fold(burst as f64, f64::min).max(0.0)
     }
 }
@@ -147,10 +145,7 @@ impl Model {
         }
         let breaker = &mut sub.breaker;
         breaker.failing.clear();
-        let position = breaker
-            .delivered
-            .iter()
-            .rposition(|lease| Some(*lease) == held);
+        let position = breaker.delivered.iter().rposition(|lease| Some(*lease) == held);
         breaker.overtaken = breaker.overtaken.max(position);
         breaker.openers.remove(&offset);
         let grown = breaker.ramp.map(|limit| limit + 1);
@@ -158,11 +153,7 @@ impl Model {
         let Some(outage) = &mut breaker.outage else {
             return;
         };
-        if outage
-            .probe
-            .take_if(|probe| probe.offset.0 == offset)
-            .is_none()
-        {
+        if outage.probe.take_if(|probe| probe.offset.0 == offset).is_none() {
             return;
         }
         outage.successes += 1;
@@ -290,11 +281,7 @@ impl Model {
     /// Returns whether as many messages are leased or proposed as the subscription allows.
     pub fn is_at_max_in_flight(&self, sub: &Sub) -> bool {
         let (leased, proposed) = self.in_flight(sub);
-        let max = sub
-            .breaker
-            .ramp
-            .into_iter()
-            .chain([sub.config.max_in_flight]);
+        let max = sub.breaker.ramp.into_iter().chain([sub.config.max_in_flight]);
         leased + proposed >= u64::from(max.min().unwrap())
     }
 
@@ -326,36 +313,22 @@ impl Model {
             return (Timestamp(0), Timestamp(0));
         };
         let proposed = std::iter::repeat_n(now, self.in_flight(sub).1 as usize);
-        let grants: Vec<_> = sub
-            .spending
-            .grants
-            .iter()
-            .copied()
-            .chain(proposed)
-            .collect();
+        let grants: Vec<_> = sub.spending.grants.iter().copied().chain(proposed).collect();
         // I14: the span from any grant to the next lease must be long enough for those beyond the burst.
-        let spans = (2..)
-            .zip(grants.iter().rev())
-            .filter_map(|(count, first): (u64, _)| {
-                let beyond = count.checked_sub(burst).filter(|beyond| *beyond > 0)?;
-                Some(first.0 + beyond * token_us)
-            });
+        let spans = (2..).zip(grants.iter().rev()).filter_map(|(count, first): (u64, _)| {
+            let beyond = count.checked_sub(burst).filter(|beyond| *beyond > 0)?;
+            Some(first.0 + beyond * token_us)
+        });
         let earliest = spans.max().unwrap_or(0);
         // Nor may the leases since a change exceed the tokens that were left, and those that have been earned since.
-        let missing = sub
-            .spending
-            .carried
-            .map(|(at, left)| (at, grants.len() as f64 + 1.0 - left));
+        let missing = sub.spending.carried.map(|(at, left)| (at, grants.len() as f64 + 1.0 - left));
         let Some((at, missing)) = missing.filter(|(_, missing)| *missing > -1e-4) else {
             return (Timestamp(earliest), Timestamp(earliest));
         };
         let refilled = at.0 + (missing * token_us as f64) as u64;
         // The core rounds the tokens down at each change.
         let rounding_us = 1 + token_us / 10_000;
-        (
-            Timestamp(earliest.max(refilled - 1)),
-            Timestamp(earliest.max(refilled + rounding_us)),
-        )
+        (Timestamp(earliest.max(refilled - 1)), Timestamp(earliest.max(refilled + rounding_us)))
     }
 
     /// Checks that the three rules allow this delivery.

@@ -32,10 +32,7 @@ impl Model {
         for (id, topic) in &mut self.topics {
             let subs = self.subs.values().filter(|sub| sub.topic == *id);
             let items = subs.flat_map(|sub| (0..).zip(&sub.items).map(|(at, it)| (sub.id, at, it)));
-            let (ms, before) = (
-                topic.history_ms(),
-                std::mem::take(&mut topic.memory.unfinished),
-            );
+            let (ms, before) = (topic.history_ms(), std::mem::take(&mut topic.memory.unfinished));
             for (sub, at, item) in items {
                 if !item.is_finished() {
                     topic.memory.unfinished.insert((sub, at));
@@ -52,17 +49,13 @@ impl Model {
             if is_reset || (has_limit && memory.rule_ms == 0) {
                 memory.owed.clear();
             }
-            memory
-                .owed
-                .retain(|at, until| applied.stamp < *until && !topic.gone.contains(at));
+            memory.owed.retain(|at, until| applied.stamp < *until && !topic.gone.contains(at));
             let remembers = |at: &u64| applied.core.remembers(*id, Offset(*at));
             for at in memory.owed.keys() {
                 assert!(remembers(at), "{at} of {id:?} is forgotten early");
                 let (topic, body) = topic.messages[*at as usize].body;
                 assert!(
-                    !applied
-                        .core
-                        .is_reclaimed(topic, Offset(body), Offset(body + 1)),
+                    !applied.core.is_reclaimed(topic, Offset(body), Offset(body + 1)),
                     "{at} of {id:?} is remembered without its body"
                 );
             }

@@ -39,15 +39,11 @@ pub fn settlement(choice: u8, i: usize, c: u8) -> Option<SettleOutcome> {
         0 => return None,
         1 | 2 => nack(None),
         3 => nack(Some(u64::from(c) * 10)),
-        4 => SettleOutcome::Reject {
-            kind: RejectKind::Rejected,
-            code: 5,
-            reason: "bad".to_owned(),
-        },
+        4 => {
+            SettleOutcome::Reject { kind: RejectKind::Rejected, code: 5, reason: "bad".to_owned() }
+        }
         5 => SettleOutcome::Release { delay_ms: None },
-        6 => SettleOutcome::Release {
-            delay_ms: Some(u64::from(c) * 10),
-        },
+        6 => SettleOutcome::Release { delay_ms: Some(u64::from(c) * 10) },
         // Mix all kinds within one batch.
         _ => return settlement((i as u8).wrapping_add(c) % 7, i, c),
     })
@@ -72,14 +68,8 @@ pub fn subscription_config(b: u8, c: u8) -> SubscriptionConfig {
             0 => Backoff::Fixed { wait_ms: 1_000 },
             1 => Backoff::default(),
             2 => Backoff::Fixed { wait_ms: 0 },
-            3 => Backoff::List {
-                waits_ms: vec![10, 0, 500],
-            },
-            _ => Backoff::Exponential {
-                initial_ms: 3,
-                multiplier_milli: 1_500,
-                max_ms: 50,
-            },
+            3 => Backoff::List { waits_ms: vec![10, 0, 500] },
+            _ => Backoff::Exponential { initial_ms: 3, multiplier_milli: 1_500, max_ms: 50 },
         },
         jitter: [Jitter::None, Jitter::None, Jitter::Equal, Jitter::Full][usize::from(c / 6 % 4)],
         max_attempts: [16, 2, 1, 3][usize::from(b / 15 % 4)],

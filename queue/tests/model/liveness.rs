@@ -41,16 +41,9 @@ impl Model {
             let goes = self.pending.iter().any(|record| {
                 matches!(record, Record::Expire(Expired::Producers { producers }) if producers.contains(key))
             });
-            assert!(
-                !over || goes,
-                "idle producer {key:?} was not expired: {producer:?}"
-            );
+            assert!(!over || goes, "idle producer {key:?} was not expired: {producer:?}");
         }
-        for (id, redrive) in self
-            .redrives
-            .iter()
-            .filter(|(_, redrive)| redrive.rate.is_none())
-        {
+        for (id, redrive) in self.redrives.iter().filter(|(_, redrive)| redrive.rate.is_none()) {
             let goes = |at: &u64| {
                 let proposed = self.has_pending_step(*id);
                 proposed || !self.can_redrive(redrive, *at)
@@ -135,10 +128,7 @@ impl Model {
                 && (session.sent.len() as u64) < session.max_messages
                 && session.max_bytes == u64::MAX
         };
-        self.sessions_of(sub.id)
-            .into_iter()
-            .filter(is_free)
-            .collect()
+        self.sessions_of(sub.id).into_iter().filter(is_free).collect()
     }
 
     /// Checks that no message waits while a session is free to take it.
@@ -151,21 +141,14 @@ impl Model {
             .waiting(sub, now)
             .into_iter()
             .partition(|at| self.must_be_isolated(sub, *at) == Some(false));
-        assert!(
-            waiting.is_empty(),
-            "{free:?} are free at {now:?}, {waiting:?} wait: {sub:?}"
-        );
+        assert!(waiting.is_empty(), "{free:?} are free at {now:?}, {waiting:?} wait: {sub:?}");
         // A session that started none of its messages gets a suspected poison message only if all others are idle too.
         let held_max = |id: &SessionId| self.sessions[id].held_max;
         let mut all = self.sessions_of(sub.id).into_iter();
         let is_any = all.all(|id| !self.sessions[&id].attached || held_max(&id) == Some(0));
         let is_suspect = |lease: &LeaseName| {
-            self.isolated
-                .contains(&(sub.id, lease.offset.0, lease.delivery))
-                || sub
-                    .items
-                    .get(lease.offset.0 as usize)
-                    .is_some_and(|item| item.may_be_isolated())
+            self.isolated.contains(&(sub.id, lease.offset.0, lease.delivery))
+                || sub.items.get(lease.offset.0 as usize).is_some_and(|item| item.may_be_isolated())
         };
         let without = free.iter().find(|id| {
             let may_take = is_any || held_max(id).is_none();
@@ -202,9 +185,7 @@ impl Model {
     /// the waiting retries whose due time is known, as (due time, offset).
     fn check_order(&self, sub: &Sub, now: Timestamp, turn: &DispatchPass) -> Vec<(Timestamp, u64)> {
         let waiting = self.waiting(sub, now);
-        let plain = waiting
-            .iter()
-            .filter(|at| self.must_be_isolated(sub, **at) == Some(false));
+        let plain = waiting.iter().filter(|at| self.must_be_isolated(sub, **at) == Some(false));
         let (mut new_waits, mut retry_waits) = (None, Vec::new());
         for &at in plain {
             let item = &sub.items[at as usize];
@@ -221,26 +202,14 @@ impl Model {
         }
         let last_new = turn.new.get(&sub.id).and_then(|all| all.last().copied());
         if let (Some(waits), Some(last)) = (new_waits, last_new) {
-            assert!(
-                last < waits,
-                "{last} was delivered before {waits} of {:?}",
-                sub.id
-            );
+            assert!(last < waits, "{last} was delivered before {waits} of {:?}", sub.id);
         }
         let (retried, new) = turn.counts.get(&sub.id).copied().unwrap_or_default();
         if new_waits.is_some() && new + retried >= 4 {
-            assert!(
-                retried <= new + 2,
-                "{retried} retries, {new} new of {:?}",
-                sub.id
-            );
+            assert!(retried <= new + 2, "{retried} retries, {new} new of {:?}", sub.id);
         }
         if !retry_waits.is_empty() && new + retried >= 4 {
-            assert!(
-                new <= retried + 2,
-                "{new} new, {retried} retries of {:?}",
-                sub.id
-            );
+            assert!(new <= retried + 2, "{new} new, {retried} retries of {:?}", sub.id);
         }
         retry_waits
     }
@@ -256,10 +225,7 @@ impl Model {
             true => session.seen().plus_ms(config.lease_ms) <= now && !held.is_empty(),
             false => session.since.plus_ms(SESSION_GRACE_MS) <= now,
         };
-        assert!(
-            ends || !gone,
-            "{id:?} should have ended by {now:?}: {session:?}"
-        );
+        assert!(ends || !gone, "{id:?} should have ended by {now:?}: {session:?}");
         if ends || !session.attached {
             return;
         }
@@ -277,16 +243,11 @@ impl Model {
                 None if session.since <= at => at.plus_ms(hold_ms),
                 // After a resume, the core does not know whether the lease was started, so it may wait for the
                 // processing timeout too.
-                None => session
-                    .since
-                    .plus_ms(hold_ms.max(config.processing_timeout_ms)),
+                None => session.since.plus_ms(hold_ms.max(config.processing_timeout_ms)),
             };
             let expires =
                 self.is_expiring(id, lease) || self.is_expiry_pending(session.sub, lease.offset.0);
-            assert!(
-                over > now || expires,
-                "{lease:?} of {id:?} is overdue at {now:?}: {over:?}"
-            );
+            assert!(over > now || expires, "{lease:?} of {id:?} is overdue at {now:?}: {over:?}");
         }
     }
 
@@ -295,10 +256,9 @@ impl Model {
         self.pending.iter().any(|record| match record {
             Record::Expire(Expired::Ttl { offsets, .. }) => offsets.contains(&Offset(offset)),
             Record::Expire(Expired::TopicTtl { below, .. }) => below.0 > offset,
-            Record::Expire(Expired::MaxAge {
-                subscription,
-                below,
-            }) => *subscription == sub && below.0 > offset,
+            Record::Expire(Expired::MaxAge { subscription, below }) => {
+                *subscription == sub && below.0 > offset
+            }
             Record::Trim { first, .. } => first.0 > offset,
             _ => false,
         })

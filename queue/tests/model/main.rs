@@ -273,15 +273,10 @@ fn random_operations_raise_every_counter() {
                 counts.gaps,
                 counts.late,
             ];
-            seen.iter_mut()
-                .zip(all)
-                .for_each(|(seen, count)| *seen += count);
+            seen.iter_mut().zip(all).for_each(|(seen, count)| *seen += count);
         }
     }
-    assert!(
-        seen.iter().all(|seen| *seen > 0),
-        "some counters stayed at zero: {seen:?}"
-    );
+    assert!(seen.iter().all(|seen| *seen > 0), "some counters stayed at zero: {seen:?}");
 }
 
 #[test]

@@ -60,12 +60,7 @@ impl Model {
         if task.next == task.end {
             task.view.state = MoveState::Completed;
         }
-        let bulk_action = applied
-            .core
-            .list_bulk_actions(&Default::default())
-            .pop()
-            .unwrap()
-            .job;
+        let bulk_action = applied.core.list_bulk_actions(&Default::default()).pop().unwrap().job;
         self.move_actions.insert(bulk_action, (id, started.id));
         self.fresh_id(5, started.id);
         self.subs.get_mut(&id).unwrap().moves.push(task);

@@ -15,12 +15,7 @@ impl Model {
     pub fn check_losses(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
         let mut reported = BTreeSet::new();
         for effect in applied.effects {
-            if let Effect::LeasesLost {
-                session,
-                leases,
-                reason,
-            } = effect
-            {
+            if let Effect::LeasesLost { session, leases, reason } = effect {
                 if leases.iter().any(|lease| lease.delivery.0 == 0) {
                     self.check_purged_range(*session, leases, *reason);
                     continue;
@@ -71,10 +66,7 @@ impl Model {
             if !self.holds(id, session, entry.lease) {
                 continue;
             }
-            let begun = self.sessions[&session]
-                .started_at
-                .get(&entry.lease)
-                .copied();
+            let begun = self.sessions[&session].started_at.get(&entry.lease).copied();
             let is_expiring = self.is_expiring(session, entry.lease);
             assert!(
                 entry.begun_at == begun || is_expiring,
@@ -96,12 +88,7 @@ impl Model {
             let all: Vec<_> = before.chain(now).collect();
             let recent = &all[all.len().saturating_sub(HISTORY_MAX)..];
             let reported = entry.history.iter().map(|was| (was.outcome, was.code));
-            assert_eq!(
-                reported.collect::<Vec<_>>(),
-                recent,
-                "the history of {:?}",
-                entry.lease
-            );
+            assert_eq!(reported.collect::<Vec<_>>(), recent, "the history of {:?}", entry.lease);
         }
     }
 }

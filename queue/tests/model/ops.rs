@@ -120,16 +120,8 @@ impl World {
         self.commit(&Record::TopicCreate { name, config });
         let topic = self.model.topic_named(name).expect("it was just created");
         let (name, start) = (SUBS[0], StartPosition::Earliest);
-        let config = SubscriptionConfig {
-            mode,
-            ..subscription_config(shape, shape / 7)
-        };
-        self.commit(&Record::SubscriptionCreate {
-            topic,
-            name,
-            config,
-            start,
-        });
+        let config = SubscriptionConfig { mode, ..subscription_config(shape, shape / 7) };
+        self.commit(&Record::SubscriptionCreate { topic, name, config, start });
         self.step(Op(Kind::OpenProducer, 0, 0, 0));
         self.step(Op(Kind::SessionOpen, 0, 0, 0));
         self.step(Op(Kind::Credit, 0, 20, 0));
@@ -177,18 +169,10 @@ impl World {
             | Kind::Commit => self.step_session(kind, a, b, c),
             Kind::OpenProducer => self.open_producer(a, b, c),
             Kind::CloseProducer => {
-                let keys: Vec<_> = self
-                    .model
-                    .producers
-                    .iter()
-                    .map(|(k, p)| (*k, p.epoch))
-                    .collect();
+                let keys: Vec<_> =
+                    self.model.producers.iter().map(|(k, p)| (*k, p.epoch)).collect();
                 if let Some((producer, epoch)) = pick(&keys, a) {
-                    let epoch = if b.is_multiple_of(4) {
-                        Epoch(epoch.0 - 1)
-                    } else {
-                        epoch
-                    };
+                    let epoch = if b.is_multiple_of(4) { Epoch(epoch.0 - 1) } else { epoch };
                     self.commit(&Record::CloseProducer { producer, epoch });
                 }
             }
@@ -205,12 +189,9 @@ impl World {
                 self.run(&[overdue, turn, Op(Kind::LateReceipt, b, 4, 1), overdue, turn]);
             }
             Kind::Probe => self.run_probes(a, b, c),
-            Kind::Delay => self.step(Op(
-                Kind::Append,
-                a / 128 * a,
-                [0, 180][usize::from(b % 2)],
-                1,
-            )),
+            Kind::Delay => {
+                self.step(Op(Kind::Append, a / 128 * a, [0, 180][usize::from(b % 2)], 1))
+            }
             Kind::Edit | Kind::StartBulkAction | Kind::BulkActionStep | Kind::CancelBulkAction => {
                 self.step_editing(kind, a, b, c)
             }
@@ -226,9 +207,8 @@ impl World {
     }
 
     fn advance(&mut self, a: u8, b: u8) {
-        const STEPS_MS: [u64; 12] = [
-            1, 10, 50, 100, 500, 1_000, 1_000, 2_000, 5_000, 10_000, 31_000, 61_000,
-        ];
+        const STEPS_MS: [u64; 12] =
+            [1, 10, 50, 100, 500, 1_000, 1_000, 2_000, 5_000, 10_000, 31_000, 61_000];
         let step = match a {
             0..=240 => STEPS_MS[usize::from(a) * STEPS_MS.len() / 241] * 1_000 + u64::from(b),
             241..=250 => 3_600_000_000,
@@ -298,23 +278,9 @@ impl World {
             known.is_none_or(|known| known.topic == topic && known.name.as_deref() == producer_id)
         };
         let resume = resume.filter(of_topic);
-        let opened = self.commit(&Record::OpenProducer {
-            topic,
-            producer_id,
-            resume,
-        });
-        if let Outcome::ProducerOpened {
-            producer,
-            epoch,
-            last_sequence,
-            ..
-        } = opened
-        {
-            self.opened_with.push(ProducerResume {
-                producer,
-                epoch,
-                last_known: last_sequence,
-            });
+        let opened = self.commit(&Record::OpenProducer { topic, producer_id, resume });
+        if let Outcome::ProducerOpened { producer, epoch, last_sequence, .. } = opened {
+            self.opened_with.push(ProducerResume { producer, epoch, last_known: last_sequence });
         }
     }
 
@@ -359,11 +325,7 @@ impl World {
     }
 
     fn op_credit(&mut self, a: u8, b: u8, c: u8) {
-        let attached = self
-            .model
-            .sessions
-            .iter()
-            .filter(|(_, session)| session.attached);
+        let attached = self.model.sessions.iter().filter(|(_, session)| session.attached);
         let attached: Vec<_> = attached.map(|(id, _)| *id).collect();
         let Some(session) = pick(&attached, a) else {
             return;
@@ -430,17 +392,13 @@ impl World {
                     {
                         run.run += 1
                     }
-                    _ => acks.push(AckRun {
-                        offset: lease.offset,
-                        delivery: lease.delivery,
-                        run: 1,
-                    }),
+                    _ => {
+                        acks.push(AckRun { offset: lease.offset, delivery: lease.delivery, run: 1 })
+                    }
                 },
             }
         }
-        let record = self
-            .core
-            .settle_record(subscription, session, acks, items.clone());
+        let record = self.core.settle_record(subscription, session, acks, items.clone());
         self.core.enrich(session, &mut items);
         self.model.check_enriched(subscription, session, &items);
         if let Record::SettleGroups(record) = &record {
@@ -456,12 +414,7 @@ impl World {
         if kind == Kind::SessionOpen {
             let (session, subscription) = (self.new_session_id(), self.sub(a));
             let (token, consumer_name) = (u64::from(b), "worker");
-            self.commit(&Record::SessionOpen {
-                subscription,
-                session,
-                token,
-                consumer_name,
-            });
+            self.commit(&Record::SessionOpen { subscription, session, token, consumer_name });
             return;
         }
         let Some(id) = self.session(a) else {
@@ -471,12 +424,7 @@ impl World {
         match kind {
             Kind::Close => {
                 let (begun, story) = (Vec::<OffsetRun>::new(), None);
-                self.commit(&Record::SessionEnd {
-                    session: id,
-                    clean: true,
-                    begun,
-                    story,
-                });
+                self.commit(&Record::SessionEnd { session: id, clean: true, begun, story });
             }
             Kind::Detach if session.attached => {
                 self.core.detach(id, self.now);
@@ -486,26 +434,14 @@ impl World {
             Kind::Attach => self.attach(id, b),
             Kind::Renew if session.attached => {
                 self.core.renew(id, self.now);
-                self.model
-                    .sessions
-                    .get_mut(&id)
-                    .expect("chosen above")
-                    .alive = self.now;
+                self.model.sessions.get_mut(&id).expect("chosen above").alive = self.now;
             }
             Kind::Extend if session.attached => self.extend(id, b),
             Kind::Commit => {
                 let sub = &self.model.subs[&session.sub];
                 let next = (sub.committed + u64::from(b % 8)).saturating_sub(2);
-                let subscription = if c.is_multiple_of(16) {
-                    self.sub(c)
-                } else {
-                    session.sub
-                };
-                self.commit(&Record::Commit {
-                    subscription,
-                    session: id,
-                    next: Offset(next),
-                });
+                let subscription = if c.is_multiple_of(16) { self.sub(c) } else { session.sub };
+                self.commit(&Record::Commit { subscription, session: id, next: Offset(next) });
             }
             _ => {}
         }
@@ -516,11 +452,7 @@ impl World {
         let expected = self.model.applied_leases(id);
         let maybe = self.model.leases_of(id);
         let ends = self.model.is_ending(id);
-        let session = self
-            .model
-            .sessions
-            .get_mut(&id)
-            .expect("chosen by the caller");
+        let session = self.model.sessions.get_mut(&id).expect("chosen by the caller");
         if b.is_multiple_of(8) {
             assert_eq!(
                 self.core.attach(id, session.token + 1, now),
@@ -535,9 +467,7 @@ impl World {
         };
         let mut leases = attached.leases.clone();
         leases.sort();
-        let reported = expected
-            .iter()
-            .all(|lease| leases.binary_search(lease).is_ok());
+        let reported = expected.iter().all(|lease| leases.binary_search(lease).is_ok());
         assert!(
             reported && leases.iter().all(|lease| maybe.contains(lease)),
             "{leases:?}, {expected:?}"
@@ -545,9 +475,7 @@ impl World {
         (session.attached, session.since, session.alive) = (true, now, now);
         session.resumed = now;
         // The start time of a lease that was not yet applied is lost.
-        session
-            .started_at
-            .retain(|lease, _| expected.contains(lease));
+        session.started_at.retain(|lease, _| expected.contains(lease));
         (session.max_messages, session.max_bytes, session.begun) = (0, 0, 0);
         (session.taken_back, session.held_max) = (0, None);
         session.sent.clear();
@@ -562,11 +490,8 @@ impl World {
 
     fn extend(&mut self, id: SessionId, b: u8) {
         let started_at = self.model.sessions[&id].started_at.clone();
-        let begun = self
-            .model
-            .applied_leases(id)
-            .into_iter()
-            .filter(|l| started_at.contains_key(l));
+        let begun =
+            self.model.applied_leases(id).into_iter().filter(|l| started_at.contains_key(l));
         let begun: Vec<_> = begun.collect();
         let Some(lease) = pick(&begun, b) else {
             return;
@@ -577,11 +502,7 @@ impl World {
         let extended = self.core.extend(id, lease, self.now);
         assert_eq!(extended, Ok(()), "{lease:?} is held and started");
         self.core.renew(id, self.now);
-        let session = self
-            .model
-            .sessions
-            .get_mut(&id)
-            .expect("chosen by the caller");
+        let session = self.model.sessions.get_mut(&id).expect("chosen by the caller");
         session.started_at.insert(lease, self.now);
         session.alive = self.now;
     }
@@ -626,11 +547,7 @@ impl World {
                 let to = position(b);
                 let since =
                     millpond_protocol::Timestamp(self.now.0 - u64::from(c / 4).pow(2) * 10_000);
-                let rewind = |keep| Record::SubscriptionRewind {
-                    subscription,
-                    to,
-                    keep,
-                };
+                let rewind = |keep| Record::SubscriptionRewind { subscription, to, keep };
                 self.commit(&match c % 4 {
                     2 => rewind(Keep::All),
                     3 => rewind(Keep::DueFrom(since)),
@@ -650,10 +567,7 @@ impl World {
                         .then(|| TOPICS[usize::from(b % 4)].to_owned()),
                     ..SubscriptionPatch::default()
                 };
-                self.commit(&Record::SubscriptionUpdate {
-                    subscription,
-                    patch,
-                })
+                self.commit(&Record::SubscriptionUpdate { subscription, patch })
             }
             _ => {
                 let topic = self.topic(a);
@@ -666,12 +580,7 @@ impl World {
                     config.dead_letter = Some(TOPICS[usize::from(b % 4)].to_owned());
                 }
                 let start = position(c);
-                self.commit(&Record::SubscriptionCreate {
-                    topic,
-                    name,
-                    config,
-                    start,
-                })
+                self.commit(&Record::SubscriptionCreate { topic, name, config, start })
             }
         };
     }
@@ -682,20 +591,14 @@ impl World {
         let end = Offset(u64::from(b) * 2);
         let max = 1 + usize::from(c % 8);
         let mut ranges = self.core.unneeded_between(topic, Offset(0), end, max);
-        ranges.push(OffsetRun {
-            offset: Offset(u64::from(c % 16)),
-            count: 3,
-        });
+        ranges.push(OffsetRun { offset: Offset(u64::from(c % 16)), count: 3 });
         self.commit(&Record::LetGo { topic, ranges });
     }
 
     fn step_dead(&mut self, kind: Kind, a: u8, b: u8, c: u8) {
         if kind == Kind::Damaged {
             let (topic, offset) = (self.topic(a), Offset(u64::from(b % 16)));
-            let ranges = vec![OffsetRun {
-                offset,
-                count: 1 + u32::from(c % 3),
-            }];
+            let ranges = vec![OffsetRun { offset, count: 1 + u32::from(c % 3) }];
             self.commit(&Record::Damaged { topic, ranges });
             return;
         }
@@ -707,29 +610,19 @@ impl World {
             return;
         }
         let letters = self.model.letters();
-        let letters: Vec<_> = letters
-            .map(|(dead, at, letter)| (dead, at, letter.clone()))
-            .collect();
+        let letters: Vec<_> =
+            letters.map(|(dead, at, letter)| (dead, at, letter.clone())).collect();
         let Some((topic, at, letter)) = pick(&letters, a) else {
             return;
         };
         let filter = DeadFilter {
-            offsets: if b.is_multiple_of(4) {
-                vec![Offset(at), Offset(99)]
-            } else {
-                Vec::new()
-            },
+            offsets: if b.is_multiple_of(4) { vec![Offset(at), Offset(99)] } else { Vec::new() },
             reason: (b % 8 == 1).then_some(DeadReason::MaxAttempts),
             limit: (b % 8 == 2).then_some(1),
         };
         let (source_topic, subscription) = (letter.topic_name.as_str(), letter.sub_name.as_str());
         if kind == Kind::DeadPurge {
-            self.commit(&Record::DeadPurge {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-            });
+            self.commit(&Record::DeadPurge { topic, source_topic, subscription, filter });
             return;
         }
         let rate_per_s = (c.is_multiple_of(4)).then_some(1 + u32::from(c / 64));

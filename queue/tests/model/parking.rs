@@ -51,14 +51,9 @@ fn run(shape: u8, before: &[Op], after: &[Op]) -> u64 {
     });
     world.run(before);
 
-    let patch = SubscriptionPatch {
-        dead_letter: Some("spill".into()),
-        ..SubscriptionPatch::default()
-    };
-    world.commit(&Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    });
+    let patch =
+        SubscriptionPatch { dead_letter: Some("spill".into()), ..SubscriptionPatch::default() };
+    world.commit(&Record::SubscriptionUpdate { subscription, patch });
     world.commit(&update(TopicPatch {
         max_messages: Some(Some(1)),
         on_limit: Some(OnLimit::DeadLetter),

@@ -25,15 +25,11 @@ impl Model {
                 let named = |producer: &Producer| {
                     producer.topic == topic && producer.name.as_deref() == Some(id)
                 };
-                self.producers
-                    .iter()
-                    .find(|(_, producer)| named(producer))
-                    .map(|(key, _)| *key)
+                self.producers.iter().find(|(_, producer)| named(producer)).map(|(key, _)| *key)
             }
-            (None, Some(resume)) => self
-                .producers
-                .contains_key(&resume.producer)
-                .then_some(resume.producer),
+            (None, Some(resume)) => {
+                self.producers.contains_key(&resume.producer).then_some(resume.producer)
+            }
             (None, None) => None,
         };
         let last = known.map_or(0, |key| self.producers[&key].last);
@@ -56,20 +52,12 @@ impl Model {
         ])) {
             return;
         }
-        let Outcome::ProducerOpened {
-            topic: of,
-            producer: key,
-            epoch,
-            last_sequence,
-        } = *applied.outcome
+        let Outcome::ProducerOpened { topic: of, producer: key, epoch, last_sequence } =
+            *applied.outcome
         else {
             panic!("an opened producer has an epoch: {:?}", applied.outcome);
         };
-        assert_eq!(
-            (of, last_sequence),
-            (topic, Sequence(last)),
-            "the last accepted sequence"
-        );
+        assert_eq!((of, last_sequence), (topic, Sequence(last)), "the last accepted sequence");
         match known {
             Some(known) => {
                 let old = self.producers[&known].epoch;
@@ -78,14 +66,8 @@ impl Model {
                     assert_eq!(epoch, old, "a repeated open keeps the epoch");
                     return;
                 }
-                assert!(
-                    epoch > old,
-                    "reopening must raise the epoch: {epoch} after {old}"
-                );
-                let fenced = Effect::ProducerFenced {
-                    producer: key,
-                    epoch,
-                };
+                assert!(epoch > old, "reopening must raise the epoch: {epoch} after {old}");
+                let fenced = Effect::ProducerFenced { producer: key, epoch };
                 assert!(
                     applied.effects.contains(&fenced),
                     "{fenced:?} is missing in {:?}",
@@ -118,11 +100,7 @@ impl Model {
         batch: &Batch,
         applied: &Applied<'_>,
     ) {
-        let Some(producer) = self
-            .producers
-            .get(&key)
-            .filter(|found| found.topic == topic)
-        else {
+        let Some(producer) = self.producers.get(&key).filter(|found| found.topic == topic) else {
             applied.accepted(&[
                 ErrorCode::ProducerStateExpired,
                 ErrorCode::UnknownTopic,
@@ -135,11 +113,7 @@ impl Model {
             return;
         }
         let last = producer.last;
-        let skip = batch
-            .messages
-            .iter()
-            .take_while(|(sequence, _)| *sequence <= last)
-            .count();
+        let skip = batch.messages.iter().take_while(|(sequence, _)| *sequence <= last).count();
         let before_rest = match skip {
             0 => batch.previous,
             n => batch.messages[n - 1].0,
@@ -154,10 +128,7 @@ impl Model {
             return;
         }
         if let Some(code) = applied.code() {
-            assert!(
-                !rest.is_empty(),
-                "duplicates must be acknowledged, not refused: {code:?}"
-            );
+            assert!(!rest.is_empty(), "duplicates must be acknowledged, not refused: {code:?}");
             assert_eq!(code, ErrorCode::BacklogLimit);
             assert!(
                 self.may_be_full(topic, rest),
@@ -184,33 +155,16 @@ impl Model {
         if !applied.accepted(&reasons(&[(is_missing, ErrorCode::UnknownTopic)])) {
             return;
         }
-        assert!(
-            !self.is_full(topic),
-            "accepted although the topic is at its limit"
-        );
-        let Outcome::Published {
-            appended: Some(run),
-            ..
-        } = applied.outcome
-        else {
+        assert!(!self.is_full(topic), "accepted although the topic is at its limit");
+        let Outcome::Published { appended: Some(run), .. } = applied.outcome else {
             panic!("an append must return its offsets: {:?}", applied.outcome);
         };
         let base = self.topics[&topic].next();
-        assert_eq!(
-            (run.topic, run.base.0, run.count, run.skip),
-            (topic, base, publish.count, 0)
-        );
+        assert_eq!((run.topic, run.base.0, run.count, run.skip), (topic, base, publish.count, 0));
         let batch = Batch::read(publish.previous, publish.count, publish.messages);
         for (offset, (_, message)) in (base..).zip(batch.messages) {
             let body = (topic, offset);
-            self.add_message(
-                topic,
-                Message {
-                    published,
-                    body,
-                    ..message
-                },
-            );
+            self.add_message(topic, Message { published, body, ..message });
         }
         self.counts.published += u64::from(publish.count);
         self.reached.insert(Rule::Appended);
@@ -218,22 +172,14 @@ impl Model {
 
     /// Checks I3: one append per (producer, epoch, sequence), and a duplicate gets the original offset.
     fn check_rows(&self, key: ProducerKey, batch: &Batch, skip: usize, applied: &Applied<'_>) {
-        let Outcome::Published {
-            rows,
-            appended,
-            last_accepted,
-        } = applied.outcome
-        else {
+        let Outcome::Published { rows, appended, last_accepted } = applied.outcome else {
             panic!("a publish must return ack rows: {:?}", applied.outcome);
         };
         let producer = &self.producers[&key];
         let base = self.topics[&producer.topic].next();
         let mut at = 0;
         for row in rows {
-            assert!(
-                row.count > 0 && at + row.count as usize <= batch.messages.len(),
-                "{rows:?}"
-            );
+            assert!(row.count > 0 && at + row.count as usize <= batch.messages.len(), "{rows:?}");
             for i in 0..u64::from(row.count) {
                 let (sequence, _) = batch.messages[at];
                 let found = (row.kind, row.offset.0 + i);
@@ -247,10 +193,7 @@ impl Model {
                         "the ack of sequence {sequence}"
                     );
                 } else if row.kind != AckKind::DuplicateUnknown {
-                    let original = producer
-                        .accepted
-                        .iter()
-                        .find(|(known, _)| *known == sequence);
+                    let original = producer.accepted.iter().find(|(known, _)| *known == sequence);
                     assert_eq!(row.kind, AckKind::Duplicate);
                     let original = original.map(|(_, offset)| *offset);
                     assert_eq!(
@@ -292,14 +235,7 @@ impl Model {
             producer.accepted.push((*sequence, offset));
             producer.last = *sequence;
             let body = (topic, offset);
-            self.add_message(
-                topic,
-                Message {
-                    published: stamp,
-                    body,
-                    ..message.clone()
-                },
-            );
+            self.add_message(topic, Message { published: stamp, body, ..message.clone() });
         }
         self.counts.published += rest.len() as u64;
     }
@@ -317,34 +253,21 @@ impl Model {
     fn may_be_full(&self, id: TopicId, rest: &[(u64, Message)]) -> bool {
         let topic = &self.topics[&id];
         let kept = &topic.messages[topic.first as usize..];
-        let bytes: u64 = kept
-            .iter()
-            .map(|m| m.bytes)
-            .chain(rest.iter().map(|(_, m)| m.bytes))
-            .sum();
+        let bytes: u64 =
+            kept.iter().map(|m| m.bytes).chain(rest.iter().map(|(_, m)| m.bytes)).sum();
         let count = (kept.len() + rest.len()) as u64;
         topic.config.on_limit == OnLimit::RefusePublish
             && (topic.config.max_messages.is_some_and(|limit| count > limit)
-                || topic
-                    .config
-                    .max_bytes
-                    .is_some_and(|limit| bytes > limit / 2))
+                || topic.config.max_bytes.is_some_and(|limit| bytes > limit / 2))
     }
 }
 
 impl Producer {
     /// Returns the offset of a sequence number, if it is within the last 1,024 batches.
     fn remembered(&self, sequence: u64) -> Option<u64> {
-        let batch = self
-            .batches
-            .len()
-            .checked_sub(1_024)
-            .map_or(0, |from| self.batches[from]);
+        let batch = self.batches.len().checked_sub(1_024).map_or(0, |from| self.batches[from]);
         let recent = &self.accepted[batch..];
-        recent
-            .iter()
-            .find(|(known, _)| *known == sequence)
-            .map(|(_, offset)| *offset)
+        recent.iter().find(|(known, _)| *known == sequence).map(|(_, offset)| *offset)
     }
 }
 
@@ -374,9 +297,6 @@ impl Batch {
             };
             messages.push((view.sequence().0, message));
         }
-        Self {
-            previous: previous.0,
-            messages,
-        }
+        Self { previous: previous.0, messages }
     }
 }

@@ -30,13 +30,7 @@ impl Model {
     /// Checks that a proposal is allowed now, and adds it to the model.
     pub fn check_proposal(&mut self, proposal: &Proposal, now: Timestamp, turn: &mut DispatchPass) {
         match proposal {
-            Proposal::Lease {
-                record,
-                session,
-                subscription,
-                topic,
-                ranges,
-            } => {
+            Proposal::Lease { record, session, subscription, topic, ranges } => {
                 let each = |run: &DeliveryRange| LeaseRange {
                     offset: run.offset,
                     count: run.count,
@@ -58,11 +52,7 @@ impl Model {
                         self.pending.push(Record::Lease {
                             subscription: *subscription,
                             session: *session,
-                            ranges: vec![LeaseRange {
-                                offset,
-                                count: 1,
-                                ..each(run)
-                            }],
+                            ranges: vec![LeaseRange { offset, count: 1, ..each(run) }],
                         });
                     }
                 }
@@ -77,13 +67,7 @@ impl Model {
             }
             Proposal::Take { record, taker } => self.check_take(record, *taker, now, turn),
             Proposal::NothingToTake { taker } => self.check_nothing_to_take(*taker, now),
-            Proposal::Stream {
-                session,
-                subscription,
-                topic,
-                offset,
-                count,
-            } => {
+            Proposal::Stream { session, subscription, topic, offset, count } => {
                 assert_eq!(self.subs[subscription].topic, *topic);
                 self.check_stream_read(*subscription, *session, *offset, u64::from(*count));
             }
@@ -104,20 +88,14 @@ impl Model {
         let sub = &self.subs[&id];
         let item = &sub.items[at as usize];
         let context = format!("offset {at} of {id:?} delivered to {to:?} at {now:?}: {item:?}");
-        assert!(
-            !sub.paused && !self.leases_suspended && sub.is_queue(),
-            "{context}"
-        );
+        assert!(!sub.paused && !self.leases_suspended && sub.is_queue(), "{context}");
         let Some((from, until)) = self.available(sub, at) else {
             panic!("not available: {context}");
         };
         assert!(from <= now, "I5, too early: {context}");
         let again = self.invalidated.contains(&(id, name(at, run.delivery)));
         let is_other = sub.was_moved && !again;
-        assert!(
-            is_other || !self.is_proposed(id, at),
-            "two leases proposed at once: {context}"
-        );
+        assert!(is_other || !self.is_proposed(id, at), "two leases proposed at once: {context}");
         let reported = (run.delivery.0, run.attempt);
         let used = item.leases.iter().map(|past| past.delivery.0).max();
         if sub.was_moved || item.has_run_again {
@@ -129,10 +107,7 @@ impl Model {
         }
         let outlived = self.outlived(sub, at, now) == Some(true);
         assert!(!outlived, "expired: {context}");
-        assert!(
-            !self.is_at_max_in_flight(sub),
-            "too many in flight: {context}"
-        );
+        assert!(!self.is_at_max_in_flight(sub), "too many in flight: {context}");
         let exact = from == until;
         let isolated = self.must_be_isolated(sub, at);
         let (is_new, is_retry) = (item.is_untried(), item.failures > 0 && exact);
@@ -162,28 +137,20 @@ impl Model {
         session.sent.push(name(at, run.delivery));
         session.delivered_at = now;
         let (sent, credit) = (session.sent.len() as u64, session.max_messages);
-        assert!(
-            sent <= credit,
-            "{sent} sent with credit for {credit}: {context}"
-        );
+        assert!(sent <= credit, "{sent} sent with credit for {credit}: {context}");
         assert!(session.max_bytes > 0, "no byte credit: {context}");
     }
 
     /// After a hold timeout, limits the session to the number of leases that it has started.
     fn limit_after_hold_timeout(&mut self, record: &Record<'_>) {
-        let Record::Expire(Expired::Held {
-            session, ranges, ..
-        }) = record
-        else {
+        let Record::Expire(Expired::Held { session, ranges, .. }) = record else {
             return;
         };
         let held = self.leases_of(*session);
         let session = self.sessions.get_mut(session).expect("the session exists");
         let is_lost = |lease: &LeaseName| is_in(ranges, *lease);
         if let Some(last) = session.sent.iter().rposition(is_lost) {
-            let begun = held
-                .iter()
-                .filter(|lease| session.started_at.contains_key(lease));
+            let begun = held.iter().filter(|lease| session.started_at.contains_key(lease));
             session.held_max = Some(begun.count() as u64);
             session.taken_back = last as u64 + 1;
         }
@@ -198,14 +165,10 @@ impl Model {
             let is_little = held.len() as u64 <= max.max(1);
             assert!(is_little, "{to:?} is limited to {max}, but holds {held:?}");
         }
-        let suspects = held.iter().filter(|lease| {
-            self.isolated
-                .contains(&(id, lease.offset.0, lease.delivery))
-        });
-        assert!(
-            suspects.count() <= 1,
-            "{to:?} holds several suspects: {held:?}"
-        );
+        let suspects = held
+            .iter()
+            .filter(|lease| self.isolated.contains(&(id, lease.offset.0, lease.delivery)));
+        assert!(suspects.count() <= 1, "{to:?} holds several suspects: {held:?}");
     }
 
     /// Returns whether the message must be delivered in isolation, or `None` if either is allowed. Isolation applies to
@@ -229,17 +192,9 @@ impl Model {
         let session = &self.sessions[&to];
         let context = format!("{count} from {offset} to {to:?}: {sub:?} {session:?}");
         assert!(!sub.is_queue() && !sub.paused, "{context}");
-        assert_eq!(
-            sub.line.first(),
-            Some(&to),
-            "only the active session may read: {context}"
-        );
+        assert_eq!(sub.line.first(), Some(&to), "only the active session may read: {context}");
         assert!(session.attached, "{context}");
-        let cursor = session
-            .read
-            .unwrap_or(0)
-            .max(sub.committed)
-            .max(topic.first);
+        let cursor = session.read.unwrap_or(0).max(sub.committed).max(topic.first);
         let cursor = (cursor..).find(|at| !sub.gone.contains(at));
         assert_eq!(
             Some(offset.0),
@@ -254,13 +209,8 @@ impl Model {
         assert!(count > 0 && offset.0 + count <= topic.next(), "{context}");
         let session = self.sessions.get_mut(&to).unwrap();
         session.read = Some(offset.0 + count);
-        session
-            .sent
-            .extend((0..count).map(|i| name(offset.0 + i, Default::default())));
-        assert!(
-            session.sent.len() as u64 <= session.max_messages,
-            "credit exceeded: {context}"
-        );
+        session.sent.extend((0..count).map(|i| name(offset.0 + i, Default::default())));
+        assert!(session.sent.len() as u64 <= session.max_messages, "credit exceeded: {context}");
     }
 
     fn check_proposed_record(&mut self, record: &Record<'_>, now: Timestamp) {
@@ -276,26 +226,15 @@ impl Model {
         );
         let has_rival = matches!(record, Record::Steer(step)
             if step_of(step).is_some_and(|(bulk_action, ..)| self.stepped_by_hand.contains(&bulk_action)));
-        assert!(
-            again || has_rival || !self.pending.contains(record),
-            "proposed twice: {record:?}"
-        );
+        assert!(again || has_rival || !self.pending.contains(record), "proposed twice: {record:?}");
         match record {
-            Record::SessionEnd {
-                session,
-                clean,
-                begun,
-                story,
-            } => {
+            Record::SessionEnd { session, clean, begun, story } => {
                 assert!(!clean, "only a client can end a session cleanly");
                 self.check_session_end(*session, begun, now);
-                let begun = begun
-                    .iter()
-                    .flat_map(|run| (run.offset.0..).take(run.count as usize));
+                let begun = begun.iter().flat_map(|run| (run.offset.0..).take(run.count as usize));
                 assert_eq!(
                     story.is_some(),
-                    self.culprit(self.sessions[session].sub, begun.collect())
-                        .is_some(),
+                    self.culprit(self.sessions[session].sub, begun.collect()).is_some(),
                     "a failure history is needed exactly when one message is charged"
                 );
             }
@@ -323,17 +262,11 @@ impl Model {
         assert!(!redrive.cancelled);
         assert!(!self.has_pending_step(id), "two steps of {redrive:?}");
         for at in letters {
-            assert!(
-                redrive.letters.contains(&at.0),
-                "{at:?} is not a dead letter of {redrive:?}"
-            );
+            assert!(redrive.letters.contains(&at.0), "{at:?} is not a dead letter of {redrive:?}");
         }
         for at in redrive.letters.range(..next.0) {
             let is_chosen = letters.contains(&Offset(*at));
-            assert!(
-                is_chosen || !self.can_redrive(redrive, *at),
-                "the redrive skips {at}"
-            );
+            assert!(is_chosen || !self.can_redrive(redrive, *at), "the redrive skips {at}");
         }
         if let Some(rate) = redrive.rate {
             let time = now.ms_since(redrive.begun) + 1_000;
@@ -341,10 +274,7 @@ impl Model {
             let steps = u64::from(self.recovery_epoch);
             let allowed = u64::from(rate) * time.div_ceil(1_000) + steps;
             let sent = redrive.done + letters.len() as u64;
-            assert!(
-                sent <= allowed,
-                "{sent} in {time} ms at {rate}/s: {redrive:?}"
-            );
+            assert!(sent <= allowed, "{sent} in {time} ms at {rate}/s: {redrive:?}");
         }
     }
 
@@ -357,10 +287,7 @@ impl Model {
             true => known.alive.plus_ms(lease_ms),
             false => known.since.plus_ms(SESSION_GRACE_MS),
         };
-        assert!(
-            over <= now,
-            "{session:?} is ended at {now:?}, before {over:?}: {known:?}"
-        );
+        assert!(over <= now, "{session:?} is ended at {now:?}, before {over:?}: {known:?}");
         let reported: BTreeSet<u64> = begun
             .iter()
             .flat_map(|run| run.offset.0..run.offset.0 + u64::from(run.count))
@@ -380,11 +307,7 @@ impl Model {
 
     fn check_expiry(&self, expired: &Expired, now: Timestamp) {
         match expired {
-            Expired::Processing {
-                subscription,
-                session,
-                items,
-            } => {
+            Expired::Processing { subscription, session, items } => {
                 let ms = self.subs[subscription].config.processing_timeout_ms;
                 for item in items {
                     let begun = self.start_time(*session, item.lease);
@@ -394,36 +317,20 @@ impl Model {
                         "{item:?} was started at {begun:?} and times out too early at {now:?}"
                     );
                     assert_eq!(item.story.begun_at, Some(begun));
-                    assert!(
-                        !self.is_expiring(*session, item.lease),
-                        "{item:?} expires twice"
-                    );
+                    assert!(!self.is_expiring(*session, item.lease), "{item:?} expires twice");
                 }
             }
-            Expired::Recalled {
-                subscription,
-                session,
-                ranges,
-            } => self.check_recall(*subscription, *session, ranges, now),
-            Expired::Held {
-                subscription,
-                session,
-                ranges,
-            } => {
+            Expired::Recalled { subscription, session, ranges } => {
+                self.check_recall(*subscription, *session, ranges, now)
+            }
+            Expired::Held { subscription, session, ranges } => {
                 let ms = self.subs[subscription].config.hold_max_ms;
                 let processing = self.subs[subscription].config.processing_timeout_ms;
                 for range in ranges {
                     for at in range.offset.0..range.offset.0 + u64::from(range.count) {
                         let lease = name(at, range.delivery);
-                        assert_eq!(
-                            self.start_time(*session, lease),
-                            None,
-                            "{lease:?} is started"
-                        );
-                        assert!(
-                            !self.is_expiring(*session, lease),
-                            "{lease:?} expires twice"
-                        );
+                        assert_eq!(self.start_time(*session, lease), None, "{lease:?} is started");
+                        assert!(!self.is_expiring(*session, lease), "{lease:?} expires twice");
                         let handed = self.proposed_at[&(*session, lease)];
                         let known = &self.sessions[session];
                         // After a resume, the core does not know which older leases were started, so either timeout may
@@ -432,10 +339,7 @@ impl Model {
                             true => handed.plus_ms(processing.min(ms)),
                             false => handed.plus_ms(ms),
                         };
-                        assert!(
-                            over <= now,
-                            "{lease:?} may be held until {over:?}, not {now:?}"
-                        );
+                        assert!(over <= now, "{lease:?} may be held until {over:?}, not {now:?}");
                     }
                 }
             }
@@ -443,10 +347,7 @@ impl Model {
                 for at in offsets {
                     let message = &self.topics[topic].messages[at.0 as usize];
                     let over = message.published.plus_ms(message.ttl_ms);
-                    assert!(
-                        message.ttl_ms > 0 && over <= now,
-                        "{at:?} lives until {over:?}"
-                    );
+                    assert!(message.ttl_ms > 0 && over <= now, "{at:?} lives until {over:?}");
                 }
             }
             Expired::TopicTtl { topic, below } => {
@@ -458,34 +359,19 @@ impl Model {
                 }
             }
             // This form is for redriven messages, and `apply` decides which.
-            Expired::MaxAge {
-                below: millpond_protocol::Offset(0),
-                ..
-            } => {}
-            Expired::MaxAge {
-                subscription,
-                below,
-            } => {
+            Expired::MaxAge { below: millpond_protocol::Offset(0), .. } => {}
+            Expired::MaxAge { subscription, below } => {
                 let sub = &self.subs[subscription];
-                let ms = sub
-                    .config
-                    .max_age_ms
-                    .expect("a max-age expiry needs a maximum age");
+                let ms = sub.config.max_age_ms.expect("a max-age expiry needs a maximum age");
                 for message in &self.topics[&sub.topic].messages[..below.0 as usize] {
                     let over = message.published.plus_ms(ms);
-                    assert!(
-                        over <= now,
-                        "a message may wait until {over:?}, not {now:?}"
-                    );
+                    assert!(over <= now, "a message may wait until {over:?}, not {now:?}");
                 }
             }
             Expired::Producers { producers } => {
                 for key in producers {
                     let over = self.producers[key].active.plus_ms(PRODUCER_IDLE_MS);
-                    assert!(
-                        over <= now,
-                        "{key:?} is remembered until {over:?}, not {now:?}"
-                    );
+                    assert!(over <= now, "{key:?} is remembered until {over:?}, not {now:?}");
                 }
             }
         }
@@ -515,11 +401,7 @@ impl Model {
                 assert_eq!(self.start_time(from, lease), None, "{lease:?} is started");
                 assert!(!self.is_expiring(from, lease), "{lease:?} expires twice");
                 let sent = self.proposed_at[&(from, lease)];
-                if sub
-                    .breaker
-                    .outage
-                    .is_some_and(|outage| sent <= outage.since)
-                {
+                if sub.breaker.outage.is_some_and(|outage| sent <= outage.since) {
                     continue;
                 }
                 assert!(is_wanted, "no consumer wants {ranges:?}");
@@ -538,20 +420,12 @@ impl Model {
 
     pub fn is_expiring(&self, session: SessionId, lease: LeaseName) -> bool {
         self.pending.iter().any(|record| match record {
-            Record::Expire(Expired::Processing {
-                session: of, items, ..
-            }) => *of == session && items.iter().any(|item| item.lease == lease),
+            Record::Expire(Expired::Processing { session: of, items, .. }) => {
+                *of == session && items.iter().any(|item| item.lease == lease)
+            }
             Record::Expire(
-                Expired::Held {
-                    session: of,
-                    ranges,
-                    ..
-                }
-                | Expired::Recalled {
-                    session: of,
-                    ranges,
-                    ..
-                },
+                Expired::Held { session: of, ranges, .. }
+                | Expired::Recalled { session: of, ranges, .. },
             ) => *of == session && is_in(ranges, lease),
             _ => false,
         })
@@ -592,14 +466,8 @@ impl Model {
             let old = message.published.plus_ms(topic.config.retention_ms) <= now;
             let finished = !self.is_unread(id, at);
             let forced = full && topic.config.on_limit != OnLimit::RefusePublish;
-            assert!(
-                finished || forced,
-                "{at} of {id:?} is not finished: trim to {first}"
-            );
-            assert!(
-                old || full,
-                "{at} of {id:?} is within retention: trim to {first}"
-            );
+            assert!(finished || forced, "{at} of {id:?} is not finished: trim to {first}");
+            assert!(old || full, "{at} of {id:?} is within retention: trim to {first}");
         }
     }
 }

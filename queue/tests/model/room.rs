@@ -56,10 +56,8 @@ impl Model {
 
     /// Applies a trim. It evicts messages in the order of their arrival, up to `end`, until the topic fits its limit.
     pub fn trim(&mut self, id: TopicId, end: u64, applied: &Applied<'_>) {
-        let Some(topic) = self
-            .topics
-            .get(&id)
-            .filter(|it| it.config.on_limit != OnLimit::RefusePublish)
+        let Some(topic) =
+            self.topics.get(&id).filter(|it| it.config.on_limit != OnLimit::RefusePublish)
         else {
             return;
         };

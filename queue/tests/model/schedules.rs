@@ -35,10 +35,7 @@ impl Calendar for Multiples {
 
     fn count(&self, after: Timestamp, until: Timestamp) -> (u64, Option<Timestamp>) {
         let count = until.0 / self.0 - after.0 / self.0;
-        (
-            count,
-            (count > 0).then_some(Timestamp(until.0 / self.0 * self.0)),
-        )
+        (count, (count > 0).then_some(Timestamp(until.0 / self.0 * self.0)))
     }
 
     fn format(slot: Timestamp) -> String {
@@ -77,10 +74,7 @@ impl Schedule {
     }
 
     fn change(&mut self, settings: &ScheduleSettings, now: u64) {
-        let cron = settings
-            .cron
-            .as_ref()
-            .map(|text| (true, text.parse().unwrap()));
+        let cron = settings.cron.as_ref().map(|text| (true, text.parse().unwrap()));
         let timing = cron.or(settings.every_ms.map(|ms| (false, ms / 1_000)));
         if let Some((is_cron, seconds)) = timing.filter(|timing| *timing != self.timing) {
             if self.timing.1 > 0 {
@@ -94,16 +88,9 @@ impl Schedule {
             self.drop_slots(now);
         }
         self.is_paused = settings.paused.unwrap_or(self.is_paused);
-        self.skips_missed = settings
-            .missed
-            .map_or(self.skips_missed, |to| to == MissedSlots::Skip);
-        self.skips_overlap = settings
-            .overlap
-            .map_or(self.skips_overlap, |to| to == Overlap::Skip);
-        self.payload = settings
-            .payload
-            .as_ref()
-            .map_or(self.payload, |bytes| bytes[0]);
+        self.skips_missed = settings.missed.map_or(self.skips_missed, |to| to == MissedSlots::Skip);
+        self.skips_overlap = settings.overlap.map_or(self.skips_overlap, |to| to == Overlap::Skip);
+        self.payload = settings.payload.as_ref().map_or(self.payload, |bytes| bytes[0]);
     }
 }
 
@@ -126,8 +113,7 @@ impl Model {
     fn publish(&mut self, name: &str, slot: Option<u64>) {
         let schedule = self.schedules.get_mut(name).unwrap();
         schedule.last_offset = Some(self.messages.len() as u64);
-        self.messages
-            .push((name.to_owned(), slot, schedule.payload));
+        self.messages.push((name.to_owned(), slot, schedule.payload));
     }
 
     /// Settles the due slots of a schedule. Returns false if it has none, or has to wait.
@@ -164,10 +150,7 @@ struct World {
 }
 
 fn options() -> Options {
-    Options {
-        retry_bytes_max: 1 << 10,
-        ..Options::default()
-    }
+    Options { retry_bytes_max: 1 << 10, ..Options::default() }
 }
 
 impl World {
@@ -180,13 +163,8 @@ impl World {
             durable: Model::default(),
             appended: Vec::new(),
         };
-        world.apply(&Record::Level(
-            millpond_queue::internal::Level::NEWEST.number(),
-        ));
-        let config = TopicConfig {
-            max_messages: Some(MESSAGES_MAX),
-            ..TopicConfig::default()
-        };
+        world.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        let config = TopicConfig { max_messages: Some(MESSAGES_MAX), ..TopicConfig::default() };
         world.apply(&Record::TopicCreate { name: "t", config });
         world
     }
@@ -196,10 +174,7 @@ impl World {
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
         let record = Record::decode(record.kind(), &bytes).unwrap();
-        let id = RecordId {
-            index: LogIndex(self.now.0),
-            record: 0,
-        };
+        let id = RecordId { index: LogIndex(self.now.0), record: 0 };
         let outcome = self.core.apply(id, self.now, &record, &mut Vec::new());
         assert!(!matches!(outcome, Outcome::Error(_)), "{outcome:?}");
         if let Some(publish) = record.as_publish() {
@@ -211,10 +186,7 @@ impl World {
             let slot = (!headers.contains_key("mp-run-now")).then_some(slot);
             let message = (text("mp-schedule"), slot, view.payload()[0]);
             let is_same = |old: &Published| (&old.0, old.1) == (&message.0, slot);
-            assert!(
-                slot.is_none() || !self.appended.iter().any(is_same),
-                "the slot fired twice"
-            );
+            assert!(slot.is_none() || !self.appended.iter().any(is_same), "the slot fired twice");
             self.appended.push(message);
         }
     }
@@ -244,10 +216,7 @@ impl World {
             let Record::Schedule(record) = plan.record() else {
                 panic!("{plan:?}");
             };
-            assert!(
-                refusal.is_none() && self.planned.fire(&record.name, self.now.0),
-                "{plan:?}"
-            );
+            assert!(refusal.is_none() && self.planned.fire(&record.name, self.now.0), "{plan:?}");
             self.waiting.push(plan);
         }
     }
@@ -265,10 +234,7 @@ impl World {
 
     fn step(&mut self, (kind, a, b): (u8, u8, u8)) {
         let (name, now) = (NAMES[usize::from(a) % NAMES.len()].to_owned(), self.now);
-        let schedule = ScheduleName {
-            name: name.clone(),
-            topic: None,
-        };
+        let schedule = ScheduleName { name: name.clone(), topic: None };
         let exists = self.planned.schedules.contains_key(&name);
         let missing = (!exists).then_some(ErrorCode::OffsetOutOfRange);
         match kind {
@@ -276,18 +242,10 @@ impl World {
                 let settings =
                     setting(setting(ScheduleSettings::new(), 2 + b % 5, a), b % 2, b / 2)
                         .payload(vec![b]);
-                let call = CreateSchedule {
-                    name: name.clone(),
-                    topic: "t".to_owned(),
-                    settings,
-                };
+                let call = CreateSchedule { name: name.clone(), topic: "t".to_owned(), settings };
                 let result = self.core.plan_schedule::<Multiples>(&call, TOPIC, now);
                 if self.accept(result, exists.then_some(ErrorCode::AlreadyExists)) {
-                    self.planned
-                        .schedules
-                        .entry(name)
-                        .or_default()
-                        .change(&call.settings, now.0);
+                    self.planned.schedules.entry(name).or_default().change(&call.settings, now.0);
                 }
             }
             3..8 => {
@@ -295,11 +253,7 @@ impl World {
                 let call = UpdateSchedule { schedule, settings };
                 let result = self.core.plan_schedule_update::<Multiples>(&call, now);
                 if self.accept(result, missing) {
-                    self.planned
-                        .schedules
-                        .get_mut(&name)
-                        .unwrap()
-                        .change(&call.settings, now.0);
+                    self.planned.schedules.get_mut(&name).unwrap().change(&call.settings, now.0);
                 }
             }
             8 => {
@@ -319,10 +273,7 @@ impl World {
                 self.fire(None);
             }
             16 => self.now = now.plus_ms(u64::from(a) * 100),
-            17 => self.fire(Some(&WireError::new(
-                ErrorCode::DiskLow,
-                "the disk is full",
-            ))),
+            17 => self.fire(Some(&WireError::new(ErrorCode::DiskLow, "the disk is full"))),
             18..21 => self.commit(),
             21..23 => {
                 self.commit();
@@ -337,10 +288,7 @@ impl World {
                 self.now = self.now.plus_ms(10_000);
                 self.fire(None);
                 for name in self.planned.schedules.keys() {
-                    assert!(
-                        !self.planned.clone().fire(name, self.now.0),
-                        "{name} is overdue"
-                    );
+                    assert!(!self.planned.clone().fire(name, self.now.0), "{name} is overdue");
                 }
             }
         }
@@ -349,31 +297,17 @@ impl World {
     fn check(&self) {
         assert_eq!(self.appended, self.durable.messages);
         let page = self.core.schedules::<Multiples>(None, |_| true, self.now);
-        assert!(
-            page.schedules
-                .iter()
-                .map(|one| &one.name)
-                .eq(self.durable.schedules.keys())
-        );
-        for (found, mut expected) in page
-            .schedules
-            .iter()
-            .zip(self.durable.schedules.values().cloned())
+        assert!(page.schedules.iter().map(|one| &one.name).eq(self.durable.schedules.keys()));
+        for (found, mut expected) in
+            page.schedules.iter().zip(self.durable.schedules.values().cloned())
         {
             if expected.is_paused {
                 expected.drop_slots(self.now.0);
             }
-            let counts = [
-                found.fired,
-                found.dropped_missed,
-                found.dropped_overlap,
-                found.dropped_paused,
-            ];
+            let counts =
+                [found.fired, found.dropped_missed, found.dropped_overlap, found.dropped_paused];
             assert_eq!(counts, expected.counts, "{found:?}");
-            assert_eq!(
-                found.next_at,
-                (!expected.is_paused).then_some(Timestamp(expected.next))
-            );
+            assert_eq!(found.next_at, (!expected.is_paused).then_some(Timestamp(expected.next)));
             assert_eq!(found.last_offset, expected.last_offset.map(Offset));
         }
     }
@@ -381,18 +315,11 @@ impl World {
 
 /// Adds one setting. The kinds 0 and 1 are the timings.
 fn setting(settings: ScheduleSettings, kind: u8, value: u8) -> ScheduleSettings {
-    let (seconds, is_on) = (
-        [1, 2, 7, 100][usize::from(value % 4)],
-        value.is_multiple_of(2),
-    );
+    let (seconds, is_on) = ([1, 2, 7, 100][usize::from(value % 4)], value.is_multiple_of(2));
     match kind {
         0 => settings.every(std::time::Duration::from_secs(seconds)),
         1 => settings.cron(seconds.to_string()),
-        2 => settings.missed(if is_on {
-            MissedSlots::Skip
-        } else {
-            MissedSlots::Latest
-        }),
+        2 => settings.missed(if is_on { MissedSlots::Skip } else { MissedSlots::Latest }),
         3 => settings.overlap(if is_on { Overlap::Skip } else { Overlap::Allow }),
         4 => settings.payload(vec![value]),
         _ => settings.paused(value.is_multiple_of(3)),

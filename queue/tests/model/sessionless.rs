@@ -97,11 +97,7 @@ impl World {
         let added = self.core.add_taker(id, taker, self.now);
         assert_eq!(added.map_err(|error| error.code), expected);
         if expected.is_ok() {
-            let waiting = WaitingTake {
-                sub: id,
-                taker,
-                deferred_at: Timestamp(0),
-            };
+            let waiting = WaitingTake { sub: id, taker, deferred_at: Timestamp(0) };
             self.model.takers.insert(taker.id, waiting);
             self.model.subs.get_mut(&id).unwrap().last_take_at = Some(self.now);
         }
@@ -189,8 +185,7 @@ impl World {
             };
             if let Some((_, term)) = self.model.timed_lease(id, item.lease) {
                 assert_eq!(item.taken_at, Some(term.taken_at));
-                self.model
-                    .check_history(id, item.lease, failure, &item.history);
+                self.model.check_history(id, item.lease, failure, &item.history);
             }
         }
         self.commit(&record);
@@ -207,10 +202,7 @@ impl World {
             Kind::QueueUpdate => {
                 // As for any change of policy, the model checks proposals against the settings in force.
                 self.apply_all_pending();
-                SqsQueueRecord::Update {
-                    subscription,
-                    change: change(b, c),
-                }
+                SqsQueueRecord::Update { subscription, change: change(b, c) }
             }
             Kind::QueueDelete => SqsQueueRecord::Delete { subscription },
             Kind::StartMove => SqsQueueRecord::StartMove {
@@ -240,16 +232,8 @@ fn settlement(kind: LeaseKind, b: u8, c: u8) -> Settlement {
         (LeaseKind::Visibility, 2 | 3) => Settlement::Hide { ms: 0 },
         (LeaseKind::Visibility, _) => Settlement::Hide { ms },
         (LeaseKind::Native, 0) => Settlement::Ack,
-        (LeaseKind::Native, 1 | 2) => Settlement::Nack {
-            delay_ms,
-            code,
-            reason,
-        },
-        (LeaseKind::Native, 3) => Settlement::Reject {
-            kind: RejectKind::Rejected,
-            code,
-            reason,
-        },
+        (LeaseKind::Native, 1 | 2) => Settlement::Nack { delay_ms, code, reason },
+        (LeaseKind::Native, 3) => Settlement::Reject { kind: RejectKind::Rejected, code, reason },
         (LeaseKind::Native, 4) => Settlement::Release { delay_ms },
         (LeaseKind::Native, 5) => Settlement::Extend { lease_ms: None },
         (LeaseKind::Native, _) => Settlement::Extend { lease_ms: Some(ms) },

@@ -46,32 +46,20 @@ pub fn entries_of(record: &SettleGroupsRecord) -> Vec<SettleEntry> {
 impl Model {
     pub fn apply_lease_record(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
         match record {
-            Record::Lease {
-                subscription,
-                session,
-                ranges,
-            } => self.lease(*subscription, *session, ranges, applied),
-            Record::Settle {
-                subscription,
-                session,
-                acks,
-                items,
-            } => self.settle(*subscription, *session, acks, items, applied),
+            Record::Lease { subscription, session, ranges } => {
+                self.lease(*subscription, *session, ranges, applied)
+            }
+            Record::Settle { subscription, session, acks, items } => {
+                self.settle(*subscription, *session, acks, items, applied)
+            }
             Record::SettleGroups(record) => {
                 let items = entries_of(record);
                 self.settle(record.subscription, record.session, &[], &items, applied);
             }
-            Record::SessionEnd {
-                session,
-                clean,
-                begun,
-                ..
-            } => self.session_end(*session, *clean, begun, applied),
-            Record::Expire(Expired::Processing {
-                subscription,
-                session,
-                items,
-            }) => {
+            Record::SessionEnd { session, clean, begun, .. } => {
+                self.session_end(*session, *clean, begun, applied)
+            }
+            Record::Expire(Expired::Processing { subscription, session, items }) => {
                 for item in items {
                     let at = item.lease.offset.0;
                     if self.holds(*subscription, *session, item.lease) {
@@ -81,11 +69,7 @@ impl Model {
                     }
                 }
             }
-            Record::Expire(Expired::Held {
-                subscription,
-                session,
-                ranges,
-            }) => {
+            Record::Expire(Expired::Held { subscription, session, ranges }) => {
                 for lease in names(ranges) {
                     if self.holds(*subscription, *session, lease) {
                         self.revoke(*subscription, lease.offset.0, Ending::Taken);
@@ -93,11 +77,7 @@ impl Model {
                     }
                 }
             }
-            Record::Expire(Expired::Recalled {
-                subscription,
-                session,
-                ranges,
-            }) => {
+            Record::Expire(Expired::Recalled { subscription, session, ranges }) => {
                 for lease in names(ranges) {
                     if self.holds(*subscription, *session, lease) {
                         self.revoke(*subscription, lease.offset.0, Ending::Taken);
@@ -127,14 +107,8 @@ impl Model {
                     topic.outlived = from.max(end);
                 }
             }
-            Record::Expire(Expired::MaxAge {
-                subscription,
-                below,
-            }) => {
-                let end = self
-                    .subs
-                    .get(subscription)
-                    .map_or(0, |sub| sub.items.len() as u64);
+            Record::Expire(Expired::MaxAge { subscription, below }) => {
+                let end = self.subs.get(subscription).map_or(0, |sub| sub.items.len() as u64);
                 for offset in 0..end.min(below.0) {
                     if self.subs[subscription].items[offset as usize].redrives == 0 {
                         self.expire(*subscription, offset, DeadReason::MaxAge, applied);
@@ -226,9 +200,7 @@ impl Model {
 
     /// Returns whether the current record made the core dead-letter this message, or drop it as expired.
     fn is_removed(&self, sub: SubscriptionId, offset: u64, applied: &Applied<'_>) -> bool {
-        let status = applied
-            .core
-            .message_status(sub, Offset(offset), applied.stamp);
+        let status = applied.core.message_status(sub, Offset(offset), applied.stamp);
         match status.and_then(|status| status.state) {
             Some(MessageState::Acked) if self.subs[&sub].drops_expired => true,
             // Without a dead-letter topic, the message is parked.
@@ -274,10 +246,7 @@ impl Model {
         ranges: &[LeaseRange],
         applied: &Applied<'_>,
     ) {
-        let is_known = self
-            .sessions
-            .get(&session)
-            .is_some_and(|known| known.sub == id);
+        let is_known = self.sessions.get(&session).is_some_and(|known| known.sub == id);
         for lease in names(ranges) {
             let is_refused = reports_loss(applied.effects, session, lease);
             let is_admitted = is_known && !self.is_barred(id, ranges, lease, applied.stamp);
@@ -285,11 +254,7 @@ impl Model {
                 self.grant_lease(id, session, lease, applied.stamp);
             } else if is_known {
                 self.lost.insert((session, lease));
-                self.sessions
-                    .get_mut(&session)
-                    .unwrap()
-                    .started_at
-                    .remove(&lease);
+                self.sessions.get_mut(&session).unwrap().started_at.remove(&lease);
             } else {
                 self.maybe_lost.insert((session, lease));
             }
@@ -306,16 +271,8 @@ impl Model {
         let new_name = self.names.insert((id, session, lease));
         assert!(new_name, "{lease:?} of {session:?} was used before");
         let item = self.item(id, lease.offset.0);
-        item.state = State::Leased {
-            session,
-            delivery: lease.delivery,
-            at: stamp,
-        };
-        item.leases.push(PastLease {
-            session,
-            delivery: lease.delivery,
-            ending: None,
-        });
+        item.state = State::Leased { session, delivery: lease.delivery, at: stamp };
+        item.leases.push(PastLease { session, delivery: lease.delivery, ending: None });
         item.deliveries += 1;
         item.first_attempt.get_or_insert(stamp);
         item.is_restored = false;
@@ -350,11 +307,8 @@ impl Model {
         applied: &Applied<'_>,
     ) {
         let Some(sub) = self.subs.get(&id) else {
-            let gone = [
-                ErrorCode::UnknownSubscription,
-                ErrorCode::Deleted,
-                ErrorCode::SessionEnded,
-            ];
+            let gone =
+                [ErrorCode::UnknownSubscription, ErrorCode::Deleted, ErrorCode::SessionEnded];
             if applied.code().is_some() {
                 applied.accepted(&gone);
             }
@@ -367,31 +321,22 @@ impl Model {
         let Outcome::Settled { count, refused } = applied.outcome else {
             panic!("expected a Settled outcome: {:?}", applied.outcome);
         };
-        assert!(
-            refused.is_sorted_by_key(|refusal| refusal.ordinal),
-            "{refused:?}"
-        );
+        assert!(refused.is_sorted_by_key(|refusal| refusal.ordinal), "{refused:?}");
         let ack = |run: &AckRun| {
             let (offset, delivery) = (run.offset.0, run.delivery);
             (0..u64::from(run.run)).map(move |i| ((name(offset + i, delivery), true), None))
         };
         let acks = acks.iter().flat_map(ack);
-        let items = items
-            .iter()
-            .map(|item| ((item.lease, item.begun_at.is_some()), Some(&item.outcome)));
+        let items =
+            items.iter().map(|item| ((item.lease, item.begun_at.is_some()), Some(&item.outcome)));
         let mut total = 0;
         for (ordinal, (lease, settlement)) in acks.chain(items).enumerate() {
-            let refusal = refused
-                .iter()
-                .find(|refusal| refusal.ordinal == ordinal as u64);
+            let refusal = refused.iter().find(|refusal| refusal.ordinal == ordinal as u64);
             self.settle_one(id, session, lease, settlement, refusal, applied);
             total += 1;
         }
         assert_eq!(*count, total, "the outcome must cover every settlement");
-        assert!(
-            refused.iter().all(|refusal| refusal.ordinal < total),
-            "{refused:?}"
-        );
+        assert!(refused.iter().all(|refusal| refusal.ordinal < total), "{refused:?}");
     }
 
     pub fn settle_one(
@@ -404,12 +349,8 @@ impl Model {
         applied: &Applied<'_>,
     ) {
         let offset = lease.offset.0;
-        let context = || {
-            format!(
-                "{settlement:?} of {lease:?} by {session:?} at {:?}",
-                applied.stamp
-            )
-        };
+        let context =
+            || format!("{settlement:?} of {lease:?} by {session:?} at {:?}", applied.stamp);
         let Some(item) = self.subs[&id].items.get(offset as usize) else {
             let refusal =
                 refusal.unwrap_or_else(|| panic!("accepted for a missing message: {}", context()));
@@ -424,10 +365,7 @@ impl Model {
         let is_survivor = session.0 >> 32 < u64::from(self.recovery_epoch)
             && self.sessions.contains_key(&session)
             && self.is_due(id, offset, applied.stamp)
-            && item
-                .leases
-                .iter()
-                .all(|past| past.delivery < lease.delivery);
+            && item.leases.iter().all(|past| past.delivery < lease.delivery);
         if settlement.is_none() && is_survivor && lease.delivery.0 < u32::MAX {
             expected = Expected::Either;
         }
@@ -462,8 +400,7 @@ impl Model {
             Some(SettleOutcome::Reject { kind, code, .. }) => {
                 item.failures += 1;
                 item.failed_at = Some(applied.place);
-                item.history
-                    .push((applied.stamp, FailureKind::Reject, *code));
+                item.history.push((applied.stamp, FailureKind::Reject, *code));
                 self.counts.failures += 1;
                 let reason = match kind {
                     RejectKind::Rejected => DeadReason::Rejected,
@@ -505,10 +442,7 @@ impl Model {
                 _ => false,
             },
         };
-        assert!(
-            fits,
-            "offset {offset} of {id:?} at {now:?} is reported as {reported:?}: {item:?}"
-        );
+        assert!(fits, "offset {offset} of {id:?} at {now:?} is reported as {reported:?}: {item:?}");
     }
 
     /// Returns whether a dead message or its dead letter is gone. It may then be reported as any finished state.
@@ -561,10 +495,7 @@ impl Model {
         let was_active = sub.line.first() == Some(&session);
         sub.line.retain(|other| *other != session);
         if let (true, Some(&next)) = (was_active, sub.line.first()) {
-            let reported = Effect::Active {
-                session: next,
-                from: Offset(sub.committed),
-            };
+            let reported = Effect::Active { session: next, from: Offset(sub.committed) };
             assert!(
                 applied.effects.contains(&reported),
                 "{reported:?} is missing in {:?}",
@@ -668,10 +599,7 @@ impl Model {
             Some(ms) => (ms.min(DELAY_MS_MAX) * 1_000, ms.min(DELAY_MS_MAX) * 1_000),
             None => self.wait_us(id, offset),
         };
-        let (from, until) = (
-            Timestamp(applied.stamp.0 + from),
-            Timestamp(applied.stamp.0 + until),
-        );
+        let (from, until) = (Timestamp(applied.stamp.0 + from), Timestamp(applied.stamp.0 + until));
         self.item(id, offset).state = State::Scheduled { from, to: until };
     }
 
@@ -687,22 +615,14 @@ impl Model {
                 let step = (failures as usize - 1).min(waits_ms.len() - 1);
                 waits_ms[step] as f64
             }
-            Backoff::Exponential {
-                initial_ms,
-                multiplier_milli,
-                max_ms,
-            } => {
+            Backoff::Exponential { initial_ms, multiplier_milli, max_ms } => {
                 let initial = if own == 0 { *initial_ms } else { own };
                 let grown = f64::from(*multiplier_milli) / 1_000.0;
                 (initial as f64 * grown.powi(failures as i32 - 1)).min((*max_ms).max(own) as f64)
             }
         };
         // Allow rounding either way if the wait is not a whole number of milliseconds.
-        let (low, high) = if ms.fract() == 0.0 {
-            (ms, ms)
-        } else {
-            (ms.floor(), ms.ceil())
-        };
+        let (low, high) = if ms.fract() == 0.0 { (ms, ms) } else { (ms.floor(), ms.ceil()) };
         let (low, high) = ((low * 1_000.0) as u64, (high * 1_000.0) as u64);
         match sub.config.jitter {
             Jitter::None => (low, high),
@@ -764,12 +684,7 @@ impl Model {
         }
         item.state = State::Ready;
         if self.expires_with_lease(id, offset, applied) {
-            self.end_message(
-                id,
-                offset,
-                vec![DeadReason::Expired, DeadReason::MaxAge],
-                applied,
-            );
+            self.end_message(id, offset, vec![DeadReason::Expired, DeadReason::MaxAge], applied);
         }
     }
 
@@ -836,11 +751,9 @@ pub fn names(ranges: &[LeaseRange]) -> Vec<LeaseName> {
 
 fn reports_loss(effects: &[Effect], session: SessionId, lease: LeaseName) -> bool {
     effects.iter().any(|effect| match effect {
-        Effect::LeasesLost {
-            session: holder,
-            leases,
-            ..
-        } => *holder == session && leases.contains(&lease),
+        Effect::LeasesLost { session: holder, leases, .. } => {
+            *holder == session && leases.contains(&lease)
+        }
         _ => false,
     })
 }

@@ -15,30 +15,22 @@ const DELIVERIES_MAX: u32 = 1_000_000;
 impl Model {
     pub fn apply_sqs_queue(&mut self, record: &SqsQueueRecord, applied: &Applied<'_>) {
         match *record {
-            SqsQueueRecord::Create {
-                ref topic,
-                ref subscription,
-                ref change,
-            } => self.create_queue(topic, subscription, change, applied),
+            SqsQueueRecord::Create { ref topic, ref subscription, ref change } => {
+                self.create_queue(topic, subscription, change, applied)
+            }
             SqsQueueRecord::CreateWithRules { .. } | SqsQueueRecord::ShareFairly { .. } => {
                 unreachable!("the model generates none")
             }
-            SqsQueueRecord::Update {
-                subscription,
-                ref change,
-            } => self.update_queue(subscription, change, applied),
+            SqsQueueRecord::Update { subscription, ref change } => {
+                self.update_queue(subscription, change, applied)
+            }
             SqsQueueRecord::Delete { subscription } => self.delete_queue(subscription, applied),
-            SqsQueueRecord::StartMove {
-                subscription,
-                destination,
-                rate_per_s,
-            } => self.start_move(subscription, destination, rate_per_s, applied),
-            SqsQueueRecord::MoveStep {
-                subscription,
-                task,
-                ref offsets,
-                next,
-            } => self.move_step(subscription, task, offsets, next, applied),
+            SqsQueueRecord::StartMove { subscription, destination, rate_per_s } => {
+                self.start_move(subscription, destination, rate_per_s, applied)
+            }
+            SqsQueueRecord::MoveStep { subscription, task, ref offsets, next } => {
+                self.move_step(subscription, task, offsets, next, applied)
+            }
             SqsQueueRecord::CancelMove { subscription, task } => {
                 self.cancel_move(subscription, task, applied)
             }

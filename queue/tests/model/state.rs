@@ -365,8 +365,7 @@ impl Topic {
 
 impl Message {
     pub fn ready_at(&self) -> Timestamp {
-        self.moved_to
-            .unwrap_or(self.published.plus_ms(self.delay_ms))
+        self.moved_to.unwrap_or(self.published.plus_ms(self.delay_ms))
     }
 }
 
@@ -408,9 +407,7 @@ impl Item {
 
     pub fn lease(&self) -> Option<(SessionId, Delivery)> {
         match self.state {
-            State::Leased {
-                session, delivery, ..
-            } => Some((session, delivery)),
+            State::Leased { session, delivery, .. } => Some((session, delivery)),
             _ => None,
         }
     }
@@ -452,16 +449,12 @@ impl Model {
 
     pub fn subs_of(&self, topic: TopicId) -> Vec<SubscriptionId> {
         let all = self.subs.values();
-        all.filter(|sub| sub.topic == topic)
-            .map(|sub| sub.id)
-            .collect()
+        all.filter(|sub| sub.topic == topic).map(|sub| sub.id).collect()
     }
 
     pub fn sessions_of(&self, sub: SubscriptionId) -> Vec<SessionId> {
         let all = self.sessions.iter();
-        all.filter(|(_, session)| session.sub == sub)
-            .map(|(id, _)| *id)
-            .collect()
+        all.filter(|(_, session)| session.sub == sub).map(|(id, _)| *id).collect()
     }
 
     pub fn message(&self, sub: &Sub, offset: u64) -> &Message {
@@ -477,11 +470,7 @@ impl Model {
             State::Ready => {
                 let ready_at = self.message(sub, offset).ready_at();
                 // A redriven message need not wait for its publish delay.
-                let from = if item.redrives > 0 {
-                    Timestamp(0)
-                } else {
-                    ready_at
-                };
+                let from = if item.redrives > 0 { Timestamp(0) } else { ready_at };
                 Some((from, ready_at))
             }
             State::Scheduled { from, to } => Some((from, to)),
@@ -493,11 +482,7 @@ impl Model {
     pub fn leases_of(&self, session: SessionId) -> Vec<LeaseName> {
         let mut out = self.applied_leases(session);
         for record in &self.pending {
-            if let Record::Lease {
-                session: to,
-                ranges,
-                ..
-            } = record
+            if let Record::Lease { session: to, ranges, .. } = record
                 && *to == session
             {
                 for range in ranges {
@@ -521,11 +506,7 @@ impl Model {
 
     fn proposed_ranges(&self, sub: SubscriptionId) -> impl Iterator<Item = &LeaseRange> {
         self.pending.iter().flat_map(move |record| match record {
-            Record::Lease {
-                subscription,
-                ranges,
-                ..
-            } if *subscription == sub => &ranges[..],
+            Record::Lease { subscription, ranges, .. } if *subscription == sub => &ranges[..],
             Record::Take(take) if take.subscription == sub => &take.ranges[..],
             _ => &[],
         })
@@ -597,8 +578,5 @@ impl Model {
 }
 
 pub fn name(offset: u64, delivery: Delivery) -> LeaseName {
-    LeaseName {
-        offset: millpond_protocol::Offset(offset),
-        delivery,
-    }
+    LeaseName { offset: millpond_protocol::Offset(offset), delivery }
 }

@@ -53,10 +53,7 @@ impl Model {
         if !applied.accepted(&reasons(&[
             (check_subscription(name).is_err(), ErrorCode::InvalidName),
             (config.check().is_err(), ErrorCode::InvalidPolicy),
-            (
-                self.sub_named(topic, name).is_some(),
-                ErrorCode::AlreadyExists,
-            ),
+            (self.sub_named(topic, name).is_some(), ErrorCode::AlreadyExists),
             (cycle, ErrorCode::DeadLetterCycle),
         ])) {
             return;
@@ -85,10 +82,7 @@ impl Model {
         self.fresh_id(2, u64::from(id.0));
         let next = self.topics[&topic].next();
         let mut items = vec![Item::default(); next as usize];
-        items
-            .iter_mut()
-            .take(start as usize)
-            .for_each(|item| item.state = State::Gone);
+        items.iter_mut().take(start as usize).for_each(|item| item.state = State::Gone);
         let gone = self.topics[&topic].gone.clone();
         let cancelled = &self.topics[&topic].cancelled;
         for offset in gone.range(start..).chain(cancelled.range(start..)) {
@@ -138,11 +132,7 @@ impl Model {
     fn make_readers_park(&mut self, target: Option<&str>) {
         let topic = target.and_then(|name| self.topic_named(name));
         let with_letters = Vec::from_iter(self.letters().map(|(.., letter)| letter.sub));
-        for sub in self
-            .subs
-            .values_mut()
-            .filter(|sub| Some(sub.topic) == topic)
-        {
+        for sub in self.subs.values_mut().filter(|sub| Some(sub.topic) == topic) {
             if sub.config.dead_letter.is_none() && !with_letters.contains(&sub.id) {
                 sub.dead_topic.clear();
             }
@@ -240,29 +230,19 @@ impl Model {
         let is_to_latest = target == StartPosition::Latest && keep == Keep::Nothing;
         let target = clamp(target, topic.first, topic.next());
         if !sub.is_queue() {
-            let end = if keep == Keep::All {
-                sub.committed
-            } else {
-                target
-            };
+            let end = if keep == Keep::All { sub.committed } else { target };
             self.move_stream(id, target.min(end), applied);
             return;
         }
         let proposed = self.proposed_of(id).into_iter();
         for lease in proposed {
             self.invalidated.insert((id, lease));
-            for session in self
-                .sessions
-                .values_mut()
-                .filter(|session| session.sub == id)
-            {
+            for session in self.sessions.values_mut().filter(|session| session.sub == id) {
                 session.started_at.remove(&lease);
             }
         }
         let passed = &self.subs[&id].items[..target as usize];
-        let is_forward = passed
-            .iter()
-            .any(|item| !item.is_finished() && !item.has_returned());
+        let is_forward = passed.iter().any(|item| !item.is_finished() && !item.has_returned());
         for offset in 0..target {
             let is_kept = match keep {
                 Keep::Nothing => false,
@@ -321,9 +301,7 @@ impl Model {
             State::Scheduled { from, .. } if from >= time => true,
             State::Scheduled { to, .. } if to < time && !is_delayed => false,
             _ => {
-                let status = applied
-                    .core
-                    .message_status(id, Offset(offset), applied.stamp);
+                let status = applied.core.message_status(id, Offset(offset), applied.stamp);
                 status.unwrap().state != Some(MessageState::Acked)
             }
         }
@@ -336,16 +314,11 @@ impl Model {
         sub.gone.extend(gone);
         sub.gone.retain(|at| !unclaimed.contains(at));
         sub.start = sub.start.min(target);
-        let target = (target..)
-            .find(|at| !sub.gone.contains(at))
-            .unwrap_or(target);
+        let target = (target..).find(|at| !sub.gone.contains(at)).unwrap_or(target);
         sub.committed = target;
         sub.was_moved = true;
         if let Some(&session) = sub.line.first() {
-            let reported = Effect::Active {
-                session,
-                from: Offset(target),
-            };
+            let reported = Effect::Active { session, from: Offset(target) };
             assert!(
                 applied.effects.contains(&reported),
                 "{reported:?} is missing in {:?}",
@@ -383,10 +356,7 @@ impl Model {
             panic!("expected a SessionOpened outcome: {:?}", applied.outcome);
         };
         assert_eq!((opened, topic, subscription), (session, sub.topic, id));
-        assert_eq!(
-            (mode, lease_ms, active),
-            (sub.config.mode, sub.config.lease_ms, is_active)
-        );
+        assert_eq!((mode, lease_ms, active), (sub.config.mode, sub.config.lease_ms, is_active));
         if !sub.is_queue() {
             assert_eq!(position.0, sub.committed);
         }
@@ -427,10 +397,7 @@ impl Model {
             return;
         };
         let is_queue = sub.is_queue();
-        let known = self
-            .sessions
-            .get(&session)
-            .is_some_and(|session| session.sub == id);
+        let known = self.sessions.get(&session).is_some_and(|session| session.sub == id);
         let end = self.topics[&sub.topic].next();
         let beyond = next.0 > end;
         if beyond && known && sub.line.first() == Some(&session) && applied.code().is_none() {
@@ -445,22 +412,14 @@ impl Model {
         if applied.accepted(&reasons(&[
             (is_queue, ErrorCode::WrongMode),
             (!known, ErrorCode::SessionEnded),
-            (
-                known && sub.line.first() != Some(&session),
-                ErrorCode::NotActive,
-            ),
+            (known && sub.line.first() != Some(&session), ErrorCode::NotActive),
             (known && beyond, ErrorCode::OffsetOutOfRange),
         ])) {
             sub.committed = sub.committed.max(next.0);
             while sub.gone.contains(&sub.committed) {
                 sub.committed += 1;
             }
-            assert_eq!(
-                *applied.outcome,
-                Outcome::Committed {
-                    next: Offset(sub.committed)
-                }
-            );
+            assert_eq!(*applied.outcome, Outcome::Committed { next: Offset(sub.committed) });
         }
     }
 }

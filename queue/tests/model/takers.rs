@@ -72,11 +72,7 @@ impl Model {
             self.check_delivery(id, taker.kind.holder(), &run, 0, now, turn);
             // Add each lease separately for now, so that the check of the next one sees it.
             self.pending.push(Record::Take(TakeRecord {
-                ranges: vec![LeaseRange {
-                    offset,
-                    count: 1,
-                    delivery,
-                }],
+                ranges: vec![LeaseRange { offset, count: 1, delivery }],
                 ..*take
             }));
         }
@@ -139,10 +135,7 @@ impl Model {
                 assert!(now < latest, "{waiting:?} is overdue at {now:?}");
                 continue;
             }
-            assert!(
-                self.awaits_timeout(&waiting),
-                "{waiting:?} is overdue at {now:?}"
-            );
+            assert!(self.awaits_timeout(&waiting), "{waiting:?} is overdue at {now:?}");
             for other in self.takers.values_mut().filter(|it| it.sub == waiting.sub) {
                 other.deferred_at = now;
             }

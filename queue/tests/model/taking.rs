@@ -137,11 +137,7 @@ fn random_operations_reach_every_rule() {
         throttled_taking().boxed(),
         editing().boxed(),
     ];
-    for strategy in strategies
-        .iter()
-        .cycle()
-        .take(strategies.len() * crate::CASES as usize)
-    {
+    for strategy in strategies.iter().cycle().take(strategies.len() * crate::CASES as usize) {
         let tree = (any::<u8>(), strategy).new_tree(&mut runner).unwrap();
         let (shape, ops) = tree.current();
         let reached = run(SubscriptionMode::Queue, shape, &ops).model.reached;
@@ -174,11 +170,7 @@ fn a_take_ends_if_deliveries_are_suspended_before_its_last_pass() {
     world.run(&[Op(Kind::Turn, 0, 0, 0), Op(Kind::Take, 0, 0, 195)]);
     // The take's timer fires, but no budget is left for its subscription.
     world.core.dispatch(world.now, 0, &mut Vec::new());
-    world.run(&[
-        Op(Kind::Hold, 0, 0, 0),
-        Op(Kind::Advance, 100, 0, 0),
-        Op(Kind::Turn, 0, 0, 0),
-    ]);
+    world.run(&[Op(Kind::Hold, 0, 0, 0), Op(Kind::Advance, 100, 0, 0), Op(Kind::Turn, 0, 0, 0)]);
     assert!(world.model.takers.is_empty());
 }
 
@@ -206,9 +198,7 @@ fn a_move_includes_messages_that_were_redriven_into_its_queue() {
         Op(Kind::StartMove, 0, 3, 0),
         Op(Kind::Turn, 0, 0, 0),
     ];
-    let reached = run(SubscriptionMode::Queue, 0, &[&CHAIN[..], &ops].concat())
-        .model
-        .reached;
+    let reached = run(SubscriptionMode::Queue, 0, &[&CHAIN[..], &ops].concat()).model.reached;
     assert!(reached.contains(&Rule::MovedBack) && reached.contains(&Rule::MovedToDestination));
 }
 

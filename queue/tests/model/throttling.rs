@@ -126,17 +126,11 @@ impl World {
             return;
         }
         self.step(Op(Kind::Take, a, b % 2 * 4, 0));
-        let nack = Settlement::Nack {
-            delay_ms: None,
-            code: 1,
-            reason: "down".to_owned(),
-        };
-        let taken = (0..)
-            .zip(&self.model.subs[&id].items)
-            .filter_map(|(at, item)| {
-                let (holder, delivery) = item.lease()?;
-                (holder == LeaseKind::Native.holder()).then(|| (name(at, delivery), nack.clone()))
-            });
+        let nack = Settlement::Nack { delay_ms: None, code: 1, reason: "down".to_owned() };
+        let taken = (0..).zip(&self.model.subs[&id].items).filter_map(|(at, item)| {
+            let (holder, delivery) = item.lease()?;
+            (holder == LeaseKind::Native.holder()).then(|| (name(at, delivery), nack.clone()))
+        });
         self.settle_taken(id, taken.collect());
     }
 
@@ -159,9 +153,7 @@ impl World {
             let Some(probe) = outage.and_then(|outage| outage.probe) else {
                 return;
             };
-            let holder = sessions
-                .into_iter()
-                .find(|session| self.model.holds(id, *session, probe));
+            let holder = sessions.into_iter().find(|session| self.model.holds(id, *session, probe));
             if let Some(session) = holder {
                 self.settle(id, session, &[probe], (b % 12).saturating_sub(5), c);
             }

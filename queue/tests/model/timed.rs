@@ -244,16 +244,9 @@ impl Model {
                 let last = *item.leases.last().unwrap();
                 item.end(None);
                 item.is_restored = true;
-                item.state = State::Leased {
-                    session: last.session,
-                    delivery: last.delivery,
-                    at: now,
-                };
-                item.term = Term {
-                    taken_at: now,
-                    deadline,
-                    ..Term::default()
-                };
+                item.state =
+                    State::Leased { session: last.session, delivery: last.delivery, at: now };
+                item.term = Term { taken_at: now, deadline, ..Term::default() };
                 Ok(())
             }
             Reach::WaitingAfterOther | Reach::Finished | Reach::Nothing => {
@@ -383,15 +376,9 @@ impl Term {
 fn outcome_of(settlement: &LoggedSettlement) -> Option<SettleOutcome> {
     match settlement.clone() {
         LoggedSettlement::Ack => None,
-        LoggedSettlement::Nack {
-            delay_ms,
-            code,
-            reason,
-        } => Some(SettleOutcome::Nack {
-            delay_ms,
-            code,
-            reason,
-        }),
+        LoggedSettlement::Nack { delay_ms, code, reason } => {
+            Some(SettleOutcome::Nack { delay_ms, code, reason })
+        }
         LoggedSettlement::Reject { kind, code, reason } => {
             Some(SettleOutcome::Reject { kind, code, reason })
         }

@@ -28,9 +28,7 @@ impl World {
         let config = &self.model.topics[&publish.topic].config;
         let exceeds = |all: &[&Message]| {
             let bytes = all.iter().map(|message| message.bytes).sum::<u64>();
-            config
-                .max_messages
-                .is_some_and(|max| all.len() as u64 > max)
+            config.max_messages.is_some_and(|max| all.len() as u64 > max)
                 || config.max_bytes.is_some_and(|max| bytes > max)
         };
         match code {

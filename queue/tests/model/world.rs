@@ -32,11 +32,7 @@ pub struct World {
     pub recovery_epoch: u32,
     pub sessions_opened: u32,
     /// Every lease ever applied, to choose late settlements from.
-    pub past: Vec<(
-        SubscriptionId,
-        SessionId,
-        millpond_protocol::control::LeaseName,
-    )>,
+    pub past: Vec<(SubscriptionId, SessionId, millpond_protocol::control::LeaseName)>,
     pub opened_with: Vec<millpond_protocol::control::ProducerResume>,
     pub clients: Clients,
 }
@@ -77,9 +73,7 @@ impl World {
             clients: Clients::default(),
         };
         world.commit(&Record::Start { recovery_epoch: 1 });
-        world.commit(&Record::Level(
-            millpond_queue::internal::Level::NEWEST.number(),
-        ));
+        world.commit(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
         world
     }
 
@@ -135,16 +129,10 @@ impl World {
         self.model.apply(record, &applied);
         self.check_breaker_changes(&outages);
         self.compare_counters(record, counted, modelled);
-        if let Record::Lease {
-            subscription,
-            session,
-            ranges,
-        } = record
-        {
+        if let Record::Lease { subscription, session, ranges } = record {
             for range in ranges {
                 for at in range.offset.0..range.offset.0 + u64::from(range.count) {
-                    self.past
-                        .push((*subscription, *session, name(at, range.delivery)));
+                    self.past.push((*subscription, *session, name(at, range.delivery)));
                 }
             }
         }
@@ -167,10 +155,7 @@ impl World {
         let decoded = Record::decode(kind, &bytes).expect("an encoded record decodes");
         assert_eq!(decoded, *record);
         let number = self.log.len() as u64;
-        let place = RecordId {
-            index: LogIndex(1 + number / 3),
-            record: (number % 3) as u32,
-        };
+        let place = RecordId { index: LogIndex(1 + number / 3), record: (number % 3) as u32 };
         let mut effects = Vec::new();
         let outcome = self.core.apply(place, self.now, &decoded, &mut effects);
         all_effects.extend_from_slice(&effects);
@@ -220,10 +205,7 @@ impl World {
     /// Calls dispatch until the core has nothing more to propose, without applying anything. Returns the number of
     /// proposals.
     pub fn dispatch(&mut self, budget: usize) -> usize {
-        let mut turn = DispatchPass {
-            budget,
-            ..DispatchPass::default()
-        };
+        let mut turn = DispatchPass { budget, ..DispatchPass::default() };
         let mut count = 0;
         for _ in 0..TURNS_MAX {
             let mut proposals = Vec::new();
@@ -263,11 +245,7 @@ impl World {
             let from = session.begun.max(session.taken_back) as usize;
             if let Some(nth) = session.sent[from..].iter().position(|it| *it == lease) {
                 session.sent.remove(from + nth);
-                let range = LeaseRange {
-                    offset: lease.offset,
-                    count: 1,
-                    delivery: lease.delivery,
-                };
+                let range = LeaseRange { offset: lease.offset, count: 1, delivery: lease.delivery };
                 self.core.dropped(id, &[range]);
             }
         }
@@ -352,9 +330,7 @@ impl World {
         self.core = restored;
         self.chunks = suffix;
         self.recovery_epoch += 1;
-        self.commit(&Record::Start {
-            recovery_epoch: self.recovery_epoch,
-        });
+        self.commit(&Record::Start { recovery_epoch: self.recovery_epoch });
     }
 
     /// Compares all of the core's views with the model.
@@ -370,37 +346,19 @@ impl World {
             assert_eq!((view.name.as_str(), view.id), (topic.name.as_str(), *id));
             assert_eq!(view.config, topic.config);
             let reported = (view.first.0, view.next.0);
-            assert_eq!(
-                reported,
-                (topic.first, topic.next()),
-                "first and next of {}",
-                topic.name
-            );
+            assert_eq!(reported, (topic.first, topic.next()), "first and next of {}", topic.name);
             assert_eq!(core.first_kept(*id).0, topic.first);
             let count = |which: fn(&Model, _, u64) -> bool| {
-                (0..topic.next())
-                    .filter(|at| which(model, *id, *at))
-                    .count() as u64
+                (0..topic.next()).filter(|at| which(model, *id, *at)).count() as u64
             };
             assert_eq!(
-                (
-                    core.topic_ledger(*id).unwrap().unfinished,
-                    core.unclaimed_count(*id)
-                ),
+                (core.topic_ledger(*id).unwrap().unfinished, core.unclaimed_count(*id)),
                 (count(Model::is_unhandled), count(Model::is_unclaimed)),
                 "I25, the unhandled and the unclaimed messages of {topic:?}"
             );
-            assert_eq!(
-                u64::from(view.subscriptions),
-                model.subs_of(*id).len() as u64
-            );
+            assert_eq!(u64::from(view.subscriptions), model.subs_of(*id).len() as u64);
             let letters = model.letters().filter(|(dead, _, _)| dead == id).count() as u64;
-            assert_eq!(
-                view.dead_letters.unwrap_or(0),
-                letters,
-                "dead letters in {}",
-                topic.name
-            );
+            assert_eq!(view.dead_letters.unwrap_or(0), letters, "dead letters in {}", topic.name);
             for at in topic.first..topic.next() {
                 let needed = model.is_needed(*id, at) && !topic.is_dead;
                 let body = topic.messages[at as usize].body;
@@ -432,11 +390,7 @@ impl World {
         for (number, redrive) in &model.redrives {
             let view = core.redrive_view(*number);
             if let Some(view) = view {
-                assert_eq!(
-                    (view.total, view.done),
-                    (redrive.total, redrive.done),
-                    "{redrive:?}"
-                );
+                assert_eq!((view.total, view.done), (redrive.total, redrive.done), "{redrive:?}");
             } else {
                 assert!(
                     redrive.letters.is_empty(),
@@ -455,13 +409,8 @@ impl World {
 
     fn check_subscription(&self, sub: &Sub) {
         let (core, model) = (&self.core, &self.model);
-        let view = core
-            .subscription_view(sub.id, self.now)
-            .expect("the subscription exists");
-        assert_eq!(
-            (view.name.as_str(), view.paused),
-            (sub.name.as_str(), sub.paused)
-        );
+        let view = core.subscription_view(sub.id, self.now).expect("the subscription exists");
+        assert_eq!((view.name.as_str(), view.paused), (sub.name.as_str(), sub.paused));
         assert_eq!(view.config, sub.config);
         let consumers = model.sessions_of(sub.id);
         assert!(view.consumers as usize <= consumers.len(), "{view:?}");
@@ -469,25 +418,15 @@ impl World {
             assert_eq!(view.floor.0, sub.committed, "I7: {view:?}");
             return;
         }
-        assert_eq!(
-            view.floor.0, sub.floor,
-            "I7, the ack floor: {view:?} {sub:?}"
-        );
+        assert_eq!(view.floor.0, sub.floor, "I7, the ack floor: {view:?} {sub:?}");
         assert_eq!(view.dead_letter, sub.dead_topic);
         self.check_sqs_queue(sub);
         let unfinished = sub.count(|item| !item.is_finished());
         assert_eq!(view.backlog, unfinished, "{view:?} {sub:?}");
-        assert_eq!(
-            view.ready + view.in_flight + view.scheduled,
-            unfinished,
-            "{view:?}"
-        );
+        assert_eq!(view.ready + view.in_flight + view.scheduled, unfinished, "{view:?}");
         let (leased, proposed) = model.in_flight(sub);
         let in_flight = leased..=leased + proposed;
-        assert!(
-            in_flight.contains(&view.in_flight),
-            "expected {in_flight:?} in flight: {view:?}"
-        );
+        assert!(in_flight.contains(&view.in_flight), "expected {in_flight:?} in flight: {view:?}");
         let mut surely = 0;
         let mut maybe = 0;
         for at in 0..sub.items.len() as u64 {
@@ -504,10 +443,7 @@ impl World {
             (surely..=maybe).contains(&view.ready),
             "expected {surely} to {maybe} ready: {view:?}"
         );
-        let letters = model
-            .letters()
-            .filter(|(_, _, letter)| letter.sub == sub.id)
-            .count();
+        let letters = model.letters().filter(|(_, _, letter)| letter.sub == sub.id).count();
         if !sub.dead_topic.is_empty() && !sub.has_parked {
             assert_eq!(view.dead, letters as u64, "{view:?}");
         }
@@ -524,11 +460,7 @@ impl World {
             if next == 0 {
                 continue;
             }
-            let all = AckRun {
-                offset: Offset(0),
-                delivery: Delivery(u32::MAX),
-                run: next,
-            };
+            let all = AckRun { offset: Offset(0), delivery: Delivery(u32::MAX), run: next };
             self.commit(&Record::Settle {
                 subscription: id,
                 session,
@@ -548,21 +480,11 @@ impl World {
             self.commit(&Record::SubscriptionResume { subscription: id });
             for session in self.model.sessions_of(id) {
                 let (begun, story) = (Vec::new(), None);
-                self.commit(&Record::SessionEnd {
-                    session,
-                    clean: true,
-                    begun,
-                    story,
-                });
+                self.commit(&Record::SessionEnd { session, clean: true, begun, story });
             }
             let session = self.new_session_id();
             let (token, consumer_name) = (1, "last");
-            self.commit(&Record::SessionOpen {
-                subscription: id,
-                session,
-                token,
-                consumer_name,
-            });
+            self.commit(&Record::SessionOpen { subscription: id, session, token, consumer_name });
         }
         for _ in 0..TURNS_MAX {
             for session in self.model.sessions.keys().copied().collect::<Vec<_>>() {
@@ -580,10 +502,7 @@ impl World {
                 self.check();
                 return self.check_space();
             }
-            let wakes = self
-                .core
-                .next_wakeup(self.now)
-                .expect("unfinished work needs a wakeup");
+            let wakes = self.core.next_wakeup(self.now).expect("unfinished work needs a wakeup");
             self.now = wakes.max(self.now);
         }
         let unfinished = self.model.subs.values().find(|sub| !self.is_finished(sub));
@@ -616,11 +535,7 @@ impl World {
                 let body = topic.messages[at as usize].body;
                 let is_live = self.core.is_live(body.0, Offset(body.1));
                 let is_kept = bodies.contains(&body);
-                assert!(
-                    is_kept || !is_live,
-                    "offset {at} of {} is never reclaimed",
-                    topic.name
-                );
+                assert!(is_kept || !is_live, "offset {at} of {} is never reclaimed", topic.name);
             }
         }
     }
@@ -636,11 +551,7 @@ impl World {
         let id = self.model.sessions[&session].sub;
         if !self.model.subs[&id].is_queue() {
             let next = self.model.sessions[&session].read.unwrap_or(0);
-            self.commit(&Record::Commit {
-                subscription: id,
-                session,
-                next: Offset(next),
-            });
+            self.commit(&Record::Commit { subscription: id, session, next: Offset(next) });
             return;
         }
         let leases = self.model.applied_leases(session);
@@ -651,12 +562,7 @@ impl World {
         };
         let acks: Vec<_> = leases.into_iter().map(one).collect();
         if !acks.is_empty() {
-            self.commit(&Record::Settle {
-                subscription: id,
-                session,
-                acks,
-                items: Vec::new(),
-            });
+            self.commit(&Record::Settle { subscription: id, session, acks, items: Vec::new() });
         }
     }
 
@@ -664,11 +570,7 @@ impl World {
     pub fn grant(&mut self, id: SessionId, more: u64, max_bytes: u64, begun: u64) {
         let held = self.model.leases_of(id);
         let now = self.now;
-        let session = self
-            .model
-            .sessions
-            .get_mut(&id)
-            .expect("the session exists");
+        let session = self.model.sessions.get_mut(&id).expect("the session exists");
         let sent = session.sent.len() as u64;
         session.max_messages = session.max_messages.max(sent + more);
         session.max_bytes = session.max_bytes.max(max_bytes);
@@ -701,14 +603,8 @@ fn replay(core: &mut Queue, log: &[Entry]) {
         let record = Record::decode(entry.kind, &entry.bytes).expect("the record decoded before");
         let mut effects = Vec::new();
         let outcome = core.apply(entry.place, entry.stamp, &record, &mut effects);
-        assert_eq!(
-            outcome, entry.outcome,
-            "replay changed the outcome of {record:?}"
-        );
-        assert_eq!(
-            effects, entry.effects,
-            "replay changed the effects of {record:?}"
-        );
+        assert_eq!(outcome, entry.outcome, "replay changed the outcome of {record:?}");
+        assert_eq!(effects, entry.effects, "replay changed the effects of {record:?}");
     }
 }
 
@@ -725,20 +621,14 @@ fn canonical(chunks: &BTreeMap<u64, Bytes>) -> BTreeMap<u64, Bytes> {
 fn merge(chunks: &mut BTreeMap<u64, Bytes>, delta: SnapshotDelta) {
     chunks.extend(delta.dirty);
     for id in delta.removed {
-        assert!(
-            chunks.remove(&id).is_some(),
-            "the snapshot removes unknown chunk {id:#x}"
-        );
+        assert!(chunks.remove(&id).is_some(), "the snapshot removes unknown chunk {id:#x}");
     }
 }
 
 /// Returns the IDs of the chunks that differ.
 fn diff(left: &BTreeMap<u64, Bytes>, right: &BTreeMap<u64, Bytes>) -> Vec<u64> {
     let ids = left.keys().chain(right.keys());
-    let mut differ: Vec<u64> = ids
-        .filter(|id| left.get(id) != right.get(id))
-        .copied()
-        .collect();
+    let mut differ: Vec<u64> = ids.filter(|id| left.get(id) != right.get(id)).copied().collect();
     differ.dedup();
     differ
 }

@@ -88,10 +88,7 @@ impl Values {
             ("amount", json!(self.amount)),
             ("integer", json!(self.integer.map(|it| it.to_string()))),
             ("large", json!(self.large.map(|it| it.to_string()))),
-            (
-                "real",
-                json!(self.real.map(|it| format!("{:016x}", it.to_bits()))),
-            ),
+            ("real", json!(self.real.map(|it| format!("{:016x}", it.to_bits())))),
             ("text", json!(self.text)),
             ("order", json!(self.order)),
         ];
@@ -157,10 +154,7 @@ struct Step {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
     let client = Client::from_env().await?;
     let Some(steps) = std::env::args().nth(1) else {
         return work(&client).await;
@@ -276,7 +270,5 @@ async fn begin<T: Task>(
             job
         }
     };
-    Ok(Box::pin(
-        async move { Ok(show(job.result(PATIENCE).await?)) },
-    ))
+    Ok(Box::pin(async move { Ok(show(job.result(PATIENCE).await?)) }))
 }

@@ -65,14 +65,8 @@ handle_mails!(tasks,
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
-    let client = Client::builder()
-        .wait_for_broker()
-        .connect_from_env()
-        .await?;
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+    let client = Client::builder().wait_for_broker().connect_from_env().await?;
     if let Some(jobs) = std::env::args().nth(1) {
         for options in serde_json::from_str::<Vec<Settings>>(&jobs)? {
             send(&client, options).await?;
@@ -80,15 +74,12 @@ async fn main() -> anyhow::Result<()> {
         return Ok(());
     }
     let rules = SETUP.rules.clone().into_iter();
-    let settings = rules.fold(QueueSettings::new(), |settings, (name, value)| {
-        settings.setting(name, value)
-    });
+    let settings =
+        rules.fold(QueueSettings::new(), |settings, (name, value)| settings.setting(name, value));
     let tasks = Tasks::new(client.clone()).handle(handle::<Charge>);
     let mut tasks = with_mails(tasks).queue("tasks", settings);
     if SETUP.has_breaker {
-        tasks = tasks
-            .outage_if(is_unreachable)
-            .outage_for(|_: &ServiceDown| true);
+        tasks = tasks.outage_if(is_unreachable).outage_for(|_: &ServiceDown| true);
     }
     if SETUP.has_hook {
         tasks = tasks.on_dead("tasks", report);
@@ -169,13 +160,8 @@ async fn finish(
 }
 
 async fn report(dead: DeadJob, _: Client) -> Result<(), HandlerError> {
-    let headers = format!(
-        "millpond-header-job: dead-{}\r\nmillpond-attempt: 1\r\n",
-        dead.id()
-    );
-    tokio::task::spawn_blocking(move || call_service(&headers))
-        .await?
-        .map(drop)
+    let headers = format!("millpond-header-job: dead-{}\r\nmillpond-attempt: 1\r\n", dead.id());
+    tokio::task::spawn_blocking(move || call_service(&headers)).await?.map(drop)
 }
 
 #[derive(Debug)]
@@ -201,13 +187,8 @@ fn call_service(headers: &str) -> Result<Option<String>, HandlerError> {
 
     let (head, body) =
         (response.split_once("\r\n\r\n")).ok_or(std::io::Error::from(ErrorKind::UnexpectedEof))?;
-    let seconds = head
-        .lines()
-        .find_map(|line| line.strip_prefix("Retry-After: "));
-    let wait = seconds
-        .map(str::parse)
-        .transpose()?
-        .map(Duration::from_secs);
+    let seconds = head.lines().find_map(|line| line.strip_prefix("Retry-After: "));
+    let wait = seconds.map(str::parse).transpose()?.map(Duration::from_secs);
     match (head.split(' ').nth(1), wait) {
         (Some("200"), _) => Ok(None),
         (Some("201"), _) => Ok(Some(body.to_owned())),

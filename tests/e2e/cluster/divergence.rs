@@ -75,11 +75,7 @@ async fn a_member_with_other_keys_is_named_and_an_idle_cluster_stops_logging_dig
     let remarks = async || client.status().await.map(|status| status.remarks);
     let odd = format!("and another on {};", cluster.address(2));
     eventually("the SQS key is reported", async || match remarks().await {
-        Ok(all)
-            if all
-                .iter()
-                .any(|it| it.contains("sqs.key") && it.contains(&odd)) =>
-        {
+        Ok(all) if all.iter().any(|it| it.contains("sqs.key") && it.contains(&odd)) => {
             assert!(!all.concat().contains("ca.pem"), "{all:?}");
             Ok(())
         }
@@ -138,16 +134,11 @@ async fn copy_entries_wrongly(
 async fn open(cluster: &Cluster, number: usize) -> Shard<DirStorage, SystemClock> {
     let config = cluster.config(number).log;
     let options = ShardOptions {
-        log: Options {
-            segment_bytes: config.segment_bytes,
-            ..Options::default()
-        },
+        log: Options { segment_bytes: config.segment_bytes, ..Options::default() },
         snapshot_every_bytes: config.snapshot_every_bytes,
     };
     let storage = unlocked(cluster, number).await;
-    Shard::open(storage, SystemClock::new(), None, options)
-        .unwrap()
-        .0
+    Shard::open(storage, SystemClock::new(), None, options).unwrap().0
 }
 
 async fn metric(cluster: &Cluster, number: usize, series: &str) -> u64 {
@@ -159,9 +150,7 @@ async fn metric(cluster: &Cluster, number: usize, series: &str) -> u64 {
 async fn wait_for(cluster: &Cluster, number: usize, series: &str, is_met: impl Fn(u64) -> bool) {
     eventually(series, async || {
         let value = metric(cluster, number, series).await;
-        is_met(value)
-            .then_some(())
-            .ok_or(format!("it is {value} on member {number}"))
+        is_met(value).then_some(()).ok_or(format!("it is {value} on member {number}"))
     })
     .await;
 }

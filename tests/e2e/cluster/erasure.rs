@@ -27,10 +27,7 @@ async fn finished_messages_leave_every_member_and_one_that_was_away_returns_with
     let client = cluster.client().await;
     create_orders(&client, SubscriptionConfig::default()).await;
     let producer = client.producer("orders").open().await.unwrap();
-    let delayed = Message {
-        delay_ms: 3_600_000,
-        ..Message::new("for later")
-    };
+    let delayed = Message { delay_ms: 3_600_000, ..Message::new("for later") };
     producer.send(delayed).await.unwrap();
     publish(&client, 1..4, 0).await;
     let finished = payload(2, 0);

@@ -15,10 +15,7 @@ async fn the_next_leader_knows_the_claims_and_no_output_is_lost_or_doubled() {
     let mut cluster = Cluster::of_three().await;
     let client = cluster.client().await;
     create_orders(&client, quick_retries(1, 100)).await;
-    client
-        .create_topic("invoices", TopicConfig::default())
-        .await
-        .unwrap();
+    client.create_topic("invoices", TopicConfig::default()).await.unwrap();
     send_keys(&client, (0..COUNT).flat_map(|key| [key, key / 2])).await;
 
     let handler = async |job: Job| {
@@ -28,14 +25,8 @@ async fn the_next_leader_knows_the_claims_and_no_output_is_lost_or_doubled() {
     };
     let backlog_below = async |limit: u32| {
         eventually("the backlog shrinks", async || {
-            let backlog = client
-                .subscription("orders", "billing")
-                .await
-                .map_err(text)?
-                .backlog;
-            (backlog < u64::from(limit))
-                .then_some(())
-                .ok_or(format!("{backlog} are left"))
+            let backlog = client.subscription("orders", "billing").await.map_err(text)?.backlog;
+            (backlog < u64::from(limit)).then_some(()).ok_or(format!("{backlog} are left"))
         })
         .await;
     };
@@ -45,17 +36,13 @@ async fn the_next_leader_knows_the_claims_and_no_output_is_lost_or_doubled() {
         cluster.stop(leader).await;
         backlog_below(1).await;
     };
-    let worker = client
-        .subscribe("orders", "billing")
-        .worker()
-        .concurrency(8);
+    let worker = client.subscribe("orders", "billing").worker().concurrency(8);
     worker.run(handler, failover).await.unwrap();
 
     assert_eq!(send_keys(&client, [7]).await, [(7, true)]);
     assert_eq!(next_offset(&client, "invoices").await, u64::from(COUNT));
-    let invoices = client
-        .subscribe("invoices", "print")
-        .create(quick_retries(1, 3), StartAt::Earliest);
+    let invoices =
+        client.subscribe("invoices", "print").create(quick_retries(1, 3), StartAt::Earliest);
     let (mut invoices, mut payloads) = (invoices.open().await.unwrap(), BTreeSet::new());
     for _ in 0..COUNT {
         let delivery = next(&mut invoices).await;

@@ -22,10 +22,7 @@ async fn the_next_leader_continues_a_search_and_keeps_a_cancel_and_a_second_run(
     next(&mut subscription).await.ack().await.unwrap();
     let running = next(&mut subscription).await;
     let cancelled = edit(&client, "orders", Edit::cancel_running(), 1).await;
-    client
-        .pause_subscription("orders", "billing")
-        .await
-        .unwrap();
+    client.pause_subscription("orders", "billing").await.unwrap();
     let repeated = edit(&client, "orders", EditAction::RunAgain, 0).await;
     assert_eq!([cancelled, repeated], [EditResult::Changed; 2]);
     let all = MessageQuery::all();

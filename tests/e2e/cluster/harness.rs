@@ -74,13 +74,7 @@ impl Cluster {
         let number = self.add_addresses();
         // An election between the invitation and its use makes it invalid.
         let broker = eventually("a member joins", async || {
-            let token = self
-                .client()
-                .await
-                .invite_member()
-                .await
-                .map_err(text)?
-                .token;
+            let token = self.client().await.invite_member().await.map_err(text)?.token;
             self.builder(number).join(token).start().await.map_err(text)
         });
         self.members[number].broker = Some(broker.await);
@@ -141,41 +135,27 @@ impl Cluster {
     }
 
     pub async fn shutdown(mut self) {
-        for broker in self
-            .members
-            .iter_mut()
-            .filter_map(|member| member.broker.take())
-        {
+        for broker in self.members.iter_mut().filter_map(|member| member.broker.take()) {
             broker.shutdown().await.unwrap();
         }
     }
 
     /// Connects a client that knows every member.
     pub async fn client(&self) -> Client {
-        let all: Vec<_> = (0..self.members.len())
-            .map(|number| self.address(number))
-            .collect();
-        eventually("a client connects", async || {
-            self.connect(&all.join(",")).await.map_err(text)
-        })
-        .await
+        let all: Vec<_> = (0..self.members.len()).map(|number| self.address(number)).collect();
+        eventually("a client connects", async || self.connect(&all.join(",")).await.map_err(text))
+            .await
     }
 
     pub async fn connect(&self, url: &str) -> Result<Client, Error> {
         let builder = Client::builder().ca_file(self.data(0).join("tls/ca.pem"));
-        builder
-            .request_timeout(TIMEOUT)
-            .send_timeout(TIMEOUT)
-            .connect(url)
-            .await
+        builder.request_timeout(TIMEOUT).send_timeout(TIMEOUT).connect(url).await
     }
 
     /// Returns the number of the member that serves.
     pub async fn leader(&self) -> usize {
         let leader = self.wait_for("a leader", |_| true).await.leader;
-        (0..)
-            .find(|&number| self.address(number) == leader)
-            .unwrap()
+        (0..).find(|&number| self.address(number) == leader).unwrap()
     }
 
     /// Makes a member the leader.
@@ -184,10 +164,7 @@ impl Cluster {
             leader if leader == number => Ok(()),
             _ => Err(format!(
                 "{:?}",
-                self.client()
-                    .await
-                    .transfer_leader(Some(&self.address(number)))
-                    .await
+                self.client().await.transfer_leader(Some(&self.address(number))).await
             )),
         })
         .await;
@@ -218,8 +195,7 @@ impl Cluster {
 
     /// Drops every packet from one member to another.
     pub fn cut(&self, from: usize, to: usize) {
-        self.relays
-            .cut(self.members[from].peer_listen, self.members[to].peer_listen);
+        self.relays.cut(self.members[from].peer_listen, self.members[to].peer_listen);
     }
 
     /// Cuts a member off from all others. Its clients still reach it.
@@ -257,10 +233,9 @@ pub async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Result<
     loop {
         match Box::pin(attempt()).await {
             Ok(value) => return value,
-            Err(error) => assert!(
-                Instant::now() < deadline,
-                "timed out waiting until {what}: {error}"
-            ),
+            Err(error) => {
+                assert!(Instant::now() < deadline, "timed out waiting until {what}: {error}")
+            }
         }
         sleep(Duration::from_millis(100)).await;
     }

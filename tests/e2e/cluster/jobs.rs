@@ -18,17 +18,13 @@ async fn the_next_leader_finishes_a_job() {
     let job = client.start_job(&cancel).await.unwrap().job;
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
-    let ended = eventually("the job ends", async || {
-        match client.job_status(job).await.map_err(text)? {
+    let ended =
+        eventually("the job ends", async || match client.job_status(job).await.map_err(text)? {
             status if status.state == JobState::Running => Err(format!("{status:?}")),
             status => Ok(status),
-        }
-    });
+        });
     assert_eq!(ended.await.changed, 200);
-    assert_eq!(
-        listed(&client, &Selection::all()).await,
-        Vec::from_iter((2..300).step_by(3))
-    );
+    assert_eq!(listed(&client, &Selection::all()).await, Vec::from_iter((2..300).step_by(3)));
     client.close().await;
     cluster.shutdown().await;
 }

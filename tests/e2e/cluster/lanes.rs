@@ -10,10 +10,7 @@ use crate::lanes::{HOUR_MS, blocked, consume_failing_first, fill, open, ordered}
 async fn the_next_leader_keeps_a_key_blocked_and_sorts_a_backlog() {
     let mut cluster = Cluster::of_three().await;
     let client = cluster.client().await;
-    client
-        .ensure_topic("orders", TopicConfig::default())
-        .await
-        .unwrap();
+    client.ensure_topic("orders", TopicConfig::default()).await.unwrap();
     fill(&client, 8, 2).await;
     let config = quick_retries(HOUR_MS, 5);
     let created =
@@ -27,10 +24,7 @@ async fn the_next_leader_keeps_a_key_blocked_and_sorts_a_backlog() {
 
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
-    eventually("a new leader serves", async || {
-        client.topic("orders").await.map_err(text)
-    })
-    .await;
+    eventually("a new leader serves", async || client.topic("orders").await.map_err(text)).await;
     assert_eq!(blocked(&client).await, before);
     let run_now = client.edit_messages("orders", Some("billing"), EditAction::RunNow, &[Offset(0)]);
     run_now.await.unwrap();

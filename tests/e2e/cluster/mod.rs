@@ -34,10 +34,7 @@ use crate::health::get;
 /// Creates the topic `orders` with the subscription `billing`. An election may interrupt either request.
 async fn create_orders(client: &Client, config: SubscriptionConfig) {
     eventually("the subscription exists", async || {
-        client
-            .ensure_topic("orders", TopicConfig::default())
-            .await
-            .map_err(text)?;
+        client.ensure_topic("orders", TopicConfig::default()).await.map_err(text)?;
         let ensured =
             client.ensure_subscription("orders", "billing", config.clone(), StartAt::Earliest);
         ensured.await.map(drop).map_err(text)
@@ -54,12 +51,7 @@ fn payload(number: u64, bytes: usize) -> String {
 async fn publish(client: &Client, numbers: Range<u64>, bytes: usize) {
     let producer = client.producer("orders").id("shop").open().await.unwrap();
     for number in numbers {
-        drop(
-            producer
-                .enqueue(Message::new(payload(number, bytes)))
-                .await
-                .unwrap(),
-        );
+        drop(producer.enqueue(Message::new(payload(number, bytes))).await.unwrap());
     }
     producer.flush().await.unwrap();
     producer.close().await;
@@ -70,11 +62,7 @@ async fn consume(client: &Client, numbers: Range<u64>, bytes: usize) {
     let mut subscription = client.subscribe("orders", "billing").open().await.unwrap();
     let mut missing: BTreeSet<_> = numbers.clone().collect();
     while !missing.is_empty() {
-        let delivery = timeout(TIMEOUT, subscription.next())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap();
+        let delivery = timeout(TIMEOUT, subscription.next()).await.unwrap().unwrap().unwrap();
         let number = delivery.offset().0;
         assert!(numbers.contains(&number), "{number} is not in {numbers:?}");
         assert_eq!(
@@ -85,10 +73,7 @@ async fn consume(client: &Client, numbers: Range<u64>, bytes: usize) {
         drop(delivery.ack());
     }
     subscription.close().await;
-    assert_eq!(
-        client.topic("orders").await.unwrap().next,
-        Offset(numbers.end)
-    );
+    assert_eq!(client.topic("orders").await.unwrap().next, Offset(numbers.end));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
@@ -98,22 +83,9 @@ async fn a_single_brokers_messages_retries_and_dead_letters_move_into_a_cluster_
     let client = cluster.client().await;
     create_orders(&client, quick_retries(3_600_000, 5)).await;
     publish(&client, 0..5, 0).await;
-    let mut subscription = client
-        .subscribe("orders", "billing")
-        .at_most(2)
-        .open()
-        .await
-        .unwrap();
-    next(&mut subscription)
-        .await
-        .nack(Nack::default())
-        .await
-        .unwrap();
-    next(&mut subscription)
-        .await
-        .reject(Default::default())
-        .await
-        .unwrap();
+    let mut subscription = client.subscribe("orders", "billing").at_most(2).open().await.unwrap();
+    next(&mut subscription).await.nack(Nack::default()).await.unwrap();
+    next(&mut subscription).await.reject(Default::default()).await.unwrap();
     subscription.close().await;
     let before = billing(&client).await;
     let refused = client.cluster_status().await.unwrap_err();
@@ -128,10 +100,7 @@ async fn a_single_brokers_messages_retries_and_dead_letters_move_into_a_cluster_
     let client = cluster.connect(&cluster.address(0)).await.unwrap();
     cluster.stop(0).await;
     let after = billing(&client).await;
-    assert_eq!(
-        (after.ready, after.scheduled, after.next_due),
-        (3, 1, before.next_due)
-    );
+    assert_eq!((after.ready, after.scheduled, after.next_due), (3, 1, before.next_due));
     assert_eq!(texts(&dead_letters(&client).await), [payload(1, 0)]);
     publish(&client, 5..8, 0).await;
     consume(&client, 2..8, 0).await;
@@ -155,9 +124,7 @@ async fn five_members_survive_the_loss_of_two_and_report_their_roles() {
             }
             leaders += usize::from(metrics.contains("millpond_cluster_role{role=\"leader\"} 1"));
         }
-        (leaders == 1)
-            .then_some(())
-            .ok_or(format!("{leaders} leaders"))
+        (leaders == 1).then_some(()).ok_or(format!("{leaders} leaders"))
     })
     .await;
     for _ in 0..2 {

@@ -29,11 +29,9 @@ async fn a_leader_that_is_cut_off_neither_acknowledges_nor_answers_and_its_last_
     assert!(topic > epoch);
     assert_ne!(cluster.leader().await, old);
     let http = cluster.broker(old).http_addr().unwrap();
-    eventually("the minority is not ready", async || {
-        match get(http, "/ready").await {
-            (503, reason) if reason.contains("majority") => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    eventually("the minority is not ready", async || match get(http, "/ready").await {
+        (503, reason) if reason.contains("majority") => Ok(()),
+        other => Err(format!("{other:?}")),
     })
     .await;
 
@@ -63,11 +61,7 @@ async fn publishing_goes_on_through_one_way_and_bridge_partitions_without_loss_o
         }
         for _ in 0..20 {
             let receipt = timeout(TIMEOUT, producer.send(Message::new(payload(sent, 0)))).await;
-            assert_eq!(
-                receipt.unwrap().unwrap().offset,
-                Some(Offset(sent)),
-                "{cuts:?}"
-            );
+            assert_eq!(receipt.unwrap().unwrap().offset, Some(Offset(sent)), "{cuts:?}");
             sent += 1;
             sleep(Duration::from_millis(50)).await;
         }

@@ -193,10 +193,7 @@ async fn a_body_that_is_corrupt_on_every_member_is_dead_lettered() {
             missing.remove(&delivery.offset().0);
             drop(delivery.ack());
         }
-        let is_dead = async || match client
-            .dead_letters("orders", "billing", Offset(0), 10)
-            .await
-        {
+        let is_dead = async || match client.dead_letters("orders", "billing", Offset(0), 10).await {
             Ok(page) if page.letters.len() == 1 => Ok(()),
             other => Err(format!("{other:?}")),
         };
@@ -267,10 +264,7 @@ async fn cover_with_snapshot(cluster: &Cluster, members: Range<usize>) {
     };
     let before: Vec<_> = members.map(newest_snapshot).collect();
     let client = cluster.client().await;
-    client
-        .ensure_topic("filler", Default::default())
-        .await
-        .unwrap();
+    client.ensure_topic("filler", Default::default()).await.unwrap();
     let filler = client.producer("filler").open().await.unwrap();
     for _ in 0..12 {
         filler.send(Message::new(vec![7u8; 400_000])).await.unwrap();

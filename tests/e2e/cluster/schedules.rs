@@ -14,16 +14,11 @@ async fn the_next_leader_goes_on_with_a_schedule_and_repeats_no_slot() {
     let client = cluster.client().await;
     create_orders(&client, SubscriptionConfig::default()).await;
     let settings = ScheduleSettings::new().every(Duration::from_secs(1));
-    let created = client
-        .create_schedule("tick", "orders", settings)
-        .await
-        .unwrap();
+    let created = client.create_schedule("tick", "orders", settings).await.unwrap();
     let fired_more_than = async |count| {
-        eventually("a slot fires", async || {
-            match client.schedule("tick").await.map_err(text)? {
-                found if found.fired > count => Ok(found),
-                found => Err(format!("{found:?}")),
-            }
+        eventually("a slot fires", async || match client.schedule("tick").await.map_err(text)? {
+            found if found.fired > count => Ok(found),
+            found => Err(format!("{found:?}")),
         })
         .await
     };

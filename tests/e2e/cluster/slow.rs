@@ -34,10 +34,7 @@ async fn a_leader_is_elected_and_serves_although_a_round_trip_outlasts_the_elect
     let client = cluster.client().await;
     create_orders(&client, SubscriptionConfig::default()).await;
     let old = cluster.leader().await;
-    cluster.set_speed(Speed {
-        delay: Duration::from_millis(300),
-        per_byte: Duration::ZERO,
-    });
+    cluster.set_speed(Speed { delay: Duration::from_millis(300), per_byte: Duration::ZERO });
     cluster.isolate(old);
     publish(&client, 0..10, 0).await;
     assert_ne!(cluster.leader().await, old);
@@ -53,10 +50,7 @@ async fn a_busy_leader_replies_before_it_hands_over_and_can_be_removed() {
     let client = cluster.client().await;
     create_orders(&client, SubscriptionConfig::default()).await;
     let producer = client.producer("orders").open().await.unwrap();
-    cluster.set_speed(Speed {
-        delay: Duration::from_millis(75),
-        per_byte: Duration::ZERO,
-    });
+    cluster.set_speed(Speed { delay: Duration::from_millis(75), per_byte: Duration::ZERO });
     let publishing = async {
         loop {
             producer.send(Message::new(vec![7])).await.unwrap();
@@ -89,11 +83,9 @@ async fn the_leader_is_ready_and_welcomes_clients_during_a_slow_commit() {
         .await;
         for number in 0..3 {
             let http = cluster.broker(number).http_addr().unwrap();
-            eventually("the member is ready", async || {
-                match get(http, "/ready").await {
-                    (200, _) => Ok(()),
-                    (_, reason) => Err(reason),
-                }
+            eventually("the member is ready", async || match get(http, "/ready").await {
+                (200, _) => Ok(()),
+                (_, reason) => Err(reason),
             })
             .await;
         }
@@ -124,10 +116,7 @@ async fn no_default_timeout_ends_while_a_slow_commit_advances() {
 async fn during_a_slow_commit(cluster: &Cluster, client: &Client, work: impl Future<Output = ()>) {
     create_orders(client, SubscriptionConfig::default()).await;
     let producer = client.producer("orders").open().await.unwrap();
-    cluster.set_speed(Speed {
-        delay: Duration::ZERO,
-        per_byte: Duration::from_micros(15),
-    });
+    cluster.set_speed(Speed { delay: Duration::ZERO, per_byte: Duration::from_micros(15) });
     let mut sending = Box::pin(producer.send(Message::new(vec![7; 8 << 20])));
     tokio::select! {
         sent = &mut sending => panic!("the send ended early: {sent:?}"),

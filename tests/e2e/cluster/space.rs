@@ -11,15 +11,9 @@ const MESSAGE_BYTES: usize = 50_000;
 
 pub fn segment_bytes(data: &Path) -> u64 {
     let files = std::fs::read_dir(data.join("log")).unwrap().flatten();
-    let segments = files.filter(|file| {
-        file.path()
-            .extension()
-            .is_some_and(|extension| extension == "log")
-    });
-    segments
-        .filter_map(|file| file.metadata().ok())
-        .map(|file| file.len())
-        .sum()
+    let segments =
+        files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));
+    segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,10 +25,7 @@ async fn space_is_reclaimed_while_a_member_is_away_and_it_returns_by_a_copy() {
     create_orders(&client, SubscriptionConfig::default()).await;
     // A message that stays keeps the topic from being trimmed, so followers must ask the leader to log what may go.
     let producer = client.producer("orders").open().await.unwrap();
-    let delayed = Message {
-        delay_ms: 3_600_000,
-        ..Message::new("for later")
-    };
+    let delayed = Message { delay_ms: 3_600_000, ..Message::new("for later") };
     producer.send(delayed).await.unwrap();
     cluster.stop(2).await;
 
@@ -45,11 +36,9 @@ async fn space_is_reclaimed_while_a_member_is_away_and_it_returns_by_a_copy() {
     }
     publish(&client, 241..261, MESSAGE_BYTES).await;
     let is_small = async |number| {
-        eventually("space is reclaimed", async || {
-            match segment_bytes(&cluster.data(number)) {
-                bytes if bytes < 8 << 20 => Ok(()),
-                bytes => Err(format!("member {number} has {bytes} bytes of segments")),
-            }
+        eventually("space is reclaimed", async || match segment_bytes(&cluster.data(number)) {
+            bytes if bytes < 8 << 20 => Ok(()),
+            bytes => Err(format!("member {number} has {bytes} bytes of segments")),
         })
         .await;
     };
@@ -59,10 +48,7 @@ async fn space_is_reclaimed_while_a_member_is_away_and_it_returns_by_a_copy() {
     cluster.wait_for_voters(3).await;
     cluster.make_leader(2).await;
     consume(&client, 241..261, MESSAGE_BYTES).await;
-    let page = client
-        .peek("orders", millpond_client::Offset(0), 1)
-        .await
-        .unwrap();
+    let page = client.peek("orders", millpond_client::Offset(0), 1).await.unwrap();
     assert!(page.messages[0].message.ends_with(b"for later"));
     cluster.shutdown().await;
 }

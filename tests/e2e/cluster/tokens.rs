@@ -32,9 +32,7 @@ async fn a_member_that_got_a_copy_of_the_log_honors_the_same_tokens_and_key_pair
     }
     eventually("space is reclaimed", async || {
         let sizes = [0, 1].map(|number| segment_bytes(&cluster.data(number)));
-        (sizes[0].max(sizes[1]) < 8 << 20)
-            .then_some(())
-            .ok_or(format!("{sizes:?}"))
+        (sizes[0].max(sizes[1]) < 8 << 20).then_some(()).ok_or(format!("{sizes:?}"))
     })
     .await;
     cluster.start(2).await;

@@ -22,11 +22,7 @@ async fn restart_with_level(cluster: &mut Cluster, number: usize, level_max: u32
     let is_current = |member: &millpond_client::MemberView| {
         (&member.address, member.level_max) == (&address, level_max)
     };
-    cluster
-        .wait_for("the new version is seen", |view| {
-            view.members.iter().any(is_current)
-        })
-        .await;
+    cluster.wait_for("the new version is seen", |view| view.members.iter().any(is_current)).await;
 }
 
 async fn level(client: &Client) -> u32 {
@@ -43,11 +39,9 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
     restart_with_level(&mut cluster, 2, NEW).await;
     cluster.make_leader(2).await;
     publish(&client, 0..5, 50_000).await;
-    eventually("the upgrade is refused", async || {
-        match client.upgrade_cluster().await {
-            Err(error) if error.to_string().contains(&format!("support level {NEW}")) => Ok(()),
-            other => Err(format!("{:?}", other.expect_err("two members are old"))),
-        }
+    eventually("the upgrade is refused", async || match client.upgrade_cluster().await {
+        Err(error) if error.to_string().contains(&format!("support level {NEW}")) => Ok(()),
+        other => Err(format!("{:?}", other.expect_err("two members are old"))),
     })
     .await;
     restart_with_level(&mut cluster, 2, OLD).await;
@@ -56,10 +50,8 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
     for number in 0..3 {
         restart_with_level(&mut cluster, number, NEW).await;
     }
-    eventually("a dry run passes", async || {
-        client.dry_run(&UpgradeCluster {}).await.map_err(text)
-    })
-    .await;
+    eventually("a dry run passes", async || client.dry_run(&UpgradeCluster {}).await.map_err(text))
+        .await;
     let member = cluster.address(0);
     eventually("a dry run of a removal passes", async || {
         let member = member.clone();
@@ -68,9 +60,8 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
     .await;
     let status = client.cluster_status().await.unwrap();
     assert_eq!((status.level, status.members.len()), (OLD, 3));
-    let upgraded = eventually("the level is raised", async || {
-        client.upgrade_cluster().await.map_err(text)
-    });
+    let upgraded =
+        eventually("the level is raised", async || client.upgrade_cluster().await.map_err(text));
     assert_eq!(upgraded.await.level, NEW);
     // Enough for snapshots, so that the level is restored from one.
     publish(&client, 5..65, 50_000).await;
@@ -147,16 +138,9 @@ async fn quoted_filters_and_push_rules_are_refused_until_the_level_is_raised() {
     let push = async |rules| client.update_rules("orders", &name, rules).await;
     assert_eq!(level(&client).await, 1);
     for error in [
-        push(SubscriptionRules::new().push_concurrency(2))
-            .await
-            .unwrap_err(),
-        push(SubscriptionRules::new().push_url(""))
-            .await
-            .unwrap_err(),
-        client
-            .rotate_push_secret("orders", &name)
-            .await
-            .unwrap_err(),
+        push(SubscriptionRules::new().push_concurrency(2)).await.unwrap_err(),
+        push(SubscriptionRules::new().push_url("")).await.unwrap_err(),
+        client.rotate_push_secret("orders", &name).await.unwrap_err(),
         set(&client, quoted).await.unwrap_err(),
         client.start_job(&job).await.unwrap_err(),
         client.count_matches(&job, |_| ()).await.unwrap_err(),
@@ -166,10 +150,7 @@ async fn quoted_filters_and_push_rules_are_refused_until_the_level_is_raised() {
     }
     set(&client, "user=auth0|123").await.unwrap();
 
-    eventually("the level is raised", async || {
-        client.upgrade_cluster().await.map_err(text)
-    })
-    .await;
+    eventually("the level is raised", async || client.upgrade_cluster().await.map_err(text)).await;
     set(&client, quoted).await.unwrap();
     client.start_job(&job).await.unwrap();
     client.rotate_push_secret("orders", &name).await.unwrap();

@@ -51,10 +51,7 @@ async fn idle_connections_do_not_starve_a_distant_client() {
     let relays = Relays::new(1);
     let relay = relays.add(broker.broker().listen_addr()).unwrap();
     let one_way_ms = ROUND_TRIP.as_millis() as u64 / 2;
-    relays.set_faults(Faults {
-        delay_ms: (one_way_ms, one_way_ms),
-        ..Faults::default()
-    });
+    relays.set_faults(Faults { delay_ms: (one_way_ms, one_way_ms), ..Faults::default() });
     let distant = connect(&format!("millpond://{relay}")).await;
     let producer = producer(&distant, "busy").await;
     let start = Instant::now();

@@ -57,12 +57,7 @@ impl Observed {
     }
 
     pub fn count(&self, wanted: impl Fn(&Event) -> bool) -> usize {
-        self.0
-            .lock()
-            .unwrap()
-            .iter()
-            .filter(|event| wanted(event))
-            .count()
+        self.0.lock().unwrap().iter().filter(|event| wanted(event)).count()
     }
 }
 
@@ -71,9 +66,7 @@ pub type Stop = watch::Receiver<bool>;
 
 pub fn retries() -> SubscriptionConfig {
     SubscriptionConfig {
-        backoff: Backoff::Fixed {
-            wait_ms: BACKOFF.as_millis() as u64,
-        },
+        backoff: Backoff::Fixed { wait_ms: BACKOFF.as_millis() as u64 },
         jitter: Jitter::None,
         // Lost sessions can cost attempts. High limits keep network faults from dead-lettering anything.
         max_attempts: 1_000,
@@ -110,20 +103,14 @@ pub async fn produce(
     if number == TIMEOUT_PRODUCER {
         producer = producer.send_timeout(Duration::from_secs(2));
     }
-    let producer = producer
-        .open()
-        .await
-        .expect("the network is healthy at first");
+    let producer = producer.open().await.expect("the network is healthy at first");
     let mut rng = Rng(u64::from(number));
     let mut outcomes = JoinSet::new();
     for sequence in 1.. {
         if *stop.borrow() {
             break;
         }
-        let id = Id {
-            producer: number,
-            sequence,
-        };
+        let id = Id { producer: number, sequence };
         // Most messages are small, and some span several packets.
         let filler = if rng.below(1_000) < 50 { 6_000 } else { 40 };
         let sent = tokio::select! {
@@ -141,10 +128,9 @@ pub async fn produce(
                 Err(error) => Err(error),
             };
             observed.record(match outcome {
-                Ok(receipt) => Event::Published {
-                    id,
-                    offset: receipt.offset.map(|offset| offset.0),
-                },
+                Ok(receipt) => {
+                    Event::Published { id, offset: receipt.offset.map(|offset| offset.0) }
+                }
                 Err(Error::Ambiguous) => Event::Published { id, offset: None },
                 Err(_) => Event::Refused { id },
             });
@@ -200,18 +186,10 @@ async fn settle(delivery: Delivery, work_ms: u64, observed: Observed) {
     let at = Instant::now();
     if delivery.attempt() == 1 && offset % 8 == 3 {
         if delivery.nack(Nack::new("again")).await.is_ok() {
-            observed.record(Event::Nacked {
-                offset,
-                delivery: number,
-                at,
-            });
+            observed.record(Event::Nacked { offset, delivery: number, at });
         }
     } else if delivery.ack().await.is_ok() {
-        observed.record(Event::Acked {
-            offset,
-            delivery: number,
-            at: Instant::now(),
-        });
+        observed.record(Event::Acked { offset, delivery: number, at: Instant::now() });
     }
 }
 
@@ -227,10 +205,7 @@ pub async fn read_stream(client: Client, observed: Observed, stop: Stop) {
             match timeout(POLL_INTERVAL, stream.next()).await {
                 Ok(Some(Ok(message))) => {
                     let offset = message.offset();
-                    observed.record(Event::Read {
-                        id: id_of(message.payload()),
-                        offset: offset.0,
-                    });
+                    observed.record(Event::Read { id: id_of(message.payload()), offset: offset.0 });
                     if offset.0 % COMMIT_EVERY == 0 {
                         // No need to wait: the result shows in where a later reader starts.
                         drop(stream.commit(offset.next()));
@@ -248,19 +223,14 @@ pub async fn read_stream(client: Client, observed: Observed, stop: Stop) {
 
 /// Creates the topic and its subscriptions. `client` must bypass the relay.
 pub async fn prepare(client: &Client) {
-    client
-        .create_topic(TOPIC, Default::default())
-        .await
-        .expect("the topic is created");
+    client.create_topic(TOPIC, Default::default()).await.expect("the topic is created");
     let stream = SubscriptionConfig {
         mode: millpond_client::SubscriptionMode::Stream,
         ..SubscriptionConfig::default()
     };
-    for (name, config) in [
-        (QUEUE, retries()),
-        (STREAM, stream),
-        (KEEP, SubscriptionConfig::default()),
-    ] {
+    for (name, config) in
+        [(QUEUE, retries()), (STREAM, stream), (KEEP, SubscriptionConfig::default())]
+    {
         client
             .create_subscription(TOPIC, name, config, StartAt::Earliest)
             .await

@@ -49,18 +49,12 @@ const HEALTHY: Faults = Faults {
 /// Returns the duration of faults that have no fixed length: `MILLPOND_NET_SECONDS`, or 4 s.
 fn fault_duration() -> Duration {
     let given = std::env::var("MILLPOND_NET_SECONDS").ok();
-    let seconds = given.map_or(4, |text| {
-        text.parse().expect("MILLPOND_NET_SECONDS is a number")
-    });
+    let seconds = given.map_or(4, |text| text.parse().expect("MILLPOND_NET_SECONDS is a number"));
     Duration::from_secs(seconds)
 }
 
 fn lost(permille: u32) -> Vec<Step> {
-    let faults = Faults {
-        lost: permille,
-        delay_ms: (1, 3),
-        ..HEALTHY
-    };
+    let faults = Faults { lost: permille, delay_ms: (1, 3), ..HEALTHY };
     vec![Step::For(fault_duration(), faults)]
 }
 
@@ -70,16 +64,8 @@ fn secs(seconds: u64) -> Duration {
 
 /// Returns a plan with a partition between two seconds of healthy network.
 fn cut(seconds: u64, up: bool, down: bool) -> Vec<Step> {
-    let cut = Faults {
-        cut_up: up,
-        cut_down: down,
-        ..HEALTHY
-    };
-    vec![
-        Step::For(secs(1), HEALTHY),
-        Step::For(secs(seconds), cut),
-        Step::For(secs(1), HEALTHY),
-    ]
+    let cut = Faults { cut_up: up, cut_down: down, ..HEALTHY };
+    vec![Step::For(secs(1), HEALTHY), Step::For(secs(seconds), cut), Step::For(secs(1), HEALTHY)]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,22 +85,14 @@ async fn loss_of_30_percent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicated_delayed_and_reordered_packets() {
-    let faults = Faults {
-        duplicated: 200,
-        reordered: 300,
-        reorder_ms: 30,
-        delay_ms: (5, 40),
-        ..HEALTHY
-    };
+    let faults =
+        Faults { duplicated: 200, reordered: 300, reorder_ms: 30, delay_ms: (5, 40), ..HEALTHY };
     run("disorder", &[Step::For(fault_duration(), faults)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupted_packets() {
-    let faults = Faults {
-        corrupted: 100,
-        ..HEALTHY
-    };
+    let faults = Faults { corrupted: 100, ..HEALTHY };
     run("damage", &[Step::For(fault_duration(), faults)]).await;
 }
 
@@ -150,11 +128,7 @@ async fn a_partition_from_broker_to_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_whose_address_changes() {
-    let faults = Faults {
-        lost: 20,
-        delay_ms: (1, 5),
-        ..HEALTHY
-    };
+    let faults = Faults { lost: 20, delay_ms: (1, 5), ..HEALTHY };
     let each = [Step::For(Duration::from_millis(700), faults), Step::Move];
     let times = fault_duration().as_millis().div_ceil(700) as usize;
     run("moves", &each.repeat(times)).await;

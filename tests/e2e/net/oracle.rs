@@ -22,9 +22,14 @@ pub struct Id {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A publish completed. `offset` is `None` if it is unknown whether the message was appended.
-    Published { id: Id, offset: Option<u64> },
+    Published {
+        id: Id,
+        offset: Option<u64>,
+    },
     /// The client reported that the message was not appended.
-    Refused { id: Id },
+    Refused {
+        id: Id,
+    },
     Delivered {
         id: Id,
         offset: u64,
@@ -44,7 +49,10 @@ pub enum Event {
         at: Instant,
     },
     /// The stream reader received a message.
-    Read { id: Id, offset: u64 },
+    Read {
+        id: Id,
+        offset: u64,
+    },
 }
 
 /// The broker's state at the end of a run.
@@ -106,13 +114,7 @@ fn check_publishes(events: &[Event], final_state: &FinalState, violations: &mut 
 fn check_deliveries(events: &[Event], final_state: &FinalState, violations: &mut Vec<String>) {
     let mut highest: BTreeMap<u64, (u32, Instant)> = BTreeMap::new();
     for event in events {
-        if let Event::Delivered {
-            id,
-            offset,
-            delivery,
-            at,
-        } = *event
-        {
+        if let Event::Delivered { id, offset, delivery, at } = *event {
             let top = highest.entry(offset).or_insert((delivery, at));
             *top = (delivery, at).max(*top);
             if final_state.topic.get(offset as usize) != Some(&id) {
@@ -128,11 +130,7 @@ fn check_deliveries(events: &[Event], final_state: &FinalState, violations: &mut
         }
     }
     for event in events {
-        if let Event::Acked {
-            offset,
-            delivery,
-            at,
-        } = *event
+        if let Event::Acked { offset, delivery, at } = *event
             && let Some(&(top, delivered_at)) = highest.get(&offset)
             && top > delivery
             && delivered_at >= at
@@ -147,23 +145,12 @@ fn check_deliveries(events: &[Event], final_state: &FinalState, violations: &mut
 fn check_backoff(events: &[Event], backoff: Duration, violations: &mut Vec<String>) {
     let mut nacked = BTreeMap::new();
     for event in events {
-        if let Event::Nacked {
-            offset,
-            delivery,
-            at,
-        } = *event
-        {
+        if let Event::Nacked { offset, delivery, at } = *event {
             nacked.insert((offset, delivery), at);
         }
     }
     for event in events {
-        let Event::Delivered {
-            offset,
-            delivery,
-            at,
-            ..
-        } = *event
-        else {
+        let Event::Delivered { offset, delivery, at, .. } = *event else {
             continue;
         };
         let Some(&before) = nacked.get(&(offset, delivery.wrapping_sub(1))) else {
@@ -185,16 +172,13 @@ fn check_stream(events: &[Event], final_state: &FinalState, violations: &mut Vec
             continue;
         };
         if offset > next {
-            violations.push(format!(
-                "the stream continued at {offset} instead of {next}"
-            ));
+            violations.push(format!("the stream continued at {offset} instead of {next}"));
         }
         next = next.max(offset + 1);
         observed.insert(offset);
         if final_state.topic.get(offset as usize) != Some(&id) {
-            violations.push(format!(
-                "{id:?} was read as offset {offset}, which holds another message"
-            ));
+            violations
+                .push(format!("{id:?} was read as offset {offset}, which holds another message"));
         }
     }
     if observed.len() != final_state.topic.len() {
@@ -210,67 +194,33 @@ mod tests {
     const BACKOFF: Duration = Duration::from_millis(100);
 
     fn id(sequence: u64) -> Id {
-        Id {
-            producer: 1,
-            sequence,
-        }
+        Id { producer: 1, sequence }
     }
 
     fn delivered(sequence: u64, offset: u64, delivery: u32, at: Instant) -> Event {
-        Event::Delivered {
-            id: id(sequence),
-            offset,
-            delivery,
-            at,
-        }
+        Event::Delivered { id: id(sequence), offset, delivery, at }
     }
 
     /// Returns a valid history: two messages, the first of which is nacked once, and a third that is refused.
     fn valid_history() -> (Vec<Event>, FinalState) {
         let start = Instant::now();
-        let published = |sequence, offset| Event::Published {
-            id: id(sequence),
-            offset: Some(offset),
-        };
+        let published =
+            |sequence, offset| Event::Published { id: id(sequence), offset: Some(offset) };
         let events = vec![
             published(1, 0),
             published(2, 1),
             Event::Refused { id: id(3) },
             delivered(1, 0, 1, start),
-            Event::Nacked {
-                offset: 0,
-                delivery: 1,
-                at: start,
-            },
+            Event::Nacked { offset: 0, delivery: 1, at: start },
             delivered(1, 0, 2, start + BACKOFF),
-            Event::Acked {
-                offset: 0,
-                delivery: 2,
-                at: start + 2 * BACKOFF,
-            },
+            Event::Acked { offset: 0, delivery: 2, at: start + 2 * BACKOFF },
             delivered(2, 1, 1, start),
-            Event::Acked {
-                offset: 1,
-                delivery: 1,
-                at: start + BACKOFF,
-            },
-            Event::Read {
-                id: id(1),
-                offset: 0,
-            },
-            Event::Read {
-                id: id(2),
-                offset: 1,
-            },
+            Event::Acked { offset: 1, delivery: 1, at: start + BACKOFF },
+            Event::Read { id: id(1), offset: 0 },
+            Event::Read { id: id(2), offset: 1 },
         ];
         let topic = vec![id(1), id(2)];
-        (
-            events,
-            FinalState {
-                topic,
-                ..FinalState::default()
-            },
-        )
+        (events, FinalState { topic, ..FinalState::default() })
     }
 
     /// Asserts that applying `change` to the valid history produces a violation containing `words`.
@@ -278,19 +228,13 @@ mod tests {
         let (mut events, mut final_state) = valid_history();
         change(&mut events, &mut final_state);
         let violations = check_history(&events, &final_state, BACKOFF);
-        assert!(
-            violations.iter().any(|text| text.contains(words)),
-            "{words}: {violations:?}"
-        );
+        assert!(violations.iter().any(|text| text.contains(words)), "{words}: {violations:?}");
     }
 
     #[test]
     fn a_valid_history_has_no_violations() {
         let (events, final_state) = valid_history();
-        assert_eq!(
-            check_history(&events, &final_state, BACKOFF),
-            Vec::<String>::new()
-        );
+        assert_eq!(check_history(&events, &final_state, BACKOFF), Vec::<String>::new());
     }
 
     #[test]
@@ -300,10 +244,7 @@ mod tests {
             panic!("{:?}", events[7]);
         };
         events.push(delivered(2, 1, 2, at + BACKOFF / 2));
-        assert_eq!(
-            check_history(&events, &final_state, BACKOFF),
-            Vec::<String>::new()
-        );
+        assert_eq!(check_history(&events, &final_state, BACKOFF), Vec::<String>::new());
     }
 
     #[test]
@@ -311,17 +252,10 @@ mod tests {
         assert_detected("is lost", |_, final_state| {
             final_state.topic.pop();
         });
-        assert_detected("is stored twice", |_, final_state| {
-            final_state.topic.push(id(2))
-        });
-        assert_detected("is stored after", |_, final_state| {
-            final_state.topic.reverse()
-        });
+        assert_detected("is stored twice", |_, final_state| final_state.topic.push(id(2)));
+        assert_detected("is stored after", |_, final_state| final_state.topic.reverse());
         assert_detected("but is stored at", |events, _| {
-            events[0] = Event::Published {
-                id: id(1),
-                offset: Some(1),
-            };
+            events[0] = Event::Published { id: id(1), offset: Some(1) };
         });
         assert_detected("was refused but is stored", |_, final_state| {
             final_state.topic.push(id(3))
@@ -343,8 +277,6 @@ mod tests {
         assert_detected("the stream read 1 of 2", |events, _| {
             events.pop();
         });
-        assert_detected("4 are not finished", |_, final_state| {
-            final_state.backlog = 4
-        });
+        assert_detected("4 are not finished", |_, final_state| final_state.backlog = 4);
     }
 }

@@ -54,10 +54,7 @@ async fn without_faults_everything_comes_back() {
 
 #[tokio::test]
 async fn the_same_seed_loses_the_same_packets() {
-    let faults = Faults {
-        lost: 300,
-        ..Faults::default()
-    };
+    let faults = Faults { lost: 300, ..Faults::default() };
     let mut runs = Vec::new();
     for _ in 0..2 {
         let (_relays, client, task) = echo(faults, 7).await;
@@ -71,11 +68,7 @@ async fn the_same_seed_loses_the_same_packets() {
 #[tokio::test]
 async fn a_cut_lets_nothing_through_in_its_direction() {
     for (cut_up, cut_down) in [(true, false), (false, true)] {
-        let faults = Faults {
-            cut_up,
-            cut_down,
-            ..Faults::default()
-        };
+        let faults = Faults { cut_up, cut_down, ..Faults::default() };
         let (relays, client, task) = echo(faults, 1).await;
         assert!(echoes(&client).await.is_empty());
         let counts = relays.counts();

@@ -60,12 +60,7 @@ pub async fn run(name: &str, plan: &[Step]) {
     }
     for number in 1..=2 {
         let client = connect(&broker, &url).await;
-        consumers.spawn(load::consume(
-            client,
-            number,
-            observed.clone(),
-            consuming_ends.clone(),
-        ));
+        consumers.spawn(load::consume(client, number, observed.clone(), consuming_ends.clone()));
     }
     let client = connect(&broker, &url).await;
     consumers.spawn(load::read_stream(client, observed.clone(), consuming_ends));
@@ -96,9 +91,7 @@ pub async fn run(name: &str, plan: &[Step]) {
 /// Returns `MILLPOND_NET_SEED`, or 1.
 pub fn seed() -> u64 {
     let given = std::env::var("MILLPOND_NET_SEED").ok();
-    given.map_or(1, |text| {
-        text.parse().expect("MILLPOND_NET_SEED is a number")
-    })
+    given.map_or(1, |text| text.parse().expect("MILLPOND_NET_SEED is a number"))
 }
 
 /// Returns the command that runs the current test again with `seed`.
@@ -136,10 +129,7 @@ async fn finish(tasks: &mut JoinSet<()>, limit: Duration, what: &str) {
         }
     };
     let done = timeout(limit, all).await;
-    assert!(
-        done.is_ok(),
-        "{what} within {limit:?} of the network healing"
-    );
+    assert!(done.is_ok(), "{what} within {limit:?} of the network healing");
 }
 
 /// Waits until the broker has closed every abandoned connection. Until then, a message that timed out at its producer
@@ -147,10 +137,7 @@ async fn finish(tasks: &mut JoinSet<()>, limit: Duration, what: &str) {
 async fn wait_for_stale_connections(direct: &Client) {
     let start = Instant::now();
     while direct.status().await.unwrap().connections > CONNECTIONS {
-        assert!(
-            start.elapsed() < STALE_CONNECTIONS_MAX,
-            "abandoned connections are still open"
-        );
+        assert!(start.elapsed() < STALE_CONNECTIONS_MAX, "abandoned connections are still open");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -178,11 +165,7 @@ async fn final_state(direct: &Client) -> FinalState {
     loop {
         let page = direct.peek(TOPIC, from, 1_000).await.unwrap();
         for message in &page.messages {
-            assert_eq!(
-                message.offset.0,
-                topic.len() as u64,
-                "offsets must be gapless"
-            );
+            assert_eq!(message.offset.0, topic.len() as u64, "offsets must be gapless");
             let (view, _) = millpond_client::MessageView::split(&message.message).unwrap();
             topic.push(id_of(view.payload()));
         }
@@ -194,17 +177,9 @@ async fn final_state(direct: &Client) -> FinalState {
     let queue = direct.subscription(TOPIC, QUEUE).await.unwrap();
     let keep = direct.subscription(TOPIC, KEEP).await.unwrap();
     let stream = direct.subscription(TOPIC, STREAM).await.unwrap();
-    assert_eq!(
-        keep.backlog,
-        topic.len() as u64,
-        "this subscription has no consumer"
-    );
+    assert_eq!(keep.backlog, topic.len() as u64, "this subscription has no consumer");
     assert!(stream.floor.0 <= topic.len() as u64);
-    FinalState {
-        topic,
-        backlog: queue.backlog,
-        dead: queue.dead,
-    }
+    FinalState { topic, backlog: queue.backlog, dead: queue.dead }
 }
 
 fn print_figures(
@@ -214,15 +189,8 @@ fn print_figures(
     answered: Duration,
     drained: Duration,
 ) {
-    let acknowledged = observed.count(|event| {
-        matches!(
-            event,
-            Event::Published {
-                offset: Some(_),
-                ..
-            }
-        )
-    });
+    let acknowledged =
+        observed.count(|event| matches!(event, Event::Published { offset: Some(_), .. }));
     let unknown = observed.count(|event| matches!(event, Event::Published { offset: None, .. }));
     let delivered = observed.count(|event| matches!(event, Event::Delivered { .. }));
     let settled =

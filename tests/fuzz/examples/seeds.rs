@@ -77,11 +77,7 @@ fn messages() -> Vec<Vec<u8>> {
     many.extend_from_slice(&encoded(&message(), 2));
     // A plain message in the layout of older versions.
     let summed = [&3u64.to_le_bytes()[..], &[0; 24], b"a"].concat();
-    let old = [
-        &41u32.to_le_bytes()[..],
-        &crc32fast::hash(&summed).to_le_bytes(),
-        &summed,
-    ];
+    let old = [&41u32.to_le_bytes()[..], &crc32fast::hash(&summed).to_le_bytes(), &summed];
     vec![encoded(&message(), 9).to_vec(), many.to_vec(), old.concat()]
 }
 
@@ -112,10 +108,7 @@ fn deliver() -> Bytes {
 }
 
 fn hot_frames() -> Vec<Bytes> {
-    let credit = Credit {
-        max_messages: 100,
-        max_bytes: 1 << 20,
-    };
+    let credit = Credit { max_messages: 100, max_bytes: 1 << 20 };
     let mut ack = BytesMut::new();
     PublishAck {
         handle: HANDLE,
@@ -146,32 +139,17 @@ fn hot_frames() -> Vec<Bytes> {
 }
 
 fn run() -> AckRun {
-    AckRun {
-        offset: Offset(0),
-        delivery: Delivery(1),
-        run: 3,
-    }
+    AckRun { offset: Offset(0), delivery: Delivery(1), run: 3 }
 }
 
 fn lease(offset: u64) -> LeaseName {
-    LeaseName {
-        offset: Offset(offset),
-        delivery: Delivery(1),
-    }
+    LeaseName { offset: Offset(offset), delivery: Delivery(1) }
 }
 
 fn outcomes() -> Vec<Outcome> {
     vec![
-        Outcome::Nack {
-            delay_ms: Some(7),
-            code: 3,
-            reason: "no".to_owned(),
-        },
-        Outcome::Reject {
-            kind: RejectKind::Rejected,
-            code: 4,
-            reason: "never".to_owned(),
-        },
+        Outcome::Nack { delay_ms: Some(7), code: 3, reason: "no".to_owned() },
+        Outcome::Reject { kind: RejectKind::Rejected, code: 4, reason: "never".to_owned() },
         Outcome::Release { delay_ms: None },
         Outcome::Extend,
     ]
@@ -181,10 +159,7 @@ fn requests() -> Vec<Request> {
     let (topic, name) = ("t".to_owned(), "s".to_owned());
     vec![
         Request::Ping,
-        Request::TopicCreate {
-            name: topic.clone(),
-            config: TopicConfig::default(),
-        },
+        Request::TopicCreate { name: topic.clone(), config: TopicConfig::default() },
         Request::SubscriptionCreate {
             topic: topic.clone(),
             name: name.clone(),
@@ -198,11 +173,7 @@ fn requests() -> Vec<Request> {
             rate_per_s: Some(10),
             target: RedriveTarget::Topic,
         },
-        Request::Peek {
-            topic,
-            from: Offset(3),
-            limit: 10,
-        },
+        Request::Peek { topic, from: Offset(3), limit: 10 },
         Request::Status,
     ]
 }
@@ -217,10 +188,8 @@ fn control_frames() -> Vec<Bytes> {
             vec![$(frame(FrameType::$kind, encode(FrameType::$kind, &$value)),)*]
         };
     }
-    let items = (0..).zip(outcomes()).map(|(offset, outcome)| SettleItem {
-        lease: lease(offset),
-        outcome,
-    });
+    let items =
+        (0..).zip(outcomes()).map(|(offset, outcome)| SettleItem { lease: lease(offset), outcome });
     let mut out = frames! {
         Hello: Hello {
             version_min: 1,
@@ -264,10 +233,7 @@ fn control_frames() -> Vec<Bytes> {
 /// Returns seeds for the `frame` target. The first byte of each says where to split the stream.
 fn frames() -> Vec<Vec<u8>> {
     let all: Vec<Bytes> = hot_frames().into_iter().chain(control_frames()).collect();
-    let mut seeds: Vec<Vec<u8>> = all
-        .iter()
-        .map(|frame| [&[9], &frame[..]].concat())
-        .collect();
+    let mut seeds: Vec<Vec<u8>> = all.iter().map(|frame| [&[9], &frame[..]].concat()).collect();
     seeds.push([&[200], &all.concat()[..]].concat());
     seeds
 }
@@ -282,35 +248,19 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
     });
     vec![
         Record::Start { recovery_epoch: 2 },
-        Record::TopicCreate {
-            name: "u",
-            config: TopicConfig::default(),
-        },
-        Record::TopicUpdate {
-            topic,
-            patch: Default::default(),
-        },
+        Record::TopicCreate { name: "u", config: TopicConfig::default() },
+        Record::TopicUpdate { topic, patch: Default::default() },
         Record::SubscriptionCreate {
             topic,
             name: "v",
             config: SubscriptionConfig::default(),
             start: StartPosition::At(Offset(2)),
         },
-        Record::SubscriptionUpdate {
-            subscription,
-            patch: Default::default(),
-        },
+        Record::SubscriptionUpdate { subscription, patch: Default::default() },
         Record::SubscriptionPause { subscription },
         Record::SubscriptionResume { subscription },
-        Record::SubscriptionSeek {
-            subscription,
-            to: StartPosition::At(Offset(1)),
-        },
-        Record::OpenProducer {
-            topic,
-            producer_id: Some("q"),
-            resume: None,
-        },
+        Record::SubscriptionSeek { subscription, to: StartPosition::At(Offset(1)) },
+        Record::OpenProducer { topic, producer_id: Some("q"), resume: None },
         Record::Publish {
             topic,
             producer: ProducerKey(1),
@@ -319,49 +269,22 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
             count: 2,
             messages,
         },
-        Record::SessionOpen {
-            subscription,
-            session: SessionId(2),
-            token: 3,
-            consumer_name: "d",
-        },
+        Record::SessionOpen { subscription, session: SessionId(2), token: 3, consumer_name: "d" },
         Record::Lease {
             subscription,
             session,
-            ranges: vec![LeaseRange {
-                offset: Offset(0),
-                count: 2,
-                delivery: Delivery(1),
-            }],
+            ranges: vec![LeaseRange { offset: Offset(0), count: 2, delivery: Delivery(1) }],
         },
-        Record::Settle {
-            subscription,
-            session,
-            acks: vec![run()],
-            items: items.collect(),
-        },
-        Record::Commit {
-            subscription,
-            session,
-            next: Offset(1),
-        },
-        Record::Expire(Expired::MaxAge {
-            subscription,
-            below: Offset(1),
-        }),
+        Record::Settle { subscription, session, acks: vec![run()], items: items.collect() },
+        Record::Commit { subscription, session, next: Offset(1) },
+        Record::Expire(Expired::MaxAge { subscription, below: Offset(1) }),
         Record::SessionEnd {
             session,
             clean: false,
-            begun: vec![OffsetRun {
-                offset: Offset(0),
-                count: 1,
-            }],
+            begun: vec![OffsetRun { offset: Offset(0), count: 1 }],
             story: Some(Default::default()),
         },
-        Record::Trim {
-            topic,
-            first: Offset(1),
-        },
+        Record::Trim { topic, first: Offset(1) },
         Record::Redrive {
             topic: TopicId(2),
             source_topic: "t",
@@ -370,11 +293,7 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
             rate_per_s: None,
             target: RedriveTarget::Subscription,
         },
-        Record::RedriveStep {
-            bulk_action: 1,
-            letters: vec![Offset(0)],
-            next: Offset(1),
-        },
+        Record::RedriveStep { bulk_action: 1, letters: vec![Offset(0)], next: Offset(1) },
         Record::RedriveCancel { bulk_action: 1 },
         Record::DeadPurge {
             topic: TopicId(2),
@@ -382,10 +301,7 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
             subscription: "s",
             filter: DeadFilter::default(),
         },
-        Record::TokenAdd {
-            name: "a",
-            hash: [1; 32],
-        },
+        Record::TokenAdd { name: "a", hash: [1; 32] },
         Record::add_token("b", [2; 32], {
             let mut limits = millpond_protocol::call::TokenLimits::default();
             limits.allow = vec!["read:t*".parse().expect("a valid scope")];
@@ -411,24 +327,11 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
                 last: Sequence(2),
             }],
         }),
-        Record::Skip {
-            from: LogIndex(1),
-            to: LogIndex(2),
-            messages_max: 3,
-        },
-        Record::Damaged {
-            topic,
-            ranges: vec![OffsetRun {
-                offset: Offset(0),
-                count: 1,
-            }],
-        },
+        Record::Skip { from: LogIndex(1), to: LogIndex(2), messages_max: 3 },
+        Record::Damaged { topic, ranges: vec![OffsetRun { offset: Offset(0), count: 1 }] },
         Record::SubscriptionDelete { subscription },
         Record::TopicPurge { topic },
-        Record::CloseProducer {
-            producer: ProducerKey(1),
-            epoch: Epoch(1),
-        },
+        Record::CloseProducer { producer: ProducerKey(1), epoch: Epoch(1) },
         Record::TopicDelete { topic },
     ]
 }
@@ -436,15 +339,9 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
 /// Returns the records of clients without a session, in an order in which each has an effect.
 fn sessionless_records(messages: &[u8]) -> Vec<Record<'_>> {
     let (subscription, delivery) = (SubscriptionId(1), Delivery(1));
-    let lease = |offset| LeaseName {
-        offset: Offset(offset),
-        delivery,
-    };
+    let lease = |offset| LeaseName { offset: Offset(offset), delivery };
     let sqs_queue = |record| Record::Labelled(Box::new(record));
-    let link = DeadLetterLink {
-        topic: "failed".to_owned(),
-        max_deliveries: 1,
-    };
+    let link = DeadLetterLink { topic: "failed".to_owned(), max_deliveries: 1 };
     let hide = TakenSettlement {
         lease: lease(0),
         settlement: LoggedSettlement::Hide { ms: 0 },
@@ -471,16 +368,9 @@ fn sessionless_records(messages: &[u8]) -> Vec<Record<'_>> {
             subscription,
             kind: LeaseKind::Visibility,
             lease_ms: 1_000,
-            ranges: vec![LeaseRange {
-                offset: Offset(0),
-                count: 1,
-                delivery,
-            }],
+            ranges: vec![LeaseRange { offset: Offset(0), count: 1, delivery }],
         }),
-        Record::SettleTaken(SettleTakenRecord {
-            subscription,
-            items: vec![hide],
-        }),
+        Record::SettleTaken(SettleTakenRecord { subscription, items: vec![hide] }),
         Record::TimedOut(TimedOutRecord {
             subscription,
             failed: Vec::new(),
@@ -491,9 +381,7 @@ fn sessionless_records(messages: &[u8]) -> Vec<Record<'_>> {
             destination: None,
             rate_per_s: Some(10),
         }),
-        sqs_queue(SqsQueueRecord::Delete {
-            subscription: SubscriptionId(2),
-        }),
+        sqs_queue(SqsQueueRecord::Delete { subscription: SubscriptionId(2) }),
     ]
 }
 
@@ -552,10 +440,7 @@ fn states() -> Vec<Vec<u8>> {
         if matches!(record, Record::SubscriptionDelete { .. }) {
             break;
         }
-        let place = RecordId {
-            index: LogIndex(nth),
-            record: 0,
-        };
+        let place = RecordId { index: LogIndex(nth), record: 0 };
         queue.apply(place, Timestamp(1_000 + nth), &record, &mut Vec::new());
     }
     let mut without = Vec::new();
@@ -576,7 +461,8 @@ fn states() -> Vec<Vec<u8>> {
 }
 
 const RETRIES: &str = include_str!("../../../queue/src/tests/snapshot/retries.txt");
-const RETRIES_FORMAT_1: &str = include_str!("../../../queue/src/tests/snapshot/retries_format_1.txt");
+const RETRIES_FORMAT_1: &str =
+    include_str!("../../../queue/src/tests/snapshot/retries_format_1.txt");
 const RETRIES_CLASS: u64 = 8 << 60;
 const SUBSCRIPTION_CLASS: u64 = 5;
 
@@ -592,11 +478,7 @@ fn of_hex(hex: &str) -> Vec<u8> {
 
 fn edits_of_snapshots() -> Vec<Vec<u8>> {
     // Edit the table offset, edit a chunk, and truncate the file.
-    vec![
-        vec![1, 48, 0, 2, 0, 0x20],
-        vec![0, 0, 16, 3, 1, 2, 3],
-        vec![1, 0, 32, 0],
-    ]
+    vec![vec![1, 48, 0, 2, 0, 0x20], vec![0, 0, 16, 3, 1, 2, 3], vec![1, 0, 32, 0]]
 }
 
 fn edits_of_stores() -> Vec<Vec<u8>> {
@@ -652,11 +534,8 @@ fn sqs_queries() -> Vec<Vec<u8>> {
 }
 
 fn sqs_signatures() -> Vec<Vec<u8>> {
-    let (credential, time, tag) = (
-        "KEY/20260131/eu/sqs/aws4_request",
-        "20260131T093000Z",
-        "ab".repeat(32),
-    );
+    let (credential, time, tag) =
+        ("KEY/20260131/eu/sqs/aws4_request", "20260131T093000Z", "ab".repeat(32));
     let seeds = [
         format!(
             "/\nhost:a\nx-amz-date:{time}\nx-amz-target:AmazonSQS.ListQueues\nauthorization:AWS4-HMAC-SHA256 \

@@ -59,10 +59,7 @@ fn entry(rest: &mut [u8], chain: &mut Chain) {
     };
     let records = u32_at(rest, 20) as usize;
     let table_bytes = records.saturating_mul(4);
-    if let Some(table_at) = payload_end
-        .checked_sub(table_bytes)
-        .filter(|&at| at >= HEADER)
-    {
+    if let Some(table_at) = payload_end.checked_sub(table_bytes).filter(|&at| at >= HEADER) {
         let crc = payload(&mut rest[..payload_end], HEADER, table_at, records);
         put(rest, 80, crc);
     }
@@ -109,9 +106,7 @@ fn snapshot_header(before: &[u8], rest: &mut [u8]) {
     let table_at = u64::from_le_bytes(std::array::from_fn(|n| block[48 + n])) as usize;
     let rows = u64::from(u32_at(block, 56)) * 16 + u64::from(u32_at(block, 60)) * 32;
     let table_bytes = rows.next_multiple_of(BLOCK_BYTES as u64) as usize;
-    let table = table_at
-        .checked_add(table_bytes)
-        .and_then(|end| before.get(table_at..end));
+    let table = table_at.checked_add(table_bytes).and_then(|end| before.get(table_at..end));
     if let Some(table) = table {
         block[72..88].copy_from_slice(&xxh3_128(table).to_le_bytes());
     }

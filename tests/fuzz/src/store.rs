@@ -62,11 +62,8 @@ pub fn row(place: RecordId) -> Row {
 
 fn written() -> SimStorage {
     let storage = SimStorage::new(1);
-    let mut log = Log::open(storage.clone(), options())
-        .expect("the storage is empty")
-        .log;
-    log.replay(|_, _| Ok::<(), std::convert::Infallible>(()))
-        .expect("nothing to replay");
+    let mut log = Log::open(storage.clone(), options()).expect("the storage is empty").log;
+    log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).expect("nothing to replay");
     for nth in 0..ENTRIES {
         append(&mut log);
         if nth == 2 {
@@ -74,11 +71,8 @@ fn written() -> SimStorage {
                 (ChunkId(3), b"the state".as_slice().into()),
                 (ChunkId(5), vec![5; 300].into()),
             ];
-            let job = log
-                .snapshot_job(log.applied(), state, vec![])
-                .expect("applied");
-            log.install_snapshot(job.run().expect("no fault is planned"))
-                .expect("just written");
+            let job = log.snapshot_job(log.applied(), state, vec![]).expect("applied");
+            log.install_snapshot(job.run().expect("no fault is planned")).expect("just written");
             log.roll().expect("no fault is planned");
         }
         while let Some(job) = log.seal_job() {
@@ -111,16 +105,9 @@ fn read_all(storage: &SimStorage) -> Vec<File> {
         let length = file.len().expect("it is open");
         let mut bytes = vec![0; length as usize];
         file.read_at(0, &mut bytes).expect("it is open");
-        let used = bytes
-            .iter()
-            .rposition(|&byte| byte != 0)
-            .map_or(0, |at| at + 1);
+        let used = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |at| at + 1);
         bytes.truncate(used.next_multiple_of(BLOCK_BYTES).min(bytes.len()));
-        File {
-            name,
-            bytes,
-            length,
-        }
+        File { name, bytes, length }
     };
     names.into_iter().map(read).collect()
 }

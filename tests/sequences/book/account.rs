@@ -138,17 +138,8 @@ impl Account {
 
     pub fn new(topic: &str, name: &str, settings: Value) -> Self {
         let path = format!("{topic}/subscriptions/{name}");
-        let tasks = Tasks {
-            are_known: settings["task_order"].is_string(),
-            ..Tasks::default()
-        };
-        Self {
-            name: name.to_owned(),
-            path,
-            settings,
-            tasks,
-            ..Self::default()
-        }
+        let tasks = Tasks { are_known: settings["task_order"].is_string(), ..Tasks::default() };
+        Self { name: name.to_owned(), path, settings, tasks, ..Self::default() }
     }
 
     pub(super) fn owe(&mut self, offset: u64, message: &Value, due_s: u64) -> &mut Debt {
@@ -198,26 +189,16 @@ impl Account {
     pub(super) fn note_exit(&mut self, offset: u64, causes: Vec<Cause>, is_certain: bool) {
         let is_revoked = self.worker.is_some() && causes != [Cause::Acked];
         let ended = self.held.extract_if(.., |lease| lease.offset == offset);
-        self.revoked
-            .extend(ended.filter(|lease| is_revoked && lease.last_attempt.is_some()));
-        self.exits.push(Exit {
-            offset,
-            causes,
-            is_certain,
-        });
+        self.revoked.extend(ended.filter(|lease| is_revoked && lease.last_attempt.is_some()));
+        self.exits.push(Exit { offset, causes, is_certain });
     }
 
     pub fn debt(&mut self, offset: u64) -> &mut Debt {
-        self.debts
-            .get_mut(&offset)
-            .expect("the message is unfinished or dead")
+        self.debts.get_mut(&offset).expect("the message is unfinished or dead")
     }
 
     pub fn unfinished(&self) -> impl Iterator<Item = u64> {
-        let open = self
-            .debts
-            .iter()
-            .filter(|(_, debt)| !debt.is_dead && !debt.is_excluded);
+        let open = self.debts.iter().filter(|(_, debt)| !debt.is_dead && !debt.is_excluded);
         open.map(|(offset, _)| *offset)
     }
 
@@ -253,12 +234,7 @@ impl Account {
     }
 
     pub fn has_key_rules(&self) -> bool {
-        let rules = [
-            "order_by_key",
-            "fair",
-            "max_in_flight_per_key",
-            "rate_per_key_per_hour",
-        ];
+        let rules = ["order_by_key", "fair", "max_in_flight_per_key", "rate_per_key_per_hour"];
         rules.iter().any(|rule| !self.settings[rule].is_null())
     }
 }

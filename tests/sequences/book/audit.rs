@@ -74,17 +74,10 @@ impl Book {
         }
         let account = &mut self.accounts[index];
         let exits = &mut account.exits[account.exits_audited..];
-        counts::check_exits(
-            &account.listing.counts.ledger,
-            &listing.counts.ledger,
-            exits,
-        )?;
+        counts::check_exits(&account.listing.counts.ledger, &listing.counts.ledger, exits)?;
         for exit in exits {
             let is_loss = |cause: &Cause| {
-                matches!(
-                    cause,
-                    Cause::Expired | Cause::Limit | Cause::Purged | Cause::Skipped
-                )
+                matches!(cause, Cause::Expired | Cause::Limit | Cause::Purged | Cause::Skipped)
             };
             if exit.causes == [Cause::DeadLettered] {
                 effect.died.insert(exit.offset);
@@ -109,16 +102,10 @@ impl Book {
         self.check_payload(offset, payload)?;
         let account = &self.accounts[index];
         let debt = account.debts.get(&offset).with_context(|| {
-            let causes = account
-                .exits_of(offset)
-                .last()
-                .map_or(&[][..], |exit| &exit.causes);
+            let causes = account.exits_of(offset).last().map_or(&[][..], |exit| &exit.causes);
             format!("a message is listed after it has left as {causes:?}: {offset}")
         })?;
-        ensure!(
-            !debt.is_excluded,
-            "a message is listed although the filter excludes it: {offset}"
-        );
+        ensure!(!debt.is_excluded, "a message is listed although the filter excludes it: {offset}");
         Ok(())
     }
 
@@ -140,10 +127,7 @@ impl Book {
             message.state
         );
         let is_pushed = account.settings.get("push_concurrency").is_some();
-        account
-            .tasks
-            .failed
-            .extend((message.failures > 0).then_some(offset));
+        account.tasks.failed.extend((message.failures > 0).then_some(offset));
         // The wait after an excused failure is no whole number of seconds, so it may end later in this one.
         let is_nearly_due = account.tasks.excused.contains(&offset)
             && message.due_s == now_s
@@ -153,10 +137,7 @@ impl Book {
         (debt.is_optional, debt.may_leave) = (false, None);
         // A lease that was given back leaves no trace but a due time.
         debt.may_hold_key |= is_pushed && message.due.is_some() && message.state == "ready";
-        ensure!(
-            !debt.is_dead,
-            "a dead letter is unfinished without a redrive: {offset}"
-        );
+        ensure!(!debt.is_dead, "a dead letter is unfinished without a redrive: {offset}");
         let failures = *debt.failures.get_or_insert(message.failures);
         ensure!(
             failures == message.failures,
@@ -216,11 +197,7 @@ impl Book {
             }
             _ => false,
         };
-        ensure!(
-            has_reason,
-            "a message dies of `{}` without that cause: {offset}",
-            letter.reason
-        );
+        ensure!(has_reason, "a message dies of `{}` without that cause: {offset}", letter.reason);
         self.accounts[index].note_death(offset);
         Ok(())
     }
@@ -235,10 +212,7 @@ impl Book {
         let account = &self.accounts[index];
         let debt = &account.debts[&offset];
         if debt.is_dead {
-            ensure!(
-                debt.is_read,
-                "a dead letter that nobody has seen disappears: {offset}"
-            );
+            ensure!(debt.is_read, "a dead letter that nobody has seen disappears: {offset}");
             self.accounts[index].debts.remove(&offset);
             return Ok(());
         }
@@ -247,14 +221,9 @@ impl Book {
         let mut causes = Vec::from_iter(debt.may_leave);
         causes.extend(debt.is_excluded.then_some(Cause::Filtered));
         causes.extend((is_expired && !debt.is_excluded).then_some(Cause::Expired));
-        causes.extend(
-            self.may_be_replaced(index, offset)
-                .then_some(Cause::Replaced),
-        );
-        let (is_certain, may_drop) = (
-            !debt.is_optional,
-            self.excess() > 0 && self.topic["on_limit"] == "drop",
-        );
+        causes.extend(self.may_be_replaced(index, offset).then_some(Cause::Replaced));
+        let (is_certain, may_drop) =
+            (!debt.is_optional, self.excess() > 0 && self.topic["on_limit"] == "drop");
         if causes.is_empty() && is_certain {
             ensure!(may_drop, "a message disappears without a cause: {offset}");
             self.note_eviction(index, offset, effect);
@@ -350,10 +319,7 @@ impl Book {
                 waiting.insert(offset);
             }
         }
-        ensure!(
-            Some(waiting.len()) <= self.limit(),
-            "a topic stays beyond its limit: {waiting:?}"
-        );
+        ensure!(Some(waiting.len()) <= self.limit(), "a topic stays beyond its limit: {waiting:?}");
         Ok(())
     }
 

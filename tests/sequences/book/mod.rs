@@ -67,10 +67,7 @@ pub enum Custody {
 
 impl Book {
     pub fn new(topic: Value) -> Self {
-        Self {
-            topic,
-            ..Self::default()
-        }
+        Self { topic, ..Self::default() }
     }
 
     /// Records a published message, which every subscription owes to a consumer unless its filter excludes it.
@@ -96,11 +93,7 @@ impl Book {
                 account.not_addressed.insert(offset);
             }
         }
-        let custody = if is_discarded {
-            Custody::Handled
-        } else {
-            Custody::Unhandled
-        };
+        let custody = if is_discarded { Custody::Handled } else { Custody::Unhandled };
         self.messages.push(Sent {
             message,
             at_s,
@@ -202,9 +195,7 @@ impl Book {
     /// Notes that messages have entered, so that a limit may evict some.
     pub fn note_peak(&mut self) {
         if let Some(limit) = self.limit() {
-            self.retained_from = self
-                .retained_from
-                .max(self.end().saturating_sub(limit as u64));
+            self.retained_from = self.retained_from.max(self.end().saturating_sub(limit as u64));
             self.peak = self.peak.max(self.size());
             self.may_have_trimmed = true;
             let debts = self.accounts.iter().flat_map(|account| &account.debts);
@@ -246,9 +237,7 @@ impl Book {
     }
 
     pub fn limit(&self) -> Option<usize> {
-        self.topic["max_messages"]
-            .as_u64()
-            .map(|limit| limit as usize)
+        self.topic["max_messages"].as_u64().map(|limit| limit as usize)
     }
 
     pub fn evicts(&self) -> bool {
@@ -266,9 +255,7 @@ impl Book {
         let is_unhandled =
             |offset: &u64| self.messages[*offset as usize].custody != Custody::Handled;
         let unhandled = (self.first..self.end()).filter(is_unhandled);
-        unhandled
-            .filter(|offset| !unfinished.contains(offset))
-            .collect()
+        unhandled.filter(|offset| !unfinished.contains(offset)).collect()
     }
 
     /// Returns the number of messages that may count towards the topic's limit.
@@ -288,8 +275,7 @@ impl Book {
 
     /// Returns whether a message that a subscription owes may have expired at this time.
     pub fn may_expire_by(&self, index: usize, offset: u64, at_s: u64) -> bool {
-        self.expiry_s(index, offset)
-            .is_some_and(|expiry_s| expiry_s <= at_s)
+        self.expiry_s(index, offset).is_some_and(|expiry_s| expiry_s <= at_s)
     }
 
     fn must_expire_by(&self, index: usize, offset: u64, at_s: u64) -> bool {
@@ -301,14 +287,9 @@ impl Book {
     fn expiry_s(&self, index: usize, offset: u64) -> Option<u64> {
         let (account, sent) = (&self.accounts[index], &self.messages[offset as usize]);
         let returned = account.debts.get(&offset)?.returned;
-        let own_ms = sent.message["ttl_ms"]
-            .as_u64()
-            .filter(|_| returned.is_none());
+        let own_ms = sent.message["ttl_ms"].as_u64().filter(|_| returned.is_none());
         let ttl_ms = own_ms.or(self.topic["ttl_ms"].as_u64());
-        let life_ms = ttl_ms
-            .into_iter()
-            .chain(account.settings["max_age_ms"].as_u64())
-            .min()?;
+        let life_ms = ttl_ms.into_iter().chain(account.settings["max_age_ms"].as_u64()).min()?;
         Some(returned.map_or(sent.at_s, |it| it.at_s) + life_ms / 1_000)
     }
 
@@ -343,10 +324,7 @@ impl Book {
             !account.holds(offset),
             "a message is delivered while another consumer holds it: {offset}"
         );
-        ensure!(
-            !account.is_paused,
-            "a paused subscription delivers: {offset}"
-        );
+        ensure!(!account.is_paused, "a paused subscription delivers: {offset}");
         self.check_siblings(index, offset)?;
         let key = &self.message(offset)["key"];
         let others = account.debts.iter().filter(|_| account.is_ordered());

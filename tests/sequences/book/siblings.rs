@@ -66,10 +66,7 @@ impl Book {
         let account = &self.accounts[index];
         let mut older = self.siblings(offset).filter(|old| *old < offset);
         let had_it = |old: u64| {
-            account
-                .debts
-                .get(&old)
-                .is_some_and(|it| it.due_s.is_none_or(|own| own == due_s))
+            account.debts.get(&old).is_some_and(|it| it.due_s.is_none_or(|own| own == due_s))
         };
         account.is_unstarted(offset) && older.any(had_it)
     }

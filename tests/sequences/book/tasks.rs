@@ -143,16 +143,8 @@ impl Account {
     /// Returns the limit of a task's jobs whose send has chosen none. The subscription's own limit is a cap.
     pub fn attempts_of(&self, task: &str) -> Option<u64> {
         let cap = self.settings["max_attempts"].as_u64()?;
-        let stated = self
-            .tasks
-            .rows
-            .get(task)
-            .and_then(|it| it.policy["max_attempts"].as_u64());
-        Some(
-            stated
-                .or(self.tasks.default_attempts)
-                .map_or(cap, |it| it.min(cap)),
-        )
+        let stated = self.tasks.rows.get(task).and_then(|it| it.policy["max_attempts"].as_u64());
+        Some(stated.or(self.tasks.default_attempts).map_or(cap, |it| it.min(cap)))
     }
 
     fn is_outage(&self, task: &str, code: u32) -> bool {
@@ -195,10 +187,7 @@ impl Book {
         let held = account.held.iter().map(|it| it.offset);
         let running = Vec::from_iter(held.filter(|at| self.task_of(*at) == name));
         let task = self.accounts[index].tasks.row(&name);
-        ensure!(
-            !task.is_paused,
-            "a job of a paused task is delivered: {offset} of `{name}`"
-        );
+        ensure!(!task.is_paused, "a job of a paused task is delivered: {offset} of `{name}`");
         let limit = task.max_in_flight();
         ensure!(
             limit.is_none_or(|limit| running.len() as u64 <= limit),
@@ -218,10 +207,7 @@ impl Book {
 
     fn check_last_attempt(&self, index: usize, lease: &Lease) -> Result<()> {
         let (account, offset) = (&self.accounts[index], lease.offset);
-        let (failures, limit) = (
-            account.debts[&offset].failures,
-            self.limit_of(index, offset),
-        );
+        let (failures, limit) = (account.debts[&offset].failures, self.limit_of(index, offset));
         let (Some(told), Some(failures), Some(limit)) = (lease.last_attempt, failures, limit)
         else {
             return Ok(());
@@ -235,10 +221,8 @@ impl Book {
     }
 
     pub(super) fn note_success(&mut self, index: usize, offset: u64) {
-        let (name, key) = (
-            self.task_of(offset).to_owned(),
-            self.message(offset)["key"].to_string(),
-        );
+        let (name, key) =
+            (self.task_of(offset).to_owned(), self.message(offset)["key"].to_string());
         let task = self.accounts[index].tasks.row(&name);
         task.streak = 0;
         task.streaks_of_keys.remove(&key);
@@ -279,10 +263,8 @@ impl Book {
 
     /// Notes a failure in its task's streaks, and returns its cost. No job of a sequence fails for as long as `outage_max`.
     fn cost_of_failure(&mut self, index: usize, lease: &Lease, code: u32) -> Cost {
-        let (name, key) = (
-            self.task_of(lease.offset).to_owned(),
-            self.message(lease.offset)["key"].to_string(),
-        );
+        let (name, key) =
+            (self.task_of(lease.offset).to_owned(), self.message(lease.offset)["key"].to_string());
         let account = &mut self.accounts[index];
         let (is_outage, has_keys) = (account.is_outage(&name, code), account.has_key_rules());
         let errors = u64::from(is_outage || account.tasks.is(&name, Task::may_be_down));

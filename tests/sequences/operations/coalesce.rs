@@ -104,10 +104,7 @@ pub fn check_repeat(book: &Book, message: &Value, claimant: u64, now_s: u64) -> 
 /// Returns whether the last stored message is at `offset`, and asks for the same as `message`.
 fn is_alike(book: &Book, offset: u64, message: &Value) -> bool {
     let fields = ["key", "headers", "priority", "debounce_ms"];
-    offset + 1 == book.end()
-        && fields
-            .iter()
-            .all(|it| book.message(offset)[it] == message[it])
+    offset + 1 == book.end() && fields.iter().all(|it| book.message(offset)[it] == message[it])
 }
 
 /// Returns whether some subscriptions want `message`, and exactly those wait for the one at `offset`.
@@ -141,9 +138,7 @@ async fn record_debounce(user: &mut User, earlier: Option<u64>, offset: u64) -> 
         );
         (sent.is_cancelled, sent.custody, sent.due_s) = (true, Custody::Handled, now_s);
         let first_deadline_s = sent.message["deadline_s"].as_u64();
-        deadline_s = first_deadline_s
-            .filter(|at| *at > now_s)
-            .unwrap_or(deadline_s);
+        deadline_s = first_deadline_s.filter(|at| *at > now_s).unwrap_or(deadline_s);
         for index in 0..book.accounts.len() {
             let account = &book.accounts[index];
             if account.debts.contains_key(&old) {

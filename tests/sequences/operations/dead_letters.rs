@@ -24,9 +24,8 @@ pub async fn redrive(user: &mut User, target: Target) -> Result<bool> {
         Target::Topic => ("topic", "redrive_to_topic"),
     };
     let variant = user.dice.pick(0..6);
-    if let Some(queue) = user
-        .current_queue()
-        .filter(|_| target == Target::Subscription && variant < 3)
+    if let Some(queue) =
+        user.current_queue().filter(|_| target == Target::Subscription && variant < 3)
     {
         // A move task takes what is in the dead-letter queue, and so only what that queue's filter has passed.
         let filter = user.reader.as_ref().map_or(&Value::Null, |it| &it.filter);
@@ -45,9 +44,7 @@ pub async fn redrive(user: &mut User, target: Target) -> Result<bool> {
     } else if variant == 5 {
         (request["action"], request["rate"]) = (action.into(), "2/min".into());
         let job = jobs::cancel_at_once(&user.api, &user.route("/dead/jobs"), &request).await?;
-        return audit_redrive(user, target, &meant, job.changed)
-            .await
-            .map(|()| job.changed > 0);
+        return audit_redrive(user, target, &meant, job.changed).await.map(|()| job.changed > 0);
     } else {
         request["action"] = action.into();
         jobs::run(&user.api, &user.route("/dead/jobs"), &request).await?
@@ -64,12 +61,7 @@ pub async fn redrive(user: &mut User, target: Target) -> Result<bool> {
 /// Returns the conditions of a request, and the messages whose dead letters meet them.
 fn pick_selection(user: &mut User) -> (Value, Vec<u64>) {
     let letters = &user.book.accounts[user.at].listing.dead;
-    let offsets = Vec::from_iter(
-        letters
-            .values()
-            .map(|it| it.offset)
-            .filter(|_| user.dice.coin()),
-    );
+    let offsets = Vec::from_iter(letters.values().map(|it| it.offset).filter(|_| user.dice.coin()));
     let mut choices = vec![
         json!({}),
         json!({}),
@@ -83,17 +75,9 @@ fn pick_selection(user: &mut User) -> (Value, Vec<u64>) {
     let is_meant = |letter: &&DeadLetter| {
         (request["offsets"].is_null() || offsets.contains(&letter.offset))
             && (request["reason"].is_null() || request["reason"] == letter.reason)
-            && matches(
-                &request["filter"],
-                user.book.message(letter.source_offset),
-                &letter.reason,
-            )
+            && matches(&request["filter"], user.book.message(letter.source_offset), &letter.reason)
     };
-    let meant = letters
-        .values()
-        .filter(is_meant)
-        .map(|it| it.source_offset)
-        .collect();
+    let meant = letters.values().filter(is_meant).map(|it| it.source_offset).collect();
     (request, meant)
 }
 
@@ -124,10 +108,7 @@ pub async fn audit_redrive(
     let unfinished = user.book.unfinished().len();
     ensure!(
         may_overfill
-            || user
-                .book
-                .limit()
-                .is_none_or(|limit| unfinished <= limit.max(unfinished_before)),
+            || user.book.limit().is_none_or(|limit| unfinished <= limit.max(unfinished_before)),
         "a redrive overfills the topic: {unfinished} messages"
     );
     Ok(())
@@ -158,9 +139,7 @@ pub async fn record_redrive(user: &mut User, target: Target, position: u64) -> R
 /// Checks that a redrive has skipped only what a reader has handled, unless the topic is full.
 pub fn check_left(user: &User, meant: &[u64]) -> Result<()> {
     let debts = &user.account().debts;
-    let stayed = meant
-        .iter()
-        .find(|at| debts.get(at).is_some_and(|it| it.is_dead && !it.is_read));
+    let stayed = meant.iter().find(|at| debts.get(at).is_some_and(|it| it.is_dead && !it.is_read));
     ensure!(
         stayed.is_none() || user.book.is_full(),
         "a redrive skips an unhandled dead letter although the topic has room: {stayed:?}"
@@ -190,16 +169,12 @@ pub async fn purge(user: &mut User) -> Result<bool> {
         count(&previewed(user, &request, &["purged"]).await?, "purged")?
     } else {
         request["action"] = "purge".into();
-        jobs::run(&user.api, &user.route("/dead/jobs"), &request)
-            .await?
-            .changed
+        jobs::run(&user.api, &user.route("/dead/jobs"), &request).await?.changed
     };
     ensure!(
         purged == meant.len() as u64,
         "a purge of dead letters takes others than those listed: {purged}, not {meant:?}"
     );
-    user.account_mut()
-        .debts
-        .retain(|offset, _| !meant.contains(offset));
+    user.account_mut().debts.retain(|offset, _| !meant.contains(offset));
     user.audit().await.map(|_| purged > 0)
 }

@@ -14,10 +14,7 @@ pub async fn deploy(user: &mut User) -> Result<bool> {
         let ttl = user.book.topic["ttl_ms"].clone();
         let max_age = user.account().settings["max_age_ms"].clone();
         let is_applied = declare(user, ttl, max_age).await?;
-        ensure!(
-            is_applied,
-            "a declaration of the settings in force is refused"
-        );
+        ensure!(is_applied, "a declaration of the settings in force is refused");
     }
     Ok(true)
 }
@@ -44,29 +41,24 @@ async fn declare(user: &mut User, ttl: Value, max_age: Value) -> Result<bool> {
         "a deployment is half applied: {told}"
     );
     if has_changed("max_age") {
-        merge(
-            &mut user.account_mut().settings,
-            json!({"max_age_ms": max_age}),
-        );
+        merge(&mut user.account_mut().settings, json!({"max_age_ms": max_age}));
     }
     if has_changed("ttl") {
         user.book.may_have_trimmed |= user.book.topic["ttl_ms"].is_u64();
         merge(&mut user.book.topic, json!({"ttl_ms": ttl}));
     }
 
-    for (path, setting, wanted) in [
-        (user.topic.clone(), "ttl", ttl),
-        (user.route(""), "max_age", max_age),
-    ] {
+    for (path, setting, wanted) in
+        [(user.topic.clone(), "ttl", ttl), (user.route(""), "max_age", max_age)]
+    {
         let shown: Value = user.api.get(&path).await?;
         ensure!(
             (shown["rules"]["description"] == description) == is_applied,
             "a setting that only code has set does not follow the deployment: {told}"
         );
         let is_in_force = shown["config"][format!("{setting}_ms")] == wanted;
-        let is_explained = notices
-            .iter()
-            .any(|it| it["setting"] == setting && it["kind"] != "changed");
+        let is_explained =
+            notices.iter().any(|it| it["setting"] == setting && it["kind"] != "changed");
         ensure!(
             is_in_force != is_explained,
             "a declared setting is ignored silently, or reported falsely: {told} for {shown}"

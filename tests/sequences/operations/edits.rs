@@ -31,23 +31,19 @@ pub async fn dead_letter(user: &mut User) -> Result<bool> {
 
 pub async fn reschedule(user: &mut User) -> Result<bool> {
     let postpone = json!({"action": "reschedule", "delay_ms": POSTPONEMENT_S * 1_000});
-    let now = user.dice.pick([
-        json!({"action": "reschedule", "delay_ms": 0}),
-        json!({"action": "run_now"}),
-    ]);
+    let now = user
+        .dice
+        .pick([json!({"action": "reschedule", "delay_ms": 0}), json!({"action": "run_now"})]);
     let mut due_s = user.api.now_s + POSTPONEMENT_S;
     let postponed = match user.dice.pick(0..3) {
         0 => Some(postpone_all(user, &postpone, due_s).await),
         1 => Some(edit_by_offset(user, postpone).await),
         _ => None,
     };
-    let refusal = postponed
-        .as_ref()
-        .and_then(|it| refused_as_expiring(it.as_ref().err()?));
+    let refusal = postponed.as_ref().and_then(|it| refused_as_expiring(it.as_ref().err()?));
     if let Some(subject) = &refusal {
-        let offsets = subject
-            .parse()
-            .map_or_else(|_| user.listing().waiting().collect(), |one| vec![one]);
+        let offsets =
+            subject.parse().map_or_else(|_| user.listing().waiting().collect(), |one| vec![one]);
         check_expiring(user, &offsets, due_s)?;
         user.account_mut().listing.forget();
         user.audit().await.context("after a refusal")?;
@@ -77,15 +73,8 @@ pub async fn reschedule(user: &mut User) -> Result<bool> {
 /// Reschedules all messages by a job, checks its counts against the listing, and returns the changed ones.
 async fn postpone_all(user: &mut User, request: &Value, due_s: u64) -> Result<Vec<u64>> {
     let job = jobs::run(&user.api, &user.route("/messages/jobs"), request).await?;
-    let (before, after) = (
-        user.listing(),
-        read_unfinished(&user.api, &user.route(""), "").await?,
-    );
-    let has_moved = |at: &u64| {
-        after
-            .get(at)
-            .is_none_or(|it| it.due != before.unfinished[at].due)
-    };
+    let (before, after) = (user.listing(), read_unfinished(&user.api, &user.route(""), "").await?);
+    let has_moved = |at: &u64| after.get(at).is_none_or(|it| it.due != before.unfinished[at].due);
     let (changed, left): (Vec<u64>, Vec<u64>) = before.waiting().partition(has_moved);
     let found = (changed.len(), before.unfinished.len() - changed.len());
     let reported = (job.changed as usize, job.skipped as usize);
@@ -97,13 +86,8 @@ async fn postpone_all(user: &mut User, request: &Value, due_s: u64) -> Result<Ve
 }
 
 fn check_expiring(user: &User, offsets: &[u64], due_s: u64) -> Result<()> {
-    let spared = offsets
-        .iter()
-        .find(|at| !user.book.may_expire_by(user.at, **at, due_s));
-    ensure!(
-        spared.is_none(),
-        "a reschedule leaves a message that would not expire: {spared:?}"
-    );
+    let spared = offsets.iter().find(|at| !user.book.may_expire_by(user.at, **at, due_s));
+    ensure!(spared.is_none(), "a reschedule leaves a message that would not expire: {spared:?}");
     Ok(())
 }
 
@@ -134,10 +118,7 @@ pub async fn run_again(user: &mut User) -> Result<bool> {
             (None, "not_retained") => offset < book.first || !book.is_surely_stored(offset),
             _ => false,
         };
-        ensure!(
-            is_right,
-            "`run-again` reports `{result}` without that reason: {offset}"
-        );
+        ensure!(is_right, "`run-again` reports `{result}` without that reason: {offset}");
         if result == "changed" {
             user.account_mut().take_back(offset, end, now_s);
             has_changed = true;
@@ -153,18 +134,11 @@ pub async fn delayed(user: &mut User) -> Result<bool> {
     let (mut request, due_s) = user.dice.pick([
         (json!({"action": "cancel"}), None),
         (json!({"action": "run_now"}), Some(now_s)),
-        (
-            json!({"action": "reschedule", "delay_ms": 13_000}),
-            Some(now_s + 13),
-        ),
+        (json!({"action": "reschedule", "delay_ms": 13_000}), Some(now_s + 13)),
     ]);
     request["offsets"] = json!(offsets);
     let has_lifetime = user.book.topic["ttl_ms"].is_u64()
-        || user
-            .book
-            .accounts
-            .iter()
-            .any(|it| it.settings["max_age_ms"].is_u64());
+        || user.book.accounts.iter().any(|it| it.settings["max_age_ms"].is_u64());
     let changed = match edit(user, format!("{}/delayed/edit", user.topic), request).await {
         Err(error) if has_lifetime && refused_as_expiring(&error).is_some() => return Ok(false),
         results => changed(results?),
@@ -238,21 +212,14 @@ fn editable(user: &User, request: &Value) -> Vec<u64> {
         _ => true,
     };
     let listed = user.listing().unfinished.values();
-    listed
-        .filter(|it| can_change(&it.state))
-        .map(|it| it.offset)
-        .collect()
+    listed.filter(|it| can_change(&it.state)).map(|it| it.offset).collect()
 }
 
 /// Returns about half of the unfinished and the recent offsets, and one that is not published yet.
 fn pick_offsets(user: &mut User) -> Vec<u64> {
     let (mut offsets, end) = (user.book.unfinished(), user.book.end());
     offsets.extend(end.saturating_sub(10)..end);
-    offsets
-        .into_iter()
-        .filter(|_| user.dice.coin())
-        .chain([end])
-        .collect()
+    offsets.into_iter().filter(|_| user.dice.coin()).chain([end]).collect()
 }
 
 async fn edit(user: &User, path: String, request: Value) -> Result<Vec<(u64, String)>> {
@@ -261,21 +228,14 @@ async fn edit(user: &User, path: String, request: Value) -> Result<Vec<(u64, Str
 }
 
 pub fn results_of(response: &Value) -> Result<Vec<(u64, String)>> {
-    let results = response["results"]
-        .as_array()
-        .context("an edit has no results")?;
+    let results = response["results"].as_array().context("an edit has no results")?;
     let entry = |entry: &Value| {
-        Ok((
-            count(entry, "offset")?,
-            entry["result"].as_str().unwrap_or_default().to_owned(),
-        ))
+        Ok((count(entry, "offset")?, entry["result"].as_str().unwrap_or_default().to_owned()))
     };
     results.iter().map(entry).collect()
 }
 
 pub fn changed(results: Vec<(u64, String)>) -> Vec<u64> {
-    let changed = results
-        .into_iter()
-        .filter(|(_, result)| result == "changed");
+    let changed = results.into_iter().filter(|(_, result)| result == "changed");
     changed.map(|(offset, _)| offset).collect()
 }

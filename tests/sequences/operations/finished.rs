@@ -8,14 +8,7 @@ use crate::jobs::count;
 use crate::outcomes::{self, Finished};
 use crate::user::User;
 
-const OUTCOMES: [&str; 6] = [
-    "acked",
-    "cancelled",
-    "replaced",
-    "expired",
-    "skipped",
-    "filtered",
-];
+const OUTCOMES: [&str; 6] = ["acked", "cancelled", "replaced", "expired", "skipped", "filtered"];
 
 pub async fn purge(user: &mut User) -> Result<bool> {
     let mut expected = list_all(user).await?;

@@ -21,9 +21,7 @@ pub async fn set_up(user: &mut User) -> Result<()> {
         user.book.accounts.push(account);
         make_main(user).await?;
     } else {
-        user.api
-            .change("PUT", &user.topic, &user.plan.topic)
-            .await?;
+        user.api.change("PUT", &user.topic, &user.plan.topic).await?;
         if !is_main_fixed(user)
             && !user.plan.has(Feature::SecondSubscription)
             && user.dice.pick([true, false, false])
@@ -59,10 +57,7 @@ pub async fn subscribe(user: &mut User) -> Result<bool> {
         make_main(user).await?;
     }
     let evicted = user.audit().await?.evicted;
-    ensure!(
-        evicted.is_empty(),
-        "a new subscription evicts messages: {evicted:?}"
-    );
+    ensure!(evicted.is_empty(), "a new subscription evicts messages: {evicted:?}");
     Ok(is_created)
 }
 
@@ -94,11 +89,7 @@ async fn make_main(user: &mut User) -> Result<()> {
     (user.at, user.book.accounts[0].is_main) = (0, true);
     match &user.plan.dead_letter_topic {
         none if *none == json!({}) => Ok(()),
-        settings => {
-            user.api
-                .change("PATCH", &user.dead_letter_topic(), settings)
-                .await
-        }
+        settings => user.api.change("PATCH", &user.dead_letter_topic(), settings).await,
     }
 }
 
@@ -121,10 +112,7 @@ pub async fn unsubscribe(user: &mut User) -> Result<bool> {
     );
     record_deletion(user).await?;
     let evicted = user.audit().await?.evicted;
-    ensure!(
-        evicted.is_empty(),
-        "a deletion evicts messages: {evicted:?}"
-    );
+    ensure!(evicted.is_empty(), "a deletion evicts messages: {evicted:?}");
     Ok(true)
 }
 
@@ -138,11 +126,8 @@ pub fn pick_deletion(user: &mut User) -> Option<Request> {
 /// Books the deletion of the current subscription. Its returned messages stay too, some of them under new offsets.
 pub async fn record_deletion(user: &mut User) -> Result<()> {
     let account = user.book.accounts.remove(std::mem::take(&mut user.at));
-    let mut returned = Vec::from_iter(
-        account
-            .unfinished()
-            .filter(|at| account.debts[at].returned.is_some()),
-    );
+    let mut returned =
+        Vec::from_iter(account.unfinished().filter(|at| account.debts[at].returned.is_some()));
     user.deleted.push(account);
     if returned.is_empty() {
         return Ok(());
@@ -150,9 +135,7 @@ pub async fn record_deletion(user: &mut User) -> Result<()> {
     let path = format!("{}/messages?from={}&limit=100", user.topic, user.book.end());
     let book = &mut user.book;
     for copy in user.api.get::<Messages<Value>>(&path).await?.messages {
-        let nth = returned
-            .iter()
-            .position(|at| book.message(*at)["payload"] == copy["payload"]);
+        let nth = returned.iter().position(|at| book.message(*at)["payload"] == copy["payload"]);
         let source = returned.remove(nth.context("a deletion publishes a message")?);
         let offset = book.accept_for(book.copy_of(source), user.api.now_s, |_| false);
         book.messages[offset as usize].custody = Custody::Unhandled;

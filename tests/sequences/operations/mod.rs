@@ -78,11 +78,7 @@ impl Operation {
     pub fn weight(self, features: &[Feature]) -> usize {
         use Operation::*;
         let with = |feature, weight| {
-            if features.contains(&feature) {
-                weight
-            } else {
-                0
-            }
+            if features.contains(&feature) { weight } else { 0 }
         };
         match self {
             Publish => 44,
@@ -117,10 +113,8 @@ impl Operation {
         if !matches!(self, Publish | Work | Hold | Pause) {
             user.refresh().await?;
         }
-        let needs_subscription = !matches!(
-            self,
-            Publish | UpdateTopic | Purge | EditDelayed | Subscribe | Interrupt
-        );
+        let needs_subscription =
+            !matches!(self, Publish | UpdateTopic | Purge | EditDelayed | Subscribe | Interrupt);
         if needs_subscription && user.book.accounts.is_empty() {
             user.refresh().await?;
             return lifecycle::subscribe(user).await.map(|_| false);
@@ -176,11 +170,7 @@ impl Operation {
 /// Previews a change, makes it, and returns the response, whose `fields` must equal the preview's.
 async fn previewed(user: &User, request: &Request, fields: &[&str]) -> Result<Value> {
     let mut dry_run = request.clone();
-    dry_run.path += if request.path.contains('?') {
-        "&preview=true"
-    } else {
-        "?preview=true"
-    };
+    dry_run.path += if request.path.contains('?') { "&preview=true" } else { "?preview=true" };
     let preview: Value = user.api.send(&dry_run).await?.json()?;
     let response: Value = user.api.send(request).await?.json()?;
     for field in fields {

@@ -38,14 +38,7 @@ enum Command {
 use Command::*;
 
 const COMMUTING: [Command; 5] = [SeekBack, Publish, Redrive, Cancel, ChangeLanes];
-const OTHERS: [Command; 6] = [
-    Seek,
-    Seek,
-    RedriveToTopic,
-    Purge,
-    PurgeDeadLetters,
-    Unsubscribe,
-];
+const OTHERS: [Command; 6] = [Seek, Seek, RedriveToTopic, Purge, PurgeDeadLetters, Unsubscribe];
 
 /// Sends a few commands at once, and the first of them twice.
 pub async fn together(user: &mut User) -> Result<bool> {
@@ -72,9 +65,8 @@ pub async fn together(user: &mut User) -> Result<bool> {
     if commands != [Unsubscribe] {
         commands.extend(pick_for_tasks(user));
     }
-    let planned = commands
-        .into_iter()
-        .filter_map(|command| Some((command, command.request(user)?)));
+    let planned =
+        commands.into_iter().filter_map(|command| Some((command, command.request(user)?)));
     let planned = Vec::from_iter(planned);
     let mut order = Vec::from_iter((0..planned.len()).chain(planned.first().map(|_| 0)));
     user.dice.shuffle(&mut order);
@@ -92,10 +84,7 @@ pub async fn together(user: &mut User) -> Result<bool> {
         let own = Vec::from_iter(own.map(|(_, response)| response));
         command.record(user, request, &own, end).await?;
     }
-    for _ in order
-        .iter()
-        .filter(|nth| matches!(planned[**nth].0, Seek | SeekBack))
-    {
+    for _ in order.iter().filter(|nth| matches!(planned[**nth].0, Seek | SeekBack)) {
         user.account_mut().allow_second_test();
     }
     user.audit().await.map(|_| !planned.is_empty())
@@ -118,9 +107,7 @@ pub async fn interrupted(user: &mut User) -> Result<bool> {
         Some(response) => response,
         None => user.api.send(&request).await?,
     };
-    command
-        .record(user, &request, &[&response], user.book.end())
-        .await?;
+    command.record(user, &request, &[&response], user.book.end()).await?;
     if was_cut_off && matches!(command, Seek | SeekBack) {
         user.account_mut().allow_second_test();
     }
@@ -203,28 +190,19 @@ impl Command {
             Cancel => {
                 let offsets = Vec::from_iter(user.listing().waiting().step_by(2));
                 offsets.first()?;
-                (
-                    "/messages/edit",
-                    json!({"action": "cancel", "offsets": offsets}),
-                )
+                ("/messages/edit", json!({"action": "cancel", "offsets": offsets}))
             }
             Publish => {
                 let mut batch = traffic::new_batch(user);
                 for message in &mut batch {
                     message["idempotency_key"] = message["payload"].clone();
                 }
-                let fits = user
-                    .book
-                    .limit()
-                    .is_none_or(|limit| user.book.size() + batch.len() <= limit);
+                let fits =
+                    user.book.limit().is_none_or(|limit| user.book.size() + batch.len() <= limit);
                 return (fits || user.book.evicts()).then(|| user.batch_request(&batch));
             }
             ChangeLanes => {
-                return Some(Request::new(
-                    "PATCH",
-                    user.route(""),
-                    updates::other_lanes(user)?,
-                ));
+                return Some(Request::new("PATCH", user.route(""), updates::other_lanes(user)?));
             }
             Purge => return Some(resets::purge_request(user)),
             Unsubscribe => return lifecycle::pick_deletion(user),
@@ -245,10 +223,7 @@ impl Command {
         responses: &[&Response],
         end: u64,
     ) -> Result<()> {
-        for response in responses
-            .iter()
-            .filter(|it| (self, it.status) != (Unsubscribe, 404))
-        {
+        for response in responses.iter().filter(|it| (self, it.status) != (Unsubscribe, 404)) {
             response.expect_success()?;
         }
         let body = request.body.clone();
@@ -261,11 +236,7 @@ impl Command {
             Redrive | RedriveToTopic => {
                 jobs::await_all(&user.api, &user.topic_name).await?;
                 let meant = Vec::from_iter(user.listing().dead.keys().copied());
-                let target = if self == Redrive {
-                    Target::Subscription
-                } else {
-                    Target::Topic
-                };
+                let target = if self == Redrive { Target::Subscription } else { Target::Topic };
                 dead_letters::record_redrive(user, target, end).await?;
                 dead_letters::check_left(user, &meant)?;
             }

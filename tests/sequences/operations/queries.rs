@@ -52,17 +52,10 @@ async fn check_find(user: &mut User) -> Result<bool> {
             "`find` misses a stored message: {offset}"
         );
     }
-    for Found {
-        offset,
-        payload,
-        subscriptions,
-    } in &found
-    {
+    for Found { offset, payload, subscriptions } in &found {
         book.check_payload(*offset, payload)?;
         for account in &book.accounts {
-            let row = subscriptions
-                .iter()
-                .find(|row| row.subscription == account.name);
+            let row = subscriptions.iter().find(|row| row.subscription == account.name);
             let state = row.map_or("absent", |row| &row.state);
             let is_cancelled = book.messages[*offset as usize].is_cancelled;
             ensure!(

@@ -45,12 +45,7 @@ async fn move_to(user: &mut User, kind: Move) -> Result<bool> {
         Move::Seek => record_seek(user, &to)?,
     }
     // The filter may take a replayed message after it was counted. The response must then say that it is not exact.
-    let excluded = user
-        .account()
-        .debts
-        .values()
-        .filter(|it| it.is_excluded)
-        .count();
+    let excluded = user.account().debts.values().filter(|it| it.is_excluded).count();
     // Had they passed, the limit would also have evicted older messages that make no room, because they have returned
     // to another subscription and stay there.
     let debts = user.book.accounts.iter().flat_map(|it| it.debts.values());
@@ -96,9 +91,8 @@ pub fn offset_of(user: &User, position: &Value) -> u64 {
 pub fn record_seek(user: &mut User, to: &Value) -> Result<()> {
     let target = offset_of(user, to);
     let account = user.account_mut();
-    let (returned, mut skipped): (Vec<u64>, Vec<u64>) = account
-        .unfinished()
-        .partition(|at| account.debts[at].returned.is_some());
+    let (returned, mut skipped): (Vec<u64>, Vec<u64>) =
+        account.unfinished().partition(|at| account.debts[at].returned.is_some());
     skipped.retain(|offset| *offset < target);
     // A returned message stands where the topic ended at its return, or later if a publish overlapped with that.
     for offset in returned {
@@ -118,17 +112,10 @@ pub fn record_seek(user: &mut User, to: &Value) -> Result<()> {
 
 pub async fn purge(user: &mut User) -> Result<bool> {
     // SQS allows one purge a minute, by the real clock.
-    if let Some(queue) = user
-        .queue
-        .as_mut()
-        .filter(|it| !it.was_purged && user.dice.coin())
-    {
+    if let Some(queue) = user.queue.as_mut().filter(|it| !it.was_purged && user.dice.coin()) {
         (queue.was_purged, user.at) = (true, 0);
         let request = json!({"QueueUrl": queue.url()});
-        user.api
-            .sqs("PurgeQueue", &request)
-            .await?
-            .expect_success()?;
+        user.api.sqs("PurgeQueue", &request).await?.expect_success()?;
         record_seek(user, &json!("latest"))?;
         return Ok(!user.audit().await?.lost.is_empty());
     }
@@ -138,10 +125,7 @@ pub async fn purge(user: &mut User) -> Result<bool> {
     let effect = user.audit().await?;
     check_report("a purge", &told, "dropped", &effect, unclaimed)?;
     let topic = user.read_topic().await?;
-    ensure!(
-        user.book.first == user.book.end(),
-        "a purge leaves messages: {topic}"
-    );
+    ensure!(user.book.first == user.book.end(), "a purge leaves messages: {topic}");
     Ok(told["removed"] != 0)
 }
 

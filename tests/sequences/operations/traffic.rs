@@ -96,18 +96,10 @@ pub async fn ack_and_publish(user: &mut User) -> Result<bool> {
     let mut successor = user.new_message("a");
     let job = user.book.message(lease.offset);
     if job["unique"] == true {
-        merge(
-            &mut successor,
-            json!({"idempotency_key": job["idempotency_key"], "unique": true}),
-        );
+        merge(&mut successor, json!({"idempotency_key": job["idempotency_key"], "unique": true}));
     }
     let of = user.account().name.clone();
-    user.write(Write::AckAndPublish {
-        of,
-        lease,
-        successor,
-    })
-    .await
+    user.write(Write::AckAndPublish { of, lease, successor }).await
 }
 
 async fn settle(user: &mut User, leases: Vec<Lease>) -> Result<bool> {
@@ -121,9 +113,7 @@ async fn settle(user: &mut User, leases: Vec<Lease>) -> Result<bool> {
 /// Returns the held leases that are no pushes.
 fn receipts(user: &User) -> Vec<Lease> {
     let held = user.account().held.iter();
-    held.filter(|lease| !lease.receipt.is_empty())
-        .cloned()
-        .collect()
+    held.filter(|lease| !lease.receipt.is_empty()).cloned().collect()
 }
 
 /// Returns a handler whose result depends only on the message. Pushes arrive in no fixed order, and SQS does not tell

@@ -73,29 +73,18 @@ pub async fn set_paused(user: &mut User, is_paused: bool) -> Result<bool> {
     }
     user.account_mut().is_paused = is_paused;
     let path = user.route(if is_paused { "/pause" } else { "/resume" });
-    user.api
-        .change("POST", &path, &Value::Null)
-        .await
-        .map(|()| true)
+    user.api.change("POST", &path, &Value::Null).await.map(|()| true)
 }
 
 pub async fn schedule(user: &mut User) -> Result<bool> {
     let Some(path) = user.schedule.as_ref().filter(|_| !user.book.is_full()) else {
         return Ok(false);
     };
-    let action = user
-        .dice
-        .pick(["pause", "resume", "resume", "run-now", "run-now"]);
-    let told: Value = user
-        .api
-        .post(&format!("{path}/{action}"), &Value::Null)
-        .await?;
+    let action = user.dice.pick(["pause", "resume", "resume", "run-now", "run-now"]);
+    let told: Value = user.api.post(&format!("{path}/{action}"), &Value::Null).await?;
     if action == "run-now" {
         let offset = user.book.accept(slot(), user.api.now_s);
-        ensure!(
-            told["last_offset"] == offset,
-            "a manual run publishes no message: {told}"
-        );
+        ensure!(told["last_offset"] == offset, "a manual run publishes no message: {told}");
         user.slots_fired = count(&told, "fired")?;
     }
     // A slot that a full topic had blocked may fire now.

@@ -38,22 +38,14 @@ fn settled(how: SettleKind) -> Event {
         id: 1,
         sub: WORK,
         session: 1,
-        items: vec![Settlement {
-            offset: 0,
-            delivery: 1,
-            how,
-        }],
+        items: vec![Settlement { offset: 0, delivery: 1, how }],
         at: 0,
     }
 }
 
 /// Returns the lost, duplicated and redelivered counts, if these digests are stored at the end, from offset 0 on.
 fn count(events: &[Event], stored: &[u64]) -> [u64; 3] {
-    let seen = |(offset, &digest)| Seen {
-        offset,
-        sequence: digest,
-        digest,
-    };
+    let seen = |(offset, &digest)| Seen { offset, sequence: digest, digest };
     let end = Event::End(End {
         topics: vec![TopicSeen {
             messages: (0..).zip(stored).map(seen).collect(),
@@ -61,14 +53,8 @@ fn count(events: &[Event], stored: &[u64]) -> [u64; 3] {
         }],
         ..End::default()
     });
-    let topic = |keeps_all| TopicRules {
-        keeps_all,
-        ..TopicRules::default()
-    };
-    let sub = |is_stream| SubRules {
-        is_stream,
-        ..SubRules::default()
-    };
+    let topic = |keeps_all| TopicRules { keeps_all, ..TopicRules::default() };
+    let sub = |is_stream| SubRules { is_stream, ..SubRules::default() };
     let census = Census::of(&History {
         topics: vec![topic(true), topic(false)],
         subs: vec![sub(true), sub(false)],

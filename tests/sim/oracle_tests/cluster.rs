@@ -3,11 +3,7 @@
 use super::*;
 
 fn leader_clock(at: u64, real_us: u64, is_inherited: bool) -> Event {
-    Event::LeaderClock {
-        at,
-        real_us,
-        is_inherited,
-    }
+    Event::LeaderClock { at, real_us, is_inherited }
 }
 
 #[test]

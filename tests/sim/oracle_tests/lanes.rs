@@ -6,19 +6,11 @@ use crate::oracle::Invariant::{self, I21, I22, I23, I24};
 use crate::oracle::check_lanes;
 
 fn ordered() -> LaneRules {
-    LaneRules {
-        is_ordered: true,
-        blocks_on_dead: true,
-        ..LaneRules::default()
-    }
+    LaneRules { is_ordered: true, blocks_on_dead: true, ..LaneRules::default() }
 }
 
 fn violated(rules: LaneRules, events: &[Event]) -> Vec<Invariant> {
-    let found = check_lanes(
-        [&Event::Lanes(LaneEvent::Rules(rules))]
-            .into_iter()
-            .chain(events),
-    );
+    let found = check_lanes([&Event::Lanes(LaneEvent::Rules(rules))].into_iter().chain(events));
     let mut invariants: Vec<_> = found.iter().map(|violation| violation.invariant).collect();
     invariants.dedup();
     invariants
@@ -51,11 +43,7 @@ fn lease(before: &str, offset: u64) -> [Event; 3] {
     let mut after = messages(before);
     after[offset as usize].state = LaneState::Leased;
     let applied = |messages| Event::Lanes(LaneEvent::Applied(messages));
-    [
-        applied(messages(before)),
-        applied(after),
-        delivered(offset + 1, 1, 1, 0),
-    ]
+    [applied(messages(before)), applied(after), delivered(offset + 1, 1, 1, 0)]
 }
 
 #[test]
@@ -75,10 +63,7 @@ fn a_key_delivers_its_lowest_offset_unless_it_is_leased_or_blocked() {
 
 #[test]
 fn only_the_first_message_of_a_visibility_take_may_return_while_its_key_has_a_lease() {
-    let batches = LaneRules {
-        has_batches: true,
-        ..ordered()
-    };
+    let batches = LaneRules { has_batches: true, ..ordered() };
     assert_eq!(violated(batches, &lease("at a*", 0)), []);
     assert_eq!(violated(batches, &lease("a* at", 1)), [I22]);
     assert_eq!(violated(ordered(), &lease("at a*", 0)), [I22]);
@@ -99,10 +84,7 @@ fn a_key_may_go_on_in_the_commit_that_finishes_its_holder() {
 fn a_key_may_go_on_in_the_commit_that_evicts_its_holder_unless_dead_letters_block_it() {
     let mut events = lease("a* a", 1);
     events[1] = Event::Lanes(LaneEvent::Applied(messages("a+ a*")));
-    let unblocked = LaneRules {
-        blocks_on_dead: false,
-        ..ordered()
-    };
+    let unblocked = LaneRules { blocks_on_dead: false, ..ordered() };
     assert_eq!(violated(unblocked, &events), []);
     assert_eq!(violated(ordered(), &events), [I22]);
 }
@@ -113,11 +95,8 @@ fn a_take_of_a_message_that_its_commit_publishes_keeps_to_order_and_priority() {
         let [_, after, Event::Delivered(delivery)] = lease(published, 1) else {
             unreachable!("the last event is the delivery");
         };
-        let take = Event::Taken(Take {
-            is_visibility: false,
-            deadline: 0,
-            messages: vec![(delivery, 1)],
-        });
+        let take =
+            Event::Taken(Take { is_visibility: false, deadline: 0, messages: vec![(delivery, 1)] });
         violated(rules, &[after, take])
     };
     assert_eq!(take(ordered(), "a b"), []);
@@ -145,10 +124,7 @@ fn a_consumer_idles_only_if_no_key_is_free() {
 
 #[test]
 fn priority_comes_before_the_fewest_leases_and_after_the_limit() {
-    let rules = LaneRules {
-        key_leases_max: Some(2),
-        ..LaneRules::default()
-    };
+    let rules = LaneRules { key_leases_max: Some(2), ..LaneRules::default() };
     for (before, expected) in [
         ("a b9", &[I24][..]),
         ("a b9 b* b*", &[]),

@@ -17,12 +17,7 @@ use crate::oracle::{Invariant, check_history};
 const SECOND: u64 = 1_000_000;
 
 fn sent(n: u64) -> Sent {
-    Sent {
-        sequence: n,
-        digest: 1_000 + n,
-        delay_ms: 0,
-        ttl_ms: 0,
-    }
+    Sent { sequence: n, digest: 1_000 + n, delay_ms: 0, ttl_ms: 0 }
 }
 
 fn producer() -> ProducerIdentity {
@@ -58,11 +53,7 @@ fn accepted(messages: &[u64]) -> Event {
 }
 
 fn seen(messages: &[u64]) -> Vec<TopicSeen> {
-    let one = |n: &u64| Seen {
-        offset: n - 1,
-        sequence: *n,
-        digest: sent(*n).digest,
-    };
+    let one = |n: &u64| Seen { offset: n - 1, sequence: *n, digest: sent(*n).digest };
     vec![TopicSeen {
         topic: 0,
         from: 0,
@@ -73,10 +64,7 @@ fn seen(messages: &[u64]) -> Vec<TopicSeen> {
 }
 
 fn started(messages: &[u64]) -> Event {
-    Event::Started {
-        at: 0,
-        topics: seen(messages),
-    }
+    Event::Started { at: 0, topics: seen(messages) }
 }
 
 fn delivered(n: u64, delivery: u32, attempt: u32, at: u64) -> Event {
@@ -92,28 +80,14 @@ fn delivered(n: u64, delivery: u32, attempt: u32, at: u64) -> Event {
 }
 
 fn settle(id: u64, n: u64, delivery: u32, how: SettleKind, at: u64) -> [Event; 2] {
-    let item = Settlement {
-        offset: n - 1,
-        delivery,
-        how,
-    };
-    let taken = Event::SettleTaken {
-        id,
-        sub: 0,
-        session: 5,
-        items: vec![item],
-        at,
-    };
+    let item = Settlement { offset: n - 1, delivery, how };
+    let taken = Event::SettleTaken { id, sub: 0, session: 5, items: vec![item], at };
     let refused = Vec::new();
     [taken, Event::Settled { id, refused }]
 }
 
 fn handler_started(n: u64, delivery: u32) -> Event {
-    Event::HandlerStarted {
-        sub: 0,
-        offset: n - 1,
-        delivery,
-    }
+    Event::HandlerStarted { sub: 0, offset: n - 1, delivery }
 }
 
 /// Returns a valid history of three messages. The first is acked, the second is acked after one failure, and the third
@@ -144,19 +118,11 @@ fn valid_history() -> History {
     events.extend(settle(5, 3, 2, nack, 3 * SECOND));
     events.push(Event::End(End {
         topics: seen(&[1, 2, 3]),
-        subs: vec![SubEnd {
-            sub: 0,
-            floor: 3,
-            backlog: 0,
-            letters: vec![letter(3)],
-        }],
+        subs: vec![SubEnd { sub: 0, floor: 3, backlog: 0, letters: vec![letter(3)] }],
         stuck: Vec::new(),
     }));
     History {
-        topics: vec![TopicRules {
-            keeps_all: true,
-            ..TopicRules::default()
-        }],
+        topics: vec![TopicRules { keeps_all: true, ..TopicRules::default() }],
         subs: vec![SubRules {
             topic: 0,
             is_stream: false,
@@ -183,17 +149,11 @@ fn letter(n: u64) -> DeadLetterSeen {
 fn violated_after(mutate: impl FnOnce(&mut Vec<Event>)) -> Vec<Invariant> {
     let mut history = valid_history();
     mutate(&mut history.events);
-    check_history(&history)
-        .into_iter()
-        .map(|violation| violation.invariant)
-        .collect()
+    check_history(&history).into_iter().map(|violation| violation.invariant).collect()
 }
 
 fn position(events: &[Event], is_it: impl Fn(&Event) -> bool) -> usize {
-    events
-        .iter()
-        .position(is_it)
-        .expect("the valid history has such an event")
+    events.iter().position(is_it).expect("the valid history has such an event")
 }
 
 fn end(events: &mut [Event]) -> &mut End {
@@ -208,9 +168,7 @@ fn last_start(events: &mut [Event]) -> &mut Vec<TopicSeen> {
         Event::Started { topics, .. } => Some(topics),
         _ => None,
     });
-    starts
-        .last()
-        .expect("the valid history has a Started event")
+    starts.last().expect("the valid history has a Started event")
 }
 
 #[test]
@@ -250,17 +208,9 @@ fn an_unreadable_message_in_the_middle_breaks_i1() {
 fn a_duplicate_ack_for_an_unstored_message_breaks_i3_and_i1() {
     let found = violated_after(|events| {
         let stop = position(events, |event| *event == Event::Stopped);
-        let placed = PublishAck {
-            sequence: 4,
-            digest: sent(4).digest,
-            offset: None,
-            is_duplicate: true,
-        };
-        let accepted = Event::Accepted {
-            producer: producer(),
-            topic: 0,
-            messages: vec![placed],
-        };
+        let placed =
+            PublishAck { sequence: 4, digest: sent(4).digest, offset: None, is_duplicate: true };
+        let accepted = Event::Accepted { producer: producer(), topic: 0, messages: vec![placed] };
         events.splice(stop..stop, [send(&[4]), accepted]);
     });
     assert_eq!(found, [Invariant::I3, Invariant::I1]);
@@ -357,11 +307,7 @@ fn one_message_at_two_offsets_breaks_i3() {
     let found = violated_after(|events| {
         let topic = &mut end(events).topics[0];
         topic.next = 4;
-        topic.messages.push(Seen {
-            offset: 3,
-            sequence: 1,
-            digest: sent(1).digest,
-        });
+        topic.messages.push(Seen { offset: 3, sequence: 1, digest: sent(1).digest });
     });
     assert!(found.contains(&Invariant::I3), "{found:?}");
 }
@@ -369,21 +315,11 @@ fn one_message_at_two_offsets_breaks_i3() {
 #[test]
 fn a_retry_with_another_offset_breaks_i3() {
     let found = violated_after(|events| {
-        let placed = PublishAck {
-            sequence: 1,
-            digest: sent(1).digest,
-            offset: Some(7),
-            is_duplicate: true,
-        };
+        let placed =
+            PublishAck { sequence: 1, digest: sent(1).digest, offset: Some(7), is_duplicate: true };
         let at = position(events, |event| *event == Event::Stopped);
-        events.insert(
-            at,
-            Event::Accepted {
-                producer: producer(),
-                topic: 0,
-                messages: vec![placed],
-            },
-        );
+        events
+            .insert(at, Event::Accepted { producer: producer(), topic: 0, messages: vec![placed] });
     });
     assert!(found.contains(&Invariant::I3), "{found:?}");
 }
@@ -448,16 +384,8 @@ fn a_message_reclaimed_while_the_disk_is_read_does_not_count_as_lost() {
         violated_by(&history)
     };
     assert_eq!(broken(2, 2), []);
-    assert_eq!(
-        broken(1, 2),
-        [Invariant::I2],
-        "every reclaimed offset had been seen"
-    );
-    assert_eq!(
-        broken(2, 1),
-        [Invariant::I2],
-        "offset 1 was appended after the read"
-    );
+    assert_eq!(broken(1, 2), [Invariant::I2], "every reclaimed offset had been seen");
+    assert_eq!(broken(2, 1), [Invariant::I2], "offset 1 was appended after the read");
 }
 
 /// Returns a history in which three messages are published, and a stream reads `offsets` and commits offset 2.
@@ -468,11 +396,7 @@ fn stream(offsets: &[u64]) -> History {
         taken(&[1, 2, 3], 0),
         accepted(&[1, 2, 3]),
         Event::Floor { sub: 0, floor: 0 },
-        Event::Active {
-            sub: 0,
-            session: 5,
-            from: 0,
-        },
+        Event::Active { sub: 0, session: 5, from: 0 },
     ];
     events.extend(offsets.iter().map(|at| delivered(at + 1, 0, 1, SECOND)));
     let (id, sub, next) = (1, 0, 2);
@@ -501,14 +425,8 @@ fn a_stream_with_a_hole_or_out_of_order_breaks_i4() {
 fn a_stream_that_skips_a_message_breaks_i4() {
     let ended = |offsets: &[u64]| {
         let mut history = stream(offsets);
-        let sub = SubEnd {
-            floor: 2,
-            ..SubEnd::default()
-        };
-        history.events.push(Event::End(End {
-            subs: vec![sub],
-            ..End::default()
-        }));
+        let sub = SubEnd { floor: 2, ..SubEnd::default() };
+        history.events.push(Event::End(End { subs: vec![sub], ..End::default() }));
         violated_by(&history)
     };
     assert_eq!(ended(&[0, 1]), []);
@@ -594,10 +512,7 @@ fn accepting_a_stale_nack_or_release_breaks_i6() {
         })
     };
     assert_eq!(stale(SettleKind::Nack { delay_ms: None }), [Invariant::I6]);
-    assert_eq!(
-        stale(SettleKind::Release { delay_ms: None }),
-        [Invariant::I6]
-    );
+    assert_eq!(stale(SettleKind::Release { delay_ms: None }), [Invariant::I6]);
 }
 
 #[test]
@@ -605,10 +520,8 @@ fn a_refused_settlement_does_not_undo_another_for_the_same_lease() {
     let found = violated_after(|events| {
         for event in events {
             match event {
-                Event::SettleTaken { id: 2, items, .. } => items.push(Settlement {
-                    how: SettleKind::Release { delay_ms: None },
-                    ..items[0]
-                }),
+                Event::SettleTaken { id: 2, items, .. } => items
+                    .push(Settlement { how: SettleKind::Release { delay_ms: None }, ..items[0] }),
                 Event::Settled { id: 2, refused } => refused.push(1),
                 _ => {}
             }
@@ -621,19 +534,13 @@ fn a_refused_settlement_does_not_undo_another_for_the_same_lease() {
 fn refusing_the_lease_holders_settlement_breaks_i6() {
     let refused = |before: &[Event]| {
         violated_after(|events| {
-            let at = position(events, |event| {
-                matches!(event, Event::Settled { id: 1, .. })
-            });
+            let at = position(events, |event| matches!(event, Event::Settled { id: 1, .. }));
             let refused = vec![0];
             events[at] = Event::Settled { id: 1, refused };
             events.splice(at..at, before.iter().cloned());
         })
     };
-    let lost = Event::LeasesLost {
-        sub: 0,
-        session: 5,
-        leases: vec![(0, 1)],
-    };
+    let lost = Event::LeasesLost { sub: 0, session: 5, leases: vec![(0, 1)] };
     assert_eq!(refused(&[]), [Invariant::I6]);
     assert_eq!(refused(&[lost]), []);
 }
@@ -642,9 +549,7 @@ fn refusing_the_lease_holders_settlement_breaks_i6() {
 fn a_message_that_two_consumers_hold_breaks_i6() {
     let again = |before: &[Event]| {
         violated_after(|events| {
-            let at = position(events, |event| {
-                matches!(event, Event::HandlerStarted { .. })
-            });
+            let at = position(events, |event| matches!(event, Event::HandlerStarted { .. }));
             let more = [before, &[delivered(1, 2, 1, SECOND)]].concat();
             events.splice(at..at, more);
         })
@@ -764,10 +669,8 @@ fn a_floor_that_moves_back_without_a_seek_breaks_i7() {
 
 #[test]
 fn a_floor_seen_during_a_seek_may_move_back_if_a_crash_interrupts_the_seek() {
-    let (seek, floor) = (Event::Admin(Admin::Seek { sub: 0 }), |floor| Event::Floor {
-        sub: 0,
-        floor,
-    });
+    let (seek, floor) =
+        (Event::Admin(Admin::Seek { sub: 0 }), |floor| Event::Floor { sub: 0, floor });
     let around_the_stop = |before: &[Event]| {
         violated_after(|events| {
             let at = position(events, |event| *event == Event::Stopped);
@@ -804,20 +707,12 @@ fn only_an_ordered_subscription_may_replay_a_message_that_is_acknowledged_after_
     };
     assert!(breaks_i7(&history, &[]));
     assert!(!breaks_i7(&history, &[0]));
-    for (is_ordered, key_leases_max, is_broken) in [
-        (true, None, false),
-        (false, Some(1), false),
-        (false, Some(2), true),
-    ] {
-        let rules = LaneRules {
-            is_ordered,
-            key_leases_max,
-            ..LaneRules::default()
-        };
+    for (is_ordered, key_leases_max, is_broken) in
+        [(true, None, false), (false, Some(1), false), (false, Some(2), true)]
+    {
+        let rules = LaneRules { is_ordered, key_leases_max, ..LaneRules::default() };
         let mut history = history.clone();
-        history
-            .events
-            .insert(0, Event::Lanes(LaneEvent::Rules(rules)));
+        history.events.insert(0, Event::Lanes(LaneEvent::Rules(rules)));
         assert_eq!(breaks_i7(&history, &[]), is_broken, "{rules:?}");
     }
 }
@@ -825,9 +720,7 @@ fn only_an_ordered_subscription_may_replay_a_message_that_is_acknowledged_after_
 #[test]
 fn an_ack_without_a_response_breaks_nothing() {
     let found = violated_after(|events| {
-        let at = position(events, |event| {
-            matches!(event, Event::Settled { id: 4, .. })
-        });
+        let at = position(events, |event| matches!(event, Event::Settled { id: 4, .. }));
         events.remove(at);
     });
     assert_eq!(found, []);

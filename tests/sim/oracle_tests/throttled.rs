@@ -9,10 +9,7 @@ use crate::oracle::check_flow;
 fn violated(events: &[Event]) -> Vec<Invariant> {
     let rules = Event::Throttled(FlowRules {
         sub: 0,
-        rate: Some(RateLimit {
-            token_us: SECOND,
-            burst: 2,
-        }),
+        rate: Some(RateLimit { token_us: SECOND, burst: 2 }),
         breaker_max_us: Some(10 * SECOND),
     });
     let found = check_flow([&rules].into_iter().chain(events));
@@ -20,35 +17,21 @@ fn violated(events: &[Event]) -> Vec<Invariant> {
 }
 
 fn closed(at: u64) -> Event {
-    Event::Flow(FlowSeen {
-        at,
-        ..FlowSeen::default()
-    })
+    Event::Flow(FlowSeen { at, ..FlowSeen::default() })
 }
 
 fn open(at: u64, messages: &[Tally]) -> Event {
-    Event::Flow(FlowSeen {
-        at,
-        opened_at: Some(0),
-        messages: messages.to_vec(),
-    })
+    Event::Flow(FlowSeen { at, opened_at: Some(0), messages: messages.to_vec() })
 }
 
 fn leased(offset: u64) -> Tally {
-    Tally {
-        offset,
-        is_leased: true,
-        ..Tally::default()
-    }
+    Tally { offset, is_leased: true, ..Tally::default() }
 }
 
 #[test]
 fn a_restart_grants_no_new_burst() {
     let third_at = |at| {
-        let (burst, third) = (
-            [1, 2].map(|n| delivered(n, 1, 1, 0)),
-            delivered(3, 1, 1, at),
-        );
+        let (burst, third) = ([1, 2].map(|n| delivered(n, 1, 1, 0)), delivered(3, 1, 1, at));
         violated(&[&burst[..], &[started(&[]), closed(at), third]].concat())
     };
     assert_eq!(third_at(SECOND), []);
@@ -73,10 +56,7 @@ fn an_outage_allows_one_new_lease() {
 fn a_nack_counts_as_a_delivery_only_after_breaker_max() {
     let counted_at = |at| {
         let [nack, settled] = settle(1, 1, 1, SettleKind::Nack { delay_ms: None }, at);
-        let counted = Tally {
-            ended_deliveries: 1,
-            ..Tally::default()
-        };
+        let counted = Tally { ended_deliveries: 1, ..Tally::default() };
         violated(&[open(0, &[leased(0)]), nack, open(at, &[counted]), settled])
     };
     assert_eq!(counted_at(10 * SECOND), []);

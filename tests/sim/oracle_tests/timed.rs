@@ -7,33 +7,17 @@ fn take(is_visibility: bool, number: u32, attempt: u32, at: u64) -> Vec<Event> {
     let Event::Delivered(delivery) = delivered(1, number, attempt, at) else {
         unreachable!("`delivered` returns a delivery");
     };
-    let take = Take {
-        is_visibility,
-        deadline: at + SECOND,
-        messages: vec![(delivery, number)],
-    };
+    let take = Take { is_visibility, deadline: at + SECOND, messages: vec![(delivery, number)] };
     vec![Event::TakeAsked { sub: 0 }, Event::Taken(take)]
 }
 
 /// Settles the first take at half of its lease. Without `refused`, no response follows.
 fn receipt(how: ReceiptUse, refused: Option<&[usize]>) -> Vec<Event> {
     let (id, at) = (9, SECOND / 2);
-    let items = vec![Receipt {
-        offset: 0,
-        delivery: 1,
-        how,
-    }];
-    let sent = Event::ReceiptsSent {
-        id,
-        sub: 0,
-        items,
-        at,
-    };
-    let response = refused.map(|refused| Event::ReceiptsSettled {
-        id,
-        refused: refused.to_vec(),
-        at,
-    });
+    let items = vec![Receipt { offset: 0, delivery: 1, how }];
+    let sent = Event::ReceiptsSent { id, sub: 0, items, at };
+    let response =
+        refused.map(|refused| Event::ReceiptsSettled { id, refused: refused.to_vec(), at });
     [sent].into_iter().chain(response).collect()
 }
 
@@ -44,9 +28,7 @@ pub fn restart() -> Vec<Event> {
 /// Returns the invariants that these events violate, after three messages have been published.
 pub fn violated_by(steps: &[Vec<Event>]) -> Vec<Invariant> {
     violated_after(|events| {
-        events.truncate(position(events, |event| {
-            matches!(event, Event::Delivered(_))
-        }));
+        events.truncate(position(events, |event| matches!(event, Event::Delivered(_))));
         events.extend(steps.concat());
     })
 }
@@ -56,10 +38,7 @@ fn a_delivery_before_the_deadline_breaks_i12_even_after_a_restart() {
     let after = |next| violated_by(&[take(true, 1, 1, 0), restart(), next]);
     assert_eq!(after(take(true, 2, 1, SECOND)), []);
     assert_eq!(after(take(true, 2, 1, SECOND - 1)), [Invariant::I12]);
-    assert_eq!(
-        after(vec![delivered(1, 2, 1, SECOND - 1)]),
-        [Invariant::I12]
-    );
+    assert_eq!(after(vec![delivered(1, 2, 1, SECOND - 1)]), [Invariant::I12]);
 }
 
 #[test]
@@ -81,10 +60,7 @@ fn refusing_a_receipt_before_its_deadline_breaks_i12() {
 #[test]
 fn an_ack_may_be_refused_if_a_later_request_has_ended_its_lease() {
     let after = |how| {
-        let (mut ack, mut later) = (
-            receipt(ReceiptUse::Ack, Some(&[0])),
-            receipt(how, Some(&[])),
-        );
+        let (mut ack, mut later) = (receipt(ReceiptUse::Ack, Some(&[0])), receipt(how, Some(&[])));
         for event in &mut later {
             if let Event::ReceiptsSent { id, .. } | Event::ReceiptsSettled { id, .. } = event {
                 *id += 1;
@@ -101,12 +77,7 @@ fn an_ack_may_be_refused_if_a_later_request_has_ended_its_lease() {
 fn taking_a_deleted_message_breaks_i7() {
     let after = |refused| {
         let delete = receipt(ReceiptUse::Delete, refused);
-        violated_by(&[
-            take(true, 1, 1, 0),
-            delete,
-            restart(),
-            take(true, 2, 1, SECOND),
-        ])
+        violated_by(&[take(true, 1, 1, 0), delete, restart(), take(true, 2, 1, SECOND)])
     };
     assert_eq!(after(None), []);
     assert_eq!(after(Some(&[])), [Invariant::I7]);

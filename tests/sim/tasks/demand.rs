@@ -28,10 +28,7 @@ pub fn check(
     };
     // The records of a trial take microseconds, in which a job may come due. That does not happen at both times.
     let result = after(0).or_else(|_| after(1));
-    result.map_err(|description| Fault {
-        promise: Promise::Demand,
-        description,
-    })
+    result.map_err(|description| Fault { promise: Promise::Demand, description })
 }
 
 impl Trial {
@@ -59,27 +56,20 @@ impl Trial {
         let most = if has_choices { 2 * taken } else { taken };
         let is_too_high = runnable > most && !may_wait_for_probe;
         match is_too_low || is_too_high {
-            true => Err(format!(
-                "{runnable} jobs count as runnable, but takes get {taken}: {tasks:?}"
-            )),
+            true => {
+                Err(format!("{runnable} jobs count as runnable, but takes get {taken}: {tasks:?}"))
+            }
             false => Ok(taken > 0),
         }
     }
 
     /// The jobs of the other tasks must count too, although their workers are absent.
     fn register_worker_of_one_task(&mut self, id: SubscriptionId) {
-        let registration = Registration {
-            id: "partial".to_owned(),
-            ..Registration::default()
-        };
+        let registration = Registration { id: "partial".to_owned(), ..Registration::default() };
         let policy = (TASKS[PLAIN_TASK].to_owned(), TaskRules::default());
-        let statement = Statement {
-            default_attempts: None,
-            policies: [policy].into_iter().collect(),
-        };
-        let registered = self
-            .queue
-            .register_worker(id, registration, statement, self.now);
+        let statement =
+            Statement { default_attempts: None, policies: [policy].into_iter().collect() };
+        let registered = self.queue.register_worker(id, registration, statement, self.now);
         registered.expect("the registration is valid");
     }
 

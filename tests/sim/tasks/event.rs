@@ -168,12 +168,8 @@ pub struct PartFacts {
 }
 
 impl PartFacts {
-    pub const NEW: Self = Self {
-        state: PartState::Unfinished,
-        is_open: true,
-        has_letter: false,
-        result: None,
-    };
+    pub const NEW: Self =
+        Self { state: PartState::Unfinished, is_open: true, has_letter: false, result: None };
 
     /// Returns whether it has failed, and has no dead letter to retry.
     pub fn is_lost(&self) -> bool {

@@ -98,13 +98,9 @@ pub enum TaskCall {
 
 impl TasksPlan {
     pub fn clients(&self) -> Vec<Box<dyn TaskClient>> {
-        let mut all: Vec<Box<dyn TaskClient>> = vec![
-            Box::<on_call::OnCall>::default(),
-            Box::<sender::Sender>::default(),
-        ];
-        all.resize_with(all.len() + self.workers, || {
-            Box::<worker::Worker>::default()
-        });
+        let mut all: Vec<Box<dyn TaskClient>> =
+            vec![Box::<on_call::OnCall>::default(), Box::<sender::Sender>::default()];
+        all.resize_with(all.len() + self.workers, || Box::<worker::Worker>::default());
         all
     }
 }
@@ -132,10 +128,7 @@ impl Tasks {
         self.checker.unfinished().filter_map(|job| {
             let offset = Offset(job as u64);
             let found = queue.explain(self.witness.ids()?.1, offset, queue.last_timestamp())?;
-            Some(format!(
-                "job {job} is {:?}: {:?}",
-                found.state, found.reasons
-            ))
+            Some(format!("job {job} is {:?}: {:?}", found.state, found.reasons))
         })
     }
 
@@ -145,15 +138,10 @@ impl Tasks {
         mut trace: impl FnMut(u64, &Event),
     ) -> Result<(), Fault> {
         self.applied += 1;
-        for (record, stored) in (0..).zip(
-            entry
-                .records()
-                .filter(|_| entry.kind() == EntryKind::Normal),
-        ) {
-            let place = RecordId {
-                index: LogIndex(self.applied),
-                record,
-            };
+        for (record, stored) in
+            (0..).zip(entry.records().filter(|_| entry.kind() == EntryKind::Normal))
+        {
+            let place = RecordId { index: LogIndex(self.applied), record };
             let decoded =
                 Record::decode(stored.kind, stored.body).expect("a broker has applied it");
             let events = self.witness.apply(place, Timestamp(stored.stamp), &decoded);
@@ -161,20 +149,15 @@ impl Tasks {
                 trace(stored.stamp, event);
                 match event {
                     Event::Started { lease, .. } => _ = self.leases.insert(*lease),
-                    Event::Saved {
-                        value,
-                        is_accepted: true,
-                        ..
-                    } => _ = self.saves.insert(value.json.clone()),
+                    Event::Saved { value, is_accepted: true, .. } => {
+                        _ = self.saves.insert(value.json.clone())
+                    }
                     _ => {}
                 }
             }
             self.checker.check(stored.stamp, events)?;
         }
-        let (at, is_sorted) = (
-            self.witness.queue.last_timestamp().0,
-            self.witness.is_sorted(),
-        );
+        let (at, is_sorted) = (self.witness.queue.last_timestamp().0, self.witness.is_sorted());
         let event = Event::Committed { is_sorted };
         trace(at, &event);
         self.checker.check(at, vec![event])?;
@@ -189,10 +172,7 @@ impl Tasks {
     }
 
     fn not_durable(&mut self, description: String) {
-        self.fault.get_or_insert(Fault {
-            promise: Promise::Durable,
-            description,
-        });
+        self.fault.get_or_insert(Fault { promise: Promise::Durable, description });
     }
 }
 
@@ -201,13 +181,7 @@ impl TaskCall {
         match self {
             Self::Send(count, messages) => {
                 shard.handle_input(
-                    Input::Append {
-                        stream,
-                        topic: target().topic,
-                        count,
-                        messages,
-                        keep: (),
-                    },
+                    Input::Append { stream, topic: target().topic, count, messages, keep: () },
                     out,
                 );
             }
@@ -216,21 +190,12 @@ impl TaskCall {
                 ack_with_groups(shard, stream, (target(), id, lease), *outputs, out);
             }
             Self::AckWithResult(id, lease, result) => {
-                let (ack, report) = (
-                    (id, lease, Settlement::Ack),
-                    Report::Result(result.to_string()),
-                );
+                let (ack, report) =
+                    ((id, lease, Settlement::Ack), Report::Result(result.to_string()));
                 settle_with_report(shard, stream, target(), ack, report, out);
             }
             Self::Save(id, lease, lease_ms, value) => {
-                save_values(
-                    shard,
-                    stream,
-                    (target(), id, lease),
-                    lease_ms,
-                    vec![value],
-                    out,
-                );
+                save_values(shard, stream, (target(), id, lease), lease_ms, vec![value], out);
             }
             Self::Register(worker, statement) => {
                 match register_worker(shard, target(), &worker, statement) {
@@ -271,11 +236,7 @@ impl World {
             return;
         };
         while tasks.fault.is_none() && tasks.applied < shard.log().applied().0 {
-            match shard
-                .log()
-                .reader()
-                .entry(millpond_wal::LogIndex(tasks.applied + 1))
-            {
+            match shard.log().reader().entry(millpond_wal::LogIndex(tasks.applied + 1)) {
                 Ok((_, entry)) => {
                     let trace =
                         |at, event: &Event| self.trace_line(|| format!("tasks at {at}: {event:?}"));

@@ -59,13 +59,7 @@ impl TaskClient for OnCall {
             };
             self.waiting = request.map(|it| cx.open(ToBroker::Tasks(TaskCall::Command(it))));
         }
-        let wait = cx.rng.below(
-            2 * if exists {
-                tasks.plan.command_us
-            } else {
-                CREATE_US
-            },
-        );
+        let wait = cx.rng.below(2 * if exists { tasks.plan.command_us } else { CREATE_US });
         cx.tick_after(wait + 1);
     }
 
@@ -95,10 +89,7 @@ impl OnCall {
             9..11 => control(Control::MaxInFlight(rng.between(1, 3) as u32)),
             11..14 => control(Control::Reset),
             14 => edit(EditAction::Cancel, recent as JobNo),
-            15 => edit(
-                EditAction::RunNow,
-                pick(tasks, MessageState::Scheduled, rng)?,
-            ),
+            15 => edit(EditAction::RunNow, pick(tasks, MessageState::Scheduled, rng)?),
             16 => redrive(RedriveTarget::Subscription),
             // Excuse: level 4.
             _ if !tasks.witness.queue.has_level(Level::Outages) => return None,
@@ -151,16 +142,16 @@ fn command_for_groups(tasks: &Tasks, rng: &mut Rng) -> Option<Box<Request>> {
             let from = StartAt::Offset(Offset(*follow_up as u64));
             Request::new(RewindSubscription::replay(target(), from))
         }
-        (MessageState::Dead, 9..20) => Request::new(PurgeMatches {
-            bulk_action: bulk(EditAction::Purge.into(), letter),
-        }),
+        (MessageState::Dead, 9..20) => {
+            Request::new(PurgeMatches { bulk_action: bulk(EditAction::Purge.into(), letter) })
+        }
         (MessageState::Dead, 20..35) if at == target() => resend(tasks, place.job()?, rng)?,
-        (MessageState::Dead, 35..50) if at == target() => Request::new(Redrive {
-            bulk_action: bulk(EditAction::RedriveToTopic.into(), letter),
-        }),
-        (MessageState::Dead, _) => Request::new(Redrive {
-            bulk_action: bulk(EditAction::Redrive.into(), letter),
-        }),
+        (MessageState::Dead, 35..50) if at == target() => {
+            Request::new(Redrive { bulk_action: bulk(EditAction::RedriveToTopic.into(), letter) })
+        }
+        (MessageState::Dead, _) => {
+            Request::new(Redrive { bulk_action: bulk(EditAction::Redrive.into(), letter) })
+        }
         (MessageState::Acked, 9..30) => edit_in(at, EditAction::RunAgain, offset),
         (MessageState::Acked, 30..40) => {
             let mut call = PurgeFinished::new(
@@ -169,9 +160,7 @@ fn command_for_groups(tasks: &Tasks, rng: &mut Rng) -> Option<Box<Request>> {
                 &[found.outcome.filter(|it| *it != MessageOutcome::Purged)?],
             );
             call.offset = Some(offset);
-            Request::new(EraseFinished {
-                erasure: witness.queue.plan_erasure(id, &call).ok()?,
-            })
+            Request::new(EraseFinished { erasure: witness.queue.plan_erasure(id, &call).ok()? })
         }
         (MessageState::Acked | MessageState::Gone, _) => return None,
         (_, 9..20) => edit_in(at, Edit::cancel_running(), offset),
@@ -182,9 +171,7 @@ fn command_for_groups(tasks: &Tasks, rng: &mut Rng) -> Option<Box<Request>> {
         (_, 60..70) => Request::new(EditMessages {
             topic: at.topic,
             subscription: None,
-            edit: rng
-                .pick(&[EditAction::RunNow.into(), EditAction::Cancel.into(), later])
-                .clone(),
+            edit: rng.pick(&[EditAction::RunNow.into(), EditAction::Cancel.into(), later]).clone(),
             offsets: vec![offset],
             dry_run: false,
         }),
@@ -193,10 +180,7 @@ fn command_for_groups(tasks: &Tasks, rng: &mut Rng) -> Option<Box<Request>> {
 }
 
 fn delete_idle_topic() -> Box<Request> {
-    Request::new(DeleteTopic {
-        name: idle_target().topic,
-        force: true,
-    })
+    Request::new(DeleteTopic { name: idle_target().topic, force: true })
 }
 
 /// Returns the next command that creates a queue.
@@ -209,11 +193,7 @@ fn create(tasks: &Tasks, at: Target, rng: &mut Rng) -> Box<Request> {
             config.max_age_ms = rng.percent(50).then_some(IDLE_MAX_AGE_MS);
         }
         let change = SubscriptionChange::of_creation(config, rules);
-        return Request::new(CreateSubscription {
-            at,
-            change,
-            start: StartAt::Earliest,
-        });
+        return Request::new(CreateSubscription { at, change, start: StartAt::Earliest });
     }
     let config = TopicConfig {
         retention_ms: KEEP_FOREVER_MS * u64::from(plan.has_retention),
@@ -224,16 +204,11 @@ fn create(tasks: &Tasks, at: Target, rng: &mut Rng) -> Box<Request> {
     // The window must outlast the jumps of the clock.
     rules.idempotency_window_ms = plan.has_groups.then_some(KEEP_FOREVER_MS);
     let change = TopicChange::of_creation(config, rules);
-    Request::new(CreateTopic {
-        name: at.topic,
-        change,
-    })
+    Request::new(CreateTopic { name: at.topic, change })
 }
 
 fn resume(tasks: &Tasks) -> Option<Box<Request>> {
-    Some(Request::new(
-        Control::Resume.call(tasks.checker.paused_task()?),
-    ))
+    Some(Request::new(Control::Resume.call(tasks.checker.paused_task()?)))
 }
 
 /// Returns a random job that is in this state.
@@ -289,8 +264,5 @@ fn reorder(rng: &mut Rng) -> Box<Request> {
         _ => rules.task_order(*rng.pick(&[TaskOrder::Auto, TaskOrder::Fair, TaskOrder::Sent])),
     };
     let change = SubscriptionChange::of_update(&Default::default(), rules);
-    Request::new(UpdateSubscription {
-        at: target(),
-        change,
-    })
+    Request::new(UpdateSubscription { at: target(), change })
 }

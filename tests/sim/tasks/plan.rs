@@ -62,18 +62,12 @@ pub struct Outage {
 }
 
 pub fn target() -> Target {
-    Target {
-        topic: "tasks".to_owned(),
-        subscription: "run".to_owned(),
-    }
+    Target { topic: "tasks".to_owned(), subscription: "run".to_owned() }
 }
 
 /// Returns a second queue, which has no workers. Only commands end the parts in it.
 pub fn idle_target() -> Target {
-    Target {
-        topic: "idle".to_owned(),
-        subscription: "run".to_owned(),
-    }
+    Target { topic: "idle".to_owned(), subscription: "run".to_owned() }
 }
 
 impl TasksPlan {
@@ -111,11 +105,8 @@ impl TasksPlan {
         let brief = spans.map(|at| (PLAIN_TASK + 2, at..at + 700_000));
         let periods = brief.chain([(PLAIN_TASK + 1, dusk_us / 2..chaos_us)]);
         let one_in = *rng.pick(&[1, 2]);
-        self.outages = Vec::from_iter(periods.map(|(task, during_us)| Outage {
-            task,
-            during_us,
-            one_in,
-        }));
+        self.outages =
+            Vec::from_iter(periods.map(|(task, during_us)| Outage { task, during_us, one_in }));
         if rng.percent(40) {
             // The checkers of groups and of coalescing know only the newest rules.
             (self.has_groups, self.coalesce_percent) = (false, 0);
@@ -131,11 +122,7 @@ impl TasksPlan {
         let outages = (PLAIN_TASK + 1..TASKS.len()).filter_map(|task| {
             let during_us = rng.below(chaos_us / 3)..rng.between(chaos_us / 2, chaos_us * 2);
             let one_in = *rng.pick(&[1, 2, 4]);
-            rng.percent(60).then_some(Outage {
-                task,
-                during_us,
-                one_in,
-            })
+            rng.percent(60).then_some(Outage { task, during_us, one_in })
         });
         Self {
             outages: outages.collect(),
@@ -184,8 +171,5 @@ fn policy(rng: &mut Rng) -> Policy {
 }
 
 pub fn rate(rng: &mut Rng) -> Rate {
-    Rate {
-        per_second: *rng.pick(&[2, 5, 20]),
-        burst: rng.between(1, 3) as u32,
-    }
+    Rate { per_second: *rng.pick(&[2, 5, 20]), burst: rng.between(1, 3) as u32 }
 }

@@ -58,18 +58,8 @@ impl Control {
     /// Returns the command that a record logs, if it logs one.
     pub fn logged_by(change: &TaskChange) -> Option<(TaskNo, Self)> {
         let (task, paused, rules): (_, _, TaskRules) = match change.clone() {
-            TaskChange::Control {
-                task,
-                paused,
-                limits,
-                ..
-            } => (task, paused, limits.into()),
-            TaskChange::ControlRules {
-                task,
-                paused,
-                overrides,
-                ..
-            } => (task, paused, overrides.0),
+            TaskChange::Control { task, paused, limits, .. } => (task, paused, limits.into()),
+            TaskChange::ControlRules { task, paused, overrides, .. } => (task, paused, overrides.0),
             _ => return None,
         };
         let control = match (paused, rate_of(&rules), rules.max_in_flight) {
@@ -88,14 +78,12 @@ impl Policy {
     pub fn logged_by(change: &TaskChange) -> Vec<(TaskNo, Self)> {
         let read = |name: &str, rules: TaskRules| (number_of(name), Self::of(&rules));
         match change {
-            TaskChange::State { policies, .. } => policies
-                .iter()
-                .map(|(name, it)| read(name, it.clone().into()))
-                .collect(),
-            TaskChange::StateRules { policies, .. } => policies
-                .iter()
-                .map(|(name, it)| read(name, it.0.clone()))
-                .collect(),
+            TaskChange::State { policies, .. } => {
+                policies.iter().map(|(name, it)| read(name, it.clone().into())).collect()
+            }
+            TaskChange::StateRules { policies, .. } => {
+                policies.iter().map(|(name, it)| read(name, it.0.clone())).collect()
+            }
             _ => Vec::new(),
         }
     }
@@ -132,15 +120,9 @@ pub fn statement(policies: &[Policy]) -> Statement {
 }
 
 fn rate_of(rules: &TaskRules) -> Option<Rate> {
-    Some(Rate {
-        per_second: rules.rate_per_day? / SECONDS_PER_DAY,
-        burst: rules.burst?,
-    })
+    Some(Rate { per_second: rules.rate_per_day? / SECONDS_PER_DAY, burst: rules.burst? })
 }
 
 fn number_of(name: &str) -> TaskNo {
-    TASKS
-        .iter()
-        .position(|task| *task == name)
-        .expect("the task is planned")
+    TASKS.iter().position(|task| *task == name).expect("the task is planned")
 }

@@ -72,8 +72,5 @@ pub fn check(witness: &Witness, groups: &Groups, entries: u64) -> Result<(), Fau
 }
 
 fn fault(promise: Promise, follow_up: JobNo, text: &str) -> Fault {
-    Fault {
-        promise,
-        description: format!("follow-up {follow_up} {text}"),
-    }
+    Fault { promise, description: format!("follow-up {follow_up} {text}") }
 }

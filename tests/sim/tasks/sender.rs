@@ -46,15 +46,10 @@ impl TaskClient for Sender {
                 message(first + nth, options).encode(Sequence(nth as u64 + 1), &mut messages);
                 tasks.witness.sends.push(options);
             }
-            let conn = cx.open(ToBroker::Tasks(TaskCall::Send(
-                count as u32,
-                messages.freeze(),
-            )));
+            let conn = cx.open(ToBroker::Tasks(TaskCall::Send(count as u32, messages.freeze())));
             self.in_flight.insert(conn, first..first + count);
         }
-        let wait = cx
-            .rng
-            .below(2 * count as u64 * cx.plan.chaos_us / tasks.plan.sends);
+        let wait = cx.rng.below(2 * count as u64 * cx.plan.chaos_us / tasks.plan.sends);
         cx.tick_after(wait + 1);
     }
 
@@ -112,9 +107,7 @@ impl Sender {
 impl Tasks {
     fn check_stored(&mut self, send: usize, stored: Stored) {
         if self.witness.stored.get(&send) != Some(&(stored.offset.0 as JobNo)) {
-            self.not_durable(format!(
-                "send {send} returned {stored:?}, which is not in the log"
-            ));
+            self.not_durable(format!("send {send} returned {stored:?}, which is not in the log"));
         }
     }
 }
@@ -140,9 +133,8 @@ pub fn message(number: usize, options: SendOptions) -> Message {
     let mut payload = (number as u64).to_le_bytes().to_vec();
     payload.resize(PAYLOAD_BYTES, b'j');
     let task = TASKS[options.task];
-    let mut message = Message::new(payload)
-        .header("millpond-task", task)
-        .with_priority(options.priority);
+    let mut message =
+        Message::new(payload).header("millpond-task", task).with_priority(options.priority);
     if let Some(key) = options.key {
         message = message.key([b'a' + key]);
     }

@@ -41,10 +41,7 @@ impl Trees {
     /// Returns the messages that a part adds to its own group.
     pub fn join(tasks: &mut Tasks, rng: &mut Rng) -> Option<Self> {
         Self::build(tasks, rng, |builder| {
-            let role = Role {
-                joins: true,
-                ..Role::default()
-            };
+            let role = Role { joins: true, ..Role::default() };
             Vec::from_iter((0..builder.rng.between(1, 3)).map(|_| builder.tree(role, 1)))
         })
     }
@@ -87,17 +84,10 @@ impl Builder<'_> {
         }
         role.part_key = (depth > 0 && rng.percent(40)).then(|| rng.below(4) as u8);
 
-        let at = if role.is_idle {
-            idle_target()
-        } else {
-            target()
-        };
+        let at = if role.is_idle { idle_target() } else { target() };
         let mut tree = GroupMessage::new(at.topic, sender::message(witness.sends.len(), options));
         (tree.join, tree.part_key) = (role.joins, role.part_key.map(|key| vec![key].into()));
-        let part = Role {
-            part_of: Some(self.roles.len()),
-            ..Role::default()
-        };
+        let part = Role { part_of: Some(self.roles.len()), ..Role::default() };
         witness.sends.push(options);
         self.roles.push(role);
         if let Some(wait) = role.wait {

@@ -13,11 +13,7 @@ impl Trial {
     /// Copies a queue that has applied this many entries, restarts it at `now`, and lets it come to rest.
     pub fn at_rest(queue: &Queue, entries: u64, now: Timestamp) -> Self {
         let copy = Queue::restore(Options::default(), queue.chunks().into_iter());
-        let mut trial = Self {
-            queue: copy.expect("the witness is intact"),
-            now,
-            entries,
-        };
+        let mut trial = Self { queue: copy.expect("the witness is intact"), now, entries };
         trial.apply(&Record::Start { recovery_epoch: 1 });
         trial.dispatch();
         trial
@@ -40,10 +36,7 @@ impl Trial {
 
     fn apply(&mut self, record: &Record<'_>) -> Outcome {
         (self.now, self.entries) = (self.now.next(), self.entries + 1);
-        let place = RecordId {
-            index: LogIndex(self.entries),
-            record: 0,
-        };
+        let place = RecordId { index: LogIndex(self.entries), record: 0 };
         self.queue.apply(place, self.now, record, &mut Vec::new())
     }
 }

@@ -101,10 +101,7 @@ impl TaskClient for Worker {
                 if self.taking.take_if(|taking| *taking == conn).is_some()
                     && let Ok(Done::Taken(Some(leased))) = &**result
                 {
-                    leased
-                        .messages
-                        .iter()
-                        .for_each(|(job, _)| self.start(job.lease, tasks, cx));
+                    leased.messages.iter().for_each(|(job, _)| self.start(job.lease, tasks, cx));
                 }
             }
             _ => self.lost(conn),
@@ -152,9 +149,8 @@ impl Worker {
 
     fn start(&mut self, lease: LeaseName, tasks: &mut Tasks, cx: &mut ClientContext<'_>) {
         if !tasks.leases.contains(&lease) {
-            return tasks.not_durable(format!(
-                "a take returned {lease:?}, which is not in the log"
-            ));
+            return tasks
+                .not_durable(format!("a take returned {lease:?}, which is not in the log"));
         }
         if !self.seen.insert(lease) {
             return;
@@ -162,10 +158,7 @@ impl Worker {
         let lease_us = tasks.plan.config.lease_ms * 1_000;
         let (run_us, renew_us) = match cx.roll_fault(50) {
             // Half of the slow jobs hang, and so settle after their leases have ended.
-            true => (
-                cx.rng.below(2 * lease_us),
-                *cx.rng.pick(&[lease_us / 3, 2 * lease_us]),
-            ),
+            true => (cx.rng.below(2 * lease_us), *cx.rng.pick(&[lease_us / 3, 2 * lease_us])),
             false => (cx.rng.below(2 * tasks.plan.run_us), lease_us / 3),
         };
         let mut run = Run {
@@ -240,9 +233,7 @@ impl Worker {
             && let AckAndPublishResult::Done { .. } = result
             && !tasks.checker.groups.has_stored(trees.first)
         {
-            tasks.not_durable(format!(
-                "an ack returned {result:?}, which is not in the log"
-            ));
+            tasks.not_durable(format!("an ack returned {result:?}, which is not in the log"));
         }
     }
 
@@ -255,23 +246,13 @@ impl Worker {
         cx: &mut ClientContext<'_>,
     ) {
         let (mut settlements, mut running) = (Vec::new(), 0);
-        for (lease, run) in self
-            .runs
-            .iter_mut()
-            .filter(|(_, run)| run.sent_on.is_none())
-        {
+        for (lease, run) in self.runs.iter_mut().filter(|(_, run)| run.sent_on.is_none()) {
             running += u32::from(run.ends_at > cx.now);
             if run.ends_at <= cx.now {
                 settlements.push((id, *lease, run.settlement.clone()));
             } else if run.renews_at <= cx.now {
                 run.renews_at = cx.now + lease_ms * 1_000 / 3;
-                settlements.push((
-                    id,
-                    *lease,
-                    Settlement::Extend {
-                        lease_ms: Some(lease_ms),
-                    },
-                ));
+                settlements.push((id, *lease, Settlement::Extend { lease_ms: Some(lease_ms) }));
             }
         }
         let may_take = self.has_registered && self.taking.is_none() && !is_night;
@@ -279,11 +260,7 @@ impl Worker {
             let options = TakeOptions {
                 count: SLOTS - running,
                 bytes: 1 << 20,
-                wait_ms: if cx.is_draining {
-                    2_000
-                } else {
-                    *cx.rng.pick(&[0, 200, 1_000])
-                },
+                wait_ms: if cx.is_draining { 2_000 } else { *cx.rng.pick(&[0, 200, 1_000]) },
                 lease_ms: None,
                 kind: LeaseKind::Native,
             };
@@ -294,9 +271,7 @@ impl Worker {
                 options,
                 running,
             };
-            *self
-                .taking
-                .insert(cx.open(ToBroker::Tasks(TaskCall::Take(Box::new(request)))))
+            *self.taking.insert(cx.open(ToBroker::Tasks(TaskCall::Take(Box::new(request)))))
         } else if !settlements.is_empty() {
             cx.open(ToBroker::Tasks(TaskCall::Settle(settlements)))
         } else {
@@ -318,8 +293,7 @@ impl Run {
         } else if send.is_multiple_of(7) {
             self.ends_at = cx.now + cx.rng.between(300_000, 1_500_000);
             if tasks.witness.queue.has_level(Level::Outages) {
-                self.saves_at
-                    .extend((cx.now..self.ends_at).step_by(400_000).skip(1));
+                self.saves_at.extend((cx.now..self.ends_at).step_by(400_000).skip(1));
             }
         }
     }
@@ -335,21 +309,15 @@ fn draw_settlement(lease: LeaseName, tasks: &Tasks, cx: &mut ClientContext<'_>) 
     let delay_ms = cx.rng.percent(15).then(|| cx.rng.below(1_500));
     let reason = delay_ms.map_or("simulated".to_owned(), |ms| ms.to_string());
     match () {
-        () if is_down && cx.rng.percent(90) => Settlement::Nack {
-            delay_ms,
-            code: OUTAGE_CODE,
-            reason,
-        },
-        () if cx.roll_fault(10 * tasks.plan.error_percent) => Settlement::Nack {
-            delay_ms,
-            code: 1,
-            reason,
-        },
-        () if cx.roll_fault(50) => Settlement::Reject {
-            kind: RejectKind::Rejected,
-            code: 1,
-            reason,
-        },
+        () if is_down && cx.rng.percent(90) => {
+            Settlement::Nack { delay_ms, code: OUTAGE_CODE, reason }
+        }
+        () if cx.roll_fault(10 * tasks.plan.error_percent) => {
+            Settlement::Nack { delay_ms, code: 1, reason }
+        }
+        () if cx.roll_fault(50) => {
+            Settlement::Reject { kind: RejectKind::Rejected, code: 1, reason }
+        }
         () if cx.roll_fault(50) => Settlement::Release { delay_ms: None },
         () => Settlement::Ack,
     }

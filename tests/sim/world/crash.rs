@@ -68,12 +68,10 @@ impl World {
         let by = 1 + self.rng.below(JUMP_US);
         let wall = self.machine.clock.wall_us();
         let wall = if self.rng.percent(50) {
-            self.stats
-                .count_fault(is_up, |faults| &mut faults.clock_forward);
+            self.stats.count_fault(is_up, |faults| &mut faults.clock_forward);
             wall + by
         } else {
-            self.stats
-                .count_fault(is_up, |faults| &mut faults.clock_back);
+            self.stats.count_fault(is_up, |faults| &mut faults.clock_back);
             wall.saturating_sub(by)
         };
         self.trace_line(|| format!("the wall clock jumps to {wall}"));
@@ -146,16 +144,10 @@ impl World {
     }
 
     fn failure(&mut self, call: Call, skip: u64) -> Failure {
-        let fault = *self
-            .rng
-            .pick(&[Fault::Io, Fault::Io, Fault::NoSpace, Fault::Short]);
+        let fault = *self.rng.pick(&[Fault::Io, Fault::Io, Fault::NoSpace, Fault::Short]);
         let skip = self.rng.below(skip);
         self.trace_line(|| format!("plan {fault:?} at {call:?} after {skip}"));
-        Failure {
-            call: Some(call),
-            skip,
-            fault,
-        }
+        Failure { call: Some(call), skip, fault }
     }
 
     /// Makes a disk call fail during recovery.
@@ -223,10 +215,8 @@ impl World {
     pub(super) fn close_connections(&mut self) {
         let ids: Vec<_> = self.conns.keys().copied().collect();
         for id in ids {
-            if let Some(conn) = self
-                .conns
-                .get_mut(&id)
-                .filter(|conn| conn.machine == self.machine.selected)
+            if let Some(conn) =
+                self.conns.get_mut(&id).filter(|conn| conn.machine == self.machine.selected)
             {
                 conn.broker_open = false;
                 let wait = self.rng.wait(self.plan.delays.network_us * 4);
@@ -258,8 +248,7 @@ impl World {
             let corrupted = self.machine.disk.corrupt_index(&mut self.rng);
             if corrupted.expect("no disk fault is pending right after a crash") {
                 self.trace_line(|| "a segment index is corrupted".to_owned());
-                self.stats
-                    .count_fault(false, |faults| &mut faults.indexes_corrupted);
+                self.stats.count_fault(false, |faults| &mut faults.indexes_corrupted);
             }
         }
     }

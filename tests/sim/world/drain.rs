@@ -90,9 +90,7 @@ impl World {
         })?;
         self.machine.disk.cancel_faults();
         let fired = keeper.check(self.machine.shard.as_mut()?);
-        fired
-            .map(|count| self.stats.counts.slots_fired += count)
-            .err()
+        fired.map(|count| self.stats.counts.slots_fired += count).err()
     }
 
     /// Records the final state of every topic and subscription.
@@ -111,20 +109,14 @@ impl World {
         }
         self.machine.disk.cancel_faults();
         self.machine.disk.cancel_power_loss();
-        if let Some(shard) = self
-            .machine
-            .shard
-            .take()
-            .filter(|_| !self.machine.disk.is_off())
-        {
+        if let Some(shard) = self.machine.shard.take().filter(|_| !self.machine.disk.is_off()) {
             self.compare_tasks(&shard);
             self.record_jobs(&shard);
             for no in 0..self.plan.topics.len() {
                 end.topics.extend(observe::topic(&shard, &self.plan, no, 0));
             }
             for sub in 0..self.plan.subs.len() {
-                end.subs
-                    .extend(observe::subscription(shard.engine(), &self.plan, sub));
+                end.subs.extend(observe::subscription(shard.engine(), &self.plan, sub));
             }
         }
         let letters = end.subs.iter().map(|sub| sub.letters.len() as u64);

@@ -78,14 +78,8 @@ impl Machine {
 impl Machines {
     /// Returns the time and the machine of the earliest round.
     pub fn earliest_round(&self) -> Option<(u64, MachineNo)> {
-        let running = self
-            .all
-            .iter()
-            .zip(0..)
-            .filter(|(machine, _)| machine.shard.is_some());
-        running
-            .filter_map(|(machine, no)| Some((machine.next_round?, no)))
-            .min()
+        let running = self.all.iter().zip(0..).filter(|(machine, _)| machine.shard.is_some());
+        running.filter_map(|(machine, no)| Some((machine.next_round?, no))).min()
     }
 }
 

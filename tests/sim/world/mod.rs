@@ -177,9 +177,7 @@ impl World {
         }
         for (number, sub) in (0..).zip(&plan.consumers) {
             let window = rng.between(1, 30);
-            clients.push(Client::Consumer(Box::new(Consumer::new(
-                *sub, number, window,
-            ))));
+            clients.push(Client::Consumer(Box::new(Consumer::new(*sub, number, window))));
         }
         for appender in &plan.appenders {
             clients.push(Client::Appender(Box::new(Appender::new(appender.clone()))));
@@ -187,26 +185,12 @@ impl World {
         for kind in &plan.takers {
             clients.push(Client::Taker(Box::new(Taker::new(*kind))));
         }
-        clients.extend(
-            plan.has_operator
-                .then(|| Client::Operator(Operator::default())),
-        );
-        clients.extend(
-            plan.has_schedules
-                .then(|| Client::Timekeeper(Box::default())),
-        );
-        clients.extend(
-            plan.tasks
-                .iter()
-                .flat_map(|it| it.clients())
-                .map(Client::Tasks),
-        );
+        clients.extend(plan.has_operator.then(|| Client::Operator(Operator::default())));
+        clients.extend(plan.has_schedules.then(|| Client::Timekeeper(Box::default())));
+        clients.extend(plan.tasks.iter().flat_map(|it| it.clients()).map(Client::Tasks));
         Self {
             tasks: Tasks::new(&plan),
-            machine: Machines {
-                all: vec![Machine::new(rng.next(), WALL_US)],
-                selected: 0,
-            },
+            machine: Machines { all: vec![Machine::new(rng.next(), WALL_US)], selected: 0 },
             cluster: Cluster::default(),
             lanes: LanesState::default(),
             now: 0,
@@ -253,10 +237,7 @@ impl World {
     }
 
     fn check_tasks(&self) -> Result<(), Fault> {
-        self.tasks
-            .as_ref()
-            .and_then(|it| it.fault.clone())
-            .map_or(Ok(()), Err)
+        self.tasks.as_ref().and_then(|it| it.fault.clone()).map_or(Ok(()), Err)
     }
 
     fn run_events(&mut self) {
@@ -301,9 +282,8 @@ impl World {
                 true => format!("{} [{}]", self.now, self.machine.selected),
                 false => self.now.to_string(),
             };
-            let mut trace = trace
-                .lock()
-                .expect("the trace lock is not poisoned: a panic ends the run");
+            let mut trace =
+                trace.lock().expect("the trace lock is not poisoned: a panic ends the run");
             writeln!(trace, "{now} {}", line()).expect("writing to a string cannot fail");
         }
     }
@@ -351,16 +331,12 @@ impl World {
 
     fn at(&mut self, at: u64, scheduled: Scheduled) {
         self.next_event += 1;
-        self.events
-            .insert((at, self.next_event), (self.machine.selected, scheduled));
+        self.events.insert((at, self.next_event), (self.machine.selected, scheduled));
     }
 
     /// Advances the clock to the next round or scheduled event, whichever is earlier, and runs it.
     fn step(&mut self) {
-        let event = self
-            .events
-            .first_key_value()
-            .map_or(u64::MAX, |((at, _), _)| *at);
+        let event = self.events.first_key_value().map_or(u64::MAX, |((at, _), _)| *at);
         let (round, machine) = self.machine.earliest_round().unwrap_or((u64::MAX, 0));
         let at = event.min(round).max(self.now);
         for machine in &self.machine.all {
@@ -407,9 +383,7 @@ impl World {
             }
             Scheduled::JobDone(process, failed, done) if process == self.machine.process => {
                 self.stats.count_job(&done);
-                self.machine
-                    .inbox
-                    .push_back(InboxEntry::JobDone(failed, Box::new(done)));
+                self.machine.inbox.push_back(InboxEntry::JobDone(failed, Box::new(done)));
                 self.schedule_round();
             }
             Scheduled::JobRuns(..) | Scheduled::JobDone(..) => {}
@@ -651,9 +625,7 @@ impl World {
     fn run_job(&mut self, job: Job<Disk>) {
         let before = self.machine.disk.take_sync_failed();
         let failure = self.machine.job_failure.take();
-        failure
-            .into_iter()
-            .for_each(|failure| self.machine.disk.fail(failure));
+        failure.into_iter().for_each(|failure| self.machine.disk.fail(failure));
         let done = job.run();
         if failure.is_some() {
             self.machine.disk.cancel_faults();

@@ -48,11 +48,7 @@ impl Payload {
 
     /// Wraps an entry whose checksums were just verified or computed.
     pub(crate) fn from_checked(header: EntryHeader, entry: Bytes) -> Payload {
-        Payload {
-            header,
-            memory_bytes: entry.len(),
-            bytes: entry.slice(..header.used_bytes()),
-        }
+        Payload { header, memory_bytes: entry.len(), bytes: entry.slice(..header.used_bytes()) }
     }
 
     pub fn kind(&self) -> EntryKind {

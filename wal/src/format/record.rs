@@ -35,12 +35,7 @@ impl Group {
     pub(crate) fn new(pool: &BufferPool) -> Group {
         let mut buf = pool.take(HEADER_BYTES + BLOCK_BYTES);
         buf.resize(HEADER_BYTES);
-        Group {
-            buf,
-            offsets: Vec::new(),
-            headers: Hasher::new(),
-            stamp: 0,
-        }
+        Group { buf, offsets: Vec::new(), headers: Hasher::new(), stamp: 0 }
     }
 
     /// Adds a record whose body is the concatenation of `parts`; returns its number.
@@ -91,8 +86,7 @@ impl Group {
         let mut hasher = raw.hasher();
         // Also reserve space for the table and the padding, so that `finish` does not move the buffer.
         let after = (self.offsets.len() + 1) * TABLE_SLOT_BYTES + BLOCK_BYTES;
-        self.buf
-            .reserve(RECORD_HEADER_BYTES + padded(body_bytes) + after);
+        self.buf.reserve(RECORD_HEADER_BYTES + padded(body_bytes) + after);
         self.buf.extend_from_slice(raw.as_bytes());
         // Checksum and copy one chunk at a time, so that each chunk is fetched from memory only once.
         for chunk in parts.iter().flat_map(|part| part.chunks(COPY_CHUNK_BYTES)) {
@@ -124,11 +118,7 @@ impl Group {
         let (bytes, crc) = header.encode();
         self.buf[..HEADER_BYTES].copy_from_slice(&bytes);
         self.buf.pad_to_block();
-        FinishedEntry {
-            header,
-            crc,
-            buf: self.buf,
-        }
+        FinishedEntry { header, crc, buf: self.buf }
     }
 }
 
@@ -235,12 +225,7 @@ impl<'a> Iterator for Records<'a> {
             return None;
         }
         let (raw, body) = self.step()?;
-        Some(Record {
-            number: raw.number.get(),
-            stamp: raw.stamp.get(),
-            kind: raw.kind,
-            body,
-        })
+        Some(Record { number: raw.number.get(), stamp: raw.stamp.get(), kind: raw.kind, body })
     }
 }
 
@@ -257,9 +242,7 @@ pub(crate) struct RecordHead(RawRecordHeader);
 
 impl RecordHead {
     pub fn decode(bytes: &[u8]) -> Option<RecordHead> {
-        RawRecordHeader::read_from_prefix(bytes)
-            .ok()
-            .map(|(raw, _)| RecordHead(raw))
+        RawRecordHeader::read_from_prefix(bytes).ok().map(|(raw, _)| RecordHead(raw))
     }
 
     pub fn number(&self) -> u32 {
@@ -313,9 +296,7 @@ pub(crate) fn table_slot(entry: &[u8], number: u32) -> Option<usize> {
 
 /// Returns the offset within the entry of the table slot for the `nth` record.
 pub(crate) fn table_slot_at(header: &EntryHeader, nth: u32) -> usize {
-    header
-        .used_bytes()
-        .saturating_sub((header.records - nth) as usize * TABLE_SLOT_BYTES)
+    header.used_bytes().saturating_sub((header.records - nth) as usize * TABLE_SLOT_BYTES)
 }
 
 fn padded(body_bytes: usize) -> usize {
@@ -397,11 +378,8 @@ mod tests {
         let records: Vec<_> = Records::new(&header, &entry)
             .map(|record| (record.number, record.stamp, record.kind, record.body))
             .collect();
-        let expected: [(u32, u64, u8, &[u8]); 3] = [
-            (0, 5, 1, b"abcdefgh"),
-            (1, 6, 2, b""),
-            (2, 7, 3, b"0123456789"),
-        ];
+        let expected: [(u32, u64, u8, &[u8]); 3] =
+            [(0, 5, 1, b"abcdefgh"), (1, 6, 2, b""), (2, 7, 3, b"0123456789")];
         assert_eq!(records, expected);
     }
 

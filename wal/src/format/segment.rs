@@ -258,10 +258,7 @@ pub(crate) fn file_name(id: SegmentId, generation: u32) -> String {
 
 /// Returns the ID and generation in a segment's file name, or `None` for any other name.
 pub(crate) fn parse_file_name(name: &str) -> Option<(SegmentId, u32)> {
-    let (id, generation) = name
-        .strip_prefix("seg-")?
-        .strip_suffix(".log")?
-        .split_once('-')?;
+    let (id, generation) = name.strip_prefix("seg-")?.strip_suffix(".log")?.split_once('-')?;
     let id = u64::from_str_radix(id, 16).ok()?;
     Some((SegmentId(id), u32::from_str_radix(generation, 16).ok()?))
 }

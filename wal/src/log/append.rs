@@ -113,10 +113,7 @@ impl<S: Storage> Log<S> {
     }
 
     fn append(&mut self, kind: EntryKind, group: Group) -> Result<Appended, LogError> {
-        assert!(
-            self.replica().is_none(),
-            "a replica writes no entry of its own"
-        );
+        assert!(self.replica().is_none(), "a replica writes no entry of its own");
         let (bytes, records) = (group.bytes(), group.records());
         self.append_with(bytes, records, 0, |placement| {
             group.finish(EntryHeader { kind, ..placement })
@@ -157,9 +154,7 @@ impl<S: Storage> Log<S> {
         debug_assert_eq!(finished.buf.len() as u64, disk_bytes);
         let mut written = match planted::is(Bug::AckBeforeSync) && index.0.is_multiple_of(16) {
             true => active.file.write_at(active.end, &finished.buf),
-            false => active
-                .prezeroer
-                .write(&*active.file, active.end, &finished.buf, &self.pool),
+            false => active.prezeroer.write(&*active.file, active.end, &finished.buf, &self.pool),
         };
         if written.is_err() && planted::is(Bug::RetryFailedSync) {
             written = active.file.sync_data();
@@ -175,10 +170,7 @@ impl<S: Storage> Log<S> {
         self.stats.records += records;
         self.stats.syncs += 1;
         self.stats.appended_bytes += disk_bytes;
-        Ok(Appended {
-            index,
-            bytes: finished.buf.freeze(),
-        })
+        Ok(Appended { index, bytes: finished.buf.freeze() })
     }
 
     /// Ensures that there is an active segment with space for the entry and, later, for the segment index.
@@ -217,11 +209,7 @@ impl<S: Storage> Log<S> {
     }
 
     pub(super) fn finish_active(&mut self) {
-        if self
-            .active
-            .as_ref()
-            .is_some_and(|active| active.entries == 0)
-        {
+        if self.active.as_ref().is_some_and(|active| active.entries == 0) {
             return;
         }
         let Some(active) = self.active.take() else {
@@ -259,22 +247,16 @@ impl<S: Storage> Log<S> {
         let file = self.new_segment_file(&name, bytes)?;
         let mut block = self.pool.take(BLOCK_BYTES);
         block.extend_from_slice(&header.encode());
-        let written = file
-            .write_durable_at(0, &block)
-            .and_then(|()| file.sync_data())
-            .and_then(|()| match planted::is(Bug::NoDirectorySync) {
-                true => Ok(()),
-                false => self.storage.sync_dir(),
+        let written =
+            file.write_durable_at(0, &block).and_then(|()| file.sync_data()).and_then(|()| {
+                match planted::is(Bug::NoDirectorySync) {
+                    true => Ok(()),
+                    false => self.storage.sync_dir(),
+                }
             });
         let length = written.and_then(|()| file.len());
         let file_bytes = length.map_err(|source| self.poison_io("create", &name, source))?;
-        self.change(Change::Began {
-            id,
-            uuid: header.uuid,
-            first,
-            epoch,
-            file_bytes,
-        })?;
+        self.change(Change::Began { id, uuid: header.uuid, first, epoch, file_bytes })?;
         let file = Arc::new(file);
         let body = Body::Open {
             file: file.clone(),
@@ -310,15 +292,8 @@ impl<S: Storage> Log<S> {
     /// Returns the file for a new segment: a spare if one is large enough, otherwise a new file. If the disk is full,
     /// nothing changes.
     fn new_segment_file(&mut self, name: &str, bytes: u64) -> Result<S::File, LogError> {
-        let fits = self
-            .spares
-            .front()
-            .is_some_and(|spare| spare.bytes >= bytes);
-        let spare = if fits && self.may_take_spare() {
-            self.spares.pop_front()
-        } else {
-            None
-        };
+        let fits = self.spares.front().is_some_and(|spare| spare.bytes >= bytes);
+        let spare = if fits && self.may_take_spare() { self.spares.pop_front() } else { None };
         let file = match spare {
             Some(spare) => {
                 let renamed = self.storage.rename(&spare.name(), name);

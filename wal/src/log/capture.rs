@@ -91,16 +91,13 @@ impl<S: Storage> Log<S> {
     /// Pins the files that restore the log as of the last applied entry. It writes nothing and reads no file. The
     /// restored log is not a replica, and its recovery epoch is at least `epoch_min`.
     pub fn capture(&self, epoch_min: u32) -> io::Result<CaptureJob<S>> {
-        self.check_writable()
-            .map_err(io::Error::other::<LogError>)?;
+        self.check_writable().map_err(io::Error::other::<LogError>)?;
         let mut state = self.manifest.state().clone();
         let older = state.snapshots.len().saturating_sub(1);
         state.snapshots.drain(..older);
         state.durable = self.applied;
         state.epoch = state.epoch.max(epoch_min);
-        state
-            .segments
-            .retain(|_, entry| entry.first <= self.applied);
+        state.segments.retain(|_, entry| entry.first <= self.applied);
 
         let catalog = self.catalog.read();
         let mut segments = Vec::new();
@@ -163,11 +160,7 @@ impl<S: Storage> CaptureJob<S> {
                 add(&name, key, range, source.clone());
             }
         }
-        Ok(Capture {
-            log: self.log,
-            parts,
-            sources: Mutex::new(sources),
-        })
+        Ok(Capture { log: self.log, parts, sources: Mutex::new(sources) })
     }
 }
 
@@ -231,10 +224,9 @@ impl<S: Storage> Capture<S> {
         };
         let source = self.sources.lock()[part].clone();
         let read = match &*source.ok_or(io::ErrorKind::NotFound)? {
-            Source::Snapshot(file) => file.read(range).map(|bytes| CapturedBytes {
-                bytes,
-                corrupt: None,
-            }),
+            Source::Snapshot(file) => {
+                file.read(range).map(|bytes| CapturedBytes { bytes, corrupt: None })
+            }
             Source::Segment(segment) => self.log.read_entries(segment, range),
         };
         read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", listed.file)))
@@ -367,10 +359,9 @@ fn ranges_of<S: Storage>(
     let key = xxh3_128(&footer.encode());
     Ok(match segment.contents {
         Contents::Sparse => vec![(key, 0..footer.file_bytes())],
-        Contents::Whole => vec![
-            entries(footer.entries_end)?,
-            (key, footer.entries_end..footer.file_bytes()),
-        ],
+        Contents::Whole => {
+            vec![entries(footer.entries_end)?, (key, footer.entries_end..footer.file_bytes())]
+        }
     })
 }
 

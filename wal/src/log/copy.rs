@@ -63,10 +63,7 @@ impl<S: Storage> Log<S> {
         Ok(Some(Export {
             index,
             description: postcard::to_stdvec(&state).map_err(io::Error::other)?,
-            files: file_names(&state)
-                .into_iter()
-                .map(open)
-                .collect::<io::Result<_>>()?,
+            files: file_names(&state).into_iter().map(open).collect::<io::Result<_>>()?,
             _pins: pins,
         }))
     }
@@ -87,12 +84,8 @@ impl<S: Storage> Log<S> {
         }
         self.commit_import(import, data)
             .map_err(|error| ReplayError::Start(io_error("install a copy in", ".", error)))?;
-        let opened = Log::open_lazily(
-            self.storage.clone(),
-            self.options.clone(),
-            is_deferred,
-            restore,
-        );
+        let opened =
+            Log::open_lazily(self.storage.clone(), self.options.clone(), is_deferred, restore);
         let (opened, restored) = opened.map_err(ReplayError::Start)?;
         let mut log = opened.log;
         // The copy ends at its snapshot, so there is nothing to replay.
@@ -111,11 +104,8 @@ impl<S: Storage> Log<S> {
         // Segment UUIDs are derived from these two counters, so neither may decrease.
         state.epoch = state.epoch.max(own.epoch);
         state.next_segment = state.next_segment.max(own.next_segment);
-        state.replica = Some(ReplicaState {
-            committed: state.durable,
-            purged: state.durable,
-            data,
-        });
+        state.replica =
+            Some(ReplicaState { committed: state.durable, purged: state.durable, data });
         let kept = file_names(&state);
         let (pool, bytes_max) = (self.pool.clone(), self.options.manifest_bytes);
         Manifest::write_base(staging.clone(), pool, bytes_max, state, 0)?;
@@ -170,11 +160,7 @@ impl<S: Storage> Import<S> {
         Manifest::write_base(staging, BufferPool::new(0), 0, state, 0)
             .map_err(|error| io_error("write", crate::manifest::NAME, error))?;
         let mut report = crate::verify(&self.staging)?;
-        let files: Vec<_> = report
-            .findings
-            .iter()
-            .map(|found| found.file.clone())
-            .collect();
+        let files: Vec<_> = report.findings.iter().map(|found| found.file.clone()).collect();
         report.findings.retain(|found| {
             let is_harmless = matches!(
                 found.what,

@@ -108,10 +108,7 @@ impl<S: Storage> Log<S> {
     /// Adds the offsets that were assigned to an appended record to the segment index. Rows must be added in order.
     /// Rows for a sealed segment are ignored, because its index already has them.
     pub fn add_row(&mut self, row: Row) {
-        RowSink {
-            catalog: &self.catalog,
-        }
-        .add(row);
+        RowSink { catalog: &self.catalog }.add(row);
     }
 
     /// Records that all entries up to `index` are applied and that their rows have been added.
@@ -131,15 +128,8 @@ impl<S: Storage> Log<S> {
     /// result to [`install_sealed`](Self::install_sealed). If more than [`PENDING_SEALS_MAX`] segments are waiting, an
     /// append seals inline.
     pub fn seal_job(&self) -> Option<SealJob<S>> {
-        let pending = self
-            .pending_seals
-            .front()
-            .filter(|pending| pending.last <= self.applied)?;
-        Some(SealJob::new(
-            self.storage.clone(),
-            self.pool.clone(),
-            pending.clone(),
-        ))
+        let pending = self.pending_seals.front().filter(|pending| pending.last <= self.applied)?;
+        Some(SealJob::new(self.storage.clone(), self.pool.clone(), pending.clone()))
     }
 
     /// Records a sealed segment in the manifest, and switches readers to it.
@@ -152,15 +142,9 @@ impl<S: Storage> Log<S> {
         if !waits {
             return Err(LogError::Outdated(segment.id));
         }
-        let file_bytes = segment
-            .sealed()
-            .map_or(0, |sealed| sealed.footer.file_bytes());
+        let file_bytes = segment.sealed().map_or(0, |sealed| sealed.footer.file_bytes());
         let (id, last) = (segment.id, segment.last());
-        self.change(Change::Sealed {
-            id,
-            last,
-            file_bytes,
-        })?;
+        self.change(Change::Sealed { id, last, file_bytes })?;
         let segment = self.retirement.track(segment);
         self.catalog.write().put(segment);
         self.pending_seals.pop_front();
@@ -171,10 +155,7 @@ impl<S: Storage> Log<S> {
     /// at a time, then pass the result to [`install_spare`](Self::install_spare).
     pub fn spare_job(&self) -> Option<SpareJob<S>> {
         let wanted = self.spares.len() < self.options.spare_segments;
-        let spare = Spare {
-            number: self.next_spare,
-            bytes: self.options.segment_bytes,
-        };
+        let spare = Spare { number: self.next_spare, bytes: self.options.segment_bytes };
         wanted.then(|| SpareJob::new(self.storage.clone(), spare))
     }
 
@@ -272,11 +253,7 @@ impl<S: Storage> Log<S> {
 
     fn poison_io(&mut self, what: &'static str, file: &str, source: io::Error) -> LogError {
         self.health = Health::Poisoned;
-        LogError::Disk {
-            what,
-            file: file.to_owned(),
-            source,
-        }
+        LogError::Disk { what, file: file.to_owned(), source }
     }
 
     /// Deletes a file that the manifest does not list. If that fails, the next startup deletes it.
@@ -308,9 +285,7 @@ fn bytes_of<F: StorageFile>(segment: &Segment<F>) -> u64 {
             open_index
                 .locations
                 .last()
-                .map_or(ENTRIES_START, |location| {
-                    location.position() + location.bytes() as u64
-                })
+                .map_or(ENTRIES_START, |location| location.position() + location.bytes() as u64)
         }
         Body::Sealed(sealed) => sealed.footer.file_bytes(),
         Body::Lost { .. } => 0,

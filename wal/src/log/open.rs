@@ -99,9 +99,7 @@ impl<S: Storage> Log<S> {
             .map_err(|source| io_error("finish a received copy in", ".", source))?;
         let listing = DirListing::list(&storage, options.segment_bytes)?;
         let manifest = if listing.has_manifest {
-            storage
-                .sync_dir()
-                .map_err(|source| io_error("sync", ".", source))?;
+            storage.sync_dir().map_err(|source| io_error("sync", ".", source))?;
             Manifest::read(storage.clone(), pool.clone(), options.manifest_bytes)?
         } else {
             listing.check_no_log_files()?;
@@ -110,10 +108,7 @@ impl<S: Storage> Log<S> {
                 .map_err(|source| start_error(&options, source))?
         };
         listing.check_unknown_segments(&storage, manifest.state())?;
-        let mut report = RecoveryReport {
-            fresh: !listing.has_manifest,
-            ..Default::default()
-        };
+        let mut report = RecoveryReport { fresh: !listing.has_manifest, ..Default::default() };
         // 2. Restore the newest readable snapshot while reading the segments.
         let state = manifest.state();
         let (restored, found) = storage.both(
@@ -126,9 +121,7 @@ impl<S: Storage> Log<S> {
                 };
                 let (snapshot, chunks) = chosen.unzip();
                 let older = older_snapshot(&storage, state, snapshot.as_ref());
-                let source = snapshot
-                    .clone()
-                    .map(|newest| ChunkSource::new(newest, older.clone()));
+                let source = snapshot.clone().map(|newest| ChunkSource::new(newest, older.clone()));
                 let store_id = state.store;
                 Ok::<_, OpenError>((
                     snapshot,
@@ -148,19 +141,13 @@ impl<S: Storage> Log<S> {
             bytes: torn.bytes,
             saved_as: None,
         });
-        let next_snapshot = 1 + listing.last_snapshot.max(
-            manifest
-                .state()
-                .snapshots
-                .last()
-                .map_or(0, |snapshot| snapshot.number),
-        );
+        let next_snapshot = 1 + listing
+            .last_snapshot
+            .max(manifest.state().snapshots.last().map_or(0, |snapshot| snapshot.number));
         // 4. Build the log. It stays read-only until replay succeeds and calls `begin_epoch`.
         let durable = classified.durable;
         let log = Log {
-            health: classified
-                .corruption
-                .map_or(Health::Unreplayed, Health::Corrupt),
+            health: classified.corruption.map_or(Health::Unreplayed, Health::Corrupt),
             start: classified.corruption.is_none().then_some(StartupWrites {
                 cut: classified.cuts,
                 dropped: classified.dropped,
@@ -224,9 +211,7 @@ impl<S: Storage> Log<S> {
             .append(change, self.durable)
             .map_err(|error| start_error(&self.options, error.0))?;
         self.report.epoch = self.manifest.state().epoch;
-        self.pending_delete = start
-            .names
-            .delete_unnamed(&self.storage, self.manifest.state());
+        self.pending_delete = start.names.delete_unnamed(&self.storage, self.manifest.state());
         Ok(())
     }
 }
@@ -241,9 +226,7 @@ pub(super) struct StartupWrites {
 
 fn start_error(options: &Options, source: io::Error) -> OpenError {
     match source.kind() {
-        kind if is_full(kind) => OpenError::DiskFull {
-            needed_bytes: options.manifest_bytes,
-        },
+        kind if is_full(kind) => OpenError::DiskFull { needed_bytes: options.manifest_bytes },
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
             OpenError::ReadOnlyFolder(source)
         }

@@ -45,10 +45,8 @@ impl<S: Storage> Log<S> {
             }
         };
         let range = segment.range();
-        let mut places: BTreeSet<RecordId> = kept
-            .into_iter()
-            .filter(|place| range.contains(place.index))
-            .collect();
+        let mut places: BTreeSet<RecordId> =
+            kept.into_iter().filter(|place| range.contains(place.index)).collect();
         places.extend(rows.iter().map(|row| row.place));
         let generation = segment.generation + 1;
         let header = SegmentHeader {
@@ -113,9 +111,7 @@ impl<S: Storage> Log<S> {
             }
         };
         let bytes = |segment: &Segment<S::File>| {
-            segment
-                .sealed()
-                .map_or(0, |sealed| sealed.footer.file_bytes())
+            segment.sealed().map_or(0, |sealed| sealed.footer.file_bytes())
         };
         let freed = bytes(&old).saturating_sub(bytes(&new));
         // This manifest record is the commit point. After a crash, recovery keeps the generation that the manifest
@@ -216,10 +212,7 @@ mod tests {
     /// Such a pin belongs to the open segment, so the sealed segment's pin count does not include it.
     #[test]
     fn a_file_is_not_shortened_while_a_pin_from_before_sealing_exists() {
-        let options = Options {
-            segment_bytes: 16 << 20,
-            ..Options::default()
-        };
+        let options = Options { segment_bytes: 16 << 20, ..Options::default() };
         let mut log = Log::open(SimStorage::new(1), options).unwrap().log;
         log.replay(|_, _| Ok::<(), Infallible>(())).unwrap();
         for stamp in 1..=3 {
@@ -229,12 +222,7 @@ mod tests {
             log.set_applied(appended.index);
         }
         let last = log.applied();
-        let pin = log
-            .catalog
-            .read()
-            .holding(last)
-            .and_then(Shared::pin)
-            .unwrap();
+        let pin = log.catalog.read().holding(last).and_then(Shared::pin).unwrap();
         let location = pin.location(last).unwrap().unwrap();
 
         for _ in 0..2 {
@@ -242,10 +230,7 @@ mod tests {
             let job = log.snapshot_job(last, state, Vec::new()).unwrap();
             log.install_snapshot(job.run().unwrap()).unwrap();
         }
-        let kept = RecordId {
-            index: last,
-            record: 0,
-        };
+        let kept = RecordId { index: last, record: 0 };
         let job = log.compact_job(pin.id, [kept], |_| false).unwrap();
         log.install_compacted(job.run().unwrap()).unwrap();
         log.unlink_job(Pace::Step).unwrap().run();

@@ -54,10 +54,7 @@ impl<'a> ReplayEntry<'a> {
     pub fn records(&self) -> impl Iterator<Item = ReplayRecord<'a>> + use<'a> {
         let index = self.index;
         self.records.clone().map(move |record| ReplayRecord {
-            place: RecordId {
-                index,
-                record: record.number,
-            },
+            place: RecordId { index, record: record.number },
             stamp: record.stamp,
             kind: record.kind,
             body: record.body,
@@ -118,11 +115,7 @@ impl<S: Storage> Log<S> {
         self.health = Health::Good;
         // Leave sealing to a background job, so that startup does not wait for it. Without a spare, seal now, because
         // the first append may need the space that sealing frees.
-        let left = if self.spares.is_empty() {
-            0
-        } else {
-            PENDING_SEALS_MAX
-        };
+        let left = if self.spares.is_empty() { 0 } else { PENDING_SEALS_MAX };
         self.seal_pending(left)?;
         Ok(ReplayEnd::Healthy)
     }
@@ -178,10 +171,7 @@ impl<S: Storage> Log<S> {
         };
         let mut entry = Vec::new();
         let mut end = ENTRIES_START;
-        for location in locations
-            .into_iter()
-            .take_while(|location| location.index <= limit)
-        {
+        for location in locations.into_iter().take_while(|location| location.index <= limit) {
             let between = location.position().saturating_sub(end);
             if let Some(range) = self.skip_gap(location.index, between, apply)? {
                 return Ok(Some(range));
@@ -219,9 +209,7 @@ impl<S: Storage> Log<S> {
         replayed: Replayed<'_>,
         apply: &mut impl FnMut(Replayed<'_>, &mut RowSink<'_, S::File>) -> Result<(), E>,
     ) -> Result<(), ReplayError<E>> {
-        let mut rows = RowSink {
-            catalog: &self.catalog,
-        };
+        let mut rows = RowSink { catalog: &self.catalog };
         apply(replayed, &mut rows).map_err(ReplayError::Apply)
     }
 
@@ -231,10 +219,8 @@ impl<S: Storage> Log<S> {
         segment: &Segment<S::File>,
         apply: &mut impl FnMut(Replayed<'_>, &mut RowSink<'_, S::File>) -> Result<(), E>,
     ) -> Result<Option<IndexRange>, ReplayError<E>> {
-        let range = IndexRange {
-            first: segment.first.max(self.applied.next()),
-            last: segment.last(),
-        };
+        let range =
+            IndexRange { first: segment.first.max(self.applied.next()), last: segment.last() };
         let state = self.manifest.state();
         if !(state.is_skipped(range.first) && state.is_skipped(range.last)) {
             return Ok(Some(range));
@@ -293,11 +279,7 @@ impl<S: Storage> Log<S> {
                 return Ok(Some(IndexRange { first, last }));
             };
             let last = skipped.last.min(next.previous());
-            let lost = LostEntries {
-                range: IndexRange { first, last },
-                rows: None,
-                bytes_max,
-            };
+            let lost = LostEntries { range: IndexRange { first, last }, rows: None, bytes_max };
             self.emit(Replayed::Lost(lost), apply)?;
             self.applied = last;
         }
@@ -309,10 +291,7 @@ fn lost_entry<F: StorageFile>(
     segment: &Segment<F>,
     location: EntryLocation,
 ) -> Result<LostEntries, LogError> {
-    let range = IndexRange {
-        first: location.index,
-        last: location.index,
-    };
+    let range = IndexRange { first: location.index, last: location.index };
     Ok(LostEntries {
         range,
         rows: segment.rows_of_entries(range)?,

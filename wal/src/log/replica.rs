@@ -28,11 +28,7 @@ impl<S: Storage> Log<S> {
     pub fn save_replica(&mut self, purged: LogIndex, data: Vec<u8>) -> Result<(), LogError> {
         self.check_writable()?;
         assert!(purged <= self.applied, "entry {purged} is not applied yet");
-        self.change(Change::Replica(ReplicaState {
-            committed: self.applied,
-            purged,
-            data,
-        }))
+        self.change(Change::Replica(ReplicaState { committed: self.applied, purged, data }))
     }
 
     /// Writes a commit marker by saving the replica's state again. On a full disk, fails instead of
@@ -95,16 +91,11 @@ impl<S: Storage> Log<S> {
 
     /// Returns the last entry that replay may apply. Only applied entries are sealed, so sealed ones are committed.
     pub(super) fn replay_limit(&self) -> LogIndex {
-        let Some(replica) = self
-            .replica()
-            .filter(|_| !planted::is(Bug::ReplayUncommitted))
-        else {
+        let Some(replica) = self.replica().filter(|_| !planted::is(Bug::ReplayUncommitted)) else {
             return LogIndex(u64::MAX);
         };
         let catalog = self.catalog.read();
-        let sealed = catalog
-            .iter()
-            .rfind(|segment| segment.open_index().is_none());
+        let sealed = catalog.iter().rfind(|segment| segment.open_index().is_none());
         let sealed = sealed.map_or(LogIndex::NONE, |segment| segment.last());
         replica.committed.max(sealed)
     }

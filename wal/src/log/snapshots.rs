@@ -42,11 +42,7 @@ impl<S: Storage> Log<S> {
         self.check_writable()?;
         let is_sealed = self.is_sealed_to(index);
         // Only commit markers follow `last_normal`, and they change no state, so the snapshot can cover them too.
-        let index = if !is_sealed && index >= self.last_normal {
-            self.durable
-        } else {
-            index
-        };
+        let index = if !is_sealed && index >= self.last_normal { self.durable } else { index };
         if index > self.applied {
             return Err(LogError::SnapshotTooNew { index });
         }
@@ -59,23 +55,15 @@ impl<S: Storage> Log<S> {
                 return Err(LogError::SnapshotTooNew { index });
             }
         }
-        let base = self.newest_snapshot.as_ref().map(|state| Base {
-            state,
-            files: self.older_snapshot.as_ref(),
-        });
+        let base = self
+            .newest_snapshot
+            .as_ref()
+            .map(|state| Base { state, files: self.older_snapshot.as_ref() });
         let number = self.next_snapshot;
         self.next_snapshot += 1;
         let (storage, pool) = (self.storage.clone(), self.pool.clone());
         let store = self.store_id();
-        Ok(SnapshotJob::new(
-            storage,
-            pool,
-            store,
-            base,
-            (number, index),
-            dirty,
-            removed,
-        ))
+        Ok(SnapshotJob::new(storage, pool, store, base, (number, index), dirty, removed))
     }
 
     /// Records a finished snapshot in the manifest, and deletes the files that no retained snapshot needs.
@@ -105,11 +93,7 @@ impl<S: Storage> Log<S> {
 
     /// Returns the log index of the newest installed snapshot.
     pub fn snapshot_index(&self) -> Option<LogIndex> {
-        self.manifest
-            .state()
-            .snapshots
-            .last()
-            .map(|snapshot| snapshot.index)
+        self.manifest.state().snapshots.last().map(|snapshot| snapshot.index)
     }
 
     /// Measures the newest snapshot and the one before it. This opens their files, and visits each of their chunks.
@@ -121,9 +105,6 @@ impl<S: Storage> Log<S> {
 
     fn snapshot_files(&self) -> BTreeSet<String> {
         let snapshots = &self.manifest.state().snapshots;
-        snapshots
-            .iter()
-            .flat_map(|snapshot| snapshot.files.iter().cloned())
-            .collect()
+        snapshots.iter().flat_map(|snapshot| snapshot.files.iter().cloned()).collect()
     }
 }

@@ -37,13 +37,7 @@ impl<S: Storage> Log<S> {
             } else if pending.last >= from
                 && let Some(location) = pending.segment.location(from)?
             {
-                cut.push((
-                    pending.segment.id,
-                    Cut {
-                        last,
-                        entries_end: location.position(),
-                    },
-                ));
+                cut.push((pending.segment.id, Cut { last, entries_end: location.position() }));
             }
         }
         let epoch = self.recovery_epoch() + 1;
@@ -51,12 +45,7 @@ impl<S: Storage> Log<S> {
         self.durable = last;
         self.applied = self.applied.min(last);
         self.last_normal = self.last_normal.min(last);
-        self.change(Change::Truncated {
-            from,
-            epoch,
-            cut,
-            dropped,
-        })?;
+        self.change(Change::Truncated { from, epoch, cut, dropped })?;
         self.drop_entries_from(from)
     }
 
@@ -73,12 +62,8 @@ impl<S: Storage> Log<S> {
         let Some(mut pending) = self.pending_seals.pop_back() else {
             return Ok(());
         };
-        if let (
-            Body::Open {
-                file, open_index, ..
-            },
-            true,
-        ) = (&pending.segment.body, pending.last >= from)
+        if let (Body::Open { file, open_index, .. }, true) =
+            (&pending.segment.body, pending.last >= from)
         {
             // Taking the lock waits for any seal job that is currently writing.
             *std::mem::take(&mut pending.written).lock() = SealState::Cancelled;

@@ -66,21 +66,13 @@ impl<S: Storage> Manifest<S> {
         bytes_max: u64,
         store: [u8; 16],
     ) -> io::Result<Self> {
-        let state = State {
-            store,
-            next_segment: 1,
-            ..State::default()
-        };
+        let state = State { store, next_segment: 1, ..State::default() };
         Self::write_base(storage, pool, bytes_max, state, 0)
     }
 
     /// Opens and parses the manifest. A torn last record is treated as never written.
     pub fn read(storage: S, pool: BufferPool, bytes_max: u64) -> Result<Self, OpenError> {
-        let io = |source| OpenError::Io {
-            what: "read",
-            file: NAME.into(),
-            source,
-        };
+        let io = |source| OpenError::Io { what: "read", file: NAME.into(), source };
         let file = storage.open(NAME).map_err(|source| match source.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
                 OpenError::ReadOnlyFolder(source)
@@ -118,13 +110,7 @@ impl<S: Storage> Manifest<S> {
         if self.end + RESERVE_BYTES > self.bytes_max {
             self.renew()?;
         }
-        let bytes = encode(
-            &self.pool,
-            &change,
-            self.sequence + 1,
-            durable,
-            self.previous_crc,
-        );
+        let bytes = encode(&self.pool, &change, self.sequence + 1, durable, self.previous_crc);
         let written = match planted::is(Bug::ManifestNotSynced) {
             true => self.file.write_at(self.end, &bytes.0),
             false => self.file.write_durable_at(self.end, &bytes.0),
@@ -205,11 +191,7 @@ impl<S: Storage> Manifest<S> {
 
 /// Parses the manifest without opening it for writing. The offline tools use this.
 pub(crate) fn read_state(storage: &impl Storage) -> Result<ParsedManifest, OpenError> {
-    let io = |source| OpenError::Io {
-        what: "read",
-        file: NAME.into(),
-        source,
-    };
+    let io = |source| OpenError::Io { what: "read", file: NAME.into(), source };
     let file = storage.open_read(NAME).map_err(io)?;
     let bytes = read_all(&file).map_err(io)?;
     parse(&bytes)
@@ -270,10 +252,7 @@ fn nonzero(bytes: &[u8], position: u64) -> Option<ByteRange> {
     }
     let first = bytes.iter().position(|&byte| byte != 0)?;
     let last = bytes.iter().rposition(|&byte| byte != 0)?;
-    Some(ByteRange {
-        position: position + first as u64,
-        bytes: (last - first + 1) as u64,
-    })
+    Some(ByteRange { position: position + first as u64, bytes: (last - first + 1) as u64 })
 }
 
 /// Fails if a valid newer record follows the invalid bytes. Those bytes were then once a complete record, so they are
@@ -313,11 +292,7 @@ fn decode(bytes: &[u8]) -> Result<Option<DecodedRecord>, OpenError> {
     if crc_of(&raw, payload) != raw.crc.get() {
         return Ok(None);
     }
-    let newer = |found| OpenError::NewerFormat {
-        file: NAME.to_owned(),
-        found,
-        known: VERSION,
-    };
+    let newer = |found| OpenError::NewerFormat { file: NAME.to_owned(), found, known: VERSION };
     if raw.version.get() != VERSION {
         return Err(newer(raw.version.get()));
     }
@@ -497,10 +472,7 @@ mod tests {
         }
         storage.corrupt(NAME, at(2) + 50, 1).unwrap();
         let refused = read(&storage).map(drop);
-        assert!(
-            matches!(refused, Err(OpenError::ManifestDamaged { at: 8192 })),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(OpenError::ManifestDamaged { at: 8192 })), "{refused:?}");
     }
 
     #[test]

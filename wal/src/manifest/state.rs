@@ -150,24 +150,12 @@ impl State {
                 *self = state.clone();
                 self.replica = Some(replica.clone());
             }
-            Change::Started {
-                epoch,
-                cut,
-                dropped,
-                lost_snapshots,
-            } => {
+            Change::Started { epoch, cut, dropped, lost_snapshots } => {
                 self.epoch = self.epoch.max(*epoch);
                 self.end_segments(cut, dropped);
-                self.snapshots
-                    .retain(|snapshot| !lost_snapshots.contains(&snapshot.number));
+                self.snapshots.retain(|snapshot| !lost_snapshots.contains(&snapshot.number));
             }
-            Change::Began {
-                id,
-                uuid,
-                first,
-                epoch,
-                file_bytes,
-            } => {
+            Change::Began { id, uuid, first, epoch, file_bytes } => {
                 self.next_segment = self.next_segment.max(id.0 + 1);
                 let entry = SegmentEntry {
                     generation: 0,
@@ -175,40 +163,18 @@ impl State {
                     first: *first,
                     epoch: *epoch,
                     contents: Contents::Whole,
-                    end: SegmentEnd::Open {
-                        file_bytes: *file_bytes,
-                    },
+                    end: SegmentEnd::Open { file_bytes: *file_bytes },
                 };
                 self.segments.insert(*id, entry);
             }
-            Change::Sealed {
-                id,
-                last,
-                file_bytes,
-            } => {
+            Change::Sealed { id, last, file_bytes } => {
                 if let Some(entry) = self.segments.get_mut(id) {
-                    entry.end = SegmentEnd::Sealed {
-                        last: *last,
-                        file_bytes: *file_bytes,
-                    };
+                    entry.end = SegmentEnd::Sealed { last: *last, file_bytes: *file_bytes };
                 }
             }
             Change::Removed { ids } => self.remove(ids),
-            Change::Compacted {
-                id,
-                generation,
-                uuid,
-                last,
-                file_bytes,
-            }
-            | Change::Packed {
-                id,
-                generation,
-                uuid,
-                last,
-                file_bytes,
-                ..
-            } => {
+            Change::Compacted { id, generation, uuid, last, file_bytes }
+            | Change::Packed { id, generation, uuid, last, file_bytes, .. } => {
                 if let Change::Packed { merged, .. } = change {
                     self.remove(merged);
                 }
@@ -216,10 +182,7 @@ impl State {
                     entry.generation = *generation;
                     entry.uuid = *uuid;
                     entry.contents = Contents::Sparse;
-                    entry.end = SegmentEnd::Sealed {
-                        last: *last,
-                        file_bytes: *file_bytes,
-                    };
+                    entry.end = SegmentEnd::Sealed { last: *last, file_bytes: *file_bytes };
                 }
             }
             Change::Snapshot(entry) => {
@@ -228,12 +191,7 @@ impl State {
                 self.snapshots.drain(..excess);
                 self.forget_skips();
             }
-            Change::Truncated {
-                from,
-                epoch,
-                cut,
-                dropped,
-            } => {
+            Change::Truncated { from, epoch, cut, dropped } => {
                 self.epoch = self.epoch.max(*epoch);
                 self.durable = self.durable.min(from.previous());
                 self.end_segments(cut, dropped);
@@ -251,10 +209,7 @@ impl State {
 
     /// Returns the accepted loss that contains `index`.
     pub fn skip_at(&self, index: LogIndex) -> Option<IndexRange> {
-        self.skipped
-            .iter()
-            .find(|range| range.contains(index))
-            .copied()
+        self.skipped.iter().find(|range| range.contains(index)).copied()
     }
 
     /// Returns the index up to which every retained snapshot covers the log. Returns `NONE` while
@@ -268,9 +223,7 @@ impl State {
     }
 
     pub fn file_name(&self, id: SegmentId) -> Option<String> {
-        self.segments
-            .get(&id)
-            .map(|entry| file_name(id, entry.generation))
+        self.segments.get(&id).map(|entry| file_name(id, entry.generation))
     }
 
     fn end_segments(&mut self, cut: &[(SegmentId, Cut)], dropped: &[SegmentId]) {
@@ -308,12 +261,7 @@ mod tests {
         for number in 1..=3 {
             let index = LogIndex(number * 10);
             let files = vec![format!("file {number}")];
-            let entry = SnapshotEntry {
-                number,
-                index,
-                digest: [0; 16],
-                files,
-            };
+            let entry = SnapshotEntry { number, index, digest: [0; 16], files };
             state.apply(&Change::Snapshot(entry), index);
         }
         let numbers: Vec<u64> = state.snapshots.iter().map(|entry| entry.number).collect();

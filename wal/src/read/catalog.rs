@@ -78,10 +78,7 @@ impl<F: StorageFile> Segment<F> {
     }
 
     pub fn range(&self) -> IndexRange {
-        IndexRange {
-            first: self.first,
-            last: self.last(),
-        }
+        IndexRange { first: self.first, last: self.last() }
     }
 
     pub fn open_index(&self) -> Option<&RwLock<OpenIndex>> {
@@ -124,10 +121,9 @@ impl<F: StorageFile> Segment<F> {
     pub fn location(&self, index: LogIndex) -> Result<Option<EntryLocation>, ReadError> {
         match &self.body {
             Body::Open { open_index, .. } => Ok(open_index.read().location(index)),
-            Body::Sealed(sealed) => sealed
-                .segment_index()
-                .location(index)
-                .map_err(|error| self.unreadable(error)),
+            Body::Sealed(sealed) => {
+                sealed.segment_index().location(index).map_err(|error| self.unreadable(error))
+            }
             Body::Lost { .. } => Err(self.corrupt()),
         }
     }
@@ -139,8 +135,7 @@ impl<F: StorageFile> Segment<F> {
             Body::Sealed(sealed) => {
                 let mut segment_index = sealed.segment_index();
                 let all = (0..sealed.footer.entries).map(|nth| segment_index.nth_location(nth));
-                all.collect::<Result<_, _>>()
-                    .map_err(|error| self.unreadable(error))?
+                all.collect::<Result<_, _>>().map_err(|error| self.unreadable(error))?
             }
             Body::Lost { .. } => Vec::new(),
         };
@@ -171,10 +166,8 @@ impl<F: StorageFile> Segment<F> {
         location: EntryLocation,
         buf: &mut Vec<u8>,
     ) -> Result<EntryHeader, ReadError> {
-        let corrupt = ReadError::Damaged(IndexRange {
-            first: location.index,
-            last: location.index,
-        });
+        let corrupt =
+            ReadError::Damaged(IndexRange { first: location.index, last: location.index });
         if !self.has_room_for(location) {
             return Err(corrupt);
         }
@@ -185,19 +178,13 @@ impl<F: StorageFile> Segment<F> {
         }
         let Ok((header, _)) = EntryHeader::decode(buf) else {
             let newer = EntryHeader::newer(buf, self.uuid, self.epoch, location.position());
-            let newer = newer.map(|found| ReadError::NewerFormat {
-                file: self.name.clone(),
-                found,
-            });
+            let newer =
+                newer.map(|found| ReadError::NewerFormat { file: self.name.clone(), found });
             return Err(newer.unwrap_or(corrupt));
         };
         let expected = (location.index, self.uuid, location.position());
         let here = (header.index, header.segment, header.position) == expected;
-        if here && check_payload(&header, buf).is_ok() {
-            Ok(header)
-        } else {
-            Err(corrupt)
-        }
+        if here && check_payload(&header, buf).is_ok() { Ok(header) } else { Err(corrupt) }
     }
 
     /// Returns whether the location is within the segment's entries. It comes from the index, which
@@ -222,10 +209,7 @@ impl<F: StorageFile> Segment<F> {
         filled.map_err(|source| match source.kind() {
             // The file has been truncated.
             io::ErrorKind::UnexpectedEof => self.corrupt(),
-            _ => ReadError::Io {
-                file: self.name.clone(),
-                source,
-            },
+            _ => ReadError::Io { file: self.name.clone(), source },
         })
     }
 
@@ -237,10 +221,7 @@ impl<F: StorageFile> Segment<F> {
     pub fn unreadable(&self, error: IndexError) -> ReadError {
         match error {
             IndexError::Corrupt => self.corrupt(),
-            IndexError::Io(source) => ReadError::Io {
-                file: self.name.clone(),
-                source,
-            },
+            IndexError::Io(source) => ReadError::Io { file: self.name.clone(), source },
         }
     }
 
@@ -292,10 +273,7 @@ impl<F: StorageFile> SealedBody<F> {
     }
 
     pub fn span(&self, topic: u32) -> Option<&TopicSpan> {
-        let at = self
-            .spans
-            .binary_search_by_key(&topic, |span| span.topic)
-            .ok()?;
+        let at = self.spans.binary_search_by_key(&topic, |span| span.topic).ok()?;
         Some(&self.spans[at])
     }
 }
@@ -326,10 +304,7 @@ impl<F: StorageFile> Catalog<F> {
     pub fn put(&mut self, segment: Shared<Segment<F>>) {
         self.remove(segment.first);
         for span in segment.sealed().map_or(&[][..], |sealed| &*sealed.spans) {
-            self.topics
-                .entry(span.topic)
-                .or_default()
-                .insert(span.first_offset, segment.first);
+            self.topics.entry(span.topic).or_default().insert(span.first_offset, segment.first);
         }
         if let Body::Lost { .. } = segment.body {
             self.lost.insert(segment.first);
@@ -356,10 +331,7 @@ impl<F: StorageFile> Catalog<F> {
     }
 
     pub fn corruption_at(&self, index: LogIndex) -> Option<IndexRange> {
-        self.corrupt
-            .iter()
-            .find(|range| range.contains(index))
-            .copied()
+        self.corrupt.iter().find(|range| range.contains(index)).copied()
     }
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Shared<Segment<F>>> {
@@ -372,10 +344,7 @@ impl<F: StorageFile> Catalog<F> {
 
     /// Returns the last segment that starts at or before `index`.
     pub fn holding(&self, index: LogIndex) -> Option<&Shared<Segment<F>>> {
-        self.segments
-            .range(..=index)
-            .next_back()
-            .map(|(_, segment)| segment)
+        self.segments.range(..=index).next_back().map(|(_, segment)| segment)
     }
 
     /// Returns the range of a lost segment that may have held `offset`.
@@ -400,13 +369,8 @@ impl<F: StorageFile> Catalog<F> {
     pub fn with_topic(&self, topic: u32, offset: u64) -> Vec<Pin<Segment<F>>> {
         let mut found = Vec::new();
         if let Some(firsts) = self.topics.get(&topic) {
-            let start = firsts
-                .range(..=offset)
-                .next_back()
-                .map_or(offset, |(&first, _)| first);
-            let sealed = firsts
-                .range(start..)
-                .filter_map(|(_, first)| self.segments.get(first));
+            let start = firsts.range(..=offset).next_back().map_or(offset, |(&first, _)| first);
+            let sealed = firsts.range(start..).filter_map(|(_, first)| self.segments.get(first));
             found.extend(sealed.take(SEGMENTS_PER_LOOKUP).filter_map(Shared::pin));
         }
         if found.len() < SEGMENTS_PER_LOOKUP {
@@ -417,22 +381,14 @@ impl<F: StorageFile> Catalog<F> {
 
     /// Returns the sealed segments that hold the topic, in order.
     pub fn sealed_with_topic(&self, topic: u32) -> impl Iterator<Item = &Shared<Segment<F>>> {
-        let firsts = self
-            .topics
-            .get(&topic)
-            .into_iter()
-            .flat_map(BTreeMap::values);
+        let firsts = self.topics.get(&topic).into_iter().flat_map(BTreeMap::values);
         firsts.filter_map(|first| self.segments.get(first))
     }
 
     /// Returns the unsealed segments, in order.
     pub fn open(&self) -> impl Iterator<Item = &Shared<Segment<F>>> {
         // There are few of them, and all are at the end.
-        let from_end = self
-            .segments
-            .values()
-            .rev()
-            .take_while(|s| s.sealed().is_none());
+        let from_end = self.segments.values().rev().take_while(|s| s.sealed().is_none());
         let open: Vec<_> = from_end.filter(|s| s.open_index().is_some()).collect();
         open.into_iter().rev()
     }

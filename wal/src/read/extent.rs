@@ -57,11 +57,7 @@ impl<S: Storage> LogReader<S> {
             }
         }
         drop(segment_index);
-        (!locations.is_empty()).then(|| ExtentRead {
-            segment,
-            locations,
-            pool: self.pool.clone(),
-        })
+        (!locations.is_empty()).then(|| ExtentRead { segment, locations, pool: self.pool.clone() })
     }
 }
 
@@ -73,9 +69,7 @@ impl<S: Storage> ExtentRead<S> {
 
     /// Returns the index of the last entry.
     pub fn last(&self) -> LogIndex {
-        self.locations
-            .last()
-            .map_or(LogIndex::NONE, |location| location.index)
+        self.locations.last().map_or(LogIndex::NONE, |location| location.index)
     }
 
     /// Reads the entries. Blocks on the disk.
@@ -103,18 +97,13 @@ impl Extent {
     /// Keeps `guard`, such as a memory reservation, alive until the last slice of the buffer is dropped.
     #[must_use]
     pub fn with_guard(self, guard: impl Send + 'static) -> Extent {
-        let bytes = Bytes::from_owner(Guarded {
-            bytes: self.bytes,
-            _guard: guard,
-        });
+        let bytes = Bytes::from_owner(Guarded { bytes: self.bytes, _guard: guard });
         Extent { bytes, ..self }
     }
 
     /// Returns one record after verifying its checksum. Its body is a slice that keeps the whole buffer alive.
     pub fn record(&self, place: RecordId) -> Option<RecordBytes> {
-        let nth = self
-            .locations
-            .binary_search_by_key(&place.index, |location| location.index);
+        let nth = self.locations.binary_search_by_key(&place.index, |location| location.index);
         let location = *self.locations.get(nth.ok()?)?;
         let from = (location.position() - self.locations.first()?.position()) as usize;
         let entry = self.bytes.get(from..from + location.bytes())?;

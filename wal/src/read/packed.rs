@@ -14,8 +14,7 @@ use crate::storage::buffer::BufferPool;
 
 impl<F: StorageFile> Segment<F> {
     pub fn packed(&self) -> Option<&SealedBody<F>> {
-        self.sealed()
-            .filter(|sealed| sealed.footer.layout == Layout::Packed)
+        self.sealed().filter(|sealed| sealed.footer.layout == Layout::Packed)
     }
 
     /// Returns the location of a record, or `None` unless the segment is packed and has it.
@@ -40,8 +39,7 @@ impl<F: StorageFile> Segment<F> {
         };
         let mut segment_index = packed.segment_index();
         let all = (0..packed.footer.records).map(|nth| segment_index.nth_record(nth));
-        all.collect::<Result<_, _>>()
-            .map_err(|error| self.unreadable(error))
+        all.collect::<Result<_, _>>().map_err(|error| self.unreadable(error))
     }
 
     /// Reads a packed record and verifies its checksum. Fails before allocating if the body exceeds `bytes_max`.

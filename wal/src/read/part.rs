@@ -30,12 +30,7 @@ pub struct BodyPosition {
 
 impl BodyPosition {
     pub(crate) fn new<F>(segment: &Segment<F>, index: LogIndex, position: u64) -> Self {
-        Self {
-            index,
-            segment: segment.uuid,
-            generation: segment.generation,
-            position,
-        }
+        Self { index, segment: segment.uuid, generation: segment.generation, position }
     }
 
     /// Returns the position that is `bytes` further into the body.

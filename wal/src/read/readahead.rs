@@ -130,11 +130,7 @@ impl<F: StorageFile> Segment<F> {
         decide: impl FnOnce(&ReadAhead, Instant) -> Option<Range<u64>>,
     ) {
         match &self.body {
-            Body::Open {
-                file,
-                open_index,
-                readahead,
-            } => {
+            Body::Open { file, open_index, readahead } => {
                 let Some(range) = decide(readahead, Instant::now()) else {
                     return;
                 };

@@ -77,14 +77,8 @@ impl<S: Storage> LogReader<S> {
                 let span = segment.sealed().and_then(|sealed| sealed.span(topic));
                 span.is_some_and(|span| span.last_stamp >= stamp)
             };
-            let sealed = catalog
-                .sealed_with_topic(topic)
-                .find(late)
-                .and_then(Shared::pin);
-            (
-                sealed,
-                catalog.open().filter_map(Shared::pin).collect::<Vec<_>>(),
-            )
+            let sealed = catalog.sealed_with_topic(topic).find(late).and_then(Shared::pin);
+            (sealed, catalog.open().filter_map(Shared::pin).collect::<Vec<_>>())
         };
         if let Some(segment) = sealed
             && let Some(body) = segment.sealed()
@@ -94,9 +88,7 @@ impl<S: Storage> LogReader<S> {
             let row = segment_index
                 .row_at_timestamp(span, stamp)
                 .and_then(|nth| segment_index.nth_row(nth));
-            return row
-                .map(|row| Some(row.base))
-                .map_err(|error| segment.unreadable(error));
+            return row.map(|row| Some(row.base)).map_err(|error| segment.unreadable(error));
         }
         let mut indexes = open.iter().filter_map(|segment| segment.open_index());
         Ok(indexes
@@ -130,10 +122,7 @@ impl<S: Storage> LogReader<S> {
         let index = place.index;
         let (segment, corruption) = {
             let catalog = self.catalog.read();
-            (
-                catalog.holding(index).and_then(Shared::pin),
-                catalog.corruption_at(index),
-            )
+            (catalog.holding(index).and_then(Shared::pin), catalog.corruption_at(index))
         };
         let segment = segment.ok_or(ReadError::NotFound(index))?;
         if segment.packed().is_some() {
@@ -146,10 +135,7 @@ impl<S: Storage> LogReader<S> {
         let Some(location) = segment.location(index)? else {
             // Only compaction removes entries from a segment, so an entry missing from any other segment is lost.
             let is_lost = segment.contents == Contents::Whole && segment.range().contains(index);
-            let one = IndexRange {
-                first: index,
-                last: index,
-            };
+            let one = IndexRange { first: index, last: index };
             let corruption = corruption.or(is_lost.then_some(one));
             return Err(corruption.map_or(ReadError::NotFound(index), ReadError::Damaged));
         };
@@ -159,11 +145,7 @@ impl<S: Storage> LogReader<S> {
     /// Asks the kernel to prefetch the entries from `first` to `last`, up to `bytes` in total. Both must be in the same
     /// segment. Does nothing unless that segment is memory-mapped.
     pub fn prefetch(&self, first: RecordId, last: RecordId, bytes: usize) {
-        let pinned = self
-            .catalog
-            .read()
-            .holding(first.index)
-            .and_then(Shared::pin);
+        let pinned = self.catalog.read().holding(first.index).and_then(Shared::pin);
         if let Some(segment) = pinned
             && let Some(map) = segment.map()
             && let Some(first) = segment.bytes_around(first)
@@ -208,11 +190,7 @@ impl<S: Storage> LogReader<S> {
     /// Asks the kernel to read ahead for a sequential reader that has just read `bytes`, ending with this record. It
     /// prefetches as many bytes, far enough ahead to arrive in time. Does nothing unless the segment is memory-mapped.
     pub fn read_ahead(&self, place: RecordId, bytes: usize) {
-        let pinned = self
-            .catalog
-            .read()
-            .holding(place.index)
-            .and_then(Shared::pin);
+        let pinned = self.catalog.read().holding(place.index).and_then(Shared::pin);
         if let Some(segment) = pinned
             && let Some(map) = segment.map()
             && let Some(read) = segment.bytes_around(place)
@@ -246,12 +224,8 @@ impl<S: Storage> LogReader<S> {
     ) -> Result<Option<LogIndex>, ReadError> {
         let segment = {
             let catalog = self.catalog.read();
-            let mut closed = catalog
-                .iter()
-                .filter(|segment| segment.open_index().is_none());
-            closed
-                .find(|segment| segment.last() > after)
-                .and_then(Shared::pin)
+            let mut closed = catalog.iter().filter(|segment| segment.open_index().is_none());
+            closed.find(|segment| segment.last() > after).and_then(Shared::pin)
         };
         let Some(segment) = segment else {
             return Ok(None);
@@ -279,10 +253,7 @@ impl<S: Storage> LogReader<S> {
 
 impl<S: Storage> Clone for LogReader<S> {
     fn clone(&self) -> Self {
-        LogReader {
-            catalog: self.catalog.clone(),
-            pool: self.pool.clone(),
-        }
+        LogReader { catalog: self.catalog.clone(), pool: self.pool.clone() }
     }
 }
 
@@ -334,12 +305,7 @@ fn read_record<F: StorageFile>(
     bytes_max: usize,
     pool: &BufferPool,
 ) -> Result<(RecordBytes, BodyPosition), ReadError> {
-    let corrupt = || {
-        ReadError::Damaged(IndexRange {
-            first: place.index,
-            last: place.index,
-        })
-    };
+    let corrupt = || ReadError::Damaged(IndexRange { first: place.index, last: place.index });
     let mut header = [0; HEADER_BYTES];
     segment.fill(location.position(), &mut header)?;
     let (header, _) = EntryHeader::decode(&header).map_err(|_| corrupt())?;

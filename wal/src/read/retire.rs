@@ -25,18 +25,12 @@ type FreeList<T> = Arc<Mutex<Option<Vec<Arc<Slot<T>>>>>>;
 
 impl<T> Retirement<T> {
     pub fn new() -> Retirement<T> {
-        Retirement {
-            free: Arc::new(Mutex::new(Some(Vec::new()))),
-        }
+        Retirement { free: Arc::new(Mutex::new(Some(Vec::new()))) }
     }
 
     /// Wraps `value` so that it can be pinned and retired.
     pub fn track(&self, value: T) -> Shared<T> {
-        Shared(Arc::new(Slot {
-            state: AtomicUsize::new(0),
-            value,
-            free: self.free.clone(),
-        }))
+        Shared(Arc::new(Slot { state: AtomicUsize::new(0), value, free: self.free.clone() }))
     }
 
     /// Takes a value that is retired and no longer pinned.
@@ -219,10 +213,7 @@ mod tests {
     fn nothing_leaks_after_the_owner_is_dropped() {
         let retirement = Retirement::new();
         let alive = std::sync::Arc::new(());
-        let (early, late) = (
-            retirement.track(alive.clone()),
-            retirement.track(alive.clone()),
-        );
+        let (early, late) = (retirement.track(alive.clone()), retirement.track(alive.clone()));
         let pin = late.pin();
         early.retire();
         late.retire();
@@ -269,9 +260,7 @@ mod loom_tests {
     }
 
     fn file() -> File {
-        File {
-            there: UnsafeCell::new(true),
-        }
+        File { there: UnsafeCell::new(true) }
     }
 
     fn read(pin: &Pin<File>) {

@@ -41,11 +41,7 @@ pub fn cut_at<S: Storage>(storage: &S, at: RecordId) -> io::Result<()> {
     let searched = dump(storage, at.index, |item| {
         match item {
             DumpItem::Segment { id, .. } => segment = id,
-            DumpItem::Entry {
-                header,
-                position,
-                records,
-            } if header.index == at.index => {
+            DumpItem::Entry { header, position, records } if header.index == at.index => {
                 let mut kept = Group::new(&BufferPool::new(0));
                 for record in records.take_while(|record| record.number < at.record) {
                     kept.push(record.stamp, record.kind, &[record.body]);

@@ -136,10 +136,7 @@ impl<S: Storage> PackJob<S> {
             source,
         })?;
         let sources = self.sources.iter().map(|old| (old.id, old.generation));
-        Ok(PackDone {
-            sources: sources.collect(),
-            made,
-        })
+        Ok(PackDone { sources: sources.collect(), made })
     }
 
     fn pack(&self) -> io::Result<Result<Segment<S::File>, PackOutcome>> {
@@ -226,9 +223,7 @@ impl<S: Storage> PackJob<S> {
         let record = &mut buf[at..];
         let is_intact = source.fill(old.position, record).is_ok() && old.is_at(record);
         let corrupt = PackOutcome::Corrupt(source.id, IndexRange::single(old.id.index));
-        let mut head = RecordHead::decode(record)
-            .filter(|_| is_intact)
-            .ok_or(corrupt)?;
+        let mut head = RecordHead::decode(record).filter(|_| is_intact).ok_or(corrupt)?;
         let (header, body) = record.split_at_mut(RECORD_HEADER_BYTES);
         let eraser = self.eraser.as_ref();
         if !eraser.is_some_and(|(eraser, _)| eraser.blank(head.kind(), body, live)) {
@@ -305,12 +300,7 @@ impl Plan {
         let moved = moved.map(|((_, old), position)| RecordLocation { position, ..*old });
         index.records = moved.collect();
         by_place.sort_unstable_by_key(|row| (row.place, row.skip));
-        Ok(Plan {
-            copies,
-            index,
-            by_place,
-            records_end: end.next_multiple_of(BLOCK_BYTES as u64),
-        })
+        Ok(Plan { copies, index, by_place, records_end: end.next_multiple_of(BLOCK_BYTES as u64) })
     }
 
     fn rows_of(&self, id: RecordId) -> &[Row] {
@@ -349,10 +339,7 @@ fn locate<F: StorageFile>(
         let header = header.map_err(|_| IndexRange::single(index))?;
         let records = Records::new(&header, &bytes).heads();
         let records = records.map(|(head, at)| RecordLocation {
-            id: RecordId {
-                index,
-                record: head.number(),
-            },
+            id: RecordId { index, record: head.number() },
             crc: head.crc(),
             position: entry.position() + at as u64,
             body_bytes: head.body_bytes() as u32,

@@ -54,11 +54,7 @@ impl<S: Storage> SparseJob<S> {
         self.copy(&name).map_err(|source| {
             // Best effort: the next startup deletes any file that the manifest does not list.
             let _ = self.storage.remove(&name);
-            JobError {
-                what: "write compacted segment",
-                file: name.clone(),
-                source,
-            }
+            JobError { what: "write compacted segment", file: name.clone(), source }
         })
     }
 
@@ -86,10 +82,7 @@ impl<S: Storage> SparseJob<S> {
                     self.storage.remove(name)?;
                     return Ok(SparseDone {
                         id: self.header.id,
-                        made: Err(IndexRange {
-                            first: index,
-                            last: index,
-                        }),
+                        made: Err(IndexRange { first: index, last: index }),
                     });
                 }
             }
@@ -201,9 +194,8 @@ pub(crate) fn live_rows<F: StorageFile>(
     sealed: &SealedBody<F>,
     live: impl Fn(&Row) -> bool,
 ) -> Result<Vec<Row>, IndexError> {
-    let mut segment_index = SealedIndex::new(&sealed.footer, |at, block| {
-        read_exact_at(&sealed.file, at, block)
-    });
+    let mut segment_index =
+        SealedIndex::new(&sealed.footer, |at, block| read_exact_at(&sealed.file, at, block));
     let mut rows = Vec::new();
     for nth in 0..sealed.footer.rows {
         let row = segment_index.nth_row(nth)?;

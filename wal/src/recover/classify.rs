@@ -71,11 +71,7 @@ pub(crate) fn find<S: Storage>(
             }
             Err(InspectError::Io(source)) => return Err(io_error("read", &name, source)),
         };
-        segments.push(FoundSegment {
-            id,
-            entry,
-            state_on_disk,
-        });
+        segments.push(FoundSegment { id, entry, state_on_disk });
     }
     segments.sort_by_key(|found| found.entry.first);
     Ok(FoundSegments { segments })
@@ -101,11 +97,7 @@ impl<F: StorageFile> FoundSegments<F> {
             cuts: Vec::new(),
             dropped: Vec::new(),
         };
-        let firsts: Vec<LogIndex> = self
-            .segments
-            .iter()
-            .map(|found| found.entry.first)
-            .collect();
+        let firsts: Vec<LogIndex> = self.segments.iter().map(|found| found.entry.first).collect();
         for (nth, found) in self.segments.into_iter().enumerate() {
             let successor = firsts.get(nth + 1).copied();
             match found.state_on_disk {
@@ -120,10 +112,7 @@ impl<F: StorageFile> FoundSegments<F> {
                         continue;
                     }
                     classified.add_lost(found.id, &found.entry, last, defect, report);
-                    let range = IndexRange {
-                        first: found.entry.first,
-                        last,
-                    };
+                    let range = IndexRange { first: found.entry.first, last };
                     classified.note_corruption(range, replay_from, state);
                 }
                 // Work out which entries the segment must hold, then compare that with what the scan found.
@@ -177,21 +166,13 @@ impl Bounds {
     ) -> Bounds {
         // Case 1: an earlier recovery or truncation fixed the end, and that decision is final.
         if let Some(cut) = cut {
-            return Bounds {
-                last: cut.last,
-                entries_end: cut.entries_end,
-                torn_end: None,
-            };
+            return Bounds { last: cut.last, entries_end: cut.entries_end, torn_end: None };
         }
         // Case 2: another segment follows. It was created only after all of this one was durable, so this one must hold
         // every entry before the successor's first.
         if let Some(successor) = successor {
             let last = successor.previous();
-            return Bounds {
-                last,
-                entries_end: end_at(scan, last),
-                torn_end: None,
-            };
+            return Bounds { last, entries_end: end_at(scan, last), torn_end: None };
         }
         // Case 3: the last segment, and the only one that can have a torn tail. It must hold every confirmed entry.
         // Valid entries that follow without a gap are kept too, because they may have been acknowledged.
@@ -206,11 +187,7 @@ impl Bounds {
         // Anything written after the last entry is a torn write.
         let entries_end = end_at(scan, last);
         let torn_end = (scan.used_end > entries_end).then_some(scan.used_end);
-        Bounds {
-            last,
-            entries_end,
-            torn_end,
-        }
+        Bounds { last, entries_end, torn_end }
     }
 }
 
@@ -230,25 +207,15 @@ impl<F: StorageFile> Classified<F> {
         defect: SegmentDefect,
         report: &mut RecoveryReport,
     ) {
-        let range = IndexRange {
-            first: entry.first,
-            last,
-        };
-        report.lost.push(LostSegment {
-            segment: id,
-            range,
-            defect,
-        });
+        let range = IndexRange { first: entry.first, last };
+        report.lost.push(LostSegment { segment: id, range, defect });
         self.durable = self.durable.max(last);
         self.predecessor = (entry.uuid, 0);
         let segment = segment(id, entry, Body::Lost { last });
         self.catalog.put(self.retirement.track(segment));
     }
 
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "called once, with unrelated arguments"
-    )]
+    #[expect(clippy::too_many_arguments, reason = "called once, with unrelated arguments")]
     fn add_scanned(
         &mut self,
         id: SegmentId,
@@ -289,26 +256,13 @@ impl<F: StorageFile> Classified<F> {
         self.predecessor = (entry.uuid, scan.last_crc);
         // The segment gets no more appends. Its end goes into the manifest, and it is queued for sealing.
         if let SegmentEnd::Open { .. } = entry.end {
-            self.cuts.push((
-                id,
-                Cut {
-                    last: bounds.last,
-                    entries_end: bounds.entries_end,
-                },
-            ));
+            self.cuts.push((id, Cut { last: bounds.last, entries_end: bounds.entries_end }));
         }
-        let open_index = RwLock::new(OpenIndex {
-            locations,
-            ..OpenIndex::default()
-        });
+        let open_index = RwLock::new(OpenIndex { locations, ..OpenIndex::default() });
         let segment = self.retirement.track(segment(
             id,
             entry,
-            Body::Open {
-                file: Arc::new(file),
-                open_index,
-                readahead: Default::default(),
-            },
+            Body::Open { file: Arc::new(file), open_index, readahead: Default::default() },
         ));
         self.catalog.put(segment.clone());
         self.pending_seals.push_back(PendingSeal {
@@ -457,10 +411,7 @@ pub(super) fn read_footer<F: StorageFile>(
             _ => {}
         }
     }
-    Err(failed.map_or(
-        InspectError::Defect(SegmentDefect::Footer),
-        InspectError::Io,
-    ))
+    Err(failed.map_or(InspectError::Defect(SegmentDefect::Footer), InspectError::Io))
 }
 
 fn segment<F>(id: SegmentId, entry: &SegmentEntry, body: Body<F>) -> Segment<F> {
@@ -496,17 +447,13 @@ fn lost_end(entry: &SegmentEntry, scan: &Scan) -> bool {
 }
 
 fn contains(scan: &Scan, index: LogIndex) -> bool {
-    scan.locations
-        .binary_search_by_key(&index, |location| location.index)
-        .is_ok()
+    scan.locations.binary_search_by_key(&index, |location| location.index).is_ok()
 }
 
 /// Returns the file position after entry `last`. If that entry is corrupt, returns the position after every block that
 /// may belong to it.
 fn end_at(scan: &Scan, last: LogIndex) -> u64 {
-    let after = scan
-        .locations
-        .partition_point(|location| location.index <= last);
+    let after = scan.locations.partition_point(|location| location.index <= last);
     match after.checked_sub(1).and_then(|at| scan.locations.get(at)) {
         Some(location) if location.index == last => location.position() + location.bytes() as u64,
         None if last.next() == scan.run_next => scan.run_end,
@@ -521,16 +468,10 @@ fn end_at(scan: &Scan, last: LogIndex) -> u64 {
 fn gaps(locations: &[EntryLocation], first: LogIndex, last: LogIndex) -> Vec<IndexRange> {
     let mut gaps = Vec::new();
     let mut expected = first;
-    let present = locations
-        .iter()
-        .map(|location| location.index)
-        .filter(|&index| index <= last);
+    let present = locations.iter().map(|location| location.index).filter(|&index| index <= last);
     for index in present.chain([last.next()]) {
         if expected < index {
-            gaps.push(IndexRange {
-                first: expected,
-                last: index.previous(),
-            });
+            gaps.push(IndexRange { first: expected, last: index.previous() });
         }
         expected = index.next();
     }

@@ -32,9 +32,7 @@ pub(crate) struct FileNames {
 
 impl DirListing {
     pub fn list<S: Storage>(storage: &S, spare_bytes: u64) -> Result<DirListing, OpenError> {
-        let names = storage
-            .list()
-            .map_err(|source| io_error("list", ".", source))?;
+        let names = storage.list().map_err(|source| io_error("list", ".", source))?;
         let mut listing = DirListing {
             has_manifest: names.iter().any(|name| name == NAME),
             spares: Vec::new(),
@@ -44,10 +42,7 @@ impl DirListing {
                 .filter_map(|name| snapshot::number_of(name))
                 .max()
                 .unwrap_or(0),
-            names: FileNames {
-                all: Vec::new(),
-                spares: BTreeSet::new(),
-            },
+            names: FileNames { all: Vec::new(), spares: BTreeSet::new() },
         };
         for name in &names {
             match parse_spare_name(name) {
@@ -74,9 +69,7 @@ impl DirListing {
         let remains =
             |name: &&String| parse_file_name(name).is_some() || snapshot::number_of(name).is_some();
         match self.names.all.iter().find(remains) {
-            Some(example) => Err(OpenError::ManifestMissing {
-                example: example.clone(),
-            }),
+            Some(example) => Err(OpenError::ManifestMissing { example: example.clone() }),
             None => Ok(()),
         }
     }
@@ -119,17 +112,9 @@ impl FileNames {
         let is_removed =
             |id: SegmentId| id.0 < state.next_segment && !state.segments.contains_key(&id);
         let mut removed = Vec::new();
-        let mut named: BTreeSet<String> = state
-            .segments
-            .iter()
-            .map(|(&id, entry)| file_name(id, entry.generation))
-            .collect();
-        named.extend(
-            state
-                .snapshots
-                .iter()
-                .flat_map(|snapshot| snapshot.files.iter().cloned()),
-        );
+        let mut named: BTreeSet<String> =
+            state.segments.iter().map(|(&id, entry)| file_name(id, entry.generation)).collect();
+        named.extend(state.snapshots.iter().flat_map(|snapshot| snapshot.files.iter().cloned()));
         for name in &self.all {
             let segment = parse_file_name(name);
             if segment.is_some_and(|(id, _)| is_removed(id)) {
@@ -206,9 +191,7 @@ fn is_intact<S: Storage>(
 
 fn holds_an_entry<S: Storage>(storage: &S, name: &str) -> Result<bool, OpenError> {
     let mut header = [0; HEADER_BYTES];
-    let file = storage
-        .open(name)
-        .map_err(|source| io_error("open", name, source))?;
+    let file = storage.open(name).map_err(|source| io_error("open", name, source))?;
     let read = file
         .read_uncached_at(ENTRIES_START, &mut header)
         .map_err(|source| io_error("read", name, source))?;

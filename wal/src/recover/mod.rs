@@ -106,9 +106,9 @@ pub(crate) fn choose_snapshot<S: Storage>(
     let first = state.segments.values().map(|segment| segment.first).min();
     match first {
         Some(first) if first > LogIndex(1) => Err(OpenError::HistoryMissing { first }),
-        None if !state.snapshots.is_empty() => Err(OpenError::HistoryMissing {
-            first: state.durable.next(),
-        }),
+        None if !state.snapshots.is_empty() => {
+            Err(OpenError::HistoryMissing { first: state.durable.next() })
+        }
         _ => Ok(None),
     }
 }
@@ -132,19 +132,11 @@ pub(crate) fn older_snapshot<S: Storage>(
 }
 
 fn newer(file: String, found: u16) -> OpenError {
-    OpenError::NewerFormat {
-        file,
-        found,
-        known: FORMAT,
-    }
+    OpenError::NewerFormat { file, found, known: FORMAT }
 }
 
 pub(crate) fn io_error(what: &'static str, file: &str, source: io::Error) -> OpenError {
-    OpenError::Io {
-        what,
-        file: file.to_owned(),
-        source,
-    }
+    OpenError::Io { what, file: file.to_owned(), source }
 }
 
 const COPY_BYTES: usize = 1 << 20;

@@ -165,11 +165,7 @@ fn header_at(block: &[u8], target: ScanTarget, at: u64) -> Result<(EntryHeader, 
     let (header, crc) = EntryHeader::decode(block.get(..HEADER_BYTES).ok_or(Defect::Length)?)?;
     let here =
         header.segment == target.uuid && header.epoch == target.epoch && header.position == at;
-    if here {
-        Ok((header, crc))
-    } else {
-        Err(Defect::Foreign)
-    }
+    if here { Ok((header, crc)) } else { Err(Defect::Foreign) }
 }
 
 /// A read-ahead buffer, so that small entries do not cost one system call each.
@@ -183,12 +179,7 @@ pub(crate) struct Window<'a, F> {
 impl<'a, F: StorageFile> Window<'a, F> {
     pub fn new(file: &'a F, end: u64) -> Window<'a, F> {
         let bytes_max = usize::try_from(end).map_or(WINDOW_BYTES, |end| end.min(WINDOW_BYTES));
-        Window {
-            file,
-            bytes: BufferPool::new(0).take(bytes_max),
-            start: 0,
-            end,
-        }
+        Window { file, bytes: BufferPool::new(0).take(bytes_max), start: 0, end }
     }
 
     /// Returns `len` bytes at a position, or fewer at the end.

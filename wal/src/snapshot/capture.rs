@@ -40,12 +40,7 @@ impl<S: Storage> Snapshot<S> {
             let text = format!("{name} is truncated");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        Ok(CapturedFile {
-            key: xxh3_128(&header.encode(&BufferPool::new(0))),
-            bytes,
-            file,
-            chunks,
-        })
+        Ok(CapturedFile { key: xxh3_128(&header.encode(&BufferPool::new(0))), bytes, file, chunks })
     }
 }
 
@@ -54,10 +49,7 @@ impl<F: StorageFile> CapturedFile<F> {
     pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         let before = |position| self.chunks.partition_point(|at| at.offset < position);
         let chunks = &self.chunks[before(range.start)..before(range.end)];
-        let end = chunks
-            .iter()
-            .map(ChunkLocation::end)
-            .fold(range.end, u64::max);
+        let end = chunks.iter().map(ChunkLocation::end).fold(range.end, u64::max);
         let mut bytes = vec![0; (end - range.start) as usize];
         read_exact_at(&self.file, range.start, &mut bytes)?;
         for chunk in chunks {
@@ -75,10 +67,7 @@ impl<F: StorageFile> CapturedFile<F> {
 /// Durably rewrites both headers of a snapshot file, so that it belongs to `store`.
 pub(crate) fn set_store(storage: &impl Storage, name: &str, store: [u8; 16]) -> io::Result<()> {
     let file = storage.open(name)?;
-    let header = SnapshotHeader {
-        store,
-        ..header_of(&file, name)?
-    };
+    let header = SnapshotHeader { store, ..header_of(&file, name)? };
     let block = header.encode(&BufferPool::new(0));
     let second = header.table_offset + 2 * table_bytes(header.files, header.chunks);
     file.write_at(0, &block)?;
@@ -91,11 +80,7 @@ pub(crate) fn set_store(storage: &impl Storage, name: &str, store: [u8; 16]) -> 
 
 fn header_of(file: &impl StorageFile, name: &str) -> io::Result<SnapshotHeader> {
     let number = number_of(name).ok_or(io::ErrorKind::InvalidInput)?;
-    let unreadable = |source| SnapshotError::Io {
-        what: "read",
-        file: name.to_owned(),
-        source,
-    };
+    let unreadable = |source| SnapshotError::Io { what: "read", file: name.to_owned(), source };
     read_header(file, name, number).map_err(|error| invalid(error.or(unreadable)))
 }
 

@@ -86,14 +86,8 @@ impl<S: Storage> SnapshotJob<S> {
         let base = base.map(|base| base.state.table.clone());
         let dirty: BTreeMap<ChunkId, Bytes> = dirty.into_iter().collect();
         if let Some(base) = &base {
-            assert!(
-                base.number < number,
-                "a snapshot's number must be greater than its base's"
-            );
-            assert!(
-                base.index <= index,
-                "a snapshot must not be older than its base"
-            );
+            assert!(base.number < number, "a snapshot's number must be greater than its base's");
+            assert!(base.index <= index, "a snapshot must not be older than its base");
         }
         SnapshotJob {
             storage,
@@ -153,15 +147,12 @@ impl<S: Storage> SnapshotJob<S> {
         }
         // Preallocate the whole file, so that a full disk fails the job before it writes anything.
         let file = self.storage.create(name).map_err(io("create"))?;
-        file.preallocate(plan.file_bytes_max())
-            .map_err(io("preallocate"))?;
+        file.preallocate(plan.file_bytes_max()).map_err(io("preallocate"))?;
         let mut writer = ChunkWriter::new(&file, &self.pool);
         let written = self.write_chunks(plan, &mut writer)?;
         let done = self.finish(written, writer).map_err(io("write"))?;
         file.sync_data().map_err(io("sync"))?;
-        self.storage
-            .sync_dir()
-            .map_err(io("sync the directory of"))?;
+        self.storage.sync_dir().map_err(io("sync the directory of"))?;
         Ok(done)
     }
 
@@ -202,11 +193,7 @@ impl<S: Storage> SnapshotJob<S> {
         let sizes = files.iter();
         let sizes = sizes.map(|(&number, file)| (number, live_bytes[&number], file.chunk_bytes));
         let mut emptied = self.sparse_files(sizes.collect(), dirty_bytes + carried_bytes);
-        let mut full: Vec<_> = files
-            .keys()
-            .filter(|n| !emptied.contains(n))
-            .copied()
-            .collect();
+        let mut full: Vec<_> = files.keys().filter(|n| !emptied.contains(n)).copied().collect();
         full.sort_by_key(|number| live_bytes[number]);
         // The new file counts towards the limit.
         emptied.extend(&full[..(full.len() + 1).saturating_sub(FILES_MAX)]);
@@ -214,13 +201,7 @@ impl<S: Storage> SnapshotJob<S> {
         let merged = kept.iter().filter(|(_, at)| emptied.contains(&at.file));
         carried.extend(merged.map(|(&id, &location)| (id, location)));
         kept.retain(|_, location| !emptied.contains(&location.file));
-        Plan {
-            dirty_bytes,
-            dirty_chunks: self.dirty.len(),
-            carried,
-            kept,
-            files,
-        }
+        Plan { dirty_bytes, dirty_chunks: self.dirty.len(), carried, kept, files }
     }
 
     /// Returns the files whose live chunks are worth copying into the new file. `files` has the
@@ -305,10 +286,7 @@ impl<S: Storage> SnapshotJob<S> {
         &self,
         kept: &BTreeMap<ChunkId, ChunkLocation>,
     ) -> Vec<(ChunkId, ChunkLocation)> {
-        let bytes: u64 = kept
-            .values()
-            .map(|location| u64::from(location.bytes))
-            .sum();
+        let bytes: u64 = kept.values().map(|location| u64::from(location.bytes)).sum();
         // Halve the number, because only every second snapshot uses the same files.
         let turn = self.number / 2 % (bytes / SCRUB_BYTES + 1);
         let mut locations: Vec<_> = kept.iter().map(|(&id, &location)| (id, location)).collect();
@@ -338,17 +316,8 @@ impl<S: Storage> SnapshotJob<S> {
         writer: &mut ChunkWriter<'_, S::File>,
     ) -> Result<WrittenChunks, SnapshotError> {
         let name = file_name(self.number);
-        let io = |source| SnapshotError::Io {
-            what: "write",
-            file: name.clone(),
-            source,
-        };
-        let Plan {
-            carried,
-            kept: mut chunks,
-            mut files,
-            ..
-        } = plan;
+        let io = |source| SnapshotError::Io { what: "write", file: name.clone(), source };
+        let Plan { carried, kept: mut chunks, mut files, .. } = plan;
         for (&id, bytes) in &self.dirty {
             chunks.insert(id, self.write_chunk(bytes, writer).map_err(io)?);
         }
@@ -372,11 +341,7 @@ impl<S: Storage> SnapshotJob<S> {
         let used: BTreeSet<u64> = chunks.values().map(|location| location.file).collect();
         files.retain(|number, _| used.contains(number));
         files.insert(self.number, FileUse { chunk_bytes });
-        Ok(WrittenChunks {
-            files,
-            chunks,
-            chunk_bytes,
-        })
+        Ok(WrittenChunks { files, chunks, chunk_bytes })
     }
 
     fn write_chunk(
@@ -451,11 +416,7 @@ struct Plan {
 impl Plan {
     /// Returns an upper bound on the size of the new file.
     fn file_bytes_max(&self) -> u64 {
-        let carried: u64 = self
-            .carried
-            .values()
-            .map(|location| u64::from(location.bytes))
-            .sum();
+        let carried: u64 = self.carried.values().map(|location| u64::from(location.bytes)).sum();
         let chunks = (self.kept.len() + self.carried.len() + self.dirty_chunks) as u64;
         let table = (FILES_MAX as u64 + chunks) * 32;
         let blocks = |bytes: u64| bytes.next_multiple_of(BLOCK_BYTES as u64);
@@ -480,11 +441,7 @@ struct ChunkWriter<'a, F> {
 
 impl<'a, F: StorageFile> ChunkWriter<'a, F> {
     fn new(file: &'a F, pool: &BufferPool) -> ChunkWriter<'a, F> {
-        ChunkWriter {
-            file,
-            buf: pool.take(STEP_BYTES),
-            start: BLOCK_BYTES as u64,
-        }
+        ChunkWriter { file, buf: pool.take(STEP_BYTES), start: BLOCK_BYTES as u64 }
     }
 
     fn end(&self) -> u64 {

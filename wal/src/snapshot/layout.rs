@@ -83,10 +83,7 @@ pub(super) fn encode_table(
     let mut bytes =
         Vec::with_capacity(files.len() * FILE_ROW_BYTES + chunks.len() * CHUNK_ROW_BYTES);
     for (&number, file) in files {
-        let row = RawFile {
-            number: U64::new(number),
-            chunk_bytes: U64::new(file.chunk_bytes),
-        };
+        let row = RawFile { number: U64::new(number), chunk_bytes: U64::new(file.chunk_bytes) };
         bytes.extend_from_slice(row.as_bytes());
     }
     for (id, location) in chunks {

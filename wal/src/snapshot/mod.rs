@@ -71,10 +71,7 @@ pub struct SnapshotInfo {
 #[derive(Debug, Error)]
 pub enum SnapshotError {
     #[error("{file} is corrupt ({what}); recovery needs an older snapshot or a full replay")]
-    Damaged {
-        file: String,
-        what: SnapshotCorruption,
-    },
+    Damaged { file: String, what: SnapshotCorruption },
     #[error(
         "{file} belongs to another data directory; restore the whole directory from a single backup"
     )]
@@ -83,11 +80,7 @@ pub enum SnapshotError {
         "{file} was written by a newer Millpond (format {found}; this version reads format {known}); start \
          that version"
     )]
-    NewerFormat {
-        file: String,
-        found: u16,
-        known: u16,
-    },
+    NewerFormat { file: String, found: u16, known: u16 },
     #[error(
         "a snapshot chunk has {bytes} bytes, but the limit is {CHUNK_BYTES_MAX}; report this as a bug, and \
          describe what the broker stores"
@@ -97,11 +90,7 @@ pub enum SnapshotError {
     #[error("{} chunks of the previous snapshot cannot be read", .chunks.len())]
     Unreadable { chunks: Vec<ChunkId> },
     #[error("cannot {what} {file}: {source}")]
-    Io {
-        what: &'static str,
-        file: String,
-        source: io::Error,
-    },
+    Io { what: &'static str, file: String, source: io::Error },
 }
 
 /// The corruption that makes a snapshot file unusable.
@@ -127,25 +116,15 @@ impl<S: Storage> Snapshot<S> {
     /// Chunks are read on demand.
     pub fn open(storage: S, store: [u8; 16], number: u64) -> Result<Snapshot<S>, SnapshotError> {
         let name = file_name(number);
-        let io = |source| SnapshotError::Io {
-            what: "read",
-            file: name.clone(),
-            source,
-        };
+        let io = |source| SnapshotError::Io { what: "read", file: name.clone(), source };
         let file = storage.open_read(&name).map_err(io)?;
         let (_, table) = read_whole(&file, &name, store, number)?;
-        Ok(Snapshot {
-            storage,
-            table: Arc::new(table),
-        })
+        Ok(Snapshot { storage, table: Arc::new(table) })
     }
 
     /// Returns the snapshot that a job has just written.
     pub fn of(storage: S, done: &SnapshotDone) -> Snapshot<S> {
-        Snapshot {
-            storage,
-            table: done.table.clone(),
-        }
+        Snapshot { storage, table: done.table.clone() }
     }
 
     pub fn info(&self) -> SnapshotInfo {
@@ -176,11 +155,7 @@ pub(crate) fn defects<S: Storage>(
     number: u64,
 ) -> Result<Vec<(SnapshotDefect, Range<u64>)>, SnapshotError> {
     let name = file_name(number);
-    let io = |source| SnapshotError::Io {
-        what: "read",
-        file: name.clone(),
-        source,
-    };
+    let io = |source| SnapshotError::Io { what: "read", file: name.clone(), source };
     let file = storage.open_read(&name).map_err(io)?;
     let (header, table) = read_whole(&file, &name, store, number)?;
     let mut defects = Vec::new();
@@ -202,17 +177,11 @@ pub(crate) fn defects<S: Storage>(
         let mut raw = vec![0; usize::try_from(table_bytes).unwrap_or(0)];
         file.read_at(table_at(copy), &mut raw).map_err(io)?;
         if decode_table(&header, &raw).is_none() {
-            defects.push((
-                SnapshotDefect::TableCopy(copy),
-                table_at(copy)..table_at(copy + 1),
-            ));
+            defects.push((SnapshotDefect::TableCopy(copy), table_at(copy)..table_at(copy + 1)));
         }
     }
     let mut reader = ChunkReader::new(storage);
-    let own = table
-        .chunks
-        .iter()
-        .filter(|(_, location)| location.file == number);
+    let own = table.chunks.iter().filter(|(_, location)| location.file == number);
     for (&id, location) in own {
         if reader.read(id, location).is_err() {
             let bytes = location.offset..location.offset + u64::from(location.bytes);
@@ -295,19 +264,12 @@ struct ChunkReader<'a, S: Storage> {
 
 impl<'a, S: Storage> ChunkReader<'a, S> {
     fn new(storage: &'a S) -> ChunkReader<'a, S> {
-        ChunkReader {
-            storage,
-            files: BTreeMap::new(),
-        }
+        ChunkReader { storage, files: BTreeMap::new() }
     }
 
     fn read(&mut self, id: ChunkId, location: &ChunkLocation) -> Result<Vec<u8>, SnapshotError> {
         let file = || file_name(location.file);
-        let io = |source| SnapshotError::Io {
-            what: "read",
-            file: file(),
-            source,
-        };
+        let io = |source| SnapshotError::Io { what: "read", file: file(), source };
         let open = match self.files.entry(location.file) {
             std::collections::btree_map::Entry::Occupied(open) => open.into_mut(),
             std::collections::btree_map::Entry::Vacant(slot) => {
@@ -359,11 +321,7 @@ fn read_whole(
     store: [u8; 16],
     number: u64,
 ) -> Result<(SnapshotHeader, ChunkTable), SnapshotError> {
-    let io = |source| SnapshotError::Io {
-        what: "read",
-        file: name.to_owned(),
-        source,
-    };
+    let io = |source| SnapshotError::Io { what: "read", file: name.to_owned(), source };
     let header = read_header(file, name, number).map_err(|e| e.or(io))?;
     if header.store != store {
         let file = name.to_owned();
@@ -405,10 +363,8 @@ fn read_header(
             }
         }
     }
-    let damaged = SnapshotError::Damaged {
-        file: name.to_owned(),
-        what: SnapshotCorruption::Headers,
-    };
+    let damaged =
+        SnapshotError::Damaged { file: name.to_owned(), what: SnapshotCorruption::Headers };
     Err(failed.map_or(HeaderError::Snapshot(damaged), HeaderError::Io))
 }
 

@@ -20,11 +20,7 @@ pub struct ChunkSource<S: Storage> {
 
 impl<S: Storage> ChunkSource<S> {
     pub(crate) fn new(newest: Snapshot<S>, older: Option<Snapshot<S>>) -> Self {
-        Self {
-            newest,
-            older,
-            files: Mutex::default(),
-        }
+        Self { newest, older, files: Mutex::default() }
     }
 
     /// Returns a chunk's verified bytes, or `None` if the newest snapshot has no such chunk.
@@ -42,8 +38,7 @@ impl<S: Storage> ChunkSource<S> {
             let copy = older.and_then(|older| older.table.chunks.get(&id));
             let copy = copy.filter(|copy| (copy.bytes, copy.crc) == (location.bytes, location.crc));
             let mut reader = ChunkReader::new(&self.newest.storage);
-            copy.and_then(|copy| reader.read(id, copy).ok())
-                .ok_or(error)
+            copy.and_then(|copy| reader.read(id, copy).ok()).ok_or(error)
         });
         read.map(|bytes| Some(Bytes::from(bytes)))
     }

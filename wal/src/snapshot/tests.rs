@@ -25,10 +25,7 @@ fn job(
         storage.clone(),
         BufferPool::new(0),
         STORE,
-        base.map(|base| Base {
-            state: base,
-            files: Some(base),
-        }),
+        base.map(|base| Base { state: base, files: Some(base) }),
         at,
         dirty,
         removed,
@@ -86,9 +83,7 @@ fn only_dirty_chunks_are_written_and_removed_ones_are_gone() {
     let mut state: State = (0..100).map(|id| chunk(id, 0, 10_000)).collect();
     let first = write(&storage, None, 1, state.clone().into_iter().collect(), &[]);
     let dirty = chunk(7, 1, 12_000);
-    let done = job(&storage, Some(&first), 2, vec![dirty.clone()], &[8, 999])
-        .run()
-        .unwrap();
+    let done = job(&storage, Some(&first), 2, vec![dirty.clone()], &[8, 999]).run().unwrap();
     assert_eq!(done.chunk_bytes, 12_000);
     assert_eq!(done.info().files, [file_name(1), file_name(2)]);
     state.insert(dirty.0, dirty.1);
@@ -105,11 +100,7 @@ fn mostly_dead_files_are_merged_into_the_new_one() {
     let half: Vec<_> = (0..5).map(|id| chunk(id, 1, 1000)).collect();
     state.extend(half.clone());
     last = write(&storage, Some(&last), 2, half, &[]);
-    assert_eq!(
-        last.info().files,
-        [file_name(1), file_name(2)],
-        "a file that is half live is kept"
-    );
+    assert_eq!(last.info().files, [file_name(1), file_name(2)], "a file that is half live is kept");
     last = write(&storage, Some(&last), 3, vec![], &[9]);
     state.remove(&ChunkId(9));
     assert_eq!(last.info().files, [file_name(2), file_name(3)]);
@@ -137,9 +128,8 @@ fn files_stay_few_and_hold_at_most_twice_the_state() {
     let mut state: State = (0..200).map(|id| chunk(id, 0, 500)).collect();
     let mut last = write(&storage, None, 1, state.clone().into_iter().collect(), &[]);
     for number in 2..150 {
-        let dirty: Vec<_> = (0..2)
-            .map(|i| chunk((number * 7 + i * 91) % 200, number, 500))
-            .collect();
+        let dirty: Vec<_> =
+            (0..2).map(|i| chunk((number * 7 + i * 91) % 200, number, 500)).collect();
         state.extend(dirty.clone());
         last = write(&storage, Some(&last), number, dirty, &[]);
         assert!(last.table.files.len() <= FILES_MAX);
@@ -158,31 +148,18 @@ fn files_stay_few_and_hold_at_most_twice_the_state() {
 fn two_generations_share_no_file_and_unchanged_chunks_are_not_written_again() {
     let storage = SimStorage::new(1);
     let mut state: State = (0..50).map(|id| chunk(id, 0, 1000)).collect();
-    let mut kept = vec![write(
-        &storage,
-        None,
-        1,
-        state.clone().into_iter().collect(),
-        &[],
-    )];
+    let mut kept = vec![write(&storage, None, 1, state.clone().into_iter().collect(), &[])];
     for number in 2..40 {
         let dirty = chunk(number % 7, number, 1000);
         state.insert(dirty.0, dirty.1.clone());
         let done = next_generation(&storage, &kept, [dirty]);
         // The second generation is written in full once. After that, each writes only what changed since its last turn.
         let bytes_max = if number == 2 { 50_000 } else { 5_000 };
-        assert!(
-            done.chunk_bytes <= bytes_max,
-            "{} at {number}",
-            done.chunk_bytes
-        );
+        assert!(done.chunk_bytes <= bytes_max, "{} at {number}", done.chunk_bytes);
         let snapshot = Snapshot::of(storage.clone(), &done);
         assert_eq!(content(&snapshot), state);
         let (mine, others) = (snapshot.info().files, kept.last().unwrap().info().files);
-        assert!(
-            mine.iter().all(|file| !others.contains(file)),
-            "{mine:?} {others:?}"
-        );
+        assert!(mine.iter().all(|file| !others.contains(file)), "{mine:?} {others:?}");
         kept.push(snapshot);
     }
 }
@@ -230,13 +207,7 @@ fn scrubbing_repairs_a_generation_with_a_corrupt_chunk() {
 fn one_bad_copy_of_header_or_table_costs_nothing() {
     let fresh = || {
         let storage = SimStorage::new(1);
-        let written = write(
-            &storage,
-            None,
-            1,
-            (0..9).map(|id| chunk(id, 0, 999)).collect(),
-            &[],
-        );
+        let written = write(&storage, None, 1, (0..9).map(|id| chunk(id, 0, 999)).collect(), &[]);
         let len = storage.open(&file_name(1)).unwrap().len().unwrap();
         (storage, content(&written), len)
     };
@@ -253,29 +224,16 @@ fn one_bad_copy_of_header_or_table_costs_nothing() {
     ] {
         let (storage, ..) = fresh();
         storage.corrupt(&file_name(1), first, 1).unwrap();
-        storage
-            .corrupt(&file_name(1), second + block - 1, 1)
-            .unwrap();
-        let e = open(&storage, 1)
-            .map(drop)
-            .expect_err("both copies are bad");
-        assert!(
-            matches!(e, SnapshotError::Damaged { what: found, .. } if found == what),
-            "{e}"
-        );
+        storage.corrupt(&file_name(1), second + block - 1, 1).unwrap();
+        let e = open(&storage, 1).map(drop).expect_err("both copies are bad");
+        assert!(matches!(e, SnapshotError::Damaged { what: found, .. } if found == what), "{e}");
     }
 }
 
 #[test]
 fn a_corrupt_chunk_is_named() {
     let storage = SimStorage::new(1);
-    write(
-        &storage,
-        None,
-        1,
-        (0..3).map(|id| chunk(id, 0, 1000)).collect(),
-        &[],
-    );
+    write(&storage, None, 1, (0..3).map(|id| chunk(id, 0, 1000)).collect(), &[]);
     storage.corrupt(&file_name(1), 4096 + 1500, 1).unwrap();
     let snapshot = open(&storage, 1).unwrap();
     let e = snapshot.verify().expect_err("chunk 1 is bad");
@@ -340,13 +298,7 @@ fn foreign_renamed_and_missing_files_are_refused() {
 
     storage.rename(&file_name(1), &file_name(2)).unwrap();
     let e = open(&storage, 2).map(drop).expect_err("its number is 1");
-    assert!(matches!(
-        e,
-        SnapshotError::Damaged {
-            what: SnapshotCorruption::Headers,
-            ..
-        }
-    ));
+    assert!(matches!(e, SnapshotError::Damaged { what: SnapshotCorruption::Headers, .. }));
     let e = open(&storage, 1).map(drop).expect_err("is gone");
     assert!(
         matches!(e, SnapshotError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
@@ -365,25 +317,13 @@ fn a_newer_format_is_not_mistaken_for_corruption() {
     block[12..16].copy_from_slice(&crc.to_le_bytes());
     file.write_at(0, &block).unwrap();
     let e = open(&storage, 1).map(drop).expect_err("format 2");
-    assert!(matches!(
-        e,
-        SnapshotError::NewerFormat {
-            found: 2,
-            known: 1,
-            ..
-        }
-    ));
+    assert!(matches!(e, SnapshotError::NewerFormat { found: 2, known: 1, .. }));
 }
 
 #[test]
 fn file_names_round_trip() {
     assert_eq!(number_of(&file_name(0x1f)), Some(0x1f));
-    for name in [
-        "snapshot-1f",
-        "snapshot-000000000000001F",
-        "manifest",
-        "snapshot-",
-    ] {
+    for name in ["snapshot-1f", "snapshot-000000000000001F", "manifest", "snapshot-"] {
         assert_eq!(number_of(name), None, "{name}");
     }
 }
@@ -414,10 +354,7 @@ fn a_crash_at_any_write_leaves_the_older_snapshot_and_never_a_wrong_newer_one() 
         let (storage, first) = with_first(seed);
         let old = content(&first);
         storage.crash_after(seed % calls);
-        second_job(&storage, &first)
-            .run()
-            .map(drop)
-            .expect_err("the power failed");
+        second_job(&storage, &first).run().map(drop).expect_err("the power failed");
         storage.restart();
         assert_eq!(content(&open(&storage, 1).unwrap()), old, "seed {seed}");
         if let Ok(second) = open(&storage, 2)
@@ -430,34 +367,17 @@ fn a_crash_at_any_write_leaves_the_older_snapshot_and_never_a_wrong_newer_one() 
         let first = open(&storage, 1).unwrap();
         second_job(&storage, &first).run().unwrap();
         storage.crash();
-        assert_eq!(
-            content(&open(&storage, 2).unwrap()),
-            expected,
-            "seed {seed}"
-        );
+        assert_eq!(content(&open(&storage, 2).unwrap()), expected, "seed {seed}");
     }
-    assert!(
-        whole > 0,
-        "the last calls may lose power after everything was written"
-    );
+    assert!(whole > 0, "the last calls may lose power after everything was written");
 }
 
 #[test]
 fn every_failed_call_is_an_error_and_harms_nothing() {
-    for call in [
-        Call::Create,
-        Call::Preallocate,
-        Call::WriteDurable,
-        Call::Sync,
-        Call::SyncDir,
-    ] {
+    for call in [Call::Create, Call::Preallocate, Call::WriteDurable, Call::Sync, Call::SyncDir] {
         for fault in [Fault::Io, Fault::NoSpace] {
             let (storage, first) = with_first(3);
-            storage.plan(Failure {
-                call: Some(call),
-                skip: 0,
-                fault,
-            });
+            storage.plan(Failure { call: Some(call), skip: 0, fault });
             let failed = second_job(&storage, &first).run().map(drop);
             let e = failed.expect_err("planned");
             assert!(matches!(e, SnapshotError::Io { .. }), "{call:?}: {e}");
@@ -471,11 +391,7 @@ fn every_failed_call_is_an_error_and_harms_nothing() {
 #[test]
 fn a_read_error_while_merging_fails_the_snapshot() {
     let (storage, first) = with_first(3);
-    storage.plan(Failure {
-        call: Some(Call::Read),
-        skip: 1,
-        fault: Fault::Io,
-    });
+    storage.plan(Failure { call: Some(Call::Read), skip: 1, fault: Fault::Io });
     let failed = second_job(&storage, &first).run();
     assert_eq!(unreadable(failed), [ChunkId(3)]);
     assert_eq!(storage.list().unwrap(), [file_name(1)]);
@@ -485,21 +401,13 @@ fn a_read_error_while_merging_fails_the_snapshot() {
 #[test]
 fn the_file_matches_its_golden_bytes() {
     let storage = SimStorage::new(1);
-    let first = write(
-        &storage,
-        None,
-        1,
-        vec![(ChunkId(5), Bytes::from_static(b"five"))],
-        &[],
-    );
+    let first = write(&storage, None, 1, vec![(ChunkId(5), Bytes::from_static(b"five"))], &[]);
     let dirty = vec![(ChunkId(6), Bytes::from_static(b"six"))];
     write(&storage, Some(&first), 2, dirty, &[]);
     let bytes = bytes_of(&storage, &file_name(2));
     assert_eq!(bytes.len(), 5 * BLOCK_BYTES);
     let shown = |at: usize, bytes_shown: usize| {
-        let hex = bytes[at..at + bytes_shown]
-            .iter()
-            .map(|b| format!("{b:02x}"));
+        let hex = bytes[at..at + bytes_shown].iter().map(|b| format!("{b:02x}"));
         hex.collect::<String>()
     };
     assert_eq!(shown(0, 88), GOLDEN_HEADER);
@@ -507,12 +415,7 @@ fn the_file_matches_its_golden_bytes() {
     assert_eq!(shown(8192, 96), GOLDEN_TABLE);
     assert_eq!(bytes[8192..12288], bytes[12288..16384]);
     assert_eq!(bytes[..4096], bytes[16384..]);
-    assert!(
-        bytes[88..4096]
-            .iter()
-            .chain(&bytes[8288..12288])
-            .all(|&b| b == 0)
-    );
+    assert!(bytes[88..4096].iter().chain(&bytes[8288..12288]).all(|&b| b == 0));
 }
 
 const GOLDEN_HEADER: &str = "4d50534e4150533101000000f2833fa607070707070707070707070707070707\

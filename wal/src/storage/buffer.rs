@@ -61,11 +61,7 @@ impl BufferPool {
         let memory = memory.unwrap_or_else(|| {
             Memory::new(class.map_or(capacity.next_multiple_of(BLOCK_BYTES), |c| CLASS_BYTES[c]))
         });
-        AlignedBuf {
-            memory,
-            len: 0,
-            pool: self.clone(),
-        }
+        AlignedBuf { memory, len: 0, pool: self.clone() }
     }
 
     /// Returns a buffer of length `bytes` to read into. It holds stale data until it is filled.
@@ -101,8 +97,7 @@ impl BufferPool {
 impl FreeLists {
     fn take(&self, class: usize) -> Option<Memory> {
         let memory = self.by_class[class].pop()?;
-        self.idle_bytes
-            .fetch_sub(memory.capacity, Ordering::Relaxed);
+        self.idle_bytes.fetch_sub(memory.capacity, Ordering::Relaxed);
         Some(memory)
     }
 
@@ -303,15 +298,8 @@ const CLASSES: usize = 7;
 
 /// The capacities that are recycled. Larger buffers are allocated to size and freed after use. The 272 KiB class fits a
 /// record with 256 KiB of messages plus its headers.
-const CLASS_BYTES: [usize; CLASSES] = [
-    8 << 10,
-    64 << 10,
-    256 << 10,
-    272 << 10,
-    1 << 20,
-    2 << 20,
-    4 << 20,
-];
+const CLASS_BYTES: [usize; CLASSES] =
+    [8 << 10, 64 << 10, 256 << 10, 272 << 10, 1 << 20, 2 << 20, 4 << 20];
 
 /// The huge page size on x86-64 and most other platforms. Buffers of this size and up use huge pages.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;

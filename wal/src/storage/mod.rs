@@ -138,27 +138,18 @@ pub(crate) fn create_empty<S: Storage>(storage: &S, name: &str) -> io::Result<S:
 /// Fills all of `buf`, or fails with `UnexpectedEof`.
 pub fn read_exact_at(file: &impl StorageFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
     let read = file.read_at(offset, buf)?;
-    if read == buf.len() {
-        Ok(())
-    } else {
-        Err(io::ErrorKind::UnexpectedEof.into())
-    }
+    if read == buf.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
 /// Returns whether an error means that the disk is full or a quota is exhausted.
 pub fn is_full(kind: io::ErrorKind) -> bool {
-    matches!(
-        kind,
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-    )
+    matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Returns whether all bytes are zero. It compares whole blocks for speed, because recovery calls it for every
 /// unwritten block.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    bytes
-        .chunks(BLOCK_BYTES)
-        .all(|block| *block == ZEROS[..block.len()])
+    bytes.chunks(BLOCK_BYTES).all(|block| *block == ZEROS[..block.len()])
 }
 
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];

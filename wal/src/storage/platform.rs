@@ -31,20 +31,12 @@ mod calls {
     }
 
     pub fn open_direct_to_read(path: &Path) -> io::Result<File> {
-        OpenOptions::new()
-            .read(true)
-            .custom_flags(OFlags::DIRECT.bits().cast_signed())
-            .open(path)
+        OpenOptions::new().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path)
     }
 
     /// Drops a range of a file from the page cache.
     pub fn evict_cached(file: &File, offset: u64, bytes: NonZeroU64) -> io::Result<()> {
-        Ok(rustix::fs::fadvise(
-            file,
-            offset,
-            Some(bytes),
-            Advice::DontNeed,
-        )?)
+        Ok(rustix::fs::fadvise(file, offset, Some(bytes), Advice::DontNeed)?)
     }
 
     /// Starts to read a range of a file into the page cache. If the hint is ignored, later reads are slower.

@@ -62,9 +62,7 @@ impl Map {
     pub(crate) fn will_need(&self, range: Range<usize>) {
         let range = range.start..range.end.min(self.map.len());
         if !range.is_empty() {
-            let _ = self
-                .map
-                .advise_range(memmap2::Advice::WillNeed, range.start, range.len());
+            let _ = self.map.advise_range(memmap2::Advice::WillNeed, range.start, range.len());
         }
     }
 }

@@ -32,10 +32,7 @@ struct BadBlocks {
 
 impl<S: Storage> Lenient<S> {
     pub fn new(storage: S) -> Lenient<S> {
-        Lenient {
-            storage,
-            bad_blocks: Arc::default(),
-        }
+        Lenient { storage, bad_blocks: Arc::default() }
     }
 
     /// Returns the byte ranges that could not be read, in order.
@@ -61,11 +58,7 @@ impl<S: Storage> Lenient<S> {
     }
 
     fn file(&self, name: &str, file: S::File) -> LenientFile<S::File> {
-        LenientFile {
-            name: name.to_owned(),
-            file,
-            bad_blocks: self.bad_blocks.clone(),
-        }
+        LenientFile { name: name.to_owned(), file, bad_blocks: self.bad_blocks.clone() }
     }
 }
 
@@ -187,9 +180,7 @@ impl<F: StorageFile> StorageFile for LenientFile<F> {
     }
 
     fn read_uncached_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        self.fill(offset, buf, |at, chunk| {
-            self.file.read_uncached_at(at, chunk)
-        })
+        self.fill(offset, buf, |at, chunk| self.file.read_uncached_at(at, chunk))
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -228,8 +219,7 @@ mod tests {
     fn bad(blocks: u64, unreadable: Range<u64>) -> Lenient<SimStorage> {
         let sim = SimStorage::new(1);
         let file = sim.create("seg").unwrap();
-        file.write_at(0, &vec![1; (blocks * BLOCK) as usize])
-            .unwrap();
+        file.write_at(0, &vec![1; (blocks * BLOCK) as usize]).unwrap();
         sim.fail_reads("seg", unreadable).unwrap();
         Lenient::new(sim)
     }

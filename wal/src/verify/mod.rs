@@ -116,11 +116,7 @@ impl VerifyReport {
 
     /// Returns the highest severity of any finding.
     pub fn severity(&self) -> Severity {
-        self.findings
-            .iter()
-            .map(|finding| finding.harm)
-            .max()
-            .unwrap_or(Severity::None)
+        self.findings.iter().map(|finding| finding.harm).max().unwrap_or(Severity::None)
     }
 }
 
@@ -154,11 +150,8 @@ pub fn is_unused<S: Storage>(storage: &S) -> Result<bool, OpenError> {
 pub fn verify<S: Storage>(storage: &S) -> Result<VerifyReport, OpenError> {
     let manifest = read_manifest(storage)?;
     let state = &manifest.state;
-    let mut report = VerifyReport {
-        store: state.store,
-        epoch: state.epoch,
-        ..VerifyReport::default()
-    };
+    let mut report =
+        VerifyReport { store: state.store, epoch: state.epoch, ..VerifyReport::default() };
     manifest_findings(&manifest, &mut report);
     let lenient = Lenient::new(storage.clone());
     let inspected = verify_files(&lenient, state, &mut report);
@@ -174,18 +167,12 @@ pub fn verify<S: Storage>(storage: &S) -> Result<VerifyReport, OpenError> {
         Ok(_) => {}
     }
     for (file, bytes) in unreadable {
-        let is_needed = inspected
-            .as_ref()
-            .map_or(true, |log| log.needs(&file, &bytes));
+        let is_needed = inspected.as_ref().map_or(true, |log| log.needs(&file, &bytes));
         report.findings.push(Finding {
             file,
             what: FindingKind::Unreadable,
             bytes: Some(bytes),
-            harm: if is_needed {
-                Severity::Start
-            } else {
-                Severity::None
-            },
+            harm: if is_needed { Severity::Start } else { Severity::None },
         });
     }
     report.findings.extend(aborted.map(|file| Finding {
@@ -227,13 +214,11 @@ fn read_manifest<S: Storage>(storage: &S) -> Result<ParsedManifest, OpenError> {
 }
 
 fn manifest_findings(manifest: &ParsedManifest, report: &mut VerifyReport) {
-    let torn = manifest.torn.map(|torn| FindingKind::TornRecord {
-        position: torn.position,
-        bytes: torn.bytes,
-    });
-    let padding = manifest.dirty_padding.map(|dirty| FindingKind::Padding {
-        position: dirty.position,
-    });
+    let torn = manifest
+        .torn
+        .map(|torn| FindingKind::TornRecord { position: torn.position, bytes: torn.bytes });
+    let padding =
+        manifest.dirty_padding.map(|dirty| FindingKind::Padding { position: dirty.position });
     let findings = torn.into_iter().chain(padding).map(|what| Finding {
         file: crate::manifest::NAME.to_owned(),
         what,
@@ -301,17 +286,8 @@ fn verify_length<S: Storage>(
 
 /// One item of a dump.
 pub enum DumpItem<'a> {
-    Segment {
-        id: SegmentId,
-        file: &'a str,
-        range: IndexRange,
-        contents: Contents,
-    },
-    Entry {
-        header: EntryHeader,
-        position: u64,
-        records: Records<'a>,
-    },
+    Segment { id: SegmentId, file: &'a str, range: IndexRange, contents: Contents },
+    Entry { header: EntryHeader, position: u64, records: Records<'a> },
     Damaged(IndexRange),
 }
 
@@ -348,13 +324,11 @@ pub fn salvage_accept_loss<S: Storage>(
     let state = manifest.state().clone();
     let lost = acceptable_losses(storage, &state)?;
     for &range in &lost {
-        manifest
-            .append(Change::Skipped(range), state.durable)
-            .map_err(|error| OpenError::Io {
-                what: "write",
-                file: "manifest".into(),
-                source: error.0,
-            })?;
+        manifest.append(Change::Skipped(range), state.durable).map_err(|error| OpenError::Io {
+            what: "write",
+            file: "manifest".into(),
+            source: error.0,
+        })?;
     }
     Ok(lost)
 }
@@ -367,11 +341,7 @@ pub fn salvage_preview<S: Storage>(storage: &S) -> Result<Vec<IndexRange>, OpenE
 fn acceptable_losses<S: Storage>(storage: &S, state: &State) -> Result<Vec<IndexRange>, OpenError> {
     if state.replica.is_some() {
         let reason = "it belongs to a cluster member, which would then differ from the others; replace the member";
-        return Err(crate::recover::io_error(
-            "salvage",
-            "the log",
-            std::io::Error::other(reason),
-        ));
+        return Err(crate::recover::io_error("salvage", "the log", std::io::Error::other(reason)));
     }
     Inspected::of(storage, state)?.losses(state)
 }
@@ -390,11 +360,7 @@ impl<F: StorageFile> Inspected<F> {
             choose_snapshot(storage, state, &mut report, |_| true)?.map(|(snapshot, _)| snapshot);
         let replay_from = snapshot.as_ref().map_or(LogIndex::NONE, Snapshot::index);
         let classified = classify::find(storage, state)?.classify(state, replay_from, &mut report);
-        Ok(Inspected {
-            classified,
-            report,
-            replay_from,
-        })
+        Ok(Inspected { classified, report, replay_from })
     }
 
     fn severity(&self, range: IndexRange, state: &State) -> Severity {
@@ -443,9 +409,7 @@ impl<F: StorageFile> Inspected<F> {
             let newest = state.snapshots.last();
             let file = newest.and_then(|snapshot| snapshot.files.last());
             report.findings.push(Finding {
-                file: file
-                    .cloned()
-                    .unwrap_or_else(|| crate::manifest::NAME.into()),
+                file: file.cloned().unwrap_or_else(|| crate::manifest::NAME.into()),
                 what: FindingKind::Uncovered(range),
                 bytes: None,
                 harm: self.severity(range, state),
@@ -454,10 +418,7 @@ impl<F: StorageFile> Inspected<F> {
         for torn in &self.report.torn {
             report.findings.push(Finding {
                 file: file_of(torn.segment),
-                what: FindingKind::Torn {
-                    position: torn.position,
-                    bytes: torn.bytes,
-                },
+                what: FindingKind::Torn { position: torn.position, bytes: torn.bytes },
                 bytes: None,
                 harm: Severity::None,
             });
@@ -472,10 +433,7 @@ impl<F: StorageFile> Inspected<F> {
     ) -> Result<(), OpenError> {
         let range = segment.range();
         let first = report.range.map_or(range.first, |seen| seen.first);
-        report.range = Some(IndexRange {
-            first,
-            last: range.last,
-        });
+        report.range = Some(IndexRange { first, last: range.last });
         let mut digest = xxhash_rust::xxh3::Xxh3::new();
         let mut damaged = self.gaps(segment);
         let mut previous = None;
@@ -492,12 +450,7 @@ impl<F: StorageFile> Inspected<F> {
             ControlFlow::Continue(())
         })?;
         let mut find = |what, bytes, harm| {
-            report.findings.push(Finding {
-                file: segment.name.clone(),
-                what,
-                bytes,
-                harm,
-            });
+            report.findings.push(Finding { file: segment.name.clone(), what, bytes, harm });
         };
         if !matches!(segment.body, Body::Lost { .. }) {
             verify_header(segment, &mut find)?;
@@ -513,11 +466,7 @@ impl<F: StorageFile> Inspected<F> {
         }
         damaged.dedup();
         for range in damaged {
-            find(
-                FindingKind::Entries(range),
-                None,
-                self.severity(range, state),
-            );
+            find(FindingKind::Entries(range), None, self.severity(range, state));
         }
         Ok(())
     }
@@ -552,24 +501,16 @@ impl<F: StorageFile> Inspected<F> {
         let mut uncovered = Vec::new();
         let mut next = self.replay_from.next();
         for segment in self.classified.catalog.iter() {
-            let range = IndexRange {
-                first: segment.first.max(next),
-                last: segment.last(),
-            };
+            let range = IndexRange { first: segment.first.max(next), last: segment.last() };
             if next < range.first {
-                uncovered.push(IndexRange {
-                    first: next,
-                    last: range.first.previous(),
-                });
+                uncovered.push(IndexRange { first: next, last: range.first.previous() });
             }
             if segment.contents == Contents::Sparse && range.first <= range.last {
                 uncovered.push(range);
             }
             // Entries lost at the end of an unsealed segment are reported as its gaps instead.
             let gaps = self.gaps(segment).into_iter().map(|gap| gap.last);
-            next = gaps.fold(next.max(range.last.next()), |next, last| {
-                next.max(last.next())
-            });
+            next = gaps.fold(next.max(range.last.next()), |next, last| next.max(last.next()));
         }
         uncovered
     }
@@ -598,11 +539,7 @@ fn verify_header<F: StorageFile>(
         .is_ok_and(|header| header.uuid == segment.uuid && header.encode() == block);
     if !whole {
         // This is harmless, because the manifest and the footers have the same information.
-        find(
-            FindingKind::Header,
-            Some(0..BLOCK_BYTES as u64),
-            Severity::None,
-        );
+        find(FindingKind::Header, Some(0..BLOCK_BYTES as u64), Severity::None);
     }
     Ok(())
 }
@@ -655,11 +592,7 @@ fn verify_padding<F: StorageFile>(
 /// Reads into `buf`. If the file is truncated, `buf` keeps zeros, which fail the caller's checks.
 fn read<F: StorageFile>(segment: &Segment<F>, at: u64, buf: &mut [u8]) -> Result<(), OpenError> {
     match segment.fill(at, buf) {
-        Err(ReadError::Io { file, source }) => Err(OpenError::Io {
-            what: "read",
-            file,
-            source,
-        }),
+        Err(ReadError::Io { file, source }) => Err(OpenError::Io { what: "read", file, source }),
         _ => Ok(()),
     }
 }

@@ -55,11 +55,7 @@ pub(super) fn walk<F: StorageFile>(
 /// Reports `range` as corrupt, unless the disk itself has failed.
 fn corrupt(error: ReadError, range: IndexRange) -> Result<Walked<'static>, OpenError> {
     match error {
-        ReadError::Io { file, source } => Err(OpenError::Io {
-            what: "read",
-            file,
-            source,
-        }),
+        ReadError::Io { file, source } => Err(OpenError::Io { what: "read", file, source }),
         _ => Ok(Walked::Corrupt(range)),
     }
 }
@@ -73,12 +69,7 @@ fn read_as_entry<F: StorageFile>(
 ) -> Result<EntryHeader, ReadError> {
     let record = segment.read_packed(location, usize::MAX, pool)?;
     let mut group = Group::new(pool);
-    group.push_numbered(
-        location.id.record,
-        record.stamp,
-        record.kind,
-        &[&record.body],
-    );
+    group.push_numbered(location.id.record, record.stamp, record.kind, &[&record.body]);
     let entry = group.finish(EntryHeader {
         kind: EntryKind::Normal,
         index: location.id.index,

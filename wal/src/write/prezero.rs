@@ -28,11 +28,7 @@ impl Prezeroer {
     pub fn new(until: u64, file_bytes: u64) -> Prezeroer {
         // The file may end inside a block, but only whole blocks are written.
         let file_bytes = file_bytes - file_bytes % BLOCK_BYTES as u64;
-        Prezeroer {
-            until,
-            file_bytes,
-            small_run: 0,
-        }
+        Prezeroer { until, file_bytes, small_run: 0 }
     }
 
     /// Writes an entry durably. `at` must be where the previous entry ended.
@@ -57,16 +53,10 @@ impl Prezeroer {
     fn plan_write(&mut self, at: u64, entry_bytes: usize) -> usize {
         let end = at + entry_bytes as u64;
         let ahead = (at + (entry_bytes * ENTRIES_AHEAD) as u64).min(self.file_bytes);
-        self.small_run = if entry_bytes <= SMALL_ENTRY_BYTES_MAX {
-            self.small_run.saturating_add(1)
-        } else {
-            0
-        };
-        let until = if end > self.until && self.small_run > SMALL_RUN_MIN {
-            end.max(ahead)
-        } else {
-            end
-        };
+        self.small_run =
+            if entry_bytes <= SMALL_ENTRY_BYTES_MAX { self.small_run.saturating_add(1) } else { 0 };
+        let until =
+            if end > self.until && self.small_run > SMALL_RUN_MIN { end.max(ahead) } else { end };
         self.until = self.until.max(until);
         (until - at) as usize
     }

@@ -43,11 +43,7 @@ pub(crate) enum SealState {
 
 impl<F> Clone for PendingSeal<F> {
     fn clone(&self) -> Self {
-        PendingSeal {
-            segment: self.segment.clone(),
-            written: self.written.clone(),
-            ..*self
-        }
+        PendingSeal { segment: self.segment.clone(), written: self.written.clone(), ..*self }
     }
 }
 
@@ -65,11 +61,7 @@ pub struct SealDone<S: Storage> {
 
 impl<S: Storage> SealJob<S> {
     pub(crate) fn new(storage: S, pool: BufferPool, pending: PendingSeal<S::File>) -> SealJob<S> {
-        SealJob {
-            storage,
-            pool,
-            pending,
-        }
+        SealJob { storage, pool, pending }
     }
 
     pub fn run(self) -> Result<SealDone<S>, JobError> {
@@ -80,11 +72,7 @@ impl<S: Storage> SealJob<S> {
         };
         match seal() {
             Ok(segment) => Ok(SealDone { segment }),
-            Err(source) => Err(JobError {
-                what: "seal",
-                file: name,
-                source,
-            }),
+            Err(source) => Err(JobError { what: "seal", file: name, source }),
         }
     }
 
@@ -95,10 +83,7 @@ impl<S: Storage> SealJob<S> {
             SealState::Written(footer) => return Ok(footer),
             SealState::Cancelled => return Err(io::ErrorKind::NotFound.into()),
         }
-        let Body::Open {
-            file, open_index, ..
-        } = &self.pending.segment.body
-        else {
+        let Body::Open { file, open_index, .. } = &self.pending.segment.body else {
             return Err(io::Error::other("the segment is already sealed"));
         };
         let open_index = open_index.read();
@@ -109,10 +94,7 @@ impl<S: Storage> SealJob<S> {
             first: self.pending.segment.first,
             last: self.pending.last,
             // After an accepted loss, the entries of a truncated file may end inside a block.
-            entries_end: self
-                .pending
-                .entries_end
-                .next_multiple_of(BLOCK_BYTES as u64),
+            entries_end: self.pending.entries_end.next_multiple_of(BLOCK_BYTES as u64),
             entries: open_index.locations.len() as u64,
             records: self.pending.records,
             rows: open_index.rows as u64,

@@ -42,11 +42,7 @@ impl<S: Storage> SpareJob<S> {
             Err(source) => {
                 // Best effort: an unfinished spare is harmless.
                 let _ = self.storage.remove(&unfinished);
-                Err(JobError {
-                    what: "preallocate",
-                    file: unfinished,
-                    source,
-                })
+                Err(JobError { what: "preallocate", file: unfinished, source })
             }
         }
     }

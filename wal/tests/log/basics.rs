@@ -38,11 +38,7 @@ fn writes_and_reads_back<S: Storage>(storage: &S) {
     assert_eq!(replayed[&place(40, 2)], body(40, 2, BYTES));
     let log = opened.log;
     assert_eq!(log.recovery_epoch(), 2);
-    assert!(
-        log.segments()
-            .iter()
-            .all(|segment| segment.stage == Stage::Sealed)
-    );
+    assert!(log.segments().iter().all(|segment| segment.stage == Stage::Sealed));
     let reader = log.reader();
     for index in 1..=40 {
         expect_record(&reader, place(index, 1), BYTES);
@@ -56,28 +52,16 @@ fn finds_rows<S: Storage>(log: &Log<S>) {
     let at = stamp_of(17, 1);
     let expected = row(place(17, 1), at, at);
     assert_eq!(reader.find(TOPIC, at).unwrap(), Some(expected));
-    assert_eq!(
-        reader.find(TOPIC, stamp_of(17, 0) + 1).unwrap(),
-        Some(expected)
-    );
+    assert_eq!(reader.find(TOPIC, stamp_of(17, 0) + 1).unwrap(), Some(expected));
     let next = reader.find(TOPIC, stamp_of(17, 2) + 1).unwrap().unwrap();
     assert_eq!(next.place, place(18, 0), "the next row after a gap");
     assert_eq!(reader.find(TOPIC, stamp_of(40, 3)).unwrap(), None);
     assert_eq!(reader.find(TOPIC + 1, 0).unwrap(), None);
     assert_eq!(reader.rows(TOPIC, 0, 1000).unwrap().len(), 120);
     let some = reader.rows(TOPIC, stamp_of(5, 0), 50).unwrap();
-    assert_eq!(
-        (some.len(), some[0].place, some[49].place),
-        (50, place(5, 0), place(21, 1))
-    );
-    assert_eq!(
-        reader.offset_at_timestamp(TOPIC, stamp_of(9, 2)).unwrap(),
-        Some(stamp_of(9, 2))
-    );
-    assert_eq!(
-        reader.offset_at_timestamp(TOPIC, stamp_of(9, 3)).unwrap(),
-        Some(stamp_of(10, 0))
-    );
+    assert_eq!((some.len(), some[0].place, some[49].place), (50, place(5, 0), place(21, 1)));
+    assert_eq!(reader.offset_at_timestamp(TOPIC, stamp_of(9, 2)).unwrap(), Some(stamp_of(9, 2)));
+    assert_eq!(reader.offset_at_timestamp(TOPIC, stamp_of(9, 3)).unwrap(), Some(stamp_of(10, 0)));
     assert_eq!(reader.offset_at_timestamp(TOPIC, u64::MAX).unwrap(), None);
 }
 
@@ -104,11 +88,7 @@ fn rows_are_found_in_open_and_sealed_segments_alike() {
     for _ in 0..40 {
         append(&mut log, 3, BYTES).unwrap();
     }
-    assert!(
-        log.segments()
-            .iter()
-            .any(|segment| segment.stage == Stage::Open)
-    );
+    assert!(log.segments().iter().any(|segment| segment.stage == Stage::Open));
     finds_rows(&log);
     while let Some(job) = log.seal_job() {
         log.install_sealed(job.run().unwrap()).unwrap();
@@ -167,10 +147,7 @@ fn an_entry_larger_than_a_segment_gets_one_of_its_own() {
 #[test]
 fn a_segment_may_end_within_a_block() {
     let storage = SimStorage::new(1);
-    let odd = Options {
-        segment_bytes: options().segment_bytes + 1000,
-        ..options()
-    };
+    let odd = Options { segment_bytes: options().segment_bytes + 1000, ..options() };
     let mut log = Log::open(storage.clone(), odd).unwrap().log;
     log.replay(|_, _| Ok::<(), Infallible>(())).unwrap();
     while log.segments().len() < 3 {
@@ -186,14 +163,8 @@ fn a_segment_may_end_within_a_block() {
 fn groups_out_of_bounds_are_refused_and_harm_nothing() {
     let (mut log, _) = open(&SimStorage::new(1));
     let empty = log.new_group();
-    assert!(matches!(
-        log.append_durable(empty),
-        Err(LogError::EmptyGroup)
-    ));
-    assert!(matches!(
-        append(&mut log, 1, 300_000),
-        Err(LogError::GroupTooLarge { .. })
-    ));
+    assert!(matches!(log.append_durable(empty), Err(LogError::EmptyGroup)));
+    assert!(matches!(append(&mut log, 1, 300_000), Err(LogError::GroupTooLarge { .. })));
     assert_eq!(append(&mut log, 1, 10).unwrap().index, LogIndex(1));
 }
 
@@ -204,10 +175,7 @@ fn nothing_is_appended_before_replay() {
     let mut opened = Log::open(storage, options()).unwrap();
     let mut group = opened.log.new_group();
     group.push(1, 1, &[b"x"]);
-    assert!(matches!(
-        opened.log.append_durable(group),
-        Err(LogError::NotReplayed)
-    ));
+    assert!(matches!(opened.log.append_durable(group), Err(LogError::NotReplayed)));
 }
 
 #[test]
@@ -220,18 +188,9 @@ fn an_entry_gets_only_one_commit_marker() {
     assert!(!log.needs_commit_marker());
     assert_eq!((log.durable(), log.applied()), (LogIndex(2), LogIndex(2)));
     let reader = log.reader();
-    assert!(matches!(
-        reader.record(place(2, 0)),
-        Err(ReadError::NotFound(_))
-    ));
-    assert!(matches!(
-        reader.record(place(3, 0)),
-        Err(ReadError::NotFound(_))
-    ));
-    assert!(matches!(
-        reader.record(place(1, 1)),
-        Err(ReadError::NotFound(_))
-    ));
+    assert!(matches!(reader.record(place(2, 0)), Err(ReadError::NotFound(_))));
+    assert!(matches!(reader.record(place(3, 0)), Err(ReadError::NotFound(_))));
+    assert!(matches!(reader.record(place(1, 1)), Err(ReadError::NotFound(_))));
 }
 
 #[test]
@@ -242,11 +201,7 @@ fn replay_starts_after_the_snapshot() {
         append(&mut log, 2, BYTES).unwrap();
     }
     let state = vec![(ChunkId(1), b"state at ten".as_slice().into())];
-    let done = log
-        .snapshot_job(LogIndex(10), state, vec![])
-        .unwrap()
-        .run()
-        .unwrap();
+    let done = log.snapshot_job(LogIndex(10), state, vec![]).unwrap().run().unwrap();
     log.install_snapshot(done).unwrap();
     for _ in 0..3 {
         append(&mut log, 2, BYTES).unwrap();
@@ -270,10 +225,7 @@ fn covered_segments_can_be_removed_and_others_not() {
         append(&mut log, 2, BYTES).unwrap();
     }
     let first = log.segments()[0].id;
-    assert!(matches!(
-        log.remove_segments(&[first]),
-        Err(LogError::NotCovered(_))
-    ));
+    assert!(matches!(log.remove_segments(&[first]), Err(LogError::NotCovered(_))));
     snapshot(&mut log, b"state");
     assert!(
         matches!(log.remove_segments(&[first]), Err(LogError::NotCovered(_))),
@@ -282,14 +234,8 @@ fn covered_segments_can_be_removed_and_others_not() {
     snapshot(&mut log, b"state");
     let reader = log.reader();
     assert!(log.remove_segments(&[first]).unwrap() > 0);
-    assert!(matches!(
-        log.remove_segments(&[first]),
-        Err(LogError::UnknownSegment(_))
-    ));
-    assert!(matches!(
-        reader.record(place(1, 0)),
-        Err(ReadError::NotFound(_))
-    ));
+    assert!(matches!(log.remove_segments(&[first]), Err(LogError::UnknownSegment(_))));
+    assert!(matches!(reader.record(place(1, 0)), Err(ReadError::NotFound(_))));
     let left = reader.find(TOPIC, 0).unwrap().unwrap();
     assert!(left.place.index > LogIndex(1));
     append(&mut log, 1, 10).unwrap();
@@ -352,11 +298,7 @@ fn a_spare_that_a_full_disk_could_not_delete_is_made_by_the_next_job() {
     let storage = SimStorage::new(1);
     let (mut log, _) = open(&storage);
     for call in [Call::Preallocate, Call::Remove] {
-        storage.plan(Failure {
-            call: Some(call),
-            skip: 0,
-            fault: Fault::Quota,
-        });
+        storage.plan(Failure { call: Some(call), skip: 0, fault: Fault::Quota });
     }
     let full = log.spare_job().unwrap().run().map(drop);
     assert!(full.unwrap_err().is_disk_full());
@@ -401,11 +343,7 @@ fn stages(log: &Log<SimStorage>) -> Vec<Stage> {
 fn unable_to_begin(fault: Fault) -> (SimStorage, Log<SimStorage>) {
     let storage = SimStorage::new(1);
     let (log, _) = open(&storage);
-    storage.plan(Failure {
-        call: Some(Call::Preallocate),
-        skip: 0,
-        fault,
-    });
+    storage.plan(Failure { call: Some(Call::Preallocate), skip: 0, fault });
     (storage, log)
 }
 
@@ -423,11 +361,7 @@ fn a_disk_that_is_full_when_the_first_segment_begins_leaves_the_log_as_it_was() 
 #[test]
 fn a_segment_that_a_full_disk_could_not_delete_is_begun_by_the_next_append() {
     let (storage, mut log) = unable_to_begin(Fault::Quota);
-    storage.plan(Failure {
-        call: Some(Call::Remove),
-        skip: 0,
-        fault: Fault::Quota,
-    });
+    storage.plan(Failure { call: Some(Call::Remove), skip: 0, fault: Fault::Quota });
     let full = append(&mut log, 1, 10).map(drop);
     assert!(matches!(full, Err(LogError::DiskFull)), "{full:?}");
     assert_eq!(files(&storage, "seg-").len(), 1);
@@ -524,15 +458,8 @@ fn a_failed_write_poisons_the_log_permanently() {
     let storage = SimStorage::new(1);
     let (mut log, _) = open(&storage);
     append(&mut log, 1, 10).unwrap();
-    storage.plan(Failure {
-        call: Some(Call::WriteDurable),
-        skip: 0,
-        fault: Fault::Io,
-    });
-    assert!(matches!(
-        append(&mut log, 1, 10),
-        Err(LogError::Disk { .. })
-    ));
+    storage.plan(Failure { call: Some(Call::WriteDurable), skip: 0, fault: Fault::Io });
+    assert!(matches!(append(&mut log, 1, 10), Err(LogError::Disk { .. })));
     assert!(matches!(append(&mut log, 1, 10), Err(LogError::Poisoned)));
     assert!(matches!(log.write_commit_marker(), Err(LogError::Poisoned)));
     assert!(matches!(log.close(), Err(LogError::Poisoned)));
@@ -566,11 +493,7 @@ fn a_read_error_does_not_discard_a_snapshot() {
     log.close().unwrap();
     let open_but = |failing: &[u64]| {
         for &skip in failing {
-            storage.plan(Failure {
-                call: Some(Call::Read),
-                skip,
-                fault: Fault::Io,
-            });
+            storage.plan(Failure { call: Some(Call::Read), skip, fault: Fault::Io });
         }
         let opened = Log::open(storage.clone(), options()).map(drop);
         storage.restart_process();
@@ -595,11 +518,7 @@ fn a_snapshot_waits_until_its_segment_can_be_sealed() {
     let storage = SimStorage::new(1);
     let (mut log, _) = open(&storage);
     append(&mut log, 1, 10).unwrap();
-    storage.plan(Failure {
-        call: Some(Call::WriteDurable),
-        skip: 0,
-        fault: Fault::NoSpace,
-    });
+    storage.plan(Failure { call: Some(Call::WriteDurable), skip: 0, fault: Fault::NoSpace });
     let refused = log.snapshot_job(LogIndex(1), vec![], vec![]).map(drop);
     assert!(matches!(refused, Err(LogError::SnapshotTooNew { .. })));
     append(&mut log, 1, 10).unwrap();
@@ -613,11 +532,7 @@ fn files_of_snapshots_that_are_not_kept_are_deleted() {
     for round in 0..6_u8 {
         append(&mut log, 1, 10).unwrap();
         let chunk = (ChunkId(1), vec![round; 100].into());
-        let done = log
-            .snapshot_job(log.applied(), vec![chunk], vec![])
-            .unwrap()
-            .run()
-            .unwrap();
+        let done = log.snapshot_job(log.applied(), vec![chunk], vec![]).unwrap().run().unwrap();
         log.install_snapshot(done).unwrap();
     }
     assert_eq!(files(&storage, "snapshot-").len(), 2);

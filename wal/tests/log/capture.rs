@@ -27,9 +27,7 @@ fn copy(capture: &Capture<SimStorage>, name: &str, file: &impl StorageFile) {
     let parts = capture.parts().iter().enumerate();
     for (number, part) in parts.filter(|(_, part)| part.file == name) {
         for start in part.range.clone().step_by(8192) {
-            let read = capture
-                .read(number, start..part.range.end.min(start + 8192))
-                .unwrap();
+            let read = capture.read(number, start..part.range.end.min(start + 8192)).unwrap();
             assert_eq!(read.corrupt, None);
             file.write_at(start, &read.bytes).unwrap();
         }
@@ -39,15 +37,8 @@ fn copy(capture: &Capture<SimStorage>, name: &str, file: &impl StorageFile) {
 
 fn rebuild(capture: &Capture<SimStorage>) -> (SimStorage, Rebuild<SimStorage>) {
     let storage = SimStorage::new(2);
-    for parts in capture
-        .parts()
-        .chunk_by(|one, other| one.file == other.file)
-    {
-        copy(
-            capture,
-            &parts[0].file,
-            &storage.create(&parts[0].file).unwrap(),
-        );
+    for parts in capture.parts().chunk_by(|one, other| one.file == other.file) {
+        copy(capture, &parts[0].file, &storage.create(&parts[0].file).unwrap());
     }
     let rebuild = Rebuild::new(storage.clone(), &capture.description()).unwrap();
     (storage, rebuild)
@@ -79,11 +70,7 @@ fn a_capture_outlives_compaction_and_removal_and_counts_what_it_pins() {
     log.install_compacted(job.run().unwrap()).unwrap();
     log.remove_segments(&ids[1..]).unwrap();
     unlink(&mut log);
-    let total: u64 = before
-        .parts()
-        .iter()
-        .map(|part| part.range.end - part.range.start)
-        .sum();
+    let total: u64 = before.parts().iter().map(|part| part.range.end - part.range.start).sum();
     assert_eq!(before.pinned_bytes(), total);
     let restored = finish(rebuild(&before), 11);
     (1..=11).for_each(|index| expect_record(&restored.reader(), place(index, 0), BYTES));
@@ -95,10 +82,7 @@ fn a_capture_outlives_compaction_and_removal_and_counts_what_it_pins() {
 
     before.release_before(usize::MAX);
     assert_eq!(before.pinned_bytes(), 0);
-    assert_eq!(
-        before.read(0, 0..4096).unwrap_err().kind(),
-        ErrorKind::NotFound
-    );
+    assert_eq!(before.read(0, 0..4096).unwrap_err().kind(), ErrorKind::NotFound);
     unlink(&mut log);
     assert_eq!(files(&storage, "seg-").len(), 1);
 }
@@ -127,20 +111,14 @@ fn a_growing_segment_keeps_its_key_and_a_diverged_log_gets_others() {
     cover(&mut log);
     let sealed = capture(&log);
     assert_eq!(sealed.parts()[1].key, first.parts()[0].key);
-    assert_eq!(
-        sealed.fingerprint(LogIndex(1)),
-        first.fingerprint(LogIndex(1))
-    );
+    assert_eq!(sealed.fingerprint(LogIndex(1)), first.fingerprint(LogIndex(1)));
 
     let mut other = open(&SimStorage::new(1)).0;
     append(&mut other, 2, BYTES).unwrap();
     let other = capture(&other);
     assert_eq!(other.parts()[0].file, first.parts()[0].file);
     assert_ne!(other.parts()[0].key, first.parts()[0].key);
-    assert_ne!(
-        other.fingerprint(LogIndex(1)),
-        first.fingerprint(LogIndex(1))
-    );
+    assert_ne!(other.fingerprint(LogIndex(1)), first.fingerprint(LogIndex(1)));
 }
 
 #[test]
@@ -197,10 +175,7 @@ fn corruption_fails_a_read_unless_a_snapshot_covers_it() {
     let file = storage.open(&segment).unwrap();
     file.write_at(9_000, b"damage").unwrap();
     file.sync_data().unwrap();
-    assert_eq!(
-        capture(&log).read(0, 0..8192).unwrap_err().kind(),
-        ErrorKind::InvalidData
-    );
+    assert_eq!(capture(&log).read(0, 0..8192).unwrap_err().kind(), ErrorKind::InvalidData);
 
     snapshot(&mut log, b"state");
     let captured = capture(&log);
@@ -208,8 +183,5 @@ fn corruption_fails_a_read_unless_a_snapshot_covers_it() {
     assert_eq!((corrupt.first, corrupt.last), (LogIndex(1), LogIndex(1)));
     let file = storage.open(&captured.parts()[0].file).unwrap();
     file.write_at(4096, b"S").unwrap();
-    assert_eq!(
-        captured.read(0, 0..8192).unwrap_err().kind(),
-        ErrorKind::InvalidData
-    );
+    assert_eq!(captured.read(0, 0..8192).unwrap_err().kind(), ErrorKind::InvalidData);
 }

@@ -25,9 +25,7 @@ fn live_records_keep_their_ids_in_a_compacted_segment() {
     let before = log.segments()[0].clone();
     let (dead, live) = (place(3, 1), place(3, 2));
     // Keep one live row, and one record that has no row but is still referenced.
-    let job = log
-        .compact_job(before.id, [place(5, 0)], |row| row.place == live)
-        .unwrap();
+    let job = log.compact_job(before.id, [place(5, 0)], |row| row.place == live).unwrap();
     assert_eq!(job.live_rows(), (1, 3 * before.last.0));
     let done = job.run().unwrap();
     assert_eq!(done.corrupt_entries(), None);
@@ -43,10 +41,7 @@ fn live_records_keep_their_ids_in_a_compacted_segment() {
         expect_record(reader, live, 800);
         expect_record(reader, place(5, 0), 800);
         assert!(matches!(reader.record(dead), Err(ReadError::NotFound(_))));
-        assert!(matches!(
-            reader.record(place(4, 0)),
-            Err(ReadError::NotFound(_))
-        ));
+        assert!(matches!(reader.record(place(4, 0)), Err(ReadError::NotFound(_))));
         let found = reader.find(TOPIC, stamp_of(1, 0)).unwrap().unwrap();
         assert_eq!(found.place, live);
         let next_row = reader.find(TOPIC, stamp_of(3, 3)).unwrap().unwrap();
@@ -67,30 +62,17 @@ fn a_job_is_outdated_once_the_segment_was_compacted() {
         append(&mut log, 1, BYTES).unwrap();
     }
     let id = log.segments()[0].id;
-    assert!(matches!(
-        log.compact_job(id, [], |_| true),
-        Err(LogError::NotSealed(_))
-    ));
+    assert!(matches!(log.compact_job(id, [], |_| true), Err(LogError::NotSealed(_))));
     cover(&mut log);
-    let first = log
-        .compact_job(id, [], |row| row.place.index > LogIndex(5))
-        .unwrap()
-        .run()
-        .unwrap();
+    let first =
+        log.compact_job(id, [], |row| row.place.index > LogIndex(5)).unwrap().run().unwrap();
     log.install_compacted(first).unwrap();
-    let second = log
-        .compact_job(id, [], |row| row.place.index > LogIndex(9))
-        .unwrap();
-    let stale = log
-        .compact_job(id, [], |row| row.place.index > LogIndex(9))
-        .unwrap();
+    let second = log.compact_job(id, [], |row| row.place.index > LogIndex(9)).unwrap();
+    let stale = log.compact_job(id, [], |row| row.place.index > LogIndex(9)).unwrap();
     let second = second.run().unwrap();
     log.install_compacted(second).unwrap();
     let stale = stale.run().unwrap();
-    assert!(matches!(
-        log.install_compacted(stale),
-        Err(LogError::Outdated(_))
-    ));
+    assert!(matches!(log.install_compacted(stale), Err(LogError::Outdated(_))));
     unlink(&mut log);
     assert_eq!(files(&storage, "seg-").len(), log.segments().len());
     expect_record(&log.reader(), place(10, 0), BYTES);
@@ -130,10 +112,7 @@ fn a_segment_with_a_corrupt_index_is_excluded_from_compaction() {
         storage.corrupt(&name, rows_at + 100, 4).unwrap();
     }
     let refused = log.compact_job(segment.id, [], |_| true).map(drop);
-    assert!(matches!(
-        refused,
-        Err(LogError::Read(ReadError::Damaged(_)))
-    ));
+    assert!(matches!(refused, Err(LogError::Read(ReadError::Damaged(_)))));
     assert!(log.segments()[0].damaged, "it is not chosen again");
 }
 
@@ -151,10 +130,7 @@ fn rows_that_a_mapped_file_no_longer_has_are_an_error() {
     let file = storage.open(&files(&storage, "seg-")[0]).unwrap();
     file.set_len(4096).unwrap();
     let refused = log.compact_job(id, [], |_| true).map(drop);
-    assert!(matches!(
-        refused,
-        Err(LogError::Read(ReadError::Damaged(_)))
-    ));
+    assert!(matches!(refused, Err(LogError::Read(ReadError::Damaged(_)))));
 }
 
 /// The index and the footer are stored twice, so losing the last block is harmless.
@@ -192,10 +168,7 @@ fn a_segment_with_a_corrupt_live_record_is_not_compacted() {
     let id = log.segments()[0].id;
     let before = files(&storage, "");
     let done = log.compact_job(id, [], |_| true).unwrap().run().unwrap();
-    let damaged = IndexRange {
-        first: LogIndex(3),
-        last: LogIndex(3),
-    };
+    let damaged = IndexRange { first: LogIndex(3), last: LogIndex(3) };
     assert_eq!(done.corrupt_entries(), Some(damaged));
     assert_eq!(log.install_compacted(done).unwrap(), 0);
     assert!(log.segments()[0].damaged);
@@ -222,10 +195,7 @@ fn a_read_error_cancels_compaction_and_leaves_the_log_writable() {
     let id = log.segments()[0].id;
     let before = files(&storage, "");
     let done = log.compact_job(id, [], |_| true).unwrap().run().unwrap();
-    let unreadable = IndexRange {
-        first: LogIndex(3),
-        last: LogIndex(3),
-    };
+    let unreadable = IndexRange { first: LogIndex(3), last: LogIndex(3) };
     assert_eq!(done.corrupt_entries(), Some(unreadable));
     assert_eq!(log.install_compacted(done).unwrap(), 0);
     assert!(log.segments()[0].damaged);
@@ -241,21 +211,14 @@ fn a_truncated_suffix_never_reappears() {
         append(&mut log, 1, 9000).unwrap();
     }
     let epoch = log.recovery_epoch();
-    let sealed = log
-        .segments()
-        .iter()
-        .filter(|s| s.stage == millpond_wal::Stage::Sealed)
-        .count();
+    let sealed = log.segments().iter().filter(|s| s.stage == millpond_wal::Stage::Sealed).count();
     assert!(sealed > 0);
     let covered = log.truncate_suffix(LogIndex(1));
     assert!(matches!(covered, Err(LogError::TruncateCovered { .. })));
     log.truncate_suffix(LogIndex(39)).unwrap();
     assert_eq!(log.durable(), LogIndex(38));
     assert_eq!(log.recovery_epoch(), epoch + 1);
-    assert!(matches!(
-        log.reader().record(place(39, 0)),
-        Err(ReadError::NotFound(_))
-    ));
+    assert!(matches!(log.reader().record(place(39, 0)), Err(ReadError::NotFound(_))));
     assert_eq!(log.reader().find(TOPIC, stamp_of(39, 0)).unwrap(), None);
     assert_eq!(append(&mut log, 2, 10).unwrap().index, LogIndex(39));
     drop(log);
@@ -263,15 +226,7 @@ fn a_truncated_suffix_never_reappears() {
     let (opened, replayed, _) = reopen(&storage).unwrap();
     assert_eq!(opened.log.durable(), LogIndex(39));
     assert_eq!(replayed[&place(39, 1)], crate::support::body(39, 1, 10));
-    assert_eq!(
-        opened
-            .log
-            .reader()
-            .rows(TOPIC, stamp_of(38, 0), 10)
-            .unwrap()
-            .len(),
-        3
-    );
+    assert_eq!(opened.log.reader().rows(TOPIC, stamp_of(38, 0), 10).unwrap().len(), 3);
 }
 
 #[test]
@@ -297,19 +252,14 @@ fn a_seal_job_from_before_a_truncation_restores_nothing() {
 #[test]
 fn a_half_deleted_file_is_removed_after_the_next_startup() {
     let storage = SimStorage::new(1);
-    let large = Options {
-        entry_bytes_max: 16 << 20,
-        ..options()
-    };
+    let large = Options { entry_bytes_max: 16 << 20, ..options() };
     let mut log = Log::open(storage.clone(), large).unwrap().log;
     log.replay(|_, _| Ok::<(), Infallible>(())).unwrap();
     append(&mut log, 1, 9 << 20).unwrap();
     cover(&mut log);
     let removed = log.segments()[0].clone();
     log.remove_segments(&[removed.id]).unwrap();
-    let job = log
-        .unlink_job(Pace::Step)
-        .expect("the segment is not pinned");
+    let job = log.unlink_job(Pace::Step).expect("the segment is not pinned");
     job.run();
     storage.restart_process();
 

@@ -18,10 +18,7 @@ const BYTES: usize = 3000;
 const BLOCK: u64 = 4096;
 
 fn range(first: u64, last: u64) -> IndexRange {
-    IndexRange {
-        first: LogIndex(first),
-        last: LogIndex(last),
-    }
+    IndexRange { first: LogIndex(first), last: LogIndex(last) }
 }
 
 /// Returns a log that crashed after `entries` one-block entries, and the name of its last segment.
@@ -53,10 +50,7 @@ fn an_invalid_unconfirmed_last_entry_is_saved_and_discarded() {
     let [torn] = &opened.log.report().torn[..] else {
         panic!("{:?}", opened.log.report());
     };
-    assert_eq!(
-        (torn.index, torn.position, torn.bytes),
-        (LogIndex(5), at(5), BLOCK)
-    );
+    assert_eq!((torn.index, torn.position, torn.bytes), (LogIndex(5), at(5), BLOCK));
     assert_eq!(torn.defect, Some(Defect::RecordCrc));
     let saved = storage.open_read(torn.saved_as.as_ref().unwrap()).unwrap();
     assert_eq!(saved.len().unwrap(), BLOCK);
@@ -111,23 +105,14 @@ fn a_bad_entry_in_an_earlier_segment_is_corruption() {
     drop(log);
     storage.restart();
     storage.corrupt(&first, at(last.0) + 9, 8).unwrap();
-    expect_corrupt(
-        &storage,
-        IndexRange { first: last, last },
-        last.0 as usize - 1,
-    );
+    expect_corrupt(&storage, IndexRange { first: last, last }, last.0 as usize - 1);
 }
 
 /// Checks that the entries before the corruption are served, that no segment is modified, and that salvage works.
 fn expect_corrupt(storage: &SimStorage, damaged: IndexRange, replays: usize) {
     let before = contents(storage);
     let (mut opened, replayed, end) = reopen(storage).unwrap();
-    assert_eq!(
-        end,
-        ReplayEnd::Damaged { range: damaged },
-        "{:?}",
-        opened.log.report()
-    );
+    assert_eq!(end, ReplayEnd::Damaged { range: damaged }, "{:?}", opened.log.report());
     assert_eq!(replayed.len(), replays);
     let refused = append(&mut opened.log, 1, 10).map(drop);
     assert!(matches!(refused, Err(LogError::ReadOnly { damaged: d }) if d == damaged));
@@ -136,10 +121,7 @@ fn expect_corrupt(storage: &SimStorage, damaged: IndexRange, replays: usize) {
         expect_record(&reader, place(index, 0), BYTES);
     }
     let lost = reader.record(place(damaged.first.0, 0));
-    assert!(
-        matches!(lost, Err(ReadError::Damaged(d)) if d == damaged),
-        "{lost:?}"
-    );
+    assert!(matches!(lost, Err(ReadError::Damaged(d)) if d == damaged), "{lost:?}");
     opened.log.close().unwrap();
     for (name, bytes) in before {
         if name.starts_with("seg-") {
@@ -148,12 +130,7 @@ fn expect_corrupt(storage: &SimStorage, damaged: IndexRange, replays: usize) {
     }
     let report = verify(storage).unwrap();
     assert_eq!(report.severity(), Severity::State);
-    assert!(
-        report
-            .findings
-            .iter()
-            .any(|finding| finding.what == FindingKind::Entries(damaged))
-    );
+    assert!(report.findings.iter().any(|finding| finding.what == FindingKind::Entries(damaged)));
 
     assert_eq!(salvage_accept_loss(storage, &options()).unwrap(), [damaged]);
     assert_eq!(salvage_accept_loss(storage, &options()).unwrap(), []);
@@ -186,11 +163,7 @@ fn covered() -> (SimStorage, String) {
         append(&mut log, 1, BYTES).unwrap();
     }
     let chunk = (ChunkId(1), b"state".as_slice().into());
-    let done = log
-        .snapshot_job(log.applied(), vec![chunk], vec![])
-        .unwrap()
-        .run()
-        .unwrap();
+    let done = log.snapshot_job(log.applied(), vec![chunk], vec![]).unwrap().run().unwrap();
     log.install_snapshot(done).unwrap();
     for _ in 0..5 {
         append(&mut log, 1, BYTES).unwrap();
@@ -227,16 +200,10 @@ fn a_missing_segment_before_the_snapshot_is_detected_and_the_rest_is_served() {
     assert_eq!(lost.range.first, LogIndex(1));
     let reader = opened.log.reader();
     let read = reader.record(place(1, 0));
-    assert!(
-        matches!(read, Err(ReadError::Damaged(d)) if d == lost.range),
-        "{read:?}"
-    );
+    assert!(matches!(read, Err(ReadError::Damaged(d)) if d == lost.range), "{read:?}");
     let next = lost.range.last.0 + 1;
     expect_record(&reader, place(next, 0), BYTES);
-    assert_eq!(
-        reader.find(TOPIC, 0).unwrap().unwrap().place,
-        place(next, 0)
-    );
+    assert_eq!(reader.find(TOPIC, 0).unwrap().unwrap().place, place(next, 0));
 }
 
 #[test]
@@ -246,19 +213,11 @@ fn a_missing_segment_after_the_snapshot_stops_replay() {
     storage.remove(&last).unwrap();
     let (opened, replayed, end) = reopen(&storage).unwrap();
     // Closing wrote a commit marker after the five entries.
-    assert_eq!(
-        end,
-        ReplayEnd::Damaged {
-            range: range(31, 36)
-        }
-    );
+    assert_eq!(end, ReplayEnd::Damaged { range: range(31, 36) });
     assert!(replayed.is_empty());
     expect_record(&opened.log.reader(), place(30, 0), BYTES);
     drop(opened);
-    assert_eq!(
-        salvage_accept_loss(&storage, &options()).unwrap(),
-        [range(31, 36)]
-    );
+    assert_eq!(salvage_accept_loss(&storage, &options()).unwrap(), [range(31, 36)]);
     assert_eq!(verify(&storage).unwrap().severity(), Severity::Bodies);
     let (mut log, _) = open(&storage);
     assert_eq!(append(&mut log, 1, 10).unwrap().index, LogIndex(37));
@@ -273,10 +232,7 @@ fn a_missing_segment_that_was_written_last_is_corruption() {
     assert_eq!(end, ReplayEnd::Damaged { range: range(1, 1) });
     assert!(replayed.is_empty());
     drop(opened);
-    assert_eq!(
-        salvage_accept_loss(&storage, &options()).unwrap(),
-        [range(1, 1)]
-    );
+    assert_eq!(salvage_accept_loss(&storage, &options()).unwrap(), [range(1, 1)]);
     let (mut log, _) = open(&storage);
     append(&mut log, 1, 10).unwrap();
 }
@@ -330,9 +286,7 @@ fn verify_continues_past_read_errors() {
     let (storage, first) = covered();
     let last = files(&storage, "seg-").pop().unwrap();
     for nth in [2, 5, 6] {
-        storage
-            .fail_reads(&first, at(nth) + 512..at(nth) + 1024)
-            .unwrap();
+        storage.fail_reads(&first, at(nth) + 512..at(nth) + 1024).unwrap();
     }
     storage.corrupt(&last, at(1) + 300, 4).unwrap();
     let report = verify(&storage).unwrap();
@@ -357,11 +311,7 @@ fn verify_continues_past_read_errors() {
     let report = verify(&storage).unwrap();
     let footer = end - BLOCK..end;
     let expected = [
-        (
-            FindingKind::FooterCopy(1),
-            Some(footer.clone()),
-            Severity::None,
-        ),
+        (FindingKind::FooterCopy(1), Some(footer.clone()), Severity::None),
         unreadable(footer, Severity::None),
     ];
     assert_eq!(findings(&report, &first), expected);
@@ -390,11 +340,7 @@ fn verify_reports_the_read_errors_that_prevent_startup() {
     assert!(reopen(&storage).is_err());
     let report = verify(&storage).unwrap();
     assert_eq!(report.entries, 36);
-    let expected = (
-        FindingKind::Unreadable,
-        Some(BLOCK..2 * BLOCK),
-        Severity::Start,
-    );
+    let expected = (FindingKind::Unreadable, Some(BLOCK..2 * BLOCK), Severity::Start);
     assert_eq!(findings(&report, &snapshot).last(), Some(&expected));
 }
 
@@ -439,9 +385,7 @@ type Found = (FindingKind, Option<std::ops::Range<u64>>, Severity);
 
 fn findings(report: &VerifyReport, file: &str) -> Vec<Found> {
     let of_file = report.findings.iter().filter(|found| found.file == file);
-    of_file
-        .map(|found| (found.what, found.bytes.clone(), found.harm))
-        .collect()
+    of_file.map(|found| (found.what, found.bytes.clone(), found.harm)).collect()
 }
 
 /// Returns the losses that replay reports, each with the upper bound on its size.
@@ -472,20 +416,14 @@ fn the_size_bound_of_a_truncated_segment_covers_its_lost_entries() {
             let reported = reported_losses(&storage, options());
             assert_eq!(reported.len(), 1, "{reported:?}");
             assert_eq!(reported[0].0, lost);
-            assert!(
-                reported[0].1 >= entries * BLOCK,
-                "start {start}: {reported:?}"
-            );
+            assert!(reported[0].1 >= entries * BLOCK, "start {start}: {reported:?}");
         }
     }
 }
 
 #[test]
 fn the_size_bound_of_a_truncated_last_segment_covers_its_lost_entries() {
-    let options = Options {
-        entry_bytes_max: 2 * BLOCK as usize,
-        ..options()
-    };
+    let options = Options { entry_bytes_max: 2 * BLOCK as usize, ..options() };
     let (storage, segment) = crashed_with(6);
     storage.open(&segment).unwrap().set_len(at(2)).unwrap();
     // The number of lost entries is unknown.
@@ -526,11 +464,7 @@ fn a_lost_compacted_segment_is_reported_with_and_without_its_rows() {
     cover(&mut log);
     let compacted = log.segments()[0].clone();
     let live = |row: &Row| row.place.index == LogIndex(2);
-    let done = log
-        .compact_job(compacted.id, [], live)
-        .unwrap()
-        .run()
-        .unwrap();
+    let done = log.compact_job(compacted.id, [], live).unwrap().run().unwrap();
     log.install_compacted(done).unwrap();
     log.close().unwrap();
     for snapshot in files(&storage, "snapshot-") {
@@ -642,22 +576,11 @@ fn corruption_in_a_sealed_segment_after_the_snapshot_stops_replay() {
     let last = files(&storage, "seg-").pop().unwrap();
     storage.corrupt(&last, at(3) + 100, 4).unwrap();
     let (mut opened, replayed, end) = reopen(&storage).unwrap();
-    assert_eq!(
-        end,
-        ReplayEnd::Damaged {
-            range: range(33, 33)
-        }
-    );
+    assert_eq!(end, ReplayEnd::Damaged { range: range(33, 33) });
     assert_eq!(replayed.len(), 2);
-    assert!(matches!(
-        append(&mut opened.log, 1, 10),
-        Err(LogError::ReadOnly { .. })
-    ));
+    assert!(matches!(append(&mut opened.log, 1, 10), Err(LogError::ReadOnly { .. })));
     drop(opened);
-    assert_eq!(
-        salvage_accept_loss(&storage, &options()).unwrap(),
-        [range(33, 33)]
-    );
+    assert_eq!(salvage_accept_loss(&storage, &options()).unwrap(), [range(33, 33)]);
     assert_eq!(verify(&storage).unwrap().severity(), Severity::Bodies);
     let (_, replayed) = open(&storage);
     assert_eq!(replayed.len(), 4);
@@ -673,16 +596,11 @@ fn one_corrupt_copy_of_footer_and_index_is_harmless() {
         log.close().unwrap();
         let start = at(entries + 1);
         let copy_bytes = (bytes - start) / 2;
-        storage
-            .corrupt(&segment, start + copy * copy_bytes, copy_bytes as usize)
-            .unwrap();
+        storage.corrupt(&segment, start + copy * copy_bytes, copy_bytes as usize).unwrap();
         let report = verify(&storage).unwrap();
         assert_eq!(report.severity(), Severity::None);
         assert!(
-            report
-                .findings
-                .iter()
-                .any(|f| f.what == FindingKind::FooterCopy(copy)),
+            report.findings.iter().any(|f| f.what == FindingKind::FooterCopy(copy)),
             "{report:?}"
         );
         let (log, _) = open(&storage);
@@ -699,17 +617,10 @@ fn a_corrupt_newest_snapshot_falls_back_to_the_older_one() {
             append(&mut log, 1, BYTES).unwrap();
         }
         let chunk = (ChunkId(1), vec![round; 100].into());
-        let done = log
-            .snapshot_job(log.applied(), vec![chunk], vec![])
-            .unwrap()
-            .run()
-            .unwrap();
+        let done = log.snapshot_job(log.applied(), vec![chunk], vec![]).unwrap().run().unwrap();
         log.install_snapshot(done).unwrap();
     }
-    assert!(
-        log.segments().iter().any(|segment| !segment.covered),
-        "kept for the older snapshot"
-    );
+    assert!(log.segments().iter().any(|segment| !segment.covered), "kept for the older snapshot");
     log.close().unwrap();
     let newest = files(&storage, "snapshot-").pop().unwrap();
     let bytes = storage.open_read(&newest).unwrap().len().unwrap();
@@ -741,10 +652,7 @@ fn a_manifest_that_is_older_than_the_segments_is_refused() {
     let file = storage.open("manifest").unwrap();
     file.write_at(0, &old).unwrap();
     let refused = Log::open(storage, options()).map(drop);
-    assert!(
-        matches!(refused, Err(OpenError::ManifestBehind { .. })),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(OpenError::ManifestBehind { .. })), "{refused:?}");
 }
 
 /// The old file is being shortened step by step, and only its replacement has all the live records.
@@ -752,13 +660,9 @@ fn a_manifest_that_is_older_than_the_segments_is_refused() {
 fn a_manifest_from_before_a_compaction_is_refused_while_the_old_file_is_deleted() {
     use millpond_wal::{OpenError, Pace};
     let storage = SimStorage::new(3);
-    let large = Options {
-        entry_bytes_max: 16 << 20,
-        ..options()
-    };
+    let large = Options { entry_bytes_max: 16 << 20, ..options() };
     let mut log = Log::open(storage.clone(), large).unwrap().log;
-    log.replay(|_, _| Ok::<(), std::convert::Infallible>(()))
-        .unwrap();
+    log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).unwrap();
     append(&mut log, 3, 3 << 20).unwrap();
     cover(&mut log);
     let id = log.segments()[0].id;
@@ -770,10 +674,7 @@ fn a_manifest_from_before_a_compaction_is_refused_while_the_old_file_is_deleted(
     let file = storage.open("manifest").unwrap();
     file.write_at(0, &old).unwrap();
     let refused = Log::open(storage, options()).map(drop);
-    assert!(
-        matches!(refused, Err(OpenError::ManifestBehind { .. })),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(OpenError::ManifestBehind { .. })), "{refused:?}");
 }
 
 #[test]

@@ -71,9 +71,8 @@ fn run_seed(seed: u64, runs: usize) {
     }
     // Finish with one startup that does not crash.
     world.failing = false;
-    let log = world
-        .open(seed, runs)
-        .unwrap_or_else(|| panic!("seed {seed}: the last start failed"));
+    let log =
+        world.open(seed, runs).unwrap_or_else(|| panic!("seed {seed}: the last start failed"));
     world.expect_all(&log, seed, runs);
 }
 
@@ -89,18 +88,12 @@ impl World {
         self.expect_all(&log, seed, run);
         for _ in 0..STEPS {
             if let StepEnd::Crashed = self.step(&mut log, seed) {
-                assert!(
-                    self.error_expected(),
-                    "seed {seed}: an error without a crash"
-                );
+                assert!(self.error_expected(), "seed {seed}: an error without a crash");
                 return;
             }
         }
         if self.rng.below(2) == 0 && log.close().is_err() {
-            assert!(
-                self.error_expected(),
-                "seed {seed}: closing failed without a crash"
-            );
+            assert!(self.error_expected(), "seed {seed}: closing failed without a crash");
         }
     }
 
@@ -140,20 +133,10 @@ impl World {
                 return None;
             }
         };
-        assert_eq!(
-            end,
-            ReplayEnd::Healthy,
-            "seed {seed} run {run}: {:?}",
-            opened.log.report()
-        );
-        let from = opened
-            .snapshot
-            .map_or(LogIndex::NONE, |snapshot| snapshot.index());
+        assert_eq!(end, ReplayEnd::Healthy, "seed {seed} run {run}: {:?}", opened.log.report());
+        let from = opened.snapshot.map_or(LogIndex::NONE, |snapshot| snapshot.index());
         self.compare(&replayed, from, seed, run);
-        assert!(
-            opened.log.durable() >= self.durable,
-            "seed {seed} run {run}: entries are missing"
-        );
+        assert!(opened.log.durable() >= self.durable, "seed {seed} run {run}: entries are missing");
         self.durable = opened.log.durable();
         Some(opened.log)
     }
@@ -169,27 +152,16 @@ impl World {
                 self.durable = self.durable.min(cut.previous());
             }
         }
-        for (place, body) in self.expected.range(
-            RecordId {
-                index: from.next(),
-                record: 0,
-            }..,
-        ) {
+        for (place, body) in self.expected.range(RecordId { index: from.next(), record: 0 }..) {
             let found = replayed.get(place);
-            assert!(
-                found == Some(body),
-                "seed {seed} run {run}: {place:?} is {found:?}"
-            );
+            assert!(found == Some(body), "seed {seed} run {run}: {place:?} is {found:?}");
         }
         for (place, body) in replayed {
             if self.expected.contains_key(place) {
                 continue;
             }
             let doubted = self.in_doubt.get(place) == Some(body);
-            assert!(
-                doubted,
-                "seed {seed} run {run}: {place:?} reappeared after it was gone"
-            );
+            assert!(doubted, "seed {seed} run {run}: {place:?} reappeared after it was gone");
             self.expected.insert(*place, body.clone());
         }
         self.in_doubt.clear();
@@ -202,9 +174,8 @@ impl World {
             let same = read.as_ref().is_ok_and(|record| record.body == body[..]);
             assert!(same, "seed {seed} run {run}: {place:?} reads {read:?}");
             let offset = stamp_of(place.index.0, place.record);
-            let found = reader
-                .find(crate::support::TOPIC, offset)
-                .expect("segment indexes are intact");
+            let found =
+                reader.find(crate::support::TOPIC, offset).expect("segment indexes are intact");
             let found = found.map(|row| row.place);
             assert_eq!(found, Some(*place), "seed {seed} run {run}");
         }
@@ -279,10 +250,7 @@ impl World {
     }
 
     fn snapshot(&mut self, log: &mut Log<SimStorage>) -> Result<(), LogError> {
-        let chunk = (
-            ChunkId(self.rng.below(5)),
-            vec![self.nonce as u8; 5000].into(),
-        );
+        let chunk = (ChunkId(self.rng.below(5)), vec![self.nonce as u8; 5000].into());
         let job = log.snapshot_job(log.applied(), vec![chunk], vec![])?;
         match job.run() {
             Ok(done) => log.install_snapshot(done),
@@ -291,16 +259,12 @@ impl World {
     }
 
     fn remove(&mut self, log: &mut Log<SimStorage>) -> Result<(), LogError> {
-        let covered: Vec<_> = log
-            .segments()
-            .into_iter()
-            .filter(|segment| segment.covered)
-            .collect();
+        let covered: Vec<_> =
+            log.segments().into_iter().filter(|segment| segment.covered).collect();
         let Some(segment) = self.rng.choose(&covered) else {
             return Ok(());
         };
-        self.expected
-            .retain(|place, _| place.index < segment.first || place.index > segment.last);
+        self.expected.retain(|place, _| place.index < segment.first || place.index > segment.last);
         log.remove_segments(&[segment.id])?;
         // Sometimes skip the deletion, so that the next startup has to find the file.
         if self.rng.below(2) == 0
@@ -313,11 +277,8 @@ impl World {
     }
 
     fn compact(&mut self, log: &mut Log<SimStorage>) -> Result<(), LogError> {
-        let covered: Vec<_> = log
-            .segments()
-            .into_iter()
-            .filter(|segment| segment.covered)
-            .collect();
+        let covered: Vec<_> =
+            log.segments().into_iter().filter(|segment| segment.covered).collect();
         let Some(segment) = self.rng.choose(&covered) else {
             return Ok(());
         };
@@ -369,11 +330,7 @@ impl World {
 }
 
 fn disk(source: std::io::Error) -> LogError {
-    LogError::Disk {
-        what: "run a job on",
-        file: String::new(),
-        source,
-    }
+    LogError::Disk { what: "run a job on", file: String::new(), source }
 }
 
 /// A small seeded generator. Its statistical quality does not matter here.

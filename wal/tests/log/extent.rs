@@ -63,21 +63,12 @@ fn an_extent_ends_at_its_target_size_or_before_its_limit() {
         found.map(|found| (found.last().0, found.bytes()))
     };
     assert_eq!(last_of(40, 1, usize::MAX), Some((2, ENTRY_BYTES)));
-    assert_eq!(
-        last_of(40, ENTRY_BYTES + 1, usize::MAX),
-        Some((3, 2 * ENTRY_BYTES))
-    );
-    assert_eq!(
-        last_of(40, usize::MAX, 2 * ENTRY_BYTES + 1),
-        Some((3, 2 * ENTRY_BYTES))
-    );
+    assert_eq!(last_of(40, ENTRY_BYTES + 1, usize::MAX), Some((3, 2 * ENTRY_BYTES)));
+    assert_eq!(last_of(40, usize::MAX, 2 * ENTRY_BYTES + 1), Some((3, 2 * ENTRY_BYTES)));
     assert_eq!(last_of(2, usize::MAX, usize::MAX), Some((2, ENTRY_BYTES)));
     assert_eq!(last_of(40, usize::MAX, ENTRY_BYTES - 1), None, "too large");
     let open = log.durable();
-    assert!(
-        reader.plan_extent(open, open, 1, usize::MAX).is_none(),
-        "its segment is not sealed"
-    );
+    assert!(reader.plan_extent(open, open, 1, usize::MAX).is_none(), "its segment is not sealed");
 }
 
 #[test]
@@ -90,9 +81,7 @@ fn a_corrupt_record_is_not_returned_but_its_neighbours_are() {
     log.close().unwrap();
     let segment = files(&storage, "seg-").remove(0);
     // Skip the segment header and one entry, and corrupt the middle of the second entry's first record.
-    storage
-        .corrupt(&segment, 4096 + ENTRY_BYTES as u64 + 500, 8)
-        .unwrap();
+    storage.corrupt(&segment, 4096 + ENTRY_BYTES as u64 + 500, 8).unwrap();
     let (opened, ..) = reopen(&storage).unwrap();
     let reader = opened.log.reader();
     let all = reader.plan_extent(LogIndex(1), LogIndex(3), usize::MAX, usize::MAX);
@@ -111,9 +100,7 @@ fn the_guard_lives_until_the_last_slice_is_dropped() {
         append(&mut log, 3, BYTES).unwrap();
     }
     let guard = std::sync::Arc::new(());
-    let all = log
-        .reader()
-        .plan_extent(LogIndex(1), LogIndex(2), usize::MAX, usize::MAX);
+    let all = log.reader().plan_extent(LogIndex(1), LogIndex(2), usize::MAX, usize::MAX);
     let extent = all.unwrap().read().unwrap().with_guard(guard.clone());
     let record = extent.record(place(2, 1)).unwrap();
     drop(extent);

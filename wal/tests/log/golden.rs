@@ -14,11 +14,9 @@ use crate::support::{files, open};
 #[test]
 fn segment_manifest_and_snapshot_match_their_golden_bytes() {
     let storage = written();
-    for (golden, prefix) in [
-        ("segment", "seg-"),
-        ("manifest", "manifest"),
-        ("snapshot", "snapshot-"),
-    ] {
+    for (golden, prefix) in
+        [("segment", "seg-"), ("manifest", "manifest"), ("snapshot", "snapshot-")]
+    {
         let name = files(&storage, prefix).remove(0);
         compare(golden, &hex_of(&storage, &name));
     }
@@ -34,28 +32,14 @@ fn written() -> SimStorage {
     group.push(1_002, 3, &[b"12345678"]);
     log.append_durable(group).unwrap();
     for (topic, record, base) in [(7, 0, 40), (7, 2, 44), (9, 2, 1)] {
-        let place = RecordId {
-            index: LogIndex(1),
-            record,
-        };
+        let place = RecordId { index: LogIndex(1), record };
         let stamp = 1_000 + u64::from(record);
-        log.add_row(Row {
-            topic,
-            base,
-            count: 2,
-            skip: 1,
-            place,
-            stamp,
-        });
+        log.add_row(Row { topic, base, count: 2, skip: 1, place, stamp });
     }
     log.set_applied(LogIndex(1));
     log.write_commit_marker().unwrap();
     let state = vec![(ChunkId(3), b"the state".as_slice().into())];
-    let done = log
-        .snapshot_job(log.applied(), state, vec![])
-        .unwrap()
-        .run()
-        .unwrap();
+    let done = log.snapshot_job(log.applied(), state, vec![]).unwrap().run().unwrap();
     log.install_snapshot(done).unwrap();
     log.close().unwrap();
     storage
@@ -88,8 +72,5 @@ fn compare(golden: &str, text: &str) {
         std::fs::write(&path, text).unwrap();
     }
     let expected = std::fs::read_to_string(&path).unwrap();
-    assert!(
-        text == expected,
-        "{golden} changed:\n{text}\nwas:\n{expected}"
-    );
+    assert!(text == expected, "{golden} changed:\n{text}\nwas:\n{expected}");
 }

@@ -1,10 +1,7 @@
 //! Tests of the log's public API: acknowledged entries survive, discarded entries never reappear, and corruption is
 //! distinguished from a torn write.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "tests and their helpers fail by panicking"
-)]
+#![expect(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod basics;
 mod capture;

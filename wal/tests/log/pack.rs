@@ -44,12 +44,7 @@ fn expect_live<S: Storage>(log: &Log<S>) {
 fn positions(storage: &SimStorage) -> Vec<(RecordId, u64)> {
     let mut found = Vec::new();
     let shown = dump(storage, LogIndex::NONE, |item| {
-        if let DumpItem::Entry {
-            header,
-            position,
-            records,
-        } = item
-        {
+        if let DumpItem::Entry { header, position, records } = item {
             found.extend(records.map(|it| (place(header.index.0, it.number), position)));
         }
         ControlFlow::Continue(())

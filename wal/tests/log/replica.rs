@@ -51,10 +51,7 @@ fn assert_terms(log: &Replica, terms: &[u64]) {
     for (index, &term) in (1..).zip(terms) {
         let (found, payload) = log.reader().entry(LogIndex(index)).unwrap();
         let bodies: Vec<_> = payload.records().map(|record| record.body).collect();
-        assert_eq!(
-            (found, bodies),
-            (term, vec![&body(index, term as u32, 10_000)[..]])
-        );
+        assert_eq!((found, bodies), (term, vec![&body(index, term as u32, 10_000)[..]]));
     }
 }
 
@@ -75,10 +72,7 @@ fn stage(from: &Replica, to: &SimStorage) -> std::io::Result<Import<SimStorage>>
 #[test]
 fn a_payload_with_any_changed_or_missing_byte_is_refused() {
     let bytes = Payload::membership(b"members").bytes().clone();
-    assert_eq!(
-        Payload::parse(bytes.clone()).unwrap().kind(),
-        EntryKind::Membership
-    );
+    assert_eq!(Payload::parse(bytes.clone()).unwrap().kind(), EntryKind::Membership);
     for at in 0..bytes.len() {
         let mut changed = bytes.to_vec();
         changed[at] ^= 1;
@@ -147,10 +141,7 @@ fn space_is_reclaimed_only_up_to_the_purged_entry() {
     }
     let first = log.segments().remove(0);
     assert!(!first.covered && first.last <= log.purgeable());
-    assert!(matches!(
-        log.remove_segments(&[first.id]),
-        Err(LogError::NotCovered(_))
-    ));
+    assert!(matches!(log.remove_segments(&[first.id]), Err(LogError::NotCovered(_))));
     log.save_replica(first.last, Vec::new()).unwrap();
     assert!(log.segments()[0].covered);
     log.remove_segments(&[first.id]).unwrap();
@@ -206,15 +197,11 @@ fn after_a_crash_at_any_point_a_replica_has_its_old_log_or_the_whole_copy() {
         let reader = log.reader();
         storage.crash_after(calls);
         let installed = stage(&sender, &storage).ok().and_then(|import| {
-            log.install(import, b"new".to_vec(), |_| false, |base, _| base.chunks)
-                .ok()
+            log.install(import, b"new".to_vec(), |_| false, |base, _| base.chunks).ok()
         });
         if let Some(chunks) = &installed {
             assert_eq!(chunks.as_ref().unwrap()[0].1, "12");
-            assert_eq!(
-                reader.find(TOPIC, 12).unwrap().unwrap().place.index,
-                LogIndex(12)
-            );
+            assert_eq!(reader.find(TOPIC, 12).unwrap().unwrap().place.index, LogIndex(12));
         }
         drop((log, reader));
         storage.crash();
@@ -244,8 +231,7 @@ fn staged_files_outlast_a_startup_and_can_then_be_installed() {
     let description = sender.export().unwrap().unwrap().description;
     let import = Import::resume(storage.clone(), &description).unwrap();
     assert_eq!(import.verify().unwrap().findings, []);
-    log.install(import, Vec::new(), |_| true, |_, _| ())
-        .unwrap();
+    log.install(import, Vec::new(), |_| true, |_, _| ()).unwrap();
     assert_terms(&log, &[2; 3]);
 }
 
@@ -258,11 +244,7 @@ fn a_copy_of_a_corrupt_log_fails_its_verification() {
     let storage = SimStorage::new(6);
     let import = stage(&sender, &storage).unwrap();
     assert_eq!(import.verify().unwrap().findings, []);
-    let segment = import
-        .file_names()
-        .into_iter()
-        .find(|name| name.ends_with(".log"))
-        .unwrap();
+    let segment = import.file_names().into_iter().find(|name| name.ends_with(".log")).unwrap();
     let file = storage.open(&format!("incoming-{segment}")).unwrap();
     file.write_at(10_000, b"corrupt").unwrap();
     file.sync_data().unwrap();
@@ -289,8 +271,7 @@ fn a_copy_is_accepted_while_one_index_of_each_segment_is_intact() {
     let mut log = new_replica(&storage);
     let import = stage(&sender, &storage).unwrap();
     assert_eq!(import.verify().unwrap().findings, []);
-    log.install(import, Vec::new(), |_| true, |_, _| ())
-        .unwrap();
+    log.install(import, Vec::new(), |_| true, |_, _| ()).unwrap();
     assert_terms(&log, &[1; 3]);
 
     source.corrupt(segment, in_first, 1).unwrap();
@@ -315,31 +296,18 @@ fn checking_sealed_entries_in_steps_finds_a_corrupt_one() {
         Ok::<_, millpond_wal::ReadError>(steps)
     };
     let steps = check_all().unwrap();
-    assert!(
-        steps.len() > 6 && steps.ends_with(&[LogIndex(12)]),
-        "{steps:?}"
-    );
-    let last = storage
-        .list()
-        .unwrap()
-        .into_iter()
-        .rfind(|name| name.ends_with(".log"));
+    assert!(steps.len() > 6 && steps.ends_with(&[LogIndex(12)]), "{steps:?}");
+    let last = storage.list().unwrap().into_iter().rfind(|name| name.ends_with(".log"));
     let file = storage.open(&last.unwrap()).unwrap();
     file.write_at(10_000, b"corrupt").unwrap();
     file.sync_data().unwrap();
-    assert!(matches!(
-        check_all(),
-        Err(millpond_wal::ReadError::Damaged(_))
-    ));
+    assert!(matches!(check_all(), Err(millpond_wal::ReadError::Damaged(_))));
 }
 
 #[test]
 fn commit_markers_leave_room_for_a_vote_on_a_full_disk() {
     let storage = SimStorage::new(1);
-    let options = millpond_wal::Options {
-        segment_bytes: 4 << 20,
-        ..crate::support::options()
-    };
+    let options = millpond_wal::Options { segment_bytes: 4 << 20, ..crate::support::options() };
     let mut log = Log::open(storage.clone(), options).unwrap().log;
     log.replay(|_, _| Ok::<(), ()>(())).unwrap();
     log.save_replica(LogIndex::NONE, b"own".to_vec()).unwrap();

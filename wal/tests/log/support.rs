@@ -28,9 +28,7 @@ pub fn body(index: u64, record: u32, bytes: usize) -> Vec<u8> {
     let mut body = format!("entry {index} record {record} ").into_bytes();
     let mut state = index.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ u64::from(record);
     while body.len() < bytes {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         body.extend_from_slice(&state.to_le_bytes());
     }
     body
@@ -38,14 +36,7 @@ pub fn body(index: u64, record: u32, bytes: usize) -> Vec<u8> {
 
 /// Returns the row for a record with one message.
 pub fn row(place: RecordId, offset: u64, stamp: u64) -> Row {
-    Row {
-        topic: TOPIC,
-        base: offset,
-        count: 1,
-        skip: 0,
-        place,
-        stamp,
-    }
+    Row { topic: TOPIC, base: offset, count: 1, skip: 0, place, stamp }
 }
 
 /// The body of every record that replay returned.
@@ -73,16 +64,12 @@ pub fn reopen<S: Storage>(storage: &S) -> Result<(Opened<S>, Replayed, ReplayEnd
             ReplayError::Log(LogError::Disk { what, file, source }) => {
                 OpenError::Io { what, file, source }
             }
-            ReplayError::Log(LogError::Read(ReadError::Io { file, source })) => OpenError::Io {
-                what: "read",
-                file,
-                source,
-            },
-            ReplayError::Log(other) => panic!(
-                "replay: {other} {:?} {:#?}",
-                opened.log.report(),
-                opened.log.segments()
-            ),
+            ReplayError::Log(LogError::Read(ReadError::Io { file, source })) => {
+                OpenError::Io { what: "read", file, source }
+            }
+            ReplayError::Log(other) => {
+                panic!("replay: {other} {:?} {:#?}", opened.log.report(), opened.log.segments())
+            }
         })?;
     Ok((opened, replayed, end))
 }
@@ -113,10 +100,7 @@ pub fn append<S: Storage>(
 
 pub fn apply<S: Storage>(log: &mut Log<S>, appended: &Appended, records: u32) {
     for record in 0..records {
-        let place = RecordId {
-            index: appended.index,
-            record,
-        };
+        let place = RecordId { index: appended.index, record };
         let stamp = stamp_of(appended.index.0, record);
         log.add_row(row(place, stamp, stamp));
     }
@@ -129,17 +113,12 @@ pub fn stamp_of(index: u64, record: u32) -> u64 {
 }
 
 pub fn place(index: u64, record: u32) -> RecordId {
-    RecordId {
-        index: LogIndex(index),
-        record,
-    }
+    RecordId { index: LogIndex(index), record }
 }
 
 /// Reads a record and compares it with what was appended there.
 pub fn expect_record<S: Storage>(reader: &LogReader<S>, at: RecordId, bytes: usize) {
-    let read = reader
-        .record(at)
-        .unwrap_or_else(|error| panic!("{at:?}: {error}"));
+    let read = reader.record(at).unwrap_or_else(|error| panic!("{at:?}: {error}"));
     assert_eq!(read.body, body(at.index.0, at.record, bytes), "{at:?}");
     assert_eq!(read.stamp, stamp_of(at.index.0, at.record));
 }
@@ -147,20 +126,14 @@ pub fn expect_record<S: Storage>(reader: &LogReader<S>, at: RecordId, bytes: usi
 /// Returns the file names that start with `prefix`.
 pub fn files<S: Storage>(storage: &S, prefix: &str) -> Vec<String> {
     let names = storage.list().expect("the directory can be listed");
-    names
-        .into_iter()
-        .filter(|name| name.starts_with(prefix))
-        .collect()
+    names.into_iter().filter(|name| name.starts_with(prefix)).collect()
 }
 
 /// Takes a one-chunk snapshot at the applied index.
 pub fn snapshot<S: Storage>(log: &mut Log<S>, state: &[u8]) {
     let chunk = (ChunkId(1), state.to_vec().into());
     let job = log.snapshot_job(log.applied(), vec![chunk], vec![]);
-    let done = job
-        .expect("all is applied")
-        .run()
-        .expect("the disk has space");
+    let done = job.expect("all is applied").run().expect("the disk has space");
     log.install_snapshot(done).expect("the log is writable");
 }
 
@@ -173,10 +146,7 @@ pub fn cover<S: Storage>(log: &mut Log<S>) {
 /// Keeps the rows of these records, which must ascend.
 pub fn keep(live: impl IntoIterator<Item = RecordId>) -> Kept {
     let offsets = live.into_iter().map(|id| stamp_of(id.index.0, id.record));
-    Kept {
-        offsets: [(TOPIC, offsets.map(|at| at..at + 1).collect())].into(),
-        records: Vec::new(),
-    }
+    Kept { offsets: [(TOPIC, offsets.map(|at| at..at + 1).collect())].into(), records: Vec::new() }
 }
 
 /// Packs all segments into one.

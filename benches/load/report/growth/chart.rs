@@ -111,11 +111,7 @@ impl XAxis {
         let smallest = values.iter().copied().find(|&value| value > 0);
         let zero = (smallest.unwrap_or(1) as f64).log10() - 1.0;
         let log = |value: Option<&u64>| value.map_or(zero, |&value| log(value, zero));
-        Self {
-            zero,
-            first: log(values.first()),
-            last: log(values.last()),
-        }
+        Self { zero, first: log(values.first()), last: log(values.last()) }
     }
 
     fn x(&self, value: u64) -> f64 {
@@ -127,11 +123,7 @@ impl XAxis {
 }
 
 fn log(value: u64, zero: f64) -> f64 {
-    if value == 0 {
-        zero
-    } else {
-        (value as f64).log10()
-    }
+    if value == 0 { zero } else { (value as f64).log10() }
 }
 
 /// Maps values to vertical positions. Grid lines are at round steps from zero, and the last is at or above the maximum.
@@ -147,20 +139,13 @@ impl YAxis {
         let smallest = highest / f64::from(STEPS_MAX);
         let decade = 10_f64.powf(smallest.log10().floor());
         let mut round = [1.0, 2.0, 5.0].into_iter().map(|digit| digit * decade);
-        let step = round
-            .find(|&step| step >= smallest)
-            .unwrap_or(10.0 * decade);
+        let step = round.find(|&step| step >= smallest).unwrap_or(10.0 * decade);
         let (unit, unit_name) = match highest {
             1e6.. => (1e6, " M"),
             1e4.. => (1e3, " k"),
             _ => (1.0, ""),
         };
-        Self {
-            step,
-            steps: (highest / step).ceil() as u32,
-            unit,
-            unit_name,
-        }
+        Self { step, steps: (highest / step).ceil() as u32, unit, unit_name }
     }
 
     fn y(&self, value: f64) -> f64 {
@@ -177,10 +162,7 @@ impl YAxis {
 }
 
 fn text(svg: &mut String, class: &str, x: f64, y: f64, content: &str) -> Result<()> {
-    writeln!(
-        svg,
-        "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{content}</text>"
-    )?;
+    writeln!(svg, "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{content}</text>")?;
     Ok(())
 }
 

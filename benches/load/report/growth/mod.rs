@@ -50,10 +50,7 @@ impl GrowthReport {
                 points: rows.into_iter().map(Point::new).collect(),
             })
             .collect();
-        Self {
-            environment,
-            series,
-        }
+        Self { environment, series }
     }
 
     /// Returns `true` if nothing failed in any round.
@@ -65,11 +62,7 @@ impl GrowthReport {
 
 impl Point {
     fn new(row: Row<u64>) -> Self {
-        Self {
-            value: row.kind,
-            summary: Summary::of(&row),
-            rounds: Round::all_of(row),
-        }
+        Self { value: row.kind, summary: Summary::of(&row), rounds: Round::all_of(row) }
     }
 
     /// Extracts one figure from the summary, if there is one.

@@ -65,14 +65,8 @@ fn charts(series: &SeriesReport) -> [Chart; 4] {
         spreads: series.points.iter().map(|point| point.of(figure)).collect(),
     };
     [
-        chart(
-            "messages a second",
-            vec![curve("rate", |summary| Some(summary.per_second))],
-        ),
-        chart(
-            "MB a second",
-            vec![curve("payload", |summary| Some(summary.mb_per_second))],
-        ),
+        chart("messages a second", vec![curve("rate", |summary| Some(summary.per_second))]),
+        chart("MB a second", vec![curve("payload", |summary| Some(summary.mb_per_second))]),
         chart(
             "CPU seconds per million messages",
             vec![
@@ -88,9 +82,7 @@ fn charts(series: &SeriesReport) -> [Chart; 4] {
 }
 
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 const TITLE: &str = "How Millpond's cost grows";

@@ -21,39 +21,23 @@ pub async fn quiet_tenant(settings: &Settings) -> Result<Sample> {
     let backlog = settings.scale.key_messages / 10;
     with_broker(settings, backlog, async |bench| {
         create_subscription(bench, SUBSCRIPTION, SubscriptionRules::new().fair(true)).await?;
-        let alone = measure(bench)
-            .await?
-            .latency
-            .context("the quiet tenant had no delivery")?;
+        let alone = measure(bench).await?.latency.context("the quiet tenant had no delivery")?;
         let (others, keys) = (0, 0);
-        fill(
-            bench,
-            Layout {
-                backlog,
-                others,
-                keys,
-            },
-        )
-        .await?;
+        fill(bench, Layout { backlog, others, keys }).await?;
         bench.broker.wait_until_quiet().await?;
         let beside = measure(bench).await?;
         Ok(beside
             .with("alone_p99_ms", alone.p99_us / 1e3)
             .with("backlog", backlog as f64)
-            .with(
-                "backlog_left",
-                backlog_of(bench, SUBSCRIPTION).await? as f64,
-            ))
+            .with("backlog_left", backlog_of(bench, SUBSCRIPTION).await? as f64))
     })
     .await
 }
 
 /// Runs the handlers and the quiet tenant. The sample counts and times only that tenant's messages.
 async fn measure(bench: &Bench<'_>) -> Result<Sample> {
-    let (tenant, client) = (
-        bench.connect("bench-tenant").await?,
-        bench.connect("bench-consumer").await?,
-    );
+    let (tenant, client) =
+        (bench.connect("bench-tenant").await?, bench.connect("bench-consumer").await?);
     let producer = tenant.producer(TOPIC).open().await?;
     let subscription = client.subscribe(TOPIC, SUBSCRIPTION);
     let mut deliveries = subscription.prefetch(HANDLERS).open().await?;

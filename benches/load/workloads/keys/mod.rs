@@ -50,9 +50,7 @@ fn message(key: u64) -> Message {
 
 fn key_of(delivery: &Delivery) -> Result<u64> {
     let key = delivery.key().try_into();
-    Ok(u64::from_le_bytes(
-        key.context("a message was delivered without its key")?,
-    ))
+    Ok(u64::from_le_bytes(key.context("a message was delivered without its key")?))
 }
 
 /// Creates the topic and a subscription, whose retries outlast the measurement.
@@ -67,9 +65,7 @@ async fn create_subscription(
     };
     let client = bench.connect("bench-admin").await?;
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
-    client
-        .create_subscription_with(TOPIC, name, config, StartAt::Earliest, rules)
-        .await?;
+    client.create_subscription_with(TOPIC, name, config, StartAt::Earliest, rules).await?;
     client.close().await;
     Ok(())
 }
@@ -77,10 +73,7 @@ async fn create_subscription(
 /// Publishes the messages of `layout`, and returns the rate.
 async fn fill(bench: &Bench<'_>, layout: Layout) -> Result<f64> {
     let messages = layout.backlog + layout.others;
-    let took = fill_with(bench, TOPIC, messages, move |offset| {
-        message(layout.key(offset))
-    })
-    .await?;
+    let took = fill_with(bench, TOPIC, messages, move |offset| message(layout.key(offset))).await?;
     Ok(messages as f64 / took.as_secs_f64())
 }
 
@@ -115,10 +108,7 @@ impl Consumer {
             let progress = Progress::start(self.subscription, messages);
             let (mut receipts, mut done) = (VecDeque::<SettleReceipt>::new(), 0);
             while done < messages {
-                let delivery = deliveries
-                    .next()
-                    .await
-                    .context("the subscription ended")??;
+                let delivery = deliveries.next().await.context("the subscription ended")??;
                 if self.check(&delivery)? == 0 {
                     receipts.push_back(delivery.nack(Nack::new("connection refused")));
                     continue;

@@ -15,29 +15,15 @@ use crate::workloads::outage::with_broker;
 /// Nearly all messages wait behind one failing key.
 pub async fn behind_one_key(settings: &Settings) -> Result<Sample> {
     let messages = settings.scale.key_messages;
-    let layout = Layout {
-        backlog: messages,
-        others: messages / 10,
-        keys: KEYS,
-    };
-    with_broker(settings, messages, async |bench| {
-        drain_across_restart(bench, layout).await
-    })
-    .await
+    let layout = Layout { backlog: messages, others: messages / 10, keys: KEYS };
+    with_broker(settings, messages, async |bench| drain_across_restart(bench, layout).await).await
 }
 
 /// Nearly all messages have a key of their own.
 pub async fn distinct_keys(settings: &Settings) -> Result<Sample> {
     let messages = settings.scale.key_messages;
-    let layout = Layout {
-        backlog: messages / 100,
-        others: messages,
-        keys: messages,
-    };
-    with_broker(settings, messages, async |bench| {
-        drain_across_restart(bench, layout).await
-    })
-    .await
+    let layout = Layout { backlog: messages / 100, others: messages, keys: messages };
+    with_broker(settings, messages, async |bench| drain_across_restart(bench, layout).await).await
 }
 
 /// Drains all keys but the failing one, and kills the broker halfway. The sample is that of the second half.
@@ -50,16 +36,12 @@ async fn drain_across_restart(bench: &mut Bench<'_>, layout: Layout) -> Result<S
     let before_mib = mib(peak);
 
     let (dir, mut evicted) = (bench.broker.dir().to_owned(), Ok(()));
-    let began = bench
-        .broker
-        .kill_and_restart(|| evicted = evict_from_page_cache(&dir))
-        .await?;
+    let began = bench.broker.kill_and_restart(|| evicted = evict_from_page_cache(&dir)).await?;
     let peak = AnonPeak::watch(bench.broker.pid);
     evicted.context("cannot evict the broker's files from the page cache")?;
     let (consumer, after) = consumer.consume(bench, layout.others - half).await?;
-    let first_delivery = consumer
-        .first_delivery
-        .context("nothing was delivered after the restart")?;
+    let first_delivery =
+        consumer.first_delivery.context("nothing was delivered after the restart")?;
 
     let left = backlog_of(bench, ORDERED).await?;
     ensure!(
@@ -78,11 +60,7 @@ async fn drain_across_restart(bench: &mut Bench<'_>, layout: Layout) -> Result<S
 /// Consumes the same backlog through a subscription without order, and then through one with it.
 pub async fn compare_with_unordered(settings: &Settings) -> Result<Sample> {
     let messages = settings.scale.key_messages / 5;
-    let layout = Layout {
-        backlog: 0,
-        others: messages,
-        keys: KEYS,
-    };
+    let layout = Layout { backlog: 0, others: messages, keys: KEYS };
     with_broker(settings, messages, async |bench| {
         create_subscription(bench, UNORDERED, SubscriptionRules::new()).await?;
         create_subscription(bench, ORDERED, SubscriptionRules::new().order_by_key(true)).await?;

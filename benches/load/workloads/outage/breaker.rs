@@ -23,10 +23,7 @@ use crate::harness::settings::Settings;
 
 pub async fn recovery(settings: &Settings) -> Result<Sample> {
     let messages = settings.scale.outage_messages / 10;
-    with_broker(settings, messages, async |bench| {
-        measure(bench, messages).await
-    })
-    .await
+    with_broker(settings, messages, async |bench| measure(bench, messages).await).await
 }
 
 /// The service that the consumer calls.
@@ -37,10 +34,7 @@ struct Downstream {
 }
 
 async fn measure(bench: &Bench<'_>, messages: u64) -> Result<Sample> {
-    let config = SubscriptionConfig {
-        max_attempts: ATTEMPTS_MAX,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { max_attempts: ATTEMPTS_MAX, ..SubscriptionConfig::default() };
     let rules = SubscriptionRules::new().breaker_after(BREAKER_AFTER);
     create_subscription(bench, SUBSCRIPTION, messages, config, rules).await?;
     fill(bench, messages).await?;
@@ -55,10 +49,7 @@ async fn measure(bench: &Bench<'_>, messages: u64) -> Result<Sample> {
     let deliveries = subscribe(&client, SUBSCRIPTION).await?;
     let watching = async {
         let progress = Progress::start("seconds of outage", outage.as_secs());
-        while let Some(left) = downstream
-            .recovers_at
-            .checked_duration_since(Instant::now())
-        {
+        while let Some(left) = downstream.recovers_at.checked_duration_since(Instant::now()) {
             progress.set(outage.saturating_sub(left).as_secs());
             tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }

@@ -20,10 +20,7 @@ use crate::harness::settings::Settings;
 
 pub async fn jittered_retries(settings: &Settings) -> Result<Sample> {
     let messages = settings.scale.outage_messages;
-    with_broker(settings, messages, async |bench| {
-        measure(bench, messages).await
-    })
-    .await
+    with_broker(settings, messages, async |bench| measure(bench, messages).await).await
 }
 
 async fn measure(bench: &Bench<'_>, messages: u64) -> Result<Sample> {

@@ -34,10 +34,7 @@ async fn compare_with_a_tenth(
     measure: impl AsyncFn(&mut Bench<'_>, u64) -> Result<Sample>,
 ) -> Result<Sample> {
     let run = async |messages| {
-        with_broker(settings, messages, async |bench| {
-            measure(bench, messages).await
-        })
-        .await
+        with_broker(settings, messages, async |bench| measure(bench, messages).await).await
     };
     let messages = settings.scale.outage_messages;
     let tenth = run(messages / 10).await?;
@@ -70,19 +67,13 @@ async fn measure_retries(bench: &mut Bench<'_>, messages: u64) -> Result<Sample>
 
 /// Dead-letters every message, restarts the broker, redrives them all, restarts it again, and consumes them.
 async fn measure_dead_letters(bench: &mut Bench<'_>, messages: u64) -> Result<Sample> {
-    let config = SubscriptionConfig {
-        max_attempts: 1,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { max_attempts: 1, ..SubscriptionConfig::default() };
     let peak = AnonPeak::watch(bench.broker.pid);
     let failing = fail_all(bench, messages, config).await?;
     let with_dead = restart(bench, messages).await?;
     let dead_mib = mib(peak);
     let dead = view(bench).await?.dead;
-    ensure!(
-        dead == messages,
-        "{dead} of {messages} dead letters exist after the restart"
-    );
+    ensure!(dead == messages, "{dead} of {messages} dead letters exist after the restart");
 
     let began = Instant::now();
     redrive(bench, messages).await?;
@@ -109,14 +100,7 @@ async fn measure_dead_letters(bench: &mut Bench<'_>, messages: u64) -> Result<Sa
 }
 
 async fn fail_all(bench: &Bench<'_>, messages: u64, config: SubscriptionConfig) -> Result<Sample> {
-    create_subscription(
-        bench,
-        SUBSCRIPTION,
-        messages,
-        config,
-        SubscriptionRules::new(),
-    )
-    .await?;
+    create_subscription(bench, SUBSCRIPTION, messages, config, SubscriptionRules::new()).await?;
     fill(bench, messages).await?;
     consume(bench, SUBSCRIPTION, messages, Handler::Fails, "failed").await
 }
@@ -126,9 +110,7 @@ pub async fn redrive(bench: &Bench<'_>, messages: u64) -> Result<()> {
     let client = bench.connect("bench-admin").await?;
     let progress = Progress::start("redriven", messages);
     let (all, target) = (DeadFilter::default(), RedriveTarget::Subscription);
-    let mut job = client
-        .redrive(TOPIC, SUBSCRIPTION, all, None, target)
-        .await?;
+    let mut job = client.redrive(TOPIC, SUBSCRIPTION, all, None, target).await?;
     while !job.finished {
         progress.set(job.done);
         tokio::time::sleep(POLL_INTERVAL).await;

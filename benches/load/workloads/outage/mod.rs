@@ -50,9 +50,7 @@ pub async fn create_subscription(
     }
     let client = bench.connect("bench-admin").await?;
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
-    client
-        .create_subscription_with(TOPIC, name, config, StartAt::Earliest, rules)
-        .await?;
+    client.create_subscription_with(TOPIC, name, config, StartAt::Earliest, rules).await?;
     client.close().await;
     Ok(())
 }
@@ -142,10 +140,7 @@ async fn subscribe(client: &Client, name: &str) -> Result<Subscription> {
 
 /// Waits for a delivery, and checks that it has the right body.
 async fn next(deliveries: &mut Subscription) -> Result<Delivery> {
-    let delivery = deliveries
-        .next()
-        .await
-        .context("the subscription ended")??;
+    let delivery = deliveries.next().await.context("the subscription ended")??;
     let offset = delivery.offset();
     ensure!(
         delivery.payload().starts_with(&offset.0.to_le_bytes()),

@@ -31,11 +31,8 @@ impl Queue for Apalis {
         let storage = RedisStorage::<Job>::new(connection)
             .with_config(config().batch_size(slots))
             .poll_with_strategy(Every(ticks));
-        let worker = WorkerBuilder::new("one")
-            .backend(storage)
-            .concurrency(slots)
-            .data(tally)
-            .build(handle);
+        let worker =
+            WorkerBuilder::new("one").backend(storage).concurrency(slots).data(tally).build(handle);
         Ok(worker.run().await?)
     }
 
@@ -63,10 +60,7 @@ impl PollStrategy for Every {
 /// Leaves out the locks, as the documentation allows for short jobs, and the events, which nobody reads here.
 /// `persist_results` stays on, because without it no job is acknowledged.
 fn config() -> Config {
-    Config::default()
-        .queue("jobs")
-        .lock_tasks(false)
-        .emit_events(false)
+    Config::default().queue("jobs").lock_tasks(false).emit_events(false)
 }
 
 async fn handle(job: Job, tally: Data<Tally>) -> Result<()> {

@@ -79,10 +79,7 @@ pub async fn measure<Q: Queue>(
         let total = run_jobs::<Q>(&clients, &tally, duration).await?;
         let ended = tally.counts().last_run_at.ok_or("no job has run")?;
         let mut connection = clients.first().ok_or("there is no client")?.clone();
-        wait_for(total, "acknowledged", async || {
-            Q::finished(&mut connection).await
-        })
-        .await?;
+        wait_for(total, "acknowledged", async || Q::finished(&mut connection).await).await?;
         Ok(Measurement {
             messages: total - warm_up_messages,
             warm_up_messages,
@@ -162,10 +159,7 @@ impl Tally {
         drop(counts);
         let digits = number.to_string();
         let text = "0".repeat(TEXT_BYTES - digits.len()) + &digits;
-        Job {
-            kind: format!("jobs-{}", number % KINDS),
-            arguments: Arguments { text },
-        }
+        Job { kind: format!("jobs-{}", number % KINDS), arguments: Arguments { text } }
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {

@@ -97,11 +97,7 @@ async fn depose(cluster: &MillpondCluster, leader: usize, fault: Fault) -> Resul
     }
     eventually(async || {
         let status = cluster.admin.cluster_status().await?;
-        ensure!(
-            status.leader != old.flags.address,
-            "{} still leads",
-            status.leader
-        );
+        ensure!(status.leader != old.flags.address, "{} still leads", status.leader);
         Ok(())
     })
     .await

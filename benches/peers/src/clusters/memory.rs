@@ -52,11 +52,7 @@ pub async fn measure(cluster: &mut MillpondCluster) -> Result<Memory> {
     let restarted = Instant::now();
     cluster.members[down].start(None).await?;
     let (_, during_catch_up) = with_peaks(cluster, cluster.wait_until_caught_up()).await?;
-    let roles = [
-        (leader, "leader"),
-        (follower, "follower"),
-        (down, "follower that was down"),
-    ];
+    let roles = [(leader, "leader"), (follower, "follower"), (down, "follower that was down")];
     let brokers = roles.map(|(index, role)| BrokerMemory {
         role,
         budget_mib: budgets[index] / MIB,

@@ -74,10 +74,7 @@ impl MillpondCluster {
     pub async fn wait_until_caught_up(&self) -> Result<usize> {
         eventually(async || {
             let status = self.admin.cluster_status().await?;
-            ensure!(
-                is_caught_up(&status),
-                "the members have not caught up: {status:?}"
-            );
+            ensure!(is_caught_up(&status), "the members have not caught up: {status:?}");
             for member in &self.members {
                 http_get(member.http, "/ready").await?;
             }
@@ -96,10 +93,7 @@ fn is_caught_up(status: &ClusterView) -> bool {
 
 /// Connects to the leader, which is the only member that serves clients. `members` starts with the founder.
 async fn connect(members: &[Member]) -> Result<Client> {
-    let addresses: Vec<_> = members
-        .iter()
-        .map(|member| &*member.flags.address)
-        .collect();
+    let addresses: Vec<_> = members.iter().map(|member| &*member.flags.address).collect();
     let builder = Client::builder().ca_file(members[0].flags.ca_path());
     Ok(builder.connect(&addresses.join(",")).await?)
 }
@@ -115,12 +109,7 @@ pub struct Member {
 impl Member {
     fn new(dir: PathBuf) -> Result<Self> {
         let flags = BrokerFlags::member(dir.join("data"), PathBuf::new());
-        Ok(Self {
-            http: flags.http.parse::<SocketAddr>()?.port(),
-            flags,
-            dir,
-            child: None,
-        })
+        Ok(Self { http: flags.http.parse::<SocketAddr>()?.port(), flags, dir, child: None })
     }
 
     pub async fn start(&mut self, join_token: Option<&str>) -> Result<()> {
@@ -152,9 +141,7 @@ impl Member {
         let metrics = http_get(self.http, "/metrics").await?;
         let mut lines = metrics.lines();
         let budget = lines.find_map(|line| line.strip_prefix("millpond_memory_budget_bytes "));
-        Ok(budget
-            .context("the metrics have no memory budget")?
-            .parse()?)
+        Ok(budget.context("the metrics have no memory budget")?.parse()?)
     }
 
     async fn found(&self) -> Result<()> {

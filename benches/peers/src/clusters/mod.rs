@@ -38,11 +38,7 @@ trait Cluster: Peer {
 /// Runs all measurements on the servers that are selected and installed.
 pub async fn run_all(args: &Args, report: &mut Report) -> Result<()> {
     servers::nats::choose(&args.nats_server);
-    let mut runs = Runs {
-        args,
-        round: 0,
-        report,
-    };
+    let mut runs = Runs { args, round: 0, report };
     let has_millpond = runs.has_millpond()?;
     let has_nats = runs.has("nats", &args.nats_server.to_string_lossy(), &["--version"]);
     let has_nats_batch = runs.has_nats_batch();
@@ -114,10 +110,8 @@ async fn run_faults(args: &Args, report: &mut Report) {
         return;
     }
     for fault in Fault::ALL {
-        let measured = with_cluster(
-            args,
-            Durability::Strict,
-            async |cluster: &mut MillpondCluster| {
+        let measured =
+            with_cluster(args, Durability::Strict, async |cluster: &mut MillpondCluster| {
                 cluster.create_queue().await?;
                 for round in 1..=args.failovers {
                     let outage =
@@ -127,8 +121,7 @@ async fn run_faults(args: &Args, report: &mut Report) {
                     results.add_failover(fault, outage);
                 }
                 Ok(())
-            },
-        );
+            });
         if let Err(error) = measured.await {
             results.add_failure(fault.name(), &error);
         }

@@ -33,10 +33,7 @@ impl Peer for NatsCluster {
     async fn start(durability: Durability, dir: &Path) -> Result<Self> {
         let routes = (0..NODES).map(|_| Ok(format!("127.0.0.1:{}", free_port()?)));
         let routes = routes.collect::<Result<Vec<_>>>()?;
-        let urls: Vec<_> = routes
-            .iter()
-            .map(|route| format!("nats://{route}"))
-            .collect();
+        let urls: Vec<_> = routes.iter().map(|route| format!("nats://{route}")).collect();
         let (mut nodes, mut monitors) = (Vec::new(), Vec::new());
         for (number, route) in routes.iter().enumerate() {
             let (name, port, http) = (format!("node{number}"), free_port()?, free_port()?);
@@ -66,12 +63,8 @@ impl Peer for NatsCluster {
     /// Connects to the consumer's leader, which makes the deliveries. It need not be the stream's leader.
     async fn consumer(&self, prefetch: u32) -> Result<Receiver> {
         let config = consumer_config(NODES);
-        let create = async || {
-            Ok(self
-                .admin
-                .create_consumer_on_stream(config.clone(), STREAM)
-                .await?)
-        };
+        let create =
+            async || Ok(self.admin.create_consumer_on_stream(config.clone(), STREAM).await?);
         let mut consumer = eventually(create).await?;
         let port =
             eventually(async || self.leader_port(consumer.info().await?.cluster.as_ref())).await?;

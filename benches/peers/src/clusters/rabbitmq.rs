@@ -40,9 +40,7 @@ impl Peer for RabbitMqCluster {
 
     async fn start(_durability: Durability, dir: &Path) -> Result<Self> {
         let epmd = Epmd::new()?;
-        let ports = (0..NODES)
-            .map(|_| free_port())
-            .collect::<Result<Vec<_>>>()?;
+        let ports = (0..NODES).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
         let mut discovery =
             "cluster_formation.peer_discovery_backend = classic_config\n".to_owned();
         for (number, &port) in (1..).zip(&ports) {
@@ -56,14 +54,7 @@ impl Peer for RabbitMqCluster {
         let mut children = vec![start(0, "").await?];
         let admin = connect(ports[0]).await?;
         children.extend(try_join_all((1..NODES).map(|number| start(number, &discovery))).await?);
-        Ok(Self {
-            admin,
-            children,
-            ports,
-            leader: None,
-            home: dir.to_owned(),
-            epmd,
-        })
+        Ok(Self { admin, children, ports, leader: None, home: dir.to_owned(), epmd })
     }
 
     fn pids(&self) -> Vec<u32> {
@@ -116,10 +107,7 @@ impl RabbitMqCluster {
         ensure!(output.status.success(), "rabbitmqctl failed: {error}");
         let [queue]: [Replicas; 1] =
             serde_json::from_slice(&output.stdout).context("rabbitmqctl lists no quorum queue")?;
-        ensure!(
-            queue.online.len() == NODES,
-            "the replicas are not in place: {queue:?}"
-        );
+        ensure!(queue.online.len() == NODES, "the replicas are not in place: {queue:?}");
         let mut ports = self.ports.iter().copied();
         let leader = ports.find(|&port| node_name(port) == queue.leader);
         leader.context("the replicas have no leader")

@@ -281,18 +281,12 @@ struct InFlight {
 
 impl InFlight {
     fn of_publishes() -> Self {
-        Self {
-            responses: FuturesOrdered::new(),
-            limit: WINDOW,
-        }
+        Self { responses: FuturesOrdered::new(), limit: WINDOW }
     }
 
     /// Has room for a whole prefetch. A lower limit would slow down only the servers that confirm their acks.
     fn of_acks() -> Self {
-        Self {
-            responses: FuturesOrdered::new(),
-            limit: PREFETCH as usize,
-        }
+        Self { responses: FuturesOrdered::new(), limit: PREFETCH as usize }
     }
 
     async fn push(&mut self, response: Answer) -> Result<()> {

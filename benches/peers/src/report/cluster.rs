@@ -43,11 +43,7 @@ impl ClusterReport {
     pub fn add_failover(&mut self, fault: Fault, outage: Duration) {
         let known = self.failovers.iter().position(|row| row.fault == fault);
         let index = known.unwrap_or_else(|| {
-            self.failovers.push(Failovers {
-                fault,
-                summary_ms: None,
-                rounds_ms: Vec::new(),
-            });
+            self.failovers.push(Failovers { fault, summary_ms: None, rounds_ms: Vec::new() });
             self.failovers.len() - 1
         });
         let row = &mut self.failovers[index];
@@ -67,9 +63,7 @@ impl ClusterReport {
     }
 
     pub(super) fn update_ratios(&mut self, rows: &[Row]) {
-        self.ratios = workloads(rows)
-            .map(|workload| Ratios::of(rows, workload))
-            .collect();
+        self.ratios = workloads(rows).map(|workload| Ratios::of(rows, workload)).collect();
     }
 
     pub fn is_empty(&self) -> bool {
@@ -84,22 +78,13 @@ impl ClusterReport {
     }
 
     pub(super) fn text(&self, rows: &[Row]) -> Result<String> {
-        let mut tables = vec![
-            self.ratio_cells(),
-            generator_cells(rows),
-            self.failover_cells(),
-        ];
+        let mut tables = vec![self.ratio_cells(), generator_cells(rows), self.failover_cells()];
         tables.extend(self.memory.as_ref().map(memory_cells));
         let mut text = String::new();
         for cells in tables.into_iter().filter(|cells| cells.len() > 1) {
             writeln!(text, "{}", markdown_table(cells)?)?;
         }
-        if let Some(Memory {
-            missed_mib,
-            catch_up_s,
-            ..
-        }) = &self.memory
-        {
+        if let Some(Memory { missed_mib, catch_up_s, .. }) = &self.memory {
             writeln!(
                 text,
                 "The follower missed {missed_mib:.0} MiB, and caught up in {catch_up_s:.1} s."
@@ -112,11 +97,7 @@ impl ClusterReport {
     }
 
     fn ratio_cells(&self) -> Vec<Vec<String>> {
-        let mut lines = vec![header(&[
-            "millpond's ratio to",
-            "best that syncs",
-            "nats, default",
-        ])];
+        let mut lines = vec![header(&["millpond's ratio to", "best that syncs", "nats, default"])];
         lines.extend(self.ratios.iter().map(|ratios| {
             let best = ratios.to_best_strict.zip(ratios.best_strict);
             vec![
@@ -129,12 +110,7 @@ impl ClusterReport {
     }
 
     fn failover_cells(&self) -> Vec<Vec<String>> {
-        let mut lines = vec![header(&[
-            "millpond's failover",
-            "rounds",
-            "median, ms",
-            "worst, ms",
-        ])];
+        let mut lines = vec![header(&["millpond's failover", "rounds", "median, ms", "worst, ms"])];
         lines.extend(self.failovers.iter().map(|row| {
             vec![
                 row.fault.name().to_owned(),
@@ -173,23 +149,15 @@ fn generator_cells(rows: &[Row]) -> Vec<Vec<String>> {
     lines[0].extend(workloads(rows).map(|workload| workload.name().to_owned()));
     for server in rows.chunk_by(|row, next| row.name() == next.name()) {
         let mut line = vec![server[0].name()];
-        line.extend(
-            server
-                .iter()
-                .map(|row| median(row.summary.generator_cpu_percent, 1.0)),
-        );
+        line.extend(server.iter().map(|row| median(row.summary.generator_cpu_percent, 1.0)));
         lines.push(line);
     }
     lines
 }
 
 fn memory_cells(memory: &Memory) -> Vec<Vec<String>> {
-    let mut lines = vec![header(&[
-        "millpond's peak MiB",
-        "one follower down",
-        "during catch-up",
-        "budget",
-    ])];
+    let mut lines =
+        vec![header(&["millpond's peak MiB", "one follower down", "during catch-up", "budget"])];
     lines.extend(memory.brokers.iter().map(|broker| {
         vec![
             broker.role.to_owned(),

@@ -65,16 +65,11 @@ impl Report {
     pub fn new(args: &Args) -> Result<Self> {
         // Fail now, not after the whole run, if an output file is not writable. Append mode keeps its contents.
         for path in args.json.iter().chain(&args.html) {
-            let file = std::fs::File::options()
-                .append(true)
-                .create(true)
-                .open(path);
+            let file = std::fs::File::options().append(true).create(true).open(path);
             file.with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(Self {
-            date: jiff::Timestamp::now()
-                .strftime("%Y-%m-%d %H:%M UTC")
-                .to_string(),
+            date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
             machine: machine(&args.dir)?,
             rounds: args.rounds,
             seconds_each: args.time().as_secs_f64(),
@@ -97,10 +92,8 @@ impl Report {
         sample: Result<Option<Sample>, String>,
     ) {
         let key = (server, durability, workload);
-        let known = self
-            .results
-            .iter()
-            .position(|row| (row.server, row.durability, row.workload) == key);
+        let known =
+            self.results.iter().position(|row| (row.server, row.durability, row.workload) == key);
         let index = known.unwrap_or_else(|| {
             self.results.push(Row {
                 server,
@@ -289,11 +282,7 @@ impl Summary {
 impl Spread {
     /// Divides all values by `unit`.
     fn scaled(self, unit: f64) -> Self {
-        Self {
-            median: self.median / unit,
-            min: self.min / unit,
-            max: self.max / unit,
-        }
+        Self { median: self.median / unit, min: self.min / unit, max: self.max / unit }
     }
 }
 
@@ -427,9 +416,7 @@ mod tests {
         assert!(report.text().unwrap().contains("4.00 (rabbitmq)"));
 
         assert!(report.is_complete());
-        report
-            .cluster
-            .add_failure("memory", &anyhow::anyhow!("a broker exited"));
+        report.cluster.add_failure("memory", &anyhow::anyhow!("a broker exited"));
         assert!(!report.is_complete());
     }
 
@@ -460,22 +447,10 @@ mod tests {
         let cells = ratio::cells(&report.results).unwrap();
         assert_eq!(
             cells[1..],
-            [[
-                "redis, strict",
-                "2.50",
-                "2.50",
-                "2.50",
-                "0.50 / 3.00",
-                "-",
-                "2.50"
-            ]]
+            [["redis, strict", "2.50", "2.50", "2.50", "0.50 / 3.00", "-", "2.50"]]
         );
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(json["results"][0]["millpond_ratio"]["per_second"], 2.5);
-        assert!(
-            page::draw(&report)
-                .unwrap()
-                .contains("<td>0.50 / 3.00</td>")
-        );
+        assert!(page::draw(&report).unwrap().contains("<td>0.50 / 3.00</td>"));
     }
 }

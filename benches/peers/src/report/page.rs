@@ -8,21 +8,10 @@ use super::{Report, Row, Spread, Summary, cluster, ratio, workloads};
 
 pub fn draw(report: &Report) -> Result<String> {
     let mut html = String::new();
-    write!(
-        html,
-        "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\">"
-    )?;
-    writeln!(
-        html,
-        "<title>Millpond compared with other queues</title>\n<style>{STYLE}</style>"
-    )?;
+    write!(html, "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\">")?;
+    writeln!(html, "<title>Millpond compared with other queues</title>\n<style>{STYLE}</style>")?;
     writeln!(html, "<h1>Millpond compared with other queues</h1>")?;
-    writeln!(
-        html,
-        "<p>{}; {}.",
-        escape(&report.machine),
-        escape(&report.date)
-    )?;
+    writeln!(html, "<p>{}; {}.", escape(&report.machine), escape(&report.date))?;
     writeln!(
         html,
         "{} rounds of {} s each; bars are medians, thin lines and brackets the range. Strict: the \
@@ -41,12 +30,7 @@ pub fn draw(report: &Report) -> Result<String> {
         writeln!(html, "<h2>clusters</h2><p>{legend}</p>\n<pre>{text}</pre>")?;
     }
     for workload in workloads(&report.results) {
-        writeln!(
-            html,
-            "<h2>{}</h2><p>{}</p>",
-            workload.name(),
-            workload.description()
-        )?;
+        writeln!(html, "<h2>{}</h2><p>{}</p>", workload.name(), workload.description())?;
         let rows: Vec<&Row> = report
             .results
             .iter()
@@ -57,22 +41,12 @@ pub fn draw(report: &Report) -> Result<String> {
                 Some(summary.per_second?.scaled(1e3))
             })?;
         }
-        bars(&mut html, "latency p50, ms", &rows, |summary| {
-            Some(summary.p50_us?.scaled(1e3))
-        })?;
-        bars(&mut html, "latency p99, ms", &rows, |summary| {
-            Some(summary.p99_us?.scaled(1e3))
-        })?;
-        bars(&mut html, "server memory, MiB", &rows, |summary| {
-            summary.server_anon_mib
-        })?;
+        bars(&mut html, "latency p50, ms", &rows, |summary| Some(summary.p50_us?.scaled(1e3)))?;
+        bars(&mut html, "latency p99, ms", &rows, |summary| Some(summary.p99_us?.scaled(1e3)))?;
+        bars(&mut html, "server memory, MiB", &rows, |summary| summary.server_anon_mib)?;
         for row in report.results.iter().filter(|r| r.workload == workload) {
             if row.unable {
-                writeln!(
-                    html,
-                    "<p>{} does not support this workload.</p>",
-                    escape(&row.name())
-                )?;
+                writeln!(html, "<p>{} does not support this workload.</p>", escape(&row.name()))?;
             }
             for error in &row.failures {
                 let (name, error) = (escape(&row.name()), escape(error));
@@ -106,44 +80,20 @@ fn bars(
     rows: &[&Row],
     value: impl Fn(&Summary) -> Option<Spread>,
 ) -> Result<()> {
-    let values: Vec<_> = rows
-        .iter()
-        .filter_map(|row| Some((row.name(), value(&row.summary)?)))
-        .collect();
-    let highest = values
-        .iter()
-        .map(|(_, spread)| spread.max)
-        .fold(0.0, f64::max);
+    let values: Vec<_> =
+        rows.iter().filter_map(|row| Some((row.name(), value(&row.summary)?))).collect();
+    let highest = values.iter().map(|(_, spread)| spread.max).fold(0.0, f64::max);
     if values.is_empty() || highest <= 0.0 {
         return Ok(());
     }
     let height = values.len() * ROW + ROW;
-    writeln!(
-        html,
-        "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{title}\">"
-    )?;
-    writeln!(
-        html,
-        "<text x=\"0\" y=\"14\" class=\"title\">{title}</text>"
-    )?;
+    writeln!(html, "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{title}\">")?;
+    writeln!(html, "<text x=\"0\" y=\"14\" class=\"title\">{title}</text>")?;
     for (nth, (name, spread)) in values.iter().enumerate() {
         let (y, scale) = ((nth + 1) * ROW, BAR / highest);
-        let class = if name.starts_with("millpond") {
-            "own"
-        } else {
-            "other"
-        };
-        let (bar, low, high) = (
-            spread.median * scale,
-            spread.min * scale,
-            spread.max * scale,
-        );
-        writeln!(
-            html,
-            "<text x=\"0\" y=\"{}\">{}</text>",
-            y + 14,
-            escape(name)
-        )?;
+        let class = if name.starts_with("millpond") { "own" } else { "other" };
+        let (bar, low, high) = (spread.median * scale, spread.min * scale, spread.max * scale);
+        writeln!(html, "<text x=\"0\" y=\"{}\">{}</text>", y + 14, escape(name))?;
         writeln!(
             html,
             "<rect x=\"{LEFT}\" y=\"{}\" width=\"{bar:.1}\" height=\"14\" class=\"{class}\"/>",
@@ -156,21 +106,14 @@ fn bars(
             LEFT + high,
             y + 10
         )?;
-        writeln!(
-            html,
-            "<text x=\"{:.1}\" y=\"{}\">{spread}</text>",
-            LEFT + high + 6.0,
-            y + 14
-        )?;
+        writeln!(html, "<text x=\"{:.1}\" y=\"{}\">{spread}</text>", LEFT + high + 6.0, y + 14)?;
     }
     writeln!(html, "</svg>")?;
     Ok(())
 }
 
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:52rem;margin:2rem auto;\

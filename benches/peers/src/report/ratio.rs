@@ -64,11 +64,7 @@ pub fn cells(rows: &[Row]) -> Option<Vec<Vec<String>>> {
 fn cell(row: &Row) -> String {
     match row.millpond_ratio {
         Some(ratio) if !row.workload.is_paced() => format!("{:.2}", ratio.per_second),
-        Some(Ratio {
-            p50: Some(p50),
-            p99: Some(p99),
-            ..
-        }) => format!("{p50:.2} / {p99:.2}"),
+        Some(Ratio { p50: Some(p50), p99: Some(p99), .. }) => format!("{p50:.2} / {p99:.2}"),
         _ => "-".to_owned(),
     }
 }

@@ -32,17 +32,7 @@ impl Peer for Beanstalkd {
             Durability::Strict => "0",
         };
         let mut command = Command::new("beanstalkd");
-        command
-            .args([
-                "-l",
-                "127.0.0.1",
-                "-p",
-                &port.to_string(),
-                "-f",
-                sync_ms,
-                "-b",
-            ])
-            .arg(dir);
+        command.args(["-l", "127.0.0.1", "-p", &port.to_string(), "-f", sync_ms, "-b"]).arg(dir);
         let child = Child::start(command, dir, port).await?;
         Ok(Self { child, port })
     }
@@ -52,15 +42,11 @@ impl Peer for Beanstalkd {
     }
 
     async fn producer(&self) -> Result<Publisher> {
-        Ok(Publisher {
-            connection: Connection::connect(self.port).await?,
-        })
+        Ok(Publisher { connection: Connection::connect(self.port).await? })
     }
 
     async fn consumer(&self, _prefetch: u32) -> Result<Receiver> {
-        Ok(Receiver {
-            connection: Connection::connect(self.port).await?,
-        })
+        Ok(Receiver { connection: Connection::connect(self.port).await? })
     }
 
     async fn stop(self) -> Result<()> {
@@ -93,18 +79,12 @@ impl Connection {
                 let _ = sender.send(reply);
             }
         });
-        Ok(Self {
-            write,
-            reply_senders,
-        })
+        Ok(Self { write, reply_senders })
     }
 
     async fn request(&mut self, command: &[u8]) -> Result<oneshot::Receiver<Result<Reply>>> {
         let (sender, receiver) = oneshot::channel();
-        self.reply_senders
-            .send(sender)
-            .ok()
-            .context("the connection has ended")?;
+        self.reply_senders.send(sender).ok().context("the connection has ended")?;
         self.write.write_all(command).await?;
         Ok(receiver)
     }
@@ -125,17 +105,11 @@ impl Connection {
 
 async fn reply(read: &mut BufReader<OwnedReadHalf>) -> Result<Reply> {
     let mut line = String::new();
-    ensure!(
-        read.read_line(&mut line).await? > 0,
-        "the server closed the connection"
-    );
+    ensure!(read.read_line(&mut line).await? > 0, "the server closed the connection");
     let words: Vec<String> = line.split_ascii_whitespace().map(str::to_owned).collect();
     let mut body = Vec::new();
     if words.first().is_some_and(|word| word == "RESERVED") {
-        let bytes: usize = words
-            .get(2)
-            .context("the RESERVED reply has no size")?
-            .parse()?;
+        let bytes: usize = words.get(2).context("the RESERVED reply has no size")?.parse()?;
         body.resize(bytes + 2, 0);
         read.read_exact(&mut body).await?;
         body.truncate(bytes);
@@ -152,9 +126,7 @@ impl Producer for Publisher {
         let mut command = format!("put 0 0 {RUN_SECONDS} {}\r\n", payload.len()).into_bytes();
         command.extend_from_slice(&payload);
         command.extend_from_slice(b"\r\n");
-        self.connection
-            .request_expecting(&command, "INSERTED")
-            .await
+        self.connection.request_expecting(&command, "INSERTED").await
     }
 }
 
@@ -174,10 +146,7 @@ impl Consumer for Receiver {
     async fn next(&mut self) -> Result<Job> {
         let reply = self.connection.request(b"reserve\r\n").await?.await??;
         match reply.words.as_slice() {
-            [word, id, ..] if word == "RESERVED" => Ok(Job {
-                id: id.clone(),
-                body: reply.body,
-            }),
+            [word, id, ..] if word == "RESERVED" => Ok(Job { id: id.clone(), body: reply.body }),
             other => bail!("unexpected reply {other:?}"),
         }
     }
@@ -188,18 +157,13 @@ impl Consumer for Receiver {
 
     async fn ack(&mut self, delivery: Job) -> Result<Answer> {
         let command = format!("delete {}\r\n", delivery.id);
-        self.connection
-            .request_expecting(command.as_bytes(), "DELETED")
-            .await
+        self.connection.request_expecting(command.as_bytes(), "DELETED").await
     }
 
     /// Truncates `wait` to whole seconds, which is all that beanstalkd supports.
     async fn retry(&mut self, delivery: Job, wait: Duration) -> Result<Option<Answer>> {
         let command = format!("release {} 0 {}\r\n", delivery.id, wait.as_secs());
-        self.connection
-            .request_expecting(command.as_bytes(), "RELEASED")
-            .await
-            .map(Some)
+        self.connection.request_expecting(command.as_bytes(), "RELEASED").await.map(Some)
     }
 }
 

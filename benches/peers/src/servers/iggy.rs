@@ -75,11 +75,7 @@ impl Peer for Iggy {
             topic: Identifier::named(NAME)?,
             consumer: ConsumerId::new(Identifier::named(NAME)?),
         };
-        let server = Self {
-            child,
-            address,
-            place,
-        };
+        let server = Self { child, address, place };
         let client = server.connect().await?;
         client.create_stream(&stream).await?;
         client
@@ -190,18 +186,14 @@ async fn send_all(
     mut messages: Vec<IggyMessage>,
 ) -> Result<()> {
     let partition = Partitioning::partition_id(PARTITION);
-    client
-        .send_messages(&place.stream, &place.topic, &partition, &mut messages)
-        .await?;
+    client.send_messages(&place.stream, &place.topic, &partition, &mut messages).await?;
     Ok(())
 }
 
 async fn store_last(client: Arc<TcpClient>, place: Place, offsets: Vec<u64>) -> Result<()> {
     let offset = *offsets.last().context("there is nothing to ack")?;
     let (stream, topic) = (&place.stream, &place.topic);
-    client
-        .store_consumer_offset(&place.consumer, stream, topic, Some(PARTITION), offset)
-        .await?;
+    client.store_consumer_offset(&place.consumer, stream, topic, Some(PARTITION), offset).await?;
     Ok(())
 }
 

@@ -83,9 +83,7 @@ impl Millpond {
 pub async fn create_queue(client: &Client) -> Result<()> {
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
     let config = SubscriptionConfig::default();
-    client
-        .ensure_subscription(TOPIC, SUBSCRIPTION, config, StartAt::Earliest)
-        .await?;
+    client.ensure_subscription(TOPIC, SUBSCRIPTION, config, StartAt::Earliest).await?;
     Ok(())
 }
 
@@ -97,10 +95,7 @@ pub struct Publisher {
 impl Publisher {
     pub async fn open(client: Client) -> Result<Self> {
         let producer = client.producer(TOPIC).open().await?;
-        Ok(Self {
-            producer,
-            _client: client,
-        })
+        Ok(Self { producer, _client: client })
     }
 }
 
@@ -122,10 +117,7 @@ pub struct Receiver {
 impl Receiver {
     pub async fn open(client: Client, prefetch: u32) -> Result<Self> {
         let subscription = client.subscribe(TOPIC, SUBSCRIPTION).prefetch(prefetch);
-        Ok(Self {
-            deliveries: subscription.open().await?,
-            _client: client,
-        })
+        Ok(Self { deliveries: subscription.open().await?, _client: client })
     }
 }
 
@@ -133,11 +125,7 @@ impl Consumer for Receiver {
     type Delivery = Delivery;
 
     async fn next(&mut self) -> Result<Delivery> {
-        Ok(self
-            .deliveries
-            .next()
-            .await
-            .context("the subscription ended")??)
+        Ok(self.deliveries.next().await.context("the subscription ended")??)
     }
 
     fn payload(delivery: &Delivery) -> &[u8] {

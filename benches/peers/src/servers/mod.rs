@@ -28,35 +28,23 @@ use crate::report::Report;
 /// Runs one round on every server that is selected and installed.
 pub async fn run_all(args: &Args, round: u32, report: &mut Report) -> Result<()> {
     let both = [Durability::Strict, Durability::Default];
-    let mut runs = Runs {
-        args,
-        round,
-        report,
-    };
+    let mut runs = Runs { args, round, report };
     if runs.has_millpond()? {
-        runs.run::<millpond::Millpond>("millpond", &[Durability::Strict])
-            .await;
+        runs.run::<millpond::Millpond>("millpond", &[Durability::Strict]).await;
     }
     if runs.has("redis", "redis-server", &["--version"]) {
         runs.run::<redis::Redis>("redis", &both).await;
     }
     nats::choose(&args.nats_server);
-    if runs.has(
-        "nats",
-        &args.nats_server.display().to_string(),
-        &["--version"],
-    ) {
+    if runs.has("nats", &args.nats_server.display().to_string(), &["--version"]) {
         runs.run::<nats::Nats>("nats", &both).await;
     }
     if runs.has_nats_batch() {
-        runs.run::<nats_atomic::Atomic>("nats-batch", &[Durability::Strict])
-            .await;
-        runs.run::<nats_batch::Batched<nats::Nats>>("nats-batch", &[Durability::Default])
-            .await;
+        runs.run::<nats_atomic::Atomic>("nats-batch", &[Durability::Strict]).await;
+        runs.run::<nats_batch::Batched<nats::Nats>>("nats-batch", &[Durability::Default]).await;
     }
     if runs.has("beanstalkd", "beanstalkd", &["-v"]) {
-        runs.run::<beanstalkd::Beanstalkd>("beanstalkd", &both)
-            .await;
+        runs.run::<beanstalkd::Beanstalkd>("beanstalkd", &both).await;
     }
     let postgres = postgres::binary("postgres");
     if runs.has("postgres", &postgres.display().to_string(), &["--version"]) {
@@ -73,11 +61,7 @@ pub async fn run_all(args: &Args, round: u32, report: &mut Report) -> Result<()>
         runs.report.version("iggy", &how);
         iggy::choose(iggy::Server::Address(address.clone()));
         runs.run::<iggy::Iggy>("iggy", &[Durability::Default]).await;
-    } else if runs.has(
-        "iggy",
-        &args.iggy_server.display().to_string(),
-        &["--version"],
-    ) {
+    } else if runs.has("iggy", &args.iggy_server.display().to_string(), &["--version"]) {
         iggy::choose(iggy::Server::Program(args.iggy_server.clone()));
         runs.run::<iggy::Iggy>("iggy", &both).await;
     }
@@ -94,8 +78,7 @@ pub struct Runs<'a> {
 impl Runs<'_> {
     /// Returns `true` if a server is selected and installed, and records its version in the report.
     pub fn has(&mut self, name: &'static str, program: &str, version: &[&str]) -> bool {
-        self.version(name, || first_line(program, version))
-            .is_some()
+        self.version(name, || first_line(program, version)).is_some()
     }
 
     /// Returns `true` if Millpond is selected. Fails if it cannot run, because the other figures would have no reference.
@@ -130,8 +113,7 @@ impl Runs<'_> {
             return None;
         }
         let version = find();
-        self.report
-            .version(name, version.as_deref().unwrap_or("not installed"));
+        self.report.version(name, version.as_deref().unwrap_or("not installed"));
         version
     }
 
@@ -188,10 +170,7 @@ impl Runs<'_> {
         sample: Result<Option<Sample>>,
     ) {
         let sample = sample.map_err(|error| format!("{error:#}"));
-        eprintln!(
-            "{}",
-            progress_line(self.round, name, durability, workload, &sample)
-        );
+        eprintln!("{}", progress_line(self.round, name, durability, workload, &sample));
         self.report.add(name, durability, workload, sample);
     }
 

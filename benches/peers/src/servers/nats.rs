@@ -83,9 +83,7 @@ pub async fn start_node(
         store.display()
     );
     std::fs::write(&config, text)?;
-    let program = PROGRAM
-        .get()
-        .context("no nats-server executable was chosen")?;
+    let program = PROGRAM.get().context("no nats-server executable was chosen")?;
     let mut command = Command::new(program);
     command.arg("-c").arg(&config);
     Child::start(command, dir, port).await
@@ -165,9 +163,7 @@ impl Consumer for Receiver {
 
     /// Acks without confirmation, as NATS users usually do. A confirmed ack would be a separate request.
     async fn ack(&mut self, delivery: Message) -> Result<Answer> {
-        Ok(send_now(async move {
-            delivery.ack().await.map_err(anyhow::Error::msg)
-        }))
+        Ok(send_now(async move { delivery.ack().await.map_err(anyhow::Error::msg) }))
     }
 
     async fn retry(&mut self, delivery: Message, wait: Duration) -> Result<Option<Answer>> {

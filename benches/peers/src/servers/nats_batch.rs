@@ -82,10 +82,7 @@ pub async fn connect_allowing(server: &impl NatsStream, setting: &str) -> Result
     let mut config = api("INFO", String::new()).await?["config"].take();
     config[setting] = true.into();
     let updated = api("UPDATE", config.to_string()).await?;
-    ensure!(
-        updated["config"][setting] == true,
-        "the server did not set {setting}"
-    );
+    ensure!(updated["config"][setting] == true, "the server did not set {setting}");
     Ok(client)
 }
 

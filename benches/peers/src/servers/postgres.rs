@@ -34,16 +34,9 @@ impl Peer for Postgres {
         make_world_writable(dir)?;
         let (port, data) = (free_port()?, dir.join("data"));
         let mut command = command_as_postgres(&binary("initdb"));
-        command
-            .arg("-D")
-            .arg(&data)
-            .args(["-A", "trust", "-U", "postgres"]);
+        command.arg("-D").arg(&data).args(["-A", "trust", "-U", "postgres"]);
         let output = command.output().await?;
-        anyhow::ensure!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let commit = match durability {
             Durability::Default => "synchronous_commit=off",
             Durability::Strict => "synchronous_commit=on",
@@ -136,9 +129,7 @@ fn command_as_postgres(program: &Path) -> Command {
         return Command::new(program);
     }
     let mut command = Command::new("setpriv");
-    command
-        .args(["--reuid=postgres", "--regid=postgres", "--clear-groups"])
-        .arg(program);
+    command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
     command
 }
 
@@ -196,10 +187,7 @@ impl Receiver {
         let capacity = self.prefetch - self.claimed.len() as i64;
         let rows = self.claimer.query(&self.claim, &[&capacity]).await?;
         for row in rows.iter().rev() {
-            self.claimed.push_front(Job {
-                id: row.get(0),
-                body: row.get(1),
-            });
+            self.claimed.push_front(Job { id: row.get(0), body: row.get(1) });
         }
         self.next_poll = self.next_poll.map(|_| Instant::now() + POLL_INTERVAL);
         Ok(())

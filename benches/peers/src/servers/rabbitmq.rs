@@ -77,12 +77,7 @@ impl Peer for RabbitMq {
             arguments = quorum_arguments();
         }
         create_queue(&connect(port).await?, arguments.clone()).await?;
-        Ok(Self {
-            child,
-            port,
-            arguments,
-            _epmd: epmd,
-        })
+        Ok(Self { child, port, arguments, _epmd: epmd })
     }
 
     fn pids(&self) -> Vec<u32> {
@@ -141,10 +136,7 @@ pub async fn start_node(
     make_world_writable(dir)?;
     let (plugins, config) = (dir.join("plugins"), dir.join("rabbitmq.conf"));
     std::fs::write(&plugins, "[].")?;
-    std::fs::write(
-        &config,
-        format!("listeners.tcp.default = 127.0.0.1:{port}\n{settings}"),
-    )?;
+    std::fs::write(&config, format!("listeners.tcp.default = 127.0.0.1:{port}\n{settings}"))?;
     let mut command = epmd.command("rabbitmq-server", home);
     command
         .env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1")
@@ -173,22 +165,15 @@ pub fn quorum_arguments() -> FieldTable {
 }
 
 pub async fn create_queue(connection: &Connection, arguments: FieldTable) -> Result<()> {
-    let options = QueueDeclareOptions {
-        durable: true,
-        ..QueueDeclareOptions::default()
-    };
+    let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     let channel = connection.create_channel().await?;
-    channel
-        .queue_declare(QUEUE.into(), options, arguments)
-        .await?;
+    channel.queue_declare(QUEUE.into(), options, arguments).await?;
     Ok(())
 }
 
 pub async fn delete_queue(connection: &Connection) -> Result<()> {
     let channel = connection.create_channel().await?;
-    channel
-        .queue_delete(QUEUE.into(), QueueDeleteOptions::default())
-        .await?;
+    channel.queue_delete(QUEUE.into(), QueueDeleteOptions::default()).await?;
     Ok(())
 }
 
@@ -215,13 +200,8 @@ impl Publisher {
     pub async fn open(port: u16) -> Result<Self> {
         let connection = connect(port).await?;
         let channel = connection.create_channel().await?;
-        channel
-            .confirm_select(ConfirmSelectOptions::default())
-            .await?;
-        Ok(Self {
-            channel,
-            _connection: connection,
-        })
+        channel.confirm_select(ConfirmSelectOptions::default()).await?;
+        Ok(Self { channel, _connection: connection })
     }
 }
 
@@ -253,9 +233,7 @@ impl Receiver {
         let connection = connect(port).await?;
         let channel = connection.create_channel().await?;
         let prefetch_count = u16::try_from(prefetch).unwrap_or(u16::MAX);
-        channel
-            .basic_qos(prefetch_count, BasicQosOptions::default())
-            .await?;
+        channel.basic_qos(prefetch_count, BasicQosOptions::default()).await?;
         let consumer = channel
             .basic_consume(
                 QUEUE.into(),
@@ -264,11 +242,7 @@ impl Receiver {
                 FieldTable::default(),
             )
             .await?;
-        Ok(Self {
-            consumer,
-            acks: Gatherer::start(ack_all),
-            _connection: connection,
-        })
+        Ok(Self { consumer, acks: Gatherer::start(ack_all), _connection: connection })
     }
 }
 

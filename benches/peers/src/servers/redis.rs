@@ -65,10 +65,7 @@ impl Peer for Redis {
 
     async fn producer(&self) -> Result<Publisher> {
         let connecting = (0..PUBLISHERS).map(|_| connect(&self.client));
-        Ok(Publisher {
-            connections: try_join_all(connecting).await?,
-            sent: 0,
-        })
+        Ok(Publisher { connections: try_join_all(connecting).await?, sent: 0 })
     }
 
     async fn consumer(&self, prefetch: u32) -> Result<Receiver> {
@@ -133,14 +130,9 @@ impl Consumer for Receiver {
             let batch = self.batches.recv().await.context("the reader has ended")?;
             self.read = batch?.into();
         }
-        let message = self
-            .read
-            .pop_front()
-            .context("the loop above filled the buffer")?;
+        let message = self.read.pop_front().context("the loop above filled the buffer")?;
         Ok(Delivery {
-            payload: message
-                .get("p")
-                .context("a stream entry has no payload field")?,
+            payload: message.get("p").context("a stream entry has no payload field")?,
             id: message.id,
         })
     }

@@ -48,10 +48,7 @@ struct Round {
 pub async fn run_all(args: &Args) -> Result<()> {
     let mut rounds = Vec::new();
     for round in 1..=args.rounds {
-        for server in ["millpond"]
-            .into_iter()
-            .chain(args.fauxqs.as_ref().map(|_| "fauxqs"))
-        {
+        for server in ["millpond"].into_iter().chain(args.fauxqs.as_ref().map(|_| "fauxqs")) {
             eprintln!("round {round} of {}: {server}", args.rounds);
             let dir = tempfile::tempdir_in(&args.dir)?;
             let (child, port, url) = start(args, server, dir.path()).await?;
@@ -59,16 +56,9 @@ pub async fn run_all(args: &Args) -> Result<()> {
                 on_all_connections(port, |c| send(c, url.clone(), args.time())).await?;
             let (consumed, consumed_per_s) =
                 on_all_connections(port, |c| consume(c, url.clone(), args.time())).await?;
-            ensure!(
-                consumed <= sent,
-                "{server} delivered {consumed} of {sent} messages"
-            );
+            ensure!(consumed <= sent, "{server} delivered {consumed} of {sent} messages");
             child.stop().await?;
-            rounds.push(Round {
-                server,
-                sent_per_s,
-                consumed_per_s,
-            });
+            rounds.push(Round { server, sent_per_s, consumed_per_s });
         }
     }
     eprintln!("{LONG_POLLS} long polls: millpond");
@@ -95,15 +85,9 @@ fn print(report: &Report, output: Output) -> Result<()> {
     );
     println!("{:<10} {:>10} {:>12}", "server", "sent/s", "consumed/s");
     for round in &report.rounds {
-        println!(
-            "{:<10} {:>10.0} {:>12.0}",
-            round.server, round.sent_per_s, round.consumed_per_s
-        );
+        println!("{:<10} {:>10.0} {:>12.0}", round.server, round.sent_per_s, round.consumed_per_s);
     }
-    println!(
-        "millpond with {LONG_POLLS} waiting long polls: {:.0} MiB",
-        report.long_polls_mib
-    );
+    println!("millpond with {LONG_POLLS} waiting long polls: {:.0} MiB", report.long_polls_mib);
     Ok(())
 }
 
@@ -113,28 +97,15 @@ async fn start(args: &Args, server: &str, dir: &Path) -> Result<(Child, u16, Val
     let mut command;
     if let Some(program) = args.fauxqs.as_ref().filter(|_| server == "fauxqs") {
         command = Command::new(program);
-        command
-            .env("FAUXQS_PORT", port.to_string())
-            .env("FAUXQS_LOGGER", "false");
+        command.env("FAUXQS_PORT", port.to_string()).env("FAUXQS_LOGGER", "false");
     } else {
         command = Command::new(&args.millpond);
-        command.args([
-            "serve",
-            "--data",
-            "data",
-            "--listen",
-            "127.0.0.1:0",
-            "--http",
-            "off",
-        ]);
+        command.args(["serve", "--data", "data", "--listen", "127.0.0.1:0", "--http", "off"]);
         command.args(["--api", &format!("127.0.0.1:{port}")]);
     }
     let child = Child::start(command, dir, port).await?;
     let queue = json!({"QueueName": "bench", "Attributes": {"VisibilityTimeout": "600"}});
-    let mut created = Connection::open(port)
-        .await?
-        .call("CreateQueue", queue.to_string())
-        .await?;
+    let mut created = Connection::open(port).await?.call("CreateQueue", queue.to_string()).await?;
     Ok((child, port, created["QueueUrl"].take()))
 }
 
@@ -145,13 +116,8 @@ where
 {
     let connections = try_join_all((0..CONNECTIONS).map(|_| Connection::open(port))).await?;
     let started = Instant::now();
-    let tasks = connections
-        .into_iter()
-        .map(|connection| tokio::spawn(work(connection)));
-    let total = try_join_all(tasks)
-        .await?
-        .into_iter()
-        .sum::<Result<usize>>()?;
+    let tasks = connections.into_iter().map(|connection| tokio::spawn(work(connection)));
+    let total = try_join_all(tasks).await?.into_iter().sum::<Result<usize>>()?;
     Ok((total, total as f64 / started.elapsed().as_secs_f64()))
 }
 
@@ -159,10 +125,7 @@ async fn send(mut connection: Connection, url: Value, time: Duration) -> Result<
     let (request, started, mut sent) = (send_request(&url), Instant::now(), 0);
     while started.elapsed() < time {
         let response = connection.call("SendMessageBatch", request.clone()).await?;
-        ensure!(
-            list(&response, "Successful").len() == BATCH,
-            "a send failed: {response}"
-        );
+        ensure!(list(&response, "Successful").len() == BATCH, "a send failed: {response}");
         sent += BATCH;
     }
     Ok(sent)
@@ -171,9 +134,7 @@ async fn send(mut connection: Connection, url: Value, time: Duration) -> Result<
 fn send_request(url: &Value) -> Bytes {
     let entry = |id: usize| json!({"Id": id.to_string(), "MessageBody": "x".repeat(BODY_BYTES)});
     let entries: Vec<_> = (0..BATCH).map(entry).collect();
-    json!({"QueueUrl": url, "Entries": entries})
-        .to_string()
-        .into()
+    json!({"QueueUrl": url, "Entries": entries}).to_string().into()
 }
 
 /// Receives and deletes until the time is up or the queue is empty.
@@ -183,20 +144,13 @@ async fn consume(mut connection: Connection, url: Value, time: Duration) -> Resu
     while started.elapsed() < time {
         let received = connection.call("ReceiveMessage", request.clone()).await?;
         let entry = |(id, message): (usize, &Value)| json!({"Id": id.to_string(), "ReceiptHandle": message["ReceiptHandle"]});
-        let entries: Vec<_> = list(&received, "Messages")
-            .iter()
-            .enumerate()
-            .map(entry)
-            .collect();
+        let entries: Vec<_> = list(&received, "Messages").iter().enumerate().map(entry).collect();
         if entries.is_empty() {
             break;
         }
         let delete = json!({"QueueUrl": url, "Entries": entries}).to_string();
         let deleted = connection.call("DeleteMessageBatch", delete).await?;
-        ensure!(
-            list(&deleted, "Successful").len() == entries.len(),
-            "a delete failed: {deleted}"
-        );
+        ensure!(list(&deleted, "Successful").len() == entries.len(), "a delete failed: {deleted}");
         consumed += entries.len();
     }
     Ok(consumed)
@@ -214,25 +168,17 @@ async fn long_polls(args: &Args) -> Result<f64> {
         let mut connection =
             opened.context("cannot open that many connections; raise `ulimit -n`")?;
         let request = request.clone();
-        polls.push(tokio::spawn(async move {
-            connection.call("ReceiveMessage", request).await
-        }));
+        polls.push(tokio::spawn(async move { connection.call("ReceiveMessage", request).await }));
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    ensure!(
-        !polls.iter().any(|poll| poll.is_finished()),
-        "a long poll ended early"
-    );
+    ensure!(!polls.iter().any(|poll| poll.is_finished()), "a long poll ended early");
     let mib = resident_anon_mib(child.pid)?;
     let mut sender = Connection::open(port).await?;
     for _ in 0..LONG_POLLS / BATCH {
         sender.call("SendMessageBatch", send_request(&url)).await?;
     }
     for response in try_join_all(polls).await? {
-        ensure!(
-            list(&response?, "Messages").len() == 1,
-            "a long poll got no message"
-        );
+        ensure!(list(&response?, "Messages").len() == 1, "a long poll got no message");
     }
     child.stop().await?;
     Ok(mib)

@@ -45,12 +45,7 @@ pub(super) fn read<S: Storage>(
     bytes: usize,
 ) -> Result<Vec<(TopicId, Run)>, BodyError> {
     let started = Instant::now();
-    let mut reader = SpanReader {
-        bodies,
-        now: started,
-        buffer: Vec::new(),
-        has_waited: false,
-    };
+    let mut reader = SpanReader { bodies, now: started, buffer: Vec::new(), has_waited: false };
     let (mut out, mut used, mut prefetched) = (Vec::with_capacity(spans.len()), 0, 0);
     for (nth, mut span) in spans.iter().copied().enumerate() {
         if std::mem::take(&mut reader.has_waited) && nth >= prefetched {
@@ -113,12 +108,7 @@ struct SpanReader<'a, S: Storage> {
 impl<S: Storage> SpanReader<'_, S> {
     /// Reads about `bytes` from the front of `span`, and at least one message.
     fn read_front(&mut self, span: Span, bytes: usize) -> Result<Vec<Run>, BodyError> {
-        let Bodies {
-            cache,
-            layouts,
-            reader,
-            ..
-        } = self.bodies;
+        let Bodies { cache, layouts, reader, .. } = self.bodies;
         if let Some(runs) = cache.read(span.topic, span.offset, span.count, bytes) {
             return Ok(runs);
         }
@@ -141,9 +131,7 @@ impl<S: Storage> SpanReader<'_, S> {
 
     /// Reads the front of `span` through its record's layout. Returns `None` if the whole record must be read.
     fn read_blocks(&mut self, span: Span, bytes: usize) -> Option<Run> {
-        let Bodies {
-            layouts, reader, ..
-        } = self.bodies;
+        let Bodies { layouts, reader, .. } = self.bodies;
         let blocks = layouts.find(span, bytes.min(RECORD_BYTES_FREE), self.now)?;
         if blocks.bytes() > RECORD_BYTES_FREE {
             // The block is one large message, for which the caller may have to reserve memory first.
@@ -165,9 +153,7 @@ impl<S: Storage> SpanReader<'_, S> {
     }
 
     fn prefetch(&self, spans: &[Span]) {
-        let Bodies {
-            layouts, reader, ..
-        } = self.bodies;
+        let Bodies { layouts, reader, .. } = self.bodies;
         for span in spans {
             if let Some(blocks) = layouts.find(*span, 0, self.now) {
                 reader.prefetch_part(&blocks.origin, &blocks.part);

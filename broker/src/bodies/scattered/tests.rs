@@ -40,14 +40,10 @@ struct Store {
 impl Store {
     /// Writes `records` batches, each after one duplicate that gets no offset. The last segment stays open.
     fn new(records: u64, cache_bytes: usize) -> Self {
-        let options = Options {
-            segment_bytes: 1 << 20,
-            ..Options::default()
-        };
+        let options = Options { segment_bytes: 1 << 20, ..Options::default() };
         let storage = SimStorage::new(1);
         let mut log = Log::open(storage.clone(), options).unwrap().log;
-        log.replay(|_, _| Ok::<(), std::convert::Infallible>(()))
-            .unwrap();
+        log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).unwrap();
         for base in (0..records).map(|nth| nth * BATCH) {
             let mut body = BytesMut::zeroed(PUBLISH_FIXED_BYTES);
             Message::new("duplicate").encode(Sequence(1), &mut body);
@@ -69,11 +65,7 @@ impl Store {
             }
         }
         let bodies = Bodies::new(log.reader(), cache_bytes, 1);
-        Self {
-            storage,
-            log,
-            bodies,
-        }
+        Self { storage, log, bodies }
     }
 
     /// Returns the file and the position of a message's payload.
@@ -121,11 +113,7 @@ impl Store {
 }
 
 fn span(offset: u64, count: u32) -> Span {
-    Span {
-        topic: TOPIC,
-        offset: Offset(offset),
-        count,
-    }
+    Span { topic: TOPIC, offset: Offset(offset), count }
 }
 
 fn one(offset: u64) -> Span {
@@ -138,10 +126,7 @@ fn jittered(count: u64, end: u64) -> Vec<Span> {
 }
 
 fn first_record_is_corrupt() -> Result<(), BodyError> {
-    Err(BodyError::Damaged {
-        first: Offset(0),
-        next: Offset(BATCH),
-    })
+    Err(BodyError::Damaged { first: Offset(0), next: Offset(BATCH) })
 }
 
 #[test]
@@ -158,8 +143,7 @@ fn a_corrupt_index_does_not_affect_the_messages_of_earlier_segments() {
     let store = Store::new(60, CACHE_BYTES);
     assert_eq!(store.log.segments().len(), 3);
     let file = store.storage.open(&store.find(30 * BATCH).0).unwrap();
-    file.write_at(0, &vec![0xff; file.len().unwrap() as usize])
-        .unwrap();
+    file.write_at(0, &vec![0xff; file.len().unwrap() as usize]).unwrap();
     store.check(&[span(0, 64)]).unwrap();
     let lost = store.check(&[span(30 * BATCH, 64)]);
     assert!(matches!(lost, Err(BodyError::Damaged { .. })));
@@ -202,8 +186,7 @@ fn a_message_that_was_replaced_by_another_is_never_served() {
     assert_eq!(other.len(), message(100).len());
     let fixed_bytes = other.windows(5).position(|there| there == b"<197>");
     let file = store.storage.open(&file).unwrap();
-    file.write_at(at - fixed_bytes.unwrap() as u64, &other)
-        .unwrap();
+    file.write_at(at - fixed_bytes.unwrap() as u64, &other).unwrap();
     assert_eq!(store.check(&[one(100)]), first_record_is_corrupt());
 }
 

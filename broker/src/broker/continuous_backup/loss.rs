@@ -21,9 +21,7 @@ pub(super) async fn check(context: &Context, repository: &Repository, number: u6
     let Ok(store_id) = u128::from_str_radix(&backup.store_id, 16).map(u128::to_be_bytes) else {
         return;
     };
-    let descends = context
-        .shard
-        .inspect(move |shard| shard.engine().may_descend_from(&store_id));
+    let descends = context.shard.inspect(move |shard| shard.engine().may_descend_from(&store_id));
     if let Ok(descends) = descends.await {
         let time = backup.time;
         let found = (repository.location(), BackupId { number, time });

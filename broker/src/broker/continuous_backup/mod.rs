@@ -79,9 +79,7 @@ impl ContinuousBackup {
             }
             let _ = give_back.send(writer);
         };
-        std::thread::Builder::new()
-            .name("millpond-backup".to_owned())
-            .spawn(run)?;
+        std::thread::Builder::new().name("millpond-backup".to_owned()).spawn(run)?;
         Ok(Some(Self { stop, stopped }))
     }
 
@@ -132,16 +130,10 @@ struct Stored {
 }
 
 impl Stored {
-    const NONE: Self = Self {
-        number: 0,
-        index: LogIndex::NONE,
-    };
+    const NONE: Self = Self { number: 0, index: LogIndex::NONE };
 
     fn of(backup: &Backup) -> Self {
-        Self {
-            number: backup.number,
-            index: LogIndex(backup.index),
-        }
+        Self { number: backup.number, index: LogIndex(backup.index) }
     }
 }
 
@@ -269,9 +261,7 @@ impl Writer {
             context.metrics.backup.completed();
             (self.stored, self.is_refused) = (Stored::of(&created.backup), false);
             let (number, time) = (created.backup.number, created.backup.time);
-            context
-                .health
-                .set_newest_backup(Some(BackupId { number, time }));
+            context.health.set_newest_backup(Some(BackupId { number, time }));
             next_check = Instant::now() + self.check_interval();
             if let Some(last) = last.as_ref().filter(|last| last.number >= number) {
                 context.health.backups_lost(number..=last.number);
@@ -283,12 +273,7 @@ impl Writer {
                 tracing::error!("{warning}");
             }
             let index = LogIndex(created.backup.index);
-            last = Some(Written {
-                number,
-                index,
-                snapshot,
-                began,
-            });
+            last = Some(Written { number, index, snapshot, began });
             if trust == Trust::Listing {
                 next_listing = began + LISTING_INTERVAL;
                 let is_versioned = repository.is_versioned(number).await;
@@ -370,17 +355,11 @@ struct Local<'a> {
 
 impl<'a> Local<'a> {
     fn serving(context: &'a Context) -> Self {
-        Self {
-            context,
-            is_stopping: false,
-        }
+        Self { context, is_stopping: false }
     }
 
     fn stopping(context: &'a Context) -> Self {
-        Self {
-            context,
-            is_stopping: true,
-        }
+        Self { context, is_stopping: true }
     }
 }
 

@@ -90,20 +90,12 @@ pub async fn restore(
         // The keys come first, so that a cut can finish this restore if a bad record crashes it.
         save_keys(&config.data, &base)?;
         once::save_source(&config.data, &location, time)?;
-        let TakenOver {
-            store_id,
-            losses,
-            paused,
-        } = take_over(&config, &storage)?;
+        let TakenOver { store_id, losses, paused } = take_over(&config, &storage)?;
         let mut warnings = lost.judge(losses.into_iter().map(|loss| loss.description).collect())?;
         warnings.extend((paused > 0).then(|| paused_warning(paused, &base)));
         std::fs::remove_file(restore_marker(&config.data))?;
         sync_directory(&config.data)?;
-        Ok(Restored {
-            index,
-            store_id,
-            warnings,
-        })
+        Ok(Restored { index, store_id, warnings })
     };
     spawn_blocking(finish).await.map_err(io::Error::other)?
 }
@@ -128,13 +120,7 @@ fn is_vacant(data: &Path) -> io::Result<bool> {
     };
     // The root of a new file system has `lost+found`.
     let allowed: &[&str] = match restore_marker(data).exists() {
-        true => &[
-            "lost+found",
-            RESTORE_MARKER,
-            once::SOURCE_FILE,
-            LOG_FOLDER,
-            "tls",
-        ],
+        true => &["lost+found", RESTORE_MARKER, once::SOURCE_FILE, LOG_FOLDER, "tls"],
         false => &["lost+found"],
     };
     for entry in entries {
@@ -157,19 +143,12 @@ pub(super) fn take_over(config: &Config, storage: &Store) -> Result<TakenOver, B
         let description = format!("{}: {}", finding.file, finding.what);
         match finding.harm {
             Severity::None => {}
-            Severity::Bodies => losses.push(Loss {
-                file: finding.file,
-                description,
-            }),
+            Severity::Bodies => losses.push(Loss { file: finding.file, description }),
             Severity::State | Severity::Start => return Err(BackupError::UnusableLog(description)),
         }
     }
     let (store_id, paused) = adopt(config, storage)?;
-    Ok(TakenOver {
-        store_id,
-        losses,
-        paused,
-    })
+    Ok(TakenOver { store_id, losses, paused })
 }
 
 /// Replays the log, cuts it off from the original's clients, and returns its new store ID and the number of its push
@@ -181,24 +160,15 @@ fn adopt(config: &Config, storage: &Store) -> Result<([u8; 16], usize), BackupEr
     options.log.spare_segments = 0;
     let store_id = options.log.fresh_store_id;
     let table_bytes = config.memory.table_bytes();
-    let opened = Shard::open_within(
-        storage.clone(),
-        SystemClock::new(),
-        None,
-        options,
-        table_bytes,
-    );
+    let opened =
+        Shard::open_within(storage.clone(), SystemClock::new(), None, options, table_bytes);
     let (mut shard, recovered) = opened.map_err(|error| StartError::shard(&config.data, error))?;
     if recovered.damaged {
-        return Err(BackupError::UnusableLog(
-            "its entries cannot all be replayed".to_owned(),
-        ));
+        return Err(BackupError::UnusableLog("its entries cannot all be replayed".to_owned()));
     }
     shard.mark_restored().map_err(io::Error::other)?;
     let paused = shard.engine().push_subscriptions().len();
-    shard
-        .shut_down(&mut Outbox::default())
-        .map_err(io::Error::other)?;
+    shard.shut_down(&mut Outbox::default()).map_err(io::Error::other)?;
     millpond_wal::set_store_id(storage, store_id)?;
     Ok((store_id, paused))
 }

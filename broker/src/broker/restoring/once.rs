@@ -32,9 +32,7 @@ pub async fn restore_once(
     if !is_vacant(&data).map_err(failed)? {
         let source = read_if_exists(&source_path(&data)).map_err(failed)?;
         let source = String::from_utf8(source.unwrap_or_default()).unwrap_or_default();
-        let (location, time) = source
-            .rsplit_once('\n')
-            .unwrap_or((source.as_str(), "unknown"));
+        let (location, time) = source.rsplit_once('\n').unwrap_or((source.as_str(), "unknown"));
         if restore_marker(&data).exists() || location != from.to_string().as_str() {
             return Err(BackupError::NotEmpty(data));
         }

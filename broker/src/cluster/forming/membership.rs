@@ -43,9 +43,7 @@ const STEP_DOWN_WAIT: Duration = Duration::from_secs(1);
 /// Describes the cluster. The lags and silences are meaningful only on the leader.
 pub fn view(node: &Node, metrics: &Metrics) -> ClusterView {
     let members = metrics.membership_config.nodes();
-    let mut members: Vec<_> = members
-        .map(|(&id, _)| member_view(node, metrics, id))
-        .collect();
+    let mut members: Vec<_> = members.map(|(&id, _)| member_view(node, metrics, id)).collect();
     members.sort_by(|a, b| a.address.cmp(&b.address));
     let mut view = ClusterView::default();
     view.id = node.context.cluster.to_string();
@@ -86,9 +84,7 @@ pub async fn add_learner(node: &Node, addresses: Addresses) -> Result<Admission,
         ));
     }
     if members.nodes().count() >= MEMBERS_MAX {
-        return Err(format!(
-            "the cluster already has the maximum of {MEMBERS_MAX} members"
-        ));
+        return Err(format!("the cluster already has the maximum of {MEMBERS_MAX} members"));
     }
     let client_authority = client_authority(&node.data).map_err(|error| error.to_string())?;
     let sqs_key = SqsKey::load(&node.data).map_err(|error| error.to_string())?;
@@ -96,12 +92,7 @@ pub async fn add_learner(node: &Node, addresses: Addresses) -> Result<Admission,
     tracing::info!(%id, address = addresses.client, "a member is joining");
     let added = change(node, ChangeMembers::AddNodes([(id, addresses)].into())).await;
     added.map_err(|error| error.message)?;
-    Ok(Admission {
-        id,
-        peer_authority: node.authority.pem.clone(),
-        client_authority,
-        sqs_key,
-    })
+    Ok(Admission { id, peer_authority: node.authority.pem.clone(), client_authority, sqs_key })
 }
 
 /// While this member leads, promotes learners, and completes a change of voters that another leader has left half done.
@@ -119,13 +110,9 @@ pub async fn promote_learners(node: Arc<Node>) {
         let membership = metrics.membership_config.membership();
         let is_current = |&id: &MemberId| node.is_alive(id) && confirmed(&metrics, id) >= required;
         let voters = match &membership.get_joint_config()[..] {
-            [voters] => promoted(
-                voters,
-                membership
-                    .non_write_voter_ids()
-                    .filter(is_current)
-                    .collect(),
-            ),
+            [voters] => {
+                promoted(voters, membership.non_write_voter_ids().filter(is_current).collect())
+            }
             joint => joint.last().cloned(),
         };
         if let Some(voters) = voters {
@@ -141,9 +128,7 @@ pub async fn promote_learners(node: Arc<Node>) {
 /// Returns the voters after promoting some of `learners`, or `None` if no useful number can be reached.
 fn promoted(voters: &BTreeSet<MemberId>, learners: Vec<MemberId>) -> Option<BTreeSet<MemberId>> {
     let reachable = voters.len() + 1..=voters.len() + learners.len();
-    let count = VOTER_COUNTS
-        .into_iter()
-        .find(|count| reachable.contains(count))?;
+    let count = VOTER_COUNTS.into_iter().find(|count| reachable.contains(count))?;
     Some(voters.iter().copied().chain(learners).take(count).collect())
 }
 
@@ -171,16 +156,10 @@ pub fn transfer(node: &Node, to: Option<&str>) -> Result<MemberView, WireError> 
     };
     let view = member_view(node, &metrics, successor);
     if view.role == Role::Learner.as_str() {
-        return Err(refusal(format!(
-            "{} is a learner, and only a voter can lead",
-            view.address
-        )));
+        return Err(refusal(format!("{} is a learner, and only a voter can lead", view.address)));
     }
     if !is_responding(node, successor) {
-        return Err(refusal(format!(
-            "{} is not responding, so it cannot take over",
-            view.address
-        )));
+        return Err(refusal(format!("{} is not responding, so it cannot take over", view.address)));
     }
     if successor != node.context.id {
         let (request, pushing) = (node.successor.clone(), node.pushing.get().cloned());
@@ -263,10 +242,7 @@ pub async fn remove(node: &Node, name: &str, is_preview: bool) -> Result<MemberV
     // A voter that misses this is told when it next asks for a vote.
     let (context, address) = (node.context.clone(), view.peer_address.clone());
     tokio::spawn(async move {
-        context
-            .transport
-            .call(id, &address, Lane::Control, &Request::Removed, &[])
-            .await
+        context.transport.call(id, &address, Lane::Control, &Request::Removed, &[]).await
     });
     Ok(view)
 }
@@ -305,11 +281,7 @@ fn find(metrics: &Metrics, name: &str) -> Result<MemberId, WireError> {
 }
 
 fn member_view(node: &Node, metrics: &Metrics, id: MemberId) -> MemberView {
-    let addresses = metrics
-        .membership_config
-        .get_node(&id)
-        .cloned()
-        .unwrap_or_default();
+    let addresses = metrics.membership_config.get_node(&id).cloned().unwrap_or_default();
     let mut view = MemberView::default();
     (view.id, view.address, view.peer_address) = (id.to_string(), addresses.client, addresses.peer);
     role(metrics, id).as_str().clone_into(&mut view.role);
@@ -317,10 +289,7 @@ fn member_view(node: &Node, metrics: &Metrics, id: MemberId) -> MemberView {
         view.silent_ms = Some(0);
         (view.version, view.level_max) = (VERSION.to_owned(), node.level_max);
     } else {
-        view.lag = metrics
-            .last_log_index
-            .unwrap_or(0)
-            .saturating_sub(confirmed(metrics, id));
+        view.lag = metrics.last_log_index.unwrap_or(0).saturating_sub(confirmed(metrics, id));
         let peer = node.context.peer(id);
         view.silent_ms = peer.silence().map(|silence| silence.as_millis() as u64);
         (view.version, view.level_max) = (peer.version, peer.level_max);
@@ -342,17 +311,8 @@ mod tests {
             let learners = (voters..voters + learners).map(MemberId).collect();
             promoted(&(0..voters).map(MemberId).collect(), learners).map(|all| all.len())
         };
-        assert_eq!(
-            [(1, 1), (3, 0), (3, 1), (5, 2)].map(|(v, l)| after(v, l)),
-            [None; 4]
-        );
-        assert_eq!(
-            [(1, 2), (1, 3), (2, 1)].map(|(v, l)| after(v, l)),
-            [Some(3); 3]
-        );
-        assert_eq!(
-            [(1, 6), (3, 2), (4, 1)].map(|(v, l)| after(v, l)),
-            [Some(5); 3]
-        );
+        assert_eq!([(1, 1), (3, 0), (3, 1), (5, 2)].map(|(v, l)| after(v, l)), [None; 4]);
+        assert_eq!([(1, 2), (1, 3), (2, 1)].map(|(v, l)| after(v, l)), [Some(3); 3]);
+        assert_eq!([(1, 6), (3, 2), (4, 1)].map(|(v, l)| after(v, l)), [Some(5); 3]);
     }
 }

@@ -92,11 +92,7 @@ impl Newcomer {
         let (began, mut reported_at) = (Instant::now(), None::<Instant>);
         loop {
             let (mut obstacles, mut clocks) = (Vec::new(), Vec::new());
-            for seed in self
-                .seeds
-                .iter()
-                .filter(|seed| **seed != self.addresses.peer)
-            {
+            for seed in self.seeds.iter().filter(|seed| **seed != self.addresses.peer) {
                 let reply = match self.ask(seed).await {
                     // The seed is a member, whatever has become of the leader that it names.
                     Ok(SeedReply::Member(Some(leader))) if !self.has_data => {
@@ -129,9 +125,8 @@ impl Newcomer {
             if let Some((member, at)) = *self.dialled.lock()
                 && at.elapsed() < REDIAL_TIME
             {
-                obstacles.push(format!(
-                    "{member}: its cluster has a member at this broker's address"
-                ));
+                obstacles
+                    .push(format!("{member}: its cluster has a member at this broker's address"));
             }
             if self.is_first_seed() {
                 obstacles.extend(clock_obstacle(&clocks));
@@ -144,12 +139,7 @@ impl Newcomer {
             if reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
                 reported_at = Some(Instant::now());
                 let (first, own) = (self.seeds.first(), &self.addresses.peer);
-                tracing::info!(
-                    own,
-                    first,
-                    ?obstacles,
-                    "waiting for the seeds to form a cluster"
-                );
+                tracing::info!(own, first, ?obstacles, "waiting for the seeds to form a cluster");
             }
             sleep(ROUND_PAUSE).await;
         }
@@ -270,10 +260,7 @@ mod tests {
         Newcomer {
             seeds: vec![peer.clone()],
             secret: ClusterSecret::load(file.path()).unwrap(),
-            addresses: Addresses {
-                client: String::new(),
-                peer,
-            },
+            addresses: Addresses { client: String::new(), peer },
             has_data: false,
             dialled: Mutex::default(),
         }
@@ -298,10 +285,7 @@ mod tests {
         let reply = friend.ask(&address).await.unwrap();
         assert!(matches!(reply, SeedReply::WaitingAt(seeds, _) if seeds == [address.clone()]));
         let error = stranger.ask(&address).await.err().unwrap();
-        assert!(
-            error.to_string().contains("secret_file` differs"),
-            "{error}"
-        );
+        assert!(error.to_string().contains("secret_file` differs"), "{error}");
     }
 
     #[tokio::test]
@@ -317,9 +301,7 @@ mod tests {
             };
             let reply = SeedReply::Member(None);
             let reply = Reply::Seed { proof, reply };
-            transport::write_message(&mut send, &reply, &[])
-                .await
-                .unwrap();
+            transport::write_message(&mut send, &reply, &[]).await.unwrap();
             connection.closed().await;
         };
         let (reply, ()) = tokio::join!(asker.ask(&address), mock);
@@ -396,9 +378,6 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "hunter2\n").unwrap();
         let error = ClusterSecret::load(file.path()).err().unwrap().to_string();
-        assert!(
-            error.contains("at least 32") && !error.contains("hunter"),
-            "{error}"
-        );
+        assert!(error.contains("at least 32") && !error.contains("hunter"), "{error}");
     }
 }

@@ -33,9 +33,7 @@ pub fn found(
     AuthorityPem::generate()?.save_for_peers(data)?;
     guard::reset(data)?;
     divergence::reset(data)?;
-    shard
-        .found_cluster(state.clone())
-        .map_err(io::Error::other)?;
+    shard.found_cluster(state.clone()).map_err(io::Error::other)?;
     Ok(state)
 }
 
@@ -55,14 +53,10 @@ pub async fn join(
         return Ok(());
     }
     let addresses = addresses()?;
-    let request = Request::Join {
-        secret: token.secret,
-        addresses: addresses.clone(),
-    };
+    let request = Request::Join { secret: token.secret, addresses: addresses.clone() };
     let authority = token.authority.into();
-    let reply = transport::call_as_guest(&authority, &token.issuer, &request)
-        .await
-        .map_err(|error| {
+    let reply =
+        transport::call_as_guest(&authority, &token.issuer, &request).await.map_err(|error| {
             io::Error::other(format!(
                 "the member at {} that issued the token cannot be reached: {error}",
                 token.issuer
@@ -71,13 +65,7 @@ pub async fn join(
     let Reply::Admitted(admission) = reply else {
         return Err(reply.into_error());
     };
-    save_admission(
-        data,
-        (storage, options),
-        (token.cluster, addresses),
-        admission,
-    )
-    .await
+    save_admission(data, (storage, options), (token.cluster, addresses), admission).await
 }
 
 /// Makes an empty data directory that of a member which a leader has just admitted.
@@ -87,10 +75,7 @@ pub async fn save_admission(
     (cluster, addresses): (ClusterId, Addresses),
     admission: Admission,
 ) -> io::Result<()> {
-    let (data, state) = (
-        data.to_owned(),
-        MemberState::new(cluster, admission.id, addresses),
-    );
+    let (data, state) = (data.to_owned(), MemberState::new(cluster, admission.id, addresses));
     tracing::info!(cluster = %state.cluster, id = %state.id, "joined the cluster");
     let save = move || {
         admission.peer_authority.save_for_peers(&data)?;

@@ -32,17 +32,9 @@ pub async fn upgrade(node: &Node, is_preview: bool) -> Result<ClusterView, WireE
             silent.client
         ));
     }
-    let level = cluster
-        .members
-        .iter()
-        .map(|member| member.level_max)
-        .max()
-        .unwrap_or(cluster.level);
-    if let Some(old) = cluster
-        .members
-        .iter()
-        .find(|member| member.level_max < level)
-    {
+    let level =
+        cluster.members.iter().map(|member| member.level_max).max().unwrap_or(cluster.level);
+    if let Some(old) = cluster.members.iter().find(|member| member.level_max < level) {
         return refusal(format!(
             "{} runs version {}, which does not support level {level}; upgrade every member first",
             old.address, old.version

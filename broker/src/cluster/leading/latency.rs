@@ -66,11 +66,7 @@ pub fn own(node: &Node) -> Latency {
     let others = others.filter(|&id| node.reports.has_heard_within(id, age_max));
     let round_trips_us = others.filter_map(slowest_round_trip).collect();
     let handover = node.latencies.recent_handover();
-    Latency {
-        store_us: node.latencies.store_time().map(micros),
-        round_trips_us,
-        handover,
-    }
+    Latency { store_us: node.latencies.store_time().map(micros), round_trips_us, handover }
 }
 
 /// Returns the voter to which this leader should hand over because its own commits are far slower, if there is one.

@@ -151,9 +151,7 @@ pub fn takes_limit(node: &Node) -> Duration {
 async fn make_way(node: &Node, term: u64, limit: Duration) {
     node.raft.runtime_config().heartbeat(false);
     let wait = node.raft.wait(Some(limit));
-    let _ = wait
-        .metrics(|now| now.current_term != term, "a new term")
-        .await;
+    let _ = wait.metrics(|now| now.current_term != term, "a new term").await;
     node.raft.runtime_config().heartbeat(true);
 }
 
@@ -167,10 +165,8 @@ pub async fn resign(node: &Node, limit: Duration) {
     // Wait for the election's result, because the successor may need this member's vote.
     let wait = node.raft.wait(Some(takes_limit(node) + limit));
     let id = node.context.id;
-    let replaced = wait.metrics(
-        |now| now.current_leader.is_some_and(|leader| leader != id),
-        "handover",
-    );
+    let replaced =
+        wait.metrics(|now| now.current_leader.is_some_and(|leader| leader != id), "handover");
     if replaced.await.is_err() {
         tracing::warn!("no other member has taken over in time");
     }
@@ -301,12 +297,7 @@ async fn confirm(node: &Node) -> bool {
 
 /// Confirms leadership with a round of heartbeats. It does not use the leader's lease, so it needs no clock.
 pub async fn wait_for_confirmation(node: &Node) {
-    while node
-        .raft
-        .ensure_linearizable(ReadPolicy::ReadIndex)
-        .await
-        .is_err()
-    {
+    while node.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_err() {
         sleep(RETRY).await;
     }
 }
@@ -371,10 +362,7 @@ impl Silences {
         for id in members.voter_ids().filter(|&id| id != node.context.id) {
             let peer = node.context.peer(id);
             let acknowledgements = node.context.transport.acknowledgements(id);
-            let sign = (
-                peer.replied_at,
-                peer.error.is_none().then_some(acknowledgements),
-            );
+            let sign = (peer.replied_at, peer.error.is_none().then_some(acknowledgements));
             let silence = self.voters.entry(id).or_default();
             if silence.observe(sign, Instant::now()) < node.silence_limit(id, MAJORITY_TIMEOUTS) {
                 heard.push(id);

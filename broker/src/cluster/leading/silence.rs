@@ -20,10 +20,7 @@ pub struct Silence<T> {
 
 impl<T> Default for Silence<T> {
     fn default() -> Self {
-        Self {
-            last: None,
-            length: Duration::ZERO,
-        }
+        Self { last: None, length: Duration::ZERO }
     }
 }
 

@@ -57,13 +57,8 @@ impl AuthorityPem {
     /// Generates the authority of a new cluster. It is valid from 1975 to 4096.
     pub fn generate() -> io::Result<Self> {
         let key = KeyPair::generate().map_err(io::Error::other)?;
-        let certificate = authority_params()
-            .self_signed(&key)
-            .map_err(io::Error::other)?;
-        Ok(Self {
-            certificate: certificate.pem().into(),
-            key: key.serialize_pem().into(),
-        })
+        let certificate = authority_params().self_signed(&key).map_err(io::Error::other)?;
+        Ok(Self { certificate: certificate.pem().into(), key: key.serialize_pem().into() })
     }
 
     /// Saves this as the authority for peers.
@@ -80,19 +75,13 @@ impl AuthorityPem {
         std::fs::create_dir_all(directory)?;
         std::fs::File::open(directory.join(".."))?.sync_all()?;
         replace(&directory.join("ca.key"), &self.key, Readers::Owner)?;
-        replace(
-            &directory.join("ca.pem"),
-            &self.certificate,
-            Readers::Everyone,
-        )
+        replace(&directory.join("ca.pem"), &self.certificate, Readers::Everyone)
     }
 
     fn load(directory: &Path) -> io::Result<Option<Self>> {
         let certificate = read_if_exists(&directory.join("ca.pem"))?;
         let key = read_if_exists(&directory.join("ca.key"))?;
-        Ok(certificate
-            .zip(key)
-            .map(|(certificate, key)| Self { certificate, key }))
+        Ok(certificate.zip(key).map(|(certificate, key)| Self { certificate, key }))
     }
 }
 
@@ -178,16 +167,11 @@ pub fn server_config(
     (chain, key): Identity,
 ) -> io::Result<QuicServerConfig> {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(authority)?, tls::provider());
-    let verifier = verifier
-        .allow_unauthenticated()
-        .build()
-        .map_err(io::Error::other)?;
+    let verifier = verifier.allow_unauthenticated().build().map_err(io::Error::other)?;
     let config = rustls::ServerConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&TLS13])
         .and_then(|builder| {
-            builder
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(chain, key)
+            builder.with_client_cert_verifier(verifier).with_single_cert(chain, key)
         });
     let mut config = config.map_err(io::Error::other)?;
     config.alpn_protocols = version::alpn_protocols();
@@ -206,9 +190,9 @@ pub fn client_config(
         .map_err(io::Error::other)?
         .with_root_certificates(roots(authority)?);
     let mut config = match identity {
-        Some((chain, key)) => builder
-            .with_client_auth_cert(chain, key)
-            .map_err(io::Error::other)?,
+        Some((chain, key)) => {
+            builder.with_client_auth_cert(chain, key).map_err(io::Error::other)?
+        }
         None => builder.with_no_client_auth(),
     };
     config.time_provider = Arc::new(FixedTime);
@@ -295,9 +279,7 @@ fn roots(authority: &CertificateDer<'static>) -> io::Result<Arc<RootCertStore>> 
 
 fn authority_params() -> CertificateParams {
     let mut params = CertificateParams::default();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "Millpond cluster authority");
+    params.distinguished_name.push(DnType::CommonName, "Millpond cluster authority");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params

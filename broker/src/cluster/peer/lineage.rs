@@ -40,11 +40,7 @@ struct Span {
 impl Lineage {
     /// Adds a committed entry, with the timestamp of its first record if that is known.
     pub fn add(&mut self, EntryId { term, index }: EntryId, timestamp: Option<u64>) {
-        let span = self.0.entry(term).or_insert(Span {
-            first: index,
-            last: index,
-            sample: None,
-        });
+        let span = self.0.entry(term).or_insert(Span { first: index, last: index, sample: None });
         (span.first, span.last) = (span.first.min(index), span.last.max(index));
         span.sample = span.sample.or(timestamp.map(|at| (index, at)));
         if self.0.len() > TERMS_MAX {
@@ -92,10 +88,7 @@ impl Lineage {
     /// because `last` may have been read before they were written.
     pub fn conflict_with_leader(&self, term: u64, last: Option<EntryId>) -> Option<EntryId> {
         let (&earlier, span) = self.0.range(..term).next_back()?;
-        let needed = EntryId {
-            term: earlier,
-            index: span.last,
-        };
+        let needed = EntryId { term: earlier, index: span.last };
         match last {
             Some(last) if last.index >= needed.index => self.conflict_with_entry(last),
             _ => Some(needed),

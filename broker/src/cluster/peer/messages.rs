@@ -241,10 +241,7 @@ impl Ballot {
 impl CopyOffer {
     /// Stands for the header of a member that speaks version 1 of the protocol, and sends all files unasked.
     pub fn whole(header: CopyHeader) -> Self {
-        Self {
-            header,
-            fingerprints: Vec::new(),
-        }
+        Self { header, fingerprints: Vec::new() }
     }
 
     pub fn is_resumable(&self) -> bool {

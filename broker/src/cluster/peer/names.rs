@@ -67,9 +67,8 @@ impl Names {
 
     pub fn table(&self) -> Table {
         let entries = self.0.lock();
-        let known = entries
-            .iter()
-            .map(|(name, entry)| (name.clone(), entry.borrow().addresses.clone()));
+        let known =
+            entries.iter().map(|(name, entry)| (name.clone(), entry.borrow().addresses.clone()));
         known.filter(|(_, found)| !found.is_empty()).collect()
     }
 }
@@ -97,10 +96,7 @@ impl Lookup {
 
 impl Entry {
     fn of(addresses: Vec<SocketAddr>) -> Self {
-        Self {
-            addresses,
-            ..Self::default()
-        }
+        Self { addresses, ..Self::default() }
     }
 
     fn finish(&mut self, name: &str, found: io::Result<Vec<SocketAddr>>) {

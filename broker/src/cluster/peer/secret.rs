@@ -63,14 +63,9 @@ impl ClusterSecret {
         reply: impl Future<Output = SeedReply>,
     ) -> io::Result<Reply> {
         if !self.accepts(connection, ASKER, proof) {
-            return Ok(Reply::Refused(
-                "its `cluster.secret_file` differs".to_owned(),
-            ));
+            return Ok(Reply::Refused("its `cluster.secret_file` differs".to_owned()));
         }
-        Ok(Reply::Seed {
-            proof: self.prove(connection, SEED)?,
-            reply: reply.await,
-        })
+        Ok(Reply::Seed { proof: self.prove(connection, SEED)?, reply: reply.await })
     }
 }
 

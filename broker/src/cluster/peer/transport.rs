@@ -105,11 +105,7 @@ impl Transport {
             Endpoint::new_with_abstract_socket(config, Some(server), socket.open()?, runtime)?;
         let tls = credentials::client_config(&authority.certificate, Some(identity))?;
         endpoint.set_default_client_config(client_config(tls));
-        Ok(Self {
-            names: Names::default(),
-            endpoint,
-            connections: Mutex::default(),
-        })
+        Ok(Self { names: Names::default(), endpoint, connections: Mutex::default() })
     }
 
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -164,12 +160,7 @@ impl Transport {
 
     /// Returns the open connection to a member, or dials one.
     pub async fn connect(&self, id: MemberId, address: &str, lane: Lane) -> io::Result<Connection> {
-        let slot = self
-            .connections
-            .lock()
-            .entry((id, lane))
-            .or_default()
-            .clone();
+        let slot = self.connections.lock().entry((id, lane)).or_default().clone();
         if let Some(connection) = slot.open() {
             return Ok(connection);
         }
@@ -217,8 +208,7 @@ impl Transport {
     }
 
     pub async fn close(&self) {
-        self.endpoint
-            .close(VarInt::from_u32(0), b"the member is stopping");
+        self.endpoint.close(VarInt::from_u32(0), b"the member is stopping");
         let _ = timeout(CLOSE_WAIT, self.endpoint.wait_idle()).await;
     }
 
@@ -319,9 +309,7 @@ pub async fn read_message<T: DeserializeOwned>(
     bytes_max: usize,
 ) -> io::Result<T> {
     let mut length = [0; 4];
-    recv.read_exact(&mut length)
-        .await
-        .map_err(io::Error::other)?;
+    recv.read_exact(&mut length).await.map_err(io::Error::other)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > bytes_max {
         return Err(io::Error::other(format!(
@@ -404,10 +392,8 @@ async fn handshake(
     found: &[SocketAddr],
     server_name: &str,
 ) -> io::Result<Connection> {
-    let attempts: Vec<_> = found
-        .iter()
-        .filter_map(|&at| endpoint.connect(at, server_name).ok())
-        .collect();
+    let attempts: Vec<_> =
+        found.iter().filter_map(|&at| endpoint.connect(at, server_name).ok()).collect();
     if attempts.is_empty() {
         return Err(io::Error::other(format!(
             "{address} has no address that the peer socket can reach"

@@ -27,9 +27,7 @@ pub fn alpn_protocols() -> Vec<Vec<u8>> {
 pub fn of(connection: &Connection) -> u32 {
     let data = connection.handshake_data();
     let name = data.and_then(|data| data.downcast::<HandshakeData>().ok()?.protocol);
-    let spoken = SPOKEN
-        .iter()
-        .find(|(_, spoken)| name.as_deref() == Some(spoken));
+    let spoken = SPOKEN.iter().find(|(_, spoken)| name.as_deref() == Some(spoken));
     spoken.map_or(1, |&(version, _)| version)
 }
 
@@ -57,18 +55,12 @@ pub struct Greeting {
 
 impl Greeting {
     pub fn own() -> Self {
-        Self {
-            release: env!("CARGO_PKG_VERSION").to_owned(),
-            level_max: LEVEL_MAX,
-        }
+        Self { release: env!("CARGO_PKG_VERSION").to_owned(), level_max: LEVEL_MAX }
     }
 
     /// Stands for a guest that speaks version 1, and so sends no greeting.
     pub fn of_first_version() -> Self {
-        Self {
-            release: "0.1.0".to_owned(),
-            level_max: 1,
-        }
+        Self { release: "0.1.0".to_owned(), level_max: 1 }
     }
 
     /// Returns why this guest cannot be a member of a cluster at the feature level `level`, if it cannot.

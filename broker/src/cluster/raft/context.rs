@@ -115,12 +115,7 @@ impl Recovered {
                 read(index)?;
             }
         }
-        Ok(Some(Self {
-            last,
-            applied,
-            state,
-            reader,
-        }))
+        Ok(Some(Self { last, applied, state, reader }))
     }
 }
 
@@ -131,12 +126,7 @@ impl Context {
         status: SharedStatus,
         transport: Transport,
     ) -> Arc<Self> {
-        let Recovered {
-            mut state,
-            last,
-            applied,
-            reader,
-        } = recovered;
+        let Recovered { mut state, last, applied, reader } = recovered;
         Arc::new(Self {
             cluster: state.cluster,
             id: state.id,
@@ -169,10 +159,7 @@ impl Context {
         if let Some(detour) = self.detour.get() {
             return drop(detour.send(request));
         }
-        let _ = self
-            .shard
-            .control(ControlMessage::Replica(Box::new(request)))
-            .await;
+        let _ = self.shard.control(ControlMessage::Replica(Box::new(request))).await;
     }
 
     /// Sends a request to the shard and waits for its reply.

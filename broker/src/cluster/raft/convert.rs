@@ -21,10 +21,7 @@ pub fn log_id(id: EntryId) -> LogIdOf<Types> {
 }
 
 pub fn entry_id(id: LogIdOf<Types>) -> EntryId {
-    EntryId {
-        term: id.leader_id.term,
-        index: LogIndex(id.index),
-    }
+    EntryId { term: id.leader_id.term, index: LogIndex(id.index) }
 }
 
 pub fn raft_vote(vote: Vote) -> VoteOf<Types> {
@@ -74,10 +71,7 @@ pub fn stored_membership(
     let Some((id, membership)) = stored else {
         return Ok(StoredMembership::default());
     };
-    Ok(StoredMembership::new(
-        Some(log_id(id)),
-        raft_membership(membership)?,
-    ))
+    Ok(StoredMembership::new(Some(log_id(id)), raft_membership(membership)?))
 }
 
 /// Returns the entry and the membership of a snapshot. Only a member that has just joined has neither, and it has no
@@ -87,10 +81,7 @@ pub fn snapshot_meta(meta: &SnapshotMetaOf<Types>) -> io::Result<(EntryId, (Entr
     let Some((last, membership_id)) = meta.last_log_id.zip(*stored.log_id()) else {
         return Err(io::Error::other("the snapshot is empty"));
     };
-    Ok((
-        entry_id(last),
-        (entry_id(membership_id), membership(stored.membership())),
-    ))
+    Ok((entry_id(last), (entry_id(membership_id), membership(stored.membership()))))
 }
 
 /// Splits this member's snapshot into the header and the files to send.
@@ -113,10 +104,7 @@ pub fn outgoing_copy(
 fn membership(membership: &RaftMembership) -> Membership {
     Membership {
         voters: membership.get_joint_config().clone(),
-        members: membership
-            .nodes()
-            .map(|(&id, at)| (id, at.clone()))
-            .collect(),
+        members: membership.nodes().map(|(&id, at)| (id, at.clone())).collect(),
     }
 }
 

@@ -44,14 +44,8 @@ impl Push<'_> {
                 self.report(None);
                 return Ok(convert::raft_vote(vote));
             }
-            Ok(Reply::Copying(CopyStep::NoSpace {
-                needed_bytes,
-                free_bytes,
-            })) => {
-                let state = CopyState::NoSpace {
-                    needed_bytes,
-                    free_bytes,
-                };
+            Ok(Reply::Copying(CopyStep::NoSpace { needed_bytes, free_bytes })) => {
+                let state = CopyState::NoSpace { needed_bytes, free_bytes };
                 if !matches!(self.report(Some(state)), Some(CopyState::NoSpace { .. })) {
                     tracing::warn!(%member, "a member {state}");
                 }
@@ -74,8 +68,7 @@ impl Push<'_> {
     async fn send(&self, vote: Vote, snapshot: SnapshotOf<Types, LogCopy>) -> io::Result<Reply> {
         let (header, export) = convert::outgoing_copy(snapshot)?;
         let (index, source) = (header.last.index.0, Source::new(export, self.rate));
-        self.context
-            .update_peer(self.id, |peer| peer.copy_index = Some(index));
+        self.context.update_peer(self.id, |peer| peer.copy_index = Some(index));
         let connection = self.connect().await?;
         if version::of(&connection) == 1 {
             return send_whole(&connection, vote, header, source).await;
@@ -117,8 +110,7 @@ impl Push<'_> {
 
     /// Records the state of the receiver's copy, and returns the previous one.
     fn report(&self, mut state: Option<CopyState>) -> Option<CopyState> {
-        self.context
-            .update_peer(self.id, |peer| std::mem::swap(&mut peer.copy, &mut state));
+        self.context.update_peer(self.id, |peer| std::mem::swap(&mut peer.copy, &mut state));
         state
     }
 }

@@ -39,34 +39,23 @@ impl LogStore {
                 return batch(range.map_while(|index| tail.get(index).cloned().map(Ok)));
             }
             // Stop where the tail begins: from there on, the disk may still have entries that were replaced.
-            let end = range
-                .clone()
-                .take(BATCH_ENTRIES_MAX)
-                .find(|&index| tail.get(index).is_some());
+            let end =
+                range.clone().take(BATCH_ENTRIES_MAX).find(|&index| tail.get(index).is_some());
             range.start..end.unwrap_or(range.end)
         };
         let reader = self.0.reader.clone();
         let read = tokio::task::spawn_blocking(move || {
-            batch(
-                on_disk
-                    .map(LogIndex)
-                    .map_while(|index| match reader.entry(index) {
-                        Ok((term, payload)) => Some(Ok(Entry {
-                            id: EntryId { term, index },
-                            payload,
-                        })),
-                        // It was truncated or purged since the range was checked.
-                        Err(ReadError::NotFound(_)) => None,
-                        Err(error) => Some(Err(error)),
-                    }),
-            )
+            batch(on_disk.map(LogIndex).map_while(|index| match reader.entry(index) {
+                Ok((term, payload)) => Some(Ok(Entry { id: EntryId { term, index }, payload })),
+                // It was truncated or purged since the range was checked.
+                Err(ReadError::NotFound(_)) => None,
+                Err(error) => Some(Err(error)),
+            }))
         });
         match read.await? {
             Ok(entries) => Ok(entries),
             Err(error) => {
-                self.0
-                    .send(ReplicaRequest::FoundCorruption(error.to_string()))
-                    .await;
+                self.0.send(ReplicaRequest::FoundCorruption(error.to_string())).await;
                 Err(io::Error::other(error))
             }
         }
@@ -191,12 +180,7 @@ impl RaftLogStorage<Types> for LogStore {
             }
             flushed.io_completed(Ok(()));
         });
-        self.0
-            .send(ReplicaRequest::Write(
-                LogWrite::Append(entries.into()),
-                done,
-            ))
-            .await;
+        self.0.send(ReplicaRequest::Write(LogWrite::Append(entries.into()), done)).await;
         Ok(())
     }
 

@@ -52,10 +52,7 @@ impl Peer {
         request: &Request,
         payloads: &[bytes::Bytes],
     ) -> io::Result<Reply> {
-        let call = self
-            .context
-            .transport
-            .call(self.id, &self.address, lane, request, payloads);
+        let call = self.context.transport.call(self.id, &self.address, lane, request, payloads);
         let reply = call.await;
         let error = match &reply {
             Ok(Reply::Refused(reason)) => Some(reason.clone()),
@@ -77,23 +74,14 @@ impl Peer {
             is_pre_vote,
             is_transfer: request.leadership_transfer_from.is_some(),
         };
-        match self
-            .call(Lane::Control, &Request::Vote(ballot), &[])
-            .await?
-        {
-            Reply::Voted {
-                vote,
-                is_granted,
-                last,
-            } => Ok(VoteResponse::new(
+        match self.call(Lane::Control, &Request::Vote(ballot), &[]).await? {
+            Reply::Voted { vote, is_granted, last } => Ok(VoteResponse::new(
                 convert::raft_vote(vote),
                 last.map(convert::log_id),
                 is_granted && self.context.may_count_vote(self.id, last),
             )),
             Reply::Removed => {
-                self.context
-                    .send(ReplicaRequest::Fail(MemberError::Retired))
-                    .await;
+                self.context.send(ReplicaRequest::Fail(MemberError::Retired)).await;
                 Err(io::Error::other(MemberError::Retired))
             }
             other => Err(other.into_error()),
@@ -108,10 +96,7 @@ impl Peer {
         let entries: Vec<_> = request.entries.into_iter().map(convert::entry).collect();
         let previous = request.prev_log_id.map(convert::entry_id);
         let last = entries.last().map(|entry| entry.id).or(previous);
-        let payloads: Vec<_> = entries
-            .iter()
-            .map(|entry| entry.payload.bytes().clone())
-            .collect();
+        let payloads: Vec<_> = entries.iter().map(|entry| entry.payload.bytes().clone()).collect();
         let now = self.context.status.lock().cluster_time();
         let (reached, progress) = {
             let known = self.context.progress.lock();
@@ -128,28 +113,14 @@ impl Peer {
                 .map(|entry| (entry.id.term, entry.payload.bytes().len() as u32))
                 .collect(),
             now,
-            confirmed: self
-                .context
-                .peer(self.id)
-                .confirmed_in(vote.term)
-                .max(reached.unwrap_or(0)),
+            confirmed: self.context.peer(self.id).confirmed_in(vote.term).max(reached.unwrap_or(0)),
             progress,
             slowest_confirmed: self.context.slowest_confirmed(),
         };
         // Heartbeats must not wait behind entries in a congested connection.
-        let lane = if entries.is_empty() {
-            Lane::Control
-        } else {
-            Lane::Entries
-        };
+        let lane = if entries.is_empty() { Lane::Control } else { Lane::Entries };
         let reply = self.call(lane, &Request::Append(append), &payloads).await?;
-        let Reply::Appended {
-            result,
-            is_disk_low,
-            needs_repair,
-            version,
-            level_max,
-        } = reply
+        let Reply::Appended { result, is_disk_low, needs_repair, version, level_max } = reply
         else {
             return Err(reply.into_error());
         };
@@ -193,10 +164,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        Ok(self
-            .request_vote(request, false)
-            .await
-            .map_err(unreachable)?)
+        Ok(self.request_vote(request, false).await.map_err(unreachable)?)
     }
 
     async fn pre_vote(
@@ -204,10 +172,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        Ok(self
-            .request_vote(request, true)
-            .await
-            .map_err(unreachable)?)
+        Ok(self.request_vote(request, true).await.map_err(unreachable)?)
     }
 
     async fn full_snapshot(
@@ -243,11 +208,7 @@ impl RaftNetworkV2<Types> for Peer {
             to: *request.to_node_id(),
             last: request.last_log_id().copied().map(convert::entry_id),
         };
-        match self
-            .call(Lane::Control, &request, &[])
-            .await
-            .map_err(unreachable)?
-        {
+        match self.call(Lane::Control, &request, &[]).await.map_err(unreachable)? {
             Reply::Done => Ok(Ok(())),
             other => Err(unreachable(other.into_error()).into()),
         }

@@ -29,11 +29,7 @@ pub struct SnapshotReporter(Arc<Context>);
 
 impl StateMachine {
     pub fn new(context: Arc<Context>) -> Self {
-        Self {
-            applied: context.recovered.0,
-            membership: None,
-            context,
-        }
+        Self { applied: context.recovered.0, membership: None, context }
     }
 
     /// Has the shard apply the log's entries up to `last`, a batch at a time.
@@ -47,9 +43,7 @@ impl StateMachine {
                 let timestamp = entry.payload.records().next().map(|record| record.stamp);
                 self.context.lineage.lock().add(entry.id, timestamp);
             }
-            self.context
-                .ask(|done| ReplicaRequest::Apply(batch, done))
-                .await?;
+            self.context.ask(|done| ReplicaRequest::Apply(batch, done)).await?;
             self.applied = end;
         }
         if self.applied != Some(last) {
@@ -119,14 +113,7 @@ impl RaftStateMachine<Types> for StateMachine {
             return Err(io::Error::other("a member cannot install its own snapshot"));
         };
         let import = received.take();
-        let install = |done| {
-            ReplicaRequest::Install(Install {
-                import,
-                last,
-                membership,
-                done,
-            })
-        };
+        let install = |done| ReplicaRequest::Install(Install { import, last, membership, done });
         self.context.ask(install).await?;
         self.context.tail.lock().purge(last);
         self.applied = Some(last);

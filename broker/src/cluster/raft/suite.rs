@@ -38,9 +38,7 @@ use crate::shard::{Shard, ShardOptions, create_member_log};
 #[tokio::test(start_paused = true)]
 async fn the_log_store_passes_the_storage_suite_from_memory_and_from_disk() {
     for reads_disk in [false, true] {
-        Box::pin(Suite::test_all(Builder { reads_disk }))
-            .await
-            .unwrap();
+        Box::pin(Suite::test_all(Builder { reads_disk })).await.unwrap();
     }
 }
 
@@ -50,10 +48,7 @@ async fn the_entries_that_raft_collects_for_applying_hold_no_groups() {
         Builder { reads_disk: false }.build().await.unwrap();
     let other = TempDir::new().unwrap();
     let storage = DirStorage::open(other.path().join("log"), Mapping::Off).unwrap();
-    let options = ShardOptions {
-        log: log_options(),
-        snapshot_every_bytes: u64::MAX,
-    };
+    let options = ShardOptions { log: log_options(), snapshot_every_bytes: u64::MAX };
     let (shard, _) = Shard::open(storage, SystemClock::new(), None, options).unwrap();
     let mut group = shard.log().new_group();
     group.push(0, 0, &[b"a record"]);
@@ -62,26 +57,12 @@ async fn the_entries_that_raft_collects_for_applying_hold_no_groups() {
         payload: EntryPayload::Normal(Group::Loaded(Payload::from_group(group))),
     };
     let (done, written) = <Types as openraft::type_config::TypeConfigExt>::oneshot();
-    store
-        .append([entry], IOFlushed::signal(done))
-        .await
-        .unwrap();
+    store.append([entry], IOFlushed::signal(done)).await.unwrap();
     written.await.unwrap().unwrap();
-    let applied: Vec<_> = store
-        .entries_stream(1..2)
-        .await
-        .try_collect()
-        .await
-        .unwrap();
-    assert!(matches!(
-        applied[0].payload,
-        EntryPayload::Normal(Group::InLog)
-    ));
+    let applied: Vec<_> = store.entries_stream(1..2).await.try_collect().await.unwrap();
+    assert!(matches!(applied[0].payload, EntryPayload::Normal(Group::InLog)));
     let sent = store.try_get_log_entries(1..2).await.unwrap();
-    assert!(matches!(
-        sent[0].payload,
-        EntryPayload::Normal(Group::Loaded(_))
-    ));
+    assert!(matches!(sent[0].payload, EntryPayload::Normal(Group::Loaded(_))));
 }
 
 impl From<u64> for MemberId {
@@ -110,29 +91,18 @@ impl StoreBuilder<Types, Adapter, InMemory, TempDir> for Builder {
         let log = log_options();
         let state = MemberState::new(ClusterId(1), MemberId(0), Addresses::default());
         create_member_log(storage.clone(), log.clone(), &state).unwrap();
-        let options = ShardOptions {
-            log,
-            snapshot_every_bytes: u64::MAX,
-        };
+        let options = ShardOptions { log, snapshot_every_bytes: u64::MAX };
         let (shard, _) = Shard::open(storage, SystemClock::new(), None, options).unwrap();
         let recovered = Recovered::of(&shard).unwrap().unwrap();
         let cache = Bodies::new(shard.log().reader(), 0, 1).cache();
         let thread = ShardThread::start(shard, cache, Arc::new(BrokerMetrics::new())).unwrap();
-        AuthorityPem::generate()
-            .unwrap()
-            .save_for_peers(data.path())
-            .unwrap();
-        let (socket, authority) = (
-            UdpSocket::bind("127.0.0.1:0").unwrap(),
-            Authority::load(data.path()).unwrap(),
-        );
+        AuthorityPem::generate().unwrap().save_for_peers(data.path()).unwrap();
+        let (socket, authority) =
+            (UdpSocket::bind("127.0.0.1:0").unwrap(), Authority::load(data.path()).unwrap());
         let transport = Transport::new(socket, &authority, state.id).unwrap();
         let context = Context::new(recovered, thread.handle, thread.replica_status, transport);
-        let adapter = Adapter {
-            store: LogStore(context),
-            reads_disk: self.reads_disk,
-            applied: None,
-        };
+        let adapter =
+            Adapter { store: LogStore(context), reads_disk: self.reads_disk, applied: None };
         Ok((data, adapter, InMemory::default()))
     }
 }
@@ -158,10 +128,8 @@ impl Adapter {
     /// Appends blank entries of `id`'s term up to `last`, and waits until the whole log is on disk.
     async fn fill(&mut self, id: LogIdOf<Types>, last: u64) -> io::Result<()> {
         let next = self.store.0.last_entry().map_or(0, |id| id.index.0) + 1;
-        let blank = |index| Entry {
-            log_id: LogId::new(id.leader_id, index),
-            payload: EntryPayload::Blank,
-        };
+        let blank =
+            |index| Entry { log_id: LogId::new(id.leader_id, index), payload: EntryPayload::Blank };
         let (done, written) = <Types as openraft::type_config::TypeConfigExt>::oneshot();
         let blanks: Vec<_> = (next..=last).map(blank).collect();
         self.store.append(blanks, IOFlushed::signal(done)).await?;
@@ -175,13 +143,9 @@ impl RaftLogReader<Types> for Adapter {
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
         let range = to_range(&range);
-        let mut entries = self
-            .store
-            .try_get_log_entries(range.start + 1..range.end.saturating_add(1))
-            .await?;
-        entries
-            .iter_mut()
-            .for_each(|entry| entry.log_id = down(entry.log_id));
+        let mut entries =
+            self.store.try_get_log_entries(range.start + 1..range.end.saturating_add(1)).await?;
+        entries.iter_mut().for_each(|entry| entry.log_id = down(entry.log_id));
         Ok(entries)
     }
 
@@ -215,9 +179,7 @@ impl RaftLogStorage<Types> for Adapter {
         I::IntoIter: Send,
     {
         let mut entries: Vec<_> = entries.into_iter().collect();
-        entries
-            .iter_mut()
-            .for_each(|entry| entry.log_id = up(entry.log_id));
+        entries.iter_mut().for_each(|entry| entry.log_id = up(entry.log_id));
         let first = entries[0].log_id;
         self.fill(first, first.index - 1).await?;
         self.store.append(entries, flushed).await?;
@@ -262,10 +224,8 @@ impl RaftStateMachine<Types> for InMemory {
 
     async fn applied_state(
         &mut self,
-    ) -> io::Result<(
-        Option<LogIdOf<Types>>,
-        openraft::type_config::alias::StoredMembershipOf<Types>,
-    )> {
+    ) -> io::Result<(Option<LogIdOf<Types>>, openraft::type_config::alias::StoredMembershipOf<Types>)>
+    {
         Ok((self.state.last_log_id, self.state.last_membership.clone()))
     }
 
@@ -292,11 +252,7 @@ impl RaftStateMachine<Types> for InMemory {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, ()>>> {
-        Ok(self
-            .snapshot
-            .lock()
-            .clone()
-            .map(|meta| Snapshot { meta, snapshot: () }))
+        Ok(self.snapshot.lock().clone().map(|meta| Snapshot { meta, snapshot: () }))
     }
 }
 

@@ -28,13 +28,7 @@ pub struct Tail {
 
 impl Tail {
     pub fn new(purged: Option<EntryId>, last: Option<EntryId>) -> Self {
-        Self {
-            entries: VecDeque::new(),
-            bytes: 0,
-            written: LogIndex::NONE,
-            last,
-            purged,
-        }
+        Self { entries: VecDeque::new(), bytes: 0, written: LogIndex::NONE, last, purged }
     }
 
     pub fn get(&self, index: u64) -> Option<&Entry> {
@@ -60,10 +54,7 @@ impl Tail {
     pub fn written_up_to(&mut self, index: LogIndex) {
         self.written = index;
         while self.bytes > TAIL_BYTES_MAX
-            && self
-                .entries
-                .front()
-                .is_some_and(|entry| entry.id.index <= index)
+            && self.entries.front().is_some_and(|entry| entry.id.index <= index)
         {
             self.pop_front();
         }
@@ -86,11 +77,7 @@ impl Tail {
 
     /// Removes the entries up to `upto`, which may be past the end after a copy was installed.
     pub fn purge(&mut self, upto: EntryId) {
-        while self
-            .entries
-            .front()
-            .is_some_and(|entry| entry.id.index <= upto.index)
-        {
+        while self.entries.front().is_some_and(|entry| entry.id.index <= upto.index) {
             self.pop_front();
         }
         self.purged = Some(upto);

@@ -56,18 +56,12 @@ mod tests {
     #[test]
     fn only_a_corrupt_entry_beside_the_end_of_a_term_fails_the_search() {
         const TERMS: [u64; 12] = [1, 1, 1, 1, 1, 2, 4, 4, 4, 4, 5, 5];
-        let id = |index: usize| EntryId {
-            term: TERMS[index],
-            index: LogIndex(index as u64),
-        };
+        let id = |index: usize| EntryId { term: TERMS[index], index: LogIndex(index as u64) };
         // Every set of entries between the first and the last.
         for corrupt in (0..1u32 << 11).step_by(2) {
             let read_term = |index: LogIndex| match corrupt & (1 << index.0) {
                 0 => Ok(TERMS[index.0 as usize]),
-                _ => Err(ReadError::Damaged(IndexRange {
-                    first: index,
-                    last: index,
-                })),
+                _ => Err(ReadError::Damaged(IndexRange { first: index, last: index })),
             };
             let needed = [4, 5, 6, 9, 10];
             let is_known = needed.iter().all(|index| corrupt & (1 << index) == 0);

@@ -33,11 +33,7 @@ struct Claim {
 
 impl Witnesses {
     pub fn note_agreement(&mut self, other: &Standing, process: Option<ProcessId>) {
-        let agreement = Agreement {
-            process,
-            last: other.last,
-            lineage: other.lineage.clone(),
-        };
+        let agreement = Agreement { process, last: other.last, lineage: other.lineage.clone() };
         self.agreements.insert(other.id, agreement);
         self.forget_claim(other.id);
     }

@@ -73,14 +73,8 @@ async fn install_copy(node: &Node, offered: &mut Offered) -> io::Result<Reply> {
     let streams = (&mut offered.send, &mut offered.recv);
     let received = match node.copies.receive(plan, streams, "the leader's log").await {
         Ok(received) => received,
-        Err(ReceiveError::NoSpace {
-            needed_bytes,
-            free_bytes,
-        }) if offer.is_resumable() => {
-            return Ok(Reply::Copying(CopyStep::NoSpace {
-                needed_bytes,
-                free_bytes,
-            }));
+        Err(ReceiveError::NoSpace { needed_bytes, free_bytes }) if offer.is_resumable() => {
+            return Ok(Reply::Copying(CopyStep::NoSpace { needed_bytes, free_bytes }));
         }
         Err(error @ ReceiveError::NoSpace { .. }) => {
             node.copies.wait_for_room(REFUSAL_DELAY).await;
@@ -96,9 +90,7 @@ async fn install_copy(node: &Node, offered: &mut Offered) -> io::Result<Reply> {
         },
         snapshot: LogCopy::Received(received),
     };
-    let installing = node
-        .raft
-        .install_full_snapshot(convert::raft_vote(vote), snapshot);
+    let installing = node.raft.install_full_snapshot(convert::raft_vote(vote), snapshot);
     let own_vote = convert::vote(installing.await.map_err(io::Error::other)?.vote);
     // If the leader has changed meanwhile, the next one may have the same files.
     if own_vote == vote {

@@ -92,9 +92,8 @@ pub async fn repair(
 ) -> io::Result<Repair> {
     let log = spawn_blocking(move || Log::open_for_repair(storage, options)).await?;
     let mut log = log.map_err(io::Error::other)?;
-    let replica = log
-        .replica()
-        .ok_or_else(|| io::Error::other("only a cluster member can be repaired"))?;
+    let replica =
+        log.replica().ok_or_else(|| io::Error::other("only a cluster member can be repaired"))?;
     let mut state: MemberState = member::decode(&replica.data).map_err(io::Error::other)?;
     if !state.is_replaceable() {
         return Ok(Repair::TooFewVoters);
@@ -103,9 +102,7 @@ pub async fn repair(
     let socket = UdpSocket::bind((local_ip, 0))?;
     let transport = Transport::new(socket, &Authority::load(data)?, state.id)?;
     let last = last_entry(&log, &state);
-    let last = state
-        .forgotten
-        .map_or(last, |forgotten| forgotten.max(last));
+    let last = state.forgotten.map_or(last, |forgotten| forgotten.max(last));
     let fetched = Box::pin(fetch_from_any(&transport, &state, last, copies)).await;
     transport.close().await;
     let (header, mut received) = match fetched {
@@ -159,9 +156,7 @@ pub async fn stop_when_allowed(node: Arc<Node>) {
 /// Decides, as the leader, whether a member may stop now to fetch a copy.
 pub(super) fn permit(node: &Node, member: MemberId) -> Reply {
     let voters: Vec<_> = node.metrics().membership_config.voter_ids().collect();
-    let remaining = voters
-        .iter()
-        .filter(|&&id| id != member && node.is_alive(id));
+    let remaining = voters.iter().filter(|&&id| id != member && node.is_alive(id));
     let can_spare = remaining.count() > voters.len() / 2;
     let can_send = node.leading_term().is_some() && node.context.corruption.lock().is_none();
     let mut permitted_at = node.repair_permitted_at.lock();
@@ -185,19 +180,12 @@ pub(super) async fn send_copy(
     }
     let activity = Activity::default();
     let checked_copy = async {
-        let is_voter = node
-            .metrics()
-            .membership_config
-            .voter_ids()
-            .any(|id| id == node.context.id);
+        let is_voter = node.metrics().membership_config.voter_ids().any(|id| id == node.context.id);
         if !is_voter || node.context.last_entry() < Some(replaced) {
             let confirming = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
             let confirmed = timeout(node.silence_max(), confirming).await;
             let behind = "its log is older, and it is not a confirmed leader";
-            confirmed
-                .ok()
-                .and_then(Result::ok)
-                .ok_or_else(|| io::Error::other(behind))?;
+            confirmed.ok().and_then(Result::ok).ok_or_else(|| io::Error::other(behind))?;
         }
         let snapshot = node.raft.get_snapshot().await.map_err(io::Error::other)?;
         let (header, export) = convert::outgoing_copy(snapshot.ok_or(io::ErrorKind::NotFound)?)?;
@@ -232,13 +220,11 @@ async fn check_after(node: &Node, after: LogIndex, activity: Activity) -> io::Re
     let (reader, last) = (node.context.reader.clone(), node.context.last_entry());
     let read = spawn_blocking(move || {
         let indexes = after.0 + 1..=last.map_or(0, |id| id.index.0);
-        indexes
-            .inspect(|_| activity.note())
-            .find_map(|index| match reader.entry(LogIndex(index)) {
-                // It is still being written, or a newer snapshot has let it be reclaimed.
-                Ok(_) | Err(ReadError::NotFound(_)) => None,
-                Err(error) => Some(error),
-            })
+        indexes.inspect(|_| activity.note()).find_map(|index| match reader.entry(LogIndex(index)) {
+            // It is still being written, or a newer snapshot has let it be reclaimed.
+            Ok(_) | Err(ReadError::NotFound(_)) => None,
+            Err(error) => Some(error),
+        })
     });
     let Some(error) = read.await? else {
         return Ok(());
@@ -267,10 +253,7 @@ async fn is_allowed_to_stop(node: &Node) -> bool {
         return false;
     };
     let request = Request::MayRepair(node.context.id);
-    let call = node
-        .context
-        .transport
-        .call(id, &at.peer, Lane::Control, &request, &[]);
+    let call = node.context.transport.call(id, &at.peer, Lane::Control, &request, &[]);
     matches!(timeout(ASK_INTERVAL, call).await, Ok(Ok(Reply::Done)))
 }
 
@@ -358,15 +341,9 @@ async fn fetch(
     let streams = (&mut send, &mut recv);
     match copies.receive(plan, streams, "another member's log").await {
         Ok(received) => Ok(Fetched::Copy(Box::new((offer.header, received)))),
-        Err(ReceiveError::NoSpace {
-            needed_bytes,
-            free_bytes,
-        }) => {
+        Err(ReceiveError::NoSpace { needed_bytes, free_bytes }) => {
             // The sender may be able to make its log smaller.
-            let step = CopyStep::NoSpace {
-                needed_bytes,
-                free_bytes,
-            };
+            let step = CopyStep::NoSpace { needed_bytes, free_bytes };
             if offer.is_resumable() && copy::write_step(&mut send, step).await.is_ok() {
                 let _ = send.finish();
                 let _ = timeout(FETCH_PAUSE, send.stopped()).await;
@@ -374,9 +351,7 @@ async fn fetch(
             Ok(Fetched::NoSpace)
         }
         Err(error @ ReceiveError::Corrupt(_)) => {
-            let _ = transport
-                .call(id, address, Lane::Control, &Request::Scrub, &[])
-                .await;
+            let _ = transport.call(id, address, Lane::Control, &Request::Scrub, &[]).await;
             Err(io::Error::other(error))
         }
         Err(ReceiveError::Io(error)) => {

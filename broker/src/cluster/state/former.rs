@@ -37,10 +37,7 @@ impl Former {
     pub fn load(data: &Path) -> Self {
         let bytes = read_if_exists(&path(data)).ok().flatten();
         let clusters = bytes.and_then(|bytes| member::decode(&bytes).ok());
-        Self {
-            clusters: clusters.unwrap_or_default(),
-            dialled: watch::Sender::new(0),
-        }
+        Self { clusters: clusters.unwrap_or_default(), dialled: watch::Sender::new(0) }
     }
 
     pub fn contains(&self, cluster: ClusterId) -> bool {

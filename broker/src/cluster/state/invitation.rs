@@ -63,9 +63,7 @@ impl Invitations {
 
     pub fn is_valid(&self, secret: &Secret, now: Instant) -> bool {
         let hash = hash(secret);
-        self.0
-            .iter()
-            .any(|(open, until)| *open == hash && now < *until)
+        self.0.iter().any(|(open, until)| *open == hash && now < *until)
     }
 
     pub fn remove(&mut self, secret: &Secret) {
@@ -102,10 +100,7 @@ mod tests {
         let (mut open, now) = (Invitations::default(), Instant::now());
         (0..=OPEN_MAX as u8).for_each(|number| open.add(&[number; 32], now));
         open.remove(&[1; 32]);
-        assert_eq!(
-            [0, 1, 2].map(|number| open.is_valid(&[number; 32], now)),
-            [false, false, true]
-        );
+        assert_eq!([0, 1, 2].map(|number| open.is_valid(&[number; 32], now)), [false, false, true]);
         assert!(!open.is_valid(&[2; 32], now + VALID_FOR));
     }
 }

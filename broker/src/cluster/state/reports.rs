@@ -164,10 +164,7 @@ mod tests {
     #[test]
     fn a_slow_response_is_not_mistaken_for_a_wrong_clock() {
         let ahead = |seconds: u64| ahead_ms(seconds * 1_000_000, 100_000_000, 109_000_000);
-        assert_eq!(
-            [70, 100, 105, 109, 139].map(ahead),
-            [-30_000, 0, 0, 0, 30_000]
-        );
+        assert_eq!([70, 100, 105, 109, 139].map(ahead), [-30_000, 0, 0, 0, 30_000]);
     }
 
     #[test]

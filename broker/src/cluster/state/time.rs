@@ -51,11 +51,7 @@ impl Time {
             heard: BTreeMap::new(),
             support: Support::Unchecked,
         };
-        Self {
-            clock,
-            state: Mutex::new(state),
-            wall_offset_us: watch::Sender::new(0),
-        }
+        Self { clock, state: Mutex::new(state), wall_offset_us: watch::Sender::new(0) }
     }
 
     /// Takes note of another member's reading, which arrived `round_trip` after it was asked for.

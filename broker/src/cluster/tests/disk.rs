@@ -37,13 +37,7 @@ impl Disk {
         status: SharedStatus,
         failed: watch::Receiver<Option<Arc<Fatal>>>,
     ) -> Self {
-        Self {
-            shard,
-            status,
-            failed,
-            write_time: Mutex::new(MS),
-            hang: Mutex::default(),
-        }
+        Self { shard, status, failed, write_time: Mutex::new(MS), hang: Mutex::default() }
     }
 
     pub fn set_write_time(&self, time: Duration) {
@@ -98,10 +92,7 @@ impl Disk {
 
     fn run_in_round(&self, work: impl FnOnce() + Send + 'static) {
         // The channel has room, so the call itself sends.
-        drop(
-            self.shard
-                .control(ControlMessage::Inspect(Box::new(|_| work()))),
-        );
+        drop(self.shard.control(ControlMessage::Inspect(Box::new(|_| work()))));
     }
 }
 

@@ -76,10 +76,7 @@ async fn a_diverged_leader_sends_no_copy() {
     let is_empty = || world.applied(learner).is_none();
     throughout(8 * SECOND, "the learner gets nothing", is_empty).await;
     world.start(2).await;
-    until(EVENTUALLY, "it gets a copy", || {
-        world.applied(learner).is_some()
-    })
-    .await;
+    until(EVENTUALLY, "it gets a copy", || world.applied(learner).is_some()).await;
 }
 
 async fn two_diverged_and_one_down() -> World {

@@ -44,31 +44,16 @@ async fn a_voter_waives_rafts_lease_only_once_its_leader_is_silent() {
         is_pre_vote,
         is_transfer: false,
     };
-    let grants = async |ballot| {
-        election::respond(&voter, &ballot)
-            .await
-            .unwrap()
-            .vote_granted
-    };
+    let grants = async |ballot| election::respond(&voter, &ballot).await.unwrap().vote_granted;
     assert!(!grants(ballot(true)).await && !grants(ballot(false)).await);
 
     world.network.partition(&[1], &[0, 2]);
     sleep(2 * T).await;
     let Ballot { vote, last, .. } = ballot(false);
     let plain = VoteRequest::new(convert::raft_vote(vote), last.map(convert::log_id));
-    assert!(
-        !voter
-            .raft
-            .pre_vote(plain.clone())
-            .await
-            .unwrap()
-            .vote_granted
-    );
+    assert!(!voter.raft.pre_vote(plain.clone()).await.unwrap().vote_granted);
     assert!(!voter.raft.vote(plain).await.unwrap().vote_granted);
-    let behind = |is_pre_vote| Ballot {
-        last: None,
-        ..ballot(is_pre_vote)
-    };
+    let behind = |is_pre_vote| Ballot { last: None, ..ballot(is_pre_vote) };
     assert!(!grants(behind(true)).await && !grants(behind(false)).await);
     assert!(grants(ballot(true)).await);
     assert_eq!(world.term(1), world.term(0));

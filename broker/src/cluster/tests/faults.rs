@@ -58,9 +58,7 @@ async fn run(seed: u64) {
 async fn inject(world: &mut World, hosts: &[usize], random: &mut Random) {
     // Half of the faults hit the leader.
     let (any, wants_leader) = (random.below(hosts.len()), random.below(2) == 0);
-    let leader = hosts
-        .iter()
-        .find(|&&host| wants_leader && world.is_serving(host));
+    let leader = hosts.iter().find(|&&host| wants_leader && world.is_serving(host));
     let (host, other) = (*leader.unwrap_or(&any), random.below(hosts.len()));
     let (fault, size) = (random.below(12), 1 + random.below(10));
     eprintln!("fault {fault} of size {size} on host {host}, with host {other}");

@@ -23,12 +23,7 @@ async fn a_leading_clone_with_another_history_stops_and_the_cluster_goes_on() {
     let before = world.commit_on_all(&MEMBERS).await;
     world.relocate(clone, Place::at(9));
 
-    assert!(
-        world
-            .wait_for_failure(clone)
-            .await
-            .contains("another history")
-    );
+    assert!(world.wait_for_failure(clone).await.contains("another history"));
     world.assert_running(&MEMBERS);
     assert_eq!(world.commit_on_all(&MEMBERS).await.term, before.term);
     assert_all_restart(&mut world, &MEMBERS).await;
@@ -54,10 +49,7 @@ async fn a_leading_clone_of_an_idle_cluster_is_refused_and_reported() {
 
     let (caller, leader) = (world.node(clone), world.node(0));
     let (id, at) = (leader.context.id, &leader.context.addresses.peer);
-    let removal = caller
-        .context
-        .transport
-        .call(id, at, Lane::Control, &Request::Removed, &[]);
+    let removal = caller.context.transport.call(id, at, Lane::Control, &Request::Removed, &[]);
     assert!(matches!(removal.await, Ok(Reply::Refused(_))));
 
     // It stays out while its own member is down.
@@ -89,12 +81,7 @@ async fn a_clone_that_takes_its_members_address_does_not_stop_the_other_two() {
         sleep(4 * T).await;
         world.assert_running(&rest);
         world.commit_on_all(&rest).await;
-        assert!(
-            world
-                .wait_for_failure(clone)
-                .await
-                .contains("another history")
-        );
+        assert!(world.wait_for_failure(clone).await.contains("another history"));
         assert_all_restart(&mut world, &rest).await;
     }
 }
@@ -115,17 +102,10 @@ async fn a_clone_that_leads_a_later_term_is_not_followed_on_its_originals_compar
     assert_eq!(node.guard.compared.borrow()[&leader], Ok(last.term));
 
     // With a clone of the third member, its term began after `shared`. No entry ID in the heartbeat shows that.
-    let committed = EntryId {
-        term: last.term + 1,
-        index: LogIndex(last.index.0 + 5),
-    };
+    let committed = EntryId { term: last.term + 1, index: LogIndex(last.index.0 + 5) };
     let (ahead, behind) = (committed.index.0, shared.index.0);
     let heartbeat = Request::Append(Append {
-        vote: Vote {
-            term: committed.term,
-            candidate: leader,
-            is_elected: true,
-        },
+        vote: Vote { term: committed.term, candidate: leader, is_elected: true },
         previous: Some(shared),
         committed: Some(committed),
         last: Some(committed),
@@ -303,10 +283,7 @@ async fn a_member_that_restarts_at_once_is_not_taken_for_a_clone() {
         world.crash(0).await;
         world.start(0).await;
         let has_no_clone = |&host: &usize| world.node(host).health.borrow().clones.is_empty();
-        throughout(3 * SECOND, "none is reported", || {
-            MEMBERS.iter().all(has_no_clone)
-        })
-        .await;
+        throughout(3 * SECOND, "none is reported", || MEMBERS.iter().all(has_no_clone)).await;
         assert!(MEMBERS.iter().any(|&host| world.is_serving(host)));
     }
     world.commit_on_all(&MEMBERS).await;
@@ -325,9 +302,7 @@ async fn a_member_that_has_just_crashed_may_ask_for_a_copy() {
     let connection = repairing.connect(id, at, Lane::Copy).await.unwrap();
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     let request = Request::AskForCopy(last);
-    transport::write_message(&mut send, &request, &[])
-        .await
-        .unwrap();
+    transport::write_message(&mut send, &request, &[]).await.unwrap();
     match copy::next_reply(&mut recv).await.unwrap() {
         Reply::Copying(_) => {}
         other => panic!("{}", other.into_error()),

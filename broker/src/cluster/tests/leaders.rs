@@ -79,11 +79,7 @@ async fn a_handover_to_a_member_that_has_just_crashed_ends_with_a_leader() {
     let (term, successor) = (world.term(0), world.node(1).context.id);
     world.crash(1).await;
     world.node(0).successor.send_replace(Some(successor));
-    let has_leader = || {
-        [0, 2]
-            .iter()
-            .any(|&it| world.is_serving(it) && world.term(it) > term)
-    };
+    let has_leader = || [0, 2].iter().any(|&it| world.is_serving(it) && world.term(it) > term);
     until(8 * T, "a member serves in a new term", has_leader).await;
 }
 

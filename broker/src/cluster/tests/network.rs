@@ -169,10 +169,7 @@ impl Links {
     fn carry(&mut self, plug: &Plug, transmit: &Transmit) -> Option<()> {
         let is_lost = self.random.below(100) < self.loss_percent;
         let (from, current) = self.hosts.get(&plug.host)?;
-        let to = Place {
-            address: transmit.destination,
-            ..*from
-        };
+        let to = Place { address: transmit.destination, ..*from };
         let (&host, (_, queue)) = self.hosts.iter().find(|(_, (place, _))| *place == to)?;
         let is_large = transmit.contents.len() > NARROW_BYTES;
         let is_lost = is_lost || is_large && self.narrow.contains(&(plug.host, host));
@@ -219,12 +216,8 @@ impl AsyncUdpSocket for Plug {
         ready!(inbox.next.as_mut().unwrap().1.as_mut().poll(context));
         let (Datagram { from, bytes, .. }, _) = inbox.next.take().unwrap();
         buffers[0][..bytes.len()].copy_from_slice(&bytes);
-        meta[0] = RecvMeta {
-            addr: from,
-            len: bytes.len(),
-            stride: bytes.len(),
-            ..RecvMeta::default()
-        };
+        meta[0] =
+            RecvMeta { addr: from, len: bytes.len(), stride: bytes.len(), ..RecvMeta::default() };
         Poll::Ready(Ok(1))
     }
 

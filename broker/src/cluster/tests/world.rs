@@ -102,11 +102,7 @@ impl World {
     /// Starts a new host on a data directory, and returns its number.
     pub async fn add(&mut self, data: PathBuf, place: Place) -> usize {
         let (host, process) = (self.hosts.len(), None);
-        self.hosts.push(Host {
-            place,
-            data,
-            process,
-        });
+        self.hosts.push(Host { place, data, process });
         self.start(host).await;
         host
     }
@@ -124,21 +120,14 @@ impl World {
         if recovered.state.is_retired {
             return Err(io::Error::other("the member is retired"));
         }
-        let mut config = Config {
-            data: data.clone(),
-            ..Config::default()
-        };
+        let mut config = Config { data: data.clone(), ..Config::default() };
         config.disk.reserve_bytes = log_options().segment_bytes;
         let health = Health::open(&config, std::time::Instant::now()).unwrap();
         health.set_stage(Stage::Serving);
         let cache = Bodies::new(shard.log().reader(), 0, 1).cache();
         let thread = ShardThread::start(shard, cache, health.metrics.clone())?;
         let (shard, status) = (thread.handle.clone(), thread.replica_status.clone());
-        let disk = Arc::new(Disk::new(
-            shard.clone(),
-            status.clone(),
-            thread.failed.clone(),
-        ));
+        let disk = Arc::new(Disk::new(shard.clone(), status.clone(), thread.failed.clone()));
         let parts = MemberParts {
             recovered,
             copies: CopyReceiver::new(storage, health.copy.clone()),
@@ -158,12 +147,7 @@ impl World {
             // A broker exits when its shard fails.
             network.unplug(host);
         });
-        self.hosts[host].process = Some(Process {
-            member,
-            thread,
-            disk,
-            serving,
-        });
+        self.hosts[host].process = Some(Process { member, thread, disk, serving });
         Ok(())
     }
 
@@ -220,10 +204,7 @@ impl World {
     }
 
     pub fn applied(&self, host: usize) -> Option<EntryId> {
-        self.node(host)
-            .metrics()
-            .last_applied
-            .map(convert::entry_id)
+        self.node(host).metrics().last_applied.map(convert::entry_id)
     }
 
     /// Returns whether a host's log on disk has `entry`.
@@ -260,9 +241,7 @@ impl World {
         let knows = |&host: &usize| {
             let progress = self.node(host).context.progress.lock().clone();
             let reached = |&other: &usize| progress.get(&self.node(other).context.id).copied();
-            let has_all = hosts
-                .iter()
-                .all(|other| reached(other) >= Some(entry.index.0));
+            let has_all = hosts.iter().all(|other| reached(other) >= Some(entry.index.0));
             has_all && self.applied(host) >= Some(entry)
         };
         until(EVENTUALLY, "all have the entry", || hosts.iter().all(knows)).await;
@@ -314,10 +293,7 @@ pub async fn throughout(length: Duration, what: &str, mut condition: impl FnMut(
 }
 
 fn addresses(host: usize) -> Addresses {
-    Addresses {
-        client: format!("host{host}"),
-        peer: Place::at(host).address.to_string(),
-    }
+    Addresses { client: format!("host{host}"), peer: Place::at(host).address.to_string() }
 }
 
 fn log_options() -> millpond_wal::Options {
@@ -334,10 +310,7 @@ fn open_storage(data: &Path) -> DirStorage {
 }
 
 fn open_shard(data: &Path) -> (DirStorage, Shard<DirStorage, SystemClock>) {
-    let options = ShardOptions {
-        log: log_options(),
-        snapshot_every_bytes: u64::MAX,
-    };
+    let options = ShardOptions { log: log_options(), snapshot_every_bytes: u64::MAX };
     let storage = open_storage(data);
     let (shard, _) = Shard::open(storage.clone(), SystemClock::new(), None, options).unwrap();
     (storage, shard)

@@ -187,10 +187,7 @@ async fn check_append(node: &Node, caller: &Caller, append: &Append) -> io::Resu
         check_conflict(append.committed.and_then(|id| own.conflict_with_entry(id)))?;
         let first = append.previous.map_or(0, |id| id.index.0) + 1;
         let entries = (first..).zip(&append.entries);
-        let entries = entries.map(|(index, &(term, _))| EntryId {
-            term,
-            index: LogIndex(index),
-        });
+        let entries = entries.map(|(index, &(term, _))| EntryId { term, index: LogIndex(index) });
         let mut named = entries.chain(append.previous);
         let conflict = named.find_map(|id| own.conflict_with_entry(id));
         let lacking = own.conflict_with_leader(leader.term, append.last);
@@ -237,37 +234,26 @@ async fn wait_for_comparison(
     }
     let mut compared = node.guard.compared.subscribe();
     let agreed = compared.wait_for(|all| matches!(all.get(&leader), Some(&Ok(at)) if at >= term));
-    timeout(COMPARISON_WAIT, agreed)
-        .await
-        .map(drop)
-        .map_err(|_| {
-            io::Error::other(
-                "this member has not yet found the leader's history to agree with its own",
-            )
-        })
+    timeout(COMPARISON_WAIT, agreed).await.map(drop).map_err(|_| {
+        io::Error::other("this member has not yet found the leader's history to agree with its own")
+    })
 }
 
 /// Fails if a candidate must not win, however its log compares with this member's current one.
 fn check_candidate(node: &Node, ballot: &Ballot) -> io::Result<()> {
     if ballot.last < *node.context.forgotten.lock() {
-        return Err(io::Error::other(
-            "this member's log was newer before it was repaired",
-        ));
+        return Err(io::Error::other("this member's log was newer before it was repaired"));
     }
     let candidate = ballot.vote.candidate;
     if !node.context.may_elect_with(candidate, ballot.last) {
-        return Err(io::Error::other(
-            "another member says that this one has forgotten entries",
-        ));
+        return Err(io::Error::other("another member says that this one has forgotten entries"));
     }
     node.context.check_has_committed(ballot.last)
 }
 
 /// Fails if a leader lacks or contradicts this member's committed `entry`.
 fn check_conflict(entry: Option<EntryId>) -> io::Result<()> {
-    entry.map_or(Ok(()), |entry| {
-        Err(io::Error::other(Dispute::Contradicts(entry)))
-    })
+    entry.map_or(Ok(()), |entry| Err(io::Error::other(Dispute::Contradicts(entry))))
 }
 
 /// Fails if the log lacks an entry that this member is said to have `confirmed`. No leader asks a member to remove such
@@ -285,21 +271,14 @@ fn check_length(context: &Context, confirmed: u64) -> Result<(), Dispute> {
 /// Returns whether `member` is missing from a committed membership that is newer than its whole log, which ends at
 /// `last`. A member that was added after that membership has a longer log, once it has the entry that added it.
 fn was_removed(node: &Node, member: MemberId, last: Option<EntryId>) -> bool {
-    let committed = node
-        .raft
-        .server_metrics()
-        .borrow_watched()
-        .committed_membership_config
-        .clone();
+    let committed = node.raft.server_metrics().borrow_watched().committed_membership_config.clone();
     committed.get_node(&member).is_none()
         && committed.log_id().map(|id| id.index) > last.map(|id| id.index.0)
 }
 
 /// Returns whether this member has seen a later term than `leader`'s. Raft then refuses the request, and tells it so.
 fn is_deposed(node: &Node, leader: Vote) -> bool {
-    node.context
-        .vote()
-        .is_some_and(|own| own.term > leader.term)
+    node.context.vote().is_some_and(|own| own.term > leader.term)
 }
 
 async fn stop_reverted(node: &Node, found: u64, confirmed: u64) {

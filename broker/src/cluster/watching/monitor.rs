@@ -46,15 +46,12 @@ pub async fn publish_state(node: Arc<Node>) {
             // This member names itself as the leader only while it serves. Until then clients wait, and are not redirected.
             let leader = leader.filter(|&id| id != node.context.id || routing.serving.is_some());
             let members = Members {
-                leader: leader
-                    .and_then(|id| members.get_node(&id))
-                    .map(|at| at.client.clone()),
+                leader: leader.and_then(|id| members.get_node(&id)).map(|at| at.client.clone()),
                 addresses: members.nodes().map(|(_, at)| at.client.clone()).collect(),
             };
             std::mem::replace(&mut routing.members, members.clone()) != members
         });
-        node.health
-            .send_replace(observer.observe(&node, &metrics, leader));
+        node.health.send_replace(observer.observe(&node, &metrics, leader));
         tokio::select! {
             Ok(()) = changes.changed() => {}
             () = sleep(PUBLISH_INTERVAL) => {}
@@ -73,9 +70,7 @@ pub async fn reclaim_space(node: Arc<Node>) {
         save_adopted_time(&node).await;
         let due = Instant::now() + PURGE_INTERVAL;
         sleep(PURGE_INTERVAL).await;
-        let report = node
-            .context
-            .ask(|reply| ReplicaRequest::Space(node.catch_up_bytes, reply));
+        let report = node.context.ask(|reply| ReplicaRequest::Space(node.catch_up_bytes, reply));
         let Ok(report) = report.await else {
             return;
         };
@@ -139,14 +134,11 @@ async fn lead_reclaiming(node: &Node, metrics: &Metrics) {
     let members = metrics.membership_config.nodes();
     let others = members.filter(|(id, _)| **id != node.context.id);
     let slowest = others.map(|(&id, _)| confirmed(metrics, id)).min();
-    node.context
-        .set_slowest_confirmed(slowest.or(metrics.last_log_index).unwrap_or(0));
+    node.context.set_slowest_confirmed(slowest.or(metrics.last_log_index).unwrap_or(0));
     let voters: Vec<_> = metrics.membership_config.voter_ids().collect();
     let is_low = |&&id: &&MemberId| id != node.context.id && node.context.peer(id).is_disk_low;
     let is_majority_low = voters.iter().filter(is_low).count() > voters.len() / 2;
-    node.context
-        .send(ReplicaRequest::SetMajorityDiskLow(is_majority_low))
-        .await;
+    node.context.send(ReplicaRequest::SetMajorityDiskLow(is_majority_low)).await;
     let reported =
         |(&id, _): (&MemberId, _)| Some(node.reports.contact(id).current()?.history_limits);
     let limits = Vec::from_iter(metrics.membership_config.nodes().filter_map(reported));
@@ -169,9 +161,7 @@ async fn forward_reclaim_requests(node: &Node, metrics: &Metrics, requests: Vec<
     {
         let request = Request::Reclaim(requests);
         let call =
-            node.context
-                .transport
-                .call(leader, &addresses.peer, Lane::Control, &request, &[]);
+            node.context.transport.call(leader, &addresses.peer, Lane::Control, &request, &[]);
         let _ = timeout(PURGE_INTERVAL, call).await;
     }
 }

@@ -58,8 +58,7 @@ pub fn advance(node: &Node, metrics: &Metrics) {
         false => applied.min(confirmed(metrics, id)),
     };
     let members = metrics.membership_config.nodes();
-    node.context
-        .merge_progress(&members.map(|(&id, _)| (id, reached(id))).collect());
+    node.context.merge_progress(&members.map(|(&id, _)| (id, reached(id))).collect());
 }
 
 pub async fn save_regularly(node: Arc<Node>) {
@@ -93,10 +92,7 @@ fn encode(context: &Context) -> [Vec<u8>; 2] {
 }
 
 async fn write_files(node: &Node, contents: [Vec<u8>; 2], durability: Durability) {
-    let mut files = FILES
-        .map(|name| path(&node.data, name))
-        .into_iter()
-        .zip(contents);
+    let mut files = FILES.map(|name| path(&node.data, name)).into_iter().zip(contents);
     let written = spawn_blocking(move || {
         files.try_for_each(|(path, bytes)| write(&path, &bytes, durability))
     });

@@ -31,9 +31,7 @@ pub fn own(node: &Node) -> io::Result<String> {
         let unreachable = error.map(|error| (peer.address.clone(), error));
         report.unreachable.extend(unreachable);
         let loss = peer.contact.loss_percent();
-        report
-            .lossy
-            .extend(loss.map(|percent| (peer.address.clone(), percent)));
+        report.lossy.extend(loss.map(|percent| (peer.address.clone(), percent)));
     }
     let json = serde_json::to_string(&report)?;
     Ok(format!("{json:REPORT_BYTES_MIN$}"))

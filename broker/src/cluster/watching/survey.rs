@@ -63,9 +63,7 @@ pub async fn run(node: Arc<Node>) {
 
 /// Has every member that responds probe its disk and report, and waits until the monitor has published that.
 pub async fn refresh(node: &Node) {
-    let alive = others(node)
-        .into_iter()
-        .filter(|&(id, _)| node.is_alive(id));
+    let alive = others(node).into_iter().filter(|&(id, _)| node.is_alive(id));
     let exchanges = alive.map(|(id, address)| async move {
         let transport = &node.context.transport;
         let probing = transport.call(id, &address, Lane::Control, &Request::ProbeDisk, &[]);
@@ -127,9 +125,7 @@ async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
             Ok(None)
         }
         Ok(Err(error)) => Err(error),
-        Err(_) => Err(io::Error::other(format!(
-            "no response from {address} (UDP)"
-        ))),
+        Err(_) => Err(io::Error::other(format!("no response from {address} (UDP)"))),
     };
     node.reports.note(id, outcome);
     node.reports.note_packets(id, transport.packet_counts(id));

@@ -24,10 +24,7 @@ macro_rules! convert {
 }
 
 /// A released input, by the way in which the shard handles it.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "it is matched at once, and never stored"
-)]
+#[expect(clippy::large_enum_variant, reason = "it is matched at once, and never stored")]
 pub(super) enum Converted<K> {
     Input(internal::Input<K>),
     /// A request with its ID, which runs as a command.
@@ -87,9 +84,7 @@ fn own_operation(operation: Operation) -> Result<internal::Operation, Box<Operat
 
 fn own_items(items: Vec<(SubscriptionId, LeaseName, Settlement)>) -> Items {
     let items = items.into_iter();
-    items
-        .map(|(id, lease, settlement)| (id, lease, settlement.into()))
-        .collect()
+    items.map(|(id, lease, settlement)| (id, lease, settlement.into())).collect()
 }
 
 impl From<AckAndPublish> for internal::AckAndPublish {

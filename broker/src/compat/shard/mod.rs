@@ -56,14 +56,10 @@ impl<S: Storage> Outbox<S> {
         replies: Vec<(StreamId, internal::Output)>,
         step: impl FnOnce(&mut internal::Outbox<S>) -> T,
     ) -> T {
-        let mut own = internal::Outbox {
-            replies,
-            ..internal::Outbox::default()
-        };
+        let mut own = internal::Outbox { replies, ..internal::Outbox::default() };
         let result = step(&mut own);
         let replies = own.replies.into_iter();
-        self.replies
-            .extend(replies.map(|(stream, output)| (stream, output.into())));
+        self.replies.extend(replies.map(|(stream, output)| (stream, output.into())));
         self.fresh.extend(own.fresh);
         self.jobs.extend(own.jobs);
         self.revoked.extend(own.revoked);
@@ -151,10 +147,7 @@ mod tests {
         out.lend(|own| own.replies.extend(held));
         assert!(matches!(
             out.replies[..],
-            [
-                (StreamId(2), Output::SettlementsOpened),
-                (StreamId(1), Output::SessionClosed)
-            ]
+            [(StreamId(2), Output::SettlementsOpened), (StreamId(1), Output::SessionClosed)]
         ));
     }
 }

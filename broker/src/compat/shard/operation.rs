@@ -25,11 +25,7 @@ pub enum Operation {
     /// Like `Take`, for a client whose name or token may be known.
     TakeAs(Requester, Target, TakeOptions),
     /// Like `Settle`, for such a client.
-    SettleAs(
-        Requester,
-        Target,
-        Vec<(SubscriptionId, LeaseName, Settlement)>,
-    ),
+    SettleAs(Requester, Target, Vec<(SubscriptionId, LeaseName, Settlement)>),
     /// Acknowledges a message and publishes others. The result is [`Done::Step`].
     Step(Box<AckAndPublish>),
     /// This and the others up to `ListMoves` remain for programs that drive a shard. They run as commands.

@@ -15,11 +15,7 @@ impl TracesConfig {
     /// warning for each value that is ignored.
     pub fn apply_environment(&mut self, variable: impl Fn(&str) -> Option<String>) -> Vec<String> {
         let receiver_of_file = self.endpoint.as_deref().map(origin);
-        let mut reader = Reader {
-            config: self,
-            variable: &variable,
-            warnings: Vec::new(),
-        };
+        let mut reader = Reader { config: self, variable: &variable, warnings: Vec::new() };
         reader.read_destination();
         // So far, only a rejected endpoint can have caused a warning.
         let is_rejected = !reader.warnings.is_empty();
@@ -179,10 +175,9 @@ impl Reader<'_> {
         self.set(self.get("OTEL_BSP_MAX_QUEUE_SIZE"), |config, text| {
             text.parse().ok().map(|count| config.buffer_spans = count)
         });
-        self.set(
-            self.get("OTEL_BSP_MAX_EXPORT_BATCH_SIZE"),
-            |config, text| text.parse().ok().map(|count| config.batch_spans = count),
-        );
+        self.set(self.get("OTEL_BSP_MAX_EXPORT_BATCH_SIZE"), |config, text| {
+            text.parse().ok().map(|count| config.batch_spans = count)
+        });
     }
 
     /// Applies a variable, unless `change` cannot read it or the result is invalid. No warning quotes a secret.
@@ -198,9 +193,9 @@ impl Reader<'_> {
         match change(&mut changed, &value).map(|()| changed.check()) {
             Some(Ok(())) => *self.config = changed,
             Some(Err(error)) => self.warnings.push(format!("{name} is ignored: {error}")),
-            None => (self.warnings).push(format!(
-                "{name} is ignored: the broker cannot use its value"
-            )),
+            None => {
+                (self.warnings).push(format!("{name} is ignored: the broker cannot use its value"))
+            }
         }
     }
 
@@ -249,14 +244,10 @@ mod tests {
 
     /// Applies variables, named without `OTEL_`, to a file that sets an endpoint.
     fn apply(variables: &[(&str, &str)]) -> (TracesConfig, Vec<String>) {
-        let mut config = TracesConfig {
-            endpoint: Some("http://file".to_owned()),
-            ..TracesConfig::default()
-        };
+        let mut config =
+            TracesConfig { endpoint: Some("http://file".to_owned()), ..TracesConfig::default() };
         let warnings = config.apply_environment(|name| {
-            let found = variables
-                .iter()
-                .find(|(of, _)| name == format!("OTEL_{of}"));
+            let found = variables.iter().find(|(of, _)| name == format!("OTEL_{of}"));
             found.map(|(_, value)| (*value).to_owned())
         });
         (config, warnings)
@@ -266,15 +257,9 @@ mod tests {
     fn the_most_specific_endpoint_wins_unless_tracing_is_turned_off() {
         let endpoint = |other| apply(&[other, BASE]).0.endpoint;
         let own = "EXPORTER_OTLP_TRACES_ENDPOINT";
-        assert_eq!(
-            endpoint((own, " ")).unwrap(),
-            "http://base:4318/otlp/v1/traces"
-        );
+        assert_eq!(endpoint((own, " ")).unwrap(), "http://base:4318/otlp/v1/traces");
         assert_eq!(endpoint((own, "http://own/in")).unwrap(), "http://own/in");
-        assert_eq!(
-            endpoint(("EXPORTER_OTLP_PROTOCOL", "grpc")).unwrap(),
-            "http://file"
-        );
+        assert_eq!(endpoint(("EXPORTER_OTLP_PROTOCOL", "grpc")).unwrap(), "http://file");
         assert_eq!(endpoint(("SDK_DISABLED", "TRUE")), None);
         assert_eq!(endpoint(("TRACES_EXPORTER", "none")), None);
         assert_eq!(endpoint(("TRACES_SAMPLER", "always_off")), None);
@@ -282,10 +267,9 @@ mod tests {
 
     #[test]
     fn the_credentials_for_a_rejected_endpoint_do_not_go_to_that_of_the_file() {
-        for cause in [
-            ("EXPORTER_OTLP_PROTOCOL", "grpc"),
-            ("EXPORTER_OTLP_TRACES_ENDPOINT", "grpc://own"),
-        ] {
+        for cause in
+            [("EXPORTER_OTLP_PROTOCOL", "grpc"), ("EXPORTER_OTLP_TRACES_ENDPOINT", "grpc://own")]
+        {
             let (config, warnings) = apply(&[
                 BASE,
                 cause,
@@ -301,10 +285,7 @@ mod tests {
     #[test]
     fn lists_are_decoded_and_secrets_are_never_printed() {
         let (config, warnings) = apply(&[
-            (
-                "EXPORTER_OTLP_HEADERS",
-                "Authorization=Basic%20hunter+2&=, a=b,",
-            ),
+            ("EXPORTER_OTLP_HEADERS", "Authorization=Basic%20hunter+2&=, a=b,"),
             ("RESOURCE_ATTRIBUTES", "service.name=queue,zone=a%2Cb"),
             ("TRACES_SAMPLER", "parentbased_traceidratio"),
             ("TRACES_SAMPLER_ARG", "0.25"),
@@ -314,10 +295,7 @@ mod tests {
         assert_eq!(config.headers().unwrap()[0].1, "Basic hunter+2&=");
         assert_eq!((config.sample_ratio, config.buffer_spans), (0.25, 7));
         for (key, value) in [("service.name", "queue"), ("zone", "a,b")] {
-            assert!(
-                config.resource().contains(&(key.into(), value.into())),
-                "{key}"
-            );
+            assert!(config.resource().contains(&(key.into(), value.into())), "{key}");
         }
         let printed = format!("{config:?}{}", toml::to_string(&config).unwrap());
         assert!(!printed.contains("hunter"), "{printed}");
@@ -373,13 +351,7 @@ mod tests {
             (config.headers().unwrap().len(), warnings.len())
         };
         assert_eq!(count("http://own/in", "EXPORTER_OTLP_HEADERS"), (0, 1));
-        assert_eq!(
-            count("http://own/in", "EXPORTER_OTLP_TRACES_HEADERS"),
-            (1, 0)
-        );
-        assert_eq!(
-            count("http://base:4318/in", "EXPORTER_OTLP_HEADERS"),
-            (1, 0)
-        );
+        assert_eq!(count("http://own/in", "EXPORTER_OTLP_TRACES_HEADERS"), (1, 0));
+        assert_eq!(count("http://base:4318/in", "EXPORTER_OTLP_HEADERS"), (1, 0));
     }
 }

@@ -137,10 +137,7 @@ impl TracesConfig {
     /// Returns the attributes that describe this broker.
     pub(crate) fn resource(&self) -> Vec<(String, String)> {
         let host = crate::host::platform::read_proc("sys/kernel/hostname");
-        let defaults = [
-            ("service.version", env!("CARGO_PKG_VERSION")),
-            ("host.name", host.trim()),
-        ];
+        let defaults = [("service.version", env!("CARGO_PKG_VERSION")), ("host.name", host.trim())];
         let mut all = BTreeMap::from(defaults.map(|(key, value)| (key.into(), value.into())));
         all.extend(self.attributes.clone());
         all.insert("service.name".to_owned(), self.service_name.clone());
@@ -165,25 +162,13 @@ mod tests {
     #[test]
     fn an_endpoint_without_a_path_gets_the_standard_one() {
         let url = |text: &str| {
-            let config = TracesConfig {
-                endpoint: Some(text.to_owned()),
-                ..TracesConfig::default()
-            };
+            let config =
+                TracesConfig { endpoint: Some(text.to_owned()), ..TracesConfig::default() };
             config.url().ok().flatten().map(|url| url.to_string())
         };
-        assert_eq!(
-            url("http://[::1]:4318/").unwrap(),
-            "http://[::1]:4318/v1/traces"
-        );
+        assert_eq!(url("http://[::1]:4318/").unwrap(), "http://[::1]:4318/v1/traces");
         assert_eq!(url(" https://a/b?c=d ").unwrap(), "https://a/b?c=d");
-        for text in [
-            "",
-            "a:4318",
-            "grpc://a",
-            "http://",
-            "http://u:p@a",
-            "http://a:99999",
-        ] {
+        for text in ["", "a:4318", "grpc://a", "http://", "http://u:p@a", "http://a:99999"] {
             assert_eq!(url(text), None, "{text}");
         }
     }
@@ -191,10 +176,8 @@ mod tests {
     #[test]
     fn a_headers_file_may_come_from_windows_and_its_errors_show_no_value() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let config = TracesConfig {
-            headers_file: Some(file.path().to_owned()),
-            ..TracesConfig::default()
-        };
+        let config =
+            TracesConfig { headers_file: Some(file.path().to_owned()), ..TracesConfig::default() };
         let text = "\u{feff}# keys\r\napi-key = a=b\r\n\r\nAuthorization: Basic c=\r\n";
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         std::fs::write(file.path(), utf16).unwrap();
@@ -204,9 +187,6 @@ mod tests {
 
         std::fs::write(file.path(), "a=b\nhunter2").unwrap();
         let error = config.headers().unwrap_err().to_string();
-        assert!(
-            error.contains("line 2") && !error.contains("hunter2"),
-            "{error}"
-        );
+        assert!(error.contains("line 2") && !error.contains("hunter2"), "{error}");
     }
 }

@@ -93,9 +93,7 @@ pub(super) fn unreadiness(member: &MemberHealth) -> Option<Finding> {
         ));
     }
     // A follower goes by its leader's report, or else by its own entries that are not being committed.
-    let reported = member
-        .leaders_report()
-        .and_then(|report| report.stall.clone());
+    let reported = member.leaders_report().and_then(|report| report.stall.clone());
     let own =
         is_stuck.then(|| stall_problem(member, "the leader has not committed the last entry"));
     Some(stalled(&reported.or(own)?))
@@ -189,11 +187,7 @@ fn of_leader(member: &MemberHealth, settings: &Settings) -> Vec<Finding> {
             "add members with `millpond cluster invite`",
         ));
     }
-    if voters(member)
-        .filter(|(_, state)| state.is_disk_low)
-        .count()
-        > member.voters / 2
-    {
+    if voters(member).filter(|(_, state)| state.is_disk_low).count() > member.voters / 2 {
         found.push(Kind::PublishesRefused.finding(
             "the disks of a majority are nearly full: publishes are refused",
             "free some space",
@@ -277,10 +271,7 @@ fn of_peer(member: &MemberHealth, peer: &PeerHealth, settings: &Settings) -> Vec
         let error = error.map_or(String::new(), |error| format!(" ({error})"));
         return vec![Kind::MemberDown.finding(
             &format!("member {address} is not responding{error}"),
-            &format!(
-                "start it, or check that {} resolves and is open for UDP",
-                peer.peer_address
-            ),
+            &format!("start it, or check that {} resolves and is open for UDP", peer.peer_address),
         )];
     }
     let mut found = of_replication(peer, state);
@@ -359,11 +350,7 @@ fn of_settings(address: &str, theirs: &Settings, ours: &Settings) -> Option<Find
     let shown = |value: &Option<String>| value.clone().unwrap_or_else(|| "unset".to_owned());
     let differences = theirs.iter().filter_map(|(key, value)| {
         let own = ours.get(key).filter(|own| *own != value)?;
-        Some(format!(
-            "`{key}` is {} instead of {}",
-            shown(value),
-            shown(own)
-        ))
+        Some(format!("`{key}` is {} instead of {}", shown(value), shown(own)))
     });
     let differences: Vec<_> = differences.collect();
     (!differences.is_empty()).then(|| {

@@ -12,10 +12,7 @@ fn settings() -> Settings {
 }
 
 fn peer(address: &str) -> PeerHealth {
-    let report = Report {
-        settings: settings(),
-        ..Report::default()
-    };
+    let report = Report { settings: settings(), ..Report::default() };
     PeerHealth {
         address: address.to_owned(),
         peer_address: format!("{address}-peer"),
@@ -79,13 +76,10 @@ fn expect(expected: &[(&str, &str)], change: impl FnOnce(&mut MemberHealth)) {
 
 #[test]
 fn the_links_that_lose_packets_share_one_finding() {
-    expect(
-        &[("link_lossy", "30% from b to c, 25% from c to a")],
-        |member| {
-            report(member, 0).lossy.insert("c".to_owned(), 30);
-            report(member, 1).lossy.insert("a".to_owned(), 25);
-        },
-    );
+    expect(&[("link_lossy", "30% from b to c, 25% from c to a")], |member| {
+        report(member, 0).lossy.insert("c".to_owned(), 30);
+        report(member, 1).lossy.insert("a".to_owned(), 25);
+    });
 }
 
 #[test]
@@ -155,10 +149,8 @@ fn a_member_without_a_leader_names_those_that_have_diverged() {
 fn the_leader_reports_a_predecessor_that_was_slow() {
     let text = "member c gave up the leadership 2 min ago, because its commits took 1500 ms";
     expect(&[("leader_slow", text)], |member| {
-        report(member, 1).latency.handover = Some(SlowHandover {
-            age_ms: 150_000,
-            commit_us: 1_500_000,
-        });
+        report(member, 1).latency.handover =
+            Some(SlowHandover { age_ms: 150_000, commit_us: 1_500_000 });
     });
 }
 
@@ -223,10 +215,7 @@ fn a_missing_backup_is_reported_even_while_the_configured_member_is_down() {
 #[test]
 fn another_version_is_no_finding_beyond_the_version() {
     expect(&[("versions_differ", "version 0.1.0")], |member| {
-        member.peers[0].contact = Contact {
-            is_old: true,
-            ..Contact::default()
-        };
+        member.peers[0].contact = Contact { is_old: true, ..Contact::default() };
         replication(member, 0).version = "0.1.0".to_owned();
         report(member, 1).settings.insert("new".to_owned(), None);
     });

@@ -22,10 +22,7 @@ pub(crate) fn list(rows: &[Row], of_topics: &TopicProblems) -> ProblemList {
     let problems = all.into_iter().map(|it| it.listed(Errors::Quoted));
     list.problems.extend(problems.take_while(|problem| {
         let names = [&problem.code, &problem.topic, &problem.subscription];
-        let texts = names
-            .into_iter()
-            .chain(&problem.task)
-            .chain([&problem.text]);
+        let texts = names.into_iter().chain(&problem.task).chain([&problem.text]);
         bytes += texts.map(String::len).sum::<usize>();
         bytes <= LIST_BYTES_MAX
     }));

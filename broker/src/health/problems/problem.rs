@@ -90,16 +90,8 @@ impl Problem {
 
     fn subject_name(&self) -> String {
         let (subject, topic) = (&self.subject, &self.subject.topic);
-        let place = || {
-            format!(
-                "{topic}/{}",
-                subject.subscription.as_deref().unwrap_or_default()
-            )
-        };
-        match (
-            self.code,
-            subject.task.as_ref().or(subject.schedule.as_ref()),
-        ) {
+        let place = || format!("{topic}/{}", subject.subscription.as_deref().unwrap_or_default());
+        match (self.code, subject.task.as_ref().or(subject.schedule.as_ref())) {
             (Code::SendsRefused, _) => format!("topic {topic}"),
             (Code::Subscription(_), _) => place(),
             (Code::Task(_), Some(name)) => format!("task \"{name}\" of {}", place()),

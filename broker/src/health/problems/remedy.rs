@@ -57,10 +57,9 @@ pub fn task_remedy(
             advise("repair the service that it needs, and its jobs resume by themselves"),
             run("resume", "resume them at once"),
         ],
-        TaskProblemKind::Failing => vec![
-            run("show", "see its error"),
-            run("pause", "hold its jobs until it is fixed"),
-        ],
+        TaskProblemKind::Failing => {
+            vec![run("show", "see its error"), run("pause", "hold its jobs until it is fixed")]
+        }
         TaskProblemKind::FailingJobs => vec![
             run("jobs --state retrying", "see their errors"),
             advise("repair what they need"),
@@ -71,10 +70,9 @@ pub fn task_remedy(
             workers("list the live ones"),
             run("cancel --dry-run", "drop a task that is gone for good"),
         ],
-        TaskProblemKind::NewDeadLetters => vec![
-            run("show", "see its error"),
-            run("retry", "retry its dead jobs after the fix"),
-        ],
+        TaskProblemKind::NewDeadLetters => {
+            vec![run("show", "see its error"), run("retry", "retry its dead jobs after the fix")]
+        }
         TaskProblemKind::Paused => vec![run("resume", "start its jobs")],
         TaskProblemKind::NotFinishing => vec![
             run("jobs", "see its jobs"),

@@ -16,12 +16,7 @@ use crate::shard::admin::subscriptions::hide_error;
 /// How long workers may take to start, after a deployment or when they are scaled from zero.
 const START_MS_MAX: u64 = 5 * 60_000;
 /// The problems that keep a whole subscription from delivering, in the order in which the queue names a stall's reason.
-const STALLS: [Kind; 4] = [
-    Kind::Paused,
-    Kind::BreakerOpen,
-    Kind::NoConsumers,
-    Kind::Stalled,
-];
+const STALLS: [Kind; 4] = [Kind::Paused, Kind::BreakerOpen, Kind::NoConsumers, Kind::Stalled];
 
 /// The state of a subscription at one moment.
 pub(super) struct Reading {
@@ -84,9 +79,7 @@ impl Row {
         };
         for problem in &mut row.task_problems {
             problem.is_young = problem.code == Code::Task(TaskProblemKind::NoHandler)
-                && problem
-                    .since
-                    .is_some_and(|at| now.ms_since(at) < START_MS_MAX);
+                && problem.since.is_some_and(|at| now.ms_since(at) < START_MS_MAX);
         }
         let tasks = tasks.unwrap_or_default();
         let kinds = row.own_kinds(&tasks, reading.is_blocked, symptoms.late_after_ms(), now);
@@ -97,10 +90,8 @@ impl Row {
             let cause = || cause(problem.code, &kinds).map(Code::Subscription);
             problem.caused_by = problem.caused_by.or_else(cause);
         }
-        row.problems = Vec::from_iter(
-            row.all_problems()
-                .filter_map(|it| it.code.in_subscription()),
-        );
+        row.problems =
+            Vec::from_iter(row.all_problems().filter_map(|it| it.code.in_subscription()));
         row.problems.sort_unstable();
         row.problems.dedup();
         (row, tasks)
@@ -175,20 +166,14 @@ impl Row {
         now: Timestamp,
     ) -> Vec<Kind> {
         let (view, activity) = (&self.view, &self.activity);
-        let a_task_has = |kind| {
-            self.task_problems
-                .iter()
-                .any(|it| it.code == Code::Task(kind))
-        };
+        let a_task_has = |kind| self.task_problems.iter().any(|it| it.code == Code::Task(kind));
         let breaker = activity.breaker.as_ref();
         let is_open = !activity.breaks_by_task && breaker.is_some_and(|it| it.opened_at.is_some());
         let is_failure_explained =
             is_open || a_task_has(TaskProblemKind::Outage) || a_task_has(TaskProblemKind::Failing);
         let is_failing =
             self.mostly_failing.is_some() || self.failing.is_some() && !is_failure_explained;
-        let has_new_dead = activity
-            .last_dead_at
-            .is_some_and(|at| now.ms_since(at) < DEAD_NEW_MS);
+        let has_new_dead = activity.last_dead_at.is_some_and(|at| now.ms_since(at) < DEAD_NEW_MS);
         let is_death_explained = a_task_has(TaskProblemKind::NewDeadLetters);
         let held: u64 = tasks.iter().filter(|it| it.paused).map(|it| it.ready).sum();
         let is_held = view.paused || (held > 0 && held >= view.ready);
@@ -204,20 +189,10 @@ impl Row {
             (Kind::NoConsumers, is_unserved),
             (Kind::Paused, view.paused),
             (Kind::Late, is_late && !a_task_has(TaskProblemKind::Late)),
-            (
-                Kind::Stalled,
-                is_stalled && !(is_open || is_unserved || is_held),
-            ),
-            (
-                Kind::DeadLetters,
-                view.dead > 0 && !has_new_dead && !is_death_explained,
-            ),
+            (Kind::Stalled, is_stalled && !(is_open || is_unserved || is_held)),
+            (Kind::DeadLetters, view.dead > 0 && !has_new_dead && !is_death_explained),
         ];
-        Vec::from_iter(
-            verdicts
-                .into_iter()
-                .filter_map(|(kind, holds)| holds.then_some(kind)),
-        )
+        Vec::from_iter(verdicts.into_iter().filter_map(|(kind, holds)| holds.then_some(kind)))
     }
 
     /// `stall` is the problem to which the queue's one reason for a stall belongs.

@@ -52,8 +52,7 @@ impl Streaks {
                     last_at: now,
                 });
             }
-            self.streaks
-                .extend(streak.filter(is_recent).map(|it| (id, it)));
+            self.streaks.extend(streak.filter(is_recent).map(|it| (id, it)));
         }
     }
 
@@ -75,12 +74,10 @@ impl Streaks {
     }
 
     fn update_deaths(&mut self, rows: &[(StatsSource, Figures)], now: Timestamp) {
-        self.deaths
-            .retain(|_, (_, at)| now.ms_since(*at) < DEAD_NEW_MS);
+        self.deaths.retain(|_, (_, at)| now.ms_since(*at) < DEAD_NEW_MS);
         for ((_, id), figures) in rows {
             if let Some(id) = id.filter(|_| figures.dead > 0) {
-                self.deaths
-                    .insert(id, (self.deaths(id) + figures.dead, now));
+                self.deaths.insert(id, (self.deaths(id) + figures.dead, now));
             }
         }
     }

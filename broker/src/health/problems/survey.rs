@@ -79,9 +79,7 @@ fn read_slice(
     {
         let id = view.id;
         read += 1 + queue.task_count(id);
-        let tasks = queue
-            .has_tasks(id)
-            .then(|| queue.task_statuses(id, task_view, now));
+        let tasks = queue.has_tasks(id).then(|| queue.task_statuses(id, task_view, now));
         readings.extend(queue.activity(id, now).map(|activity| Reading {
             is_blocked: queue.is_blocked(&view, now),
             view,

@@ -34,12 +34,7 @@ impl Health {
         let (limits, late_after_ms) = (limits.clone(), self.symptoms().late_after_ms());
         let listing = shard.inspect_slice(move |shard| {
             let now = shard.now();
-            read(
-                shard.engine(),
-                &limits,
-                late_after_ms.unwrap_or(u64::MAX),
-                now,
-            )
+            read(shard.engine(), &limits, late_after_ms.unwrap_or(u64::MAX), now)
         });
         listing.await
     }
@@ -102,11 +97,7 @@ fn visible<'a>(
 }
 
 fn subject(topic: &str, schedule: Option<&str>) -> Subject {
-    Subject {
-        topic: topic.to_owned(),
-        schedule: schedule.map(str::to_owned),
-        ..Subject::default()
-    }
+    Subject { topic: topic.to_owned(), schedule: schedule.map(str::to_owned), ..Subject::default() }
 }
 
 /// Returns whether an application's code says that a schedule must not run. Nobody has forgotten such a pause.

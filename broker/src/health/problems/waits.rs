@@ -59,11 +59,7 @@ impl WaitingTasks {
             if let Some(wait) = waits.get_mut(&report.task) {
                 (wait.reason, wait.until) = (reason, wait.until.max(until));
             } else if count < TASKS_MAX && waits.len() < TASKS_OF_SUBSCRIPTION_MAX {
-                let wait = Wait {
-                    reason,
-                    since: now,
-                    until,
-                };
+                let wait = Wait { reason, since: now, until };
                 waits.insert(report.task, wait);
                 count += 1;
             }

@@ -77,10 +77,7 @@ impl SystemClock {
 
     /// Returns the machine's clocks for a broker whose own time is moved by hand, if `stopped_at` is set.
     pub(crate) fn with_manual_time(stopped_at: Option<Timestamp>) -> Self {
-        Self {
-            stopped_at,
-            ..Self::new()
-        }
+        Self { stopped_at, ..Self::new() }
     }
 }
 
@@ -123,12 +120,8 @@ fn parse_boot_id(text: &str) -> Option<[u8; 16]> {
 
 /// Parses the line `boottime SECONDS NANOSECONDS`. Only the seconds can be negative.
 fn parse_boottime_offset_us(offsets: &str) -> Option<i64> {
-    let line = offsets
-        .lines()
-        .find_map(|line| line.strip_prefix("boottime"))?;
-    let mut numbers = line
-        .split_whitespace()
-        .map(|number| number.parse::<i64>().ok());
+    let line = offsets.lines().find_map(|line| line.strip_prefix("boottime"))?;
+    let mut numbers = line.split_whitespace().map(|number| number.parse::<i64>().ok());
     let (seconds, nanos) = (numbers.next()??, numbers.next()??);
     seconds.checked_mul(1_000_000)?.checked_add(nanos / 1_000)
 }
@@ -221,12 +214,7 @@ impl<C: Clock> Timestamper<C> {
             .filter(|saved| saved.is_of_boot(boot_id) && saved.boottime_us <= boottime_us)
             .map_or(wall_us, resume)
             .max(last.0);
-        let anchor = Anchor {
-            boot_id,
-            stamp_us,
-            boottime_us,
-            wall_us,
-        };
+        let anchor = Anchor { boot_id, stamp_us, boottime_us, wall_us };
         Self {
             manual: clock.stopped_at(),
             clock,
@@ -447,16 +435,8 @@ mod tests {
         let (_, mut timestamper) = fresh();
         assert_eq!(timestamper.peek(), Timestamp(WALL));
         assert_eq!(timestamper.next(), Timestamp(WALL));
-        assert_eq!(
-            timestamper.next(),
-            Timestamp(WALL + 1),
-            "timestamps are unique"
-        );
-        assert_eq!(
-            timestamper.now(),
-            Timestamp(WALL + 1),
-            "reading the time issues no timestamp"
-        );
+        assert_eq!(timestamper.next(), Timestamp(WALL + 1), "timestamps are unique");
+        assert_eq!(timestamper.now(), Timestamp(WALL + 1), "reading the time issues no timestamp");
     }
 
     #[test]
@@ -480,10 +460,7 @@ mod tests {
                 clock.advance_us(SECOND);
                 let timestamp = timestamper.next();
                 let step = timestamp.0 - last.0;
-                assert!(
-                    (SECOND - 500..=SECOND + 500).contains(&step),
-                    "{wall}: {step}"
-                );
+                assert!((SECOND - 500..=SECOND + 500).contains(&step), "{wall}: {step}");
                 last = timestamp;
             }
         }
@@ -566,11 +543,7 @@ mod tests {
             clock.advance_us(60 * SECOND);
             jump_boottime(&clock, DAY.cast_signed());
             let timestamper = Timestamper::restore(clock, Some(&saved), last);
-            assert_eq!(
-                timestamper.peek(),
-                Timestamp(last.0 + 60 * SECOND),
-                "{wall}"
-            );
+            assert_eq!(timestamper.peek(), Timestamp(last.0 + 60 * SECOND), "{wall}");
         }
     }
 
@@ -639,10 +612,7 @@ mod tests {
         let (_, timestamper) = fresh();
         assert_eq!(load_anchor(data.path()).unwrap(), None);
         save_anchor(data.path(), &timestamper.anchor()).unwrap();
-        assert_eq!(
-            load_anchor(data.path()).unwrap().unwrap(),
-            timestamper.anchor()
-        );
+        assert_eq!(load_anchor(data.path()).unwrap().unwrap(), timestamper.anchor());
     }
 
     #[test]

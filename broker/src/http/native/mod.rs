@@ -111,9 +111,7 @@ impl Routes {
         let route = found.value.iter().find(|route| route.method == method);
         let route = route.ok_or_else(|| wrong_method(found.value.iter().map(|it| &it.method)))?;
         let request = prepare(route, &found.params, parts, received);
-        Ok((route.handler)(
-            request.map_err(|refusal| refused(&refusal))?,
-        ))
+        Ok((route.handler)(request.map_err(|refusal| refused(&refusal))?))
     }
 }
 

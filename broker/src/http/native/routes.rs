@@ -51,22 +51,12 @@ mod tests {
                 let query = parameters.map(resolve).filter(|one| one["in"] != "header");
                 let query = query.map(|one| one["name"].as_str().unwrap().to_owned());
                 let has_body = operation.get("requestBody").is_some();
-                documented.insert((
-                    method.to_uppercase(),
-                    path.clone(),
-                    query.collect(),
-                    has_body,
-                ));
+                documented.insert((method.to_uppercase(), path.clone(), query.collect(), has_body));
             }
         }
         let served = ROUTES.iter().map(|route| {
             let query: BTreeSet<_> = route.query.iter().map(ToString::to_string).collect();
-            (
-                route.method.to_string(),
-                route.path.to_owned(),
-                query,
-                route.has_body,
-            )
+            (route.method.to_string(), route.path.to_owned(), query, route.has_body)
         });
         let itself = ("GET".into(), "/v1/openapi.json".into(), [].into(), false);
         let served: BTreeSet<_> = served.chain([itself]).collect();

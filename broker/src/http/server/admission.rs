@@ -105,8 +105,7 @@ impl Admission {
 
     async fn make_room(&mut self) {
         while self.guests.len() >= self.guests_max {
-            self.guests
-                .retain(|(_, entry)| Arc::strong_count(entry) > 1);
+            self.guests.retain(|(_, entry)| Arc::strong_count(entry) > 1);
             if self.guests.len() < self.guests_max {
                 return;
             }
@@ -133,12 +132,7 @@ impl Seat {
 
     /// Admits a guest, and moves its memory to the pool of the token that `share` belongs to.
     pub(super) fn admit(&mut self, context: &Context, share: &Share) -> Result<(), WireError> {
-        let Self::Guest {
-            places,
-            connections_max,
-            ..
-        } = self
-        else {
+        let Self::Guest { places, connections_max, .. } = self else {
             return Ok(());
         };
         let full = |code, text| WireError::new(code, text).retry_after(FULL_RETRY_MS);
@@ -157,9 +151,7 @@ impl Seat {
         })?;
         *self = Self::Admitted {
             place,
-            reserve: (*connections_max / 4)
-                .min(SMALL_RESERVE_MAX)
-                .max(*connections_max / 16),
+            reserve: (*connections_max / 4).min(SMALL_RESERVE_MAX).max(*connections_max / 16),
             _memory: memory,
         };
         Ok(())

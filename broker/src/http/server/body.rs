@@ -133,12 +133,7 @@ pub(super) fn fit(
         permit.bytes() > 0
     });
     if missing > 0 {
-        permits.extend(
-            server
-                .context
-                .memory
-                .try_acquire(missing, Class::Outbound, share),
-        );
+        permits.extend(server.context.memory.try_acquire(missing, Class::Outbound, share));
     }
     !permits.is_empty()
 }

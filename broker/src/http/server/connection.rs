@@ -175,11 +175,7 @@ async fn serve_requests(connection: &Arc<Connection>, stream: Box<dyn Duplex>) {
     let Some(result) = ended.await else {
         return;
     };
-    let Watched {
-        mut stream,
-        owes_refusal,
-        ..
-    } = http.into_parts().io.into_inner();
+    let Watched { mut stream, owes_refusal, .. } = http.into_parts().io.into_inner();
     match result {
         Err(error) if owes_refusal => {
             let (status, error) = parse_refusal(&error);

@@ -28,10 +28,7 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn new(stall_timeout: Duration) -> Self {
-        Self {
-            deadline: Instant::now() + stall_timeout,
-            stall_timeout,
-        }
+        Self { deadline: Instant::now() + stall_timeout, stall_timeout }
     }
 
     /// Moves the deadline for `bytes` of progress. A fast start earns no more than the stall timeout.
@@ -95,11 +92,7 @@ pub(super) struct Watched<T> {
 
 impl<T> Watched<T> {
     pub(super) fn new(stream: T, activity: Arc<Activity>) -> Self {
-        Self {
-            stream,
-            activity,
-            owes_refusal: false,
-        }
+        Self { stream, activity, owes_refusal: false }
     }
 }
 

@@ -80,11 +80,7 @@ struct ForwardedRequest {
 enum Reply {
     SendBody,
     NotLeader,
-    Response {
-        status: u16,
-        headers: Headers,
-        body_bytes: usize,
-    },
+    Response { status: u16, headers: Headers, body_bytes: usize },
 }
 
 /// Handles a request on a member that does not serve: on the leader, or here if this member is elected meanwhile.
@@ -219,11 +215,7 @@ async fn exchange(
                 *may_be_applied = false;
                 return Ok(None);
             }
-            Reply::Response {
-                status,
-                headers,
-                body_bytes,
-            } => {
+            Reply::Response { status, headers, body_bytes } => {
                 // The request is not sent again, and its memory may be what the response would wait for.
                 (*may_be_applied, *body) = (true, Bytes::new());
                 permits.release_body();

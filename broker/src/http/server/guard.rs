@@ -93,9 +93,9 @@ impl Sender {
     /// Returns the share that the request's body counts against while it arrives.
     pub(super) fn body_share(&self, context: &Context) -> Share {
         match self {
-            Self::Unverified(caller) => context
-                .memory
-                .unverified(caller.token.as_deref().unwrap_or_default()),
+            Self::Unverified(caller) => {
+                context.memory.unverified(caller.token.as_deref().unwrap_or_default())
+            }
             Self::Native(_) | Self::Sqs(_) => self.share().clone(),
         }
     }
@@ -124,12 +124,10 @@ pub(super) fn check_browser(config: &ApiConfig, headers: &HeaderMap) -> Result<(
         return Ok(());
     };
     let authority = origin.strip_prefix("http://");
-    let is_own = authority
-        .or(origin.strip_prefix("https://"))
-        .is_some_and(|authority| {
-            let mut own = host.as_deref().into_iter().chain(config.public_authority());
-            own.any(|own| own.eq_ignore_ascii_case(authority))
-        });
+    let is_own = authority.or(origin.strip_prefix("https://")).is_some_and(|authority| {
+        let mut own = host.as_deref().into_iter().chain(config.public_authority());
+        own.any(|own| own.eq_ignore_ascii_case(authority))
+    });
     match is_own {
         true => Ok(()),
         false => refuse(format!(
@@ -233,11 +231,7 @@ mod tests {
             ("localhost:7480", Some("https://q.example.org"), true),
             ("localhost:7480", Some("http://localhost:3000"), false),
             ("localhost:7480", Some("null"), false),
-            (
-                "other.example:7480",
-                Some("http://other.example:7480"),
-                false,
-            ),
+            ("other.example:7480", Some("http://other.example:7480"), false),
             ("localhost.other.example", None, false),
             ("127.0.0.1.other.example", None, false),
             ("0.0.0.0:7480", None, false),

@@ -71,9 +71,7 @@ pub(super) async fn handle(
         Err(refusal) => refuse_and_close(connection, api, &parts, refusal).await,
     };
     let metrics = &server.context.metrics;
-    metrics
-        .api
-        .responded(api.name(), response.status().as_u16());
+    metrics.api.responded(api.name(), response.status().as_u16());
     response.map(Full::new)
 }
 
@@ -119,9 +117,7 @@ async fn receive(
         // If the token has no memory free, the body stays where it is charged. Waiting with a permit could deadlock.
         if !permits.is_empty()
             && let Some(own) =
-                context
-                    .memory
-                    .try_acquire(body::cost(body.len()), Class::Inbound, &share)
+                context.memory.try_acquire(body::cost(body.len()), Class::Inbound, &share)
         {
             permits = vec![own];
         }
@@ -140,9 +136,7 @@ async fn receive(
         false => Box::pin(forward::send(server, state, sender, parts, body, permits)).await,
     };
     if must_leave {
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }

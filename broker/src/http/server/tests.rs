@@ -28,9 +28,7 @@ async fn pipelined_requests_are_handled_in_order_on_one_connection() {
     let directory = TempDir::new().unwrap();
     let builder = builder(&directory, ([127, 0, 0, 1], 0).into());
     let broker = builder.start().await.unwrap();
-    let mut stream = TcpStream::connect(broker.api_addr().unwrap())
-        .await
-        .unwrap();
+    let mut stream = TcpStream::connect(broker.api_addr().unwrap()).await.unwrap();
     for (line, body, connection) in [
         ("PUT /v1/topics/a", "", "keep-alive"),
         ("PUT /v1/topics/a/subscriptions/b", "", "keep-alive"),
@@ -47,10 +45,7 @@ async fn pipelined_requests_are_handled_in_order_on_one_connection() {
     let mut responses = String::new();
     stream.read_to_string(&mut responses).await.unwrap();
     let statuses = responses.split("HTTP/1.1 ").skip(1).map(|rest| &rest[..3]);
-    assert_eq!(
-        statuses.collect::<Vec<_>>(),
-        ["201", "201", "404", "200", "200"]
-    );
+    assert_eq!(statuses.collect::<Vec<_>>(), ["201", "201", "404", "200", "200"]);
     assert!(responses.contains(r#""payload":"hello""#), "{responses}");
     broker.shutdown().await.unwrap();
 }

@@ -60,10 +60,7 @@ pub fn other_service(parts: &Parts) -> Option<String> {
 }
 
 fn head_of(parts: &Parts) -> RequestHead<'_> {
-    let headers = parts
-        .headers
-        .iter()
-        .map(|(name, value)| (name.as_str(), value.as_bytes()));
+    let headers = parts.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
     RequestHead {
         method: parts.method.as_str(),
         path: parts.uri.path(),
@@ -95,9 +92,7 @@ fn verify(
 ) -> Result<(), SqsError> {
     let refuse = |text| SqsError::new(Kind::SignatureDoesNotMatch, text);
     if signature.service != "sqs" {
-        return Err(refuse(
-            "Credential should be scoped to correct service: 'sqs'.",
-        ));
+        return Err(refuse("Credential should be scoped to correct service: 'sqs'."));
     }
     check_time(signature, now)?;
     is_authentic(signature, head, body, secret).then_some(()).ok_or_else(|| {
@@ -132,24 +127,14 @@ fn check_time(signature: &Signature, now: Timestamp) -> Result<(), SqsError> {
 fn is_authentic(signature: &Signature, head: &RequestHead<'_>, body: &[u8], secret: &str) -> bool {
     let sha256 = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes).as_ref());
     let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
-    let scope = [
-        signature.day(),
-        &signature.region,
-        &signature.service,
-        "aws4_request",
-    ];
+    let scope = [signature.day(), &signature.region, &signature.service, "aws4_request"];
     let request = sha256(&signature.canonical_request(head, &sha256(body)));
     let signed = [ALGORITHM, &signature.timestamp, &scope.join("/"), &request].join("\n");
     // The signing key is the secret, narrowed to each part of the scope in turn.
     let root = key(format!("AWS4{secret}").as_bytes());
     let narrow = |wider, part: &str| key(hmac::sign(&wider, part.as_bytes()).as_ref());
     // `verify` compares in constant time.
-    hmac::verify(
-        &scope.into_iter().fold(root, narrow),
-        signed.as_bytes(),
-        &signature.tag,
-    )
-    .is_ok()
+    hmac::verify(&scope.into_iter().fold(root, narrow), signed.as_bytes(), &signature.tag).is_ok()
 }
 
 #[cfg(test)]
@@ -193,14 +178,8 @@ mod tests {
             check_time(signature, format!("2015-08-30T{time}Z").parse().unwrap()).is_ok()
         };
         let times = ["12:20:59", "12:21:00", "12:51:00", "12:51:01"];
-        assert_eq!(
-            times.map(|time| is_valid(&signature, time)),
-            [false, true, true, false]
-        );
+        assert_eq!(times.map(|time| is_valid(&signature, time)), [false, true, true, false]);
         signature.expires_s = Some(3_600);
-        assert_eq!(
-            ["13:36:00", "13:36:01"].map(|time| is_valid(&signature, time)),
-            [true, false]
-        );
+        assert_eq!(["13:36:00", "13:36:01"].map(|time| is_valid(&signature, time)), [true, false]);
     }
 }

@@ -30,10 +30,7 @@ pub fn split<T>(
             return Err(SqsError::new(Kind::InvalidEntryId, text));
         };
         if ids.contains(&id) {
-            return Err(SqsError::new(
-                Kind::EntryIdsNotDistinct,
-                format!("Id {id} repeated."),
-            ));
+            return Err(SqsError::new(Kind::EntryIdsNotDistinct, format!("Id {id} repeated.")));
         }
         ids.push(id);
     }
@@ -50,27 +47,19 @@ pub fn write<T>(
 ) {
     let entries = || ids.iter().zip(results);
     let successful = entries().filter_map(|(id, result)| Some((id, result.as_ref().ok()?)));
-    out.list(
-        Repeated("Successful", element),
-        successful,
-        |out, (id, value)| {
-            out.object(|out| {
-                out.text("Id", id);
-                write(value, out);
-            });
-        },
-    );
+    out.list(Repeated("Successful", element), successful, |out, (id, value)| {
+        out.object(|out| {
+            out.text("Id", id);
+            write(value, out);
+        });
+    });
     let failed = entries().filter_map(|(id, result)| Some((id, result.as_ref().err()?)));
-    out.list(
-        Repeated("Failed", "BatchResultErrorEntry"),
-        failed,
-        |out, (id, error)| {
-            out.object(|out| {
-                out.text("Id", id);
-                out.flag("SenderFault", error.kind.status().is_client_error());
-                out.text("Code", error.kind.code());
-                out.text("Message", &error.message);
-            });
-        },
-    );
+    out.list(Repeated("Failed", "BatchResultErrorEntry"), failed, |out, (id, error)| {
+        out.object(|out| {
+            out.text("Id", id);
+            out.flag("SenderFault", error.kind.status().is_client_error());
+            out.text("Code", error.kind.code());
+            out.text("Message", &error.message);
+        });
+    });
 }

@@ -72,17 +72,11 @@ kinds! {
 
 impl SqsError {
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-        }
+        Self { kind, message: message.into() }
     }
 
     pub fn no_queue() -> Self {
-        Self::new(
-            Kind::QueueDoesNotExist,
-            "The specified queue does not exist.",
-        )
+        Self::new(Kind::QueueDoesNotExist, "The specified queue does not exist.")
     }
 
     pub fn missing(parameter: &str) -> Self {

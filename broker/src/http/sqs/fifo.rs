@@ -63,19 +63,13 @@ pub fn deduplicated(message: Message, id: Option<String>, labels: &Labels) -> Me
     }
     // Neither a group nor an ID can contain a space.
     let scoped = sha256(&[&message.key, b" ".as_slice(), id.as_bytes()].concat());
-    message
-        .header(DEDUPLICATION_ID_HEADER, id)
-        .with_idempotency_key(format!("group {scoped}"))
+    message.header(DEDUPLICATION_ID_HEADER, id).with_idempotency_key(format!("group {scoped}"))
 }
 
 /// Returns the deduplication ID of a stored message. That of a native message is its idempotency key.
 pub fn deduplication_id<'a>(view: &MessageView<'a>) -> Option<&'a [u8]> {
-    let own = view
-        .headers()
-        .flatten()
-        .find(|header| header.0 == DEDUPLICATION_ID_HEADER);
-    own.map(|header| header.1)
-        .or_else(|| Some(view.idempotency_key()?.bytes))
+    let own = view.headers().flatten().find(|header| header.0 == DEDUPLICATION_ID_HEADER);
+    own.map(|header| header.1).or_else(|| Some(view.idempotency_key()?.bytes))
 }
 
 pub fn sequence_number(offset: Offset) -> String {

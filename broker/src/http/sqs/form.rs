@@ -46,9 +46,6 @@ mod tests {
     fn escapes_are_decoded_to_bytes_and_broken_ones_are_kept() {
         let found: Vec<_> = pairs(b"a=1+2%2b%FF&&b&c=%4=%zz%").collect();
         let expected: [(&[u8], &[u8]); 3] = [(b"a", b"1 2+\xff"), (b"b", b""), (b"c", b"%4=%zz%")];
-        assert_eq!(
-            found,
-            expected.map(|(name, value)| (name.to_vec(), value.to_vec()))
-        );
+        assert_eq!(found, expected.map(|(name, value)| (name.to_vec(), value.to_vec())));
     }
 }

@@ -117,11 +117,7 @@ pub fn request_trace(headers: &HeaderMap) -> Option<&[u8]> {
 pub fn attribute_bytes(attributes: &MessageAttributes) -> usize {
     let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
     let each = |(name, value): &(String, AttributeValue)| {
-        let binary = value
-            .binary_value
-            .as_deref()
-            .unwrap_or_default()
-            .trim_end_matches('=');
+        let binary = value.binary_value.as_deref().unwrap_or_default().trim_end_matches('=');
         name.len() + length(&value.data_type) + length(&value.string_value) + binary.len() * 3 / 4
     };
     attributes.0.items.iter().map(each).sum()
@@ -165,18 +161,12 @@ fn check_value(name: &str, value: AttributeValue) -> Result<(String, Bytes), Sqs
     };
     let refuse =
         |problem: &str| SqsError::invalid(format!("Message (user) attribute '{name}' {problem}."));
-    let content = if base == "Binary" {
-        value.binary_value
-    } else {
-        value.string_value
-    };
+    let content = if base == "Binary" { value.binary_value } else { value.string_value };
     let content = content.filter(|text| !text.is_empty());
     let content = content
         .ok_or_else(|| refuse(&format!("must contain a non-empty value of type '{base}'")))?;
     let bytes = match base {
-        "Binary" => STANDARD
-            .decode(content)
-            .map_err(|_| refuse("is not valid base64"))?,
+        "Binary" => STANDARD.decode(content).map_err(|_| refuse("is not valid base64"))?,
         "Number" if !is_number(&content) => {
             return Err(SqsError::invalid(format!(
                 "Can't cast the value of message (user) attribute '{name}' to a number."
@@ -198,10 +188,7 @@ fn base_type(data_type: &str) -> Option<&str> {
 }
 
 fn name_problem(name: &str) -> Option<&'static str> {
-    if !name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
-    {
+    if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
         Some(
             "Attribute name can contain A-Z, a-z, 0-9, underscore (_), hyphen (-), and period (.) characters.",
         )
@@ -219,11 +206,8 @@ fn name_problem(name: &str) -> Option<&'static str> {
 /// Returns whether `text` is a decimal number of at most 38 digits, between 10^-128 and 10^126 in magnitude or zero.
 fn is_number(text: &str) -> bool {
     let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
-    let digits = mantissa
-        .trim_matches(['+', '-', '0', '.'])
-        .bytes()
-        .filter(u8::is_ascii_digit)
-        .count();
+    let digits =
+        mantissa.trim_matches(['+', '-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
     let is_in_range =
         |number: f64| (number == 0.0 && digits == 0) || (1e-128..=1e126).contains(&number.abs());
     digits <= DIGITS_MAX && text.parse().is_ok_and(is_in_range)
@@ -242,10 +226,7 @@ mod tests {
     #[test]
     fn the_md5_of_attributes_is_that_of_sqs() {
         let attribute = Attribute::from_header("sqs:timestamp:Number", b"1493147359900");
-        assert_eq!(
-            md5_of_attributes(attribute).unwrap(),
-            "235c5c510d26fb653d073faed50ae77c"
-        );
+        assert_eq!(md5_of_attributes(attribute).unwrap(), "235c5c510d26fb653d073faed50ae77c");
         assert_eq!(md5_of_attributes(None), None);
     }
 
@@ -259,12 +240,8 @@ mod tests {
         .unwrap();
         let names: Vec<_> = headers.iter().map(|header| header.0.as_str()).collect();
         assert_eq!(names, ["sqs:MP-own:String", "sqs:blob:Binary.x:y", "plain"]);
-        let read = headers
-            .iter()
-            .filter_map(|(name, value)| Attribute::from_header(name, value));
-        let read: Vec<_> = read
-            .map(|found| (found.name, found.data_type, found.value))
-            .collect();
+        let read = headers.iter().filter_map(|(name, value)| Attribute::from_header(name, value));
+        let read: Vec<_> = read.map(|found| (found.name, found.data_type, found.value)).collect();
         let expected = [
             ("MP-own", "String", Content::Text("a")),
             ("blob", "Binary.x:y", Content::Binary(&[0, 255])),
@@ -275,10 +252,7 @@ mod tests {
 
     #[test]
     fn native_headers_become_binary_or_are_left_out() {
-        assert_eq!(
-            Attribute::from_header("raw", b"\0").unwrap().data_type,
-            "Binary"
-        );
+        assert_eq!(Attribute::from_header("raw", b"\0").unwrap().data_type, "Binary");
         let cases: [(&str, &[u8]); 5] = [
             ("a b", b"x"),
             ("empty", b""),
@@ -293,28 +267,14 @@ mod tests {
 
     #[test]
     fn invalid_names_and_values_are_refused() {
-        for name in [
-            "",
-            ".a",
-            "a.",
-            "a..b",
-            "aws.a",
-            "Amazon.a",
-            "a:b",
-            &"a".repeat(257),
-        ] {
+        for name in ["", ".a", "a.", "a..b", "aws.a", "Amazon.a", "a:b", &"a".repeat(257)] {
             assert!(
                 headers(json!({name: {"DataType": "String", "StringValue": "x"}})).is_err(),
                 "{name}"
             );
         }
-        let values = [
-            ("String", ""),
-            ("String", "\0"),
-            ("Stringy", "x"),
-            ("Binary", "x"),
-            ("Number", "x"),
-        ];
+        let values =
+            [("String", ""), ("String", "\0"), ("Stringy", "x"), ("Binary", "x"), ("Number", "x")];
         for (data_type, value) in values {
             assert!(
                 headers(json!({"a": {"DataType": data_type, "StringValue": value}})).is_err(),
@@ -336,15 +296,7 @@ mod tests {
         ] {
             assert!(is_number(text), "{text}");
         }
-        for text in [
-            "NaN",
-            "inf",
-            "1e127",
-            "1e-999",
-            "0x1",
-            " 1",
-            &"9".repeat(39),
-        ] {
+        for text in ["NaN", "inf", "1e127", "1e-999", "0x1", " 1", &"9".repeat(39)] {
             assert!(!is_number(text), "{text}");
         }
     }

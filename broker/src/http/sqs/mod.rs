@@ -92,9 +92,7 @@ pub(super) async fn handle(
         call.run(&action, parameters, &mut out).await?;
         Ok(out.finish(&action))
     };
-    handling
-        .await
-        .unwrap_or_else(|error| fail(protocol, &parts, error))
+    handling.await.unwrap_or_else(|error| fail(protocol, &parts, error))
 }
 
 /// Returns the response without messages, if the request is a ReceiveMessage.

@@ -36,11 +36,7 @@ mod tests {
 
     #[test]
     fn only_the_last_segment_names_the_queue() {
-        for url in [
-            "https://sqs.example/1/orders.eu",
-            "/1/orders.eu/",
-            "orders.eu",
-        ] {
+        for url in ["https://sqs.example/1/orders.eu", "/1/orders.eu/", "orders.eu"] {
             assert_eq!(queue_of_url(url), Some("orders.eu"));
         }
         assert_eq!(queue_of_url("http://host:7480/"), None);

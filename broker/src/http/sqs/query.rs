@@ -62,9 +62,7 @@ struct Node {
 impl Node {
     fn insert(&mut self, name: &str, value: String) -> Result<(), QueryError> {
         // SQS flattens its lists and maps, but generic encoders add `member` and `entry`.
-        let parts = name
-            .split('.')
-            .filter(|part| !matches!(*part, "member" | "entry"));
+        let parts = name.split('.').filter(|part| !matches!(*part, "member" | "entry"));
         let node = parts.fold(self, |node, part| match part.parse() {
             Ok(index) => node.items.entry(index).or_default(),
             Err(_) => node.fields.entry(part.to_owned()).or_default(),
@@ -191,11 +189,7 @@ mod tests {
     #[test]
     fn the_variants_that_clients_send_are_understood() {
         let names = Ok(json!({"AttributeNames": ["All"]}));
-        for name in [
-            "AttributeName",
-            "AttributeName.4294967295",
-            "AttributeNames.member.1",
-        ] {
+        for name in ["AttributeName", "AttributeName.4294967295", "AttributeNames.member.1"] {
             assert_eq!(decoded(&format!("{name}=All")), names);
         }
         assert_eq!(decoded("Entries="), Ok(json!({"Entries": []})));
@@ -206,21 +200,9 @@ mod tests {
     fn ambiguous_and_oversized_input_is_refused() {
         let many: String = (0..=PARAMETERS_MAX).map(|n| format!("p{n}=&")).collect();
         assert_eq!(decoded(&many), Err(QueryError::TooManyParameters));
-        assert_eq!(
-            decoded(&"a.".repeat(DEPTH_MAX)),
-            Err(QueryError::NameTooLong)
-        );
-        assert_eq!(
-            decoded("MessageBody=%FF"),
-            Err(QueryError::NotUtf8("MessageBody".into()))
-        );
-        assert_eq!(
-            decoded("Tag.1.Value=a"),
-            Err(QueryError::MissingKey("Tag.N.Key".into()))
-        );
-        assert_eq!(
-            parse(b"Action=A", b"Action=B"),
-            Err(QueryError::Repeated("Action".into()))
-        );
+        assert_eq!(decoded(&"a.".repeat(DEPTH_MAX)), Err(QueryError::NameTooLong));
+        assert_eq!(decoded("MessageBody=%FF"), Err(QueryError::NotUtf8("MessageBody".into())));
+        assert_eq!(decoded("Tag.1.Value=a"), Err(QueryError::MissingKey("Tag.N.Key".into())));
+        assert_eq!(parse(b"Action=A", b"Action=B"), Err(QueryError::Repeated("Action".into())));
     }
 }

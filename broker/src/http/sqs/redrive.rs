@@ -31,9 +31,7 @@ impl RedrivePolicy {
         }
         let field = |name| {
             let missing = || {
-                invalid(&format!(
-                    "Redrive policy does not contain mandatory attribute: {name}."
-                ))
+                invalid(&format!("Redrive policy does not contain mandatory attribute: {name}."))
             };
             fields.get(name).ok_or_else(missing)
         };
@@ -41,9 +39,7 @@ impl RedrivePolicy {
         let target = queue_of_arn(target_arn)
             .ok_or_else(|| invalid("Invalid value for deadLetterTargetArn."))?;
         let count = serde_json::from_value::<Integer>(field("maxReceiveCount")?.clone());
-        let max_receives = count
-            .ok()
-            .and_then(|count| count.within(&(1..=RECEIVES_MAX)));
+        let max_receives = count.ok().and_then(|count| count.within(&(1..=RECEIVES_MAX)));
         let reason =
             "Invalid value for maxReceiveCount, valid values are from 1 to 1000 both inclusive.";
         Ok(Some(Self {
@@ -79,31 +75,25 @@ impl RedriveAllowPolicy {
             .map_err(|_| invalid("Redrive allow policy is not a valid JSON map."))?;
         let sources: Option<Vec<String>> = match fields.get("sourceQueueArns") {
             None | Some(Value::Null) => Some(Vec::new()),
-            Some(Value::Array(arns)) => arns
-                .iter()
-                .map(|arn| Some(queue_of_arn(arn.as_str()?)?.to_owned()))
-                .collect(),
+            Some(Value::Array(arns)) => {
+                arns.iter().map(|arn| Some(queue_of_arn(arn.as_str()?)?.to_owned())).collect()
+            }
             Some(_) => None,
         };
         let sources =
             sources.ok_or_else(|| invalid("sourceQueueArns must be a list of queue ARNs."))?;
-        match (
-            fields.get("redrivePermission").and_then(Value::as_str),
-            sources.len(),
-        ) {
+        match (fields.get("redrivePermission").and_then(Value::as_str), sources.len()) {
             (Some("allowAll"), 0) => Ok(Self::All),
             (Some("denyAll"), 0) | (Some("byQueue"), 1..=SOURCE_QUEUES_MAX) => {
                 Ok(Self::Only(sources))
             }
-            (Some("byQueue"), _) => Err(invalid(
-                "The permission byQueue needs 1 to 10 sourceQueueArns.",
-            )),
-            (Some("allowAll" | "denyAll"), _) => Err(invalid(
-                "Only the permission byQueue can have sourceQueueArns.",
-            )),
-            _ => Err(invalid(
-                "redrivePermission must be allowAll, denyAll or byQueue.",
-            )),
+            (Some("byQueue"), _) => {
+                Err(invalid("The permission byQueue needs 1 to 10 sourceQueueArns."))
+            }
+            (Some("allowAll" | "denyAll"), _) => {
+                Err(invalid("Only the permission byQueue can have sourceQueueArns."))
+            }
+            _ => Err(invalid("redrivePermission must be allowAll, denyAll or byQueue.")),
         }
     }
 

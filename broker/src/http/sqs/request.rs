@@ -140,9 +140,7 @@ pub struct Batch<T> {
 
 /// Returns a required parameter. An empty string counts as missing.
 pub fn required(name: &str, value: Option<String>) -> Result<String, SqsError> {
-    value
-        .filter(|text| !text.is_empty())
-        .ok_or_else(|| SqsError::missing(name))
+    value.filter(|text| !text.is_empty()).ok_or_else(|| SqsError::missing(name))
 }
 
 /// Returns an optional number, which must lie in `range`.
@@ -157,9 +155,7 @@ pub fn in_range(
         (min, max) => format!("Must be between {min} and {max}, if provided."),
     };
     let number = value.within(&range);
-    number
-        .map(Some)
-        .ok_or_else(|| SqsError::invalid_value(name, &value.0.to_string(), &reason()))
+    number.map(Some).ok_or_else(|| SqsError::invalid_value(name, &value.0.to_string(), &reason()))
 }
 
 /// A whole number, which may also be written as a string.
@@ -168,9 +164,7 @@ pub struct Integer(pub i64);
 
 impl Integer {
     pub fn within(self, range: &RangeInclusive<u32>) -> Option<u32> {
-        u32::try_from(self.0)
-            .ok()
-            .filter(|number| range.contains(number))
+        u32::try_from(self.0).ok().filter(|number| range.contains(number))
     }
 }
 
@@ -190,9 +184,9 @@ impl<T, const MAX: usize> List<T, MAX> {
     /// Returns the items, or an error if some were not kept.
     pub fn all(self, name: &str) -> Result<Vec<T>, SqsError> {
         match self.count {
-            count if count > MAX => Err(SqsError::invalid(format!(
-                "{name} has {count} items, the maximum is {MAX}."
-            ))),
+            count if count > MAX => {
+                Err(SqsError::invalid(format!("{name} has {count} items, the maximum is {MAX}.")))
+            }
             _ => Ok(self.items),
         }
     }
@@ -200,10 +194,7 @@ impl<T, const MAX: usize> List<T, MAX> {
 
 impl<T, const MAX: usize> Default for List<T, MAX> {
     fn default() -> Self {
-        Self {
-            items: Vec::new(),
-            count: 0,
-        }
+        Self { items: Vec::new(), count: 0 }
     }
 }
 
@@ -265,10 +256,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for VisitorOf<List
             match input.next_element()? {
                 Some(item) => items.push(item),
                 None => {
-                    return Ok(List {
-                        count: items.len(),
-                        items,
-                    });
+                    return Ok(List { count: items.len(), items });
                 }
             }
         }
@@ -311,10 +299,7 @@ impl<'de, V: Deserialize<'de>, const MAX: usize> Visitor<'de> for VisitorOf<Pair
             match input.next_entry()? {
                 Some(entry) => items.push(entry),
                 None => {
-                    return Ok(Pairs(List {
-                        count: items.len(),
-                        items,
-                    }));
+                    return Ok(Pairs(List { count: items.len(), items }));
                 }
             }
         }
@@ -334,10 +319,7 @@ mod tests {
     fn items_past_the_limit_are_counted_but_not_kept() {
         let body = format!(r#"{{"Entries": [{}{{}}]}}"#, "{},".repeat(9_999));
         let batch: Batch<SendMessage> = serde_json::from_str(&body).unwrap();
-        assert_eq!(
-            (batch.entries.items.len(), batch.entries.count),
-            (BATCH_MAX, 10_000)
-        );
+        assert_eq!((batch.entries.items.len(), batch.entries.count), (BATCH_MAX, 10_000));
     }
 
     #[test]
@@ -347,10 +329,7 @@ mod tests {
             r#"{{"DelaySeconds": "5", "MessageAttributes": null, "MessageSystemAttributes": [], "New": {deep}}}"#
         );
         let send: SendMessage = serde_json::from_str(&body).unwrap();
-        assert_eq!(
-            in_range("DelaySeconds", send.delay_seconds, 0..=5).unwrap(),
-            Some(5)
-        );
+        assert_eq!(in_range("DelaySeconds", send.delay_seconds, 0..=5).unwrap(), Some(5));
         assert!(in_range("DelaySeconds", send.delay_seconds, 0..=4).is_err());
     }
 }

@@ -72,10 +72,7 @@ impl Writer {
     }
 
     fn empty(protocol: Protocol) -> Self {
-        Self {
-            protocol,
-            out: Vec::with_capacity(256),
-        }
+        Self { protocol, out: Vec::with_capacity(256) }
     }
 
     pub fn text(&mut self, name: &'static str, value: &str) {
@@ -112,9 +109,9 @@ impl Writer {
                 }
                 out.raw(&["]"]);
             }),
-            Protocol::Query => items
-                .into_iter()
-                .for_each(|item| self.field(names.1, |out| write(out, item))),
+            Protocol::Query => {
+                items.into_iter().for_each(|item| self.field(names.1, |out| write(out, item)))
+            }
         }
     }
 
@@ -231,10 +228,7 @@ impl Writer {
         let mut response = Response::new(Body::from(self.out));
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-        headers.insert(
-            "x-amzn-requestid",
-            request_id.try_into().expect("a request ID is ASCII"),
-        );
+        headers.insert("x-amzn-requestid", request_id.try_into().expect("a request ID is ASCII"));
         response
     }
 }
@@ -242,11 +236,7 @@ impl Writer {
 /// Returns the response that reports an error.
 pub fn error_response(protocol: Protocol, error: &SqsError) -> Response {
     let (kind, id) = (error.kind, request_id());
-    let fault = if kind.status().is_server_error() {
-        "Receiver"
-    } else {
-        "Sender"
-    };
+    let fault = if kind.status().is_server_error() { "Receiver" } else { "Sender" };
     let mut out = Writer::empty(protocol);
     match protocol {
         Protocol::Json => out.object(|out| {
@@ -273,9 +263,7 @@ pub fn error_response(protocol: Protocol, error: &SqsError) -> Response {
     let mut response = out.into_response(id);
     *response.status_mut() = kind.status();
     let code = format!("{};{fault}", kind.code()).try_into();
-    response
-        .headers_mut()
-        .insert("x-amzn-query-error", code.expect("error codes are ASCII"));
+    response.headers_mut().insert("x-amzn-query-error", code.expect("error codes are ASCII"));
     response
 }
 
@@ -285,11 +273,7 @@ fn request_id() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let (high, low) = (*PROCESS, NEXT.fetch_add(1, Ordering::Relaxed));
     let (first, second, third) = (high >> 32, (high >> 16) as u16, high as u16);
-    format!(
-        "{first:08x}-{second:04x}-{third:04x}-{:04x}-{:012x}",
-        low >> 48,
-        low << 16 >> 16
-    )
+    format!("{first:08x}-{second:04x}-{third:04x}-{:04x}-{:012x}", low >> 48, low << 16 >> 16)
 }
 
 #[cfg(test)]
@@ -299,20 +283,11 @@ mod tests {
     fn sample(protocol: Protocol) -> String {
         let mut out = Writer::empty(protocol);
         out.object(|out| {
-            out.list(
-                Repeated("Items", "Item"),
-                ["{", "]]><a>&\r\0"],
-                |out, text| {
-                    out.object(|out| out.text("Body", text));
-                },
-            );
+            out.list(Repeated("Items", "Item"), ["{", "]]><a>&\r\0"], |out, text| {
+                out.object(|out| out.text("Body", text));
+            });
             out.map(Repeated("None", "No"), "Key", [], Writer::string);
-            out.map(
-                Repeated("Tags", "Tag"),
-                "Key",
-                [("\"", "["), ("b", "")],
-                Writer::string,
-            );
+            out.map(Repeated("Tags", "Tag"), "Key", [("\"", "["), ("b", "")], Writer::string);
             out.number("Count", 2);
         });
         String::from_utf8(out.out).unwrap()

@@ -24,11 +24,8 @@ pub const MESSAGE_BYTES_MAX: u32 = 1 << 20;
 pub const VALUE_BYTES_MAX: usize = 20 << 10;
 
 pub const DELAY: Number = Number::new("sqs:DelaySeconds", 0..=900, 0);
-pub const MESSAGE_BYTES: Number = Number::new(
-    "sqs:MaximumMessageSize",
-    1_024..=MESSAGE_BYTES_MAX,
-    MESSAGE_BYTES_MAX,
-);
+pub const MESSAGE_BYTES: Number =
+    Number::new("sqs:MaximumMessageSize", 1_024..=MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX);
 pub const RETENTION: Number = Number::new("sqs:MessageRetentionPeriod", 60..=1_209_600, 345_600);
 pub const WAIT: Number = Number::new("sqs:ReceiveMessageWaitTimeSeconds", 0..=20, 0);
 pub const VISIBILITY: Number = Number::new("sqs:VisibilityTimeout", 0..=43_200, 30);
@@ -40,13 +37,7 @@ pub const REDRIVE_ALLOW_POLICY: &str = "sqs:RedriveAllowPolicy";
 pub const POLICY: &str = "unenforced:Policy";
 const KMS_KEY: &str = "unenforced:KmsMasterKeyId";
 const MANAGED_SSE: &str = "unenforced:SqsManagedSseEnabled";
-const TEXTS: [&str; 5] = [
-    REDRIVE_POLICY,
-    REDRIVE_ALLOW_POLICY,
-    POLICY,
-    KMS_KEY,
-    MANAGED_SSE,
-];
+const TEXTS: [&str; 5] = [REDRIVE_POLICY, REDRIVE_ALLOW_POLICY, POLICY, KMS_KEY, MANAGED_SSE];
 
 // The attributes that only FIFO queues have.
 pub const FIFO_QUEUE: &str = "FifoQueue";
@@ -68,11 +59,7 @@ pub struct Choice {
 
 impl Choice {
     const fn new(label: &'static str, default: &'static str, other: &'static str) -> Self {
-        Self {
-            label,
-            default,
-            other,
-        }
+        Self { label, default, other }
     }
 
     /// Returns whether a queue has the value that is not the default.
@@ -90,11 +77,7 @@ pub struct Number {
 
 impl Number {
     const fn new(label: &'static str, range: RangeInclusive<u32>, default: u32) -> Self {
-        Self {
-            label,
-            range,
-            default,
-        }
+        Self { label, range, default }
     }
 
     /// Returns the attribute's value for a queue.
@@ -104,9 +87,7 @@ impl Number {
     }
 
     fn parse(&self, text: &str) -> Option<u32> {
-        text.parse()
-            .ok()
-            .filter(|number| self.range.contains(number))
+        text.parse().ok().filter(|number| self.range.contains(number))
     }
 }
 
@@ -147,19 +128,13 @@ impl Settings {
     pub fn difference(&self, labels: &Labels) -> Option<&'static str> {
         let differs = |(label, new): &&(&str, Option<String>)| {
             let default = NUMBERS.iter().find(|number| number.label == *label);
-            let old = labels
-                .get(*label)
-                .cloned()
-                .or_else(|| Some(default?.default.to_string()));
+            let old = labels.get(*label).cloned().or_else(|| Some(default?.default.to_string()));
             // Documents that differ only in spacing or in the order of their fields are equal.
             let document =
                 |text: &Option<String>| serde_json::from_str::<Value>(text.as_ref()?).ok();
             old != *new && (document(new).is_none() || document(new) != document(&old))
         };
-        self.labels
-            .iter()
-            .find(differs)
-            .map(|(label, _)| name_of(label))
+        self.labels.iter().find(differs).map(|(label, _)| name_of(label))
     }
 
     /// Checks the values that a queue with these labels would have after the change.
@@ -243,9 +218,7 @@ impl Settings {
     }
 
     fn sets(&self, label: &str) -> bool {
-        self.labels
-            .iter()
-            .any(|entry| entry.0 == label && entry.1.is_some())
+        self.labels.iter().any(|entry| entry.0 == label && entry.1.is_some())
     }
 }
 
@@ -286,12 +259,10 @@ pub fn report(
         let default = (label == MANAGED_SSE).then(|| "false".to_owned());
         (name_of(label), labels.get(label).cloned().or(default))
     });
-    let choices = CHOICES
-        .into_iter()
-        .map(|choice| match choice.is_chosen(labels) {
-            true => (name_of(choice.label), choice.other),
-            false => (name_of(choice.label), choice.default),
-        });
+    let choices = CHOICES.into_iter().map(|choice| match choice.is_chosen(labels) {
+        true => (name_of(choice.label), choice.other),
+        false => (name_of(choice.label), choice.default),
+    });
     let fifo = choices.chain([(FIFO_QUEUE, "true")]);
     let fifo = fifo.map(move |(name, value)| (name, is_fifo.then(|| value.to_owned())));
     numbers.chain(texts).chain(fifo)
@@ -303,10 +274,7 @@ fn invalid_attribute(name: &str, reason: &str) -> SqsError {
 }
 
 pub fn unknown_attribute(name: &str) -> SqsError {
-    SqsError::new(
-        Kind::InvalidAttributeName,
-        format!("Unknown Attribute {}.", excerpt(name)),
-    )
+    SqsError::new(Kind::InvalidAttributeName, format!("Unknown Attribute {}.", excerpt(name)))
 }
 
 fn name_of(label: &'static str) -> &'static str {
@@ -329,15 +297,9 @@ mod tests {
         let difference = |attributes| parse(attributes).unwrap().difference(&labels);
         let same = json!({"VisibilityTimeout": "030", "Policy": r#"{"b": 2, "a": 1}"#, "SqsManagedSseEnabled": "false"});
         assert_eq!(difference(same), None);
-        assert_eq!(
-            difference(json!({"VisibilityTimeout": "31"})),
-            Some("VisibilityTimeout")
-        );
+        assert_eq!(difference(json!({"VisibilityTimeout": "31"})), Some("VisibilityTimeout"));
         assert_eq!(difference(json!({"Policy": ""})), Some("Policy"));
-        assert_eq!(
-            difference(json!({"KmsMasterKeyId": "key"})),
-            Some("KmsMasterKeyId")
-        );
+        assert_eq!(difference(json!({"KmsMasterKeyId": "key"})), Some("KmsMasterKeyId"));
     }
 
     #[test]

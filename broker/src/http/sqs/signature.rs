@@ -68,15 +68,11 @@ impl Signature {
                     "A request may be signed in a header or in the query string, but not in both.",
                 ));
             }
-            (Some(header), None) => (
-                Fields::from_header(header, head.header("x-amz-date")?)?,
-                None,
-            ),
+            (Some(header), None) => {
+                (Fields::from_header(header, head.header("x-amz-date")?)?, None)
+            }
             (None, Some(_)) => {
-                let expires_s = presigned
-                    .expires
-                    .as_ref()
-                    .and_then(|text| text.parse().ok());
+                let expires_s = presigned.expires.as_ref().and_then(|text| text.parse().ok());
                 let expires_s = expires_s.filter(|&seconds| seconds <= EXPIRES_S_MAX);
                 let error = Malformed("X-Amz-Expires must be a number of seconds, at most 604800.");
                 (presigned, Some(expires_s.ok_or(error)?))
@@ -98,9 +94,7 @@ impl Signature {
         let parts: Vec<_> = credential.splitn(5, '/').collect();
         let is_plain = |part: &&str| {
             part.len() <= SCOPE_PART_BYTES_MAX
-                && part
-                    .bytes()
-                    .all(|byte| byte.is_ascii_graphic() && byte != b':')
+                && part.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
         };
         let (&[access_key, day, region, service, "aws4_request"], true) =
             (&parts[..], parts.iter().all(is_plain))
@@ -110,9 +104,7 @@ impl Signature {
             ));
         };
         if day != &timestamp[..8] {
-            return Err(Malformed(
-                "The day in the credential must be that of X-Amz-Date.",
-            ));
+            return Err(Malformed("The day in the credential must be that of X-Amz-Date."));
         }
         let tag = fields.tag.and_then(|text| {
             let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(form::hex_byte).collect();
@@ -130,11 +122,7 @@ impl Signature {
     }
 
     fn check_signed_headers(&self, head: &RequestHead<'_>) -> Result<(), Malformed> {
-        let names: Vec<_> = self
-            .signed_headers
-            .split(';')
-            .take(SIGNED_HEADERS_MAX + 1)
-            .collect();
+        let names: Vec<_> = self.signed_headers.split(';').take(SIGNED_HEADERS_MAX + 1).collect();
         // A repeated name would copy a large header into the canonical request many times.
         if names.len() > SIGNED_HEADERS_MAX
             || (1..names.len()).any(|at| names[..at].contains(&names[at]))
@@ -204,10 +192,7 @@ impl Fields {
             timestamp: timestamp.map(str::to_owned),
             ..Self::default()
         };
-        for (name, value) in rest
-            .split([',', ' '])
-            .filter_map(|part| part.split_once('='))
-        {
+        for (name, value) in rest.split([',', ' ']).filter_map(|part| part.split_once('=')) {
             match name {
                 "Credential" => set_once(&mut fields.credential, value)?,
                 "SignedHeaders" => set_once(&mut fields.signed_headers, value)?,
@@ -241,17 +226,13 @@ impl Fields {
 
 fn set_once(field: &mut Option<String>, value: &str) -> Result<(), Malformed> {
     match field.replace(value.to_owned()) {
-        Some(_) => Err(Malformed(
-            "A field of the signature is given more than once.",
-        )),
+        Some(_) => Err(Malformed("A field of the signature is given more than once.")),
         None => Ok(()),
     }
 }
 
 fn is_timestamp(text: &str) -> bool {
-    let shape = text
-        .bytes()
-        .map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
+    let shape = text.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
     shape.eq(*b"00000000T000000Z")
 }
 
@@ -274,9 +255,7 @@ fn canonical_path(path: &str) -> Vec<u8> {
 /// Encodes every parameter but the signature in one way, and sorts them.
 fn canonical_query(query: &str) -> Vec<u8> {
     let signed = form::pairs(query.as_bytes()).filter(|(name, _)| name != b"X-Amz-Signature");
-    let mut pairs: Vec<_> = signed
-        .map(|(name, value)| [encode(&name), encode(&value)])
-        .collect();
+    let mut pairs: Vec<_> = signed.map(|(name, value)| [encode(&name), encode(&value)]).collect();
     pairs.sort_unstable();
     let fields: Vec<_> = pairs.iter().map(|pair| pair.join(&b'=')).collect();
     fields.join(&b'&')
@@ -295,9 +274,7 @@ fn encode(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn collapse_spaces(value: &[u8]) -> Vec<u8> {
-    let words = value
-        .split(u8::is_ascii_whitespace)
-        .filter(|word| !word.is_empty());
+    let words = value.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     words.collect::<Vec<_>>().join(&b' ')
 }
 
@@ -333,10 +310,7 @@ mod tests {
         let authorization = authorization("host;x-amz-date;x-amz-target;x-list");
         let head = head(&authorization);
         let signature = Signature::parse(&head).unwrap().unwrap();
-        assert_eq!(
-            (signature.region.as_str(), signature.tag),
-            ("eu", [0xab; 32])
-        );
+        assert_eq!((signature.region.as_str(), signature.tag), ("eu", [0xab; 32]));
         let expected = "POST\n/1/a%2520b/\na=1&a-b=~%20%2F&b=2\nhost:broker:7480\nx-amz-date:20260131T093000Z\n\
             x-amz-target:AmazonSQS.ListQueues\nx-list:one two,three\n\nhost;x-amz-date;x-amz-target;x-list\nHASH";
         assert_eq!(

@@ -14,10 +14,7 @@ pub fn is_xml_char(character: char) -> bool {
 pub fn first_invalid(text: &str) -> Option<char> {
     // Every invalid character is a control byte or starts with 0xEF. Without an early exit, this scan is vectorized.
     let is_suspect = |byte: u8| (byte < b' ' && byte != b'\n') | (byte == 0xEF);
-    if !text
-        .bytes()
-        .fold(false, |found, byte| found | is_suspect(byte))
-    {
+    if !text.bytes().fold(false, |found, byte| found | is_suspect(byte)) {
         return None;
     }
     text.chars().find(|&character| !is_xml_char(character))
@@ -53,8 +50,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 pub fn starts_with_any_case(text: &str, prefix: &str) -> bool {
-    text.get(..prefix.len())
-        .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
 }
 
 #[cfg(test)]

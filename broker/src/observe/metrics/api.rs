@@ -63,9 +63,7 @@ impl ApiMetrics {
 
     /// Returns whether a take has found no room to wait lately.
     pub(crate) fn is_refusing_waits(&self) -> bool {
-        self.wait_refused_at
-            .lock()
-            .is_some_and(|at| at.elapsed() < REFUSED_WAIT_MEMORY)
+        self.wait_refused_at.lock().is_some_and(|at| at.elapsed() < REFUSED_WAIT_MEMORY)
     }
 
     /// Returns the number of open connections, and their limit.

@@ -7,12 +7,8 @@ use crate::status::cluster_state::{MemberHealth, PeerHealth, Role};
 pub(crate) fn of_member(health: &MemberHealth) -> Vec<Sample> {
     let role = |role: Role| {
         let value = f64::from(role == health.role);
-        Sample::gauge(
-            "cluster_role",
-            "1 for this member's role, and 0 for the others",
-            value,
-        )
-        .with("role", role.as_str())
+        Sample::gauge("cluster_role", "1 for this member's role, and 0 for the others", value)
+            .with("role", role.as_str())
     };
     let peer_lag = |peer: &PeerHealth| {
         let help = "Entries of the leader's log that another member has not confirmed";

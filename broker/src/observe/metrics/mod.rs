@@ -165,11 +165,7 @@ impl BrokerMetrics {
         let build = Family::<[(&str, &str); 1], Gauge>::default();
         let version = [("version", env!("CARGO_PKG_VERSION"))];
         build.get_or_create(&version).set(1);
-        a.register(
-            "build_info",
-            "Always 1; the label is the broker's version",
-            build,
-        );
+        a.register("build_info", "Always 1; the label is the broker's version", build);
         all
     }
 
@@ -340,16 +336,8 @@ const SYNC_SECONDS: [f64; 14] = [
     0.4, 1.6, 6.4,
 ];
 const GROUP_RECORDS: [f64; 8] = [1.0, 4.0, 16.0, 64.0, 256.0, 1_024.0, 4_096.0, 16_384.0];
-const GROUP_BYTES: [f64; 8] = [
-    4_096.0,
-    16_384.0,
-    65_536.0,
-    262_144.0,
-    1_048_576.0,
-    4_194_304.0,
-    16_777_216.0,
-    67_108_864.0,
-];
+const GROUP_BYTES: [f64; 8] =
+    [4_096.0, 16_384.0, 65_536.0, 262_144.0, 1_048_576.0, 4_194_304.0, 16_777_216.0, 67_108_864.0];
 /// Bucket bounds, up to the client's default `send_timeout`.
 const WAIT_SECONDS: [f64; 9] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 4.0, 15.0, 30.0];
 
@@ -393,10 +381,7 @@ mod tests {
         drop(second);
         let text = metrics.encode(Vec::new());
         assert!(text.contains("millpond_connections 0\n"), "{text}");
-        assert!(
-            text.contains("millpond_connections_accepted_total 2\n"),
-            "{text}"
-        );
+        assert!(text.contains("millpond_connections_accepted_total 2\n"), "{text}");
     }
 
     #[test]

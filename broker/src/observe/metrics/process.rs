@@ -23,24 +23,12 @@ pub(super) fn registry() -> Registry {
     let open_fds = count_open_files().map(|count| count as f64);
     let max_fds = getrlimit(Resource::Nofile).current.map(|max| max as f64);
     for (name, help, value) in [
-        (
-            "resident_memory_bytes",
-            "Resident memory, including mapped files",
-            bytes("VmRSS:"),
-        ),
+        ("resident_memory_bytes", "Resident memory, including mapped files", bytes("VmRSS:")),
         ("virtual_memory_bytes", "Virtual memory", bytes("VmSize:")),
-        (
-            "threads",
-            "Operating system threads",
-            field(&status, "Threads:"),
-        ),
+        ("threads", "Operating system threads", field(&status, "Threads:")),
         ("open_fds", "Open file descriptors", open_fds),
         ("max_fds", "Limit on open file descriptors", max_fds),
-        (
-            "start_time_seconds",
-            "Unix time at which the process started",
-            *START_TIME,
-        ),
+        ("start_time_seconds", "Unix time at which the process started", *START_TIME),
     ] {
         if let Some(value) = value {
             registry.register(name, help, ConstGauge::new(value));

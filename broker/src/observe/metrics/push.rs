@@ -34,13 +34,11 @@ pub(crate) enum PushResult {
 }
 
 /// The labels of the variants of [`PushResult`], in their order.
-const RESULTS: [&str; 9] = [
-    "ack", "reject", "gone", "status", "dns", "connect", "tls", "timeout", "aborted",
-];
+const RESULTS: [&str; 9] =
+    ["ack", "reject", "gone", "status", "dns", "connect", "tls", "timeout", "aborted"];
 /// Bucket bounds, up to the longest timeout.
-const REQUEST_SECONDS: [f64; 11] = [
-    0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 4.0, 15.0, 30.0, 120.0, 900.0,
-];
+const REQUEST_SECONDS: [f64; 11] =
+    [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 4.0, 15.0, 30.0, 120.0, 900.0];
 
 impl Default for PushMetrics {
     fn default() -> Self {

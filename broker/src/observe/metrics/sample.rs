@@ -57,12 +57,7 @@ impl Sample {
     }
 
     fn new(name: &'static str, help: &'static str, value: Value) -> Self {
-        Self {
-            name,
-            help,
-            labels: Vec::new(),
-            value,
-        }
+        Self { name, help, labels: Vec::new(), value }
     }
 }
 
@@ -87,9 +82,7 @@ impl Collector for Samples {
                 if sample.labels.is_empty() {
                     sample.value.encode(&mut metric)?;
                 } else {
-                    sample
-                        .value
-                        .encode(&mut metric.encode_family(&sample.labels)?)?;
+                    sample.value.encode(&mut metric.encode_family(&sample.labels)?)?;
                 }
             }
         }
@@ -124,27 +117,11 @@ pub fn of_status(status: &StatusView) -> Vec<Sample> {
     let number = |name, help, value: u64| Sample::gauge(name, help, value as f64);
     let mut out = vec![
         of_readiness(status.ready),
-        number(
-            "uptime_seconds",
-            "Time since the broker started",
-            status.uptime_ms / 1_000,
-        ),
+        number("uptime_seconds", "Time since the broker started", status.uptime_ms / 1_000),
         number("log_bytes", "Size of the log on disk", status.log_bytes),
-        number(
-            "log_segments",
-            "Number of log segments",
-            u64::from(status.segments),
-        ),
-        number(
-            "log_appended_index",
-            "Index of the last log entry written",
-            status.appended,
-        ),
-        number(
-            "log_durable_index",
-            "Index of the last durable log entry",
-            status.durable,
-        ),
+        number("log_segments", "Number of log segments", u64::from(status.segments)),
+        number("log_appended_index", "Index of the last log entry written", status.appended),
+        number("log_durable_index", "Index of the last durable log entry", status.durable),
     ];
     for topic in &status.topics {
         let of = |sample: Sample| sample.with("topic", &topic.name);
@@ -155,16 +132,8 @@ pub fn of_status(status: &StatusView) -> Vec<Sample> {
             "Messages appended to the topic since it was created, including dead letters";
         let published = Sample::counter("topic_published", published, topic.next.0);
         out.push(of(published));
-        out.push(of(number(
-            "topic_bytes",
-            "Size of the retained messages",
-            topic.bytes,
-        )));
-        out.push(of(number(
-            "topic_delayed",
-            "Messages published but not yet due",
-            topic.delayed,
-        )));
+        out.push(of(number("topic_bytes", "Size of the retained messages", topic.bytes)));
+        out.push(of(number("topic_delayed", "Messages published but not yet due", topic.delayed)));
         if let Some(letters) = topic.dead_letters {
             let help = "Messages in a dead-letter topic";
             out.push(of(number("dead_letters", help, letters)));
@@ -215,9 +184,7 @@ pub fn of_clock(behind_us: i64) -> Sample {
 
 fn of_subscription(view: &SubscriptionView, out: &mut Vec<Sample>) {
     let of = |name, help, value: f64| {
-        Sample::gauge(name, help, value)
-            .with("topic", &view.topic)
-            .with("subscription", &view.name)
+        Sample::gauge(name, help, value).with("topic", &view.topic).with("subscription", &view.name)
     };
     for (state, count) in [
         ("ready", view.ready),
@@ -238,11 +205,7 @@ fn of_subscription(view: &SubscriptionView, out: &mut Vec<Sample>) {
     let stalled = f64::from(u8::from(view.stalled.is_some()));
     out.push(of("stalled", "1 if deliveries are blocked", stalled));
     let age = view.oldest_ready_ms.unwrap_or(0) as f64 / 1_000.0;
-    out.push(of(
-        "oldest_ready_age_seconds",
-        "Age of the oldest message that is ready",
-        age,
-    ));
+    out.push(of("oldest_ready_age_seconds", "Age of the oldest message that is ready", age));
     if let Some(due) = view.next_due {
         let help = "When the next scheduled message is due, as Unix time";
         out.push(of("next_due_timestamp_seconds", help, due.0 as f64 / 1e6));
@@ -295,42 +258,26 @@ pub fn of_counters(counters: &Counters) -> Vec<Sample> {
             "Deliveries in queue mode; sent_messages also counts stream mode",
             counters.delivered,
         ),
-        c(
-            "released",
-            "Messages released without being processed",
-            counters.released,
-        ),
+        c("released", "Messages released without being processed", counters.released),
         c(
             "settlements_late",
             "Settlements refused because the lease was lost",
             counters.settlements_late,
         ),
         c("redriven", "Dead letters redriven", counters.redriven),
-        c(
-            "purged",
-            "Messages and dead letters purged",
-            counters.purged,
-        ),
+        c("purged", "Messages and dead letters purged", counters.purged),
     ];
     let attempt = |outcome: &str, code: u32, count| {
-        c(
-            "attempts",
-            "Attempts by outcome and the consumer's code",
-            count,
-        )
-        .with("outcome", outcome)
-        .with("code", code.to_string())
+        c("attempts", "Attempts by outcome and the consumer's code", count)
+            .with("outcome", outcome)
+            .with("code", code.to_string())
     };
     out.push(attempt("ack", 0, counters.acked));
     for ((kind, code), count) in &counters.failures {
         out.push(attempt(kind.as_str(), *code, *count));
     }
     for (reason, count) in &counters.dead {
-        let sample = c(
-            "dead",
-            "Messages that became dead letters, by reason",
-            *count,
-        );
+        let sample = c("dead", "Messages that became dead letters, by reason", *count);
         out.push(sample.with("reason", reason.as_str()));
     }
     for (reason, count) in &counters.leases_lost {
@@ -366,23 +313,11 @@ pub fn of_memory(budget: &MemoryBudget, others: &[(&str, u64)]) -> Vec<Sample> {
         })
         .collect();
     let used = "Resident memory, excluding mapped files";
-    out.push(Sample::gauge(
-        "memory_used_bytes",
-        used,
-        resident_bytes() as f64,
-    ));
+    out.push(Sample::gauge("memory_used_bytes", used, resident_bytes() as f64));
     let limit = "The configured memory budget of the process";
-    out.push(Sample::gauge(
-        "memory_budget_bytes",
-        limit,
-        budget.limit() as f64,
-    ));
+    out.push(Sample::gauge("memory_budget_bytes", limit, budget.limit() as f64));
     let waiting = "Requests waiting for memory";
-    out.push(Sample::gauge(
-        "memory_waiting",
-        waiting,
-        budget.waiting() as f64,
-    ));
+    out.push(Sample::gauge("memory_waiting", waiting, budget.waiting() as f64));
     for (name, pool) in budget.window_pools() {
         let help = "1 if the pool for QUIC windows is exhausted, or was within the last 5 seconds";
         let exhausted = f64::from(pool.is_exhausted());
@@ -407,16 +342,8 @@ pub fn of_disk(disk: &DiskMonitor) -> Vec<Sample> {
     let reserve = "Disk space reserved for settlements and compaction";
     let help = "0 normal, 1 producers slowed, 2 publishes refused, 3 deliveries paused";
     vec![
-        Sample::gauge(
-            "disk_free_bytes",
-            "Free disk space",
-            space.free_bytes as f64,
-        ),
-        Sample::gauge(
-            "disk_total_bytes",
-            "Size of the disk",
-            space.total_bytes as f64,
-        ),
+        Sample::gauge("disk_free_bytes", "Free disk space", space.free_bytes as f64),
+        Sample::gauge("disk_total_bytes", "Size of the disk", space.total_bytes as f64),
         Sample::gauge("disk_reserve_bytes", reserve, disk.reserve_bytes() as f64),
         Sample::gauge("disk_level", help, level),
     ]
@@ -451,11 +378,8 @@ mod tests {
 
     #[test]
     fn the_queues_counters_are_written_with_their_reasons() {
-        let mut counters = Counters {
-            acked: 4,
-            redelivery_late_us: 2_500_000,
-            ..Counters::default()
-        };
+        let mut counters =
+            Counters { acked: 4, redelivery_late_us: 2_500_000, ..Counters::default() };
         counters.failures.insert((FailureKind::Nack, 17), 3);
         counters.dead.insert(DeadReason::MaxAttempts, 1);
         counters.leases_lost.insert("seek", 2);

@@ -32,11 +32,7 @@ pub(crate) fn of_subscription_counters(
             "Failed attempts, such as nacks, rejects and timeouts",
             counters.failed,
         ),
-        counter(
-            "subscription_dead",
-            "Messages that became dead letters",
-            counters.dead,
-        ),
+        counter("subscription_dead", "Messages that became dead letters", counters.dead),
         counter(
             "subscription_breaker_openings",
             "Times that the circuit breaker has opened",
@@ -93,11 +89,7 @@ pub(crate) fn of_ledger(view: &SubscriptionView, ledger: &Ledger) -> Vec<Sample>
     };
     let entered = "Messages that have entered the subscription, across restarts";
     let finished = "Finished messages by cause, across restarts";
-    let mut samples = vec![counter(
-        "subscription_ledger_entered",
-        entered,
-        ledger.entered,
-    )];
+    let mut samples = vec![counter("subscription_ledger_entered", entered, ledger.entered)];
     samples.extend(ledger.finished().into_iter().map(|(cause, count)| {
         counter("subscription_ledger_finished", finished, count).with("cause", cause)
     }));
@@ -114,23 +106,13 @@ pub(crate) fn of_lanes(view: &SubscriptionView, counts: &LaneCounts) -> Vec<Samp
         Sample::counter("subscription_filtered", filtered, counts.filtered),
     ];
     let help = "Keys with unfinished messages";
-    samples.extend(
-        counts
-            .keys
-            .map(|keys| gauge("subscription_keys", help, keys)),
-    );
+    samples.extend(counts.keys.map(|keys| gauge("subscription_keys", help, keys)));
     for (priority, count) in counts.priorities.iter().enumerate() {
-        let sample = gauge(
-            "subscription_priority_backlog",
-            "Unfinished messages by priority",
-            *count,
-        );
+        let sample =
+            gauge("subscription_priority_backlog", "Unfinished messages by priority", *count);
         samples.push(sample.with("priority", priority.to_string()));
     }
-    let labelled = |sample: Sample| {
-        sample
-            .with("topic", &view.topic)
-            .with("subscription", &view.name)
-    };
+    let labelled =
+        |sample: Sample| sample.with("topic", &view.topic).with("subscription", &view.name);
     samples.into_iter().map(labelled).collect()
 }

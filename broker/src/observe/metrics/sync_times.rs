@@ -59,10 +59,7 @@ impl SyncTimes {
         };
         // The log also writes with `O_DSYNC`.
         let mut options = File::options();
-        options
-            .write(true)
-            .create_new(true)
-            .custom_flags(OFlags::DSYNC.bits().cast_signed());
+        options.write(true).create_new(true).custom_flags(OFlags::DSYNC.bits().cast_signed());
         let file = tempfile::Builder::new().make_in(directory, |path| options.open(path))?;
         let file = file.into_file();
         loop {

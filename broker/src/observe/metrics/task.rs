@@ -116,11 +116,8 @@ impl Read {
 }
 
 fn labels(task: &TaskStatus) -> String {
-    let names = [
-        task.topic.as_str(),
-        task.subscription.as_str(),
-        task.task.as_deref().unwrap_or_default(),
-    ];
+    let names =
+        [task.topic.as_str(), task.subscription.as_str(), task.task.as_deref().unwrap_or_default()];
     let [topic, subscription, name] = names.map(escape);
     format!("topic=\"{topic}\",subscription=\"{subscription}\",task=\"{name}\"")
 }

@@ -26,13 +26,7 @@ pub(crate) enum SpanLoss {
 }
 
 /// The labels of the variants of [`SpanLoss`], in their order.
-const REASONS: [&str; 5] = [
-    "buffer_full",
-    "overload",
-    "rejected",
-    "unreachable",
-    "unreadable",
-];
+const REASONS: [&str; 5] = ["buffer_full", "overload", "rejected", "unreachable", "unreadable"];
 
 impl TraceMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {

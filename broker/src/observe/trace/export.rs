@@ -54,11 +54,7 @@ impl Exporter {
         let mut task = JoinSet::new();
         task.spawn(sender.run(Duration::from_millis(config.interval_ms), stopping.clone()));
         let recorder = Recorder::new(tracer.clone(), lookups);
-        let exporter = Self {
-            tracer,
-            stopping,
-            task,
-        };
+        let exporter = Self { tracer, stopping, task };
         (exporter, recorder)
     }
 

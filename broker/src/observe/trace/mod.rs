@@ -189,11 +189,7 @@ fn stored_in(topic: TopicId, run: &Run) -> impl Iterator<Item = (Stored, Message
     (run.base.0..run.end().0).map_while(move |offset| {
         let view;
         (view, rest) = MessageView::split(rest).ok()?;
-        let stored = Stored {
-            topic,
-            offset: Offset(offset),
-            published_at: run.stamp,
-        };
+        let stored = Stored { topic, offset: Offset(offset), published_at: run.stamp };
         Some((stored, view))
     })
 }

@@ -38,10 +38,7 @@ pub(super) enum ExportError {
     #[error("no response within `traces.timeout_ms`")]
     Timeout,
     #[error("the receiver is busy: {status}")]
-    Busy {
-        status: StatusCode,
-        retry_after: Duration,
-    },
+    Busy { status: StatusCode, retry_after: Duration },
     #[error("the receiver responded with {0}; check the endpoint's path and the headers")]
     Refused(StatusCode),
 }

@@ -58,21 +58,12 @@ enum Known {
 
 impl Recorder {
     pub(super) fn new(tracer: Arc<Tracer>, lookups: mpsc::Sender<Lookup>) -> Self {
-        Self {
-            tracer,
-            lookups,
-            open: BTreeMap::new(),
-            swept_ns: 0,
-            sweep_from: None,
-        }
+        Self { tracer, lookups, open: BTreeMap::new(), swept_ns: 0, sweep_from: None }
     }
 
     /// Emits the spans that have ended since the last call.
     pub fn observe(&mut self, round: Round<'_>) {
-        let now = Now {
-            broker: round.now,
-            wall_ns: wall_ns(),
-        };
+        let now = Now { broker: round.now, wall_ns: wall_ns() };
         // This is repeated, because a copy from another member replaces the queue.
         round.queue.keep_journal(!round.is_follower);
         let (journal, missed) = round.queue.take_journal();
@@ -88,12 +79,8 @@ impl Recorder {
         let mut previous = None;
         for entry in &journal {
             let key = (entry.subscription, entry.offsets.start);
-            let known = previous
-                .filter(|(of, _)| *of == key)
-                .map(|(_, known)| known);
-            previous = self
-                .record(queue, entry, known, now)
-                .map(|known| (key, known));
+            let known = previous.filter(|(of, _)| *of == key).map(|(_, known)| known);
+            previous = self.record(queue, entry, known, now).map(|known| (key, known));
         }
         if round.is_follower {
             for (delivery, names) in std::mem::take(&mut self.open).into_values() {
@@ -174,11 +161,7 @@ impl Recorder {
                 self.tracer.attempt(&delivery, &names, ending, at_ns);
                 Some(Known::Traced(delivery.context))
             }
-            &JournalEvent::DeadLettered {
-                reason,
-                failures,
-                body,
-            } => {
+            &JournalEvent::DeadLettered { reason, failures, body } => {
                 let letter = DeadLetter {
                     names: queue.names_of_subscription(id)?,
                     offset: Offset(entry.offsets.start),

@@ -116,12 +116,12 @@ fn add_end(span: &mut Span, ended: &EndedAttempt, at: Timestamp) -> &'static str
     let Some((kind, code)) = ended.failure else {
         return "release";
     };
-    span.text("error.type", kind.as_str())
-        .number("millpond.error_code", code.into())
-        .fail(match ended.error.as_str() {
+    span.text("error.type", kind.as_str()).number("millpond.error_code", code.into()).fail(
+        match ended.error.as_str() {
             "" => kind.as_str(),
             error => error,
-        });
+        },
+    );
     kind.as_str()
 }
 

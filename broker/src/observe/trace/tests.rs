@@ -20,10 +20,7 @@ fn contains(span: &[u8], text: &str) -> bool {
 /// Publishes a message with the client's hook, and fails both of its attempts.
 async fn fail_twice(client: &Client) {
     client.ensure_topic("t", Default::default()).await.unwrap();
-    let config = SubscriptionConfig {
-        max_attempts: 2,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { max_attempts: 2, ..SubscriptionConfig::default() };
     let subscribing = client.ensure_subscription("t", "s", config, StartAt::Earliest);
     subscribing.await.unwrap();
     let producer = client.producer("t").trace_context(context);

@@ -95,9 +95,7 @@ fn range_of(address: IpAddr) -> Option<Range> {
     };
     let all = std::iter::once(address).chain(carried.into_iter().map(IpAddr::V4));
     let ranges = all.filter_map(|address| {
-        let found = PARSED
-            .iter()
-            .find(|(network, _)| network.contains(&address));
+        let found = PARSED.iter().find(|(network, _)| network.contains(&address));
         found.and_then(|(_, range)| *range)
     });
     ranges.min_by_key(|range| *range != Range::LinkLocal)
@@ -144,14 +142,8 @@ mod tests {
              fc00:: fdff:ffff::1 fec0:: feff::1",
         ),
         (Some(Range::Shared), "100.64.0.0 100.127.255.255"),
-        (
-            Some(Range::LinkLocal),
-            "169.254.0.0 169.254.255.255 fe80:: febf:ffff::1",
-        ),
-        (
-            Some(Range::Multicast),
-            "224.0.0.0 239.255.255.255 ff00:: ff02::1 ffff::1",
-        ),
+        (Some(Range::LinkLocal), "169.254.0.0 169.254.255.255 fe80:: febf:ffff::1"),
+        (Some(Range::Multicast), "224.0.0.0 239.255.255.255 ff00:: ff02::1 ffff::1"),
         (
             Some(Range::Reserved),
             "0.0.0.0 0.255.255.255 168.63.129.16 192.0.0.0 192.0.0.255 192.0.2.0 192.0.2.255 192.88.99.0 \

@@ -81,10 +81,7 @@ impl Origins {
         allowed: BTreeSet<Allowed>,
         settings: BTreeMap<Origin, OriginSettings>,
     ) -> Result<Self, OriginsError> {
-        let mut rules = Rules {
-            allowed,
-            ..Rules::default()
-        };
+        let mut rules = Rules { allowed, ..Rules::default() };
         for allowed in &rules.allowed {
             if let Allowed::Origin(origin) = allowed {
                 rules.reach(origin).map_err(OriginsError::Refused)?;

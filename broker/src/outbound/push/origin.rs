@@ -62,10 +62,7 @@ impl Origin {
             return Err(OriginError::Port);
         }
         let host = url.host().filter(is_host).ok_or(OriginError::Host)?;
-        Ok(Self {
-            text: url[..Position::BeforePath].to_owned(),
-            host: host.to_owned(),
-        })
+        Ok(Self { text: url[..Position::BeforePath].to_owned(), host: host.to_owned() })
     }
 
     /// Parses an origin from the configuration. A path is refused, because it would look like a restriction.

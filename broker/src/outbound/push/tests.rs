@@ -16,10 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns rules that have loaded no certificate, so that the tests do not depend on the system's.
 fn allowing(list: &[&str]) -> Origins {
     let allowed = list.iter().map(|text| Allowed::parse(text).unwrap());
-    Origins(Arc::new(Rules {
-        allowed: allowed.collect(),
-        ..Rules::default()
-    }))
+    Origins(Arc::new(Rules { allowed: allowed.collect(), ..Rules::default() }))
 }
 
 fn load(text: &str) -> Result<Origins, ConfigError> {
@@ -39,11 +36,7 @@ fn assert_refused(origins: &Origins, origin: &str, cause: &str) {
 fn a_url_needs_exactly_a_listed_scheme_host_and_port() {
     assert_refused(&Origins::default(), "https://a.example", "`push.allow`");
     let origins = allowing(&["https://a.example", "http://10.0.0.7:9000"]);
-    for url in [
-        "https://a.example",
-        "HTTPS://A.example:443/b?c#d",
-        "http://10.0.0.7:9000/b",
-    ] {
+    for url in ["https://a.example", "HTTPS://A.example:443/b?c#d", "http://10.0.0.7:9000/b"] {
         assert_eq!(origins.check(url), Ok(()));
     }
     for origin in [
@@ -165,9 +158,7 @@ async fn serve(
 }
 
 async fn post(origins: &Origins, origin: &str) -> Result<u16, Failure> {
-    let destination = origins
-        .destination(&format!("{origin}/hunter"), 1, TIMEOUT)
-        .unwrap();
+    let destination = origins.destination(&format!("{origin}/hunter"), 1, TIMEOUT).unwrap();
     let response = destination.post().send().await.map_err(classify)?;
     Ok(response.status().as_u16())
 }
@@ -193,11 +184,7 @@ async fn a_ca_and_headers_apply_only_to_their_own_origin() {
         directory.path().join(name).display().to_string()
     };
     let stranger = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
-    let allow = [
-        own.origin("https"),
-        other.origin("https"),
-        plain.origin("http"),
-    ];
+    let allow = [own.origin("https"), other.origin("https"), plain.origin("http")];
     let origins = load(&format!(
         "allow = {allow:?}\n[origins]\n'{}/' = {{ ca = '{}', headers_file = '{}' }}\n'{}'.ca = '{}'",
         allow[0],
@@ -220,9 +207,7 @@ async fn a_ca_and_headers_apply_only_to_their_own_origin() {
 async fn a_request_on_a_new_connection_never_reuses_one() {
     let server = Server::start(OK, None).await;
     let origin = server.origin("http");
-    let destination = allowing(&[&origin])
-        .destination(&origin, 4, TIMEOUT)
-        .unwrap();
+    let destination = allowing(&[&origin]).destination(&origin, 4, TIMEOUT).unwrap();
     destination.post().send().await.unwrap();
     for expected in [2, 3] {
         destination.post_on_new_connection().send().await.unwrap();

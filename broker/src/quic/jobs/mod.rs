@@ -165,9 +165,7 @@ async fn take(
         let bytes = granted.max_bytes - sent.max_bytes;
         let reserve_end = sent.max_messages + session.reserved_slots();
         let taken = if granted.max_messages > reserve_end {
-            session
-                .take(granted.max_messages - reserve_end, bytes)
-                .await
+            session.take(granted.max_messages - reserve_end, bytes).await
         } else {
             let freeing = credit.wait_for(|it| it.max_messages > reserve_end);
             if matches!(timeout(RESERVE_WAIT, freeing).await, Ok(Ok(_))) {
@@ -258,11 +256,7 @@ fn put_extra_headers(out: &mut BytesMut, job: &TakenMessage) {
     out.put_slice(&job.extra);
     put_header(out, JOB_ID_HEADER, job.id.to_string().as_bytes());
     put_header(out, JOB_RECEIPT_HEADER, job.receipt.as_bytes());
-    put_header(
-        out,
-        JOB_DELIVERIES_HEADER,
-        job.receives.to_string().as_bytes(),
-    );
+    put_header(out, JOB_DELIVERIES_HEADER, job.receives.to_string().as_bytes());
     if let Some(counts) = job.parts() {
         put_header(out, JOB_PARTS_HEADER, &counts.encode());
     }

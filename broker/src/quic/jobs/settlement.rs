@@ -91,11 +91,7 @@ async fn settle(
             let results = Box::pin(session.settle(items)).await?;
             let refusal = |(ordinal, result): (u64, &Result<_, _>)| {
                 let (code, state) = result.err()?;
-                Some(SettleRefused {
-                    ordinal,
-                    code,
-                    state,
-                })
+                Some(SettleRefused { ordinal, code, state })
             };
             let refused = (upto..).zip(&results).filter_map(refusal).collect();
             upto += results.len() as u64;

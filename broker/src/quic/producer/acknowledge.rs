@@ -52,11 +52,7 @@ impl PublishStream<'_> {
                     None => break,
                 }
                 // A received output must be handled, so do not receive one in the last iteration.
-                next = if end.is_none() && nth < COALESCE_MAX {
-                    outputs.try_recv()
-                } else {
-                    None
-                };
+                next = if end.is_none() && nth < COALESCE_MAX { outputs.try_recv() } else { None };
             }
             // 3. Write one ack per producer, together with the other frames.
             pending.put_acks(&mut self.table.lock());
@@ -65,16 +61,10 @@ impl PublishStream<'_> {
                 // Boxed to keep the task of an idle stream small.
                 let writing = writer.write(frames);
                 let is_contended = || self.context.memory.is_contended(&self.peer.caller.share);
-                Box::pin(with_write_timeout(
-                    writing,
-                    is_contended,
-                    "its publish acks",
-                ))
-                .await?;
+                Box::pin(with_write_timeout(writing, is_contended, "its publish acks")).await?;
             }
             // 4. Release the response budget, which lets the reading half continue.
-            self.responses
-                .release(std::mem::take(&mut pending.charged_bytes));
+            self.responses.release(std::mem::take(&mut pending.charged_bytes));
             if let Some(error) = end {
                 return Err(error.into());
             }
@@ -88,35 +78,17 @@ impl PublishStream<'_> {
         pending: &mut PendingWrite,
     ) -> Result<(), StreamError> {
         match output {
-            Output::Published {
-                handle,
-                rows,
-                messages,
-                bytes,
-            } => {
+            Output::Published { handle, rows, messages, bytes } => {
                 pending.charged_bytes += response_bytes(messages);
                 let mut table = self.table.lock();
                 if table.record_result(handle, messages, bytes, rows) {
                     pending.needs_ack.push(handle);
                 }
             }
-            Output::PublishRefused {
-                handle,
-                previous,
-                count,
-                bytes,
-                last_accepted,
-                error,
-            } => {
+            Output::PublishRefused { handle, previous, count, bytes, last_accepted, error } => {
                 pending.charged_bytes += response_bytes(u64::from(count));
                 self.context.metrics.refused(error.code);
-                let refused = PublishRefused {
-                    handle,
-                    previous,
-                    count,
-                    last_accepted,
-                    error,
-                };
+                let refused = PublishRefused { handle, previous, count, last_accepted, error };
                 let mut table = self.table.lock();
                 if table.record_result(handle, u64::from(count), bytes, Vec::new()) {
                     // Acknowledge the batches that were accepted before this one first.
@@ -124,13 +96,7 @@ impl PublishStream<'_> {
                     pending.put(FrameType::PublishRefused, &refused)?;
                 }
             }
-            Output::ProducerOpened {
-                handle,
-                topic,
-                producer,
-                epoch,
-                last_sequence,
-            } => {
+            Output::ProducerOpened { handle, topic, producer, epoch, last_sequence } => {
                 pending.charged_bytes += response_bytes(0);
                 let identity = ProducerIdentity {
                     topic,
@@ -139,9 +105,7 @@ impl PublishStream<'_> {
                     share: self.context.memory.topic(&self.peer.caller.share, topic),
                 };
                 let outcome =
-                    self.table
-                        .lock()
-                        .opened(handle, identity, last_sequence, pending.pressure);
+                    self.table.lock().opened(handle, identity, last_sequence, pending.pressure);
                 match outcome {
                     Some(OpenOutcome::Open(opened)) => {
                         pending.put(FrameType::ProducerOpened, &opened)?;

@@ -42,11 +42,8 @@ use crate::service::{Context, Registration};
 use crate::shard::internal::{Input, Output, StreamId};
 
 /// The frame types that a client may send on a publish stream.
-const EXPECTED_FRAMES: [FrameType; 3] = [
-    FrameType::Publish,
-    FrameType::OpenProducer,
-    FrameType::CloseProducer,
-];
+const EXPECTED_FRAMES: [FrameType; 3] =
+    [FrameType::Publish, FrameType::OpenProducer, FrameType::CloseProducer];
 
 /// Serves a publish stream until it ends.
 pub async fn run(
@@ -75,19 +72,13 @@ async fn serve(
     first: Frame,
     registration: Registration,
 ) -> Result<(), StreamError> {
-    let Registration {
-        id,
-        mut outputs,
-        sender,
-    } = registration;
+    let Registration { id, mut outputs, sender } = registration;
     let stream = PublishStream {
         context,
         peer,
         id,
         sender: sender.clone(),
-        table: Mutex::new(ProducerTable::new(
-            peer.caller.publish_rate().map(RateLimit::per_s),
-        )),
+        table: Mutex::new(ProducerTable::new(peer.caller.publish_rate().map(RateLimit::per_s))),
         opened: Notify::new(),
         responses: ResponseBudget::default(),
     };
@@ -113,10 +104,7 @@ impl PublishStream<'_> {
     async fn read(&self, mut reader: FrameReader, first: Frame) -> Result<(), StreamError> {
         self.open(&first).await?;
         loop {
-            self.peer
-                .windows
-                .while_paused(pin!(self.wait_for_capacity()))
-                .await?;
+            self.peer.windows.while_paused(pin!(self.wait_for_capacity())).await?;
             let Some((kind, length)) = reader.header_of(&EXPECTED_FRAMES).await? else {
                 break;
             };
@@ -153,9 +141,8 @@ impl PublishStream<'_> {
     async fn wait_for_capacity(&self) -> Result<(), WireError> {
         self.responses.wait_below_limit().await;
         while self.responses.needs_permit() {
-            let step = self
-                .context
-                .reserve_inbound(response_budget::STEP_BYTES, &self.peer.caller.share);
+            let step =
+                self.context.reserve_inbound(response_budget::STEP_BYTES, &self.peer.caller.share);
             self.responses.add_permit(Box::pin(step).await?);
         }
         Ok(())
@@ -168,20 +155,13 @@ impl PublishStream<'_> {
             self.queue_end(open.handle, Some(error));
             return Ok(());
         }
-        if let Err(error) = self
-            .peer
-            .caller
-            .authorize(Action::Publish, Some(&open.topic))
-        {
+        if let Err(error) = self.peer.caller.authorize(Action::Publish, Some(&open.topic)) {
             self.context.metrics.refused(error.code);
             self.table.lock().forget(open.handle);
             self.queue_end(open.handle, Some(error));
             return Ok(());
         }
-        let input = Input::OpenProducer {
-            stream: self.id,
-            open,
-        };
+        let input = Input::OpenProducer { stream: self.id, open };
         self.responses.charge(response_bytes(0));
         Ok(self.context.shard.input(input).await?)
     }
@@ -256,9 +236,7 @@ impl PublishStream<'_> {
         if wait.is_zero() {
             return Ok(());
         }
-        self.context
-            .metrics
-            .observe_credit_wait(ErrorCode::Quota, wait);
+        self.context.metrics.observe_credit_wait(ErrorCode::Quota, wait);
         let closed = pin!(tokio::time::timeout(wait, self.peer.connection.closed()));
         match self.peer.windows.while_paused(closed).await {
             Ok(error) => Err(StreamError::Gone(error.to_string())),
@@ -283,8 +261,7 @@ impl PublishStream<'_> {
         publish: Publish,
         permit: Permit,
     ) -> Result<(), StreamError> {
-        self.responses
-            .charge(response_bytes(u64::from(publish.count)));
+        self.responses.charge(response_bytes(u64::from(publish.count)));
         let input = Input::Publish {
             stream: self.id,
             handle: publish.handle,

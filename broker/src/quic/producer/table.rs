@@ -101,10 +101,7 @@ pub enum OpenOutcome {
 
 impl ProducerTable {
     pub fn new(rate_per_s: Option<u32>) -> Self {
-        Self {
-            rate_per_s,
-            ..Self::default()
-        }
+        Self { rate_per_s, ..Self::default() }
     }
 
     /// Records how long a batch waits for the token's publish rate. Acks report a wait as backpressure.
@@ -141,10 +138,7 @@ impl ProducerTable {
         if let Err(error) = check_id(open) {
             return Ok(Err(error));
         }
-        let opening = ProducerEntry::Opening {
-            anonymous: open.producer_id.is_none(),
-            left: None,
-        };
+        let opening = ProducerEntry::Opening { anonymous: open.producer_id.is_none(), left: None };
         self.by_handle.insert(open.handle, opening);
         Ok(Ok(()))
     }
@@ -162,10 +156,7 @@ impl ProducerTable {
             return None;
         };
         if let Some((leaving, error)) = left {
-            return Some(OpenOutcome::Left(
-                reclaimable(leaving, anonymous, &identity),
-                error,
-            ));
+            return Some(OpenOutcome::Left(reclaimable(leaving, anonymous, &identity), error));
         }
         let credit = credit(Credit::default(), pressure, self.window_messages());
         let opened = ProducerOpened {
@@ -184,8 +175,7 @@ impl ProducerTable {
             completed: Credit::default(),
             rows: Vec::new(),
         };
-        self.by_handle
-            .insert(handle, ProducerEntry::Open(Box::new(open)));
+        self.by_handle.insert(handle, ProducerEntry::Open(Box::new(open)));
         Some(OpenOutcome::Open(opened))
     }
 
@@ -256,9 +246,8 @@ impl ProducerTable {
     /// Closes all producers for good, because the client has ended the stream cleanly.
     pub fn leave_all(&mut self) -> Vec<Reclaimable> {
         let handles: Vec<_> = self.by_handle.keys().copied().collect();
-        let left = handles
-            .into_iter()
-            .filter_map(|handle| self.leave(handle, Leaving::ForGood).ok()?);
+        let left =
+            handles.into_iter().filter_map(|handle| self.leave(handle, Leaving::ForGood).ok()?);
         left.flatten().collect()
     }
 
@@ -302,10 +291,7 @@ impl ProducerTable {
         };
         let credit = credit(open.completed, pressure, window_messages);
         let pressure = match pressure.reason.is_none() && !self.rate_wait.is_zero() {
-            true => Pressure {
-                reason: Some(ErrorCode::Quota),
-                retry_after: self.rate_wait,
-            },
+            true => Pressure { reason: Some(ErrorCode::Quota), retry_after: self.rate_wait },
             false => pressure,
         };
         open.granted.max_messages = open.granted.max_messages.max(credit.max_messages);
@@ -368,20 +354,15 @@ fn reclaimable(
     anonymous: bool,
     identity: &ProducerIdentity,
 ) -> Option<Reclaimable> {
-    (anonymous && leaving == Leaving::ForGood).then_some(Reclaimable {
-        producer: identity.producer,
-        epoch: identity.epoch,
-    })
+    (anonymous && leaving == Leaving::ForGood)
+        .then_some(Reclaimable { producer: identity.producer, epoch: identity.epoch })
 }
 
 /// Computes the cumulative credit: everything completed so far, plus one window.
 fn credit(completed: Credit, pressure: Pressure, window_messages: u32) -> Credit {
     let (messages, bytes) = match pressure.reason {
         None => (window_messages, WINDOW_BYTES),
-        Some(_) => (
-            window_messages.min(PRESSURE_WINDOW_MESSAGES),
-            PRESSURE_WINDOW_BYTES,
-        ),
+        Some(_) => (window_messages.min(PRESSURE_WINDOW_MESSAGES), PRESSURE_WINDOW_BYTES),
     };
     Credit {
         max_messages: completed.max_messages + u64::from(messages),
@@ -459,10 +440,7 @@ mod tests {
 
     #[test]
     fn credit_never_shrinks_below_what_one_message_needs() {
-        let pressure = Pressure {
-            reason: Some(ErrorCode::DiskLow),
-            ..Pressure::default()
-        };
+        let pressure = Pressure { reason: Some(ErrorCode::DiskLow), ..Pressure::default() };
         let credit = credit(Credit::default(), pressure, WINDOW_MESSAGES);
         assert!(credit.max_bytes >= MESSAGE_BYTES_MAX as u64 && credit.max_messages > 0);
     }

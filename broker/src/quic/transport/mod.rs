@@ -128,11 +128,7 @@ pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, StartError> {
 
 /// Binds a UDP socket with large buffers.
 pub(crate) fn open_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::DGRAM,
-        Some(Protocol::UDP),
-    )?;
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
@@ -212,9 +208,7 @@ pub(crate) mod tests {
         client.transport_config(Arc::new(transport));
 
         let any = "127.0.0.1:0".parse().unwrap();
-        let endpoint = here
-            .block_on(async { Endpoint::server(server, any) })
-            .unwrap();
+        let endpoint = here.block_on(async { Endpoint::server(server, any) }).unwrap();
         let at = endpoint.local_addr().unwrap();
         std::thread::scope(|scope| {
             let peer = scope.spawn(|| {
@@ -243,10 +237,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn a_peer_gets_only_two_streams_until_it_is_admitted() {
         let data = tempfile::tempdir().unwrap();
-        let config = Config {
-            data: data.path().to_path_buf(),
-            ..Config::default()
-        };
+        let config = Config { data: data.path().to_path_buf(), ..Config::default() };
         let now = Timestamp::from(SystemTime::now());
         let server = quinn::Endpoint::new(
             crate::quic::identity::endpoint_config(data.path(), &config.quic).unwrap(),
@@ -257,11 +248,7 @@ pub(crate) mod tests {
         .unwrap();
         let client = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
         let connecting = client
-            .connect_with(
-                client_config(data.path()),
-                server.local_addr().unwrap(),
-                "localhost",
-            )
+            .connect_with(client_config(data.path()), server.local_addr().unwrap(), "localhost")
             .unwrap();
         let (at_client, at_server) = tokio::join!(connecting, async {
             server.accept().await.unwrap().accept().unwrap().await
@@ -287,9 +274,7 @@ pub(crate) mod tests {
 
     fn client_config(data: &std::path::Path) -> quinn::ClientConfig {
         let mut roots = rustls::RootCertStore::empty();
-        roots
-            .add(CertificateDer::from_pem_file(tls::ca_path(data)).unwrap())
-            .unwrap();
+        roots.add(CertificateDer::from_pem_file(tls::ca_path(data)).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut crypto = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -46,17 +46,11 @@ pub(super) struct SendWindow {
 impl SendWindow {
     pub fn new(connection: Connection, reservation: WindowReservation, window_max: u64) -> Self {
         connection.set_send_window(u64::MAX);
-        let state = State {
-            charged: 0,
-            reservation,
-        };
+        let state = State { charged: 0, reservation };
         Self {
             connection,
             window_max,
-            ledger: Arc::new(Ledger {
-                state: Mutex::new(state),
-                released: Notify::new(),
-            }),
+            ledger: Arc::new(Ledger { state: Mutex::new(state), released: Notify::new() }),
             bulk_queue: tokio::sync::Mutex::new(()),
         }
     }
@@ -141,10 +135,7 @@ impl SendWindow {
             state.reservation.shrink_to(needed);
         };
         state.charged = charged;
-        Some(Charge {
-            ledger: Arc::clone(&self.ledger),
-            payload: AtomicU64::new(granted),
-        })
+        Some(Charge { ledger: Arc::clone(&self.ledger), payload: AtomicU64::new(granted) })
     }
 
     /// Returns the largest useful window. Bulk data beyond twice the congestion window would only wait in memory, so a
@@ -289,10 +280,7 @@ mod tests {
     impl Rig {
         fn new(here: &Runtime, there: &Runtime) -> Self {
             let data = tempfile::tempdir().unwrap();
-            let config = Config {
-                data: data.path().to_path_buf(),
-                ..Config::default()
-            };
+            let config = Config { data: data.path().to_path_buf(), ..Config::default() };
             let ends = connected(&config, here, there);
             let pool = WindowPool::new(POOL);
             let window = SendWindow::new(ends[0].1.clone(), pool.reservation(), 8 << 20);

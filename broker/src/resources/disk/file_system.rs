@@ -29,12 +29,8 @@ fn warnings_for(magic: u32, space: Space) -> Vec<String> {
 }
 
 /// The `statfs` magic numbers of file systems that need new space to overwrite a block.
-const COPY_ON_WRITE: [(u32, &str); 4] = [
-    (0x9123_683e, "btrfs"),
-    (0x2fc1_2fc1, "ZFS"),
-    (0xca45_1a4e, "bcachefs"),
-    (0x3434, "NILFS"),
-];
+const COPY_ON_WRITE: [(u32, &str); 4] =
+    [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS"), (0xca45_1a4e, "bcachefs"), (0x3434, "NILFS")];
 
 #[cfg(test)]
 mod tests {
@@ -42,10 +38,7 @@ mod tests {
 
     #[test]
     fn copy_on_write_and_a_missing_size_are_reported_and_ext4_is_not() {
-        let space = Space {
-            total_bytes: 1 << 30,
-            free_bytes: 1 << 29,
-        };
+        let space = Space { total_bytes: 1 << 30, free_bytes: 1 << 29 };
         let (ext4, btrfs) = (0xef53, 0x9123_683e);
         assert_eq!(warnings_for(ext4, space), [""; 0]);
         assert!(warnings_for(btrfs, space)[0].contains("btrfs, a copy-on-write"));

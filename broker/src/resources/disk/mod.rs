@@ -241,10 +241,7 @@ impl DiskMonitor {
             remove_reserve(directory)?;
         }
         let space = space_of(directory)?;
-        let limits = Limits {
-            config: config.clone(),
-            segment_bytes,
-        };
+        let limits = Limits { config: config.clone(), segment_bytes };
         let warnings = file_system::warnings(directory, space);
         for warning in &warnings {
             tracing::warn!(target: LOG_TARGET, "{warning}");
@@ -337,11 +334,7 @@ impl DiskMonitor {
             (ReserveAction::Keep | ReserveAction::Recreate, _) => reserve,
         };
         let space = space_of(&self.directory)?;
-        Ok(Measurement {
-            space,
-            reserve,
-            level: level(space, reserve, &self.limits),
-        })
+        Ok(Measurement { space, reserve, level: level(space, reserve, &self.limits) })
     }
 }
 
@@ -374,26 +367,18 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn limits() -> Limits {
-        Limits {
-            config: DiskConfig::default(),
-            segment_bytes: 72 * MIB,
-        }
+        Limits { config: DiskConfig::default(), segment_bytes: 72 * MIB }
     }
 
     fn space(total_bytes: u64, free_bytes: u64) -> Space {
-        Space {
-            total_bytes,
-            free_bytes,
-        }
+        Space { total_bytes, free_bytes }
     }
 
     #[test]
     fn the_history_gives_way_before_publishers_are_held_back() {
         let limits = limits();
         for total in [GIB / 2, 20 * GIB, 1_000 * GIB] {
-            let mut falling = (0..=1_000)
-                .rev()
-                .map(|nth| space(total, total / 1_000 * nth));
+            let mut falling = (0..=1_000).rev().map(|nth| space(total, total / 1_000 * nth));
             let first = falling.find(|space| space.free_bytes < wanted_bytes(*space, &limits));
             let first = first.unwrap();
             assert!(first.free_bytes < total / 2);
@@ -421,14 +406,8 @@ mod tests {
     #[test]
     fn a_file_system_that_reports_no_size_is_full_only_when_the_log_finds_no_room() {
         let (unknown, limits) = (space(0, 0), limits());
-        assert_eq!(
-            reserve_action(unknown, Reserve::Released, &limits),
-            ReserveAction::Recreate
-        );
-        assert_eq!(
-            reserve_action(unknown, Reserve::Held, &limits),
-            ReserveAction::Keep
-        );
+        assert_eq!(reserve_action(unknown, Reserve::Released, &limits), ReserveAction::Recreate);
+        assert_eq!(reserve_action(unknown, Reserve::Held, &limits), ReserveAction::Keep);
         assert_eq!(level(unknown, Reserve::Held, &limits), DiskLevel::Normal);
         assert_eq!(level(unknown, Reserve::Refused, &limits), DiskLevel::Hard);
         let mut config = Config::default();
@@ -442,16 +421,10 @@ mod tests {
         let disk = 4 * GIB;
         let hard = hard_bytes(space(disk, 0), &limits);
         let full = space(disk, hard - 1);
-        assert_eq!(
-            reserve_action(full, Reserve::Held, &limits),
-            ReserveAction::Release
-        );
+        assert_eq!(reserve_action(full, Reserve::Held, &limits), ReserveAction::Release);
         let relieved = space(disk, hard - 1 + limits.config.reserve_bytes);
         assert_eq!(level(relieved, Reserve::Released, &limits), DiskLevel::Hard);
-        assert_eq!(
-            reserve_action(relieved, Reserve::Released, &limits),
-            ReserveAction::Keep
-        );
+        assert_eq!(reserve_action(relieved, Reserve::Released, &limits), ReserveAction::Keep);
     }
 
     /// Otherwise nothing could ever be committed again, not even the records that free space.
@@ -465,10 +438,7 @@ mod tests {
 
     #[test]
     fn publishes_are_refused_where_the_largest_message_does_not_fit() {
-        let limits = Limits {
-            segment_bytes: MIB,
-            ..limits()
-        };
+        let limits = Limits { segment_bytes: MIB, ..limits() };
         let small = |free| level(space(200 * MIB, free), Reserve::Held, &limits);
         assert_eq!(small(12 * MIB), DiskLevel::Hard);
         assert_eq!(small(20 * MIB), DiskLevel::Soft);
@@ -482,17 +452,12 @@ mod tests {
             config.log.snapshot_every_bytes = 2 * GIB;
             config.fit_disk(disk);
             config.check().unwrap();
-            let Config {
-                log, disk: kept, ..
-            } = config;
+            let Config { log, disk: kept, .. } = config;
             let segments = 3 * log.segment_bytes.max(log.snapshot_every_bytes);
             let spares = log.spare_segments as u64 * log.segment_bytes;
             // Assume that the file system's overhead is a tenth.
             let free = disk / 10 * 9 - segments - spares - kept.reserve_bytes;
-            let limits = Limits {
-                config: kept,
-                segment_bytes: log.segment_bytes,
-            };
+            let limits = Limits { config: kept, segment_bytes: log.segment_bytes };
             let found = level(space(disk, free), Reserve::Held, &limits);
             assert_eq!(found, DiskLevel::Normal, "{disk}");
         }
@@ -536,12 +501,7 @@ mod tests {
 
     /// Returns limits that every test machine's disk satisfies.
     fn low_limits() -> DiskConfig {
-        DiskConfig {
-            soft_percent: 0,
-            hard_percent: 0,
-            reserve_bytes: MIB,
-            ..DiskConfig::default()
-        }
+        DiskConfig { soft_percent: 0, hard_percent: 0, reserve_bytes: MIB, ..DiskConfig::default() }
     }
 
     #[test]
@@ -554,10 +514,7 @@ mod tests {
         let meta = reserve_path(data.path()).metadata().unwrap();
         assert_eq!(meta.len(), MIB);
         assert!(meta.blocks() * BLOCK_BYTES >= MIB);
-        assert_eq!(
-            existing_reserve(&reserve_path(data.path()), &low_limits()),
-            Reserve::Held
-        );
+        assert_eq!(existing_reserve(&reserve_path(data.path()), &low_limits()), Reserve::Held);
     }
 
     #[test]
@@ -584,10 +541,7 @@ mod tests {
     #[test]
     fn startup_creates_a_smaller_reserve_if_the_whole_one_does_not_fit() {
         let data = tempfile::tempdir().unwrap();
-        let config = DiskConfig {
-            reserve_bytes: 32 * MIB,
-            ..low_limits()
-        };
+        let config = DiskConfig { reserve_bytes: 32 * MIB, ..low_limits() };
         let mut monitor = DiskMonitor::open(data.path(), &config, 0).unwrap();
         assert_eq!(monitor.reserve_bytes(), 32 * MIB);
         monitor.refresh(Commits::Held);

@@ -27,10 +27,7 @@ impl<K: Ord, P> Bulkheads<K, P> {
         Self {
             limit,
             make,
-            table: Mutex::new(BulkheadTable {
-                by_key: BTreeMap::new(),
-                sweep_at: SWEEP_AT_MIN,
-            }),
+            table: Mutex::new(BulkheadTable { by_key: BTreeMap::new(), sweep_at: SWEEP_AT_MIN }),
         }
     }
 
@@ -48,9 +45,7 @@ impl<K: Ord, P> Bulkheads<K, P> {
             table.sweep_at = (table.by_key.len() * 2).max(SWEEP_AT_MIN);
         }
         let limiter = (self.make)(self.limit);
-        table
-            .by_key
-            .insert(key.to_owned(), Arc::downgrade(&limiter));
+        table.by_key.insert(key.to_owned(), Arc::downgrade(&limiter));
         limiter
     }
 }

@@ -77,11 +77,7 @@ impl Limiter {
         if let Some(taken) = self.try_take(bytes, class) {
             return taken;
         }
-        let lane = if is_small(bytes) {
-            &self.small[class as usize]
-        } else {
-            &self.large
-        };
+        let lane = if is_small(bytes) { &self.small[class as usize] } else { &self.large };
         let _waiter = Waiter::new(&self.waiting);
         let taken = lane.clone().acquire_many_owned(bytes).await;
         taken.expect("the semaphore is never closed")

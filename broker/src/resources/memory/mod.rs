@@ -76,10 +76,7 @@ pub(crate) fn charged(bytes: Bytes, permits: impl Send + 'static) -> Bytes {
         }
     }
 
-    Bytes::from_owner(Charged {
-        bytes,
-        _permits: permits,
-    })
+    Bytes::from_owner(Charged { bytes, _permits: permits })
 }
 
 /// Returns the process's resident anonymous memory in bytes, which the budget is meant to limit. Returns 0 if the

@@ -24,10 +24,7 @@ pub struct PoolBytes {
 
 impl PoolBytes {
     pub fn new(bytes: u64) -> Arc<Self> {
-        Arc::new(Self {
-            free: AtomicU64::new(bytes),
-            capacity: bytes,
-        })
+        Arc::new(Self { free: AtomicU64::new(bytes), capacity: bytes })
     }
 }
 
@@ -47,10 +44,7 @@ impl Pool {
     /// Reserves `bytes`, provided that at least `keep_free` bytes remain afterwards.
     pub fn take(&self, bytes: u64, keep_free: u64) -> Option<Reservation> {
         let taken = self.change(|free| free.checked_sub(bytes).filter(|free| *free >= keep_free));
-        taken.then(|| Reservation {
-            source: ReservationSource::Pool(self.clone()),
-            bytes,
-        })
+        taken.then(|| Reservation { source: ReservationSource::Pool(self.clone()), bytes })
     }
 
     fn change(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
@@ -74,9 +68,7 @@ impl Reservation {
         let mut reservation = pool.reservation();
         Self {
             bytes: reservation.grow_to(wanted),
-            source: ReservationSource::Window {
-                _reservation: reservation,
-            },
+            source: ReservationSource::Window { _reservation: reservation },
         }
     }
 

@@ -40,10 +40,7 @@ impl WindowPool {
 
     /// Returns an empty reservation for one connection.
     pub fn reservation(self: &Arc<Self>) -> WindowReservation {
-        WindowReservation {
-            pool: Arc::clone(self),
-            bytes: 0,
-        }
+        WindowReservation { pool: Arc::clone(self), bytes: 0 }
     }
 
     pub fn reserved(&self) -> u64 {

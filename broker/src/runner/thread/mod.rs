@@ -201,12 +201,7 @@ impl<S: Storage> ShardHandle<S> {
     /// If there is space, the message is sent during this call, before the future is polled. Otherwise the future waits
     /// for space, and dropping it sends nothing.
     pub fn send(&self, message: Message) -> impl Future<Output = Result<(), Stopped>> {
-        send(
-            &self.inbox,
-            &self.thread,
-            message,
-            ShardWaker::wake_after_ready_tasks,
-        )
+        send(&self.inbox, &self.thread, message, ShardWaker::wake_after_ready_tasks)
     }
 
     /// Sends a control message like [`Self::send`], but wakes the shard at once, because it shares no commit with others.
@@ -385,10 +380,7 @@ impl<S: Storage> ShardThread<S> {
         let handle = ShardHandle {
             inbox,
             controls,
-            thread: Recipient {
-                waker: ShardWaker::new(shard.thread().clone()),
-                sending,
-            },
+            thread: Recipient { waker: ShardWaker::new(shard.thread().clone()), sending },
             tokens,
             pushes,
             waiters,
@@ -396,27 +388,16 @@ impl<S: Storage> ShardThread<S> {
         };
         // Do not clone the whole handle: the shard exits when the last sender to its inbox is dropped.
         let (done, thread) = (handle.controls.clone(), shard.thread().clone());
-        let maintenance = std::thread::Builder::new()
-            .name("millpond-maint".to_owned())
-            .spawn(move || {
+        let maintenance =
+            std::thread::Builder::new().name("millpond-maint".to_owned()).spawn(move || {
                 for work in work_receiver {
-                    if done
-                        .send(ControlMessage::WorkDone(Box::new(work.run())))
-                        .is_err()
-                    {
+                    if done.send(ControlMessage::WorkDone(Box::new(work.run()))).is_err() {
                         return;
                     }
                     thread.unpark();
                 }
             })?;
-        Ok(Self {
-            handle,
-            failed,
-            replica_status,
-            time,
-            shard,
-            maintenance,
-        })
+        Ok(Self { handle, failed, replica_status, time, shard, maintenance })
     }
 
     /// Commits the open group, seals the log and joins both threads. If the shard does not respond in time, the threads
@@ -588,10 +569,9 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             };
             match message {
                 ControlMessage::WorkDone(done) => self.shard.job_done(*done)?,
-                ControlMessage::SetAdmission {
-                    disk_low,
-                    no_leases,
-                } => self.shard.set_admission(disk_low, no_leases),
+                ControlMessage::SetAdmission { disk_low, no_leases } => {
+                    self.shard.set_admission(disk_low, no_leases)
+                }
                 ControlMessage::Inspect(query) => query(&mut self.shard),
                 ControlMessage::Capture(reply) => drop(reply.send(self.shard.capture())),
                 ControlMessage::Replica(request) => self.replica_request(*request)?,

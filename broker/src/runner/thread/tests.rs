@@ -70,9 +70,7 @@ async fn control_messages_are_handled_while_a_full_disk_blocks_the_inbox() {
     drained.expect("the shard responds").unwrap();
     let text = warnings(&thread).await;
     assert!(text.contains("shutting down"), "{text}");
-    let stopped = timeout(TIMEOUT, thread.stop())
-        .await
-        .expect("the shard stops");
+    let stopped = timeout(TIMEOUT, thread.stop()).await.expect("the shard stops");
     assert!(matches!(stopped, Err(StopError::Fatal(_))), "{stopped:?}");
 }
 
@@ -171,10 +169,7 @@ fn a_round_ends_even_if_the_inputs_add_no_records() {
         inbox.send(renewal).unwrap();
     }
     event_loop.drain_inbox();
-    assert!(
-        !event_loop.is_idle(),
-        "the round must end so that commits get a turn"
-    );
+    assert!(!event_loop.is_idle(), "the round must end so that commits get a turn");
     event_loop.drain_inbox();
     assert!(event_loop.is_idle());
 }
@@ -211,9 +206,7 @@ async fn a_query_wakes_a_parked_shard() {
 #[tokio::test]
 async fn a_send_wakes_a_parked_shard_whose_inbox_is_full_of_deferred_inputs() {
     let thread = start(&SimStorage::new(1));
-    let renewal = || Input::Renew {
-        session: SessionId(1),
-    };
+    let renewal = || Input::Renew { session: SessionId(1) };
     let sent = async {
         for _ in 0..5 {
             // Wait until the thread parks.
@@ -235,10 +228,7 @@ async fn both_threads_exit_when_the_last_handle_is_dropped() {
     let (mut failed, maintenance) = (thread.failed, thread.maintenance);
     drop(thread.handle);
     let ended = timeout(TIMEOUT, failed.changed()).await;
-    assert!(
-        ended.expect("the shard stops").is_err(),
-        "the shard must not report a failure"
-    );
+    assert!(ended.expect("the shard stops").is_err(), "the shard must not report a failure");
     maintenance.join().unwrap();
 }
 

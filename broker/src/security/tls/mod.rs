@@ -186,11 +186,7 @@ fn generated(
 
 /// Returns every name that the generated certificate must be valid for.
 fn names(config: &Config) -> Vec<String> {
-    let mut names = vec![
-        "localhost".to_string(),
-        "127.0.0.1".to_string(),
-        "::1".to_string(),
-    ];
+    let mut names = vec!["localhost".to_string(), "127.0.0.1".to_string(), "::1".to_string()];
     let listen = config.listen.ip();
     if !listen.is_unspecified() {
         names.push(listen.to_string());
@@ -212,9 +208,7 @@ fn authority(directory: &Path) -> Result<CertificateDer<'static>, StartError> {
             // out the clients that were given this certificate.
             let mut params = authority_params();
             params.not_before = SystemTime::UNIX_EPOCH.into();
-            let cert = params
-                .self_signed(&key)
-                .map_err(|error| unusable(&path, error))?;
+            let cert = params.self_signed(&key).map_err(|error| unusable(&path, error))?;
             let pem = cert.pem().into_bytes();
             replace(&path, &pem, Readers::Everyone)
                 .map_err(|error| StartError::io("write", &path, error))?;
@@ -222,21 +216,14 @@ fn authority(directory: &Path) -> Result<CertificateDer<'static>, StartError> {
         }
     };
     let certificates = millpond_net::credentials::pem::certificates(&pem);
-    Ok(certificates
-        .map_err(|error| unusable(&path, error))?
-        .swap_remove(0))
+    Ok(certificates.map_err(|error| unusable(&path, error))?.swap_remove(0))
 }
 
 fn authority_params() -> CertificateParams {
     let mut params = CertificateParams::default();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "Millpond local authority");
+    params.distinguished_name.push(DnType::CommonName, "Millpond local authority");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![
-        KeyUsagePurpose::KeyCertSign,
-        KeyUsagePurpose::DigitalSignature,
-    ];
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
     params
 }
 
@@ -265,17 +252,13 @@ fn sign_server(
     let path = directory.join("server.pem");
     let mut params =
         CertificateParams::new(names.to_vec()).map_err(|error| unusable(&path, error))?;
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "Millpond broker");
+    params.distinguished_name.push(DnType::CommonName, "Millpond broker");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
     set_validity(&mut params, now, SERVER_VALIDITY);
     let issuer = Issuer::new(authority_params(), ca_key);
-    let cert = params
-        .signed_by(server_key, &issuer)
-        .map_err(|error| unusable(&path, error))?;
+    let cert = params.signed_by(server_key, &issuer).map_err(|error| unusable(&path, error))?;
     Ok(cert.pem())
 }
 
@@ -300,9 +283,7 @@ fn is_valid_for(
         ServerName::try_from(name.as_str()).is_ok_and(|name| {
             [now, now + RENEW_BEFORE].into_iter().all(|at| {
                 let at = UnixTime::since_unix_epoch(at);
-                verifier
-                    .verify_server_cert(cert, &[], &name, &[], at)
-                    .is_ok()
+                verifier.verify_server_cert(cert, &[], &name, &[], at).is_ok()
             })
         })
     })
@@ -317,10 +298,7 @@ fn chain_expiry(chain: &[CertificateDer<'_>]) -> Option<Timestamp> {
 /// checks expiry first, so no trust anchor is needed.
 fn not_after(cert: &CertificateDer<'_>) -> Option<Timestamp> {
     let cert = ParsedCertificate::try_from(cert).ok()?;
-    let (no_roots, at) = (
-        RootCertStore::empty(),
-        UnixTime::since_unix_epoch(Duration::MAX),
-    );
+    let (no_roots, at) = (RootCertStore::empty(), UnixTime::since_unix_epoch(Duration::MAX));
     match verify_server_cert_signed_by_trust_anchor(&cert, &no_roots, &[], at, &[]) {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
             not_after,
@@ -341,9 +319,8 @@ fn key_or_new(path: &Path) -> Result<KeyPair, StartError> {
     if let Some(key) = read_key(path)? {
         return Ok(key);
     }
-    let key = KeyPair::generate().map_err(|error| StartError::NoRandomness {
-        problem: error.to_string(),
-    })?;
+    let key = KeyPair::generate()
+        .map_err(|error| StartError::NoRandomness { problem: error.to_string() })?;
     replace(path, key.serialize_pem().as_bytes(), Readers::Owner)
         .map_err(|error| StartError::io("write", path, error))?;
     Ok(key)
@@ -354,9 +331,7 @@ fn read_key(path: &Path) -> Result<Option<KeyPair>, StartError> {
         return Ok(None);
     };
     let pem = String::from_utf8(pem).map_err(|_| unusable(path, "it is not a PEM file"))?;
-    KeyPair::from_pem(&pem)
-        .map(Some)
-        .map_err(|error| unusable(path, error))
+    KeyPair::from_pem(&pem).map(Some).map_err(|error| unusable(path, error))
 }
 
 fn read(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
@@ -364,10 +339,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
 }
 
 fn unusable(path: &Path, problem: impl ToString) -> StartError {
-    StartError::Certificate {
-        path: path.to_path_buf(),
-        problem: problem.to_string(),
-    }
+    StartError::Certificate { path: path.to_path_buf(), problem: problem.to_string() }
 }
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -388,10 +360,7 @@ mod tests {
     const DAY_US: u64 = DAY.as_micros() as u64;
 
     fn config(data: &Path) -> Config {
-        Config {
-            data: data.to_path_buf(),
-            ..Config::default()
-        }
+        Config { data: data.to_path_buf(), ..Config::default() }
     }
 
     fn server_pem(data: &Path) -> Vec<u8> {
@@ -402,13 +371,7 @@ mod tests {
         let ca = CertificateDer::from_pem_file(ca_path(data)).unwrap();
         let cert = CertificateDer::from_pem_slice(&server_pem(data)).unwrap();
         let names = [name.to_string()];
-        is_valid_for(
-            &cert,
-            &ca,
-            &names,
-            Duration::from_micros(at_us),
-            &provider(),
-        )
+        is_valid_for(&cert, &ca, &names, Duration::from_micros(at_us), &provider())
     }
 
     #[test]
@@ -443,11 +406,7 @@ mod tests {
         let ca = std::fs::read(ca_path(data.path())).unwrap();
         let later = NOW_US + 340 * DAY_US;
         server_config(&config(data.path()), later).unwrap();
-        assert!(client_accepts(
-            data.path(),
-            "localhost",
-            later + 30 * DAY_US
-        ));
+        assert!(client_accepts(data.path(), "localhost", later + 30 * DAY_US));
         assert_eq!(ca, std::fs::read(ca_path(data.path())).unwrap());
     }
 
@@ -537,9 +496,6 @@ mod tests {
         assert!(late.contains("has expired"), "{late}");
         config.tls.names = vec!["queue.test".to_owned()];
         let unnamed = warning(&config, NOW_US).unwrap();
-        assert!(
-            unnamed.contains("not valid for \"queue.test\""),
-            "{unnamed}"
-        );
+        assert!(unnamed.contains("not valid for \"queue.test\""), "{unnamed}");
     }
 }

@@ -18,10 +18,7 @@ use ring::digest;
 pub fn new_token() -> (String, [u8; 32]) {
     let mut secret = [0; TOKEN_BYTES];
     getrandom::fill(&mut secret).expect("the kernel provides random numbers");
-    (
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(secret)),
-        hash_bytes(&secret),
-    )
+    (format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(secret)), hash_bytes(&secret))
 }
 
 /// Returns the hash of a token, or `None` if `text` is malformed.

@@ -39,11 +39,7 @@ impl Handler for ListDeadLetters {
     /// Reads a page of dead letters with their bodies and histories. It ends early if they do not all fit.
     async fn run(self, context: &Context, _: &Caller) -> Result<Page<DeadLetterView>, WireError> {
         let page = query(context, move |queue, _| dead_letters::page(queue, &self));
-        let DeadPage {
-            letters,
-            mut next,
-            mut more,
-        } = page.await?;
+        let DeadPage { letters, mut next, mut more } = page.await?;
         let bodies = &context.bodies;
         let (mut views, mut bytes) = (Vec::new(), 0);
         let mut reader = BodyReader::new(bodies);
@@ -54,10 +50,7 @@ impl Handler for ListDeadLetters {
                 break;
             }
             let following = letters[nth + 1..].iter().map(|(_, it)| it.body);
-            let body = reader
-                .read(letter.body, following)
-                .await
-                .unwrap_or_default();
+            let body = reader.read(letter.body, following).await.unwrap_or_default();
             let following = |ahead: usize| Some(&letters.get(nth + 1 + ahead)?.1);
             let failure = failures.read(letter, following).await;
             let view = dead_letter::view(*offset, letter, failure, body.as_ref());
@@ -68,11 +61,7 @@ impl Handler for ListDeadLetters {
             }
             views.push(view);
         }
-        Ok(Page {
-            items: views,
-            next,
-            more,
-        })
+        Ok(Page { items: views, next, more })
     }
 }
 
@@ -89,12 +78,8 @@ const ID_BYTES: usize = 36;
 impl Handler for FindDeadLettersWithIds {
     async fn run(self, context: &Context, _: &Caller) -> Result<DeadLettersWithIds, WireError> {
         let call = self.of;
-        let search = search_dead(
-            context,
-            (call.topic, call.subscription),
-            call.selection,
-            call.from,
-        );
+        let search =
+            search_dead(context, (call.topic, call.subscription), call.selection, call.from);
         let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut scan = Scan::new(context, search.await?, limit);
         let (mut page, mut bytes) = (DeadLettersWithIds::default(), 0);
@@ -145,12 +130,7 @@ async fn group(
     call: GroupDeadLetters,
     mut counter: GroupCounter,
 ) -> Result<DeadLetterGroups, WireError> {
-    let search = search_dead(
-        context,
-        (call.topic, call.subscription),
-        call.selection,
-        call.from,
-    );
+    let search = search_dead(context, (call.topic, call.subscription), call.selection, call.from);
     let mut scan = Scan::new(context, search.await?, usize::MAX);
     while let Some(candidate) = scan.next_match().await? {
         let CandidateRow::Dead(letter) = &candidate.row else {
@@ -164,10 +144,7 @@ async fn group(
         (group.first_dead_at, group.last_dead_at) = (letter.dead_at, letter.dead_at);
         counter.add(group);
     }
-    Ok(DeadLetterGroups {
-        groups: counter.finish(),
-        next: scan.remainder(),
-    })
+    Ok(DeadLetterGroups { groups: counter.finish(), next: scan.remainder() })
 }
 
 impl Prepare for ResendDeadLetter {
@@ -189,13 +166,7 @@ impl Prepare for ResendDeadLetter {
 /// Reads a dead letter's message and replaces parts of it. Like a redriven message, the copy keeps its own limit of
 /// attempts and backoff, but neither its delay nor its own time to live.
 async fn edited_copy(context: &Context, call: ResendDeadLetter) -> Result<StoreCopy, WireError> {
-    let ResendDeadLetter {
-        topic,
-        subscription,
-        offset,
-        replacement,
-        target,
-    } = call;
+    let ResendDeadLetter { topic, subscription, offset, replacement, target } = call;
     replacement.check()?;
     let mut search = search_dead(context, (topic, subscription), Selection::all(), offset).await?;
     search.offsets.end = search.offsets.end.min(offset.0.saturating_add(1));
@@ -207,11 +178,7 @@ async fn edited_copy(context: &Context, call: ResendDeadLetter) -> Result<StoreC
         let text = format!("this subscription has no dead letter at offset {offset}");
         return Err(WireError::new(ErrorCode::OffsetOutOfRange, text));
     };
-    let original = scan
-        .body(&candidate)
-        .await?
-        .map(|run| run.messages)
-        .unwrap_or_default();
+    let original = scan.body(&candidate).await?.map(|run| run.messages).unwrap_or_default();
     let mut message = match MessageView::split(&original) {
         Ok((view, _)) => Message {
             key: original.slice_ref(view.key()),
@@ -229,10 +196,8 @@ async fn edited_copy(context: &Context, call: ResendDeadLetter) -> Result<StoreC
         }
     };
     // A schedule's headers cannot be published or edited, but its handler needs them in the copy too.
-    let stamped: Vec<_> = message
-        .headers
-        .extract_if(.., |(name, _)| is_broker_header(name))
-        .collect();
+    let stamped: Vec<_> =
+        message.headers.extract_if(.., |(name, _)| is_broker_header(name)).collect();
     message.key = replacement.key.unwrap_or(message.key);
     message.headers = replacement.headers.unwrap_or(message.headers);
     message.payload = replacement.payload.unwrap_or(message.payload);
@@ -243,11 +208,7 @@ async fn edited_copy(context: &Context, call: ResendDeadLetter) -> Result<StoreC
         encoded.clear();
         message.encode(Sequence(1), &mut encoded);
     }
-    Ok(StoreCopy {
-        letter: (dead, offset),
-        target,
-        message: encoded.freeze(),
-    })
+    Ok(StoreCopy { letter: (dead, offset), target, message: encoded.freeze() })
 }
 
 pub(super) async fn search_dead(

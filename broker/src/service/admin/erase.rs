@@ -59,10 +59,7 @@ impl Handler for CountFinished {
             let count = slice.counted + slice.offsets.len() as u64;
             (counted.count, counted.next) = (counted.count + count, slice.next);
             let left = call.limit.map(|limit| limit - count);
-            match slice
-                .next
-                .filter(|_| left != Some(0) && started.elapsed() < SCAN_TIME)
-            {
+            match slice.next.filter(|_| left != Some(0) && started.elapsed() < SCAN_TIME) {
                 Some(next) => {
                     let call = Arc::make_mut(&mut call);
                     (call.from, call.limit) = (next, left);

@@ -45,10 +45,7 @@ impl Job {
 
     /// Gives a finished job its own limit or its task's, in place of the subscription's. In a queue of tasks, that is a cap.
     pub fn correct_attempts(&self, queue: &Queue, of: &Explain, explanation: &mut Explanation) {
-        if !matches!(
-            explanation.state,
-            Some(MessageState::Acked | MessageState::Dead)
-        ) {
+        if !matches!(explanation.state, Some(MessageState::Acked | MessageState::Dead)) {
             return;
         }
         let mut limit = self.max_attempts;

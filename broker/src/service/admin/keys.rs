@@ -36,14 +36,10 @@ impl Handler for ListKeys {
         list.next = Some(self.from);
         while let Some(from) = list.next {
             let max = (limit - list.keys.len()).min(SLICE_KEYS_MAX);
-            let call = ListKeys {
-                from,
-                ..self.clone()
-            };
+            let call = ListKeys { from, ..self.clone() };
             let slice = query(context, move |queue, now| select(queue, &call, max, now)).await?;
             for view in slice.keys {
-                list.keys
-                    .push(status(&view, read_key(&mut reader, &view).await?));
+                list.keys.push(status(&view, read_key(&mut reader, &view).await?));
             }
             list.next = slice.next;
             if list.keys.len() >= limit || Instant::now() >= deadline {
@@ -78,9 +74,7 @@ async fn read_key(reader: &mut BodyReader<'_>, view: &KeyView) -> Result<Option<
         return Ok(Some(Bytes::new()));
     };
     let run = reader.read(body, std::iter::empty()).await?;
-    let message = run
-        .as_ref()
-        .and_then(|run| MessageView::split(&run.messages).ok());
+    let message = run.as_ref().and_then(|run| MessageView::split(&run.messages).ok());
     // Copied, so that the page does not keep whole records in memory.
     Ok(message.map(|(message, _)| Bytes::copy_from_slice(message.key())))
 }

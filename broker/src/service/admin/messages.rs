@@ -137,10 +137,8 @@ async fn explain_to(
     caller: &Caller,
     call: Explain,
 ) -> Result<Explained, WireError> {
-    let denied = (!caller
-        .limits()
-        .is_none_or(|it| it.allows(Action::Read, Some(&call.topic))))
-    .then(|| call.topic.clone());
+    let denied = (!caller.limits().is_none_or(|it| it.allows(Action::Read, Some(&call.topic))))
+        .then(|| call.topic.clone());
     let origins = context.push_origins.clone();
     let draft = query(context, move |queue, now| {
         Draft::new(queue, &call, Reports::Included, &origins, now)
@@ -166,11 +164,7 @@ pub(super) struct Draft {
 
 impl From<Explanation> for Draft {
     fn from(explanation: Explanation) -> Self {
-        Self {
-            explanation,
-            letter: None,
-            place: None,
-        }
+        Self { explanation, letter: None, place: None }
     }
 }
 
@@ -194,10 +188,7 @@ impl Draft {
             }
             if let Some(refused) = refusal(queue, id, origins) {
                 push::explain_refusal(&mut explanation, refused);
-            } else if queue
-                .subscription_rules(id)
-                .is_some_and(SubscriptionRules::is_push)
-            {
+            } else if queue.subscription_rules(id).is_some_and(SubscriptionRules::is_push) {
                 push::explain_pushing(&mut explanation);
             }
         }
@@ -205,20 +196,12 @@ impl Draft {
             let dead = queue.dead_topic(&call.topic, &call.subscription)?;
             Some(queue.dead_letter_at(dead, offset)?.into_owned())
         });
-        Ok(Self {
-            explanation,
-            letter,
-            place,
-        })
+        Ok(Self { explanation, letter, place })
     }
 
     /// Adds the parts that are read from the log, such as the history of a dead message.
     pub async fn complete(self, context: &Context) -> Result<Explained, WireError> {
-        let Self {
-            mut explanation,
-            letter,
-            place,
-        } = self;
+        let Self { mut explanation, letter, place } = self;
         if let Some((id, body, now)) = place {
             let waits = context.health.symptoms().waits.of(id, now);
             task_counts::explain_wait(context, &waits, body, &mut explanation).await?;
@@ -295,20 +278,14 @@ async fn read_page(
                 Err(error) => return Err(error.into_wire_error()),
             },
         };
-        bytes += message
-            .as_ref()
-            .map_or(0, |m| m.message.len() + m.extra.len());
+        bytes += message.as_ref().map_or(0, |m| m.message.len() + m.extra.len());
         if bytes > PAGE_BYTES && !messages.is_empty() {
             break;
         }
         messages.extend(message);
         at = at.next();
     }
-    Ok(Page {
-        items: messages,
-        next: at,
-        more: at < page.next,
-    })
+    Ok(Page { items: messages, next: at, more: at < page.next })
 }
 
 /// Reads a message whose body is stored at another offset. The body is left empty if it cannot be read.
@@ -319,21 +296,10 @@ async fn referenced_message(
     following: &[(Offset, BodyRef)],
 ) -> PeekedMessage {
     let bodies = following.iter().map(|(_, it)| (it.topic, it.offset));
-    let run = reader
-        .read((reference.topic, reference.offset), bodies)
-        .await
-        .unwrap_or_default();
+    let run = reader.read((reference.topic, reference.offset), bodies).await.unwrap_or_default();
     let following = |nth: usize| Some(&following.get(nth)?.1);
-    let extra = failures
-        .extra_headers(reference, run.as_slice(), following)
-        .await;
-    let (published_at, message) = run
-        .map(|run| (run.stamp, Bytes::copy_from_slice(&run.messages)))
-        .unwrap_or_default();
-    PeekedMessage {
-        offset: *offset,
-        published_at,
-        extra,
-        message,
-    }
+    let extra = failures.extra_headers(reference, run.as_slice(), following).await;
+    let (published_at, message) =
+        run.map(|run| (run.stamp, Bytes::copy_from_slice(&run.messages))).unwrap_or_default();
+    PeekedMessage { offset: *offset, published_at, extra, message }
 }

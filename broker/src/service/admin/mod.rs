@@ -90,11 +90,7 @@ impl<T> Deref for Reply<T> {
 
 impl Reply<AnyReply> {
     fn typed<C: Typed>(self) -> Reply<C::Reply> {
-        Reply {
-            value: self.value.into_value::<C>(),
-            effects: self.effects,
-            permit: self.permit,
-        }
+        Reply { value: self.value.into_value::<C>(), effects: self.effects, permit: self.permit }
     }
 }
 
@@ -179,11 +175,7 @@ pub(super) async fn run_any(
     let (result, permit) = started.finish(context);
     let mut value = result?;
     let effects = std::mem::take(&mut value.effects);
-    Ok(Reply {
-        value,
-        effects,
-        permit,
-    })
+    Ok(Reply { value, effects, permit })
 }
 
 /// A command that waits for the shard's output.
@@ -211,13 +203,8 @@ async fn start(
     permit: Option<Permit>,
 ) -> (Started, Box<Submission>) {
     let (result, of_shard) = oneshot::channel();
-    let mut started = Started {
-        of_shard,
-        own: None,
-        audit: Vec::new(),
-        handover_delay: None,
-        permit,
-    };
+    let mut started =
+        Started { of_shard, own: None, audit: Vec::new(), handover_delay: None, permit };
     let (command, own) = match started.prepare(context, caller, command).await {
         Ok((command, own)) => (command, own.map(Ok)),
         Err(ServiceError::Refused(error)) => (Ping {}.into_command(), Some(Err(error))),
@@ -237,15 +224,7 @@ async fn start(
         late_after_ms: context.health.symptoms().late_after_ms(),
     };
     let respond = respond_to(result, id);
-    (
-        started,
-        Box::new(Submission {
-            command,
-            operator,
-            stream,
-            respond,
-        }),
-    )
+    (started, Box::new(Submission { command, operator, stream, respond }))
 }
 
 /// Runs a mutation of the broker's own, which needs no rights and is not audited.
@@ -282,12 +261,10 @@ impl Started {
         backup::add_configured_keys(context, caller, &mut command).await;
         let properties = command.properties();
         let (has_preview, reply_bytes) = (properties.has_preview, properties.reply_bytes);
-        self.authorize(context, caller, properties, command.is_preview)
-            .await?;
+        self.authorize(context, caller, properties, command.is_preview).await?;
         if let Kind::Mutation(Mutation::CreateSubscriptions(together)) = &mut command.kind {
             for new in &mut together.all {
-                self.authorize(context, caller, new.properties(), command.is_preview)
-                    .await?;
+                self.authorize(context, caller, new.properties(), command.is_preview).await?;
                 new.start = subscriptions::resolve_time(context, &new.at.topic, new.start).await?;
             }
         }
@@ -307,9 +284,7 @@ impl Started {
         if reply_bytes > 0 {
             // Release the command's own memory first, or the reply might wait for it forever.
             let bytes = reply_bytes.max(self.permit.take().map_or(0, |permit| permit.bytes()));
-            let permit = context
-                .memory
-                .acquire(bytes, Class::Outbound, &caller.share);
+            let permit = context.memory.acquire(bytes, Class::Outbound, &caller.share);
             self.permit = Some(permit.await.map_err(WireError::from)?);
         }
         if let Some((topic, offset)) = command.sought_offset() {
@@ -352,23 +327,15 @@ impl Started {
             context.metrics.refused(ErrorCode::Unauthorized);
         }
         let is_audited = is_denied || (properties.is_action && !is_preview);
-        self.audit
-            .extend(is_audited.then(|| properties.audit(caller)));
+        self.audit.extend(is_audited.then(|| properties.audit(caller)));
         allowed
     }
 
     /// Returns the command's result and its memory. Call this only once the shard's output has arrived.
     fn finish(mut self, context: &Context) -> (Result<AnyReply, WireError>, Option<Permit>) {
-        let of_shard = self
-            .of_shard
-            .try_recv()
-            .unwrap_or_else(|_| Err(outcome_unknown()));
+        let of_shard = self.of_shard.try_recv().unwrap_or_else(|_| Err(outcome_unknown()));
         let mut result = of_shard.and_then(|reply| self.own.unwrap_or(Ok(reply)));
-        if let Some(status) = result
-            .as_mut()
-            .ok()
-            .and_then(AnyReply::value_mut::<ShowStatus>)
-        {
+        if let Some(status) = result.as_mut().ok().and_then(AnyReply::value_mut::<ShowStatus>) {
             context.health.complete_status(status);
         }
         for entry in self.audit {
@@ -389,9 +356,7 @@ impl Started {
 async fn status(context: &Context, caller: &Caller) -> Result<StatusView, WireError> {
     let limits = caller.limits().cloned().unwrap_or_default();
     let scan = StatusScan::for_client(limits, context.push_origins.clone());
-    let status = context
-        .shard
-        .status::<()>(scan, |(), _, _| {}, Duration::MAX);
+    let status = context.shard.status::<()>(scan, |(), _, _| {}, Duration::MAX);
     let (status, ()) = status.await.map_err(|_| stopped())?;
     Ok(status)
 }

@@ -39,12 +39,7 @@ pub async fn settings(
         return Ok(settings);
     }
     // Only a confirmed leader may say that the queue does not exist.
-    let describe = DescribeQueue {
-        at,
-        audited_as: "queue.show",
-    };
-    let QueueInfo {
-        labels, is_ordered, ..
-    } = super::run(context, caller, describe).await?.value.0;
+    let describe = DescribeQueue { at, audited_as: "queue.show" };
+    let QueueInfo { labels, is_ordered, .. } = super::run(context, caller, describe).await?.value.0;
     Ok(QueueSettings { labels, is_ordered })
 }

@@ -85,8 +85,7 @@ impl<'a> Scan<'a> {
                 self.candidates = slice.candidates.into();
                 self.search.offsets.start = slice.next.0;
             }
-            self.deadline
-                .get_or_insert_with(|| Instant::now() + self.time_max);
+            self.deadline.get_or_insert_with(|| Instant::now() + self.time_max);
             self.failure = None;
             if let Some(candidate) = self.candidates.pop_front()
                 && self.matches(&candidate).await?
@@ -101,10 +100,7 @@ impl<'a> Scan<'a> {
     pub fn remainder(&self) -> Option<Offset> {
         let offsets = &self.search.offsets;
         let unselected = (!offsets.is_empty()).then_some(Offset(offsets.start));
-        self.candidates
-            .front()
-            .map(|next| next.offset)
-            .or(unselected)
+        self.candidates.front().map(|next| next.offset).or(unselected)
     }
 
     /// Returns the message of the last candidate as a run of one, or `None` if it is corrupt or has just been removed.
@@ -119,9 +115,7 @@ impl<'a> Scan<'a> {
             return Ok(false);
         };
         let body = self.body(candidate).await?;
-        let message = body
-            .as_ref()
-            .and_then(|body| MessageView::split(&body.messages).ok());
+        let message = body.as_ref().and_then(|body| MessageView::split(&body.messages).ok());
         Ok(!message
             .is_some_and(|(message, _)| filters.iter().any(|filter| filter.matches(&message))))
     }
@@ -190,12 +184,7 @@ pub(super) fn search_from(
 ) -> Result<Search, WireError> {
     let all = queue.offsets_of(&collection);
     let offsets = from.0.clamp(all.start, all.end)..all.end;
-    let search = Search {
-        collection,
-        selection,
-        change,
-        offsets,
-    };
+    let search = Search { collection, selection, change, offsets };
     search.check().map(|()| search)
 }
 

@@ -97,17 +97,9 @@ impl<'a> AdminSession<'a> {
         let address = (self.registration, number);
         let (started, submission) =
             start(self.context, self.caller, *command, address, permit).await;
-        let in_flight = InFlight {
-            id,
-            started,
-            encode,
-            slot,
-        };
+        let in_flight = InFlight { id, started, encode, slot };
         self.in_flight.lock().insert(number, in_flight);
-        self.context
-            .shard
-            .send(Message::Command(submission, None))
-            .await
+        self.context.shard.send(Message::Command(submission, None)).await
     }
 
     /// Returns the response that an `Output::Response` with this number announces, unless it is not in flight.
@@ -179,13 +171,8 @@ mod tests {
         assert!(!connection.is_cancelled());
 
         let revoked = run(Request::TokenRevoke { name }).await;
-        assert!(
-            matches!(revoked, WireResponse::Response(Ok(_))),
-            "{revoked:?}"
-        );
-        timeout(Duration::from_secs(30), connection.cancelled())
-            .await
-            .unwrap();
+        assert!(matches!(revoked, WireResponse::Response(Ok(_))), "{revoked:?}");
+        timeout(Duration::from_secs(30), connection.cancelled()).await.unwrap();
         let again = authenticate(context, Some(&token), CancellationToken::new()).await;
         assert!(
             matches!(again, Err(ServiceError::Refused(error)) if error.code == ErrorCode::Unauthorized)

@@ -48,11 +48,8 @@ impl Handler for CountTasks {
                 _ => Waits::new(),
             };
             // Only the messages can tell which of them wait for a handler.
-            let has_handler = |it: &TaskCount| {
-                it.task
-                    .as_ref()
-                    .is_none_or(|it| !waits.contains_key(it.as_str()))
-            };
+            let has_handler =
+                |it: &TaskCount| it.task.as_ref().is_none_or(|it| !waits.contains_key(it.as_str()));
             if let Some(kept) = kept.filter(|kept| kept.iter().all(has_handler)) {
                 let mut counts = TaskCounts::default();
                 counts.tasks = kept;
@@ -106,10 +103,8 @@ pub(super) async fn explain_wait(
     body: (TopicId, Offset),
     explanation: &mut Explanation,
 ) -> Result<(), WireError> {
-    let is_waiting = matches!(
-        explanation.state,
-        Some(MessageState::Ready | MessageState::Scheduled)
-    );
+    let is_waiting =
+        matches!(explanation.state, Some(MessageState::Ready | MessageState::Scheduled));
     let was_released = was_released(explanation.deliveries, explanation.failures);
     if waits.is_empty() || !is_waiting || !was_released {
         return Ok(());

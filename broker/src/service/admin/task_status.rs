@@ -75,11 +75,7 @@ impl Handler for ListTasks {
         let scope = Scope::new(&self.topic, &self.subscription, &self.task)?;
         let (call, page) = (self, TaskPage::default());
         let late_after_ms = context.health.symptoms().late_after_ms();
-        let tasks = Tasks {
-            call,
-            page,
-            late_after_ms,
-        };
+        let tasks = Tasks { call, page, late_after_ms };
         let (mut tasks, now) = scope.collect(context, caller, tasks).await?;
         tasks.page.now = now;
         Ok(tasks.page)
@@ -143,9 +139,7 @@ impl Listing for Workers {
             && let Some(worker) = workers.next()
         {
             let names = worker.tasks.iter();
-            self.bytes += names
-                .map(|name| size_of::<String>() + name.len())
-                .sum::<usize>();
+            self.bytes += names.map(|name| size_of::<String>() + name.len()).sum::<usize>();
             examined += worker.tasks.len() + worker.running as usize;
             self.page.workers.push(worker);
         }
@@ -202,10 +196,7 @@ impl Scope {
                 "the task's name has {bytes} bytes, but must have 1 to {NAME_BYTES_MAX}"
             ));
         }
-        Ok(Self {
-            topic: topic.clone(),
-            subscription: subscription.clone(),
-        })
+        Ok(Self { topic: topic.clone(), subscription: subscription.clone() })
     }
 
     /// Shows `listing` each of these queues, by topic and name. Returns it with the time of its last slice.
@@ -247,9 +238,8 @@ impl Scope {
             (Some(topic), None) => _ = topics::id(queue, topic)?,
             (None, _) => {}
         }
-        let named = queue
-            .task_queues()
-            .filter_map(|id| Some((queue.names_of_subscription(id)?, id)));
+        let named =
+            queue.task_queues().filter_map(|id| Some((queue.names_of_subscription(id)?, id)));
         let is_wanted = |((of, name), _): &(Names, _)| {
             topic.is_none_or(|topic| topic == &**of)
                 && subscription.is_none_or(|wanted| wanted == &**name)

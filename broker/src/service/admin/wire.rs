@@ -197,22 +197,10 @@ fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError
 }
 
 fn replayed(arguments: &[u8]) -> Result<Converted<Bytes>, WireError> {
-    let Replay {
-        topic,
-        subscription,
-        from,
-        ..
-    } = Replay::decode(arguments, UnknownTags::Refuse)?;
+    let Replay { topic, subscription, from, .. } = Replay::decode(arguments, UnknownTags::Refuse)?;
     let from = from.ok_or_else(|| malformed("a replay needs the position to start from"))?;
     Ok(Converted {
-        command: RewindSubscription::replay(
-            Target {
-                topic,
-                subscription,
-            },
-            from,
-        )
-        .into_command(),
+        command: RewindSubscription::replay(Target { topic, subscription }, from).into_command(),
         encode: Box::new(|reply| fields(reply.effects.impact)),
     })
 }
@@ -264,18 +252,11 @@ fn fields(reply: impl Value) -> Bytes {
 /// Converts the request of a `Preview` or `Execute` call.
 fn carried(request: Option<Request>) -> Result<Converted<Response>, WireError> {
     let text = "only a purge, a deletion, a seek or an update can be previewed or counted; send other requests directly";
-    request
-        .filter(has_impact)
-        .map(plain)
-        .ok_or_else(|| malformed(text))
+    request.filter(has_impact).map(plain).ok_or_else(|| malformed(text))
 }
 
 fn configured(call: Configure) -> Result<Converted<Response>, WireError> {
-    let Configure {
-        request,
-        topic_rules,
-        subscription_rules: mut rules,
-    } = call;
+    let Configure { request, topic_rules, subscription_rules: mut rules } = call;
     if rules.push_secret_versions.is_some() {
         return Err(malformed(
             "the versions of the push secret cannot be set; rotate or retire a secret instead",
@@ -290,11 +271,7 @@ fn configured(call: Configure) -> Result<Converted<Response>, WireError> {
         _ => false,
     });
     let text = "rules must come with a request that creates or updates their topic or subscription";
-    Ok(convert_request(
-        request.ok_or_else(|| malformed(text))?,
-        topic_rules,
-        rules,
-    ))
+    Ok(convert_request(request.ok_or_else(|| malformed(text))?, topic_rules, rules))
 }
 
 fn together(call: CreateTogether) -> Result<Converted<Bytes>, WireError> {
@@ -304,17 +281,12 @@ fn together(call: CreateTogether) -> Result<Converted<Bytes>, WireError> {
             "the call has {count} subscriptions, but the limit is {max}; split it"
         )));
     }
-    let all = call
-        .subscriptions
-        .into_iter()
-        .map(|one| match configured(one)?.command.kind {
-            Kind::Mutation(Mutation::CreateSubscription(new)) => Ok(new),
-            _ => Err(malformed("only subscriptions can be created together")),
-        });
+    let all = call.subscriptions.into_iter().map(|one| match configured(one)?.command.kind {
+        Kind::Mutation(Mutation::CreateSubscription(new)) => Ok(new),
+        _ => Err(malformed("only subscriptions can be created together")),
+    });
     let all = all.collect::<Result<_, WireError>>()?;
-    Ok(convert(CreateSubscriptions { all }, |()| {
-        fields(Impact::default())
-    }))
+    Ok(convert(CreateSubscriptions { all }, |()| fields(Impact::default())))
 }
 
 fn executed(Converted { command, encode }: Converted<Response>) -> Converted<Bytes> {
@@ -334,11 +306,7 @@ fn previewed<T>(converted: Converted<T>) -> Converted<Bytes> {
 }
 
 fn messages(Page { items, next, more }: Page<PeekedMessage>) -> Response {
-    Response::Messages {
-        messages: items,
-        next,
-        more,
-    }
+    Response::Messages { messages: items, next, more }
 }
 
 fn describe_topic(details: TopicDetails) -> Bytes {

@@ -88,9 +88,8 @@ impl<'a> BodyReader<'a> {
 
     /// Returns a message from the last read, and drops those before it.
     fn take_from_last_read(&mut self, (topic, offset): (TopicId, Offset)) -> Option<Run> {
-        let runs = Some(&mut self.last_read)
-            .filter(|read| read.0 == topic)
-            .map(|read| &mut read.1)?;
+        let runs =
+            Some(&mut self.last_read).filter(|read| read.0 == topic).map(|read| &mut read.1)?;
         while runs.front()?.end() <= offset {
             runs.pop_front();
         }

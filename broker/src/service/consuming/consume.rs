@@ -44,16 +44,8 @@ pub async fn open_session(
     let Some(create) = &mut open.create else {
         return open_checked(context, registration, open).await;
     };
-    let at = Target {
-        topic: open.topic.clone(),
-        subscription: open.subscription.clone(),
-    };
-    let new = new_subscription(
-        at,
-        create.config.clone(),
-        SubscriptionRules::new(),
-        create.start,
-    );
+    let at = Target { topic: open.topic.clone(), subscription: open.subscription.clone() };
+    let new = new_subscription(at, create.config.clone(), SubscriptionRules::new(), create.start);
     create.config = new.change.on_defaults().config;
     let properties = new.properties();
     let (need, audit) = (properties.need, properties.audit(caller));
@@ -75,17 +67,10 @@ async fn open_checked(
     registration: &mut Registration,
     open: OpenConsumer,
 ) -> Result<ConsumerOpened, ServiceError> {
-    let start = open
-        .create
-        .as_ref()
-        .map_or(StartAt::Earliest, |create| create.start);
+    let start = open.create.as_ref().map_or(StartAt::Earliest, |create| create.start);
     let start = position(resolve_time(context, &open.topic, start).await?)?;
-    let input = Input::OpenConsumer {
-        stream: registration.id,
-        open,
-        token: session_secret(),
-        start,
-    };
+    let input =
+        Input::OpenConsumer { stream: registration.id, open, token: session_secret(), start };
     context.shard.input(input).await?;
     match registration.open_response().await {
         Output::ConsumerOpened(opened) => Ok(*opened),
@@ -102,11 +87,7 @@ pub async fn open_settlements(
     OpenSettlements { session, token }: OpenSettlements,
 ) -> Result<(), ServiceError> {
     rights::check(context, caller, Need::Session(session)).await?;
-    let input = Input::OpenSettlements {
-        stream: registration.id,
-        session,
-        token,
-    };
+    let input = Input::OpenSettlements { stream: registration.id, session, token };
     context.shard.input(input).await?;
     match registration.open_response().await {
         Output::SettlementsOpened => Ok(()),

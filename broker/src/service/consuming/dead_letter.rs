@@ -148,26 +148,17 @@ fn from_record(record: &Record<'_>, timestamp: Timestamp, letter: &DeadLetter) -
             from_settlements(&items, offset, timestamp)
         }
         Record::SettleTaken(record) => {
-            let own = record
-                .items
-                .iter()
-                .filter(|item| item.lease.offset == offset);
+            let own = record.items.iter().filter(|item| item.lease.offset == offset);
             let items: Vec<_> = own.filter_map(|item| item.as_entry()).collect();
             from_settlements(&items, offset, timestamp)
         }
-        Record::Expire(Expired::Processing { items, .. }) => from_overdue(
-            items,
-            offset,
-            "the handler took longer than the processing timeout",
-        ),
+        Record::Expire(Expired::Processing { items, .. }) => {
+            from_overdue(items, offset, "the handler took longer than the processing timeout")
+        }
         Record::TimedOut(record)
             if record.failed.iter().any(|item| item.lease.offset == offset) =>
         {
-            from_overdue(
-                &record.failed,
-                offset,
-                "its lease ran out before it was settled",
-            )
+            from_overdue(&record.failed, offset, "its lease ran out before it was settled")
         }
         Record::Expire(Expired::Ttl { .. } | Expired::TopicTtl { .. }) => {
             from_text("its time to live was over")
@@ -176,10 +167,7 @@ fn from_record(record: &Record<'_>, timestamp: Timestamp, letter: &DeadLetter) -
             from_text("it became older than the subscription's max age")
         }
         // The record's history belongs to the one message that was charged with the failure.
-        Record::SessionEnd {
-            story: Some(failure),
-            ..
-        } if letter.failures > 0 => FailureDetails {
+        Record::SessionEnd { story: Some(failure), .. } if letter.failures > 0 => FailureDetails {
             text: "its consumer's connection was lost and did not come back".to_owned(),
             code: 0,
             history: failure.history.clone(),
@@ -191,11 +179,7 @@ fn from_record(record: &Record<'_>, timestamp: Timestamp, letter: &DeadLetter) -
                 .last()
                 .map(|last| (last.code, operator_error(&last.consumer)))
                 .unwrap_or_default();
-            FailureDetails {
-                code,
-                text,
-                history,
-            }
+            FailureDetails { code, text, history }
         }
         Record::Groups(_) => from_parts(letter, timestamp),
         Record::Damaged { .. } => from_text("its bytes are damaged on disk"),
@@ -214,17 +198,12 @@ fn from_parts(letter: &DeadLetter, timestamp: Timestamp) -> FailureDetails {
         outcome: FailureKind::Reject,
         code,
     };
-    FailureDetails {
-        code,
-        text: text.to_string(),
-        history: vec![judgement],
-    }
+    FailureDetails { code, text: text.to_string(), history: vec![judgement] }
 }
 
 fn from_settlements(items: &[SettleEntry], offset: Offset, timestamp: Timestamp) -> FailureDetails {
     let item = final_settlement(items, offset);
-    item.map(|item| from_settlement(item, timestamp))
-        .unwrap_or_default()
+    item.map(|item| from_settlement(item, timestamp)).unwrap_or_default()
 }
 
 fn from_overdue(items: &[Overdue], offset: Offset, text: &str) -> FailureDetails {
@@ -272,22 +251,13 @@ fn from_settlement(item: &SettleEntry, timestamp: Timestamp) -> FailureDetails {
     let mut history = item.history.clone();
     if let Some(last) = history.last_mut() {
         last.at = timestamp;
-        last.duration_ms = item
-            .begun_at
-            .map_or(0, |started| timestamp.ms_since(started));
+        last.duration_ms = item.begun_at.map_or(0, |started| timestamp.ms_since(started));
     }
-    FailureDetails {
-        code,
-        text,
-        history,
-    }
+    FailureDetails { code, text, history }
 }
 
 fn from_text(text: &str) -> FailureDetails {
-    FailureDetails {
-        text: text.to_owned(),
-        ..FailureDetails::default()
-    }
+    FailureDetails { text: text.to_owned(), ..FailureDetails::default() }
 }
 
 /// Encodes the `mp-dead-*` headers in the message header layout, in at most `EXTRA_BYTES_MAX` bytes. `published_at` is
@@ -325,17 +295,8 @@ pub(in crate::service) fn headers(
 fn history_text(history: &[HistoryItem]) -> String {
     let mut out = String::new();
     for item in most_recent(history) {
-        let HistoryItem {
-            at,
-            duration_ms,
-            consumer,
-            outcome,
-            code,
-        } = item;
-        out.push_str(&format!(
-            "{at}\t{duration_ms}\t{consumer}\t{}\t{code}\n",
-            outcome.as_str()
-        ));
+        let HistoryItem { at, duration_ms, consumer, outcome, code } = item;
+        out.push_str(&format!("{at}\t{duration_ms}\t{consumer}\t{}\t{code}\n", outcome.as_str()));
     }
     out
 }
@@ -345,11 +306,7 @@ fn most_recent(history: &[HistoryItem]) -> &[HistoryItem] {
 }
 
 fn consumer(failure: &FailureDetails) -> String {
-    failure
-        .history
-        .last()
-        .map(|item| item.consumer.clone())
-        .unwrap_or_default()
+    failure.history.last().map(|item| item.consumer.clone()).unwrap_or_default()
 }
 
 /// Builds a dead letter's entry in a listing.
@@ -360,15 +317,13 @@ pub fn view(
     failure: FailureDetails,
     body: Option<&Run>,
 ) -> DeadLetterView {
-    let history = most_recent(&failure.history)
-        .iter()
-        .map(|item| HistoryView {
-            at: item.at,
-            duration_ms: item.duration_ms,
-            consumer: item.consumer.clone(),
-            outcome: item.outcome.as_str().to_owned(),
-            code: item.code,
-        });
+    let history = most_recent(&failure.history).iter().map(|item| HistoryView {
+        at: item.at,
+        duration_ms: item.duration_ms,
+        consumer: item.consumer.clone(),
+        outcome: item.outcome.as_str().to_owned(),
+        code: item.code,
+    });
     DeadLetterView {
         offset,
         source_topic: letter.source_topic.to_string(),
@@ -387,9 +342,7 @@ pub fn view(
         history: history.collect(),
         error: cut_reason(failure.text),
         // Copied, so that a page does not keep whole records in memory.
-        message: body
-            .map(|run| Bytes::copy_from_slice(&run.messages))
-            .unwrap_or_default(),
+        message: body.map(|run| Bytes::copy_from_slice(&run.messages)).unwrap_or_default(),
     }
 }
 
@@ -417,15 +370,8 @@ mod tests {
     #[test]
     fn the_first_settlement_of_the_last_delivery_counts() {
         let rejected = |offset, delivery, code| SettleEntry {
-            lease: LeaseName {
-                offset: Offset(offset),
-                delivery: Delivery(delivery),
-            },
-            outcome: Outcome::Reject {
-                kind: RejectKind::Rejected,
-                code,
-                reason: String::new(),
-            },
+            lease: LeaseName { offset: Offset(offset), delivery: Delivery(delivery) },
+            outcome: Outcome::Reject { kind: RejectKind::Rejected, code, reason: String::new() },
             begun_at: None,
             history: Vec::new(),
         };

@@ -32,9 +32,7 @@ impl TakeGate {
     pub(in crate::service) fn try_enter(&self) -> Option<Pass> {
         // The flag stays locked meanwhile, so `close` cannot miss this pass.
         let is_closed = self.is_closed.borrow();
-        (!*is_closed).then(|| Pass {
-            _counted: self.passes.subscribe(),
-        })
+        (!*is_closed).then(|| Pass { _counted: self.passes.subscribe() })
     }
 
     pub(in crate::service) async fn enter(&self) -> Pass {

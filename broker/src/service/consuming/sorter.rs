@@ -79,11 +79,7 @@ async fn sort(context: &Context) -> Result<Infallible, WireError> {
 /// Pushes the step's messages until all are pushed or the time is over.
 async fn read_bodies(context: &Context, step: &mut SortStep) -> Result<(), WireError> {
     let share = context.memory.connection(None);
-    let reserve = |bytes: usize| {
-        context
-            .memory
-            .acquire(bytes as u64, Class::Outbound, &share)
-    };
+    let reserve = |bytes: usize| context.memory.acquire(bytes as u64, Class::Outbound, &share);
     // Deliveries wait for the sorter, so it asks for the memory of a large message only when it meets one.
     let mut permit = reserve(SMALL_READ_BYTES_MAX).await?;
     let mut reader = BodyReader::new(&context.bodies);
@@ -98,9 +94,7 @@ async fn read_bodies(context: &Context, step: &mut SortStep) -> Result<(), WireE
             }
             read => read.map_err(BodyError::into_wire_error)?,
         };
-        let message = run
-            .as_ref()
-            .and_then(|run| MessageView::split(&run.messages).ok());
+        let message = run.as_ref().and_then(|run| MessageView::split(&run.messages).ok());
         let added = match step.dead_letter(0) {
             Some(letter) => {
                 let failure = failures.read(letter, |nth| step.dead_letter(nth + 1)).await;

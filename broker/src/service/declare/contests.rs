@@ -52,10 +52,7 @@ impl Contests {
             open.clear();
         }
         let key = self.hasher.hash_one((name, setting));
-        let contest = open.entry(key).or_insert(Contest {
-            began: now,
-            last: now,
-        });
+        let contest = open.entry(key).or_insert(Contest { began: now, last: now });
         // If this worker could not reach the broker, the others may have been cut off too, so the contest restarts. A gap
         // means nothing for a program that only sends, because it repeats its declaration only when it sends.
         if declarer.is_worker() && now > contest.last.plus_ms(2 * REPEAT_MS) {
@@ -75,14 +72,10 @@ impl Contests {
     }
 
     pub(super) fn was_refused(&self, attempt: &str) -> bool {
-        self.refusals
-            .lock()
-            .contains(&self.hasher.hash_one(attempt))
+        self.refusals.lock().contains(&self.hasher.hash_one(attempt))
     }
 
     pub(super) fn end(&self, name: &Name, setting: &str) {
-        self.open
-            .lock()
-            .remove(&self.hasher.hash_one((name, setting)));
+        self.open.lock().remove(&self.hasher.hash_one((name, setting)));
     }
 }

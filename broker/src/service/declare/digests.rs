@@ -61,14 +61,7 @@ impl Digests {
         entries.retain(|_, entry| used_at < entry.used_at + IDLE_MAX);
         let has_room = entries.values().map(|it| it.bytes).sum::<usize>() + bytes <= self.bytes_max;
         if has_room {
-            entries.insert(
-                key,
-                Entry {
-                    declaration,
-                    bytes,
-                    used_at,
-                },
-            );
+            entries.insert(key, Entry { declaration, bytes, used_at });
         }
         has_room
     }
@@ -82,10 +75,7 @@ mod tests {
     async fn only_an_idle_declaration_makes_room_for_another() {
         let digests = Digests::new(2 * OBJECT_BYTES as u64 * BUDGET_DIVISOR);
         let key = |digest: &str| (None, digest.to_owned());
-        let empty = Arc::new(Declaration {
-            wishes: Vec::new(),
-            queues: Vec::new(),
-        });
+        let empty = Arc::new(Declaration { wishes: Vec::new(), queues: Vec::new() });
         let insert = |digest| digests.insert(key(digest), empty.clone(), 0);
         let is_known = |digest| digests.get(&key(digest)).is_some();
         assert_eq!(["a", "b", "c"].map(insert), [true, true, false]);

@@ -47,10 +47,8 @@ impl Declarer {
     /// Returns the subscriptions that identify this application to an object. Those of the object's topic come first.
     fn owners_of(&self, name: &Name) -> Vec<String> {
         let prefix = format!("{}/", name.topic());
-        let (mut near, far): (Vec<_>, Vec<_>) = self
-            .subscriptions
-            .iter()
-            .partition(|it| it.starts_with(&prefix));
+        let (mut near, far): (Vec<_>, Vec<_>) =
+            self.subscriptions.iter().partition(|it| it.starts_with(&prefix));
         match name {
             Name::Subscription { name, .. } => return vec![prefix + name],
             Name::Topic(_) if !near.is_empty() => {}
@@ -81,20 +79,14 @@ pub fn merge(
         dependent: Values::new(),
     };
     let is_new_code = is_deployment || is_new_code(seen, wish, declarer);
-    remember(
-        &mut merge.declared.fingerprints,
-        fingerprint(&wish.stated, declarer),
-    );
+    remember(&mut merge.declared.fingerprints, fingerprint(&wish.stated, declarer));
     let mut awaits_owner = false;
     let owners = declarer.owners_of(name);
     for (setting, current) in current {
         let (stated, wanted) = (wish.stated.get(setting), &wish.value(setting));
         let before = seen.declared.settings.get(setting);
-        let is_owner = before.is_some_and(|it| {
-            it.owners
-                .iter()
-                .any(|one| declarer.subscriptions.contains(one))
-        });
+        let is_owner = before
+            .is_some_and(|it| it.owners.iter().any(|one| declarer.subscriptions.contains(one)));
         // Another application, or a program that only sends, need not know every setting.
         if stated.is_none() && !is_owner {
             continue;
@@ -122,9 +114,7 @@ pub fn merge(
                 && (declarer.is_worker() || now > before.since.plus_ms(REMOVAL_PROTECTED_MS));
             let is_held_up = |it: &Contests| !it.contest(name, setting, declarer, now);
             if !is_deployment && !is_unclaimed && contests.is_some_and(is_held_up) {
-                merge
-                    .waiting
-                    .extend((follows && current != wanted).then(|| setting.clone()));
+                merge.waiting.extend((follows && current != wanted).then(|| setting.clone()));
                 continue;
             }
         }
@@ -146,12 +136,8 @@ pub fn merge(
         }
         // The list only grows, so that workers with different handlers do not keep rewriting it.
         if is_owner || after.owners.is_empty() {
-            let new = Vec::from_iter(
-                owners
-                    .iter()
-                    .filter(|it| !after.owners.contains(it))
-                    .cloned(),
-            );
+            let new =
+                Vec::from_iter(owners.iter().filter(|it| !after.owners.contains(it)).cloned());
             after.owners.extend(new);
             after.owners.truncate(OWNERS_MAX);
         }
@@ -182,14 +168,10 @@ impl Merge {
     /// Takes back the changes that would be wrong without a setting that waits or is overridden.
     fn hold_dependent_changes(&mut self) {
         if !self.waiting.is_empty() {
-            self.waiting
-                .extend(std::mem::take(&mut self.changes).into_keys());
+            self.waiting.extend(std::mem::take(&mut self.changes).into_keys());
         }
         for (qualifier, qualified) in QUALIFIERS {
-            let overridden = self
-                .overridden
-                .iter()
-                .find(|it| qualified.contains(&it.as_str()));
+            let overridden = self.overridden.iter().find(|it| qualified.contains(&it.as_str()));
             let Some(overridden) = overridden.filter(|_| self.changes.contains_key(*qualifier))
             else {
                 continue;
@@ -205,11 +187,8 @@ impl Merge {
 
 /// Returns whether an object has not had this declaration lately.
 pub fn is_new_code(seen: &Observed, wish: &Wish, declarer: &Declarer) -> bool {
-    let is_known = |stated: &Values| {
-        seen.declared
-            .fingerprints
-            .contains(&fingerprint(stated, declarer))
-    };
+    let is_known =
+        |stated: &Values| seen.declared.fingerprints.contains(&fingerprint(stated, declarer));
     // The same code states a queue's default history or leaves it out, depending on the settings that its worker finds.
     !is_known(&wish.stated) && !is_known(&wish.stated_with_history())
 }

@@ -85,9 +85,7 @@ pub(crate) async fn run(
 ) -> Result<DeclarationResult, WireError> {
     // A member that has lost its leadership must not judge by its own state.
     admin::run(context, caller, Ping {}).await?;
-    let has_level = context
-        .shard
-        .inspect(|shard| shard.engine().has_level(Level::Tasks));
+    let has_level = context.shard.inspect(|shard| shard.engine().has_level(Level::Tasks));
     let has_level = has_level.await.map_err(|_| stopped())?;
     let rounded: Wishes;
     let mut wishes = &declaration.wishes;
@@ -95,10 +93,7 @@ pub(crate) async fn run(
         // A rate that the broker has rounded would look like an operator's.
         let round = |(name, wish): &(Name, Result<Wish, WireError>)| {
             let wish = wish.as_ref().map_err(Clone::clone);
-            (
-                name.clone(),
-                wish.and_then(|wish| wish.with_hourly_rates(name)),
-            )
+            (name.clone(), wish.and_then(|wish| wish.with_hourly_rates(name)))
         };
         rounded = wishes.iter().map(round).collect();
         wishes = &rounded;
@@ -109,10 +104,7 @@ pub(crate) async fn run(
         }
         _ => None,
     });
-    let declarer = Declarer {
-        subscriptions: subscriptions.collect(),
-        is_repeat,
-    };
+    let declarer = Declarer { subscriptions: subscriptions.collect(), is_repeat };
     let unlimited_queues = (!has_level).then(|| {
         let queues = worker.iter().flat_map(|_| &declaration.queues);
         let limited = queues.filter(|(_, queue)| queue.as_ref().is_ok_and(has_task_limits));
@@ -122,21 +114,10 @@ pub(crate) async fn run(
         Some(worker) => register(context, caller, worker, declaration.queues.clone()).await?,
         None => HashMap::new(),
     };
-    let run = Run {
-        context,
-        caller,
-        declarer,
-        registrations,
-        unlimited_queues,
-    };
+    let run = Run { context, caller, declarer, registrations, unlimited_queues };
     let (mut notices, complete) = run.declare_all(wishes).await;
     notices.extend(run.leftovers(wishes).await?);
-    Ok(DeclarationResult {
-        notices,
-        complete,
-        repeat_ms: REPEAT_MS,
-        digest: None,
-    })
+    Ok(DeclarationResult { notices, complete, repeat_ms: REPEAT_MS, digest: None })
 }
 
 /// Registers a worker, whose policies do not count yet. It leaves out the queues that it cannot consume.
@@ -146,11 +127,7 @@ async fn register(
     registration: Registration,
     mut queues: Queues,
 ) -> Result<HashMap<Name, Result<String, WireError>>, WireError> {
-    queues.retain(|(name, _)| {
-        caller
-            .authorize(Action::Consume, Some(name.topic()))
-            .is_ok()
-    });
+    queues.retain(|(name, _)| caller.authorize(Action::Consume, Some(name.topic())).is_ok());
     let noted = context.shard.inspect(move |shard| {
         let mut all = HashMap::new();
         for (name, queue) in queues {
@@ -208,9 +185,7 @@ impl Run<'_> {
                 let found = outcome.unwrap_or_else(|error| {
                     is_complete &= !may_pass(&error);
                     let names = objects.iter().map(|(name, _)| *name);
-                    names
-                        .map(|name| (name, failure(NoticeKind::Refused, name, &error)))
-                        .collect()
+                    names.map(|name| (name, failure(NoticeKind::Refused, name, &error))).collect()
                 });
                 for (name, notice) in found {
                     notices.entry(name).or_default().push(notice);
@@ -265,10 +240,7 @@ impl Run<'_> {
                     }
                     Ok(false) => {
                         let text = "it is missing, and returns when a worker starts; to stop it, pause it or switch it off in the code";
-                        Ok(vec![(
-                            name,
-                            notice(NoticeKind::Overridden, name, None, text),
-                        )])
+                        Ok(vec![(name, notice(NoticeKind::Overridden, name, None, text))])
                     }
                     Err(error) => Err(error),
                 },
@@ -281,10 +253,7 @@ impl Run<'_> {
                 }
             }
         }
-        Err(WireError::new(
-            ErrorCode::Busy,
-            "other requests keep changing it",
-        ))
+        Err(WireError::new(ErrorCode::Busy, "other requests keep changing it"))
     }
 
     /// Creates a schedule, and returns whether it has. A repeat creates only one that the limit on schedules has kept out.
@@ -332,11 +301,8 @@ impl Run<'_> {
             let now = shard.now();
             let queue = shard.engine();
             let omitted = queue.declared_schedules().filter(|(name, declared)| {
-                let mut owners = declared
-                    .settings
-                    .get(TIMING)
-                    .into_iter()
-                    .flat_map(|it| &it.owners);
+                let mut owners =
+                    declared.settings.get(TIMING).into_iter().flat_map(|it| &it.owners);
                 !stated.contains(*name) && owners.any(|owner| subscriptions.contains(owner))
             });
             let named = omitted.filter_map(|(name, _)| {
@@ -350,12 +316,7 @@ impl Run<'_> {
             let command = format!("millpond schedule delete {name}");
             let may_read = self.caller.authorize(Action::Read, Some(&topic)).is_ok();
             let name = Name::Schedule { topic, name };
-            if may_read
-                && self
-                    .context
-                    .contests
-                    .contest(&name, EXISTENCE, &self.declarer, now)
-            {
+            if may_read && self.context.contests.contest(&name, EXISTENCE, &self.declarer, now) {
                 // It may belong to another application that shares a queue with this one, and whose workers are down.
                 let text = format!(
                     "no running program declares it, but it still exists; if it was removed from the code, delete it \
@@ -382,12 +343,7 @@ fn has_task_limits(queue: &WorkerQueue) -> bool {
 fn doubts(name: &Name, wish: &Wish) -> Vec<Notice> {
     let doubt = |(setting, text): &(&str, String)| {
         let text = format!("{setting}: {text}");
-        notice(
-            NoticeKind::Ambiguous,
-            name,
-            Some(&setting.to_string()),
-            &text,
-        )
+        notice(NoticeKind::Ambiguous, name, Some(&setting.to_string()), &text)
     };
     wish.doubts().iter().map(doubt).collect()
 }

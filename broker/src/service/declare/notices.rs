@@ -9,9 +9,7 @@ use crate::shard::admin::declared::values::{self, MESSAGE, PAUSED, RUNNING};
 
 /// Describes each setting of an object that has changed, or that differs from the code.
 pub(super) fn of_part(part: &Part<'_>) -> Vec<Notice> {
-    let Part {
-        name, wish, merge, ..
-    } = part;
+    let Part { name, wish, merge, .. } = part;
     let mut notices = Vec::from_iter(merge.changes.iter().map(|(setting, value)| {
         let text = match setting == "filter" && values::shown(value) != "none" {
             true => "; new messages that do not match it are discarded",
@@ -37,11 +35,7 @@ pub(super) fn of_part(part: &Part<'_>) -> Vec<Notice> {
     }
     for setting in &merge.overridden {
         let command = command(name, setting, &wish.value(setting));
-        let restart = if setting == MESSAGE {
-            " and restart a worker"
-        } else {
-            ""
-        };
+        let restart = if setting == MESSAGE { " and restart a worker" } else { "" };
         let text = format!(
             ", because it was set outside the code; to follow the code, run `{command}`{restart}"
         );

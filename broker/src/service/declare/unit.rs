@@ -151,9 +151,7 @@ impl Run<'_> {
 
         let is_topic = |name: &Name| matches!(name, Name::Topic(_));
         let is_tied = obstacles.iter().any(|(name, _)| is_topic(name))
-            || parts
-                .iter()
-                .any(|it| is_topic(it.name) && !it.merge.changes.is_empty());
+            || parts.iter().any(|it| is_topic(it.name) && !it.merge.changes.is_empty());
         let mut causes = obstacles.to_vec();
         for part in parts.iter_mut() {
             self.fit_level(part).await?;
@@ -189,10 +187,7 @@ impl Run<'_> {
             part.refused.insert(TASK_ORDER.to_owned(), reason);
         }
         if unlimited.contains(part.name) {
-            part.hold(
-                "the limits of its tasks (they need feature level 4)",
-                related::is_limit,
-            );
+            part.hold("the limits of its tasks (they need feature level 4)", related::is_limit);
         }
         Ok(())
     }
@@ -257,10 +252,7 @@ impl Run<'_> {
             Ok(Some(update)) => update,
             Err(error) => return Ok(Some(error.message)),
         };
-        let preview = Command {
-            kind: Kind::Mutation(update),
-            is_preview: true,
-        };
+        let preview = Command { kind: Kind::Mutation(update), is_preview: true };
         match Box::pin(admin::run_any(self.context, self.caller, preview)).await {
             Ok(reply) => Ok(harm(&reply.effects.impact, changes).map(|harm| {
                 let arguments =
@@ -295,12 +287,7 @@ impl Run<'_> {
         }
         if let Some(topic) = logged.first().map(|part| part.name.topic().to_owned()) {
             let parts = logged;
-            Box::pin(admin::run(
-                self.context,
-                self.caller,
-                Declare { topic, parts },
-            ))
-            .await?;
+            Box::pin(admin::run(self.context, self.caller, Declare { topic, parts })).await?;
         }
         Ok(())
     }
@@ -332,8 +319,7 @@ impl Part<'_> {
     /// Keeps the chosen changes from being made, because of `cause`.
     fn hold(&mut self, cause: &str, is_chosen: impl Fn(&str) -> bool) {
         let settings = self.merge.changes.keys().filter(|it| is_chosen(it));
-        self.held
-            .extend(settings.map(|it| (it.clone(), cause.to_owned())));
+        self.held.extend(settings.map(|it| (it.clone(), cause.to_owned())));
         self.merge.changes.retain(|it, _| !is_chosen(it));
     }
 

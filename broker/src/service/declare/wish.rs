@@ -68,18 +68,11 @@ impl Wish {
                 (
                     whole.clone(),
                     Current::Schedule(whole),
-                    vec![Current::Schedule(values::of_schedule(
-                        &ScheduleSettings::new(),
-                    ))],
+                    vec![Current::Schedule(values::of_schedule(&ScheduleSettings::new()))],
                 )
             }
         };
-        Ok(Self {
-            given,
-            stated,
-            whole,
-            defaults,
-        })
+        Ok(Self { given, stated, whole, defaults })
     }
 
     /// Returns the wish that a cluster below `Level::Tasks` can fulfil.
@@ -117,8 +110,7 @@ impl Wish {
         if seen.current == self.whole && declared.keys().all(|it| stated.contains_key(it)) {
             return stated.clone();
         }
-        seen.current
-            .values(|it| stated.contains_key(it) || declared.contains_key(it))
+        seen.current.values(|it| stated.contains_key(it) || declared.contains_key(it))
     }
 
     /// Returns the stated settings together with a topic's default history.
@@ -160,26 +152,17 @@ impl Wish {
                 Mutation::UpdateTopic(UpdateTopic { name, change })
             }
             (
-                Name::Subscription {
-                    topic,
-                    name: subscription,
-                },
+                Name::Subscription { topic, name: subscription },
                 Current::Subscription(current),
                 _,
             ) => {
                 let change = values::table_change(&**current, changes).map_err(invalid)?;
-                let at = Target {
-                    topic,
-                    subscription,
-                };
+                let at = Target { topic, subscription };
                 Mutation::UpdateSubscription(UpdateSubscription { at, change })
             }
             (Name::Schedule { topic, name }, _, Stated::Schedule(new)) => {
                 let settings = values::schedule_change(new, |name| changes.contains_key(name));
-                let schedule = ScheduleName {
-                    name,
-                    topic: Some(topic),
-                };
+                let schedule = ScheduleName { name, topic: Some(topic) };
                 Mutation::UpdateSchedule(UpdateSchedule { schedule, settings })
             }
             _ => unreachable!("the name, the object and the wish are of one kind"),

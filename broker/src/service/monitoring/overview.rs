@@ -41,27 +41,16 @@ pub(crate) async fn overview(
     context: &Context,
     caller: &Caller,
 ) -> Result<Reply<Overview>, WireError> {
-    let Reply {
-        value: mut status,
-        effects,
-        permit,
-    } = admin::run(context, caller, ShowStatus {}).await?;
+    let Reply { value: mut status, effects, permit } =
+        admin::run(context, caller, ShowStatus {}).await?;
     let views = std::mem::take(&mut status.subscriptions);
     let limits = caller.limits().cloned().unwrap_or_default();
     let rows = context.health.survey_for(views, &limits).await;
     let rows = rows.map_err(|_| stopped())?;
     let topic_problems = context.health.topic_problems(&limits).await;
     let topic_problems = topic_problems.map_err(|_| stopped())?;
-    let value = Overview {
-        status,
-        rows,
-        topic_problems,
-    };
-    Ok(Reply {
-        value,
-        effects,
-        permit,
-    })
+    let value = Overview { status, rows, topic_problems };
+    Ok(Reply { value, effects, permit })
 }
 
 /// Returns one subscription's activity and consumers.
@@ -70,17 +59,9 @@ pub(crate) async fn details(
     caller: &Caller,
     (topic, subscription): (String, String),
 ) -> Result<Details, WireError> {
-    let at = Target {
-        topic,
-        subscription,
-    };
+    let at = Target { topic, subscription };
     let shown = admin::run(context, caller, ShowSubscription { at }).await?;
-    let SubscriptionDetails {
-        view,
-        lanes,
-        ledger,
-        ..
-    } = shown.value;
+    let SubscriptionDetails { view, lanes, ledger, .. } = shown.value;
     let limits = caller.limits().cloned().unwrap_or_default();
     let id = view.id;
     let found = context.shard.inspect(move |shard| {
@@ -90,10 +71,7 @@ pub(crate) async fn details(
         (consumers, takers, now)
     });
     let (consumers, takers, now) = found.await.map_err(|_| stopped())?;
-    let text = format!(
-        "subscription {}/{} has just been deleted",
-        view.topic, view.name
-    );
+    let text = format!("subscription {}/{} has just been deleted", view.topic, view.name);
     let rows = context.health.survey_for(vec![view], &limits).await;
     let row = rows.map_err(|_| stopped())?.pop();
     Ok(Details {

@@ -37,10 +37,7 @@ pub async fn ack_and_publish(
         AckLease::OfSession(session, lease) => (Holder::Session(session), lease, None),
         AckLease::Receipt(text, report) => {
             let invalid = || {
-                WireError::new(
-                    ErrorCode::Malformed,
-                    "this is not a receipt of this subscription",
-                )
+                WireError::new(ErrorCode::Malformed, "this is not a receipt of this subscription")
             };
             let receipts = Receipts::of(ask.serving, [text.as_str()]);
             let receipts = receipts.check(context).await?;
@@ -49,10 +46,7 @@ pub async fn ack_and_publish(
         }
     };
     caller.charge_publish(count)?;
-    let target = Target {
-        topic,
-        subscription,
-    };
+    let target = Target { topic, subscription };
     if let Some(report) = &report {
         reports::wait_for_memory(context, report.text().len()).await;
     }

@@ -29,30 +29,21 @@ pub async fn open(
     check_id(&open)?;
     let ask = Ask::new(context).await?;
     let stream = ask.stream;
-    match ask
-        .ask(Question::Input(Input::OpenProducer { stream, open }))
-        .await?
-    {
-        Output::ProducerOpened {
-            handle,
-            topic,
-            producer,
-            epoch,
-            last_sequence,
-        } => Ok(ProducerOpened {
-            handle,
-            topic,
-            producer,
-            epoch,
-            last_sequence,
-            credit: Credit {
-                max_messages: window_messages(caller).into(),
-                max_bytes: WINDOW_BYTES,
-            },
-        }),
-        Output::ProducerEnded {
-            error: Some(error), ..
-        } => Err(error),
+    match ask.ask(Question::Input(Input::OpenProducer { stream, open })).await? {
+        Output::ProducerOpened { handle, topic, producer, epoch, last_sequence } => {
+            Ok(ProducerOpened {
+                handle,
+                topic,
+                producer,
+                epoch,
+                last_sequence,
+                credit: Credit {
+                    max_messages: window_messages(caller).into(),
+                    max_bytes: WINDOW_BYTES,
+                },
+            })
+        }
+        Output::ProducerEnded { error: Some(error), .. } => Err(error),
         _ => Err(outcome_unknown()),
     }
 }
@@ -79,9 +70,7 @@ pub async fn publish(
         let text = "the broker no longer has this producer's state; reopen the producer";
         return Err(WireError::new(ErrorCode::ProducerStateExpired, text));
     }
-    context
-        .metrics
-        .received(count.into(), batch.messages.len() as u64);
+    context.metrics.received(count.into(), batch.messages.len() as u64);
     let ask = Ask::new(context).await?;
     let input = Input::Publish {
         stream: ask.stream,
@@ -108,12 +97,8 @@ pub async fn close(
     caller: &Caller,
     resume: OpenProducer,
 ) -> Result<(), WireError> {
-    let ProducerOpened {
-        producer, epoch, ..
-    } = open(context, caller, resume).await?;
-    let sent = context
-        .shard
-        .input(Input::CloseProducer { producer, epoch });
+    let ProducerOpened { producer, epoch, .. } = open(context, caller, resume).await?;
+    let sent = context.shard.input(Input::CloseProducer { producer, epoch });
     sent.await.map_err(|_| stopped())
 }
 

@@ -62,9 +62,7 @@ pub async fn publish(
         keep: None,
     };
     match ask.send(input).await.inspect_err(refused)? {
-        Done::Appended {
-            messages, ids, at, ..
-        } => Ok(Published { messages, at, ids }),
+        Done::Appended { messages, ids, at, .. } => Ok(Published { messages, at, ids }),
         other => Err(unexpected(&other)),
     }
 }
@@ -78,19 +76,10 @@ pub(crate) fn count_refusal(context: &Context, error: &WireError) {
 
 pub(in crate::service) fn encode_batch(messages: &[Message]) -> Result<(u32, BytesMut), WireError> {
     if messages.is_empty() {
-        return Err(WireError::new(
-            ErrorCode::Malformed,
-            "the batch has no messages",
-        ));
+        return Err(WireError::new(ErrorCode::Malformed, "the batch has no messages"));
     }
-    messages
-        .iter()
-        .try_for_each(Message::check)
-        .map_err(refusal)?;
-    let (count, bytes) = (
-        messages.len(),
-        messages.iter().map(Message::encoded_bytes).sum(),
-    );
+    messages.iter().try_for_each(Message::check).map_err(refusal)?;
+    let (count, bytes) = (messages.len(), messages.iter().map(Message::encoded_bytes).sum());
     if count > BATCH_MESSAGES_MAX as usize || bytes > MESSAGE_BYTES_MAX {
         let text = format!(
             "the batch has {count} messages of {bytes} bytes, but the limits are {BATCH_MESSAGES_MAX} messages and \
@@ -122,10 +111,7 @@ pub fn validate_batch(messages: &[u8], count: u32, previous: Sequence) -> Result
         (last, rest) = (view.sequence(), after);
     }
     if !rest.is_empty() {
-        let text = format!(
-            "the batch has {} extra bytes after its last message",
-            rest.len()
-        );
+        let text = format!("the batch has {} extra bytes after its last message", rest.len());
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
     Ok(())

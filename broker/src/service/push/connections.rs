@@ -57,17 +57,9 @@ impl ConnectionBudget {
     }
 
     fn with_limit(memory: MemoryBudget, all: usize) -> Arc<Self> {
-        let limits = Limits {
-            all,
-            shared: SHARED_MAX.min(all / 3 * 2),
-            reserve: SHARED_MAX.min(all / 8),
-        };
-        Arc::new(Self {
-            share: memory.connection(None),
-            memory,
-            limits,
-            used: Mutex::default(),
-        })
+        let limits =
+            Limits { all, shared: SHARED_MAX.min(all / 3 * 2), reserve: SHARED_MAX.min(all / 8) };
+        Arc::new(Self { share: memory.connection(None), memory, limits, used: Mutex::default() })
     }
 }
 
@@ -95,12 +87,7 @@ pub(super) struct Claim {
 
 impl Claim {
     pub fn new(budget: Arc<ConnectionBudget>, now: Instant) -> Self {
-        Self {
-            budget,
-            held: Vec::new(),
-            peak: 0,
-            peak_since: now,
-        }
+        Self { budget, held: Vec::new(), peak: 0, peak_since: now }
     }
 
     /// Grows to `count` connections. Returns false if they are not all available.
@@ -111,10 +98,7 @@ impl Claim {
             if budget.limits.free(*used, self.held.len(), speed) == 0 {
                 return false;
             }
-            let Ok(memory) = budget
-                .memory
-                .reserve_session(CONNECTION_BYTES, &budget.share)
-            else {
+            let Ok(memory) = budget.memory.reserve_session(CONNECTION_BYTES, &budget.share) else {
                 return false;
             };
             match self.held.len() {

@@ -58,13 +58,9 @@ impl Endpoint {
         let url = rules.push_url.as_deref().unwrap_or_default();
         let connections = rules.push_concurrency_or_default() as usize;
         let timeout = Duration::from_millis(rules.push_timeout_or_default_ms());
-        let destination = context
-            .push_origins
-            .destination(url, connections, timeout)?;
+        let destination = context.push_origins.destination(url, connections, timeout)?;
         let labels = push.secret_labels.iter();
-        let secrets: Option<Vec<_>> = labels
-            .map(|(_, label)| context.push_secret(label))
-            .collect();
+        let secrets: Option<Vec<_>> = labels.map(|(_, label)| context.push_secret(label)).collect();
         let secrets =
             secrets.ok_or("this broker lacks the key from which signing secrets are derived")?;
         let redactor = Redactor::new(url).with_headers(&destination.headers);
@@ -75,10 +71,7 @@ impl Endpoint {
             destination,
             signer: Arc::new(Signer::new(&secrets)),
             redactor,
-            uploads: Uploads {
-                stalled: stalls,
-                lingering: watch::Sender::new(0),
-            },
+            uploads: Uploads { stalled: stalls, lingering: watch::Sender::new(0) },
             has_responded: AtomicBool::new(false),
         })
     }

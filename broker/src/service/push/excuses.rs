@@ -68,11 +68,7 @@ pub(super) fn settlement(
                 Decision::Defer(wait) => Some(wait),
                 _ => (excuse == Excuse::Deferred).then_some(OUTAGE_WAIT),
             };
-            excuse.nack(
-                code as u16,
-                reason,
-                wait.max(verdict.retry_after).map(whole_ms),
-            )
+            excuse.nack(code as u16, reason, wait.max(verdict.retry_after).map(whole_ms))
         }
         (Some(excuse), _) => excuse.nack(0, String::new(), None),
     }
@@ -123,11 +119,7 @@ mod tests {
     const DEFER: Decision = Decision::Defer(Duration::from_secs(1));
 
     fn verdict(status: u16) -> Verdict {
-        let reply = Reply::Response {
-            status,
-            retry_after: None,
-            reason: String::new(),
-        };
+        let reply = Reply::Response { status, retry_after: None, reason: String::new() };
         classify_reply(reply, &[], |_| 0)
     }
 
@@ -135,10 +127,7 @@ mod tests {
     fn codes_that_a_user_has_chosen_keep_their_meaning() {
         let deferred = Some(Excuse::Deferred);
         for (codes, expected) in [
-            (
-                PUSH_BREAKER_CODES.to_vec(),
-                [deferred, deferred, Some(Excuse::Outage)],
-            ),
+            (PUSH_BREAKER_CODES.to_vec(), [deferred, deferred, Some(Excuse::Outage)]),
             (vec![502], [deferred, None, None]),
             (vec![429], [None, None, None]),
             (Vec::new(), [deferred, None, None]),
@@ -156,13 +145,7 @@ mod tests {
     #[test]
     fn only_an_outage_a_chosen_code_or_enough_failures_may_open_the_breaker() {
         let default = SubscriptionRules::new().breaker_codes(PUSH_BREAKER_CODES);
-        assert!(may_open_breaker(
-            &verdict(503),
-            Some(Excuse::Outage),
-            &default,
-            true,
-            1
-        ));
+        assert!(may_open_breaker(&verdict(503), Some(Excuse::Outage), &default, true, 1));
         assert!(!may_open_breaker(&verdict(503), None, &default, true, 1));
         assert!(may_open_breaker(&verdict(503), None, &default, false, 1));
         let may_open = |rules: &SubscriptionRules, status, count| {

@@ -70,11 +70,7 @@ pub(super) fn build(attempt: &Attempt<'_>, message: &MessageView<'_>, extra: &[u
         (is_trace && trace.is_some()) || (has_content_type && is_content_type(name))
     };
     let others = own().filter(|(name, _)| !is_passed_on(name));
-    forward(
-        &mut map,
-        others.chain(Headers::new(extra).flatten()),
-        bytes_left,
-    );
+    forward(&mut map, others.chain(Headers::new(extra).flatten()), bytes_left);
     map
 }
 
@@ -113,10 +109,7 @@ fn forward<'a>(
         }
     }
     for (name, value) in aliased {
-        add(
-            format!("millpond-alias-{}", name.replace(is_unsafe, "-")),
-            value,
-        );
+        add(format!("millpond-alias-{}", name.replace(is_unsafe, "-")), value);
     }
     if omitted > 0 {
         map.insert("millpond-headers-omitted", omitted.into());
@@ -213,17 +206,11 @@ mod tests {
         ];
         let map = built(b"", &headers, b"");
         assert!(!map.contains_key("host"));
-        assert_eq!(
-            Vec::from_iter(map.get_all("millpond-header-host")),
-            ["a", "b"]
-        );
+        assert_eq!(Vec::from_iter(map.get_all("millpond-header-host")), ["a", "b"]);
         assert_eq!(map["webhook-id"], "id_billing");
         assert_eq!(map["millpond-header-x%3a%20y%0d%0a%c3%a9"], "d");
         assert_eq!(map["content-type"], "application/json");
-        assert_eq!(
-            map["millpond-header-content-type"],
-            "text/plain%0D%0Ahost:%20e"
-        );
+        assert_eq!(map["millpond-header-content-type"], "text/plain%0D%0Ahost:%20e");
     }
 
     #[test]
@@ -236,10 +223,7 @@ mod tests {
         let map = built(b"", &headers, b"");
         assert_eq!(map["content-type"], "text/plain; charset=utf-8");
         assert_eq!([&map["traceparent"], &map["tracestate"]], [PARENT, "a=1"]);
-        assert!(
-            !map.keys()
-                .any(|name| name.as_str().starts_with("millpond-header"))
-        );
+        assert!(!map.keys().any(|name| name.as_str().starts_with("millpond-header")));
 
         let map = built(b"", &[("traceparent", b"junk")], b"");
         assert!(!map.contains_key("traceparent"));
@@ -254,30 +238,15 @@ mod tests {
         assert_eq!(map["millpond-headers-omitted"], "1");
 
         let map = built(b"", &[("a", &b"1"[..]); 100], b"");
-        assert_eq!(
-            map.get_all("millpond-header-a").iter().count(),
-            FORWARDED_MAX
-        );
+        assert_eq!(map.get_all("millpond-header-a").iter().count(), FORWARDED_MAX);
         assert_eq!(map["millpond-headers-omitted"], "36");
     }
 
     #[test]
     fn a_name_that_servers_drop_also_has_an_alias_which_displaces_no_header() {
-        let map = built(
-            b"",
-            &[
-                ("tenant_id", b"a"),
-                ("event.type", b"b"),
-                ("tenant-id", b"c"),
-            ],
-            b"",
-        );
-        let names = [
-            "header-tenant_id",
-            "alias-tenant-id",
-            "alias-event-type",
-            "header-tenant-id",
-        ];
+        let map =
+            built(b"", &[("tenant_id", b"a"), ("event.type", b"b"), ("tenant-id", b"c")], b"");
+        let names = ["header-tenant_id", "alias-tenant-id", "alias-event-type", "header-tenant-id"];
         let values = names.map(|name| Vec::from_iter(map.get_all(format!("millpond-{name}"))));
         assert_eq!(values, [["a"], ["a"], ["b"], ["c"]]);
 
@@ -291,9 +260,6 @@ mod tests {
     fn a_dead_letter_adds_its_own_headers() {
         let mut extra = Vec::new();
         put_header(&mut extra, "mp-dead-reason", b"rejected");
-        assert_eq!(
-            built(b"", &[], &extra)["millpond-header-mp-dead-reason"],
-            "rejected"
-        );
+        assert_eq!(built(b"", &[], &extra)["millpond-header-mp-dead-reason"], "rejected");
     }
 }

@@ -107,10 +107,7 @@ impl Intake {
                     Err(error) => self.failed(&error),
                 }
                 let unread = if is_wanted { Vec::new() } else { self.cancel() };
-                Arrival {
-                    parcels: Vec::new(),
-                    unread,
-                }
+                Arrival { parcels: Vec::new(), unread }
             }
             Stage::Reading(result) => {
                 let taken = result.await.unwrap_or_else(|error| {
@@ -118,10 +115,7 @@ impl Intake {
                     Taken::default()
                 });
                 let parcels = self.parcels(taken);
-                Arrival {
-                    parcels,
-                    unread: self.cancel(),
-                }
+                Arrival { parcels, unread: self.cancel() }
             }
         }
     }
@@ -178,14 +172,7 @@ impl Intake {
         let parcels = taken.messages.into_iter().filter_map(|message| {
             let (lease, place) = self.leased.remove(&message.offset)?;
             let memory = Arc::clone(&memory);
-            Some(Parcel {
-                lease,
-                key_hash: key_hash(&message),
-                message,
-                place,
-                memory,
-                read_at,
-            })
+            Some(Parcel { lease, key_hash: key_hash(&message), message, place, memory, read_at })
         });
         parcels.collect()
     }
@@ -236,10 +223,7 @@ async fn lease(
     };
     let ask = Ask::new(context).await?;
     let take = Exchange::take(requester(), source.target.clone(), options);
-    match wait_for_leases(context, &ask, take, cancel.closed())
-        .await?
-        .into_leased()?
-    {
+    match wait_for_leases(context, &ask, take, cancel.closed()).await?.into_leased()? {
         Some(it) if it.subscription == source.id => Ok(Some((ask.serving, it))),
         // The name now belongs to a new subscription.
         Some(leased) => {

@@ -94,10 +94,7 @@ impl Pushing {
             connections: ConnectionBudget::new(&context),
             context,
         };
-        tasks.spawn_on(
-            push_while_serving(Arc::new(shared), stopping, idle),
-            runtime,
-        );
+        tasks.spawn_on(push_while_serving(Arc::new(shared), stopping, idle), runtime);
         Arc::new(Self {
             stop,
             is_idle,
@@ -110,14 +107,9 @@ impl Pushing {
     /// Starts no more requests, and waits until the running ones are settled or have run out of time.
     pub async fn drain(&self) {
         let mut deadline = Instant::now() + self.grace();
-        self.stop
-            .send_modify(|stop| deadline = *stop.get_or_insert(deadline));
+        self.stop.send_modify(|stop| deadline = *stop.get_or_insert(deadline));
         let mut is_idle = self.is_idle.clone();
-        let _ = timeout_at(
-            deadline + GIVE_BACK_WAIT,
-            is_idle.wait_for(|is_idle| *is_idle),
-        )
-        .await;
+        let _ = timeout_at(deadline + GIVE_BACK_WAIT, is_idle.wait_for(|is_idle| *is_idle)).await;
     }
 
     /// Like [`Self::drain`], but pushing cannot be resumed afterwards.
@@ -129,8 +121,7 @@ impl Pushing {
     /// Ends a drain, so that this broker pushes whenever it serves.
     pub fn resume(&self) {
         let may_resume = || !self.is_shutting_down.load(Ordering::SeqCst);
-        self.stop
-            .send_if_modified(|stop| stop.take_if(|_| may_resume()).is_some());
+        self.stop.send_if_modified(|stop| stop.take_if(|_| may_resume()).is_some());
     }
 
     /// Returns how long a drain may take. A worker can settle after a restart, but a request cannot outlive the broker.
@@ -167,10 +158,7 @@ impl Source {
 }
 
 fn requester() -> Requester {
-    Requester {
-        consumer: Some(PUSH_CONSUMER.to_owned()),
-        token: None,
-    }
+    Requester { consumer: Some(PUSH_CONSUMER.to_owned()), token: None }
 }
 
 async fn push_while_serving(shared: Arc<Shared>, mut stop: Stop, is_idle: watch::Sender<bool>) {
@@ -202,10 +190,7 @@ async fn run_pushers(shared: &Arc<Shared>, mut stop: Stop) {
             let source = Source {
                 shared: Arc::clone(shared),
                 id: push.id,
-                target: Target {
-                    topic: push.topic.clone(),
-                    subscription: push.name.clone(),
-                },
+                target: Target { topic: push.topic.clone(), subscription: push.name.clone() },
             };
             pushers.spawn(Pusher::new(Arc::new(source), stop.clone()).run());
         }

@@ -69,12 +69,7 @@ impl<'a> Payload<'a> {
     }
 
     /// Returns the body of a request, and a future that must be polled for it to be written.
-    pub fn body(
-        &mut self,
-    ) -> (
-        reqwest::Body,
-        impl Future<Output = Result<Written, WireError>>,
-    ) {
+    pub fn body(&mut self) -> (reqwest::Body, impl Future<Output = Result<Written, WireError>>) {
         let (body, upload) = match self {
             Self::Small(payload) => (payload.clone().into(), None),
             Self::Large(upload) => {
@@ -113,11 +108,7 @@ struct Held {
 
 impl Held {
     fn new(payload: Bytes, memory: Arc<Vec<Permit>>) -> Self {
-        Self {
-            payload,
-            since: Instant::now(),
-            _memory: memory,
-        }
+        Self { payload, since: Instant::now(), _memory: memory }
     }
 }
 
@@ -126,10 +117,7 @@ impl Upload<'_> {
     async fn write(&mut self, chunks: mpsc::Sender<Bytes>) -> Result<Written, WireError> {
         let patience = STALL_MIN + Duration::from_millis((self.bytes / READ_BYTES_PER_MS) as u64);
         let (mut held, mut stall) = (self.held.take(), None);
-        let linger = Linger {
-            count: &self.uploads.lingering,
-            tail: Arc::default(),
-        };
+        let linger = Linger { count: &self.uploads.lingering, tail: Arc::default() };
         for start in (0..self.bytes).step_by(CHUNK_BYTES) {
             let current = match held.take() {
                 Some(current) => current,
@@ -150,11 +138,7 @@ impl Upload<'_> {
             while !is_written && let Some(current) = &held {
                 is_written = timeout(patience, &mut written).await.is_ok();
                 let is_old = current.since.elapsed() >= HOLD_TIME;
-                let is_wanted = self
-                    .shared
-                    .context
-                    .memory
-                    .has_waiters(&self.shared.caller.share);
+                let is_wanted = self.shared.context.memory.has_waiters(&self.shared.caller.share);
                 if !is_written && (is_old || is_wanted) {
                     stall.get_or_insert_with(|| Counted::new(&self.uploads.stalled));
                     held = None;
@@ -173,18 +157,13 @@ impl Upload<'_> {
     }
 
     async fn read_again(&self) -> Result<Held, WireError> {
-        let Shared {
-            context, caller, ..
-        } = self.shared;
+        let Shared { context, caller, .. } = self.shared;
         let (topic, offset) = self.place;
         // The message may keep the whole record in memory.
         let mut bytes = self.message_bytes.max(RECORD_BYTES_FREE);
         loop {
             let reserved = bytes.min(FRAME_BYTES_MAX) as u64;
-            let permit = context
-                .memory
-                .acquire(reserved, Class::Outbound, &caller.share)
-                .await?;
+            let permit = context.memory.acquire(reserved, Class::Outbound, &caller.share).await?;
             let runs = match context.bodies.read(topic, offset, 1, bytes).await {
                 Err(BodyError::TooLarge { bytes: record }) if record as usize > bytes => {
                     bytes = record as usize;

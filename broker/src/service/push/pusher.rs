@@ -225,9 +225,7 @@ impl Pusher {
                 self.waiting.push_front(parcel);
                 break;
             }
-            let ticket = self
-                .controller
-                .start(parcel.lease.offset.0, tenant, running, now);
+            let ticket = self.controller.start(parcel.lease.offset.0, tenant, running, now);
             self.requests.start(Arc::clone(endpoint), parcel, ticket);
         }
         for parcel in slowed.into_iter().rev() {
@@ -244,9 +242,7 @@ impl Pusher {
             return;
         }
         let obtainable = self.connections.obtainable(self.uptake.speed(now));
-        let slots = self
-            .limit(endpoint)
-            .min(obtainable.saturating_sub(endpoint.lingering()));
+        let slots = self.limit(endpoint).min(obtainable.saturating_sub(endpoint.lingering()));
         // Messages that waited here would reach the endpoint closer together than the rate limit allows.
         let rules = &endpoint.settings.rules;
         let ahead = match rules.rate_per_hour.or(rules.rate_per_key_per_hour) {
@@ -270,12 +266,8 @@ impl Pusher {
         {
             self.renew_at = Some(now + RENEW_EVERY);
             let waiting = self.waiting.iter().map(|parcel| parcel.lease);
-            for lease in waiting
-                .chain(self.intake.leases())
-                .chain(self.requests.leases())
-            {
-                self.settler
-                    .push(lease, Settlement::Extend { lease_ms: None });
+            for lease in waiting.chain(self.intake.leases()).chain(self.requests.leases()) {
+                self.settler.push(lease, Settlement::Extend { lease_ms: None });
             }
         }
     }
@@ -286,19 +278,9 @@ impl Pusher {
     }
 
     fn on_finished(&mut self, finished: Finished) {
-        let Finished {
-            lease,
-            endpoint,
-            verdict,
-            ticket,
-            is_retry,
-            ended,
-        } = finished;
+        let Finished { lease, endpoint, verdict, ticket, is_retry, ended } = finished;
         let (result, now) = (verdict.result, Instant::now());
-        if !matches!(
-            result,
-            PushResult::Ack | PushResult::Reject | PushResult::Status
-        ) {
+        if !matches!(result, PushResult::Ack | PushResult::Reject | PushResult::Status) {
             self.connections.release_closed(self.connections_in_use());
         }
         // A response from an earlier URL says nothing about the current one.
@@ -311,9 +293,7 @@ impl Pusher {
             ticket,
             signal: verdict.signal,
             // The wait would be in real time, which advancing a manual clock could not end.
-            retry_after: verdict
-                .retry_after
-                .filter(|_| !self.source.context().has_manual_clock),
+            retry_after: verdict.retry_after.filter(|_| !self.source.context().has_manual_clock),
             others: self.requests.count(),
             is_retry,
         };
@@ -327,8 +307,7 @@ impl Pusher {
         let may_open =
             excuses::may_open_breaker(&verdict, excuse, rules, can_excuse, self.failures_in_a_row);
         self.awaits_breaker |= may_open;
-        self.settler
-            .push(lease, excuses::settlement(verdict, excuse, decision));
+        self.settler.push(lease, excuses::settlement(verdict, excuse, decision));
 
         match result {
             PushResult::Ack => self.uptake.succeeded(ended - ticket.started, now),
@@ -402,9 +381,7 @@ impl Pusher {
     /// Returns the number of requests that may run at once.
     fn limit(&self, endpoint: &Endpoint) -> usize {
         let concurrency = endpoint.settings.rules.push_concurrency_or_default() as usize;
-        self.controller
-            .concurrency()
-            .min(concurrency.saturating_sub(endpoint.lingering()))
+        self.controller.concurrency().min(concurrency.saturating_sub(endpoint.lingering()))
     }
 
     /// Returns whether keys are paced on their own. A key's hold is in broker time, so that must be real time.

@@ -26,21 +26,13 @@ impl Redactor {
         let Ok(url) = Url::parse(url) else {
             return Self(Vec::new());
         };
-        let (path, query) = (
-            url.path().trim_matches('/'),
-            url.query().unwrap_or_default(),
-        );
+        let (path, query) = (url.path().trim_matches('/'), url.query().unwrap_or_default());
         let whole_path = format!("/{path}");
-        let whole = [whole_path.as_str(), query]
-            .into_iter()
-            .chain(query.split('&'));
+        let whole = [whole_path.as_str(), query].into_iter().chain(query.split('&'));
         let segments = path.split('/').filter(|segment| !is_word(segment));
-        let values = query
-            .split('&')
-            .map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
-        let pieces = segments
-            .chain(values)
-            .filter(|piece| piece.len() >= SECRET_BYTES_MIN);
+        let values =
+            query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
+        let pieces = segments.chain(values).filter(|piece| piece.len() >= SECRET_BYTES_MIN);
         let parts = whole.filter(|part| part.len() > 1).chain(pieces);
         Self(parts.map(|part| fold(part.as_bytes()).bytes).collect())
     }
@@ -116,19 +108,13 @@ mod tests {
                 "POST /hooks/0123456789abcdef?key=a%20b&v=2 failed",
                 "POST [redacted]?[redacted] failed",
             ),
-            (
-                r#"{"path":"\/hooks\/0123456789abcdef"}"#,
-                r#"{"path":"[redacted]"}"#,
-            ),
+            (r#"{"path":"\/hooks\/0123456789abcdef"}"#, r#"{"path":"[redacted]"}"#),
             ("key=a b&amp;v=2", "[redacted]"),
             ("no hooks for 0123456789abcdef", "no hooks for [redacted]"),
         ] {
             assert_eq!(reason(body), expected);
         }
-        assert_eq!(
-            Redactor::new("http://example.test").reason(b"a / b"),
-            "a / b"
-        );
+        assert_eq!(Redactor::new("http://example.test").reason(b"a / b"), "a / b");
     }
 
     #[test]

@@ -32,11 +32,7 @@ pub(super) struct Requests {
 
 impl Requests {
     pub fn new(metrics: Arc<BrokerMetrics>) -> Self {
-        Self {
-            tasks: JoinSet::new(),
-            running: BTreeMap::new(),
-            metrics,
-        }
+        Self { tasks: JoinSet::new(), running: BTreeMap::new(), metrics }
     }
 
     /// Starts a request, and ends any that still runs for an earlier lease of the same message.
@@ -46,14 +42,7 @@ impl Requests {
             let is_retry = parcel.message.attempt > 1;
             let verdict = endpoint.post(parcel).await;
             drop(in_flight);
-            Finished {
-                lease,
-                endpoint,
-                verdict,
-                ticket,
-                is_retry,
-                ended: Instant::now(),
-            }
+            Finished { lease, endpoint, verdict, ticket, is_retry, ended: Instant::now() }
         });
         if let Some((_, earlier)) = self.running.insert(lease.offset, (lease, task)) {
             self.end(&earlier);
@@ -106,10 +95,9 @@ impl Requests {
         match joined {
             Ok(finished) => {
                 self.remove(finished.lease)?;
-                self.metrics.push.ended(
-                    finished.verdict.result,
-                    finished.ended - finished.ticket.started,
-                );
+                self.metrics
+                    .push
+                    .ended(finished.verdict.result, finished.ended - finished.ticket.started);
                 Some(finished)
             }
             Err(error) if error.is_panic() => {
@@ -122,9 +110,7 @@ impl Requests {
     }
 
     fn remove(&mut self, lease: LeaseName) -> Option<AbortHandle> {
-        self.running
-            .get(&lease.offset)
-            .filter(|(held, _)| *held == lease)?;
+        self.running.get(&lease.offset).filter(|(held, _)| *held == lease)?;
         self.running.remove(&lease.offset).map(|(_, task)| task)
     }
 

@@ -41,13 +41,7 @@ pub(super) struct Verdict {
 
 impl Verdict {
     fn new(result: PushResult, signal: Signal, settlement: Settlement) -> Self {
-        Self {
-            settlement,
-            result,
-            signal,
-            retry_after: None,
-            retry_ms: 0,
-        }
+        Self { settlement, result, signal, retry_after: None, retry_ms: 0 }
     }
 }
 
@@ -62,14 +56,10 @@ pub(super) fn classify_reply(
         ..Verdict::new(result, signal, settlement)
     };
     let (status, retry_after, reason) = match reply {
-        Reply::Response {
-            status: 200..=299, ..
-        } => return Verdict::new(PushResult::Ack, Signal::Accepted, Settlement::Ack),
-        Reply::Response {
-            status,
-            retry_after,
-            reason,
-        } => (status, retry_after, reason),
+        Reply::Response { status: 200..=299, .. } => {
+            return Verdict::new(PushResult::Ack, Signal::Accepted, Settlement::Ack);
+        }
+        Reply::Response { status, retry_after, reason } => (status, retry_after, reason),
         Reply::Failed(failure) => {
             let (result, code) = match failure.kind {
                 FailureKind::Dns => (PushResult::Dns, DNS_CODE),
@@ -127,11 +117,7 @@ pub(super) fn classify_reply(
 
 fn nack(code: u32, reason: String, delay_ms: Option<u64>) -> Settlement {
     let reason = millpond_protocol::control::cut_reason(reason);
-    Settlement::Nack {
-        delay_ms,
-        code,
-        reason,
-    }
+    Settlement::Nack { delay_ms, code, reason }
 }
 
 #[cfg(test)]
@@ -146,11 +132,7 @@ mod tests {
 
     fn of_status(status: u16, retry_after: Option<Duration>, reason: &str) -> Verdict {
         let reason = reason.to_owned();
-        verdict(Reply::Response {
-            status,
-            retry_after,
-            reason,
-        })
+        verdict(Reply::Response { status, retry_after, reason })
     }
 
     #[test]
@@ -160,38 +142,18 @@ mod tests {
             assert_eq!(settlement(status), Settlement::Ack);
         }
         let (kind, reason) = (RejectKind::Rejected, "why".to_owned());
-        assert_eq!(
-            settlement(422),
-            Settlement::Reject {
-                kind,
-                code: 422,
-                reason
-            }
-        );
+        assert_eq!(settlement(422), Settlement::Reject { kind, code: 422, reason });
         assert_eq!(settlement(410), Settlement::GiveBack);
         for status in [101, 301, 308, 400, 401, 404, 500] {
-            assert_eq!(
-                settlement(status),
-                nack(status.into(), "why".to_owned(), None)
-            );
+            assert_eq!(settlement(status), nack(status.into(), "why".to_owned(), None));
         }
-        assert_eq!(
-            of_status(500, None, "").settlement,
-            nack(500, "HTTP 500".to_owned(), None)
-        );
+        assert_eq!(of_status(500, None, "").settlement, nack(500, "HTTP 500".to_owned(), None));
     }
 
     #[test]
     fn a_listed_410_rejects_instead_of_pausing() {
-        let reply = Reply::Response {
-            status: 410,
-            retry_after: None,
-            reason: String::new(),
-        };
-        assert_eq!(
-            classify_reply(reply, &[410], |_| 0).result,
-            PushResult::Reject
-        );
+        let reply = Reply::Response { status: 410, retry_after: None, reason: String::new() };
+        assert_eq!(classify_reply(reply, &[410], |_| 0).result, PushResult::Reject);
     }
 
     #[test]
@@ -231,10 +193,7 @@ mod tests {
             assert_eq!(found.signal == Signal::Broken, kind == FailureKind::Closed);
         }
         let timed_out = verdict(Reply::TimedOut(WAIT));
-        assert_eq!(
-            timed_out.settlement,
-            nack(4, "no response within 5s".to_owned(), None)
-        );
+        assert_eq!(timed_out.settlement, nack(4, "no response within 5s".to_owned(), None));
         assert_eq!(timed_out.signal, Signal::TimedOut);
         assert_eq!(verdict(Reply::Unread).settlement, Settlement::GiveBack);
     }

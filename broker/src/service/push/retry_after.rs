@@ -64,18 +64,7 @@ mod tests {
 
     #[test]
     fn anything_else_is_ignored() {
-        for value in [
-            "",
-            "-5",
-            "+5",
-            "1.",
-            "1.2.3",
-            "1e3",
-            "5s",
-            "soon",
-            "٥",
-            "1994-11-06",
-        ] {
+        for value in ["", "-5", "+5", "1.", "1.2.3", "1e3", "5s", "soon", "٥", "1994-11-06"] {
             assert_eq!(seconds(value), None, "{value}");
         }
     }

@@ -151,9 +151,7 @@ impl Settler {
 }
 
 async fn settle(source: Arc<Source>, batch: Vec<Item>) -> Results {
-    let items = batch
-        .into_iter()
-        .map(|(lease, settlement)| (source.id, lease, settlement));
+    let items = batch.into_iter().map(|(lease, settlement)| (source.id, lease, settlement));
     let operation = Operation::SettleAs(requester(), source.target.clone(), items.collect());
     let ask = Ask::new(source.context()).await?;
     match ask.operate(operation).await? {

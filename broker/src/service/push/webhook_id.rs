@@ -24,11 +24,7 @@ pub(super) fn of(
     if rerun_of.is_none() && causes_since.is_none_or(|since| message.published_at < since) {
         return format!("{id}_{subscription}");
     }
-    let parts = [
-        message.published_at.0,
-        letter.unwrap_or(0),
-        rerun_of.map_or(0, |at| at.0),
-    ];
+    let parts = [message.published_at.0, letter.unwrap_or(0), rerun_of.map_or(0, |at| at.0)];
     let hash = xxh3_64(parts.map(u64::to_le_bytes).as_flattened());
     format!("{id}_{subscription}_{:012x}", hash >> 16)
 }
@@ -67,10 +63,7 @@ mod tests {
     fn only_a_repeated_request_has_the_same_id() {
         let released = "00000000-0000-8001-8000-000000000007_billing";
         assert_eq!(id(|message| message.published_at = Timestamp(99)), released);
-        assert_eq!(
-            id(|message| (message.attempt, message.receives) = (2, 3)),
-            id(|_| {})
-        );
+        assert_eq!(id(|message| (message.attempt, message.receives) = (2, 3)), id(|_| {}));
         let ids = BTreeSet::from([
             id(|_| {}),
             id(|message| message.published_at = Timestamp(201)),

@@ -20,9 +20,7 @@ pub async fn start_group(
     let ask = Ask::new(context).await?;
     caller.charge_publish(count)?;
     match ask.start_group(new).await? {
-        Done::Appended {
-            messages, ids, at, ..
-        } if messages.len() == 1 => {
+        Done::Appended { messages, ids, at, .. } if messages.len() == 1 => {
             let mut started = GroupStarted::default();
             (started.id, started.offset) = (ids[0].to_string(), messages[0].offset);
             started.duplicate = messages[0].is_repeat;

@@ -50,14 +50,9 @@ impl Report {
         let (task, reason) = (missing.task?, missing.reason.unwrap_or_default());
         let mut ends = (0..=REASON_BYTES_MAX.min(reason.len())).rev();
         let reason = ends.find_map(|end| reason.get(..end))?.to_owned();
-        (1..=NAME_BYTES_MAX).contains(&task.len()).then_some(Self {
-            target,
-            release: Release {
-                task,
-                reason,
-                delay_ms,
-            },
-        })
+        (1..=NAME_BYTES_MAX)
+            .contains(&task.len())
+            .then_some(Self { target, release: Release { task, reason, delay_ms } })
     }
 
     pub fn reason(&self) -> &str {

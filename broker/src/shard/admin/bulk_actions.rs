@@ -48,8 +48,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(in crate::shard) fn wake_bulk_action_driver(&mut self, out: &mut Outbox<S>) {
         if self.needs_bulk_action_driver() {
             let driver = self.bulk_action_waiters.driver.take();
-            out.replies
-                .extend(driver.map(|stream| (stream, done(Ok(Done::Nothing)))));
+            out.replies.extend(driver.map(|stream| (stream, done(Ok(Done::Nothing)))));
         }
     }
 
@@ -113,12 +112,10 @@ pub(super) fn list_redrives(
 
 pub(super) fn show_redrive(queue: &Queue, bulk_action: u64) -> Result<BulkActionStatus, WireError> {
     let found = queue.bulk_action_status(bulk_action).ok();
-    found
-        .filter(|status| status.edit.action.redrive_target().is_some())
-        .ok_or_else(|| {
-            let text = format!("there is no redrive {bulk_action}");
-            WireError::new(ErrorCode::OffsetOutOfRange, text)
-        })
+    found.filter(|status| status.edit.action.redrive_target().is_some()).ok_or_else(|| {
+        let text = format!("there is no redrive {bulk_action}");
+        WireError::new(ErrorCode::OffsetOutOfRange, text)
+    })
 }
 
 pub(super) fn start<'a>(
@@ -127,11 +124,7 @@ pub(super) fn start<'a>(
     operator: &str,
     now: Timestamp,
 ) -> Planned<'a, BulkActionStatus> {
-    start_planned(
-        queue,
-        bulk_action,
-        plan_bulk_action(queue, bulk_action.clone(), operator, now)?,
-    )
+    start_planned(queue, bulk_action, plan_bulk_action(queue, bulk_action.clone(), operator, now)?)
 }
 
 pub(super) fn start_planned<'a>(
@@ -177,22 +170,14 @@ pub(super) fn step<'a>(
     if is_disk_full {
         return Err(disk_full());
     }
-    let record = queue.step_record_skipping(
-        step.bulk_action,
-        &step.offsets,
-        &step.excluded,
-        step.next,
-        now,
-    );
+    let record =
+        queue.step_record_skipping(step.bulk_action, &step.offsets, &step.excluded, step.next, now);
     record.map(Plan::done)
 }
 
 pub(super) fn cancel<'a>(queue: &Queue, bulk_action: u64) -> Planned<'a, BulkActionStatus> {
     queue.bulk_action_status(bulk_action)?;
-    Ok(Plan::new(
-        EditRecord::CancelBulkAction { bulk_action }.into(),
-        status,
-    ))
+    Ok(Plan::new(EditRecord::CancelBulkAction { bulk_action }.into(), status))
 }
 
 pub(super) fn cancel_redrive<'a>(queue: &Queue, bulk_action: u64) -> Planned<'a, BulkActionStatus> {
@@ -215,12 +200,7 @@ pub fn plan_bulk_action(
     operator: &str,
     now: Timestamp,
 ) -> Result<BulkActionPlan, WireError> {
-    if [
-        bulk_action.limit,
-        bulk_action.rate_per_hour,
-        bulk_action.rate_per_day,
-    ]
-    .contains(&Some(0))
+    if [bulk_action.limit, bulk_action.rate_per_hour, bulk_action.rate_per_day].contains(&Some(0))
         || bulk_action.rate_per_s == Some(0)
     {
         let text = "a bulk action's limit and rate must be at least 1; leave them out for no limit";
@@ -277,9 +257,7 @@ pub fn plan_bulk_action(
 }
 
 fn bulk_action_rate(queue: &Queue, bulk_action: &BulkEdit) -> Result<BulkActionRate, WireError> {
-    let per_day = bulk_action
-        .rate_per_day
-        .map(|rate| queue.storable_rate(rate));
+    let per_day = bulk_action.rate_per_day.map(|rate| queue.storable_rate(rate));
     let per_hour = match per_day.transpose()? {
         Some(rate) if !rate.is_multiple_of(24) && bulk_action.rate_per_s.is_none() => {
             return Ok(BulkActionRate::PerDay(rate));

@@ -266,11 +266,7 @@ commands! { $
 impl RewindSubscription {
     /// Returns a replay, which skips nothing.
     pub const fn replay(at: Target, from: StartAt) -> Self {
-        Self {
-            at,
-            to: from,
-            keep: Keep::All,
-        }
+        Self { at, to: from, keep: Keep::All }
     }
 }
 

@@ -44,8 +44,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         };
         let now = self.timestamper.now();
-        self.queue
-            .continue_survey(&mut counting.survey, SURVEY_ROWS_MAX, now);
+        self.queue.continue_survey(&mut counting.survey, SURVEY_ROWS_MAX, now);
         if !counting.survey.is_complete() {
             return self.counting.push_front(counting);
         }
@@ -64,8 +63,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return Counts::Ready(Some(surveyed));
         }
         let now = self.timestamper.now();
-        self.queue
-            .continue_survey(&mut survey, SURVEY_ROWS_MAX, now);
+        self.queue.continue_survey(&mut survey, SURVEY_ROWS_MAX, now);
         match survey.is_complete() {
             // There are few enough rows to read them again just before the record is applied, which
             // makes the counts exact.

@@ -27,16 +27,11 @@ properties! {
 
 /// Selects one page of dead letters.
 pub fn page(queue: &Queue, list: &ListDeadLetters) -> Result<DeadPage, WireError> {
-    let Target {
-        topic,
-        subscription,
-    } = &list.at;
+    let Target { topic, subscription } = &list.at;
     // Dead letters outlive their subscription, so look for them first.
     let Some(dead) = queue.dead_topic(topic, subscription) else {
-        return subscriptions::id(queue, &list.at).map(|_| DeadPage {
-            next: list.from,
-            ..DeadPage::default()
-        });
+        return subscriptions::id(queue, &list.at)
+            .map(|_| DeadPage { next: list.from, ..DeadPage::default() });
     };
     let limit = list.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     Ok(queue.dead_letters(dead, topic, subscription, list.from, limit))
@@ -55,10 +50,8 @@ pub(super) fn redrive<'a>(
 
 /// Refuses a redrive, and its count, if its dead letters have nowhere to return to.
 pub(super) fn check_destination(queue: &Queue, bulk_action: &BulkEdit) -> Result<(), WireError> {
-    let (topic, subscription) = (
-        &*bulk_action.topic,
-        bulk_action.subscription.as_deref().unwrap_or_default(),
-    );
+    let (topic, subscription) =
+        (&*bulk_action.topic, bulk_action.subscription.as_deref().unwrap_or_default());
     let filter = &DeadFilter {
         offsets: bulk_action.selection.offsets.clone(),
         reason: bulk_action.selection.reason,
@@ -82,10 +75,7 @@ pub(super) fn check_destination(queue: &Queue, bulk_action: &BulkEdit) -> Result
 }
 
 pub(super) fn purge<'a>(queue: &Queue, purge: &'a PurgeDeadLetters) -> Planned<'a, u64> {
-    let Target {
-        topic,
-        subscription,
-    } = &purge.at;
+    let Target { topic, subscription } = &purge.at;
     Selection::of_dead_filter(&purge.filter).check()?;
     let record = Record::DeadPurge {
         topic: dead_topic(queue, topic, subscription)?,
@@ -100,8 +90,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Checks that a dead letter's edited copy may be published, and returns the topic for it.
     pub(super) fn check_copy(&self, copy: &StoreCopy) -> Result<TopicId, WireError> {
         self.refuse_writes().map_or(Ok(()), Err)?;
-        self.queue
-            .check_resend(copy.letter, copy.target, &copy.message)
+        self.queue.check_resend(copy.letter, copy.target, &copy.message)
     }
 
     /// Logs the copy, and plans the record that puts it in the dead letter's place.
@@ -113,11 +102,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.push(&address, Origin::Own);
         }
         self.push(&append, Origin::Own);
-        let record = EditRecord::Resent {
-            topic,
-            letter: copy.letter,
-            target: copy.target,
-        };
+        let record = EditRecord::Resent { topic, letter: copy.letter, target: copy.target };
         Ok(Plan::new(record.into(), |_, _, outcome| match outcome {
             Outcome::Resent(offset) => Ok(Resent { offset }),
             other => Err(unexpected(&other)),

@@ -44,8 +44,7 @@ impl Lints {
         now: Timestamp,
     ) {
         let filters = subscriptions.iter();
-        self.filters
-            .add(filters.filter_map(|view| lint_filter(queue, view)));
+        self.filters.add(filters.filter_map(|view| lint_filter(queue, view)));
         let found = topics.iter().filter_map(|view| unclaimed(queue, view, now));
         self.backlogs.add(found.map(|finding| finding.to_string()));
     }
@@ -74,13 +73,11 @@ impl Lints {
             (shared, "dead-letter topics"),
             (self.backlogs, "unclaimed messages"),
         ];
-        kinds
-            .into_iter()
-            .flat_map(|(Warnings { listed, more }, kind)| {
-                let rest =
-                    (more > 0).then(|| format!("{more} more warnings about {kind} are not shown"));
-                listed.into_iter().chain(rest)
-            })
+        kinds.into_iter().flat_map(|(Warnings { listed, more }, kind)| {
+            let rest =
+                (more > 0).then(|| format!("{more} more warnings about {kind} are not shown"));
+            listed.into_iter().chain(rest)
+        })
     }
 }
 

@@ -38,9 +38,7 @@ pub(super) fn list_ready(
     now: Timestamp,
 ) -> Result<ReadyList, WireError> {
     let id = subscriptions::find(queue, &list.topic, &list.subscription)?;
-    queue
-        .ready_messages(id, list.from, now)
-        .ok_or_else(not_a_queue)
+    queue.ready_messages(id, list.from, now).ok_or_else(not_a_queue)
 }
 
 pub(super) fn show_id(queue: &Queue, show: &ShowMessageId) -> Result<MessageIdShown, WireError> {
@@ -55,9 +53,7 @@ pub(super) fn show(
     now: Timestamp,
 ) -> Result<MessageStatus, WireError> {
     let id = subscriptions::find(queue, &show.topic, &show.subscription)?;
-    queue
-        .message_status(id, show.offset, now)
-        .ok_or_else(not_a_queue)
+    queue.message_status(id, show.offset, now).ok_or_else(not_a_queue)
 }
 
 pub(super) fn erase<'a>(erasure: &Erasure) -> Plan<'a, FinishedPurged> {
@@ -89,14 +85,7 @@ pub fn peek(queue: &Queue, topic: &str, from: Offset, limit: u32) -> Result<Peek
         end = end.min(Offset(first.0.saturating_add(span_max)));
         elsewhere.extend(body_refs(queue, view.id, first, end).take(limit as usize));
     }
-    Ok(PeekPage {
-        topic: view.id,
-        first,
-        end,
-        next: view.next,
-        elsewhere,
-        limit,
-    })
+    Ok(PeekPage { topic: view.id, first, end, next: view.next, elsewhere, limit })
 }
 
 /// Selects a page like [`peek`]. If it starts with redriven messages, the page has only those.

@@ -161,8 +161,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 Err(WireError::new(ErrorCode::Malformed, text))
             }
         };
-        out.replies
-            .push((submission.stream, (submission.respond)(result)));
+        out.replies.push((submission.stream, (submission.respond)(result)));
     }
 
     #[rustfmt::skip]
@@ -298,10 +297,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             stream,
             respond,
             finish: plan.finish,
-            effects: Effects {
-                warnings: plan.warnings,
-                ..Effects::default()
-            },
+            effects: Effects { warnings: plan.warnings, ..Effects::default() },
             survey,
             starts_bulk_action: bulk_action.is_some(),
             configures: plan
@@ -357,8 +353,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             reply.effects = pending.effects;
             reply
         });
-        out.replies
-            .push((pending.stream, (pending.respond)(result)));
+        out.replies.push((pending.stream, (pending.respond)(result)));
     }
 }
 
@@ -367,12 +362,7 @@ impl<'a, R: Send + 'static> Plan<'a, R> {
         record: Record<'a>,
         finish: impl FnOnce(&Queue, Timestamp, Outcome) -> Result<R, WireError> + Send + 'static,
     ) -> Self {
-        Self {
-            before: Vec::new(),
-            record,
-            warnings: Vec::new(),
-            finish: Box::new(finish),
-        }
+        Self { before: Vec::new(), record, warnings: Vec::new(), finish: Box::new(finish) }
     }
 
     fn warn(self, warnings: Vec<String>) -> Self {
@@ -386,10 +376,7 @@ impl<'a, R: Send + 'static> Plan<'a, R> {
         let plan = Plan::new(self.record, |queue, now, outcome| {
             finish(queue, now, outcome).map(AnyReply::to::<C>)
         });
-        Plan {
-            before: self.before,
-            ..plan.warn(self.warnings)
-        }
+        Plan { before: self.before, ..plan.warn(self.warnings) }
     }
 }
 

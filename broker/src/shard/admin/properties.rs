@@ -155,10 +155,7 @@ pub fn query<'a>(name: &'static str, target: &[&str], need: Need<'a>) -> Propert
 
 /// Returns the properties of a command that is always audited.
 pub fn action<'a>(name: &'static str, target: &[&str], need: Need<'a>) -> Properties<'a> {
-    Properties {
-        is_action: true,
-        ..query(name, target, need)
-    }
+    Properties { is_action: true, ..query(name, target, need) }
 }
 
 impl<'a> Properties<'a> {
@@ -193,12 +190,7 @@ pub fn names<'a>(topic: &'a str, subscription: &'a Option<String>) -> Vec<&'a st
 }
 
 pub fn dead_letter_listing<'a>(topic: &'a str, name: &'a str) -> Properties<'a> {
-    query(
-        "dead_letters.list",
-        &[topic, name],
-        DeadLetters(Read, topic, name),
-    )
-    .reads_log()
+    query("dead_letters.list", &[topic, name], DeadLetters(Read, topic, name)).reads_log()
 }
 
 pub fn edit<'a>(
@@ -223,12 +215,7 @@ pub fn edit<'a>(
         Some(name) if edit.action.is_for_dead_letters() => DeadLetters(Admin, topic, name),
         _ => On(Admin, topic),
     };
-    let named = NamedEdit {
-        topic,
-        subscription: subscription.as_deref(),
-        edit,
-        offsets,
-    };
+    let named = NamedEdit { topic, subscription: subscription.as_deref(), edit, offsets };
     Properties {
         named: Some(named).filter(|_| !offsets.is_empty()),
         ..action(name, &names(topic, subscription), need)
@@ -251,10 +238,9 @@ pub fn bulk_edit(bulk_action: &BulkEdit) -> Properties<'_> {
     if let Some(ms) = bulk_action.selection.failing_for_ms {
         detail["selection"]["failing_for_ms"] = ms.into();
     }
-    for (name, time) in [
-        ("since", bulk_action.selection.since),
-        ("until", bulk_action.selection.until),
-    ] {
+    for (name, time) in
+        [("since", bulk_action.selection.since), ("until", bulk_action.selection.until)]
+    {
         if let Some(time) = time {
             detail["selection"][name] = rfc3339(time).into();
         }
@@ -282,9 +268,7 @@ pub fn settings<S: Settings>(change: &Change<S>, is_creation: bool) -> Value {
     let stored = json!(change.on_defaults());
     let config = stored["config"].as_object().filter(|_| is_creation);
     let mut detail = config.cloned().unwrap_or_default();
-    let parts = change
-        .edits()
-        .filter(|(setting, _)| setting.storage == Storage::Backoff);
+    let parts = change.edits().filter(|(setting, _)| setting.storage == Storage::Backoff);
     let parts = parts.count();
     for (setting, edit) in change.edits() {
         let (name, value) = match (setting.storage, edit.value()) {
@@ -304,10 +288,7 @@ pub fn settings<S: Settings>(change: &Change<S>, is_creation: bool) -> Value {
                     && parts < 3
                     && stored["config"]["backoff"]["exponential"].is_object() =>
             {
-                (
-                    setting.name,
-                    json!(part.map(|part| setting.kind.format(part))),
-                )
+                (setting.name, json!(part.map(|part| setting.kind.format(part))))
             }
             _ => (setting.field, stored["config"][setting.field].clone()),
         };

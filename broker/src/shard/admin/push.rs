@@ -88,15 +88,10 @@ pub(super) fn change_secrets<'a>(
     change: fn(&SubscriptionRules) -> Result<SubscriptionRules, WireError>,
 ) -> Planned<'a, PushSecrets> {
     let (subscription, rules) = find(queue, topic, name)?;
-    let update = Record::SubscriptionUpdate {
-        subscription,
-        patch: SubscriptionPatch::default(),
-    };
+    let update = Record::SubscriptionUpdate { subscription, patch: SubscriptionPatch::default() };
     let record = subscriptions::with_rules(queue, update, change(rules)?)?;
     let (topic, name) = (topic.to_owned(), name.to_owned());
-    Ok(Plan::new(record, move |queue, _, _| {
-        secrets(queue, &topic, &name)
-    }))
+    Ok(Plan::new(record, move |queue, _, _| secrets(queue, &topic, &name)))
 }
 
 /// Returns a queue subscription and its rules.

@@ -70,16 +70,9 @@ impl<'q> Planner<'q> {
 
     pub fn create<'a>(self, create: &CreateQueue) -> Plan<'a, ()> {
         let CreateQueue { at, change, rules } = create.clone();
-        let Target {
-            topic,
-            subscription,
-        } = at;
+        let Target { topic, subscription } = at;
         Plan::done(record(match rules == QueueRules::default() {
-            true => SqsQueueRecord::Create {
-                topic,
-                subscription,
-                change,
-            },
+            true => SqsQueueRecord::Create { topic, subscription, change },
             false => SqsQueueRecord::CreateWithRules {
                 topic,
                 subscription,
@@ -118,9 +111,7 @@ impl<'q> Planner<'q> {
         let destination = start.destination.as_deref();
         let start = SqsQueueRecord::StartMove {
             subscription: subscriptions::id(self.0, &start.at)?,
-            destination: destination
-                .map(|name| topics::id(self.0, name))
-                .transpose()?,
+            destination: destination.map(|name| topics::id(self.0, name)).transpose()?,
             rate_per_s: start.rate_per_s,
         };
         Ok(Plan::new(record(start), move_progress))
@@ -158,22 +149,14 @@ fn queue_need<'a>(
         Some(Some(chosen)) => (Some(chosen.topic.as_str()), None),
     };
     let link = is_new.then_some(DefaultLink::IfNew).or(link);
-    Need::Queue {
-        action,
-        at,
-        chosen,
-        link,
-    }
+    Need::Queue { action, at, chosen, link }
 }
 
 /// Returns the given parts of a change, for the audit log. The values of labels are left out,
 /// because they are the user's text.
 fn queue_change(change: &QueueChange) -> Value {
     let labels = |is_set| {
-        let labels = change
-            .labels
-            .iter()
-            .filter(|(_, value)| value.is_some() == is_set);
+        let labels = change.labels.iter().filter(|(_, value)| value.is_some() == is_set);
         Some(labels.map(|(key, _)| key).collect::<Vec<_>>()).filter(|keys| !keys.is_empty())
     };
     let mut detail = given(

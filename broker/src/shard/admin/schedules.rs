@@ -60,10 +60,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             if !is_due(&self.queue) || self.group.bytes() >= bytes_max || self.is_group_full() {
                 break;
             }
-            if let Some(plan) = self
-                .queue
-                .plan_firing::<CronCalendar>(now, refusal.as_ref())
-            {
+            if let Some(plan) = self.queue.plan_firing::<CronCalendar>(now, refusal.as_ref()) {
                 let record = self.push_message(&plan);
                 self.push(record, Origin::Own);
             }
@@ -83,9 +80,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Planned<'a, ScheduleDetails> {
         self.refuse_writes().map_or(Ok(()), Err)?;
         let topic = topics::id(&self.queue, &create.topic)?;
-        let plan = self
-            .queue
-            .plan_schedule::<CronCalendar>(create, topic, now)?;
+        let plan = self.queue.plan_schedule::<CronCalendar>(create, topic, now)?;
         Ok(self.then_show(&plan, &create.name))
     }
 
@@ -97,9 +92,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if Queue::changes_message(&update.settings) {
             self.refuse_writes().map_or(Ok(()), Err)?;
         }
-        let plan = self
-            .queue
-            .plan_schedule_update::<CronCalendar>(update, now)?;
+        let plan = self.queue.plan_schedule_update::<CronCalendar>(update, now)?;
         Ok(self.then_show(&plan, &update.schedule.name))
     }
 
@@ -109,9 +102,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         now: Timestamp,
     ) -> Planned<'a, ScheduleDetails> {
         self.refuse_writes().map_or(Ok(()), Err)?;
-        let plan = self
-            .queue
-            .plan_schedule_run::<CronCalendar>(schedule, now)?;
+        let plan = self.queue.plan_schedule_run::<CronCalendar>(schedule, now)?;
         Ok(self.then_show(&plan, &schedule.name))
     }
 
@@ -185,11 +176,7 @@ pub(super) fn show(
 
 /// Adds the task that the schedule's message names, and the last job's ID.
 fn complete(details: &mut ScheduleDetails, queue: &Queue) {
-    if let Some((job, topic)) = details
-        .last_job
-        .as_mut()
-        .zip(queue.topic_id(&details.topic))
-    {
+    if let Some((job, topic)) = details.last_job.as_mut().zip(queue.topic_id(&details.topic)) {
         job.id = queue.message_id((topic, job.offset)).to_string();
     }
     let message = queue.schedule_message(&details.name);

@@ -78,11 +78,7 @@ impl StatusScan {
     }
 
     pub fn for_client(limits: TokenLimits, push_origins: Origins) -> Self {
-        Self {
-            limits,
-            checks: Some((Lints::default(), push_origins)),
-            ..Self::for_metrics()
-        }
+        Self { limits, checks: Some((Lints::default(), push_origins)), ..Self::for_metrics() }
     }
 
     /// Collects the next slice.
@@ -103,12 +99,7 @@ impl StatusScan {
             lints.check_rows(queue, topics, subscriptions, now);
             is_last = is_last && lints.check_schedules(queue, is_visible);
         }
-        StatusSlice {
-            topics,
-            subscriptions,
-            is_last,
-            now,
-        }
+        StatusSlice { topics, subscriptions, is_last, now }
     }
 
     /// Adds the rows and their warnings to [`Shard::status_summary`]. It need not run on the shard's thread.
@@ -216,11 +207,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // A token may be allowed to see findings but not every topic, so this finding names no
         // topic.
         if let count @ 1.. = self.queue.open_push_breakers() {
-            let noun = if count == 1 {
-                "subscription"
-            } else {
-                "subscriptions"
-            };
+            let noun = if count == 1 { "subscription" } else { "subscriptions" };
             found.push(Kind::PushFailing.finding(
                 &format!("pushes are failing: the circuit breaker of {count} {noun} is open"),
                 "see `millpond status` for the names and `millpond subscription show` for the error, and repair the receiver",
@@ -242,9 +229,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let settings = self.queue.unenforced_settings();
         let mut settings = settings.filter(|(topic, _)| is_visible(topic));
         let named = settings.by_ref().take(UNENFORCED_NAMED_MAX);
-        let named: Vec<_> = named
-            .map(|(topic, setting)| format!("{setting} of queue {topic}"))
-            .collect();
+        let named: Vec<_> =
+            named.map(|(topic, setting)| format!("{setting} of queue {topic}")).collect();
         let rest = match settings.count() {
             0 => String::new(),
             more => format!(" and {more} more"),

@@ -132,10 +132,7 @@ pub(super) fn create<'a>(
     create: &'a CreateSubscription,
     origins: &Origins,
 ) -> Planned<'a, SubscriptionDetails> {
-    let (topic, name) = (
-        topics::view(queue, &create.at.topic)?,
-        &create.at.subscription,
-    );
+    let (topic, name) = (topics::view(queue, &create.at.topic)?, &create.at.subscription);
     if queue.subscription_id(topic.id, name).is_some() {
         let topic = topic.name;
         let text = format!(
@@ -155,12 +152,7 @@ pub(super) fn create<'a>(
     if create.start == StartAt::Earliest && config.mode == SubscriptionMode::Queue {
         warnings.extend(finished_warning(queue, topic.id));
     }
-    let record = Record::SubscriptionCreate {
-        topic: topic.id,
-        name,
-        config,
-        start,
-    };
+    let record = Record::SubscriptionCreate { topic: topic.id, name, config, start };
     Ok(then_show(with_rules(queue, record, rules)?, &create.at).warn(warnings))
 }
 
@@ -182,23 +174,15 @@ pub(super) fn create_all<'a>(
     all: &'a [CreateSubscription],
     origins: &Origins,
 ) -> Planned<'a, ()> {
-    let records = all
-        .iter()
-        .map(|one| Ok(create(queue, one, origins)?.record));
+    let records = all.iter().map(|one| Ok(create(queue, one, origins)?.record));
     let mut before = records.collect::<Result<Vec<_>, WireError>>()?;
     let last = before.pop().ok_or_else(|| {
-        WireError::new(
-            ErrorCode::Malformed,
-            "name at least one subscription to create",
-        )
+        WireError::new(ErrorCode::Malformed, "name at least one subscription to create")
     })?;
     let targets = Vec::from_iter(all.iter().map(|one| one.at.clone()));
     let all_exist =
         move |queue: &Queue, _, _| targets.iter().try_for_each(|at| id(queue, at).map(drop));
-    Ok(Plan {
-        before,
-        ..Plan::new(last, all_exist)
-    })
+    Ok(Plan { before, ..Plan::new(last, all_exist) })
 }
 
 pub(super) fn update<'a>(
@@ -215,28 +199,15 @@ pub(super) fn update<'a>(
     }
     let (topic, subscription) = found?;
     let current = SubscriptionSettings {
-        config: queue
-            .subscription_config(subscription)
-            .cloned()
-            .unwrap_or_default(),
-        rules: queue
-            .subscription_rules(subscription)
-            .cloned()
-            .unwrap_or_default(),
+        config: queue.subscription_config(subscription).cloned().unwrap_or_default(),
+        rules: queue.subscription_rules(subscription).cloned().unwrap_or_default(),
     };
     let resolved =
         resolve(Some(&current), change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     push::check_url(change, origins)?;
     let (patch, rules) = resolved.update(&at.topic, &at.subscription);
     let rounding = rounding_warning(queue, &rules);
-    let record = with_rules(
-        queue,
-        Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        },
-        rules,
-    )?;
+    let record = with_rules(queue, Record::SubscriptionUpdate { subscription, patch }, rules)?;
     let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
     let (topic, name) = (at.topic.clone(), at.subscription.clone());
     let name = declared::Name::Subscription { topic, name };
@@ -281,10 +252,7 @@ pub(super) fn seek<'a>(
         let text = "until the cluster is upgraded, this seek would lose redriven messages; run `millpond cluster upgrade` first";
         return Err(WireError::new(ErrorCode::NotEmpty, text));
     }
-    Ok(then_show(
-        Record::SubscriptionSeek { subscription, to },
-        &seek.at,
-    ))
+    Ok(then_show(Record::SubscriptionSeek { subscription, to }, &seek.at))
 }
 
 pub(super) fn rewind<'a>(
@@ -300,11 +268,7 @@ pub(super) fn rewind<'a>(
     if keep == Keep::All {
         queue.check_replay(topics::id(queue, &at.topic)?, to)?;
     }
-    let record = Record::SubscriptionRewind {
-        subscription,
-        to,
-        keep,
-    };
+    let record = Record::SubscriptionRewind { subscription, to, keep };
     Ok(then_show(record, &at))
 }
 
@@ -361,12 +325,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.pending_seeks.insert(session, PendingSeek::Logged);
             return;
         }
-        let end = Record::SessionEnd {
-            session,
-            clean: false,
-            begun: Vec::new(),
-            story: None,
-        };
+        let end = Record::SessionEnd { session, clean: false, begun: Vec::new(), story: None };
         self.push(&end, Origin::Own);
     }
 }
@@ -382,11 +341,5 @@ fn subscription_need<'a>(
         _ => None,
     };
     let [topic, name] = path(at);
-    Need::Subscription {
-        action,
-        topic,
-        name,
-        dead_letter,
-        link,
-    }
+    Need::Subscription { action, topic, name, dead_letter, link }
 }

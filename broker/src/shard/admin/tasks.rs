@@ -38,11 +38,7 @@ pub(super) fn control<'a>(
     (idle.topic, idle.subscription) = (call.topic.clone(), call.subscription.clone());
     idle.task = Some(call.task.clone());
     Ok(Plan::new(record, move |queue, now, _| {
-        let view = TaskView {
-            task: idle.task.as_deref(),
-            late_after_ms,
-            ..TaskView::default()
-        };
+        let view = TaskView { task: idle.task.as_deref(), late_after_ms, ..TaskView::default() };
         let found = queue.task_statuses(id, &view, now).pop();
         Ok(found.unwrap_or(idle))
     }))

@@ -80,9 +80,7 @@ pub(super) fn list(
 /// Adds the histories of the topics that the caller may see.
 pub(super) fn with_histories(queue: &Queue, mut space: LogSpace, limits: &TokenLimits) -> LogSpace {
     const LISTED_MAX: usize = 5;
-    let visible = queue
-        .history_sizes()
-        .filter(|(topic, _)| limits.covers(Some(topic)));
+    let visible = queue.history_sizes().filter(|(topic, _)| limits.covers(Some(topic)));
     let mut sizes = Vec::from_iter(visible);
     sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
     space.history_bytes = sizes.iter().map(|(_, bytes)| bytes).sum();

@@ -38,21 +38,13 @@ pub enum Operation {
     /// Like `Take`, for a client whose name or token may be known.
     TakeAs(Requester, Target, TakeOptions),
     /// Like `Settle`, for a client whose name or token may be known.
-    SettleAs(
-        Requester,
-        Target,
-        Vec<(SubscriptionId, LeaseName, Settlement)>,
-    ),
+    SettleAs(Requester, Target, Vec<(SubscriptionId, LeaseName, Settlement)>),
     /// Acknowledges a message and publishes others. The result is [`Done::Step`].
     Step(Box<AckAndPublish>),
     /// Waits until a bulk action needs messages to be read. Only one stream may wait at a time.
     AwaitBulkAction,
     /// Changes a bulk action's next matches, and makes it continue at `next`.
-    BulkActionStep {
-        bulk_action: u64,
-        offsets: Vec<Offset>,
-        next: Offset,
-    },
+    BulkActionStep { bulk_action: u64, offsets: Vec<Offset>, next: Offset },
     /// Waits until a subscription has unsorted messages. Only one stream may wait at a time.
     AwaitUnsorted,
     /// Logs the messages that the sorter has read and added to this step.
@@ -128,12 +120,10 @@ impl Stored {
     /// Returns the result of each message that these acks cover.
     pub(crate) fn all(rows: &[AckRow]) -> impl Iterator<Item = Self> {
         rows.iter().flat_map(|row| {
-            (row.offset.0..)
-                .take(row.count as usize)
-                .map(|offset| Self {
-                    offset: Offset(offset),
-                    is_repeat: row.kind == AckKind::Repeat,
-                })
+            (row.offset.0..).take(row.count as usize).map(|offset| Self {
+                offset: Offset(offset),
+                is_repeat: row.kind == AckKind::Repeat,
+            })
         })
     }
 }

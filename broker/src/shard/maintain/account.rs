@@ -138,17 +138,11 @@ impl Savings {
     /// Returns the savings of a segment whose size is `bytes` now, `settled` once compacted, and
     /// `bare` once compacted without the history.
     pub fn between(bytes: u64, settled: u64, bare: u64) -> Self {
-        Self {
-            unused: bytes.saturating_sub(settled),
-            history: settled.saturating_sub(bare),
-        }
+        Self { unused: bytes.saturating_sub(settled), history: settled.saturating_sub(bare) }
     }
 
     pub fn plus(self, other: Self) -> Self {
-        Self {
-            unused: self.unused + other.unused,
-            history: self.history + other.history,
-        }
+        Self { unused: self.unused + other.unused, history: self.history + other.history }
     }
 }
 
@@ -194,10 +188,7 @@ impl Account {
 
 impl Size {
     pub fn plus(self, other: Self) -> Self {
-        Self {
-            settled: self.settled + other.settled,
-            history: self.history + other.history,
-        }
+        Self { settled: self.settled + other.settled, history: self.history + other.history }
     }
 
     /// Returns the size to which a history of `history_bytes` must be limited for the files to fit

@@ -86,10 +86,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "free or add disk space on the members",
             ),
             Shortage::Disk => ("the disk was short of space", "free or add disk space"),
-            Shortage::Memory => (
-                "they were too many for the memory budget",
-                "raise memory.budget_bytes",
-            ),
+            Shortage::Memory => {
+                ("they were too many for the memory budget", "raise memory.budget_bytes")
+            }
         };
         (self.timestamper.clock().boottime_us() < at_us + FINDING_US).then(|| {
             Kind::HistoryShortened.finding(

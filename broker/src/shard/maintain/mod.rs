@@ -329,10 +329,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             JobResult::Snapshot(result) => {
                 self.maintenance.snapshot_running = false;
                 self.maintenance.room.note_snapshot(result.is_ok());
-                let time = (
-                    self.timestamper.peek(),
-                    self.timestamper.clock().boottime_us(),
-                );
+                let time = (self.timestamper.peek(), self.timestamper.clock().boottime_us());
                 self.maintenance.erasure.note_snapshot(result.is_ok(), time);
                 match result {
                     Ok(done) => {
@@ -477,9 +474,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // A snapshot closes the current segment. On a full disk, that segment's preallocated space is all that commits
         // have left, so a scheduled snapshot waits.
         let is_time = !self.admission.no_leases
-            && maintenance
-                .next_snapshot_us
-                .is_some_and(|at| clock_us >= at);
+            && maintenance.next_snapshot_us.is_some_and(|at| clock_us >= at);
         let is_wanted = maintenance.room.wants_snapshot() || maintenance.erasure.wants_snapshot();
         if is_time || is_wanted || log_bytes >= maintenance.snapshot_every_bytes {
             self.begin_snapshot()?;
@@ -494,11 +489,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.maintenance.snapshot_running {
             return Ok(());
         }
-        if self
-            .replica
-            .as_ref()
-            .is_some_and(|replica| replica.snapshot_at.is_some())
-        {
+        if self.replica.as_ref().is_some_and(|replica| replica.snapshot_at.is_some()) {
             return Ok(());
         }
         self.log.roll()?;
@@ -561,10 +552,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.maintenance.pending_snapshot = None;
         let chunks = dirty.iter().map(|(id, _)| id).chain(&removed);
         self.maintenance.snapshot_chunks = chunks.copied().collect();
-        let dirty = dirty
-            .into_iter()
-            .map(|(id, bytes)| (ChunkId(id), bytes))
-            .collect();
+        let dirty = dirty.into_iter().map(|(id, bytes)| (ChunkId(id), bytes)).collect();
         let removed = removed.into_iter().map(ChunkId).collect();
         let mut work = self.log.snapshot_job(index, dirty, removed)?;
         if let Some(bytes) = self.maintenance.room.for_snapshot() {
@@ -595,8 +583,5 @@ fn ignore_obsolete<T>(installed: Result<T, LogError>) -> Result<(), Fatal> {
 }
 
 pub(super) fn place_of(place: millpond_wal::RecordId) -> RecordId {
-    RecordId {
-        index: LogIndex(place.index.0),
-        record: place.record,
-    }
+    RecordId { index: LogIndex(place.index.0), record: place.record }
 }

@@ -63,10 +63,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 continue;
             }
             if segment.stage == Stage::Lost {
-                dead.extend(
-                    self.can_forget(segment, &mut runs_left)
-                        .then_some(segment.id),
-                );
+                dead.extend(self.can_forget(segment, &mut runs_left).then_some(segment.id));
                 continue;
             }
             let live = measure(&self.queue, segment);
@@ -313,11 +310,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 /// Estimates what is live in a segment, and the space that it would take if it were packed.
 pub(super) fn measure(queue: &Queue, segment: &SegmentInfo) -> Live {
     let records = count_pins(queue, segment);
-    let mut live = Live {
-        records,
-        failed_bytes: records * FAILURE_RECORD_BYTES,
-        ..Live::default()
-    };
+    let mut live =
+        Live { records, failed_bytes: records * FAILURE_RECORD_BYTES, ..Live::default() };
     for span in segment.topics.iter() {
         let (first, end) = (Offset(span.first_offset), Offset(span.end_offset));
         let bodies = queue.live_bodies(TopicId(span.topic), first, end);

@@ -214,17 +214,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let is_tight = room.reading.is_some_and(|reading| {
             let files = reading.files;
             let copy = files.segments + files.snapshots + self.copy_slack();
-            let wanted = reading
-                .wanted_bytes
-                .max(self.replica.as_ref().map_or(0, |_| copy));
+            let wanted = reading.wanted_bytes.max(self.replica.as_ref().map_or(0, |_| copy));
             let is_low = |capacity| files.log_files().saturating_add(wanted) > capacity;
             let is_refused = self.admission.disk_low || room.copy_room(clock_us).is_some();
             is_refused || reading.capacity().is_some_and(is_low)
         });
-        self.maintenance.room.pass = is_tight.then(|| Pass {
-            history_bytes: self.queue.remembered().bytes,
-            ..Pass::default()
-        });
+        self.maintenance.room.pass = is_tight
+            .then(|| Pass { history_bytes: self.queue.remembered().bytes, ..Pass::default() });
     }
 
     /// Counts what could be freed in those of the `scanned` segments that cannot be reclaimed yet.
@@ -282,10 +278,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Begins a renewal although space is not tight, if it would at least halve the snapshots. It
     /// then writes no more than it frees.
     fn renew_if_mostly_dropped(&mut self, reading: &DiskReading, clock_us: u64) {
-        let (bytes, every) = (
-            reading.files.snapshots,
-            self.maintenance.snapshot_every_bytes,
-        );
+        let (bytes, every) = (reading.files.snapshots, self.maintenance.snapshot_every_bytes);
         let wanted = every.max(bytes / 2).max(WORTHWHILE_BYTES);
         if bytes >= wanted && self.account(Savings::default()).snapshot_change().0 >= wanted {
             self.renew(clock_us);
@@ -302,15 +295,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return 0;
         }
         let lacking = match self.admission.disk_low {
-            true => reading
-                .files
-                .log_files()
-                .saturating_sub(reading.room_for_publishes()),
+            true => reading.files.log_files().saturating_sub(reading.room_for_publishes()),
             false => u64::MAX,
         };
-        lacking
-            .min(self.maintenance.snapshot_every_bytes / 8)
-            .max(WORTHWHILE_BYTES)
+        lacking.min(self.maintenance.snapshot_every_bytes / 8).max(WORTHWHILE_BYTES)
     }
 
     fn account(&mut self, recent: Savings) -> Account {
@@ -333,20 +321,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let (capacity, files) = (before.max(now), account.files());
         // The account omits the unused part of the recent log, but that builds up again after each
         // renewal. Leave room for it.
-        let wanted = reading
-            .wanted_bytes
-            .saturating_add(self.maintenance.snapshot_every_bytes);
+        let wanted = reading.wanted_bytes.saturating_add(self.maintenance.snapshot_every_bytes);
         let goals = [wanted, reading.soft_bytes, reading.hard_bytes].map(|spare| (files, spare));
         let with_copy = self.replica.as_ref().map(|_| files.plus(account.copy()));
         let copy_goals = with_copy
             .into_iter()
             .flat_map(|size| [(size, self.copy_slack()), (size, COPY_MARGIN_BYTES)]);
-        let limits = goals
-            .into_iter()
-            .chain(copy_goals)
-            .filter_map(|(size, spare)| {
-                self.limit_for(size, capacity.saturating_sub(spare), history_bytes)
-            });
+        let limits = goals.into_iter().chain(copy_goals).filter_map(|(size, spare)| {
+            self.limit_for(size, capacity.saturating_sub(spare), history_bytes)
+        });
         let limit = limits.min();
         let room = &mut self.maintenance.room;
         room.limits.lasting = limit;
@@ -370,23 +353,18 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             _ => clock_us,
         };
         let is_stalled = clock_us >= progress_us + STALL_US;
-        let own_room = self
-            .admission
-            .disk_low
-            .then(|| reading.room_for_publishes());
+        let own_room = self.admission.disk_low.then(|| reading.room_for_publishes());
         let copy_bytes = account.log_bytes + account.snapshots[0].file_bytes;
         let goals = [
             (account.files(), files_bytes, own_room),
             (account.copy(), copy_bytes, room.copy_room(clock_us)),
         ];
-        let limits = goals
-            .into_iter()
-            .filter_map(|(mut size, bytes_now, room_bytes)| {
-                if is_stalled {
-                    size.settled = bytes_now;
-                }
-                self.limit_for(size, room_bytes?, history_bytes)
-            });
+        let limits = goals.into_iter().filter_map(|(mut size, bytes_now, room_bytes)| {
+            if is_stalled {
+                size.settled = bytes_now;
+            }
+            self.limit_for(size, room_bytes?, history_bytes)
+        });
         let limit = limits.min();
         let room = &mut self.maintenance.room;
         room.shortage = Some((limit.map_or(progress_us, |_| clock_us), files_bytes));

@@ -202,10 +202,7 @@ impl Space {
 
     /// Returns what removing and shrinking the covered segments can free.
     pub fn savings(&self) -> Savings {
-        self.segments
-            .values()
-            .map(Tracked::savings)
-            .fold(Savings::default(), Savings::plus)
+        self.segments.values().map(Tracked::savings).fold(Savings::default(), Savings::plus)
     }
 
     /// Breaks the size of the log down by the reason for which the bytes are kept.
@@ -253,11 +250,7 @@ impl Tracked {
             false => live.shrunk_bytes(self.bytes),
         };
         // A measurement may have shown that the estimate is too low.
-        let settled = if self.is_mergeable {
-            self.bytes
-        } else {
-            size(&self.live)
-        };
+        let settled = if self.is_mergeable { self.bytes } else { size(&self.live) };
         let bare = match self.live.history_bodies {
             0 => settled,
             _ => size(&self.live.without_history()),

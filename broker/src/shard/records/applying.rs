@@ -68,10 +68,7 @@ pub(in crate::shard) fn apply(
     effects: &mut Vec<Effect>,
 ) -> Outcome {
     CURRENT.with_borrow_mut(|current| {
-        current.record.position = Position {
-            entry: id.index.0,
-            record: id.record,
-        };
+        current.record.position = Position { entry: id.index.0, record: id.record };
         current.record.time = time;
         current.record.subject.set(queue, record);
         current.step = Some(RecordStep::Applying);
@@ -79,11 +76,7 @@ pub(in crate::shard) fn apply(
     let _guard = StepGuard;
     // `Queue::apply` panics if time goes backwards.
     #[cfg(debug_assertions)]
-    let time = if is_planted(record) {
-        Timestamp(0)
-    } else {
-        time
-    };
+    let time = if is_planted(record) { Timestamp(0) } else { time };
     queue.apply(id, time, record, effects)
 }
 
@@ -125,10 +118,7 @@ impl FromStr for Position {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let position = text.split_once('.').and_then(|(entry, record)| {
-            Some(Self {
-                entry: entry.parse().ok()?,
-                record: record.parse().ok()?,
-            })
+            Some(Self { entry: entry.parse().ok()?, record: record.parse().ok()? })
         });
         position.ok_or("write the record's position as the broker's error gives it, such as 1041.0")
     }

@@ -119,16 +119,8 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
             None => Topic(record.outputs.first()?.topic),
         },
         Record::SessionEnd { session, .. } => Session(*session),
-        Record::Redrive {
-            source_topic,
-            subscription,
-            ..
-        }
-        | Record::DeadPurge {
-            source_topic,
-            subscription,
-            ..
-        } => Named(source_topic, subscription),
+        Record::Redrive { source_topic, subscription, .. }
+        | Record::DeadPurge { source_topic, subscription, .. } => Named(source_topic, subscription),
         Record::TokenAdd { name, .. }
         | Record::TokenAddLimited { name, .. }
         | Record::TokenRevoke { name } => Named("", name),
@@ -151,16 +143,10 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
 
 fn sqs_target(record: &SqsQueueRecord) -> Target<'_> {
     match record {
-        SqsQueueRecord::Create {
-            topic,
-            subscription,
-            ..
+        SqsQueueRecord::Create { topic, subscription, .. }
+        | SqsQueueRecord::CreateWithRules { topic, subscription, .. } => {
+            Target::Named(topic, subscription)
         }
-        | SqsQueueRecord::CreateWithRules {
-            topic,
-            subscription,
-            ..
-        } => Target::Named(topic, subscription),
         SqsQueueRecord::Update { subscription, .. }
         | SqsQueueRecord::Delete { subscription }
         | SqsQueueRecord::StartMove { subscription, .. }
@@ -181,11 +167,9 @@ fn edit_target(record: &EditRecord) -> Option<Target<'_>> {
     Some(match collection {
         Collection::Delayed(topic) => Target::Topic(*topic),
         Collection::Subscription(subscription) => Target::Subscription(*subscription),
-        Collection::DeadLetters {
-            source_topic,
-            subscription,
-            ..
-        } => Target::Named(source_topic, subscription),
+        Collection::DeadLetters { source_topic, subscription, .. } => {
+            Target::Named(source_topic, subscription)
+        }
     })
 }
 

@@ -155,11 +155,7 @@ impl TailReader<'_> {
         let mut subject = Subject::default();
         subject.set(queue, &record);
         self.last_time = time;
-        self.first.get_or_insert_with(|| LoggedRecord {
-            position,
-            time,
-            subject: subject.clone(),
-        });
+        self.first.get_or_insert_with(|| LoggedRecord { position, time, subject: subject.clone() });
         if matches!(record, Record::Mark(_) | Record::IdentifiedMark(..)) {
             return Ok(());
         }
@@ -179,10 +175,7 @@ impl TailReader<'_> {
         }
         self.counts.entry(subject).or_default().0 += 1;
         for publish in publishes {
-            let mut subject = Subject {
-                kind: "Publish".to_owned(),
-                ..Subject::default()
-            };
+            let mut subject = Subject { kind: "Publish".to_owned(), ..Subject::default() };
             push_topic(&mut subject.topic, queue, publish.topic);
             (self.sink)(position, &subject.topic, publish.messages, &follow_ups)?;
             self.counts.entry(subject).or_default().1 += u64::from(publish.count);
@@ -206,11 +199,7 @@ impl TailReader<'_> {
             *known = below.max(*known);
             growth * u64::from(view.subscriptions)
         };
-        let copies = |topic| {
-            queue
-                .topic_view(topic)
-                .map_or(1, |view| view.subscriptions.max(1))
-        };
+        let copies = |topic| queue.topic_view(topic).map_or(1, |view| view.subscriptions.max(1));
         let moved: u64 = match record {
             Record::SettleGroups(record) => {
                 let ranges = record.groups.iter().flat_map(|group| &group.ranges);
@@ -225,10 +214,7 @@ impl TailReader<'_> {
             }
             Record::Expire(Expired::Ttl { topic, .. }) => bytes * u64::from(copies(*topic)),
             Record::Expire(Expired::TopicTtl { topic, below }) => aged(Some(*topic), *below),
-            Record::Expire(Expired::MaxAge {
-                subscription,
-                below,
-            }) => {
+            Record::Expire(Expired::MaxAge { subscription, below }) => {
                 let names = queue.names_of_subscription(*subscription);
                 aged(names.and_then(|(topic, _)| queue.topic_id(&topic)), *below)
             }
@@ -242,11 +228,7 @@ impl TailReader<'_> {
         let at = self.at;
         let first = self.first.filter(|first| first.position == at);
         let first = first.ok_or_else(|| no_such_record(at, last_entry))?;
-        let records = |(subject, (count, messages))| TailRecords {
-            subject,
-            count,
-            messages,
-        };
+        let records = |(subject, (count, messages))| TailRecords { subject, count, messages };
         Ok(Tail {
             first,
             last_entry,
@@ -264,8 +246,5 @@ fn no_such_record(at: Position, last_entry: u64) -> io::Error {
 }
 
 pub(in crate::shard) fn position_of(record: &ReplayRecord<'_>) -> Position {
-    Position {
-        entry: record.place.index.0,
-        record: record.place.record,
-    }
+    Position { entry: record.place.index.0, record: record.place.record }
 }

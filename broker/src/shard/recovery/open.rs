@@ -148,10 +148,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         level: u32,
         random_seed: [u8; 16],
     ) -> Result<Self, OpenShardError> {
-        let state = log
-            .replica()
-            .map(|replica| member::decode(&replica.data))
-            .transpose()?;
+        let state = log.replica().map(|replica| member::decode(&replica.data)).transpose()?;
         if state.is_some() && recovered.damaged {
             return Err(MemberError::Corrupt("its log cannot be replayed".to_owned()).into());
         }
@@ -164,10 +161,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 recovered.replay_work,
                 &log.segments(),
             ),
-            admission: AdmissionFlags {
-                read_only: recovered.damaged,
-                ..AdmissionFlags::default()
-            },
+            admission: AdmissionFlags { read_only: recovered.damaged, ..AdmissionFlags::default() },
             table_bytes,
             group,
             log,
@@ -289,10 +283,7 @@ impl Replayer {
         mut observe: impl FnMut(&ReplayRecord<'_>, &Outcome),
     ) -> Result<(), OpenShardError> {
         let records = || entry.records().filter(&is_wanted);
-        let unreadable = |error| OpenShardError::Record {
-            entry: entry.index.0,
-            error,
-        };
+        let unreadable = |error| OpenShardError::Record { entry: entry.index.0, error };
         // After a gap, read the entry's recovery hint first. It describes the state before the entry, although it
         // is the entry's last record.
         if self.queue.is_recovering_gap() {
@@ -336,19 +327,13 @@ impl Replayer {
         let mark = match Record::decode(record.kind, record.body)? {
             Record::Mark(mark) => mark,
             Record::IdentifiedMark(mark, identity) => {
-                self.queue
-                    .recover_identity(Timestamp(record.stamp), identity);
+                self.queue.recover_identity(Timestamp(record.stamp), identity);
                 mark
             }
             _ => return Ok(Vec::new()),
         };
-        let place = millpond_wal::RecordId {
-            index: self.gap,
-            record: 0,
-        };
-        let lost = self
-            .queue
-            .apply_recovery_hint(Timestamp(record.stamp), &mark);
+        let place = millpond_wal::RecordId { index: self.gap, record: 0 };
+        let lost = self.queue.apply_recovery_hint(Timestamp(record.stamp), &mark);
         let row = |run: LostRun| {
             let base = run.first.0;
             let topic = self.queue.topic_view(run.topic).map(|view| view.name);

@@ -80,11 +80,7 @@ impl Undo {
         }
         let steps = replayer.clock_steps.after(known_until);
         let step = steps.filter(|step| !is_ahead(step.from, clock)).last();
-        Ok(Self {
-            step: step.ok_or_else(no_step)?,
-            queue: replayer.queue,
-            stored,
-        })
+        Ok(Self { step: step.ok_or_else(no_step)?, queue: replayer.queue, stored })
     }
 
     /// Describes the message at `index` of a record. Returns `None` if it was refused, or was a repeat.

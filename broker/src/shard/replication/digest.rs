@@ -177,10 +177,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return None;
         }
         passes.logged_us = now_us;
-        Some(Record::Digest(Box::new(DigestRecord {
-            from: passes.next,
-            cost_max: SLICE_COST_MAX,
-        })))
+        Some(Record::Digest(Box::new(DigestRecord { from: passes.next, cost_max: SLICE_COST_MAX })))
     }
 
     fn passes(&mut self) -> Option<&mut Passes> {

@@ -106,11 +106,7 @@ impl Replica {
     /// Keeps a request until it can be logged or sent to the leader. A request beyond the limit is
     /// dropped, because the next scan repeats it.
     pub fn request_reclaim(&mut self, request: ReclaimRequest) {
-        let kept: usize = self
-            .reclaim_requests
-            .iter()
-            .map(|(_, runs)| runs.len().max(1))
-            .sum();
+        let kept: usize = self.reclaim_requests.iter().map(|(_, runs)| runs.len().max(1)).sum();
         if kept + request.1.len().max(1) <= RECLAIM_RUNS_MAX {
             self.reclaim_requests.push(request);
         }
@@ -191,9 +187,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Completes a [`Proposal::Confirm`].
     pub fn finish_confirmation(&mut self, out: &mut Outbox<S>) {
         let confirming = |waiting: &mut Waiting| waiting.group.is_none();
-        if let Some(waiting) = self
-            .epoch_mut()
-            .and_then(|epoch| epoch.waiting.take_if(confirming))
+        if let Some(waiting) = self.epoch_mut().and_then(|epoch| epoch.waiting.take_if(confirming))
         {
             out.replies.extend(waiting.held);
         }
@@ -274,9 +268,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let Some(replica) = self.replica.as_mut().filter(may_repair) else {
             return false;
         };
-        replica
-            .corruption
-            .get_or_insert((corruption, cause.to_owned()));
+        replica.corruption.get_or_insert((corruption, cause.to_owned()));
         true
     }
 
@@ -330,8 +322,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns whether the outbox has responses that must not be sent before leadership is confirmed.
     pub fn has_unconfirmed_responses(&self) -> bool {
-        self.epoch()
-            .is_some_and(|epoch| epoch.has_unconfirmed_responses)
+        self.epoch().is_some_and(|epoch| epoch.has_unconfirmed_responses)
     }
 
     /// Closes the open group and proposes it. Its origins stay in `pending` until it is applied.
@@ -348,11 +339,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             sync_us: self.timestamper.clock().boottime_us(),
         };
         self.reset_group_flags();
-        self.wait_for(
-            Proposal::Commit(Payload::from_group(group)),
-            Some(figures),
-            out,
-        );
+        self.wait_for(Proposal::Commit(Payload::from_group(group)), Some(figures), out);
     }
 
     fn wait_for(&mut self, proposal: Proposal, group: Option<CommitStats>, out: &mut Outbox<S>) {
@@ -379,9 +366,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     fn replica_mut(&mut self) -> &mut Replica {
-        self.replica
-            .as_mut()
-            .expect("the shard is a cluster member")
+        self.replica.as_mut().expect("the shard is a cluster member")
     }
 }
 
@@ -394,11 +379,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Appends the next entry durably. Returns false, having written nothing, if the disk is full.
     pub fn append_entry(&mut self, entry: &Entry) -> Result<bool, Fatal> {
-        assert_eq!(
-            entry.id.index,
-            self.log.durable().next(),
-            "the log has no gaps"
-        );
+        assert_eq!(entry.id.index, self.log.durable().next(), "the log has no gaps");
         let is_full = match self.log.append_payload(entry.id.term, &entry.payload) {
             Ok(_) => false,
             Err(LogError::DiskFull) => true,
@@ -427,11 +408,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Applies the next entry, which must be both committed and durable here.
     pub fn apply_committed(&mut self, entry: &Entry, out: &mut Outbox<S>) -> Result<(), Fatal> {
         let EntryId { term, index } = entry.id;
-        assert_eq!(
-            index,
-            self.log.applied().next(),
-            "entries are applied in order"
-        );
+        assert_eq!(index, self.log.applied().next(), "entries are applied in order");
         if self.epoch().is_some_and(|epoch| epoch.term != term) {
             self.step_down();
         }
@@ -447,12 +424,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let membership = membership_of(&entry.payload)?;
             self.update_member_state(|state| state.memberships.push((entry.id, membership)))?;
         }
-        if self
-            .replica_mut()
-            .snapshot_at
-            .take_if(|at| *at == index)
-            .is_some()
-        {
+        if self.replica_mut().snapshot_at.take_if(|at| *at == index).is_some() {
             self.begin_snapshot_at(index);
         }
         Ok(())
@@ -517,22 +489,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         last: EntryId,
         membership: (EntryId, Membership),
     ) -> Result<(), Fatal> {
-        assert!(
-            !self.has_running_jobs(),
-            "maintenance would use the old log"
-        );
+        assert!(!self.has_running_jobs(), "maintenance would use the old log");
         self.step_down();
         let mut state = self.replica_mut().state.clone();
         state.adopt_copy(last, membership);
         let failed = |error: &dyn std::error::Error| MemberError::Install(error.to_string());
         let table_bytes = self.table_bytes;
         let restore = |snapshot, source| tables::restore(snapshot, source, table_bytes);
-        let restored = self
-            .log
-            .install(import, member::encode(&state), tables::is_page, restore);
-        self.queue = restored
-            .map_err(|error| failed(&error))?
-            .map_err(|error| failed(&error))?;
+        let restored = self.log.install(import, member::encode(&state), tables::is_page, restore);
+        self.queue = restored.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         let level_max = self.replica_mut().level_max;
         let passes = self.replica_mut().passes.take().map(|_| Passes::default());
         self.replica = Some(Box::new(Replica::new(state)));
@@ -570,10 +535,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }));
         out.replies.extend(held);
         self.reset_group_flags();
-        let appended = Appended {
-            index: entry.id.index,
-            bytes: entry.payload.bytes().clone(),
-        };
+        let appended = Appended { index: entry.id.index, bytes: entry.payload.bytes().clone() };
         self.apply_group(&appended, out)
     }
 
@@ -581,10 +543,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn apply_records(&mut self, entry: &Entry) -> Result<(), Fatal> {
         for stored in entry.payload.records() {
             let record = Record::decode(stored.kind, stored.body)?;
-            let id = RecordId {
-                index: entry.id.index,
-                record: stored.number,
-            };
+            let id = RecordId { index: entry.id.index, record: stored.number };
             let timestamp = Timestamp(stored.stamp);
             let outcome = self.apply(place_of(id), timestamp, &record);
             tables::check(&self.queue)?;

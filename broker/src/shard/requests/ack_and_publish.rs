@@ -39,8 +39,7 @@ impl GroupAcks {
         match record {
             Record::Admitted(_) | Record::Append(_) | Record::Keyed(_) | Record::Reports(_) => {}
             Record::Step(request) => {
-                self.finishing
-                    .insert((request.ack.subscription, request.ack.lease.offset));
+                self.finishing.insert((request.ack.subscription, request.ack.lease.offset));
             }
             Record::Group(request) => {
                 let finished = request.ack.map(|ack| (ack.subscription, ack.lease.offset));
@@ -76,8 +75,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         } else {
             self.start_ack_and_publish(stream, request)
         };
-        out.replies
-            .extend(started.transpose().map(|result| (stream, done(result))));
+        out.replies.extend(started.transpose().map(|result| (stream, done(result))));
     }
 
     /// Returns `None` if the result comes later.
@@ -89,9 +87,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let subscription = subscriptions::id(&self.queue, &request.target)?;
         let group = &self.group_acks;
         if group.has_other_records
-            || group
-                .finishing
-                .contains(&(subscription, request.lease.offset))
+            || group.finishing.contains(&(subscription, request.lease.offset))
             || self.is_group_full()
         {
             self.deferred_acks.push((stream, request));
@@ -116,11 +112,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 is_valid => (resume.session, is_valid.is_some()),
             },
         };
-        let ack = PublishingAck {
-            subscription,
-            holder,
-            lease: request.lease,
-        };
+        let ack = PublishingAck { subscription, holder, lease: request.lease };
         let now = self.timestamper.now();
         let count = request.topics.iter().map(|(_, count)| count).sum();
         // A session that has ended can learn the result of an earlier request, but cannot make a new one.
@@ -157,9 +149,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 queue.admit_group(Some(ack), &topics, &request.messages, roles, finishing, now)
             }
         }?;
-        let report = request
-            .report
-            .map(|report| (ack.subscription, ack.lease, report));
+        let report = request.report.map(|report| (ack.subscription, ack.lease, report));
         self.push_reports(ack.subscription, &mut Vec::from_iter(report));
         self.push(&record, Origin::Operation(stream, Then::Report));
         Ok(())

@@ -90,10 +90,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 ErrorCode::SessionEnded,
                 "the session was resumed on another stream",
             );
-            out.replies
-                .push((old.deliveries, Output::End(error.clone())));
-            out.replies
-                .extend(old.settlements.map(|stream| (stream, Output::End(error))));
+            out.replies.push((old.deliveries, Output::End(error.clone())));
+            out.replies.extend(old.settlements.map(|stream| (stream, Output::End(error))));
         }
         tracing::debug!(
             session = session.0,

@@ -31,16 +31,8 @@ pub fn submit<S: Storage, C: Clock>(
     respond: impl FnOnce(Result<AnyReply, WireError>) -> Output + Send + 'static,
     out: &mut Outbox<S>,
 ) {
-    let operator = Operator {
-        name: operator.to_owned(),
-        ..Operator::default()
-    };
-    let submission = Submission {
-        command,
-        operator,
-        stream,
-        respond: Box::new(respond),
-    };
+    let operator = Operator { name: operator.to_owned(), ..Operator::default() };
+    let submission = Submission { command, operator, stream, respond: Box::new(respond) };
     shard.command(submission, out);
 }
 
@@ -75,18 +67,10 @@ pub fn register_worker<S: Storage, C: Clock>(
     statement: Statement,
 ) -> Result<Option<StateTasks>, WireError> {
     let slots = worker.slots;
-    let queue = WorkerQueue {
-        target,
-        presence: Presence::Stated { slots, statement },
-        declares: false,
-    };
+    let queue =
+        WorkerQueue { target, presence: Presence::Stated { slots, statement }, declares: false };
     let standing = shard.note_worker(worker, queue)?;
-    Ok(standing.and_then(|it| {
-        Some(StateTasks {
-            at: it.target,
-            record: it.policies?,
-        })
-    }))
+    Ok(standing.and_then(|it| Some(StateTasks { at: it.target, record: it.policies? })))
 }
 
 /// A registered worker's take from one queue, with the settlements that it carries.
@@ -107,37 +91,17 @@ pub fn take_as_worker<S: Storage, C: Clock>(
     request: WorkerRequest,
     out: &mut Outbox<S>,
 ) {
-    let WorkerRequest {
-        worker,
-        target,
-        settlements,
-        options,
-        running,
-    } = request;
-    let choice = Some(TaskChoice {
-        worker: Some(worker.as_str().into()),
-        ..TaskChoice::default()
-    });
+    let WorkerRequest { worker, target, settlements, options, running } = request;
+    let choice = Some(TaskChoice { worker: Some(worker.as_str().into()), ..TaskChoice::default() });
     let exchange = Exchange {
-        by: Requester {
-            consumer: Some(worker),
-            token: None,
-        },
+        by: Requester { consumer: Some(worker), token: None },
         reports: Vec::new(),
         unrunnable: Default::default(),
         settlements: Vec::from_iter(
             (!settlements.is_empty()).then(|| (target.clone(), settlements)),
         ),
-        wants: vec![Want {
-            target,
-            options,
-            running,
-            choice,
-        }],
-        budget: Some(Budget {
-            count: options.count,
-            suspects: 1,
-        }),
+        wants: vec![Want { target, options, running, choice }],
+        budget: Some(Budget { count: options.count, suspects: 1 }),
     };
     let respond =
         |result: Result<Exchanged, WireError>| done(result.and_then(Exchanged::into_taken));
@@ -191,13 +155,7 @@ pub fn save_values<S: Storage, C: Clock>(
     values: Vec<SavedValue>,
     out: &mut Outbox<S>,
 ) {
-    let save = Save {
-        target,
-        subscription,
-        lease,
-        lease_ms: Some(lease_ms),
-        values,
-        progress: None,
-    };
+    let save =
+        Save { target, subscription, lease, lease_ms: Some(lease_ms), values, progress: None };
     shard.save(stream, save, out);
 }

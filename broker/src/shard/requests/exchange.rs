@@ -70,12 +70,7 @@ impl Exchange {
             settlements: Vec::new(),
             reports: Vec::new(),
             unrunnable: Unrunnable::new(),
-            wants: vec![Want {
-                target,
-                options,
-                running: 0,
-                choice: None,
-            }],
+            wants: vec![Want { target, options, running: 0, choice: None }],
             budget: None,
         }
     }

@@ -103,10 +103,8 @@ pub(super) fn memberships(
 ) -> BTreeMap<Offset, Arc<Membership>> {
     let (mut all, mut last) = (BTreeMap::new(), None::<Arc<Membership>>);
     for offset in offsets {
-        let found = Membership {
-            parts: queue.part_counts(id, offset),
-            part_of: queue.part_of(id, offset),
-        };
+        let found =
+            Membership { parts: queue.part_counts(id, offset), part_of: queue.part_of(id, offset) };
         if found.parts.is_some() || found.part_of.is_some() {
             last.take_if(|last| **last != found);
             let shared = last.get_or_insert_with(|| Arc::new(found));

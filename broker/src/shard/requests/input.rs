@@ -82,14 +82,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 keep: _,
             } => {
                 let bytes = messages.len() as u64;
-                let publish = PublishRecord {
-                    topic,
-                    producer,
-                    epoch,
-                    previous,
-                    count,
-                    messages: &messages,
-                };
+                let publish =
+                    PublishRecord { topic, producer, epoch, previous, count, messages: &messages };
                 let record = match self.admit(stream, handle, publish) {
                     Ok(record) => record,
                     Err(error) => {
@@ -109,13 +103,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                         return self.refuse_publish(refused, out);
                     }
                 };
-                let origin = Origin::Publish {
-                    stream,
-                    handle,
-                    previous,
-                    count,
-                    bytes,
-                };
+                let origin = Origin::Publish { stream, handle, previous, count, bytes };
                 match behind {
                     Behind::Little => self.push(&record, origin),
                     Behind::Much => {
@@ -124,18 +112,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     }
                 }
             }
-            Input::Settle {
-                stream,
-                session,
-                acks,
-                items,
-                awaited,
-            } => self.settle(stream, session, (acks, items), awaited, out),
-            Input::Credit {
-                stream,
-                session,
-                credit,
-            } => {
+            Input::Settle { stream, session, acks, items, awaited } => {
+                self.settle(stream, session, (acks, items), awaited, out)
+            }
+            Input::Credit { stream, session, credit } => {
                 if self.is_attached(session, stream) {
                     let now = self.timestamper.now();
                     self.queue.credit(session, credit, now);
@@ -146,21 +126,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 let now = self.timestamper.now();
                 self.queue.renew(session, now);
             }
-            Input::Sent {
-                stream,
-                session,
-                messages,
-                bytes,
-            } => {
+            Input::Sent { stream, session, messages, bytes } => {
                 if self.is_attached(session, stream) {
                     self.queue.sent(session, messages, bytes);
                 }
             }
-            Input::Dropped {
-                stream,
-                session,
-                ranges,
-            } => {
+            Input::Dropped { stream, session, ranges } => {
                 if self.is_attached(session, stream) {
                     self.queue.dropped(session, &ranges);
                     let unreadable = self.queue.unreadable(session, &ranges);
@@ -170,39 +141,28 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     self.more_to_dispatch = true;
                 }
             }
-            Input::Commit {
-                stream,
-                session,
-                next,
-            } => self.commit_offset(stream, session, next, out),
+            Input::Commit { stream, session, next } => {
+                self.commit_offset(stream, session, next, out)
+            }
             Input::OpenProducer { stream, open } => self.open_producer(stream, &open, out),
             Input::CloseProducer { producer, epoch } => {
                 if !self.admission.read_only {
                     self.push_unawaited(&Record::CloseProducer { producer, epoch });
                 }
             }
-            Input::OpenConsumer {
-                stream,
-                open,
-                token,
-                start,
-            } => self.open_consumer(stream, open, token, start, out),
-            Input::OpenSettlements {
-                stream,
-                session,
-                token,
-            } => self.open_settlements(stream, session, token, out),
+            Input::OpenConsumer { stream, open, token, start } => {
+                self.open_consumer(stream, open, token, start, out)
+            }
+            Input::OpenSettlements { stream, session, token } => {
+                self.open_settlements(stream, session, token, out)
+            }
             Input::Detach { session, stream } => self.detach(session, stream),
             Input::CloseSession { stream, session } => self.close_session(stream, session, out),
             Input::Authenticate { stream, hash } => self.authenticate(stream, hash, out),
             Input::Damaged { topic, first, next } => self.damaged(topic, first, next),
-            Input::Append {
-                stream,
-                topic,
-                count,
-                messages,
-                keep: _,
-            } => self.append(stream, &topic, count, &messages, out),
+            Input::Append { stream, topic, count, messages, keep: _ } => {
+                self.append(stream, &topic, count, &messages, out)
+            }
             Input::Operation { stream, operation } => self.operate(stream, *operation, out),
             Input::CancelTake { stream } => self.cancel_take(stream, out),
         }
@@ -246,11 +206,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "the broker is shutting down; reconnect and send again",
             ));
         }
-        if self
-            .replica
-            .as_ref()
-            .is_some_and(|replica| replica.is_majority_disk_low)
-        {
+        if self.replica.as_ref().is_some_and(|replica| replica.is_majority_disk_low) {
             let text =
                 "the disks of most cluster members are nearly full; free space, then send again";
             return Some(WireError::new(ErrorCode::DiskLow, text).retry_after(DISK_RETRY_MS));
@@ -284,18 +240,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns whether this producer has a publish that is still waiting for its response.
     fn has_pending_publish(&self, stream: StreamId, handle: ProducerHandle) -> bool {
-        let appended = self
-            .pending
-            .iter()
-            .filter_map(|pending| match &pending.origin {
-                Origin::Publish { stream, handle, .. } => Some((*stream, *handle)),
-                _ => None,
-            });
+        let appended = self.pending.iter().filter_map(|pending| match &pending.origin {
+            Origin::Publish { stream, handle, .. } => Some((*stream, *handle)),
+            _ => None,
+        });
         let refused = self.refused.iter();
         let refused = refused.map(|refused| (refused.stream, refused.handle));
-        appended
-            .chain(refused)
-            .any(|publisher| publisher == (stream, handle))
+        appended.chain(refused).any(|publisher| publisher == (stream, handle))
     }
 
     pub(in crate::shard) fn send_refusals(&mut self, out: &mut Outbox<S>) {
@@ -305,15 +256,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     fn send_refusal(&self, refused: RefusedPublish, out: &mut Outbox<S>) {
-        let RefusedPublish {
-            stream,
-            handle,
-            producer,
-            previous,
-            count,
-            bytes,
-            error,
-        } = refused;
+        let RefusedPublish { stream, handle, producer, previous, count, bytes, error } = refused;
         let refused = Output::PublishRefused {
             handle,
             previous,
@@ -329,8 +272,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let handle = open.handle;
         let mut refuse = |error| {
             let error = Some(error);
-            out.replies
-                .push((stream, Output::ProducerEnded { handle, error }));
+            out.replies.push((stream, Output::ProducerEnded { handle, error }));
         };
         if self.admission.read_only {
             return refuse(read_only());
@@ -382,14 +324,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         }
         let Some(topic) = self.queue.topic_id(&open.topic) else {
-            out.replies
-                .push((stream, Output::End(unknown_topic(&open.topic))));
+            out.replies.push((stream, Output::End(unknown_topic(&open.topic))));
             return;
         };
-        match (
-            self.queue.subscription_id(topic, &open.subscription),
-            &open.create,
-        ) {
+        match (self.queue.subscription_id(topic, &open.subscription), &open.create) {
             (Some(subscription), _) => {
                 let session = self.new_session();
                 let record = Record::SessionOpen {
@@ -399,15 +337,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     consumer_name: &open.consumer_name,
                 };
                 let names = Box::new(open.clone());
-                self.push(
-                    &record,
-                    Origin::OpenSession {
-                        stream,
-                        session,
-                        token,
-                        names,
-                    },
-                );
+                self.push(&record, Origin::OpenSession { stream, session, token, names });
             }
             (None, Some(create)) => {
                 if let Err(error) = self.queue.check_start(topic, start) {
@@ -469,11 +399,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         }
         let acked: u64 = acks.iter().map(|run| u64::from(run.run)).sum();
-        let mut plan = SettlePlan {
-            count: acked + items.len() as u64,
-            acks: acked,
-            ..SettlePlan::default()
-        };
+        let mut plan =
+            SettlePlan { count: acked + items.len() as u64, acks: acked, ..SettlePlan::default() };
         let mut entries = Vec::new();
         for (ordinal, item) in (acked..).zip(items) {
             match item.outcome {
@@ -491,14 +418,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         self.group_offsets += acked;
         let awaited = awaited || self.queue.dispatch_waits_for(subscription, session, &acks);
-        let record = self
-            .queue
-            .settle_record(subscription, session, acks, entries);
-        let origin = Origin::Settle {
-            stream,
-            session,
-            plan,
-        };
+        let record = self.queue.settle_record(subscription, session, acks, entries);
+        let origin = Origin::Settle { stream, session, plan };
         if awaited {
             self.push(&record, origin);
         } else {
@@ -545,11 +466,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 let is_void = self.pending_seeks.contains_key(&session);
                 // A stale commit is still logged, to keep responses in order, but with an offset that moves nothing.
                 let next = if is_void { Offset(0) } else { next };
-                let record = Record::Commit {
-                    subscription: attachment.subscription,
-                    session,
-                    next,
-                };
+                let record =
+                    Record::Commit { subscription: attachment.subscription, session, next };
                 self.push(&record, Origin::Commit { stream, is_void });
             }
             Some(_) => out.replies.push((stream, Output::End(read_only()))),
@@ -582,19 +500,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.closing.insert(session, stream);
             return;
         }
-        let record = Record::SessionEnd {
-            session,
-            clean: true,
-            begun: Vec::new(),
-            story: None,
-        };
+        let record = Record::SessionEnd { session, clean: true, begun: Vec::new(), story: None };
         self.push(&record, Origin::CloseSession { stream, session });
     }
 
     fn authenticate(&mut self, stream: StreamId, hash: Option<[u8; 32]>, out: &mut Outbox<S>) {
-        let name = hash
-            .and_then(|hash| self.queue.token_by_hash(&hash))
-            .map(str::to_owned);
+        let name = hash.and_then(|hash| self.queue.token_by_hash(&hash)).map(str::to_owned);
         out.replies.push((stream, Output::Authenticated { name }));
     }
 
@@ -619,8 +530,5 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 }
 
 fn session_ended() -> WireError {
-    WireError::new(
-        ErrorCode::SessionEnded,
-        "the session has ended; open a new one",
-    )
+    WireError::new(ErrorCode::SessionEnded, "the session has ended; open a new one")
 }

@@ -71,11 +71,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             // Otherwise these operations would pile up in the blocked group until the shard stops
             // taking input.
             _ if self.is_blocked_on_disk() && !is_give_back(&operation) => return Err(disk_full()),
-            Operation::Take(target, options) => self.start_take(
-                stream,
-                Exchange::take(Requester::default(), target, options),
-                out,
-            ),
+            Operation::Take(target, options) => {
+                self.start_take(stream, Exchange::take(Requester::default(), target, options), out)
+            }
             Operation::TakeAs(by, target, options) => {
                 self.start_take(stream, Exchange::take(by, target, options), out)
             }
@@ -88,14 +86,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Operation::Step(request) => {
                 return self.start_ack_and_publish(stream, request);
             }
-            Operation::BulkActionStep {
-                bulk_action,
-                offsets,
-                next,
-            } => {
+            Operation::BulkActionStep { bulk_action, offsets, next } => {
                 let record =
-                    self.queue
-                        .step_record(bulk_action, &offsets, next, self.timestamper.now())?;
+                    self.queue.step_record(bulk_action, &offsets, next, self.timestamper.now())?;
                 self.push(&record, Origin::Operation(stream, Then::Report));
             }
             Operation::Sort(step) => {
@@ -163,18 +156,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             (Then::Settle(is_logged), Outcome::Settled { refused, .. }) => {
                 Ok(Done::Settled(results(is_logged, refused)))
             }
-            (
-                _,
-                Outcome::Published {
-                    appended: Some(run),
-                    ..
-                },
-            ) => {
+            (_, Outcome::Published { appended: Some(run), .. }) => {
                 let offsets = (run.base.0..).take(run.count as usize);
-                let messages = offsets.map(|offset| Stored {
-                    offset: Offset(offset),
-                    is_repeat: false,
-                });
+                let messages =
+                    offsets.map(|offset| Stored { offset: Offset(offset), is_repeat: false });
                 Ok(self.appended(run.topic, messages.collect()))
             }
             (_, Outcome::Keyed { topic, rows, .. }) => {
@@ -182,10 +167,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             (
                 Then::Group(follow_up),
-                Outcome::Step {
-                    result: AckAndPublishResult::Done { runs, .. },
-                    ..
-                },
+                Outcome::Step { result: AckAndPublishResult::Done { runs, .. }, .. },
             ) => {
                 let stored = Vec::from_iter(follow_up.stored(&runs));
                 Ok(self.appended(follow_up.topic, stored))
@@ -199,12 +181,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn appended(&self, topic: TopicId, messages: Vec<Stored>) -> Done {
         let mut maker = self.queue.id_maker();
         let ids = messages.iter().map(|it| maker.id((topic, it.offset)));
-        Done::Appended {
-            topic,
-            ids: ids.collect(),
-            messages,
-            at: self.queue.last_timestamp(),
-        }
+        Done::Appended { topic, ids: ids.collect(), messages, at: self.queue.last_timestamp() }
     }
 }
 
@@ -213,9 +190,7 @@ fn results(is_logged: Vec<bool>, refused: Vec<Refusal>) -> Vec<Result<(), NotSet
     let mut refused = refused.into_iter().peekable();
     let mut ordinals = 0..;
     let results = is_logged.into_iter().map(|is_logged| {
-        let ordinal = is_logged
-            .then(|| ordinals.next())
-            .ok_or(NotSettled::InvalidReceipt)?;
+        let ordinal = is_logged.then(|| ordinals.next()).ok_or(NotSettled::InvalidReceipt)?;
         match refused.next_if(|refusal| Some(refusal.ordinal) == ordinal) {
             None => Ok(()),
             Some(refusal) if refusal.code == ErrorCode::LeaseLost => {

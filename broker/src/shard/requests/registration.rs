@@ -29,10 +29,7 @@ pub struct WorkerQueue {
 
 #[derive(Clone)]
 pub enum Presence {
-    Stated {
-        slots: Option<u32>,
-        statement: Statement,
-    },
+    Stated { slots: Option<u32>, statement: Statement },
     Alive,
     Stopped,
 }
@@ -63,23 +60,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(crate) fn note_worker(
         &mut self,
         worker: &Registration,
-        WorkerQueue {
-            target,
-            presence,
-            declares,
-        }: WorkerQueue,
+        WorkerQueue { target, presence, declares }: WorkerQueue,
     ) -> Result<Option<Standing>, WireError> {
-        let (id, now) = (
-            subscriptions::id(&self.queue, &target)?,
-            self.timestamper.now(),
-        );
+        let (id, now) = (subscriptions::id(&self.queue, &target)?, self.timestamper.now());
         let earlier = self.queue.declaration_state(id, &worker.id);
         match presence {
             Presence::Stated { slots, statement } => {
-                let worker = Registration {
-                    slots,
-                    ..worker.clone()
-                };
+                let worker = Registration { slots, ..worker.clone() };
                 self.queue.register_worker(id, worker, statement, now)?;
                 self.more_to_dispatch = true;
             }

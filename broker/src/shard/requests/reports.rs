@@ -38,10 +38,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             },
             false => self.history_pressure.reports,
         };
-        if let Some(record) = self
-            .queue
-            .admit_reports(id, own, shortage, self.timestamper.now())
-        {
+        if let Some(record) = self.queue.admit_reports(id, own, shortage, self.timestamper.now()) {
             self.push(&record, Origin::Own);
         }
     }

@@ -52,8 +52,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.is_follower() {
             let responses = out.replies.len();
             let result = self.start_save(stream, save).transpose();
-            out.replies
-                .extend(result.map(|result| (stream, done(result))));
+            out.replies.extend(result.map(|result| (stream, done(result))));
             self.note_local_responses(responses, out);
         }
     }

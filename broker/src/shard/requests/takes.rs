@@ -109,10 +109,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let logged = self.settle_taken(stream, by.clone(), &target, items, then);
             result.settled.push(logged.map(|()| Vec::new()));
         }
-        let (now, mut sources) = (
-            self.timestamper.now(),
-            Vec::with_capacity(exchange.wants.len()),
-        );
+        let (now, mut sources) = (self.timestamper.now(), Vec::with_capacity(exchange.wants.len()));
         for want in exchange.wants {
             match self.resolve_want(stream, &want, now) {
                 Ok((topic, part)) => {
@@ -123,21 +120,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                             !self.note_worker_take(part.subscription, &choice, now);
                         choices.extend((!counts_attempts).then_some((part.subscription, choice)));
                     }
-                    sources.push(Source {
-                        target: want.target,
-                        topic,
-                        part,
-                        counts_attempts,
-                    });
+                    sources.push(Source { target: want.target, topic, part, counts_attempts });
                 }
                 Err(error) => result.taken.push((want.target, Err(error))),
             }
         }
         if !result.taken.is_empty() {
             // The client must learn of the errors now.
-            sources
-                .iter_mut()
-                .for_each(|source| source.part.taker.until = now);
+            sources.iter_mut().for_each(|source| source.part.taker.until = now);
         }
         let open = OpenTake {
             is_over: sources.is_empty(),
@@ -170,48 +160,27 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             count: options.count,
             bytes: options.bytes,
             kind: options.kind,
-            lease_ms: options
-                .lease_ms
-                .or(config.map(|config| config.lease_ms))
-                .unwrap_or_default(),
+            lease_ms: options.lease_ms.or(config.map(|config| config.lease_ms)).unwrap_or_default(),
             until: now.plus_ms(options.wait_ms),
         };
         self.queue.check_taker(subscription, &taker)?;
-        Ok((
-            topic,
-            TakePart {
-                subscription,
-                taker,
-                running: want.running,
-            },
-        ))
+        Ok((topic, TakePart { subscription, taker, running: want.running }))
     }
 
     /// Makes a take wait for messages in the queue, unless its wait has already ended.
     fn begin_wait(&mut self, stream: StreamId) {
-        let Some(open) = self
-            .takes
-            .open
-            .get_mut(&stream)
-            .filter(|open| !open.is_over)
-        else {
+        let Some(open) = self.takes.open.get_mut(&stream).filter(|open| !open.is_over) else {
             return;
         };
         if let Some(Budget { count, suspects }) = open.budget {
             let parts = open.sources.iter().map(|source| source.part).collect();
             self.queue.add_worker_take(
                 stream.0,
-                WorkerTake {
-                    count,
-                    suspects,
-                    parts,
-                    choices: open.choices.clone(),
-                },
+                WorkerTake { count, suspects, parts, choices: open.choices.clone() },
             );
         } else if let [Source { target, part, .. }] = &open.sources[..]
             && let Err(error) =
-                self.queue
-                    .add_taker(part.subscription, part.taker, self.timestamper.now())
+                self.queue.add_taker(part.subscription, part.taker, self.timestamper.now())
         {
             return open.result.taken.push((target.clone(), Err(error)));
         }
@@ -246,19 +215,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             open.consumer.clone()
         });
         let named = self.queue.named(consumer, record.clone());
-        self.push(
-            &named,
-            Origin::Operation(stream, Then::Take(take.subscription)),
-        );
+        self.push(&named, Origin::Operation(stream, Then::Take(take.subscription)));
         if planted::is(Bug::TakeBeforeSync)
             && let [range] = take.ranges[..]
             && range.delivery.0 == 1
         {
             let first = TakenMessage {
-                lease: LeaseName {
-                    offset: range.offset,
-                    delivery: range.delivery,
-                },
+                lease: LeaseName { offset: range.offset, delivery: range.delivery },
                 attempt: 1,
                 receives: 1,
                 first_received_at: self.timestamper.now(),
@@ -279,8 +242,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         for stream in Vec::from_iter(waiting.map(|(stream, _)| *stream)) {
             self.end_wait(stream);
             let open = self.takes.open.remove(&stream);
-            out.replies
-                .extend(open.map(|open| (stream, (open.respond)(Err(disk_full())))));
+            out.replies.extend(open.map(|open| (stream, (open.respond)(Err(disk_full())))));
         }
     }
 
@@ -299,9 +261,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if let Some(open) = self.takes.open.get_mut(&stream) {
             let text = "the subscription was deleted while this request was waiting for messages";
             let is_gone = |source: &mut Source| {
-                self.queue
-                    .subscription_config(source.part.subscription)
-                    .is_none()
+                self.queue.subscription_config(source.part.subscription).is_none()
             };
             for source in open.sources.extract_if(.., is_gone) {
                 let error = WireError::new(ErrorCode::UnknownSubscription, text);
@@ -323,9 +283,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let dead = open.endings[index]
                 .iter()
                 .filter(|(_, id, offset)| self.queue.is_dead_lettered(*id, *offset));
-            open.result
-                .dead
-                .extend(dead.map(|(item, ..)| (index, *item)));
+            open.result.dead.extend(dead.map(|(item, ..)| (index, *item)));
             open.result.settled[index] = settled;
             open.records -= 1;
         }
@@ -345,10 +303,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         open.records -= 1;
         if !taken.as_ref().is_ok_and(Vec::is_empty)
-            && let Some(source) = open
-                .sources
-                .iter()
-                .find(|source| source.part.subscription == id)
+            && let Some(source) = open.sources.iter().find(|source| source.part.subscription == id)
         {
             let queue = &self.queue;
             let flags = |message: &TakenMessage| {
@@ -360,10 +315,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 flags
             };
             let located = |message: TakenMessage| {
-                (
-                    message,
-                    body_ref(queue, source.topic, message.lease.offset).map(Box::new),
-                )
+                (message, body_ref(queue, source.topic, message.lease.offset).map(Box::new))
             };
             let config = queue.subscription_config(id);
             let (mut of_bodies, mut of_offsets) = (queue.id_maker(), queue.id_maker());
@@ -415,9 +367,7 @@ impl Takes {
 
     /// Returns the response to a take, if it is complete.
     fn finish(&mut self, stream: StreamId) -> Option<(StreamId, Output)> {
-        self.open
-            .get(&stream)
-            .filter(|open| !open.is_waiting && open.records == 0)?;
+        self.open.get(&stream).filter(|open| !open.is_waiting && open.records == 0)?;
         let open = self.open.remove(&stream)?;
         Some((stream, (open.respond)(Ok(open.result))))
     }

@@ -29,10 +29,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     #[must_use]
     pub fn is_blocked_on_disk(&self) -> bool {
         self.blocked_until_us.is_some()
-            || self
-                .replica
-                .as_ref()
-                .is_some_and(|replica| replica.is_disk_full)
+            || self.replica.as_ref().is_some_and(|replica| replica.is_disk_full)
     }
 
     /// Appends and syncs the open group, applies its records, and puts the responses in `out`.
@@ -59,12 +56,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let appended = self.log.append_durable(group)?;
         let after = self.timestamper.clock().boottime_us();
         let sync_us = after.saturating_sub(before);
-        out.commits.push(CommitStats {
-            records,
-            bytes,
-            buffer_bytes,
-            sync_us,
-        });
+        out.commits.push(CommitStats { records, bytes, buffer_bytes, sync_us });
         // 3. Reset the per-group state before `apply_group` can set it again.
         self.reset_group_flags();
         self.committed_us = after;
@@ -108,11 +100,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.add_recovery_hint();
         match self.log.reserve_for(&self.group) {
             Err(LogError::DiskFull) => {
-                if self
-                    .blocked_until_us
-                    .replace(now + DISK_FULL_RETRY_US)
-                    .is_none()
-                {
+                if self.blocked_until_us.replace(now + DISK_FULL_RETRY_US).is_none() {
                     tracing::warn!("the disk is full: nothing is committed until space is freed");
                     self.refuse_waiting_takes(out);
                 }
@@ -160,23 +148,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // The next group is usually about as large.
         let next = Vec::with_capacity(self.pending.len());
         let pending = std::mem::replace(&mut self.pending, next);
-        for (
-            number,
-            Pending {
-                mut origin,
-                kind,
-                stamp,
-            },
-        ) in pending.into_iter().enumerate()
-        {
-            let place = RecordId {
-                index,
-                record: number as u32,
-            };
+        for (number, Pending { mut origin, kind, stamp }) in pending.into_iter().enumerate() {
+            let place = RecordId { index, record: number as u32 };
             // Decode from the bytes that were written, exactly as recovery would.
-            let body = appended
-                .record_body(place.record)
-                .ok_or(Fatal::Vanished(place))?;
+            let body = appended.record_body(place.record).ok_or(Fatal::Vanished(place))?;
             let record = Record::decode(kind, &body)?;
             if let Origin::Command(command) = &mut origin {
                 // Count here, after the group's earlier records have been applied, so that the counts are exact.

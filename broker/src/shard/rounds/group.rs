@@ -61,8 +61,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Reserves buffer space for `bytes` more, up to the group's remaining capacity plus the batch that overfills it.
     pub fn reserve_group(&mut self, bytes: usize) {
-        self.group
-            .reserve(bytes.min(self.group_capacity_left() + BATCH_BYTES_TARGET));
+        self.group.reserve(bytes.min(self.group_capacity_left() + BATCH_BYTES_TARGET));
     }
 
     /// Reserves buffer space for a full group. Otherwise the buffer would be reallocated twice as it grows.
@@ -129,26 +128,19 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.scratch.clear();
         match record {
             Record::Admitted(publish) | Record::Append(publish) => {
-                self.group
-                    .push(stamp.0, kind, &[&publish.header(), publish.messages]);
+                self.group.push(stamp.0, kind, &[&publish.header(), publish.messages]);
             }
             Record::Keyed(keyed) => {
                 let header = keyed.frame(&mut self.scratch);
-                self.group.push(
-                    stamp.0,
-                    kind,
-                    &[&header, keyed.publish.messages, &self.scratch],
-                );
+                self.group.push(stamp.0, kind, &[&header, keyed.publish.messages, &self.scratch]);
             }
             Record::Step(acking) => {
                 let header = acking.frame(&mut self.scratch);
-                self.group
-                    .push(stamp.0, kind, &[&header, acking.messages, &self.scratch]);
+                self.group.push(stamp.0, kind, &[&header, acking.messages, &self.scratch]);
             }
             Record::Group(jobs) => {
                 let header = jobs.frame(&mut self.scratch);
-                self.group
-                    .push(stamp.0, kind, &[&header, jobs.messages, &self.scratch]);
+                self.group.push(stamp.0, kind, &[&header, jobs.messages, &self.scratch]);
             }
             other => {
                 if matches!(other.without_rules(), Record::TopicUpdate { .. }) {
@@ -158,11 +150,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 self.group.push(stamp.0, kind, &[&self.scratch]);
             }
         }
-        self.pending.push(Pending {
-            origin,
-            kind,
-            stamp,
-        });
+        self.pending.push(Pending { origin, kind, stamp });
         let work = self.queue.expected_work(record);
         self.group_work.total += work;
         self.touch(record);
@@ -173,10 +161,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Notes whether `record` makes the group need a recovery hint, and which producer the hint must include.
     fn touch(&mut self, record: &Record<'_>) {
-        if let Some(PublishRecord {
-            topic, producer, ..
-        }) = record.as_publish()
-        {
+        if let Some(PublishRecord { topic, producer, .. }) = record.as_publish() {
             let touched = self.touched.get_or_insert_default();
             if touched.last() != Some(&(topic, producer)) {
                 touched.push((topic, producer));
@@ -210,10 +195,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let stamp = self.timestamper.next();
         self.group.push(stamp.0, kind, &[&hint]);
         self.scratch = hint;
-        self.pending.push(Pending {
-            origin: Origin::Own,
-            kind,
-            stamp,
-        });
+        self.pending.push(Pending { origin: Origin::Own, kind, stamp });
     }
 }

@@ -63,9 +63,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         if self.is_follower() {
             // A follower dispatches nothing, so the queue's timers do not concern it.
-            let confirm_us = self
-                .unconfirmed_since_us
-                .map_or(u64::MAX, |_| CONFIRM_AFTER_US);
+            let confirm_us = self.unconfirmed_since_us.map_or(u64::MAX, |_| CONFIRM_AFTER_US);
             return self.maintenance.wait_us(clock_us).min(confirm_us);
         }
         if self.more_to_dispatch || self.is_commit_wanted() || !self.takes.unconfirmed.is_empty() {
@@ -74,9 +72,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // Sleep until the earliest of the commit deadline, the commit marker, the queue's next timer and maintenance.
         let until = |since: u64, wait: u64| (since + wait).saturating_sub(clock_us);
         let commit = self.commit_by_us.saturating_sub(clock_us);
-        let confirm = self
-            .unconfirmed_since_us
-            .map(|since| until(since, CONFIRM_AFTER_US));
+        let confirm = self.unconfirmed_since_us.map(|since| until(since, CONFIRM_AFTER_US));
         let now = self.timestamper.now();
         let due = self
             .next_wakeup(now)
@@ -85,9 +81,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             // matters.
             .filter(|us| *us == 0 || !self.timestamper.is_manual());
         let maintenance = self.maintenance.wait_us(clock_us);
-        [confirm, due]
-            .into_iter()
-            .flatten()
-            .fold(maintenance.min(commit), u64::min)
+        [confirm, due].into_iter().flatten().fold(maintenance.min(commit), u64::min)
     }
 }

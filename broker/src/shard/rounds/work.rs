@@ -50,12 +50,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Input::Append { topic, count, .. } => {
                 Some(self.queue.publish_work(self.queue.topic_id(topic)?, *count))
             }
-            Input::Settle {
-                session,
-                acks,
-                items,
-                ..
-            } => {
+            Input::Settle { session, acks, items, .. } => {
                 let id = self.attached.get(session)?.subscription;
                 Some(self.queue.settle_work(id, acks, items.len() as u64))
             }

@@ -21,10 +21,7 @@ struct Worker {
 
 impl Rig {
     fn create_retained(&mut self, name: &str, retention_ms: u64) {
-        let config = TopicConfig {
-            retention_ms,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { retention_ms, ..TopicConfig::default() };
         self.command(new_topic(name, config));
     }
 
@@ -48,12 +45,7 @@ impl Rig {
             Output::ConsumerOpened(opened) => Some(opened.session),
             _ => None,
         });
-        Worker {
-            topic,
-            stream,
-            session: session.unwrap(),
-            jobs: 0,
-        }
+        Worker { topic, stream, session: session.unwrap(), jobs: 0 }
     }
 
     /// Publishes, delivers and settles one job, each in a commit of its own. Returns its offset.
@@ -78,13 +70,7 @@ impl Rig {
     fn run_with_result(&mut self, topic: &str, result: String) -> MessageId {
         self.publish_bodies(topic, 1, vec![b'x'; JOB_BYTES]);
         let (topic, subscription) = (topic.to_owned(), "billing".to_owned());
-        let (target, stream) = (
-            Target {
-                topic,
-                subscription,
-            },
-            StreamId(0),
-        );
+        let (target, stream) = (Target { topic, subscription }, StreamId(0));
         let options = TakeOptions {
             count: 1,
             bytes: u64::MAX,
@@ -105,11 +91,7 @@ impl Rig {
             _ => None,
         };
         let leased = self.commit_twice(out).into_iter().find_map(taken).unwrap();
-        let ack = (
-            leased.subscription,
-            leased.messages[0].0.lease,
-            Settlement::Ack,
-        );
+        let ack = (leased.subscription, leased.messages[0].0.lease, Settlement::Ack);
         let (report, mut out) = (Report::Result(result), Outbox::default());
         direct::settle_with_report(&mut self.shard, stream, target, ack, report, &mut out);
         self.commit_twice(out);
@@ -164,14 +146,7 @@ impl Rig {
         self.storage.restart_process();
         let (storage, clock) = (self.storage.clone(), self.clock.clone());
         let table_bytes = millpond_queue::internal::Options::default().retry_bytes_max;
-        let opened = Shard::open_at(
-            storage,
-            clock,
-            None,
-            options(0),
-            table_bytes,
-            level.number(),
-        );
+        let opened = Shard::open_at(storage, clock, None, options(0), table_bytes, level.number());
         let recovered;
         (self.shard, recovered) = opened.unwrap();
         recovered
@@ -261,11 +236,7 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
     let (mut appended, mut compacted) = (0, 0);
     for day in 0..364 {
         let recovered = rig.restart_at(Level::NEWEST);
-        for (topic, bytes) in [
-            ("invoices", 10_000),
-            ("mail", JOB_BYTES),
-            ("orders", 60_000),
-        ] {
+        for (topic, bytes) in [("invoices", 10_000), ("mail", JOB_BYTES), ("orders", 60_000)] {
             let mut worker = rig.worker(topic);
             rig.run_job(&mut worker, bytes, ACK);
             if topic == "mail" && day % 9 == 0 {
@@ -291,10 +262,7 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
     assert!(is_level(|it| it.replayed_bytes, 150_000), "{quarters:?}");
     // Each dead letter has its rows, and twenty have been added.
     assert!(is_level(|it| it.memory_bytes, 20 * 600), "{quarters:?}");
-    assert!(
-        0 < compacted && compacted < appended,
-        "{compacted} of {appended}"
-    );
+    assert!(0 < compacted && compacted < appended, "{compacted} of {appended}");
 
     rig.clock.advance_us(31 * DAY_US);
     rig.catch_up();
@@ -306,10 +274,7 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
     assert!(reports.iter().all(|id| rig.result_of(*id).is_none()));
     let space = rig.shard.log_space();
     assert!(rig.covered_bytes() < 256 << 10, "{space:?}");
-    assert!(
-        space.failed_bytes > 0 && space.retained_bytes == 0,
-        "{space:?}"
-    );
+    assert!(space.failed_bytes > 0 && space.retained_bytes == 0, "{space:?}");
     assert_eq!(millpond_wal::verify(&rig.storage).unwrap().findings, []);
 }
 
@@ -353,16 +318,13 @@ fn jobs_that_level_2_keeps_padded_take_600_bytes_each_after_the_upgrade() {
 fn one_large_message_that_dies_among_small_ones_frees_its_space() {
     let mut rig = Rig::new();
     let mut worker = rig.worker("orders");
-    let dead: Vec<_> = (0..9)
-        .map(|_| rig.run_job(&mut worker, 10, reject))
-        .collect();
+    let dead: Vec<_> = (0..9).map(|_| rig.run_job(&mut worker, 10, reject)).collect();
     rig.run_job(&mut worker, 600_000, ACK);
     rig.cover();
     rig.clock.advance_us(3_600 * SECOND_US);
     rig.catch_up();
     assert!(rig.covered_bytes() < 100_000, "{:?}", rig.shard.log_space());
-    dead.iter()
-        .for_each(|at| rig.expect_body("orders", *at, 10));
+    dead.iter().for_each(|at| rig.expect_body("orders", *at, 10));
 }
 
 /// A record is kept whole, so the estimate for the one message that is left of this batch is far too low.

@@ -50,10 +50,7 @@ fn a_broker_that_was_off_for_months_reports_that_and_keeps_its_log_for_a_day() {
     rig.clock.advance_us(23 * HOUR_US);
     assert!(is_kept(&mut rig));
     let text = finding(&rig).unwrap();
-    assert!(
-        text.contains("by 89d 23h") && text.contains("--undo"),
-        "{text}"
-    );
+    assert!(text.contains("by 89d 23h") && text.contains("--undo"), "{text}");
     rig.clock.advance_us(HOUR_US);
     assert!(!is_kept(&mut rig));
     assert_eq!(finding(&rig), None);
@@ -116,10 +113,7 @@ fn a_short_disk_ends_the_keeping_for_good_but_not_the_report() {
     reboot(&mut rig, 90 * DAY_US);
     assert!(is_kept(&mut rig));
     rig.shard.set_admission(true, false);
-    assert!(
-        !is_kept(&mut rig),
-        "a snapshot follows, however little was written"
-    );
+    assert!(!is_kept(&mut rig), "a snapshot follows, however little was written");
     rig.shard.set_admission(false, false);
     assert!(finding(&rig).unwrap().contains("restore a backup"));
 }

@@ -40,22 +40,11 @@ impl Machine {
     }
 
     fn with(config: TopicConfig) -> Self {
-        let mut machine = Self {
-            rig: Rig::new(),
-            foreign_bytes: 0,
-            jobs: 0,
-        };
-        machine.log(&Record::TopicCreate {
-            name: "jobs",
-            config,
-        });
+        let mut machine = Self { rig: Rig::new(), foreign_bytes: 0, jobs: 0 };
+        machine.log(&Record::TopicCreate { name: "jobs", config });
         let (topic, patch) = (machine.topic(), TopicPatch::default());
         let rules = Rules::Topic(TopicRules::new().history_ms(DAY_MS));
-        machine.log(
-            &Record::TopicUpdate { topic, patch }
-                .with_rules(rules)
-                .unwrap(),
-        );
+        machine.log(&Record::TopicUpdate { topic, patch }.with_rules(rules).unwrap());
         machine.log(&Record::SubscriptionCreate {
             topic,
             name: "run",
@@ -79,11 +68,7 @@ impl Machine {
     }
 
     fn subscription(&self) -> SubscriptionId {
-        self.rig
-            .shard
-            .queue
-            .subscription_id(self.topic(), "run")
-            .unwrap()
+        self.rig.shard.queue.subscription_id(self.topic(), "run").unwrap()
     }
 
     fn log(&mut self, record: &Record<'_>) {
@@ -106,10 +91,7 @@ impl Machine {
             match shard.take_proposal() {
                 Some(Proposal::Commit(payload)) => {
                     let index = shard.log.durable().next();
-                    let entry = Entry {
-                        id: EntryId { term: 1, index },
-                        payload,
-                    };
+                    let entry = Entry { id: EntryId { term: 1, index }, payload };
                     assert!(shard.append_entry(&entry).unwrap());
                     shard.apply_committed(&entry, &mut out).unwrap();
                 }
@@ -141,10 +123,7 @@ impl Machine {
 
     /// Runs four jobs a second.
     fn run_jobs(&mut self, count: u64, (payload_bytes, result_bytes): Shape) {
-        let target = || Target {
-            topic: "jobs".to_owned(),
-            subscription: "run".to_owned(),
-        };
+        let target = || Target { topic: "jobs".to_owned(), subscription: "run".to_owned() };
         for _ in 0..count {
             self.publish("jobs", payload_bytes);
             let options = TakeOptions {
@@ -158,13 +137,8 @@ impl Machine {
             let (id, offset, delivery) = (self.subscription(), Offset(self.jobs), Delivery(1));
             let lease = LeaseName { offset, delivery };
             let result = Report::Result(format!("{}{}", self.jobs, "0".repeat(result_bytes)));
-            self.rig
-                .shard
-                .push_reports(id, &mut vec![(id, lease, result)]);
-            self.operate(Operation::Settle(
-                target(),
-                vec![(id, lease, Settlement::Ack)],
-            ));
+            self.rig.shard.push_reports(id, &mut vec![(id, lease, result)]);
+            self.operate(Operation::Settle(target(), vec![(id, lease, Settlement::Ack)]));
             self.jobs += 1;
             self.tick();
         }
@@ -199,12 +173,8 @@ impl Machine {
         let (mut files, unused) = (self.files(), self.unused_bytes());
         let is_low = unused < RESERVE_BYTES + HARD_BYTES;
         files.reserve = if is_low { 0 } else { RESERVE_BYTES };
-        self.rig
-            .storage
-            .set_capacity(DISK_BYTES - self.foreign_bytes - files.reserve);
-        self.rig
-            .shard
-            .set_admission(is_low, unused < RESERVE_BYTES / 4);
+        self.rig.storage.set_capacity(DISK_BYTES - self.foreign_bytes - files.reserve);
+        self.rig.shard.set_admission(is_low, unused < RESERVE_BYTES / 4);
         self.rig.shard.set_disk_reading(DiskReading {
             files,
             total_bytes: DISK_BYTES,
@@ -285,10 +255,7 @@ impl Machine {
 /// The retention keeps the broker from helping itself before the operator does.
 #[test]
 fn an_emptied_broker_accepts_publishes() {
-    let config = TopicConfig {
-        retention_ms: DAY_MS,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: DAY_MS, ..TopicConfig::default() };
     for (nth, unused_bytes) in [3 * MIB, MIB, 200 * KIB].into_iter().enumerate() {
         for (shape, is_purge) in [(SHAPES[1], true), (SHAPES[1], false), (SHAPES[2], nth == 1)] {
             let mut machine = Machine::with(config.clone());
@@ -329,11 +296,9 @@ fn dropped_results_leave_the_snapshots_of_an_idle_broker_with_space_to_spare() {
 #[test]
 fn a_full_disk_costs_only_the_history_that_lets_publishes_go_on() {
     for shape in SHAPES {
-        for (jobs, lacking_bytes, kept) in [
-            (12, 3 * MIB, 12..=12),
-            (60, MIB, 30..=56),
-            (60, 3 * MIB, 15..=40),
-        ] {
+        for (jobs, lacking_bytes, kept) in
+            [(12, 3 * MIB, 12..=12), (60, MIB, 30..=56), (60, 3 * MIB, 15..=40)]
+        {
             let mut machine = Machine::new();
             machine.run_jobs(jobs, shape);
             for _ in 0..2 {
@@ -486,23 +451,14 @@ fn the_parts_of_the_status_add_up_to_the_directory() {
         machine.run_jobs(1, SHAPES[step / 30]);
         if step == 70 {
             let space = machine.rig.shard.log_space();
-            assert!(
-                space.result_bytes > 2 * MIB && space.snapshot_bytes < MIB,
-                "{space:?}"
-            );
-            assert!(
-                space.retained_bytes > 2 * MIB && space.spare_bytes > 2 * MIB,
-                "{space:?}"
-            );
+            assert!(space.result_bytes > 2 * MIB && space.snapshot_bytes < MIB, "{space:?}");
+            assert!(space.retained_bytes > 2 * MIB && space.spare_bytes > 2 * MIB, "{space:?}");
             let topic = machine.topic();
             machine.log(&Record::TopicPurge { topic });
             machine.tick();
         }
         let space = machine.rig.shard.log_space();
         assert_eq!(space.log_bytes(), machine.rig.shard.status().log_bytes);
-        assert_eq!(
-            space.directory_bytes(),
-            machine.used_bytes() + RESERVE_BYTES
-        );
+        assert_eq!(space.directory_bytes(), machine.used_bytes() + RESERVE_BYTES);
     }
 }

@@ -38,47 +38,26 @@ fn arguments(offset: u64) -> String {
 }
 
 fn lease(offset: u64, delivery: u32) -> LeaseName {
-    LeaseName {
-        offset: Offset(offset),
-        delivery: Delivery(delivery),
-    }
+    LeaseName { offset: Offset(offset), delivery: Delivery(delivery) }
 }
 
 fn reminder() -> Message {
-    Message {
-        delay_ms: 300 * DAY_MS,
-        ..Message::new(arguments(0))
-    }
+    Message { delay_ms: 300 * DAY_MS, ..Message::new(arguments(0)) }
 }
 
 impl Rig {
     /// Returns a shard whose removed messages share their records, segments and pages with live ones.
     fn with_removed_jobs(seed: u64) -> Self {
         let (storage, clock) = (SimStorage::new(seed), ManualClock::new(WALL_US));
-        let mut rig = Self {
-            shard: open(&storage, &clock),
-            storage,
-            clock,
-            streams: 0,
-        };
+        let mut rig = Self { shard: open(&storage, &clock), storage, clock, streams: 0 };
         rig.shard.erase_within(7 * DAY_MS);
         let jobs = (1..JOBS).map(|offset| Message::new(arguments(offset)));
         let (orders, billing) = rig.queue_with("orders", [reminder()].into_iter().chain(jobs));
-        let (patch, rules) = (
-            TopicPatch::default(),
-            TopicRules::new().history_ms(30 * DAY_MS),
-        );
-        let update = Record::TopicUpdate {
-            topic: orders,
-            patch,
-        };
+        let (patch, rules) = (TopicPatch::default(), TopicRules::new().history_ms(30 * DAY_MS));
+        let update = Record::TopicUpdate { topic: orders, patch };
         rig.log(&[update.with_rules(Rules::Topic(rules)).unwrap()]);
 
-        let nack = Settlement::Nack {
-            delay_ms: Some(0),
-            code: 0,
-            reason: REMOVED[2].to_owned(),
-        };
+        let nack = Settlement::Nack { delay_ms: Some(0), code: 0, reason: REMOVED[2].to_owned() };
         let reject = Settlement::Reject {
             kind: RejectKind::Rejected,
             code: 0,
@@ -162,10 +141,7 @@ impl Rig {
             lease_ms: 30_000,
             ranges: ranges.collect(),
         })]);
-        let reports = Record::Reports(ReportsRecord {
-            subscription,
-            items,
-        });
+        let reports = Record::Reports(ReportsRecord { subscription, items });
         let items = settlements.into_iter();
         let items = items.map(|(lease, settlement)| TakenSettlement {
             lease,
@@ -173,10 +149,8 @@ impl Rig {
             taken_at: None,
             history: Vec::new(),
         });
-        let settle = Record::SettleTaken(SettleTakenRecord {
-            subscription,
-            items: items.collect(),
-        });
+        let settle =
+            Record::SettleTaken(SettleTakenRecord { subscription, items: items.collect() });
         self.log(&[reports, settle]);
         assert_eq!(self.shard.queue.leases_held(), 0);
     }
@@ -194,11 +168,7 @@ impl Rig {
             for work in out.jobs {
                 self.shard.job_done(work.run())?;
             }
-            let wait_us = if is_idle {
-                self.shard.wait_us().max(100)
-            } else {
-                1
-            };
+            let wait_us = if is_idle { self.shard.wait_us().max(100) } else { 1 };
             let left_us = until - self.clock.boottime_us();
             self.clock.advance_us(wait_us.clamp(1, left_us));
         }
@@ -283,11 +253,7 @@ fn a_pass_erases_what_is_removed_and_the_next_leaves_that_segment_alone() {
     let orders = rig.shard.queue.topic_id("orders").unwrap();
     let runs = read_log(&rig.shard.log().reader(), orders, Offset(0), 9, usize::MAX).unwrap();
     let sizes = Vec::from_iter(runs.iter().map(|run| run.messages.len()));
-    assert_eq!(
-        sizes,
-        [reminder().encoded_bytes()],
-        "a read ends at the gap"
-    );
+    assert_eq!(sizes, [reminder().encoded_bytes()], "a read ends at the gap");
 
     let oldest = rig.shard.log().segments().remove(0);
     rig.work_after_days(4).unwrap();

@@ -83,8 +83,7 @@ fn a_full_disk_refuses_settlements_and_queue_changes_at_once() {
     let mut out = Outbox::default();
     let operation = Box::new(Operation::Settle(billing_target(), Vec::new()));
     let stream = StreamId(99);
-    rig.shard
-        .handle_input(Input::<()>::Operation { stream, operation }, &mut out);
+    rig.shard.handle_input(Input::<()>::Operation { stream, operation }, &mut out);
     let Some((_, Output::Done(settled))) = out.replies.pop() else {
         panic!("the settlement gets its result");
     };
@@ -110,10 +109,7 @@ fn a_full_disk_blocks_a_commit_until_there_is_space() {
     rig.clock.advance_us(DISK_FULL_RETRY_US);
     let mut out = Outbox::default();
     rig.shard.commit_group_if_due(&mut out).unwrap();
-    assert!(
-        reply.try_recv().is_ok_and(|it| it.is_ok()),
-        "the blocked group is committed"
-    );
+    assert!(reply.try_recv().is_ok_and(|it| it.is_ok()), "the blocked group is committed");
     assert!(rig.shard.warnings().is_empty());
     assert!(creates(&mut rig, number + 1));
 
@@ -135,11 +131,7 @@ fn block_full_group(
         rig.shard.handle_input(input, &mut out);
     }
     while rig.shard.accepts_input() {
-        let never_leased = AckRun {
-            offset: Offset(1 << 40),
-            delivery: Delivery(1),
-            run: 65_536,
-        };
+        let never_leased = AckRun { offset: Offset(1 << 40), delivery: Delivery(1), run: 65_536 };
         let settle = Input::<()>::Settle {
             stream,
             session,
@@ -195,8 +187,7 @@ fn prefetched_messages_are_not_recalled_because_of_a_full_disk() {
         let wait = rig.shard.wait_us();
         rig.clock.advance_us(wait.max(1));
         rig.shard.detect_stall();
-        rig.shard
-            .handle_input(Input::<()>::Renew { session }, &mut out);
+        rig.shard.handle_input(Input::<()>::Renew { session }, &mut out);
         rig.shard.commit_group_if_due(&mut out).unwrap();
     }
     assert!(rig.shard.accepts_input(), "renewals were handled");
@@ -221,12 +212,7 @@ fn a_session_opened_by_a_blocked_group_gets_no_extra_lease_time() {
         resume: None,
         consumer_name: "late".to_owned(),
     };
-    let late = Input::OpenConsumer {
-        stream,
-        open,
-        token: 8,
-        start: StartPosition::Earliest,
-    };
+    let late = Input::OpenConsumer { stream, open, token: 8, start: StartPosition::Earliest };
     let out = block_full_group(&mut rig, (first, session), Some(late));
     let late = out.replies.iter().find_map(|(_, output)| match output {
         Output::ConsumerOpened(opened) => Some(opened.session),

@@ -11,18 +11,9 @@ fn deliveries_precede_the_commit_of_settlements() {
     let mut rig = Rig::new();
     rig.publish();
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
-    let run = AckRun {
-        offset: Offset(0),
-        delivery: Delivery(9),
-        run: 1,
-    };
-    let stale = Input::Settle {
-        stream,
-        session,
-        acks: vec![run],
-        items: Vec::new(),
-        awaited: true,
-    };
+    let run = AckRun { offset: Offset(0), delivery: Delivery(9), run: 1 };
+    let stale =
+        Input::Settle { stream, session, acks: vec![run], items: Vec::new(), awaited: true };
     assert_eq!(rig.grant_behind(stale, session, stream), 1);
 }
 
@@ -30,16 +21,12 @@ fn deliveries_precede_the_commit_of_settlements() {
 fn an_ack_that_the_next_message_waits_for_is_committed_at_once() {
     let mut rig = Rig::new();
     rig.publish_to("orders", 2);
-    let config = SubscriptionConfig {
-        max_in_flight: 1,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { max_in_flight: 1, ..SubscriptionConfig::default() };
     let (stream, ConsumerOpened { session, .. }) = rig.consume_by(config, None);
     assert_eq!(rig.grant(session, stream), 1);
     rig.round();
     let mut out = Outbox::default();
-    rig.shard
-        .handle_input(ack(stream, session, 0, false), &mut out);
+    rig.shard.handle_input(ack(stream, session, 0, false), &mut out);
     rig.shard.commit_group_if_due(&mut out).unwrap();
     rig.shard.dispatch_due(&mut out);
     assert_eq!((out.commits.len(), deliveries(&out)), (1, 1));
@@ -56,10 +43,7 @@ fn an_ack_and_the_next_lease_of_its_key_share_a_commit() {
     });
     let mut messages = BytesMut::new();
     for sequence in 1..=2 {
-        let message = Message {
-            key: "a".into(),
-            ..Message::new("m")
-        };
+        let message = Message { key: "a".into(), ..Message::new("m") };
         message.encode(Sequence(sequence), &mut messages);
     }
     rig.ask(Input::Append {
@@ -74,8 +58,7 @@ fn an_ack_and_the_next_lease_of_its_key_share_a_commit() {
     rig.round();
     rig.round();
     let mut out = Outbox::default();
-    rig.shard
-        .handle_input(ack(stream, session, 0, true), &mut out);
+    rig.shard.handle_input(ack(stream, session, 0, true), &mut out);
     rig.shard.dispatch_before_commit(&mut out);
     assert_eq!(deliveries(&out), 0, "the ack is not durable yet");
     rig.shard.commit_group_if_due(&mut out).unwrap();
@@ -147,8 +130,7 @@ fn the_delay_of_many_acks_counts_from_the_last_commit() {
         rig.clock.advance_us(idle_us);
         let mut out = Outbox::default();
         for offset in 0..count {
-            rig.shard
-                .handle_input(ack(stream, session, offset, false), &mut out);
+            rig.shard.handle_input(ack(stream, session, offset, false), &mut out);
         }
         rig.wait_for_commit()
     };
@@ -163,8 +145,7 @@ fn a_batch_with_more_following_shares_the_next_commit_or_times_out() {
     rig.publish();
     let mut take = |nth, behind| {
         let mut out = Outbox::default();
-        rig.shard
-            .handle_input(nth_publish(&rig, nth, behind), &mut out);
+        rig.shard.handle_input(nth_publish(&rig, nth, behind), &mut out);
         rig.shard.commit_group_if_due(&mut out).unwrap();
         (out.commits.len(), out.replies.len())
     };
@@ -219,11 +200,7 @@ fn a_group_is_full_of_acknowledgements_that_cover_many_offsets() {
     let never_leased = || Input::<()>::Settle {
         stream,
         session,
-        acks: vec![AckRun {
-            offset: Offset(1 << 40),
-            delivery: Delivery(1),
-            run: 65_536,
-        }],
+        acks: vec![AckRun { offset: Offset(1 << 40), delivery: Delivery(1), run: 65_536 }],
         items: Vec::new(),
         awaited: true,
     };
@@ -242,8 +219,7 @@ fn a_batch_with_more_following_reserves_a_whole_group() {
     rig.publish();
     let mut buffer_bytes = |nth, behind| {
         let mut out = Outbox::default();
-        rig.shard
-            .handle_input(nth_publish(&rig, nth, behind), &mut out);
+        rig.shard.handle_input(nth_publish(&rig, nth, behind), &mut out);
         rig.shard.commit_group(&mut out).unwrap();
         out.commits[0].buffer_bytes
     };

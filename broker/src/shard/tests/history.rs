@@ -13,10 +13,7 @@ fn remembering() -> Rig {
     let mut rig = Rig::new();
     rig.consume(None);
     let topic = rig.shard.queue.topic_id("orders").unwrap();
-    let (patch, rules) = (
-        TopicPatch::default(),
-        TopicRules::new().history_ms(3_600_000),
-    );
+    let (patch, rules) = (TopicPatch::default(), TopicRules::new().history_ms(3_600_000));
     let update = Record::TopicUpdate { topic, patch }.with_rules(Rules::Topic(rules));
     rig.shard.push(&update.unwrap(), Origin::Own);
     rig.round();
@@ -41,9 +38,5 @@ fn the_history_stays_within_what_the_memory_can_index() {
     let mut rig = remembering();
     rig.shard.table_bytes = 100;
     assert!((45..=50).contains(&remembered_after(&mut rig, 20)));
-    assert!(
-        rig.shard.findings()[0]
-            .to_string()
-            .contains("raise memory.budget_bytes")
-    );
+    assert!(rig.shard.findings()[0].to_string().contains("raise memory.budget_bytes"));
 }

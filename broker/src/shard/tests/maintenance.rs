@@ -25,10 +25,7 @@ fn spare_segments_are_preallocated_back_to_back() {
 fn a_snapshot_follows_many_nacks_although_they_are_few_bytes() {
     let mut rig = Rig::new();
     let nacks = nacks_until_a_snapshot(&mut rig, usize::MAX, QUARTER_US);
-    assert!(
-        nacks <= 16_384,
-        "{nacks}, but 16,384 nacks cost as much to replay as 1 MiB"
-    );
+    assert!(nacks <= 16_384, "{nacks}, but 16,384 nacks cost as much to replay as 1 MiB");
 }
 
 /// A message committed on its own fills only a small part of its disk block.
@@ -77,11 +74,7 @@ fn nacks_alone_end_no_segment_once_the_reserve_is_used_up() {
     rig.shard.set_admission(true, true);
     assert_eq!(nacks_until_a_snapshot(&mut rig, 32_768, QUARTER_US), 32_768);
     rig.shard.set_admission(false, false);
-    assert_eq!(
-        run_maintenance_for(&mut rig, 3),
-        1,
-        "it follows when there is room"
-    );
+    assert_eq!(run_maintenance_for(&mut rig, 3), 1, "it follows when there is room");
 }
 
 #[test]
@@ -112,26 +105,13 @@ fn a_broker_that_starts_again_and_again_keeps_few_segments() {
 fn nacks_until_a_snapshot(rig: &mut Rig, max: usize, pause_us: u64) -> usize {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     let nack = |offset| SettleItem {
-        lease: LeaseName {
-            offset: Offset(offset),
-            delivery: Delivery(1),
-        },
-        outcome: Verdict::Nack {
-            delay_ms: None,
-            code: 0,
-            reason: String::new(),
-        },
+        lease: LeaseName { offset: Offset(offset), delivery: Delivery(1) },
+        outcome: Verdict::Nack { delay_ms: None, code: 0, reason: String::new() },
     };
     let (mut nacks, mut snapshots) = (0, 0);
     while snapshots == 0 && nacks < max && nacks < 100_000 {
         let items = (0..1_024).map(nack).collect();
-        rig.ask(Input::Settle {
-            stream,
-            session,
-            acks: Vec::new(),
-            items,
-            awaited: true,
-        });
+        rig.ask(Input::Settle { stream, session, acks: Vec::new(), items, awaited: true });
         nacks += 1_024;
         snapshots += run_maintenance(rig);
         rig.clock.advance_us(pause_us);
@@ -156,10 +136,7 @@ fn paused_scans_reach_every_segment() {
         assert_eq!(rig.shard.maintenance.next_scan(&segments, 3), scan);
     }
     // The segment at which the scan paused has been removed.
-    assert_eq!(
-        rig.shard.maintenance.next_scan(&segments[3..], 3),
-        &segments[3..]
-    );
+    assert_eq!(rig.shard.maintenance.next_scan(&segments[3..], 3), &segments[3..]);
 }
 
 /// Runs maintenance and its work items. Returns the number of snapshot work items.
@@ -261,21 +238,10 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
 fn every_work_item_reports_a_disk_failure_with_its_cause_and_remedy() {
     let source = || std::io::Error::other("the cable is pulled");
     let (what, file) = ("write", || "a file".to_owned());
-    let error = || millpond_wal::JobError {
-        what,
-        file: file(),
-        source: source(),
-    };
-    let snapshot = millpond_wal::snapshot::SnapshotError::Io {
-        what,
-        file: file(),
-        source: source(),
-    };
-    let commit = millpond_wal::LogError::Disk {
-        what,
-        file: file(),
-        source: source(),
-    };
+    let error = || millpond_wal::JobError { what, file: file(), source: source() };
+    let snapshot =
+        millpond_wal::snapshot::SnapshotError::Io { what, file: file(), source: source() };
+    let commit = millpond_wal::LogError::Disk { what, file: file(), source: source() };
     let results = [
         JobResult::Seal(Err(error())),
         JobResult::Spare(Err(error())),

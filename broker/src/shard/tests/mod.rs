@@ -1,9 +1,6 @@
 //! Tests of the shard in isolation, with a simulated disk and a manual clock.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a test helper should fail the test"
-)]
+#![allow(clippy::unwrap_used, reason = "a failure in a test helper should fail the test")]
 
 mod aging;
 mod clock_steps;
@@ -71,12 +68,7 @@ impl Rig {
     /// Creates a shard with one topic, `orders`.
     fn new() -> Self {
         let (storage, clock) = (SimStorage::new(1), ManualClock::new(WALL_US));
-        let mut rig = Self {
-            shard: open(&storage, &clock),
-            storage,
-            clock,
-            streams: 0,
-        };
+        let mut rig = Self { shard: open(&storage, &clock), storage, clock, streams: 0 };
         rig.command(new_topic("orders", TopicConfig::default()));
         rig
     }
@@ -140,10 +132,7 @@ impl Rig {
         let open = OpenConsumer {
             topic: "orders".to_owned(),
             subscription: subscription.to_owned(),
-            create: Some(CreateSubscription {
-                config,
-                ..CreateSubscription::default()
-            }),
+            create: Some(CreateSubscription { config, ..CreateSubscription::default() }),
             resume,
             consumer_name: "c".to_owned(),
         };
@@ -191,15 +180,8 @@ impl Rig {
             resume: None,
         };
         let replies = self.ask(Input::OpenProducer { stream, open });
-        let Some((
-            _,
-            Output::ProducerOpened {
-                topic,
-                producer,
-                epoch,
-                ..
-            },
-        )) = replies.into_iter().next()
+        let Some((_, Output::ProducerOpened { topic, producer, epoch, .. })) =
+            replies.into_iter().next()
         else {
             panic!("the producer is opened");
         };
@@ -292,10 +274,7 @@ fn ledger(resume: Option<ProducerResume>) -> Input<()> {
         producer_id: Some("ledger".to_owned()),
         resume,
     };
-    Input::OpenProducer {
-        stream: StreamId(100),
-        open,
-    }
+    Input::OpenProducer { stream: StreamId(100), open }
 }
 
 /// Returns the next publish of the producer from the first `Rig::publish`.
@@ -331,23 +310,13 @@ fn cumulative_credit(
     max_messages: u64,
     begun: u64,
 ) -> Input<()> {
-    let credit = Credit {
-        max_messages,
-        max_bytes: 1 << 20,
-    };
+    let credit = Credit { max_messages, max_bytes: 1 << 20 };
     let credit = ConsumerCredit { credit, begun };
-    Input::Credit {
-        stream,
-        session,
-        credit,
-    }
+    Input::Credit { stream, session, credit }
 }
 
 fn billing_target() -> Target {
-    Target {
-        topic: "orders".to_owned(),
-        subscription: "billing".to_owned(),
-    }
+    Target { topic: "orders".to_owned(), subscription: "billing".to_owned() }
 }
 
 /// Returns a command to redrive all dead letters of `billing`.
@@ -359,9 +328,7 @@ fn redrive(target: RedriveTarget) -> command::Redrive {
 
 fn deliveries(out: &Outbox<SimStorage>) -> usize {
     let replies = out.replies.iter();
-    replies
-        .filter(|(_, output)| matches!(output, Output::Deliver(_)))
-        .count()
+    replies.filter(|(_, output)| matches!(output, Output::Deliver(_))).count()
 }
 
 fn new_topic(name: &str, config: TopicConfig) -> command::CreateTopic {
@@ -377,9 +344,7 @@ fn create(number: u64) -> command::CreateTopic {
 
 /// Creates a topic the way the shard thread would. Returns whether it succeeded.
 fn creates(rig: &mut Rig, number: u64) -> bool {
-    start_creating(rig, number)
-        .try_recv()
-        .is_ok_and(|it| it.is_ok())
+    start_creating(rig, number).try_recv().is_ok_and(|it| it.is_ok())
 }
 
 fn start_creating(rig: &mut Rig, number: u64) -> Reply<command::CreateTopic> {
@@ -432,12 +397,7 @@ fn open_with_spares(
     clock: &ManualClock,
     spare_segments: usize,
 ) -> Shard<SimStorage, ManualClock> {
-    let opened = Shard::open(
-        storage.clone(),
-        clock.clone(),
-        None,
-        options(spare_segments),
-    );
+    let opened = Shard::open(storage.clone(), clock.clone(), None, options(spare_segments));
     opened.unwrap().0
 }
 
@@ -472,46 +432,22 @@ fn a_message_whose_body_is_gone_is_dead_and_not_leased_for_ever() {
     assert_eq!(rig.grant(session, stream), 1);
     rig.round();
     assert_eq!(rig.shard.engine().leases_held(), 1);
-    let unread = millpond_queue::internal::LeaseRange {
-        offset: Offset(0),
-        count: 1,
-        delivery: Delivery(1),
-    };
-    rig.ask(Input::Dropped {
-        stream,
-        session,
-        ranges: vec![unread],
-    });
+    let unread =
+        millpond_queue::internal::LeaseRange { offset: Offset(0), count: 1, delivery: Delivery(1) };
+    rig.ask(Input::Dropped { stream, session, ranges: vec![unread] });
     assert_eq!(rig.shard.engine().leases_held(), 0);
     let dead = rig.shard.engine().topic_id("orders.billing.dead").unwrap();
     assert!(rig.shard.engine().dead_letter_at(dead, Offset(0)).is_some());
 }
 
 fn ack(stream: StreamId, session: SessionId, offset: u64, awaited: bool) -> Input<()> {
-    let run = AckRun {
-        offset: Offset(offset),
-        delivery: Delivery(1),
-        run: 1,
-    };
-    Input::Settle {
-        stream,
-        session,
-        acks: vec![run],
-        items: Vec::new(),
-        awaited,
-    }
+    let run = AckRun { offset: Offset(offset), delivery: Delivery(1), run: 1 };
+    Input::Settle { stream, session, acks: vec![run], items: Vec::new(), awaited }
 }
 
 fn reject(stream: StreamId, session: SessionId, offset: u64) -> Input<()> {
-    let lease = LeaseName {
-        offset: Offset(offset),
-        delivery: Delivery(1),
-    };
-    let outcome = Verdict::Reject {
-        kind: RejectKind::Rejected,
-        code: 0,
-        reason: String::new(),
-    };
+    let lease = LeaseName { offset: Offset(offset), delivery: Delivery(1) };
+    let outcome = Verdict::Reject { kind: RejectKind::Rejected, code: 0, reason: String::new() };
     Input::Settle {
         stream,
         session,
@@ -548,11 +484,7 @@ fn a_redriven_message_after_a_corrupt_one_is_intact() {
     let topic = queue.topic_id("orders").unwrap();
     let dead = queue.topic_id("orders.billing.dead").unwrap();
     assert_eq!(queue.body_of(topic, Offset(2)), (topic, Offset(1)));
-    rig.ask(Input::Damaged {
-        topic,
-        first: Offset(0),
-        next: Offset(3),
-    });
+    rig.ask(Input::Damaged { topic, first: Offset(0), next: Offset(3) });
     let queue = rig.shard.engine();
     let lost = queue.dead_letter_at(dead, Offset(1)).unwrap();
     assert_eq!(lost.source_offset, Offset(0));

@@ -25,10 +25,7 @@ fn a_refusal_precedes_the_acks_of_later_publishes() {
 #[test]
 fn an_expired_producer_does_not_fence_its_successor() {
     let mut rig = Rig::new();
-    let Output::ProducerOpened {
-        producer, epoch, ..
-    } = rig.open_ledger(None)
-    else {
+    let Output::ProducerOpened { producer, epoch, .. } = rig.open_ledger(None) else {
         panic!("it is opened");
     };
     rig.clock.advance_us(8 * 24 * 3_600 * SECOND_US);
@@ -38,15 +35,8 @@ fn an_expired_producer_does_not_fence_its_successor() {
         matches!(newer, Output::ProducerOpened { producer: newer, .. } if newer > producer),
         "the first is forgotten: {newer:?}"
     );
-    let older = rig.open_ledger(Some(ProducerResume {
-        producer,
-        epoch,
-        last_known: Sequence(3),
-    }));
-    let Output::ProducerEnded {
-        error: Some(error), ..
-    } = older
-    else {
+    let older = rig.open_ledger(Some(ProducerResume { producer, epoch, last_known: Sequence(3) }));
+    let Output::ProducerEnded { error: Some(error), .. } = older else {
         panic!("the producer should have ended: {older:?}");
     };
     assert_eq!(error.code, ErrorCode::ProducerFenced);
@@ -55,19 +45,10 @@ fn an_expired_producer_does_not_fence_its_successor() {
 #[test]
 fn resuming_a_producer_is_idempotent_until_it_has_a_successor() {
     let mut rig = Rig::new();
-    let Output::ProducerOpened {
-        producer, epoch, ..
-    } = rig.open_ledger(None)
-    else {
+    let Output::ProducerOpened { producer, epoch, .. } = rig.open_ledger(None) else {
         panic!("it is opened");
     };
-    let as_of = |epoch| {
-        Some(ProducerResume {
-            producer,
-            epoch,
-            last_known: Sequence(0),
-        })
-    };
+    let as_of = |epoch| Some(ProducerResume { producer, epoch, last_known: Sequence(0) });
     for _ in 0..3 {
         let back = rig.open_ledger(as_of(epoch));
         assert!(
@@ -79,10 +60,7 @@ fn resuming_a_producer_is_idempotent_until_it_has_a_successor() {
     // The old producer may hold the second of these epochs if its own reopen was lost to corruption.
     for known in [epoch.next(), epoch.next().next()] {
         let older = rig.open_ledger(as_of(known));
-        let Output::ProducerEnded {
-            error: Some(error), ..
-        } = older
-        else {
+        let Output::ProducerEnded { error: Some(error), .. } = older else {
             panic!("the producer should have ended: {older:?}");
         };
         assert_eq!(error.code, ErrorCode::ProducerFenced);

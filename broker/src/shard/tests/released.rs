@@ -25,11 +25,7 @@ fn ask(rig: &mut Rig, input: Input<()>) -> Vec<(StreamId, Output)> {
 
 fn request(rig: &mut Rig, request: ResolvedRequest) -> ShardResponse {
     let (stream, id) = (StreamId(3), 8);
-    let input = Input::Request {
-        stream,
-        id,
-        request,
-    };
+    let input = Input::Request { stream, id, request };
     match ask(rig, input).pop() {
         Some((StreamId(3), Output::Response { id: 8, answer })) => *answer,
         other => panic!("{other:?}"),
@@ -64,10 +60,7 @@ fn released_requests_and_operations_run_as_commands() {
     let (orders, billing) = (|| "orders".to_owned(), || "billing".to_owned());
     let (name, config) = (orders(), TopicConfig::default());
     let again = ResolvedRequest::Plain(Request::TopicCreate { name, config });
-    assert_eq!(
-        ready(rig, again).unwrap_err().code,
-        ErrorCode::AlreadyExists
-    );
+    assert_eq!(ready(rig, again).unwrap_err().code, ErrorCode::AlreadyExists);
 
     // The resolved position takes the place of the request's own.
     let create = Call::Configure(Configure {
@@ -81,10 +74,7 @@ fn released_requests_and_operations_run_as_commands() {
         ..Configure::default()
     });
     rig.publish_to("orders", 5);
-    request(
-        rig,
-        ResolvedRequest::Call(Box::new(create), Some(StartPosition::Earliest)),
-    );
+    request(rig, ResolvedRequest::Call(Box::new(create), Some(StartPosition::Earliest)));
     let at = billing_target();
     let shown = rig.command(command::ShowSubscription { at });
     let shown = shown.try_recv().unwrap().unwrap();
@@ -95,10 +85,7 @@ fn released_requests_and_operations_run_as_commands() {
     assert!(matches!(sought, Ok(Response::Subscription(view)) if view.floor == Offset(2)));
 
     let (topic, from, limit) = (orders(), Offset(2), 10);
-    let page = request(
-        rig,
-        ResolvedRequest::Plain(Request::Peek { topic, from, limit }),
-    );
+    let page = request(rig, ResolvedRequest::Plain(Request::Peek { topic, from, limit }));
     assert!(matches!(page, ShardResponse::Peek(page) if page.end == Offset(5)));
 
     let call = EditMessages {
@@ -122,19 +109,13 @@ fn released_requests_and_operations_run_as_commands() {
     ready(rig, ResolvedRequest::TokenAddLimited { name, hash, limits }).unwrap();
     assert_eq!(rig.shard.engine().tokens().len(), 2);
 
-    let at = || Target {
-        topic: "mail".to_owned(),
-        subscription: "sqs".to_owned(),
-    };
+    let at = || Target { topic: "mail".to_owned(), subscription: "sqs".to_owned() };
     run(rig, Operation::CreateQueue(at(), QueueChange::default())).unwrap();
     run(rig, Operation::UpdateQueue(at(), QueueChange::default())).unwrap();
     let described = run(rig, Operation::DescribeQueue(at()));
     assert!(matches!(described, Ok(Done::Queue(_))), "{described:?}");
     let moves = run(rig, Operation::ListMoves(at()));
-    assert!(
-        matches!(&moves, Ok(Done::Moves(all)) if all.is_empty()),
-        "{moves:?}"
-    );
+    assert!(matches!(&moves, Ok(Done::Moves(all)) if all.is_empty()), "{moves:?}");
     run(rig, Operation::DeleteQueue(at())).unwrap();
     assert!(rig.shard.engine().topic_id("mail").is_none());
 }
@@ -142,10 +123,7 @@ fn released_requests_and_operations_run_as_commands() {
 #[test]
 fn released_inputs_append_take_and_settle() {
     let rig = &mut Rig::new();
-    let at = || Target {
-        topic: "mail".to_owned(),
-        subscription: "sqs".to_owned(),
-    };
+    let at = || Target { topic: "mail".to_owned(), subscription: "sqs".to_owned() };
     run(rig, Operation::CreateQueue(at(), QueueChange::default())).unwrap();
 
     let mut messages = BytesMut::new();
@@ -176,18 +154,9 @@ fn released_inputs_append_take_and_settle() {
         panic!("nothing was taken")
     };
     let (id, lease) = (leased.subscription, leased.messages[0].0.lease);
-    let settled = run(
-        rig,
-        Operation::Settle(at(), vec![(id, lease, Settlement::Ack)]),
-    );
-    assert!(
-        matches!(&settled, Ok(Done::Settled(all)) if all == &[Ok(())]),
-        "{settled:?}"
-    );
+    let settled = run(rig, Operation::Settle(at(), vec![(id, lease, Settlement::Ack)]));
+    assert!(matches!(&settled, Ok(Done::Settled(all)) if all == &[Ok(())]), "{settled:?}");
     let extend = Settlement::Extend { lease_ms: None };
     let late = run(rig, Operation::Settle(at(), vec![(id, lease, extend)]));
-    assert!(
-        matches!(&late, Ok(Done::Settled(all)) if all[0].is_err()),
-        "{late:?}"
-    );
+    assert!(matches!(&late, Ok(Done::Settled(all)) if all[0].is_err()), "{late:?}");
 }

@@ -13,12 +13,7 @@ fn holding(rig: &mut Rig, count: u64) -> SessionId {
         rig.round();
         let messages = rig.shard.engine().leases_held() - held;
         assert!(messages > 0);
-        rig.ask(Input::Sent {
-            stream,
-            session,
-            messages,
-            bytes: messages,
-        });
+        rig.ask(Input::Sent { stream, session, messages, bytes: messages });
     }
     rig.ask(Input::Detach { session, stream });
     session
@@ -33,12 +28,7 @@ pub(super) fn resume(session: SessionId, stream: StreamId, token: u64) -> Input<
         resume: Some(SessionResume { session, token: 7 }),
         consumer_name: "c".to_owned(),
     };
-    Input::OpenConsumer {
-        stream,
-        open,
-        token,
-        start: StartPosition::Earliest,
-    }
+    Input::OpenConsumer { stream, open, token, start: StartPosition::Earliest }
 }
 
 /// Runs rounds as long as the shard would not sleep, and returns their number.
@@ -92,8 +82,7 @@ fn sessions_that_resume_together_share_the_work_of_a_round() {
     let sessions = [(); 5].map(|()| holding(&mut rig, count));
     let mut out = Outbox::default();
     for (session, stream) in sessions.into_iter().zip(50..) {
-        rig.shard
-            .handle_input(resume(session, StreamId(stream), 7), &mut out);
+        rig.shard.handle_input(resume(session, StreamId(stream), 7), &mut out);
     }
     rig.shard.commit_group_if_due(&mut out).unwrap();
     assert_eq!(listed(&out), [count; 2]);

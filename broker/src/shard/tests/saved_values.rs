@@ -25,11 +25,7 @@ fn running() -> (Rig, SubscriptionId) {
         subscription,
         kind: LeaseKind::Native,
         lease_ms: 3_600_000,
-        ranges: vec![LeaseRange {
-            offset: Offset(0),
-            count: 1,
-            delivery: Delivery(1),
-        }],
+        ranges: vec![LeaseRange { offset: Offset(0), count: 1, delivery: Delivery(1) }],
     });
     rig.shard.push(&take, Origin::Own);
     rig.commit_twice(Outbox::default());
@@ -45,10 +41,7 @@ fn save(
     let save = Save {
         target: billing_target(),
         subscription,
-        lease: LeaseName {
-            offset: Offset(0),
-            delivery: Delivery(delivery),
-        },
+        lease: LeaseName { offset: Offset(0), delivery: Delivery(delivery) },
         lease_ms: None,
         values: vec![SavedValue::new("page", "1".repeat(bytes))],
         progress: None,

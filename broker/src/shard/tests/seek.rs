@@ -4,10 +4,7 @@ use super::resume::resume;
 use super::*;
 
 fn stream_mode() -> SubscriptionConfig {
-    SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..SubscriptionConfig::default()
-    }
+    SubscriptionConfig { mode: SubscriptionMode::Stream, ..SubscriptionConfig::default() }
 }
 
 /// Returns a command to seek `billing`.
@@ -23,11 +20,7 @@ fn a_commit_in_flight_does_not_undo_a_seek() {
     rig.publish_to("orders", 5);
     let (stream, ConsumerOpened { session, .. }) = rig.consume_by(stream_mode(), None);
     assert_eq!(rig.grant(session, stream), 1, "one run of five messages");
-    let commit = |next| Input::<()>::Commit {
-        stream,
-        session,
-        next: Offset(next),
-    };
+    let commit = |next| Input::<()>::Commit { stream, session, next: Offset(next) };
     let floor = |rig: &Rig| rig.billing().floor.0;
 
     let mut out = Outbox::default();
@@ -36,11 +29,7 @@ fn a_commit_in_flight_does_not_undo_a_seek() {
     }
     rig.ask(commit(5));
     assert_eq!(floor(&rig), 4);
-    assert_eq!(
-        rig.grant(session, stream),
-        1,
-        "the messages after the target are redelivered"
-    );
+    assert_eq!(rig.grant(session, stream), 1, "the messages after the target are redelivered");
     rig.ask(commit(2));
     let responses = rig.ask(commit(5));
     assert_eq!(floor(&rig), 4);
@@ -88,23 +77,11 @@ fn a_missed_seek_notice_is_repeated_on_resume() {
             matches!(output, Output::Notice(notice) if *notice == ConsumerNotice::Active { from })
         };
         let notices = replies.iter().filter(|(_, output)| is_active(output));
-        assert_eq!(
-            notices.count(),
-            2,
-            "one notice for activation, one for the seek"
-        );
+        assert_eq!(notices.count(), 2, "one notice for activation, one for the seek");
 
-        let commit = |next| Input::<()>::Commit {
-            stream,
-            session,
-            next: Offset(next),
-        };
+        let commit = |next| Input::<()>::Commit { stream, session, next: Offset(next) };
         rig.ask(commit(5));
-        assert_eq!(
-            rig.billing().floor,
-            Offset(2),
-            "the commit predates the seek"
-        );
+        assert_eq!(rig.billing().floor, Offset(2), "the commit predates the seek");
         rig.ask(commit(2));
         rig.ask(commit(5));
         assert_eq!(rig.billing().floor, Offset(5));

@@ -25,10 +25,7 @@ fn credit_from_the_old_stream_is_ignored_after_a_resume() {
 /// Once a lease is lost, only the client can enforce the processing timeout.
 #[test]
 fn a_consumer_is_told_how_long_a_handler_may_take() {
-    let config = SubscriptionConfig {
-        processing_timeout_ms: 100,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { processing_timeout_ms: 100, ..SubscriptionConfig::default() };
     let (_, opened) = Rig::new().consume_by(config, None);
     assert_eq!(opened.processing_timeout_ms, 100);
 }
@@ -50,11 +47,9 @@ fn a_message_is_not_redelivered_after_a_late_ack() {
     rig.rest(SECOND_US / 5);
     assert_eq!(rig.shard.engine().leases_held(), 0, "the handler timed out");
     let mut out = Outbox::default();
-    rig.shard
-        .handle_input(ack(stream, session, 0, false), &mut out);
+    rig.shard.handle_input(ack(stream, session, 0, false), &mut out);
     rig.shard.commit_group_if_due(&mut out).unwrap();
-    rig.shard
-        .handle_input(cumulative_credit(session, stream, 2, 1), &mut out);
+    rig.shard.handle_input(cumulative_credit(session, stream, 2, 1), &mut out);
     rig.shard.commit_group_if_due(&mut out).unwrap();
     rig.shard.dispatch_due(&mut out);
     assert_eq!(deliveries(&out), 0);
@@ -81,10 +76,7 @@ fn log_after_losing_consumers(subscriptions: &[&str]) -> Vec<String> {
 fn lost_consumers_are_logged_once_per_subscription() {
     let lines = log_after_losing_consumers(&["billing", "audit", "billing"]);
     assert_eq!(lines.len(), 2, "{lines:?}");
-    let parts = [
-        ["\"audit\"", "consumers: 1"],
-        ["\"billing\"", "consumers: 2"],
-    ];
+    let parts = [["\"audit\"", "consumers: 1"], ["\"billing\"", "consumers: 2"]];
     for (line, [subscription, consumers]) in lines.iter().zip(parts) {
         for part in ["\"orders\"", subscription, "offset: 0", consumers] {
             assert!(line.contains(part), "{part}: {lines:?}");
@@ -108,10 +100,7 @@ fn a_handler_may_ask_for_more_time_before_its_lease_is_durable() {
     // The delivery has been sent, but the group with its lease is still open.
     assert_eq!(rig.grant(session, stream), 1);
     let extend = |offset| SettleItem {
-        lease: LeaseName {
-            offset: Offset(offset),
-            delivery: Delivery(1),
-        },
+        lease: LeaseName { offset: Offset(offset), delivery: Delivery(1) },
         outcome: Verdict::Extend,
     };
     let replies = rig.ask(Input::Settle {
@@ -167,10 +156,7 @@ fn a_detached_session_can_be_closed() {
     rig.ask(Input::Detach { session, stream });
     assert_eq!(rig.shard.engine().leases_held(), 1);
     let settlements = StreamId(50);
-    let replies = rig.ask(Input::CloseSession {
-        stream: settlements,
-        session,
-    });
+    let replies = rig.ask(Input::CloseSession { stream: settlements, session });
     assert!(matches!(
         replies[..],
         [(to, Output::SessionClosed)] if to == settlements
@@ -208,9 +194,7 @@ async fn the_grace_counts_from_when_the_shards_thread_runs() {
     tokio::time::sleep(some_rounds).await;
     rig.clock.advance_us(SECOND_US);
     tokio::time::sleep(some_rounds).await;
-    let consumers = thread
-        .handle
-        .inspect(|shard| billing(shard.engine()).consumers);
+    let consumers = thread.handle.inspect(|shard| billing(shard.engine()).consumers);
     assert_eq!(consumers.await.unwrap(), 1);
     thread.stop().await.unwrap();
 }

@@ -33,11 +33,8 @@ fn snapshot(rig: &mut Rig) {
 /// Flips a bit in every chunk of the newest snapshot file.
 fn corrupt_newest_snapshot(rig: &Rig) {
     let names = rig.storage.list().unwrap();
-    let (name, number) = names
-        .iter()
-        .rev()
-        .find_map(|name| Some((name, number_of(name)?)))
-        .unwrap();
+    let (name, number) =
+        names.iter().rev().find_map(|name| Some((name, number_of(name)?))).unwrap();
     let snapshot = Snapshot::open(rig.storage.clone(), rig.shard.log().store_id(), number).unwrap();
     let bytes: usize = snapshot.chunks().map(|chunk| chunk.unwrap().1.len()).sum();
     assert!(bytes < BLOCK_BYTES);
@@ -68,15 +65,10 @@ fn a_corrupt_page_without_a_copy_stops_the_shard_and_a_restart_recovers_its_rows
     corrupt_newest_snapshot(&rig);
     let mut out = Outbox::default();
     rig.submit(redrive(RedriveTarget::Subscription), &mut out);
-    let failed = rig
-        .shard
-        .commit_group(&mut out)
-        .and_then(|()| rig.shard.plan_maintenance(&mut out));
+    let failed =
+        rig.shard.commit_group(&mut out).and_then(|()| rig.shard.plan_maintenance(&mut out));
     let error = failed.unwrap_err().to_string();
-    assert!(
-        error.contains("fails its checksum") && error.contains("restart"),
-        "{error}"
-    );
+    assert!(error.contains("fails its checksum") && error.contains("restart"), "{error}");
     restart(&mut rig);
     assert!(has_dead_letter(&rig));
 }

@@ -39,10 +39,7 @@ impl Jobs {
         config: SubscriptionConfig,
         rules: SubscriptionRules,
     ) {
-        let create = Record::TopicCreate {
-            name,
-            config: topic,
-        };
+        let create = Record::TopicCreate { name, config: topic };
         self.rig.shard.push(&create, Origin::Own);
         self.run();
         let create = Record::SubscriptionCreate {
@@ -148,10 +145,7 @@ impl Jobs {
             reports: Vec::new(),
             unrunnable: Default::default(),
             wants: topics.iter().map(want).collect(),
-            budget: Some(Budget {
-                count: 10,
-                suspects: 1,
-            }),
+            budget: Some(Budget { count: 10, suspects: 1 }),
         };
         let respond = |result: Result<Exchanged, _>| done(result.and_then(Exchanged::into_taken));
         let stream = self.stream();
@@ -161,20 +155,11 @@ impl Jobs {
 }
 
 fn target(topic: &str) -> Target {
-    Target {
-        topic: topic.to_owned(),
-        subscription: "run".to_owned(),
-    }
+    Target { topic: topic.to_owned(), subscription: "run".to_owned() }
 }
 
 fn options(kind: LeaseKind, count: u32) -> TakeOptions {
-    TakeOptions {
-        count,
-        bytes: 10_000,
-        wait_ms: 60_000,
-        lease_ms: None,
-        kind,
-    }
+    TakeOptions { count, bytes: 10_000, wait_ms: 60_000, lease_ms: None, kind }
 }
 
 #[test]
@@ -184,11 +169,7 @@ fn results_beyond_their_space_shorten_the_history_and_then_give_way() {
             retention_ms: if is_retained { 3_600_000 } else { 0 },
             ..TopicConfig::default()
         };
-        let mut jobs = Jobs::with(
-            config,
-            SubscriptionConfig::default(),
-            SubscriptionRules::new(),
-        );
+        let mut jobs = Jobs::with(config, SubscriptionConfig::default(), SubscriptionRules::new());
         let topic = jobs.rig.shard.queue.topic_id("jobs").unwrap();
         if !is_retained {
             let rules =
@@ -212,10 +193,7 @@ fn results_beyond_their_space_shorten_the_history_and_then_give_way() {
             queue.explain_reports(jobs.id(), offset, now, &mut found);
             found.result.is_some()
         };
-        assert_eq!(
-            [0, 25, 35, 40].map(has_result),
-            [is_retained, is_retained, true, !is_retained]
-        );
+        assert_eq!([0, 25, 35, 40].map(has_result), [is_retained, is_retained, true, !is_retained]);
     }
 }
 
@@ -235,10 +213,7 @@ impl Jobs {
 }
 
 fn first_lease(offset: u64) -> LeaseName {
-    LeaseName {
-        offset: Offset(offset),
-        delivery: Delivery(1),
-    }
+    LeaseName { offset: Offset(offset), delivery: Delivery(1) }
 }
 
 fn encode(messages: &[Message]) -> Bytes {
@@ -353,11 +328,8 @@ fn a_new_message_does_not_pass_one_of_a_higher_priority() {
 
 #[test]
 fn a_new_message_that_is_evicted_or_has_expired_is_not_taken() {
-    let limited = TopicConfig {
-        max_messages: Some(1),
-        on_limit: OnLimit::Drop,
-        ..TopicConfig::default()
-    };
+    let limited =
+        TopicConfig { max_messages: Some(1), on_limit: OnLimit::Drop, ..TopicConfig::default() };
     let mut jobs = Jobs::with(limited, Default::default(), none());
     jobs.wait(NATIVE, 1);
     jobs.publish(&[keyed("a"), keyed("a")]);
@@ -416,10 +388,7 @@ fn the_next_batch_of_a_key_is_leased_in_the_entry_that_deletes_the_whole_batch()
 
 #[test]
 fn an_ack_passes_its_place_under_max_in_flight_on_in_its_own_entry() {
-    let config = SubscriptionConfig {
-        max_in_flight: 1,
-        ..SubscriptionConfig::default()
-    };
+    let config = SubscriptionConfig { max_in_flight: 1, ..SubscriptionConfig::default() };
     let mut jobs = Jobs::with(TopicConfig::default(), config, none());
     jobs.wait(NATIVE, 10);
     jobs.publish(&vec![keyed("a"); 4]);

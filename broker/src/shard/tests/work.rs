@@ -76,10 +76,7 @@ fn a_large_purge_takes_many_short_rounds_and_responds_with_its_count() {
 fn a_count_over_many_rows_takes_many_short_rounds_and_holds_up_no_other_command() {
     let mut rig = Rig::new();
     (0..8).for_each(|_| drop(rig.ask(delayed(4_000))));
-    let patch = TopicPatch {
-        ttl_ms: Some(Some(60_000)),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { ttl_ms: Some(Some(60_000)), ..TopicPatch::default() };
     let name = "orders".to_owned();
     let before = rig.shard.engine().work();
     let change = TopicChange::of_update(&patch, Default::default());
@@ -103,8 +100,7 @@ fn a_session_with_many_leases_is_reported_closed_after_its_last_step() {
     assert_eq!(rig.billing().in_flight, 5_000);
     let stream = StreamId(77);
     let mut out = Outbox::default();
-    rig.shard
-        .handle_input(Input::<()>::CloseSession { stream, session }, &mut out);
+    rig.shard.handle_input(Input::<()>::CloseSession { stream, session }, &mut out);
     let is_closed = |(to, output): &(StreamId, Output)| {
         *to == stream && matches!(output, Output::SessionClosed)
     };

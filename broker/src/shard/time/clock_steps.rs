@@ -89,27 +89,18 @@ impl ClockSteps {
         if !matches!(record, Record::Start { .. }) || !is_step(previous, to) {
             return;
         }
-        let position = Position {
-            entry: id.index.0,
-            record: id.record,
-        };
+        let position = Position { entry: id.index.0, record: id.record };
         if self.gaps.len() == GAPS_MAX {
             let shortest = self.gaps.iter().copied().min_by_key(ClockStep::length_ms);
             self.gaps.retain(|gap| Some(*gap) != shortest);
         }
-        self.gaps.push(ClockStep {
-            position,
-            from: previous,
-            to,
-        });
+        self.gaps.push(ClockStep { position, from: previous, to });
     }
 
     /// Returns the steps, oldest first, given the time that is known to have passed.
     pub fn after(&self, known_until: Timestamp) -> impl Iterator<Item = ClockStep> {
-        let unexplained = self.gaps.iter().map(move |gap| ClockStep {
-            from: gap.from.max(known_until),
-            ..*gap
-        });
+        let unexplained =
+            self.gaps.iter().map(move |gap| ClockStep { from: gap.from.max(known_until), ..*gap });
         unexplained.filter(|step| is_step(step.from, step.to))
     }
 }

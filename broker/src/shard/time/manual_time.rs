@@ -47,12 +47,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// miss the jobs that become due.
     pub(crate) fn keep_workers(&mut self, workers: Vec<QueueWorker>) -> Option<Target> {
         let (now, mut absent) = (self.timestamper.now(), None);
-        for QueueWorker {
-            target,
-            subscription,
-            worker,
-        } in workers
-        {
+        for QueueWorker { target, subscription, worker } in workers {
             let is_known = self.queue.refresh_worker(subscription, &worker, now);
             if is_known && !self.takes.is_worker_waiting(subscription, &worker) {
                 absent = Some(target);

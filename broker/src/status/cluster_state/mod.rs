@@ -171,9 +171,7 @@ impl Contact {
 
     /// Returns the percentage of packets to the member that are lost, if that is a problem and it is not simply down.
     pub fn loss_percent(&self) -> Option<u8> {
-        self.loss
-            .percent()
-            .filter(|_| self.lasting_error().is_none())
+        self.loss.percent().filter(|_| self.lasting_error().is_none())
     }
 
     /// Returns the shortest recent round trip. The longer ones may have waited for a busy machine.

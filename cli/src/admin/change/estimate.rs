@@ -35,11 +35,7 @@ pub async fn before(client: &Client, request: &Request) -> Result<Counts, Error>
             impact.dropped = to.0.saturating_sub(view.floor.0).min(view.backlog);
             impact.replayed = view.floor.0.saturating_sub(to.0);
         }
-        Request::DeadPurge {
-            topic,
-            subscription,
-            filter,
-        } if filter.reason.is_none() => {
+        Request::DeadPurge { topic, subscription, filter } if filter.reason.is_none() => {
             let dead = match client.subscription(topic, subscription).await {
                 Ok(view) => view.dead,
                 // Dead letters outlive their subscription and its topic.
@@ -100,10 +96,7 @@ mod tests {
         let broker = EmbeddedBroker::start().await.unwrap();
         let builder = Client::builder().ca_pem(broker.ca_pem().unwrap());
         let client = builder.connect(&broker.url()).await.unwrap();
-        let config = TopicConfig {
-            retention_ms: 3_600_000,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
         client.create_topic("t", config).await.unwrap();
         for name in ["s", "idle"] {
             let created = client.create_subscription(
@@ -119,30 +112,17 @@ mod tests {
             producer.send(Message::new("m")).await.unwrap();
         }
         let (t, s) = (|| "t".to_owned(), || "s".to_owned());
-        let seek = |to| Request::SubscriptionSeek {
-            topic: t(),
-            name: s(),
-            to,
-        };
+        let seek = |to| Request::SubscriptionSeek { topic: t(), name: s(), to };
         for request in [
             seek(StartAt::Latest),
             seek(StartAt::Offset(Offset(2))),
-            Request::SubscriptionDelete {
-                topic: t(),
-                name: s(),
-            },
+            Request::SubscriptionDelete { topic: t(), name: s() },
             Request::TopicPurge { name: t() },
         ] {
             let exact = client.preview(request.clone()).await.unwrap();
             assert_ne!(exact, Impact::default());
-            assert_eq!(
-                before(&client, &request).await.unwrap().impact(),
-                Some(&exact)
-            );
-            assert_eq!(
-                execute(&client, &request).await.unwrap().1.impact(),
-                Some(&exact)
-            );
+            assert_eq!(before(&client, &request).await.unwrap().impact(), Some(&exact));
+            assert_eq!(execute(&client, &request).await.unwrap().1.impact(), Some(&exact));
         }
         client.close().await;
         broker.shutdown().await.unwrap();

@@ -48,9 +48,7 @@ pub async fn run_and_print(
     if confirm.is_dry_run() {
         return dry_run(client, &request, &SubscriptionRules::new(), object, format).await;
     }
-    run(client, request, confirm, format)
-        .await?
-        .print(format, object)
+    run(client, request, confirm, format).await?.print(format, object)
 }
 
 /// Has the broker check a request, and prints what it would do. `rules` are those that an update of a subscription
@@ -69,10 +67,9 @@ pub async fn dry_run(
             "the topic would be at or over its limit, and refuse publishes until consumers catch up",
         ),
         Counts::Exact(_) => {}
-        Counts::Estimated(_) | Counts::Unknown => output::warn(
-            format,
-            "the broker is too old to check this request, and may refuse it",
-        ),
+        Counts::Estimated(_) | Counts::Unknown => {
+            output::warn(format, "the broker is too old to check this request, and may refuse it")
+        }
     }
     let action = sentence(request, &counts, Tense::Conditional);
     output::dry_run(format, &action, with_counts(object, request, &counts))
@@ -90,11 +87,7 @@ pub async fn run(
         Err(Error::Version(_)) => estimate::execute(client, &request).await?,
         executed => executed.map(|(response, impact)| (response, Counts::Exact(impact)))?,
     };
-    Ok(Changed {
-        response,
-        counts,
-        request,
-    })
+    Ok(Changed { response, counts, request })
 }
 
 /// Asks for confirmation if the request loses messages and there is a terminal to ask on. `rules` are those
@@ -149,11 +142,7 @@ impl Changed {
     /// Describes a change that the caller has carried out itself.
     #[must_use]
     pub const fn exact(request: Request, response: Response, impact: Impact) -> Self {
-        Self {
-            response,
-            counts: Counts::Exact(impact),
-            request,
-        }
+        Self { response, counts: Counts::Exact(impact), request }
     }
 
     /// Prints what was done. With JSON, the counts are added to `object`.
@@ -191,22 +180,12 @@ fn with_counts(mut object: Value, request: &Request, counts: &Counts) -> Value {
 
 /// A deletion always asks, because it also destroys settings. Other changes ask if they lose messages, or may.
 fn needs_confirmation(request: &Request, counts: &Counts) -> bool {
-    let is_deletion = matches!(
-        request,
-        Request::TopicDelete { .. } | Request::SubscriptionDelete { .. }
-    );
+    let is_deletion =
+        matches!(request, Request::TopicDelete { .. } | Request::SubscriptionDelete { .. });
     let loses = |impact: &Impact| {
-        [
-            impact.removed,
-            impact.dropped,
-            impact.dead_lettered,
-            impact.expire_before_due,
-        ] != [0; 4]
+        [impact.removed, impact.dropped, impact.dead_lettered, impact.expire_before_due] != [0; 4]
     };
-    is_deletion
-        || counts
-            .impact()
-            .map_or_else(|| may_lose_messages(request), loses)
+    is_deletion || counts.impact().map_or_else(|| may_lose_messages(request), loses)
 }
 
 /// Returns false for an update that cannot affect existing messages.
@@ -228,10 +207,7 @@ pub fn may_lose_messages(request: &Request) -> bool {
 fn sentence(request: &Request, counts: &Counts, tense: Tense) -> String {
     let (imperative, past, mut object) = action(request);
     let effects = all_effects(request, counts, tense);
-    if let Some((from, to)) = counts
-        .impact()
-        .and_then(|impact| impact.from.zip(impact.to))
-    {
+    if let Some((from, to)) = counts.impact().and_then(|impact| impact.from.zip(impact.to)) {
         // The position is the first unfinished offset, so a seek to it can still replay later messages.
         object += &match from == to {
             true => format!(" to offset {to}"),
@@ -283,15 +259,9 @@ fn action(request: &Request) -> (&'static str, &'static str, String) {
         Request::SubscriptionDelete { topic, name } => {
             ("Delete", "deleted", subscription(topic, name))
         }
-        Request::DeadPurge {
-            topic,
-            subscription,
-            ..
-        } => (
-            "Purge",
-            "purged",
-            format!("dead letters of {topic}/{subscription}"),
-        ),
+        Request::DeadPurge { topic, subscription, .. } => {
+            ("Purge", "purged", format!("dead letters of {topic}/{subscription}"))
+        }
         _ => ("Change", "changed", "the broker's state".to_owned()),
     }
 }
@@ -304,18 +274,12 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
         Tense::Past => "",
     };
     let removed = format!("{} {be}removed", counted(impact.removed, "message"));
-    let dropped = format!(
-        "{} {be}dropped",
-        counted(impact.dropped, "unfinished message")
-    );
+    let dropped = format!("{} {be}dropped", counted(impact.dropped, "unfinished message"));
     let mut effects = Vec::new();
     let mut add_if = |applies: bool, effect: String| effects.extend(applies.then_some(effect));
     match request {
         Request::TopicPurge { .. } | Request::TopicDelete { .. } => {
-            add_if(
-                true,
-                format!("{removed}, {} of them unfinished", impact.dropped),
-            );
+            add_if(true, format!("{removed}, {} of them unfinished", impact.dropped));
         }
         Request::SubscriptionDelete { .. } => {
             let lost = impact.dropped.saturating_sub(impact.kept);
@@ -331,16 +295,12 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
                 ),
             );
         }
-        Request::DeadPurge { .. } => add_if(
-            true,
-            format!("{} {be}removed", counted(impact.removed, "dead letter")),
-        ),
+        Request::DeadPurge { .. } => {
+            add_if(true, format!("{} {be}removed", counted(impact.removed, "dead letter")))
+        }
         Request::SubscriptionSeek { .. } => {
             let skipped = counted(impact.dropped, "message");
-            add_if(
-                true,
-                format!("{skipped} {be}skipped, {} {be}replayed", impact.replayed),
-            );
+            add_if(true, format!("{skipped} {be}skipped, {} {be}replayed", impact.replayed));
             let returned = counted(impact.returned_kept, "redriven or rerun message");
             add_if(
                 impact.returned_kept > 0,
@@ -349,10 +309,7 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
                 ),
             );
             let scheduled = counted(impact.scheduled_kept, "earlier message");
-            add_if(
-                impact.scheduled_kept > 0,
-                format!("{scheduled} due after that time {be}kept"),
-            );
+            add_if(impact.scheduled_kept > 0, format!("{scheduled} due after that time {be}kept"));
             let died = impact.dead_lettered;
             add_if(
                 died > 0,
@@ -365,19 +322,10 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
             let dead = counted(impact.dead_lettered, "unfinished message");
             let waiting = counted(impact.expire_before_due, "scheduled message");
             add_if(impact.dropped > 0, dropped);
-            add_if(
-                impact.dead_lettered > 0,
-                format!("{dead} {be}dead-lettered"),
-            );
-            add_if(
-                impact.expire_before_due > 0,
-                format!("{waiting} will expire before delivery"),
-            );
+            add_if(impact.dead_lettered > 0, format!("{dead} {be}dead-lettered"));
+            add_if(impact.expire_before_due > 0, format!("{waiting} will expire before delivery"));
             let includes_finished = impact.removed > impact.dropped + impact.dead_lettered;
-            add_if(
-                includes_finished,
-                format!("{removed} from the topic, including finished ones"),
-            );
+            add_if(includes_finished, format!("{removed} from the topic, including finished ones"));
         }
     }
     let left = counted(impact.dead_letters_left, "dead letter");

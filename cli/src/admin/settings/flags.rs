@@ -139,14 +139,12 @@ impl<S: Settings> TypedValueParser for Checked<S> {
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
         match (self.0.kind, self.0.kind.words()) {
-            (Kind::Flag, _) => Some(Box::new(
-                ["true", "false"].into_iter().map(PossibleValue::new),
-            )),
+            (Kind::Flag, _) => {
+                Some(Box::new(["true", "false"].into_iter().map(PossibleValue::new)))
+            }
             (_, []) => None,
             (_, words) => Some(Box::new(
-                words
-                    .iter()
-                    .map(|&(word, help)| PossibleValue::new(word).help(help)),
+                words.iter().map(|&(word, help)| PossibleValue::new(word).help(help)),
             )),
         }
     }

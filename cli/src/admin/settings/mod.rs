@@ -53,11 +53,7 @@ pub async fn create_subscription(
     let deliveries = config.max_deliveries;
     let view = match rules.is_empty() {
         true => client.create_subscription(topic, name, config, start).await,
-        false => {
-            client
-                .create_subscription_with(topic, name, config, start, rules)
-                .await
-        }
+        false => client.create_subscription_with(topic, name, config, start, rules).await,
     }?;
     set_max_deliveries(client, view, deliveries).await
 }
@@ -72,13 +68,9 @@ pub async fn set_max_deliveries(
         return Ok(view);
     }
     // The request cannot tell a chosen limit of 100 from the default, so the broker may have raised it.
-    let patch = SubscriptionPatch {
-        max_deliveries: Some(deliveries),
-        ..SubscriptionPatch::default()
-    };
-    client
-        .update_subscription(&view.topic, &view.name, patch)
-        .await
+    let patch =
+        SubscriptionPatch { max_deliveries: Some(deliveries), ..SubscriptionPatch::default() };
+    client.update_subscription(&view.topic, &view.name, patch).await
 }
 
 /// Returns the failure with the code and the exit status of the broker's own refusal.

@@ -79,13 +79,7 @@ async fn topic(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
 
 /// Reads a topic without its subscriptions and schedules.
 pub async fn topic_alone(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
-    let TopicDetails {
-        view,
-        rules,
-        ledger,
-        declared,
-        ..
-    } = details::topic(client, topic).await?;
+    let TopicDetails { view, rules, ledger, declared, .. } = details::topic(client, topic).await?;
     let config = view.config.clone();
     Ok(LiveTopic {
         view,
@@ -98,12 +92,8 @@ pub async fn topic_alone(client: &Client, topic: &str) -> Result<LiveTopic, Erro
 }
 
 async fn subscription(client: &Client, topic: &str, name: &str) -> Result<LiveSubscription, Error> {
-    let SubscriptionDetails {
-        view,
-        rules,
-        declared,
-        ..
-    } = details::subscription(client, topic, name).await?;
+    let SubscriptionDetails { view, rules, declared, .. } =
+        details::subscription(client, topic, name).await?;
     let config = view.config.clone();
     Ok(LiveSubscription {
         view,

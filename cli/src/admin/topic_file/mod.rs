@@ -65,9 +65,6 @@ impl Difference {
 /// Removes a dead-letter topic that spells out the default, so that it makes no difference.
 fn normalized(mut settings: SubscriptionSettings, topic: &str, name: &str) -> SubscriptionSettings {
     let default = default_dead_letter(topic, name);
-    settings
-        .config
-        .dead_letter
-        .take_if(|target| *target == default);
+    settings.config.dead_letter.take_if(|target| *target == default);
     settings
 }

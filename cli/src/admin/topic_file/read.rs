@@ -73,16 +73,10 @@ impl DeclaredSubscription {
 impl TopicFile {
     /// Reads the file at `path`, or standard input for `-`. Blocks.
     pub fn load(path: &Path) -> Result<Self, Failure> {
-        let unreadable = |error| Failure::Read {
-            path: path.to_owned(),
-            error,
-        };
+        let unreadable = |error| Failure::Read { path: path.to_owned(), error };
         let (name, input): (_, Box<dyn Read>) = match path == Path::new("-") {
             true => ("<stdin>".to_owned(), Box::new(io::stdin())),
-            false => (
-                path.display().to_string(),
-                Box::new(File::open(path).map_err(unreadable)?),
-            ),
+            false => (path.display().to_string(), Box::new(File::open(path).map_err(unreadable)?)),
         };
         match text_file::read(input, FILE_BYTES_MAX) {
             Ok(text) => Ok(Self::parse(name, &text)?),
@@ -101,13 +95,7 @@ impl TopicFile {
                 Self::parse_part(name.clone(), part)?;
             }
         }
-        Self::parse_part(
-            name,
-            &Part {
-                first_line: 1,
-                text,
-            },
-        )
+        Self::parse_part(name, &Part { first_line: 1, text })
     }
 
     fn parse_part(name: String, &Part { first_line, text }: &Part<'_>) -> Result<Self, Problems> {
@@ -129,11 +117,7 @@ impl TopicFile {
         };
         Problems::refuse(&name, reader.problems)?;
         reader.warnings.sort();
-        Ok(Self {
-            name,
-            topics,
-            warnings: reader.warnings,
-        })
+        Ok(Self { name, topics, warnings: reader.warnings })
     }
 }
 
@@ -172,11 +156,8 @@ impl Reader {
 
     fn topic(&mut self, topic: &str, line: usize, table: &DeTable<'_>) -> DeclaredTopic {
         let mut entries = self.entries(table);
-        let children = self.children(
-            entries.remove("subscriptions"),
-            "subscriptions",
-            check_subscription,
-        );
+        let children =
+            self.children(entries.remove("subscriptions"), "subscriptions", check_subscription);
         let subscription = |(name, line, table): (String, _, _)| {
             let subscription = self.subscription(topic, &name, line, table);
             (name, subscription)
@@ -193,22 +174,16 @@ impl Reader {
                 "it belongs in a subscription, such as [topics.{}.subscriptions.NAME]",
                 super::write::quoted(topic)
             )),
-            DeValue::Table(_) if !key.starts_with("subscr") && !key.starts_with("sched") => Some(
-                format!("if it is part of the topic's name, write [topics.\"{topic}.{key}\"]"),
-            ),
+            DeValue::Table(_) if !key.starts_with("subscr") && !key.starts_with("sched") => {
+                Some(format!("if it is part of the topic's name, write [topics.\"{topic}.{key}\"]"))
+            }
             _ => None,
         };
         let gives_history = entries.contains_key("history");
         let settings = self.settings::<TopicSettings>(&mut entries, |_| Ok(()));
         let known = keys::<TopicSettings>().chain(["subscriptions", "schedules"]);
         self.report_unknown(entries, known, hint);
-        DeclaredTopic {
-            line,
-            settings,
-            gives_history,
-            subscriptions,
-            schedules,
-        }
+        DeclaredTopic { line, settings, gives_history, subscriptions, schedules }
     }
 
     fn schedule(&mut self, name: &str, line: usize, table: &DeTable<'_>) -> DeclaredSchedule {
@@ -226,8 +201,7 @@ impl Reader {
                 .then(|| format!("if it is part of the name, write \"{name}.{key}\" in quotes"))
         };
         if let Some((line, DeValue::String(every))) = entries.get("every") {
-            self.warnings
-                .extend(duration_doubt(every).map(|text| (*line, text)));
+            self.warnings.extend(duration_doubt(every).map(|text| (*line, text)));
         }
         let mut settings = ScheduleSettings::new();
         for key in schedules::KEYS {
@@ -242,8 +216,7 @@ impl Reader {
         self.report_unknown(entries, schedules::KEYS.iter().map(|key| key.name), hint);
         let settings = schedules::normalized(settings);
         let doubts = cron::warnings(settings.cron.as_deref(), settings.time_zone.as_deref());
-        self.warnings
-            .extend(doubts.into_iter().map(|text| (line, text)));
+        self.warnings.extend(doubts.into_iter().map(|text| (line, text)));
         DeclaredSchedule { line, settings }
     }
 
@@ -255,10 +228,8 @@ impl Reader {
         table: &DeTable<'_>,
     ) -> DeclaredSubscription {
         let mut entries = self.entries(table);
-        let key_lines: BTreeMap<_, _> = entries
-            .iter()
-            .map(|(key, entry)| (key.clone(), entry.0))
-            .collect();
+        let key_lines: BTreeMap<_, _> =
+            entries.iter().map(|(key, entry)| (key.clone(), entry.0)).collect();
         let mut from = StartAt::default();
         self.take(&mut entries, "from", |value| {
             from = with_text(value, timestamp::parse_start)?;
@@ -269,17 +240,8 @@ impl Reader {
                 .map(|_| "it belongs in the topic, above its subscriptions".to_owned())
         };
         let settings = self.settings(&mut entries, check_rules);
-        self.report_unknown(
-            entries,
-            keys::<SubscriptionSettings>().chain(["from"]),
-            hint,
-        );
-        DeclaredSubscription {
-            line,
-            settings: normalized(settings, topic, name),
-            from,
-            key_lines,
-        }
+        self.report_unknown(entries, keys::<SubscriptionSettings>().chain(["from"]), hint);
+        DeclaredSubscription { line, settings: normalized(settings, topic, name), from, key_lines }
     }
 
     /// Takes the settings out of a table's entries. `check` may refuse more than the resolver does.
@@ -304,8 +266,7 @@ impl Reader {
                 (change, settings) = (next, resolved.settings);
                 Ok(())
             });
-            self.warnings
-                .extend(warnings.into_iter().filter_map(|text| Some((line?, text))));
+            self.warnings.extend(warnings.into_iter().filter_map(|text| Some((line?, text))));
         }
         settings
     }
@@ -332,12 +293,7 @@ impl Reader {
         hint: impl Fn(&str, &DeValue<'_>) -> Option<String>,
     ) {
         for (key, (line, value)) in entries {
-            let list = || {
-                format!(
-                    "use one of {}",
-                    known.clone().collect::<Vec<_>>().join(", ")
-                )
-            };
+            let list = || format!("use one of {}", known.clone().collect::<Vec<_>>().join(", "));
             let hint = hint(&key, value).unwrap_or_else(list);
             self.report(line, format!("unknown key `{key}`; {hint}"));
         }

@@ -67,9 +67,7 @@ pub(super) const KEYS: &[Key] = &[
     key!("key", key, UTF8, |bytes| is_utf8(bytes)),
     key!("key_base64", key, BASE64, |bytes| !is_utf8(bytes)),
     key!("headers", headers, HEADERS, |all| are_plain(all)),
-    key!("headers_base64", headers, BASE64_HEADERS, |all| !are_plain(
-        all
-    )),
+    key!("headers_base64", headers, BASE64_HEADERS, |all| !are_plain(all)),
     key!("payload", payload, UTF8, |bytes| is_utf8(bytes)),
     key!("payload_base64", payload, BASE64, |bytes| !is_utf8(bytes)),
 ];
@@ -116,12 +114,8 @@ pub fn normalized(mut settings: ScheduleSettings) -> ScheduleSettings {
     settings.cron = settings.cron.as_deref().map(cron::standard_expression);
     settings.time_zone = settings.time_zone.as_deref().map(cron::standard_zone);
     settings.time_zone.take_if(|zone| zone == DEFAULT_ZONE);
-    settings
-        .missed
-        .take_if(|missed| *missed == MissedSlots::Latest);
-    settings
-        .overlap
-        .take_if(|overlap| *overlap == Overlap::Allow);
+    settings.missed.take_if(|missed| *missed == MissedSlots::Latest);
+    settings.overlap.take_if(|overlap| *overlap == Overlap::Allow);
     settings.payload.take_if(|payload| payload.is_empty());
     settings.key.take_if(|key| key.is_empty());
     settings.headers.take_if(|headers| headers.is_empty());
@@ -132,9 +126,7 @@ pub fn normalized(mut settings: ScheduleSettings) -> ScheduleSettings {
 /// Spells out the defaults, which an update would otherwise leave as they are.
 pub fn explicit(mut settings: ScheduleSettings) -> ScheduleSettings {
     if settings.cron.is_some() {
-        settings
-            .time_zone
-            .get_or_insert_with(|| DEFAULT_ZONE.to_owned());
+        settings.time_zone.get_or_insert_with(|| DEFAULT_ZONE.to_owned());
     }
     settings.missed.get_or_insert(MissedSlots::Latest);
     settings.overlap.get_or_insert(Overlap::Allow);
@@ -163,9 +155,7 @@ pub async fn read(
         if !result.as_ref().is_err_and(is_missing) {
             let details = result?;
             let settings = of(&details);
-            all.entry(details.topic)
-                .or_default()
-                .insert(details.name, settings);
+            all.entry(details.topic).or_default().insert(details.name, settings);
         }
     }
     Ok(all)
@@ -182,15 +172,10 @@ pub fn is_missing(error: &Error) -> bool {
     error.code() == Some(ErrorCode::OffsetOutOfRange)
 }
 
-const TEXT: Syntax<String> = Syntax {
-    parse: kind::text,
-    format: |text| text.as_str().into(),
-};
+const TEXT: Syntax<String> = Syntax { parse: kind::text, format: |text| text.as_str().into() };
 
-const DURATION: Syntax<u64> = Syntax {
-    parse: kind::milliseconds,
-    format: |ms| kind::format_milliseconds(*ms),
-};
+const DURATION: Syntax<u64> =
+    Syntax { parse: kind::milliseconds, format: |ms| kind::format_milliseconds(*ms) };
 
 const MISSED: Syntax<MissedSlots> = Syntax {
     parse: |value| {
@@ -236,9 +221,7 @@ const HEADERS: Syntax<Vec<Header>> = Syntax {
             let (name, value) = item.as_str()?.split_once('=')?;
             (!name.is_empty()).then(|| (name.to_owned(), value.to_owned().into()))
         };
-        let all = value
-            .as_array()
-            .and_then(|items| items.iter().map(header).collect());
+        let all = value.as_array().and_then(|items| items.iter().map(header).collect());
         all.ok_or_else(|| "expected a list such as [\"NAME=VALUE\"]".to_owned())
     },
     format: |all| {
@@ -254,11 +237,7 @@ const BASE64_HEADERS: Syntax<Vec<Header>> = Syntax {
         let header = |(name, value)| Ok((name, (BASE64.parse)(&value)?));
         pairs.into_iter().map(header).collect()
     },
-    format: |all| {
-        all.iter()
-            .map(|(name, value)| json!([name, STANDARD.encode(value)]))
-            .collect()
-    },
+    format: |all| all.iter().map(|(name, value)| json!([name, STANDARD.encode(value)])).collect(),
 };
 
 fn is_utf8(bytes: &[u8]) -> bool {
@@ -267,6 +246,5 @@ fn is_utf8(bytes: &[u8]) -> bool {
 
 /// Returns whether all headers can be written as `NAME=VALUE`.
 fn are_plain(all: &[Header]) -> bool {
-    all.iter()
-        .all(|(name, value)| !name.is_empty() && !name.contains('=') && is_utf8(value))
+    all.iter().all(|(name, value)| !name.is_empty() && !name.contains('=') && is_utf8(value))
 }

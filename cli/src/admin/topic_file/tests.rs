@@ -13,12 +13,7 @@ fn parse(text: &str) -> TopicFile {
 fn written(topic: &TopicSettings, subscription: &SubscriptionSettings) -> String {
     let mut text = String::new();
     write::table(&mut text, "topics.t", "", entries(topic));
-    write::table(
-        &mut text,
-        "topics.t.subscriptions.s",
-        "",
-        entries(subscription),
-    );
+    write::table(&mut text, "topics.t.subscriptions.s", "", entries(subscription));
     text
 }
 
@@ -44,14 +39,9 @@ fn every_key_is_documented() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/use/topic-files.md");
     let page = std::fs::read_to_string(path).unwrap();
     let of_topic = TopicSettings::TABLE.iter().map(|setting| setting.name);
-    let of_subscription = SubscriptionSettings::TABLE
-        .iter()
-        .map(|setting| setting.name);
+    let of_subscription = SubscriptionSettings::TABLE.iter().map(|setting| setting.name);
     for key in of_topic.chain(of_subscription).chain(["from"]) {
-        assert!(
-            page.contains(&format!("`{key}`")),
-            "`{key}` is not documented"
-        );
+        assert!(page.contains(&format!("`{key}`")), "`{key}` is not documented");
     }
 }
 
@@ -81,10 +71,7 @@ fn extreme_values_and_overridden_defaults_survive_a_round_trip() {
     let subscription = SubscriptionSettings { config, rules };
     assert_round_trip(&topic, &subscription);
     let text = written(&topic, &subscription);
-    assert!(
-        !text.contains(|c: char| c.is_control() && c != '\n'),
-        "{text:?}"
-    );
+    assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
 }
 
 #[test]
@@ -111,75 +98,36 @@ fn each_problem_names_its_line() {
     let in_subscription = |keys: &str| format!("[topics.t.subscriptions.s]\n{keys}");
     for (text, expected) in [
         ("\n[topic.t]".to_owned(), "f:2: unknown key `topic`"),
-        (
-            "[[topics]]\nname = 't'".to_owned(),
-            "f:1: `topics` must hold one table per name",
-        ),
-        (
-            "[topics]\nname = 't'".to_owned(),
-            "f:2: `name` must be a table",
-        ),
+        ("[[topics]]\nname = 't'".to_owned(), "f:1: `topics` must hold one table per name"),
+        ("[topics]\nname = 't'".to_owned(), "f:2: `name` must be a table"),
         ("\n[topics.'a b']".to_owned(), "f:2: invalid name \"a b\""),
-        (
-            "[topics.orders.eu-1]".to_owned(),
-            "write [topics.\"orders.eu-1\"]",
-        ),
-        (
-            "[topics.t]\n[topics.t]".to_owned(),
-            "f:2: `[topics.t]`: duplicate key",
-        ),
+        ("[topics.orders.eu-1]".to_owned(), "write [topics.\"orders.eu-1\"]"),
+        ("[topics.t]\n[topics.t]".to_owned(), "f:2: `[topics.t]`: duplicate key"),
         ("[topics.t]\nttl = 10s".to_owned(), "f:2: `ttl = 10s`: "),
         ("[topics.t]\nttl = “1s”".to_owned(), "curly quotes"),
-        (
-            "[topics.t]\nttl = 10".to_owned(),
-            "f:2: `ttl`: 10 has no unit",
-        ),
+        ("[topics.t]\nttl = 10".to_owned(), "f:2: `ttl`: 10 has no unit"),
         (
             "[topics.t]\nlease = '1m'".to_owned(),
             "f:2: unknown key `lease`; it belongs in a subscription",
         ),
-        (
-            "[topics.t]\non_limit = 'x'".to_owned(),
-            "expected one of `refuse-publish`",
-        ),
-        (
-            "[topics.t]\n\"\\u001b[2J\" = 1".to_owned(),
-            "f:2: unknown key ` [2J`",
-        ),
+        ("[topics.t]\non_limit = 'x'".to_owned(), "expected one of `refuse-publish`"),
+        ("[topics.t]\n\"\\u001b[2J\" = 1".to_owned(), "f:2: unknown key ` [2J`"),
         (
             in_subscription("lease = '1m'\nmax_attempts = 0"),
             "f:3: `max_attempts`: max attempts must be 1 to",
         ),
-        (
-            in_subscription("max_attempts = -1"),
-            "f:2: `max_attempts`: expected a whole number",
-        ),
+        (in_subscription("max_attempts = -1"), "f:2: `max_attempts`: expected a whole number"),
         (in_subscription("max_attempts = 4294967297"), "is too large"),
-        (
-            in_subscription("max_atempts = 1"),
-            "f:2: unknown key `max_atempts`; use one of",
-        ),
-        (
-            in_subscription("max-age = '1m'\nmax_age = '2m'"),
-            "f:3: `max_age` is also set on line 2",
-        ),
-        (
-            in_subscription("backoff_max = '1s'\nbackoff_initial = '2s'"),
-            "f:2: `backoff_max`",
-        ),
+        (in_subscription("max_atempts = 1"), "f:2: unknown key `max_atempts`; use one of"),
+        (in_subscription("max-age = '1m'\nmax_age = '2m'"), "f:3: `max_age` is also set on line 2"),
+        (in_subscription("backoff_max = '1s'\nbackoff_initial = '2s'"), "f:2: `backoff_max`"),
         (
             in_subscription("backoff_max = '1m'\nbackoff_list = ['2s']"),
             "f:3: `backoff_list`: backoff_list cannot be combined",
         ),
-        (
-            in_subscription("rate = '1/s'\nmode = 'stream'"),
-            "f:2: `rate`: a stream subscription",
-        ),
+        (in_subscription("rate = '1/s'\nmode = 'stream'"), "f:2: `rate`: a stream subscription"),
         (in_subscription("\nfrom = 'soon'"), "f:3: `from`"),
-        (
-            in_subscription("order = 'time'"),
-            "f:2: `order`: expected one of `none`, `key`",
-        ),
+        (in_subscription("order = 'time'"), "f:2: `order`: expected one of `none`, `key`"),
         (
             in_subscription("priorities = true\norder = 'key'"),
             "f:2: `priorities`: priorities would reorder",
@@ -189,28 +137,18 @@ fn each_problem_names_its_line() {
             "f:2: `filter`: the condition \"a = b\" is not valid",
         ),
     ] {
-        let error = TopicFile::parse("f".to_owned(), &text)
-            .unwrap_err()
-            .to_string();
+        let error = TopicFile::parse("f".to_owned(), &text).unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
 fn problems_are_listed_in_order_up_to_a_limit() {
-    let text: String = (0..30)
-        .rev()
-        .map(|n| format!("[topics.t{n}]\nttl = 1\n"))
-        .collect();
-    let error = TopicFile::parse("f".to_owned(), &text)
-        .unwrap_err()
-        .to_string();
+    let text: String = (0..30).rev().map(|n| format!("[topics.t{n}]\nttl = 1\n")).collect();
+    let error = TopicFile::parse("f".to_owned(), &text).unwrap_err().to_string();
     let lines: Vec<_> = error.lines().collect();
     assert!(lines[0].starts_with("30 problems"), "{error}");
-    assert!(
-        lines[1].contains("f:2: ") && lines[20].contains("f:40: "),
-        "{error}"
-    );
+    assert!(lines[1].contains("f:2: ") && lines[20].contains("f:40: "), "{error}");
     assert_eq!(lines[21..], ["  and 10 more"]);
 }
 

@@ -11,9 +11,7 @@ use super::{Entries, SQS_SUBSCRIPTION, entries, schedules};
 
 /// Removes the default dead-letter topics that nothing was added to. The broker creates them with their subscriptions.
 pub fn remove_implied(live: &mut Live) {
-    let views = live
-        .values()
-        .flat_map(|topic| topic.subscriptions.values().map(|one| &one.view));
+    let views = live.values().flat_map(|topic| topic.subscriptions.values().map(|one| &one.view));
     let implied: BTreeSet<String> = views
         .filter(|view| view.dead_letter == default_dead_letter(&view.topic, &view.name))
         .map(|view| view.dead_letter.clone())
@@ -65,9 +63,8 @@ pub fn json(live: &Live) -> Value {
         let subscriptions =
             subscriptions.map(|(name, one)| (name.clone(), object(entries(&one.settings))));
         let schedules = topic.schedules.iter();
-        let schedules: Map<_, _> = schedules
-            .map(|(name, one)| (name.clone(), object(schedules::entries(one))))
-            .collect();
+        let schedules: Map<_, _> =
+            schedules.map(|(name, one)| (name.clone(), object(schedules::entries(one)))).collect();
         let mut object = object(entries(&topic.settings));
         if !schedules.is_empty() {
             object["schedules"] = schedules.into();

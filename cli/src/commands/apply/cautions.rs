@@ -51,14 +51,8 @@ fn overrides(step: &Step, topic: &LiveTopic) -> Option<String> {
     }
     // The parts of a backoff are declared as one setting.
     let is_in_force = |key: &&str| {
-        let name = if key.starts_with("backoff") {
-            "backoff"
-        } else {
-            *key
-        };
-        declared
-            .iter()
-            .any(|row| row.name == name && row.state == "in_force")
+        let name = if key.starts_with("backoff") { "backoff" } else { *key };
+        declared.iter().any(|row| row.name == name && row.state == "in_force")
     };
     let keys = step.differences.iter().map(|one| one.key);
     let keys = Vec::from_iter(keys.filter(is_in_force)).join(", ");

@@ -95,32 +95,21 @@ async fn apply(
             );
         }
         Some(denied) => {
-            return Err(unapplied(
-                file,
-                denied.step,
-                (0, plan.steps.len()),
-                denied.error,
-            ));
+            return Err(unapplied(file, denied.step, (0, plan.steps.len()), denied.error));
         }
     }
     if let Some((step, error)) = origins::check(&plan.steps, client).await? {
         return Err(unapplied(file, step, (0, plan.steps.len()), error));
     }
     count_messages(&mut plan.steps, client, args, format).await?;
-    plan.warnings
-        .iter()
-        .for_each(|text| output::warn(format, text));
+    plan.warnings.iter().for_each(|text| output::warn(format, text));
     if args.confirm.is_dry_run() {
         report::diff(&plan, format)?;
         return report::summary(&plan, report::Run::Dry, format);
     }
     // An output that cannot be written must not prevent the changes.
     let printed = report::diff(&plan, format);
-    let losing = plan
-        .steps
-        .iter()
-        .filter(|step| step.losses().is_some())
-        .count() as u64;
+    let losing = plan.steps.iter().filter(|step| step.losses().is_some()).count() as u64;
     if losing > 0 && args.confirm.asks(format) {
         if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
             output::note(report::diff_text(&plan));
@@ -150,10 +139,7 @@ async fn count_messages(
         step.is_estimate = shared.contains(&step.topic);
     }
     let bar = progress::bar(format, steps.len() as u64, "counting affected messages");
-    for step in bar
-        .wrap_iter(steps.iter_mut())
-        .filter(|step| step.is_destructive_kind())
-    {
+    for step in bar.wrap_iter(steps.iter_mut()).filter(|step| step.is_destructive_kind()) {
         let Some(request) = step.request() else {
             continue;
         };
@@ -201,10 +187,7 @@ async fn execute(
         made.map_err(failure)?;
     }
     // The broker removes an unused default dead-letter topic together with its subscription, even if the file has it.
-    let may_be_gone = file
-        .topics
-        .iter()
-        .filter(|(name, _)| total > 0 && name.ends_with(".dead"));
+    let may_be_gone = file.topics.iter().filter(|(name, _)| total > 0 && name.ends_with(".dead"));
     for (name, topic) in may_be_gone {
         if unless_deleted(client.topic(name).await)?.is_none() {
             settings::create_topic(client, name, &topic.settings).await?;
@@ -231,16 +214,8 @@ fn unapplied(
 
 fn report_valid(file: &TopicFile, format: Format) -> Result<(), Failure> {
     let topics = file.topics.len() as u64;
-    let subscriptions = file
-        .topics
-        .values()
-        .map(|topic| topic.subscriptions.len() as u64)
-        .sum();
-    let schedules = file
-        .topics
-        .values()
-        .map(|topic| topic.schedules.len() as u64)
-        .sum();
+    let subscriptions = file.topics.values().map(|topic| topic.subscriptions.len() as u64).sum();
+    let schedules = file.topics.values().map(|topic| topic.schedules.len() as u64).sum();
     match format {
         Format::Json => output::json(
             &json!({"valid": true, "topics": topics, "subscriptions": subscriptions, "schedules": schedules}),

@@ -39,10 +39,7 @@ impl Timing {
             on_limit: Some(loose.on_limit),
             ttl_ms: Some(loose.ttl_ms),
         });
-        Self {
-            tightens,
-            loosening,
-        }
+        Self { tightens, loosening }
     }
 }
 
@@ -68,20 +65,14 @@ mod tests {
 
     #[test]
     fn an_update_that_loosens_and_tightens_is_divided() {
-        let config = |ttl_ms, max_messages| TopicConfig {
-            ttl_ms,
-            max_messages,
-            ..TopicConfig::default()
-        };
+        let config =
+            |ttl_ms, max_messages| TopicConfig { ttl_ms, max_messages, ..TopicConfig::default() };
         let current = config(Some(5), None);
         assert_eq!(Timing::of(&current, &config(None, None)), Timing::default());
         let stricter = Timing::of(&current, &config(Some(4), None));
         assert_eq!((stricter.tightens, stricter.loosening), (true, None));
         let mixed = Timing::of(&current, &config(Some(6), Some(1)));
         assert!(mixed.tightens);
-        assert_eq!(
-            current.patched(&mixed.loosening.unwrap()),
-            config(Some(6), None)
-        );
+        assert_eq!(current.patched(&mixed.loosening.unwrap()), config(Some(6), None));
     }
 }

@@ -67,9 +67,7 @@ impl Plan {
         // A topic stays a dead-letter topic after its last source is gone.
         let is_dead = |topic: &str| {
             targets.contains(topic)
-                || live
-                    .get(topic)
-                    .is_some_and(|topic| topic.view.dead_letters.is_some())
+                || live.get(topic).is_some_and(|topic| topic.view.dead_letters.is_some())
         };
         pairs.sort_by_key(|pair| is_dead(pair.topic));
         let links = links(live, &pairs);
@@ -106,8 +104,7 @@ impl Plan {
             let target = pair.refuse_target(&links, &is_dead);
             problems.extend(target.map(|why| problem("dead_letter", why)));
         }
-        plan.steps
-            .extend(super::schedules::steps(file, live, &mut problems));
+        plan.steps.extend(super::schedules::steps(file, live, &mut problems));
         let pruning = Pruning::new(file, live, targets, prune);
         if prune.prune {
             plan.steps.extend(pruning.steps);
@@ -150,8 +147,7 @@ impl Plan {
         let mut warnings = resolved.warnings(dead_letters, unchanged, Spelling::Keys);
         warnings.extend(replay::lost_history(&resolved));
         self.warn(file, wanted.line, warnings);
-        self.steps
-            .push(Step::set_topic(name, &resolved, wanted.line));
+        self.steps.push(Step::set_topic(name, &resolved, wanted.line));
         Ok(())
     }
 
@@ -172,11 +168,7 @@ fn links<'a>(live: &'a Live, pairs: &[Pair<'a>]) -> Links<'a> {
             links.insert((topic, name), one.dead_letter_topic().map(str::to_owned));
         }
     }
-    links.extend(
-        pairs
-            .iter()
-            .map(|pair| ((pair.topic, pair.name), pair.target())),
-    );
+    links.extend(pairs.iter().map(|pair| ((pair.topic, pair.name), pair.target())));
     links
 }
 
@@ -184,9 +176,7 @@ fn links<'a>(live: &'a Live, pairs: &[Pair<'a>]) -> Links<'a> {
 fn leads_to<'a>(from: &'a str, to: &str, links: &'a Links<'a>) -> bool {
     let (mut open, mut seen) = (vec![from], BTreeSet::new());
     while let Some(topic) = open.pop() {
-        let own = links
-            .range((topic, "")..)
-            .take_while(|((of, _), _)| *of == topic);
+        let own = links.range((topic, "")..).take_while(|((of, _), _)| *of == topic);
         let targets = own.filter_map(|(_, target)| target.as_deref());
         open.extend(targets.filter(|target| seen.insert(*target)));
     }
@@ -250,9 +240,7 @@ impl Pair<'_> {
     }
 
     fn refuse_target(&self, links: &Links<'_>, is_dead: &impl Fn(&str) -> bool) -> Option<String> {
-        let target = self
-            .target()
-            .filter(|_| self.with_same_target().is_none())?;
+        let target = self.target().filter(|_| self.with_same_target().is_none())?;
         if target == self.topic {
             return Some(
                 "the dead-letter topic must differ from the subscription's own topic".to_owned(),
@@ -283,13 +271,8 @@ impl Pair<'_> {
         let (topic, change) = (&file.topics[self.topic].settings.config, &resolved.change);
         // The reader has already warned of the values themselves.
         let of_values = change.warnings(Spelling::Keys).len();
-        let mut warnings = resolved
-            .warnings(topic, Spelling::Keys)
-            .split_off(of_values);
-        warnings.extend(
-            self.current
-                .and_then(|it| attempts_warning(&it.declared, change)),
-        );
+        let mut warnings = resolved.warnings(topic, Spelling::Keys).split_off(of_values);
+        warnings.extend(self.current.and_then(|it| attempts_warning(&it.declared, change)));
         warnings
     }
 }

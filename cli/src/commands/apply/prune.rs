@@ -60,17 +60,12 @@ impl Pruning {
         let mut omitted = Vec::new();
         for (name, topic) in live {
             let declared = file.topics.get(name);
-            let reason = declared
-                .is_none()
-                .then(|| reason_to_keep(topic, args))
-                .flatten();
+            let reason = declared.is_none().then(|| reason_to_keep(topic, args)).flatten();
             for schedule in topic.schedules.keys().filter(|_| reason.is_none()) {
                 let is_kept = is_run_time(name, schedule) && !args.prune_run_time_schedules;
                 if !is_kept && declared.is_none_or(|topic| !topic.schedules.contains_key(schedule))
                 {
-                    pruning
-                        .steps
-                        .push(Step::of_schedule(name, schedule, ScheduleChange::Delete));
+                    pruning.steps.push(Step::of_schedule(name, schedule, ScheduleChange::Delete));
                 }
             }
             for (subscription, current) in &topic.subscriptions {
@@ -93,12 +88,7 @@ impl Pruning {
                 None => {}
             }
         }
-        for Kept {
-            topic,
-            subscription,
-            reason,
-        } in std::mem::take(&mut pruning.kept)
-        {
+        for Kept { topic, subscription, reason } in std::mem::take(&mut pruning.kept) {
             if [SQS_REASON, RUN_TIME_REASON].contains(&&*reason) || !targets.contains(&topic) {
                 pruning.keep(&topic, subscription.as_deref(), reason);
                 continue;
@@ -148,14 +138,8 @@ fn reason_to_keep(topic: &LiveTopic, args: PruneArgs) -> Option<String> {
     if schedules.any(|name| is_run_time(&topic.view.name, name)) && !args.prune_run_time_schedules {
         return Some(RUN_TIME_REASON.to_owned());
     }
-    let letters = topic
-        .view
-        .dead_letters
-        .filter(|count| *count > 0 && !args.force)?;
-    Some(format!(
-        "it holds {}; --force deletes it",
-        counted(letters, "dead letter")
-    ))
+    let letters = topic.view.dead_letters.filter(|count| *count > 0 && !args.force)?;
+    Some(format!("it holds {}; --force deletes it", counted(letters, "dead letter")))
 }
 
 const RUN_TIME_REASON: &str =

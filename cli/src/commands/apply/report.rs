@@ -35,19 +35,12 @@ pub fn diff_text(plan: &Plan) -> String {
             _ => '-',
         };
         lines.push(format!("{sign} {}", step.object()));
-        let shown = |value: &Option<Value>| {
-            value
-                .as_ref()
-                .map_or_else(|| "unset".to_owned(), write::value)
-        };
-        lines.extend(
-            step.differences
-                .iter()
-                .map(|Difference { key, from, to }| match sign {
-                    '+' => format!("    {key} = {}", shown(to)),
-                    _ => format!("    {key} = {} -> {}", shown(from), shown(to)),
-                }),
-        );
+        let shown =
+            |value: &Option<Value>| value.as_ref().map_or_else(|| "unset".to_owned(), write::value);
+        lines.extend(step.differences.iter().map(|Difference { key, from, to }| match sign {
+            '+' => format!("    {key} = {}", shown(to)),
+            _ => format!("    {key} = {} -> {}", shown(from), shown(to)),
+        }));
         lines.extend(step.losses().map(|losses| format!("    ! {losses}")));
         match step.counts.as_ref().map(Counts::impact) {
             Some(Some(impact)) if impact.blocks_publishes => {
@@ -59,16 +52,10 @@ pub fn diff_text(plan: &Plan) -> String {
             _ => {}
         }
     }
-    lines.extend(plan.kept.iter().map(
-        |Kept {
-             topic,
-             subscription,
-             reason,
-         }| match subscription {
-            Some(name) => format!("  kept subscription {topic}/{name}: {reason}"),
-            None => format!("  kept topic {topic}: {reason}"),
-        },
-    ));
+    lines.extend(plan.kept.iter().map(|Kept { topic, subscription, reason }| match subscription {
+        Some(name) => format!("  kept subscription {topic}/{name}: {reason}"),
+        None => format!("  kept topic {topic}: {reason}"),
+    }));
     lines.join("\n")
 }
 
@@ -82,12 +69,7 @@ pub fn summary(plan: &Plan, run: Run, format: Format) -> Result<(), Failure> {
             "prunable": plan.prunable,
         }));
     }
-    let count = |action| {
-        plan.steps
-            .iter()
-            .filter(|step| step.action() == action)
-            .count()
-    };
+    let count = |action| plan.steps.iter().filter(|step| step.action() == action).count();
     let [created, updated, deleted] = ["create", "update", "delete"].map(count);
     let mut text = match run {
         _ if plan.steps.is_empty() => "no changes".to_owned(),

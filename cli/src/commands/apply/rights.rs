@@ -29,10 +29,7 @@ pub async fn check<'a>(steps: &'a [Step], client: &Client) -> Result<Option<Deni
         match client.preview(Request::TopicUpdate { name, patch }).await {
             Err(error) if is_refusal(&error) => {
                 is_read_only = is_read_only
-                    && !client
-                        .topic(topic)
-                        .await
-                        .is_err_and(|error| is_refusal(&error));
+                    && !client.topic(topic).await.is_err_and(|error| is_refusal(&error));
                 denied.push((index, error));
             }
             Err(error) if error.code().is_none() && !matches!(error, Error::Version(_)) => {
@@ -42,11 +39,7 @@ pub async fn check<'a>(steps: &'a [Step], client: &Client) -> Result<Option<Deni
         }
     }
     let first = denied.into_iter().min_by_key(|(index, _)| *index);
-    Ok(first.map(|(index, error)| Denied {
-        step: &steps[index],
-        error,
-        is_read_only,
-    }))
+    Ok(first.map(|(index, error)| Denied { step: &steps[index], error, is_read_only }))
 }
 
 fn is_refusal(error: &Error) -> bool {

@@ -20,12 +20,7 @@ pub enum ScheduleChange {
 pub fn steps(file: &TopicFile, live: &Live, problems: &mut Vec<Problem>) -> Vec<Step> {
     let mut existing = BTreeMap::new();
     for (topic, current) in live {
-        existing.extend(
-            current
-                .schedules
-                .iter()
-                .map(|(name, one)| (name, (topic, one))),
-        );
+        existing.extend(current.schedules.iter().map(|(name, one)| (name, (topic, one))));
     }
     let mut steps = Vec::new();
     for (topic, declared) in &file.topics {
@@ -68,14 +63,12 @@ impl ScheduleChange {
 
     pub async fn execute(&self, client: &Client, topic: &str, name: &str) -> Result<(), Error> {
         match self {
-            Self::Create(settings) => client
-                .create_schedule(name, topic, *settings.clone())
-                .await
-                .map(drop),
-            Self::Update(settings) => client
-                .update_schedule(name, *settings.clone())
-                .await
-                .map(drop),
+            Self::Create(settings) => {
+                client.create_schedule(name, topic, *settings.clone()).await.map(drop)
+            }
+            Self::Update(settings) => {
+                client.update_schedule(name, *settings.clone()).await.map(drop)
+            }
             Self::Delete => match client.delete_schedule(name).await {
                 Err(error) if schedules::is_missing(&error) => Ok(()),
                 result => result,

@@ -60,10 +60,7 @@ impl Step {
 
     /// Without `force`, the step fails if the topic holds dead letters by then.
     pub fn delete_topic(name: &str, force: bool) -> Self {
-        let request = Request::TopicDelete {
-            name: name.to_owned(),
-            force,
-        };
+        let request = Request::TopicDelete { name: name.to_owned(), force };
         Self::new(name, None, request)
     }
 
@@ -96,10 +93,8 @@ impl Step {
     }
 
     pub fn delete_subscription(topic: &str, name: &str) -> Self {
-        let request = Request::SubscriptionDelete {
-            topic: topic.to_owned(),
-            name: name.to_owned(),
-        };
+        let request =
+            Request::SubscriptionDelete { topic: topic.to_owned(), name: name.to_owned() };
         Self::new(topic, Some(name), request)
     }
 
@@ -214,12 +209,7 @@ impl Step {
             Request::TopicUpdate { name, patch } => {
                 client.update_topic_with(&name, patch, topic_rules).await?;
             }
-            Request::SubscriptionCreate {
-                topic,
-                name,
-                config,
-                start,
-            } => {
+            Request::SubscriptionCreate { topic, name, config, start } => {
                 let wanted = SubscriptionSettings { config, rules };
                 settings::create_subscription(client, (&topic, &name), &wanted, start).await?;
             }
@@ -227,9 +217,7 @@ impl Step {
                 client.update_subscription(&topic, &name, patch).await?;
             }
             Request::SubscriptionUpdate { topic, name, patch } => {
-                client
-                    .update_subscription_with(&topic, &name, patch, rules)
-                    .await?;
+                client.update_subscription_with(&topic, &name, patch, rules).await?;
             }
             Request::TopicDelete { name, force } => {
                 unless_deleted(delete_topic(client, &name, force).await)?;

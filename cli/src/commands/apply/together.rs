@@ -41,17 +41,10 @@ pub async fn create(client: &Client, all: Vec<Configure>) -> Result<(), Error> {
 
 /// Completes a step that [`create`] has tried, or makes it alone if its subscription is missing.
 pub async fn complete(client: &Client, step: &Step) -> Result<(), Error> {
-    if let Some(Request::SubscriptionCreate {
-        topic,
-        name,
-        config,
-        ..
-    }) = step.request()
+    if let Some(Request::SubscriptionCreate { topic, name, config, .. }) = step.request()
         && let Some(view) = unless_deleted(client.subscription(topic, name).await)?
     {
-        return settings::set_max_deliveries(client, view, config.max_deliveries)
-            .await
-            .map(drop);
+        return settings::set_max_deliveries(client, view, config.max_deliveries).await.map(drop);
     }
     step.execute(client).await
 }

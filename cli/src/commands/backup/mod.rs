@@ -155,11 +155,7 @@ pub async fn run(command: BackupCommand, global: &GlobalArgs) -> Result<(), Fail
 async fn dispatch(command: BackupCommand, global: &GlobalArgs) -> Result<(), Failure> {
     let format = global.output;
     match command {
-        BackupCommand::Create {
-            to,
-            with_keys,
-            without_keys,
-        } => {
+        BackupCommand::Create { to, with_keys, without_keys } => {
             let keys = match (with_keys, without_keys) {
                 (true, _) => Keys::With,
                 (_, true) => Keys::Without,
@@ -171,11 +167,7 @@ async fn dispatch(command: BackupCommand, global: &GlobalArgs) -> Result<(), Fai
             list(&from.open()?, limit.or(count), format).await
         }
         BackupCommand::Verify(args) => Box::pin(verify(args, global)).await,
-        BackupCommand::Prune {
-            from,
-            keep,
-            confirm,
-        } => {
+        BackupCommand::Prune { from, keep, confirm } => {
             let repository = from.open()?;
             let (old, kept) = repository.plan_prune(keep).await?;
             let counts = format!("{} of the {} backups", old.len(), old.len() + kept.len());
@@ -204,16 +196,10 @@ async fn create(location: &Location, keys: Keys, global: &GlobalArgs) -> Result<
     let repository = Repository::create(location)?;
     let client = connect::connect(global).await?;
     let failure = RefCell::new(None);
-    let remote = Remote {
-        client: &client,
-        keys,
-        failure: &failure,
-    };
+    let remote = Remote { client: &client, keys, failure: &failure };
     let meter = Meter::new(global.output, "backing up", size::format);
     let uploader = Uploader::new(&repository, remote).with_keys(keys == Keys::With);
-    let created = uploader
-        .create(Trust::Listing, &|done, total| meter.set(done, total))
-        .await;
+    let created = uploader.create(Trust::Listing, &|done, total| meter.set(done, total)).await;
     drop(meter);
     client.close().await;
     let created = match (created, failure.take()) {
@@ -298,9 +284,7 @@ async fn verify(args: VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let verified = match args.objects_only {
         true => repository.verify(args.backup, &progress).await?,
         false => {
-            let scratch = args
-                .scratch
-                .unwrap_or_else(|| default_scratch(global.data.as_deref()));
+            let scratch = args.scratch.unwrap_or_else(|| default_scratch(global.data.as_deref()));
             let lost = lost_messages(args.accept_loss);
             verify_backups((&repository, args.backup), &scratch, lost, &progress).await?
         }
@@ -321,10 +305,7 @@ async fn verify(args: VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     } else {
         output::fields(&[
             ("backups", verified.backups.to_string()),
-            (
-                "intact objects",
-                format!("{} ({})", verified.objects, size::format(verified.bytes)),
-            ),
+            ("intact objects", format!("{} ({})", verified.objects, size::format(verified.bytes))),
             ("test restores", verified.restored.to_string()),
             ("problems", verified.problem_count.to_string()),
         ])?;
@@ -376,10 +357,9 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
     let selected = repository.select(moment.unwrap_or(Moment::Newest)).await?;
     let lost = lost_messages(args.accept_loss);
     let meter = Meter::new(global.output, "restoring and verifying", size::format);
-    let restored = restore(builder, (&repository, &selected), lost, &|done, total| {
-        meter.set(done, total)
-    })
-    .await?;
+    let restored =
+        restore(builder, (&repository, &selected), lost, &|done, total| meter.set(done, total))
+            .await?;
     drop(meter);
     for warning in &restored.warnings {
         output::warn(global.output, warning);
@@ -466,12 +446,7 @@ impl Meter {
     }
 
     fn set(&self, done: u64, total: u64) {
-        let message = format!(
-            "{}: {} of {}",
-            self.doing,
-            (self.unit)(done),
-            (self.unit)(total)
-        );
+        let message = format!("{}: {} of {}", self.doing, (self.unit)(done), (self.unit)(total));
         if let Some(mut noted) = self.noted.as_ref().map(Mutex::lock)
             && noted.elapsed() >= NOTE_INTERVAL
         {
@@ -492,8 +467,7 @@ impl FromArgs {
 
 /// Parses a location here and not in clap, whose error would repeat a secret that the URL may hold.
 fn location(flag: &str, url: &str) -> Result<Location, Failure> {
-    url.parse()
-        .map_err(|problem| Failure::Conflict(format!("{flag} {problem}")))
+    url.parse().map_err(|problem| Failure::Conflict(format!("{flag} {problem}")))
 }
 
 /// Returns the directory for large temporary files. `/tmp` is often in memory, and in a container with a read-only root
@@ -537,21 +511,13 @@ fn to_row(backup: &Backup) -> Vec<String> {
     let keys = if backup.has_keys() { "yes" } else { "no" };
     // The time is exact, so that it can be passed to `restore --at`.
     let time = timestamp::rfc3339(backup.time);
-    vec![
-        backup.number.to_string(),
-        time,
-        size::format(backup.bytes()),
-        keys.to_owned(),
-    ]
+    vec![backup.number.to_string(), time, size::format(backup.bytes()), keys.to_owned()]
 }
 
 fn parse_keep(text: &str) -> Result<Keep, String> {
     let keep = match text.trim().parse() {
         Ok(count) => (count > 0).then_some(Keep::Newest(count)),
-        Err(_) => duration::parse(text)
-            .ok()
-            .filter(|period| !period.is_zero())
-            .map(Keep::Period),
+        Err(_) => duration::parse(text).ok().filter(|period| !period.is_zero()).map(Keep::Period),
     };
     keep.ok_or_else(|| "expected a number of backups from 1, or a duration such as 7d".to_owned())
 }

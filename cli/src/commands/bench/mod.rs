@@ -118,10 +118,7 @@ pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
         true => Ok(()),
         false => report(&bench, &results),
     };
-    let clients = bench
-        .senders
-        .into_iter()
-        .chain([bench.publisher, bench.consumer]);
+    let clients = bench.senders.into_iter().chain([bench.publisher, bench.consumer]);
     join_all(clients.map(Client::close)).await;
     measured.and(printed)
 }
@@ -162,9 +159,7 @@ async fn prepare(args: &BenchArgs, global: &GlobalArgs) -> Result<Bench, Failure
         concurrency: args.concurrency as usize,
         size,
         in_flight,
-        rate: args
-            .rate
-            .unwrap_or((PACED_BYTES_PER_S / size).clamp(1, RATE_DEFAULT) as u32),
+        rate: args.rate.unwrap_or((PACED_BYTES_PER_S / size).clamp(1, RATE_DEFAULT) as u32),
         messages_max,
         format: global.output,
     })
@@ -203,10 +198,7 @@ async fn on_topic(
         }
         Part::Backpressure => {
             let max_messages = Some(bench.topic_limit());
-            let config = TopicConfig {
-                max_messages,
-                ..config
-            };
+            let config = TopicConfig { max_messages, ..config };
             client.create_topic(topic, config).await
         }
         _ => client.create_topic(topic, config).await,
@@ -234,10 +226,7 @@ async fn on_topic(
                 Part::Streams => SubscriptionMode::Stream,
                 _ => SubscriptionMode::Queue,
             };
-            let config = SubscriptionConfig {
-                mode,
-                ..SubscriptionConfig::default()
-            };
+            let config = SubscriptionConfig { mode, ..SubscriptionConfig::default() };
             own.publisher
                 .create_subscription(&name, SUBSCRIPTION, config, StartAt::Earliest)
                 .await?;
@@ -287,10 +276,7 @@ async fn delete(client: &Client, topic: &str, format: Format) -> Result<(), Fail
 }
 
 fn deletion_command(topic: &str) -> String {
-    format!(
-        "millpond topic delete --force -- {}",
-        text::shell_word(topic)
-    )
+    format!("millpond topic delete --force -- {}", text::shell_word(topic))
 }
 
 fn report(bench: &Bench, results: &[Measurement]) -> Result<(), Failure> {
@@ -318,14 +304,9 @@ fn report(bench: &Bench, results: &[Measurement]) -> Result<(), Failure> {
             "results": results.iter().map(result).collect::<Value>(),
         }));
     }
-    let figures = [
-        "MESSAGES", "MSG/S", "MB/S", "P50", "P90", "P99", "P99.9", "MAX",
-    ]
-    .map(Column::Right);
-    let columns: Vec<_> = [Column::Left("WORKLOAD")]
-        .into_iter()
-        .chain(figures)
-        .collect();
+    let figures =
+        ["MESSAGES", "MSG/S", "MB/S", "P50", "P90", "P99", "P99.9", "MAX"].map(Column::Right);
+    let columns: Vec<_> = [Column::Left("WORKLOAD")].into_iter().chain(figures).collect();
     let row = |one: &Measurement| {
         let mut row = vec![
             one.workload.name().to_owned(),
@@ -333,12 +314,11 @@ fn report(bench: &Bench, results: &[Measurement]) -> Result<(), Failure> {
             grouped(one.per_second().round()),
             format!("{:.1}", mb_per_second(one)),
         ];
-        let latencies = one
-            .latency
-            .map(|at| [at.p50_us, at.p90_us, at.p99_us, at.p999_us, at.max_us]);
-        row.extend(latencies.map_or_else(Default::default, |all| {
-            all.map(|us| format!("{:.2}", us / 1e3))
-        }));
+        let latencies =
+            one.latency.map(|at| [at.p50_us, at.p90_us, at.p99_us, at.p999_us, at.max_us]);
+        row.extend(
+            latencies.map_or_else(Default::default, |all| all.map(|us| format!("{:.2}", us / 1e3))),
+        );
         row
     };
     output::table(&columns, results.iter().map(row), "no results")?;
@@ -383,13 +363,9 @@ fn parse_size(text: &str) -> Result<usize, String> {
 
 fn parse_prefix(text: &str) -> Result<String, String> {
     if text.len() > PREFIX_BYTES_MAX {
-        return Err(format!(
-            "the prefix must be at most {PREFIX_BYTES_MAX} bytes long"
-        ));
+        return Err(format!("the prefix must be at most {PREFIX_BYTES_MAX} bytes long"));
     }
-    check_topic(text)
-        .map(|()| text.to_owned())
-        .map_err(|error| error.to_string())
+    check_topic(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
 const SIZE_DEFAULT: usize = 1 << 10;

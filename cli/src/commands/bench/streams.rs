@@ -47,9 +47,9 @@ async fn read_after(stream: &mut StreamSubscription, read: u64) -> Result<u64, F
     let message = received(stream.next()).await?;
     match message.offset().0 {
         offset if offset <= read => Ok(read.max(offset + 1)),
-        offset => Err(Failure::Incomplete(format!(
-            "the stream went from offset {read} to {offset}"
-        ))),
+        offset => {
+            Err(Failure::Incomplete(format!("the stream went from offset {read} to {offset}")))
+        }
     }
 }
 

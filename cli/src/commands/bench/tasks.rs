@@ -78,21 +78,17 @@ impl Bench {
     /// Sends and runs jobs. The measured time lasts from the first send after the warm-up to the last handler.
     pub async fn tasks(&self) -> Result<Measurement, Failure> {
         let tally = Shared::default();
-        let tasks = KINDS
-            .iter()
-            .fold(Tasks::new(tally.clone()), |all, kind| (kind.handle)(all));
+        let tasks = KINDS.iter().fold(Tasks::new(tally.clone()), |all, kind| (kind.handle)(all));
         let worker = self.consumer.task_worker(tasks);
         let worker = worker.concurrency(self.concurrency).start().await?;
 
         let mut meter = self.meter(Workload::Tasks, QUEUE);
         let end = Instant::now() + self.warm_up();
-        self.run_jobs(&tally, end, self.messages_max / 2, &mut meter)
-            .await?;
+        self.run_jobs(&tally, end, self.messages_max / 2, &mut meter).await?;
         meter.warm_up_messages = std::mem::take(&mut meter.completed).operations;
         meter.began = Instant::now();
         let end = meter.began + self.duration;
-        self.run_jobs(&tally, end, self.messages_max, &mut meter)
-            .await?;
+        self.run_jobs(&tally, end, self.messages_max, &mut meter).await?;
         let began = meter.began;
         let mut measurement = meter.stop();
         if let Some(ended) = tally.lock().last_run_at {

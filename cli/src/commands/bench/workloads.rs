@@ -99,9 +99,7 @@ impl Bench {
                 .timing_every_message();
         let mut meter = self.meter(Workload::Publish, topic);
         pipeline.send_at_most(self.messages_max / 10);
-        let mut backlog = pipeline
-            .run(Instant::now() + self.warm_up(), u64::MAX, None)
-            .await?;
+        let mut backlog = pipeline.run(Instant::now() + self.warm_up(), u64::MAX, None).await?;
         // A message that is still in flight would be counted without the time that it has taken so far.
         backlog += pipeline.drain().await?;
         meter.warm_up_messages = backlog;
@@ -110,9 +108,7 @@ impl Bench {
         while backlog < self.messages_max
             && let Some(end) = meter.next_slice()
         {
-            backlog += pipeline
-                .run(end, u64::MAX, Some(&mut meter.completed))
-                .await?;
+            backlog += pipeline.run(end, u64::MAX, Some(&mut meter.completed)).await?;
         }
         let published = meter.stop();
         backlog += pipeline.drain().await?;
@@ -124,13 +120,9 @@ impl Bench {
     pub async fn latency(&self, topic: &str) -> Result<Measurement, Failure> {
         let producer = self.publisher.producer(topic).open().await?;
         let mut deliveries = self.consumer.subscribe(topic, SUBSCRIPTION).open().await?;
-        let pace = Pace {
-            interval: Duration::from_secs(1) / self.rate,
-        };
+        let pace = Pace { interval: Duration::from_secs(1) / self.rate };
         // The measured time starts when the last message of the warm-up is due, so at least one message is not measured.
-        let warm_up = pace
-            .messages_in(self.warm_up())
-            .clamp(1, self.messages_max / 10);
+        let warm_up = pace.messages_in(self.warm_up()).clamp(1, self.messages_max / 10);
         let total = (warm_up + pace.messages_in(self.duration).max(1)).min(self.messages_max);
         let mut meter = self.meter(Workload::Latency, topic);
         meter.warm_up_messages = warm_up;
@@ -151,10 +143,7 @@ impl Bench {
                 if nth >= warm_up
                     && let Some(since) = timestamp(delivery.payload())
                 {
-                    meter
-                        .completed
-                        .latencies
-                        .record(origin.elapsed().saturating_sub(since));
+                    meter.completed.latencies.record(origin.elapsed().saturating_sub(since));
                     meter.completed.operations += 1;
                 }
                 drop(delivery.ack_later());
@@ -241,10 +230,7 @@ impl Meter {
         {
             let rate = (self.completed.operations as f64 / elapsed.as_secs_f64()).round();
             let (workload, p99) = (self.workload.name(), latency.p99_us / 1e3);
-            self.bar.set_message(format!(
-                "{workload}: {} msg/s, p99 {p99:.2} ms",
-                grouped(rate)
-            ));
+            self.bar.set_message(format!("{workload}: {} msg/s, p99 {p99:.2} ms", grouped(rate)));
         }
     }
 

@@ -44,14 +44,8 @@ impl<'a> Drill<'a> {
             started.map_err(failed("cannot start a relay"))?;
         }
         cluster.start().await?;
-        let ca = cluster
-            .global
-            .ca
-            .as_ref()
-            .ok_or(io::ErrorKind::NotFound.into());
-        let ca = ca
-            .and_then(std::fs::read)
-            .map_err(failed("cannot read the cluster's CA"))?;
+        let ca = cluster.global.ca.as_ref().ok_or(io::ErrorKind::NotFound.into());
+        let ca = ca.and_then(std::fs::read).map_err(failed("cannot read the cluster's CA"))?;
         Ok(Self {
             load: LoadThread::start(cluster.global.server.clone(), ca, seed).await?,
             client: connect::connect(&cluster.global).await?,
@@ -105,9 +99,7 @@ impl<'a> Drill<'a> {
     /// Returns what all members have logged.
     pub fn logs(&self) -> String {
         let slots = self.cluster.directory.slots().into_iter();
-        slots
-            .flat_map(|slot| std::fs::read_to_string(slot.log))
-            .collect()
+        slots.flat_map(|slot| std::fs::read_to_string(slot.log)).collect()
     }
 
     pub fn format(&self) -> Format {
@@ -117,20 +109,15 @@ impl<'a> Drill<'a> {
     async fn break_and_heal(&mut self, round: Round, leader: usize) -> Result<(), Failure> {
         let step = if round.coin { 1 } else { 2 };
         let (one, other) = ((leader + step) % 3, (leader + 3 - step) % 3);
-        let (inward, outward) = (
-            [(one, leader), (other, leader)],
-            [(leader, one), (leader, other)],
-        );
+        let (inward, outward) =
+            ([(one, leader), (other, leader)], [(leader, one), (leader, other)]);
         match round.fault {
             Fault::KillLeader => self.kill(&[leader], round.hold).await,
             Fault::KillFollower => self.kill(&[one], round.hold).await,
             Fault::KillAll => self.kill(&[one, other, leader], round.hold).await,
             Fault::PauseLeader => self.pause(leader, round.hold).await,
             Fault::PauseFollower => self.pause(one, round.hold).await,
-            Fault::IsolateLeader => {
-                self.partition(&[inward, outward].concat(), round.hold)
-                    .await
-            }
+            Fault::IsolateLeader => self.partition(&[inward, outward].concat(), round.hold).await,
             Fault::OneWay if round.coin => self.partition(&inward, round.hold).await,
             Fault::OneWay => self.partition(&outward, round.hold).await,
             Fault::Bridge => self.partition(&[inward[0], outward[0]], round.hold).await,
@@ -183,10 +170,7 @@ impl<'a> Drill<'a> {
     }
 
     async fn expect_progress(&self) -> Result<(), Failure> {
-        let progress = self
-            .load
-            .call(|load| load.wait_for_progress(|| false))
-            .await;
+        let progress = self.load.call(|load| load.wait_for_progress(|| false)).await;
         progress.map_err(|stalled| Failure::Incomplete(stalled.to_string()))
     }
 
@@ -240,8 +224,7 @@ impl<'a> Drill<'a> {
     }
 
     async fn drain(&self) -> Result<End, Failure> {
-        self.read(|load| load.drain().map_err(|error| error.to_string()))
-            .await
+        self.read(|load| load.drain().map_err(|error| error.to_string())).await
     }
 
     async fn read<T: Send + 'static>(

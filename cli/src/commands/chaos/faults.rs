@@ -51,11 +51,7 @@ pub struct Schedule<'a> {
 impl<'a> Schedule<'a> {
     /// `kinds` must not be empty.
     pub const fn new(seed: u64, kinds: &'a [Fault]) -> Self {
-        Self {
-            rng: Rng(seed),
-            kinds,
-            left: Vec::new(),
-        }
+        Self { rng: Rng(seed), kinds, left: Vec::new() }
     }
 }
 
@@ -67,9 +63,7 @@ impl Iterator for Schedule<'_> {
             self.left = self.kinds.to_vec();
         }
         Some(Round {
-            fault: self
-                .left
-                .swap_remove(self.rng.below(self.left.len() as u64) as usize),
+            fault: self.left.swap_remove(self.rng.below(self.left.len() as u64) as usize),
             hold: Duration::from_millis(HOLD_MS_MIN + self.rng.below(HOLD_MS_SPREAD)),
             coin: self.rng.below(2) == 0,
         })
@@ -90,19 +84,11 @@ mod tests {
     #[test]
     fn the_seed_decides_the_rounds_and_every_kind_has_its_turn() {
         let kinds = Fault::value_variants();
-        let rounds = |seed| {
-            Schedule::new(seed, kinds)
-                .take(2 * kinds.len())
-                .collect::<Vec<_>>()
-        };
+        let rounds = |seed| Schedule::new(seed, kinds).take(2 * kinds.len()).collect::<Vec<_>>();
         assert_eq!(rounds(7), rounds(7));
         assert_ne!(rounds(7), rounds(8));
         for cycle in rounds(7).chunks(kinds.len()) {
-            assert!(
-                kinds
-                    .iter()
-                    .all(|kind| cycle.iter().any(|round| round.fault == *kind))
-            );
+            assert!(kinds.iter().all(|kind| cycle.iter().any(|round| round.fault == *kind)));
         }
     }
 }

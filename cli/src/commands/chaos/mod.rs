@@ -71,28 +71,14 @@ pub async fn run(args: &ChaosArgs, global: &GlobalArgs) -> Result<(), Failure> {
 
 async fn judge(args: &ChaosArgs, cluster: &mut LocalCluster) -> Result<Verdict, Failure> {
     let format = cluster.global.output;
-    let seed = args
-        .seed
-        .unwrap_or_else(|| RandomState::new().hash_one(()) as u32);
-    say(
-        format,
-        &format!(
-            "seed {seed}; three brokers in {}",
-            cluster.directory.path().display()
-        ),
-    );
+    let seed = args.seed.unwrap_or_else(|| RandomState::new().hash_one(()) as u32);
+    say(format, &format!("seed {seed}; three brokers in {}", cluster.directory.path().display()));
     let spinner = progress::spinner(format, "starting the cluster");
     let mut drill = Drill::start(cluster, seed.into()).await?;
     let mut rounds = Vec::new();
     let end = Box::pin(run_rounds(args, seed, &mut drill, &mut rounds, &spinner)).await;
     spinner.set_message("checking the history");
-    Ok(Verdict::new(
-        seed,
-        args.options(seed, &rounds),
-        rounds,
-        &drill,
-        end,
-    ))
+    Ok(Verdict::new(seed, args.options(seed, &rounds), rounds, &drill, end))
 }
 
 /// Injects the faults, and returns the final state.
@@ -107,19 +93,13 @@ async fn run_rounds(
         true => Fault::value_variants(),
         false => &args.faults,
     };
-    let default = args
-        .duration
-        .map_or(kinds.len().min(ROUNDS_MAX as usize), |_| {
-            ROUNDS_MAX as usize
-        });
+    let default =
+        args.duration.map_or(kinds.len().min(ROUNDS_MAX as usize), |_| ROUNDS_MAX as usize);
     let count = args.rounds.map_or(default, |rounds| rounds as usize);
     let began = Instant::now();
     for (number, round) in (1..=count).zip(Schedule::new(seed.into(), kinds)) {
         spinner.set_message(format!("round {number}: {}", round.fault));
-        rounds.push(RoundResult {
-            round,
-            longest_wait: None,
-        });
+        rounds.push(RoundResult { round, longest_wait: None });
         let longest_wait = drill.inject(round).await?;
         rounds[number - 1].longest_wait = Some(longest_wait);
         let (fault, ms) = (round.fault.to_string(), longest_wait.as_millis());
@@ -127,10 +107,7 @@ async fn run_rounds(
             "round {number:>3}  {fault:<15} recovered; the longest wait for an ack was {ms} ms"
         );
         spinner.suspend(|| say(drill.format(), &line));
-        if args
-            .duration
-            .is_some_and(|duration| began.elapsed() >= duration)
-        {
+        if args.duration.is_some_and(|duration| began.elapsed() >= duration) {
             break;
         }
     }

@@ -119,18 +119,11 @@ impl Verdict {
             ("acknowledged", count(|all| all.acknowledged)),
             ("lost", count(|all| all.lost)),
             ("duplicated", count(|all| all.duplicated)),
-            (
-                "redelivered",
-                count(|all| all.redelivered) + " (allowed: delivery is at least once)",
-            ),
+            ("redelivered", count(|all| all.redelivered) + " (allowed: delivery is at least once)"),
             ("leader epochs", self.leader_epochs.to_string()),
         ];
-        let violation = |one: &String| {
-            (
-                "violation",
-                text::short(one.as_bytes(), VIOLATION_CHARS_MAX),
-            )
-        };
+        let violation =
+            |one: &String| ("violation", text::short(one.as_bytes(), VIOLATION_CHARS_MAX));
         fields.extend(self.violations.iter().take(LISTED_MAX).map(violation));
         fields.extend(evidence.map(|path| ("evidence", path)));
         fields.push(("repeat with", format!("millpond chaos {}", self.options)));

@@ -98,11 +98,7 @@ async fn dry_run(
     format: Format,
 ) -> Result<(), Failure> {
     let data = builder.config().data.display().to_string();
-    let FoundingPlan {
-        address,
-        peer_address,
-        ..
-    } = on_thread(builder, plan, "", format).await?;
+    let FoundingPlan { address, peer_address, .. } = on_thread(builder, plan, "", format).await?;
     let action = format!(
         "found a cluster on {data}, with one member at {address} (peer address {peer_address}); {effect}"
     );
@@ -202,10 +198,7 @@ impl MemberArgs {
         words.push(format!("--data {}", text::shell_word(&config.data)));
         if config.listen == Config::default().listen {
             words.push(format!("--listen {}", listen_address(&founded.address)));
-            words.push(format!(
-                "--peer-listen {}",
-                listen_address(&founded.peer_address)
-            ));
+            words.push(format!("--peer-listen {}", listen_address(&founded.peer_address)));
         }
         words.join(" ")
     }

@@ -128,26 +128,15 @@ pub async fn remove(
         status::too_few_voters(remaining).filter(|_| status::is_voter(member))
     };
     if confirm.is_dry_run() {
-        client
-            .dry_run(&RemoveMember {
-                member: name.to_owned(),
-            })
-            .await?;
+        client.dry_run(&RemoveMember { member: name.to_owned() }).await?;
         let text = format!("{name} has only just joined; repeat the command");
         let member =
             find(&view, name).ok_or_else(|| Error::from(WireError::new(ErrorCode::Busy, text)))?;
         if let Some(warning) = warning(member) {
             output::warn(format, warning);
         }
-        let action = format!(
-            "remove the {} {} at {}",
-            member.role, member.id, member.address
-        );
-        return output::dry_run(
-            format,
-            &action,
-            json!({"member": json::Member::from(member)}),
-        );
+        let action = format!("remove the {} {} at {}", member.role, member.id, member.address);
+        return output::dry_run(format, &action, json!({"member": json::Member::from(member)}));
     }
     // For an unknown name, the leader's refusal says what to do.
     let asked = find(&view, name).filter(|_| confirm.asks(format));
@@ -173,10 +162,9 @@ pub async fn remove(
     }
     match format {
         Format::Json => output::json(&json::RemovedMember::from(&removed)),
-        Format::Human => output::line(format!(
-            "removed member {} at {}",
-            removed.id, removed.address
-        )),
+        Format::Human => {
+            output::line(format!("removed member {} at {}", removed.id, removed.address))
+        }
     }
 }
 
@@ -220,12 +208,7 @@ pub async fn upgrade(client: &Client, confirm: ConfirmArgs, format: Format) -> R
             json!({"level": level, "previous_level": previous}),
         );
     }
-    if confirm.asks(format)
-        && before
-            .members
-            .iter()
-            .all(|member| member.level_max > before.level)
-    {
+    if confirm.asks(format) && before.members.iter().all(|member| member.level_max > before.level) {
         confirm::ask(
             "Afterwards, no member can go back to an older version.\nUpgrade the cluster?",
         )
@@ -233,17 +216,15 @@ pub async fn upgrade(client: &Client, confirm: ConfirmArgs, format: Format) -> R
     }
     let (previous, level) = (before.level, client.upgrade_cluster().await?.level);
     match format {
-        Format::Json => output::json(&json::Upgraded {
-            done: true,
-            level,
-            previous_level: previous,
-        }),
+        Format::Json => {
+            output::json(&json::Upgraded { done: true, level, previous_level: previous })
+        }
         Format::Human if level == previous => output::line(format!(
             "the cluster is already at feature level {level}, the highest that its members support"
         )),
-        Format::Human => output::line(format!(
-            "raised the feature level from {previous} to {level}"
-        )),
+        Format::Human => {
+            output::line(format!("raised the feature level from {previous} to {level}"))
+        }
     }
 }
 

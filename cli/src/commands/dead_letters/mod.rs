@@ -132,9 +132,7 @@ struct ReasonError(String);
 
 fn parse_reason(text: &str) -> Result<DeadReason, ReasonError> {
     let wanted = text.replace('-', "_");
-    let found = DeadReason::ALL
-        .into_iter()
-        .find(|reason| reason.as_str() == wanted);
+    let found = DeadReason::ALL.into_iter().find(|reason| reason.as_str() == wanted);
     found.ok_or_else(|| ReasonError(text.to_owned()))
 }
 
@@ -149,11 +147,7 @@ pub async fn run(
         DeadLettersCommand::Groups(args) => search::groups(client, &args, format).await,
         DeadLettersCommand::Export(args) => search::export(client, &args, format).await,
         DeadLettersCommand::Resend(args) => resend::run(client, args, format).await,
-        DeadLettersCommand::Show {
-            topic,
-            subscription,
-            offset,
-        } => {
+        DeadLettersCommand::Show { topic, subscription, offset } => {
             let found = search::find_with_id(client, &topic, &subscription, Offset(offset)).await?;
             match format {
                 Format::Json => output::json(&object(&found)),
@@ -161,30 +155,13 @@ pub async fn run(
             }
         }
         DeadLettersCommand::Redrive(args) => redrive::run(client, args, format).await,
-        DeadLettersCommand::Redrives {
-            topic,
-            subscription,
-            limit,
-        } => {
-            redrives::list(
-                client,
-                topic.as_deref(),
-                subscription.as_deref(),
-                limit,
-                format,
-            )
-            .await
+        DeadLettersCommand::Redrives { topic, subscription, limit } => {
+            redrives::list(client, topic.as_deref(), subscription.as_deref(), limit, format).await
         }
         DeadLettersCommand::Cancel { job, preview } => {
             redrive::cancel(client, job, preview, format).await
         }
-        DeadLettersCommand::Purge {
-            topic,
-            subscription,
-            selection,
-            wait,
-            confirm,
-        } => {
+        DeadLettersCommand::Purge { topic, subscription, selection, wait, confirm } => {
             let extent = Extent::of(confirm.is_dry_run(), wait.choice().unwrap_or(true));
             let job = selection.job(&topic, &subscription, EditAction::Purge, format)?;
             let (source, offsets) = ((&*topic, &*subscription), &job.selection.offsets);
@@ -204,14 +181,8 @@ pub async fn run(
                     result => return result,
                 }
             }
-            let request = Request::DeadPurge {
-                topic,
-                subscription,
-                filter,
-            };
-            change::run(client, request, confirm, format)
-                .await?
-                .print(format, json!({}))
+            let request = Request::DeadPurge { topic, subscription, filter };
+            change::run(client, request, confirm, format).await?.print(format, json!({}))
         }
     }
 }
@@ -285,9 +256,7 @@ fn row(found: &Found) -> Vec<String> {
         letter.deliveries.to_string(),
         letter.reason.as_str().to_owned(),
         text::short(letter.error.as_bytes(), TEXT_CHARS_MAX),
-        letter
-            .first_attempt_at
-            .map_or_else(String::new, timestamp::short),
+        letter.first_attempt_at.map_or_else(String::new, timestamp::short),
         timestamp::short(letter.dead_at),
         found.id.clone(),
         task(&letter.message),
@@ -344,11 +313,8 @@ fn fields(letter: &DeadLetterView, id: &str) -> Vec<(&'static str, String)> {
     if let Ok((view, _)) = MessageView::split(&letter.message) {
         fields.push(("key", text::short(view.key(), 1_024)));
         for (name, value) in view.headers().flatten() {
-            let shown = format!(
-                "{}={}",
-                text::short(name.as_bytes(), 200),
-                text::short(value, 200)
-            );
+            let shown =
+                format!("{}={}", text::short(name.as_bytes(), 200), text::short(value, 200));
             fields.push(("header", shown));
         }
     }
@@ -366,14 +332,8 @@ fn history_table(history: &[HistoryView], errors: &[String]) -> Result<(), Failu
         Column::Left("CONSUMER"),
         Column::Text("ERROR"),
     ];
-    let errors = errors
-        .iter()
-        .map(String::as_str)
-        .chain(std::iter::repeat(""));
-    let rows = history
-        .iter()
-        .zip(errors)
-        .map(|(item, error)| history_row(item, error));
+    let errors = errors.iter().map(String::as_str).chain(std::iter::repeat(""));
+    let rows = history.iter().zip(errors).map(|(item, error)| history_row(item, error));
     output::table(&columns, rows, "no failures")
 }
 
@@ -434,10 +394,7 @@ mod tests {
     }
 
     fn as_json(letter: DeadLetterView) -> Value {
-        let details = DeadLetterDetails {
-            letter,
-            errors: Vec::new(),
-        };
+        let details = DeadLetterDetails { letter, errors: Vec::new() };
         millpond_api::json::value(&DeadLetter::new(&details, "", None))
     }
 
@@ -471,9 +428,8 @@ mod tests {
         letter.consumer = "c\x1b[2J".into();
         letter.history[0].consumer.clone_from(&letter.consumer);
         let fields = fields(&letter, "").into_iter().map(|(_, value)| value);
-        let shown: Vec<String> = fields
-            .chain(history_row(&letter.history[0], "e\x1b[2J"))
-            .collect();
+        let shown: Vec<String> =
+            fields.chain(history_row(&letter.history[0], "e\x1b[2J")).collect();
         assert_eq!(shown.iter().filter(|text| *text == "c [2J").count(), 2);
         assert!(!shown.concat().contains(char::is_control), "{shown:?}");
     }

@@ -35,9 +35,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
         true => EditAction::RedriveToTopic,
         false => EditAction::Redrive,
     };
-    let mut job = args
-        .selection
-        .job(&args.topic, &args.subscription, action, format)?;
+    let mut job = args.selection.job(&args.topic, &args.subscription, action, format)?;
     if let Some(rate) = rates::fit(client, args.rate, format).await {
         job = job.rate_per_day(rate);
     }
@@ -71,10 +69,9 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
     let total = status.total.max(job.limit.map_or(named, |_| 0));
     match status.state {
         _ if done < total => Err(Failure::NotRedriven { done, total }),
-        JobState::Cancelled => Err(Failure::PartlyChanged(format!(
-            "bulk action {} was cancelled",
-            status.job
-        ))),
+        JobState::Cancelled => {
+            Err(Failure::PartlyChanged(format!("bulk action {} was cancelled", status.job)))
+        }
         _ => Ok(()),
     }
 }
@@ -86,9 +83,7 @@ pub async fn cancel(
     format: Format,
 ) -> Result<(), Failure> {
     if preview.dry_run {
-        client
-            .dry_run_request(Request::RedriveCancel { job })
-            .await?;
+        client.dry_run_request(Request::RedriveCancel { job }).await?;
         let view = client.redrive_status(job).await?;
         let status = bulk::of_redrive(client, &view, client.job_status(job).await?).await;
         return bulk::print_stop(&status, json::value(&Job::from(&status)), format);
@@ -105,9 +100,7 @@ async fn start(client: &Client, job: &BulkEdit) -> Result<JobStatus, Failure> {
         return Ok(client.start_job(job).await?);
     };
     let target = job.edit.action.redrive_target().unwrap_or_default();
-    let view = client
-        .redrive(&job.topic, name, filter, job.rate_per_s, target)
-        .await?;
+    let view = client.redrive(&job.topic, name, filter, job.rate_per_s, target).await?;
     let (job, mut known) = (job.clone(), JobStatus::default());
     (known.topic, known.subscription, known.edit) = (job.topic, job.subscription, job.edit);
     (known.selection, known.rate_per_s) = (job.selection, job.rate_per_s);

@@ -117,20 +117,13 @@ impl ResendArgs {
     /// Returns the message of a dead letter with the changes that the options give.
     fn edited(&self, original: &DeadLetter, payload: Option<&Bytes>) -> Message {
         let mut edited = Message::new(payload.unwrap_or(&original.payload).clone());
-        edited.key = self
-            .key
-            .clone()
-            .map_or_else(|| original.key.clone(), Bytes::from);
+        edited.key = self.key.clone().map_or_else(|| original.key.clone(), Bytes::from);
         edited.headers.clone_from(&original.headers);
         let is_set = |name: &String| self.headers.iter().any(|(set, _)| set == name);
+        edited.headers.retain(|(name, _)| !is_set(name) && !self.remove_header.contains(name));
         edited
             .headers
-            .retain(|(name, _)| !is_set(name) && !self.remove_header.contains(name));
-        edited.headers.extend(
-            self.headers
-                .iter()
-                .map(|(name, value)| (name.clone(), value.clone().into())),
-        );
+            .extend(self.headers.iter().map(|(name, value)| (name.clone(), value.clone().into())));
         edited
     }
 
@@ -166,9 +159,7 @@ pub async fn run(client: &Client, args: ResendArgs, format: Format) -> Result<()
             let edited = args.edited(&original, payload.as_ref());
             args.send(client, &original, edited, format).await
         };
-        let copy = sending
-            .await
-            .map_err(|cause| after(&args, sent as u64, cause))?;
+        let copy = sending.await.map_err(|cause| after(&args, sent as u64, cause))?;
         // An output that cannot be written must not stop the remaining sends.
         printed = printed.and_then(|()| report(&args.topic, offset, copy, format));
     }
@@ -184,9 +175,9 @@ fn report(topic: &str, offset: u64, copy: Option<Offset>, format: Format) -> Res
             output::dry_run(format, &action, object)
         }
         (Some(_), Format::Json) => output::json(&object),
-        (Some(copy), Format::Human) => output::line(format!(
-            "sent dead letter {offset} back as offset {copy} of {topic}"
-        )),
+        (Some(copy), Format::Human) => {
+            output::line(format!("sent dead letter {offset} back as offset {copy} of {topic}"))
+        }
     }
 }
 
@@ -198,11 +189,7 @@ fn after(args: &ResendArgs, sent: u64, cause: Failure) -> Failure {
     let cause = Box::new(cause);
     // An offset that is named must still have its dead letter, whereas an export skips those that are gone.
     let is_repeatable = args.export.is_some();
-    Failure::Partial {
-        sent,
-        is_repeatable,
-        cause,
-    }
+    Failure::Partial { sent, is_repeatable, cause }
 }
 
 /// Sends back the dead letters of an export, in order. Those that are gone are skipped, so a second run continues the
@@ -215,11 +202,7 @@ async fn from_export(
 ) -> Result<(), Failure> {
     let (mut sent, mut gone) = (0, 0);
     let sending = async {
-        let doing = if args.preview.dry_run {
-            "checking"
-        } else {
-            "sending back"
-        };
+        let doing = if args.preview.dry_run { "checking" } else { "sending back" };
         let progress = progress::spinner(format, doing);
         while let Some(batch) = input.next().await {
             for item in batch?.items {
@@ -280,9 +263,7 @@ async fn send_entry(
     {
         return Err(Failure::NoSuchDeadLetter(exported.offset));
     }
-    args.send(client, &original, entry.message, format)
-        .await
-        .map(drop)
+    args.send(client, &original, entry.message, format).await.map(drop)
 }
 
 fn open(path: &std::path::Path, framing: Framing) -> Result<Input, Failure> {

@@ -89,9 +89,7 @@ pub async fn export(client: &Client, args: &ListArgs, format: Format) -> Result<
     let progress = (!io::stdout().is_terminal()).then(|| progress::spinner(format, "exporting"));
     let mut count = 0;
     let print = |page: &[Found]| {
-        let lines = page
-            .iter()
-            .map(|found| json::value(&object(found)).to_string() + "\n");
+        let lines = page.iter().map(|found| json::value(&object(found)).to_string() + "\n");
         count += page.len();
         if let Some(progress) = &progress {
             progress.set_message(format!("exported {count}"));
@@ -128,11 +126,7 @@ pub async fn groups(client: &Client, args: &GroupsArgs, format: Format) -> Resul
         Column::Right("OLDEST"),
         Column::Left("LAST DIED"),
     ];
-    output::table(
-        &columns,
-        groups.iter().map(group_row),
-        no_matches(&selection),
-    )
+    output::table(&columns, groups.iter().map(group_row), no_matches(&selection))
 }
 
 /// Returns the dead letter at this offset.
@@ -153,9 +147,7 @@ pub async fn find_with_id(
     offset: Offset,
 ) -> Result<Found, Failure> {
     let (letters, _) = page(client, (topic, subscription), &Selection::all(), offset, 1).await?;
-    let found = letters
-        .into_iter()
-        .find(|one| one.details.letter.offset == offset);
+    let found = letters.into_iter().find(|one| one.details.letter.offset == offset);
     found.ok_or(Failure::NoSuchDeadLetter(offset.0))
 }
 
@@ -178,14 +170,8 @@ async fn for_each_page(
     let (mut next, mut left) = (Some(start), args.limit.unwrap_or(u64::MAX));
     while let Some(from) = next.filter(|_| left > 0) {
         let letters;
-        (letters, next) = page(
-            client,
-            names,
-            selection,
-            from,
-            left.min(PAGE_ROWS_MAX.into()) as u32,
-        )
-        .await?;
+        (letters, next) =
+            page(client, names, selection, from, left.min(PAGE_ROWS_MAX.into()) as u32).await?;
         left = left.saturating_sub(letters.len() as u64);
         print(&letters)?;
     }
@@ -200,30 +186,18 @@ async fn page(
     from: Offset,
     limit: u32,
 ) -> Result<(Vec<Found>, Option<Offset>), Error> {
-    let (letters, ids, outages, next) = match client
-        .find_dead_letters(topic, subscription, selection, from, limit)
-        .await
-    {
-        Err(Error::Version(_)) if *selection == Selection::all() => {
-            let page = client
-                .dead_letters(topic, subscription, from, limit)
-                .await?;
-            let details = |letter| DeadLetterDetails {
-                letter,
-                errors: Vec::new(),
-            };
-            let letters = page.letters.into_iter().map(details).collect();
-            (
-                letters,
-                Vec::new(),
-                Vec::new(),
-                page.more.then_some(page.next),
-            )
-        }
-        found => {
-            found.map(|found| (found.letters, found.ids, found.outage_failures, found.next))?
-        }
-    };
+    let (letters, ids, outages, next) =
+        match client.find_dead_letters(topic, subscription, selection, from, limit).await {
+            Err(Error::Version(_)) if *selection == Selection::all() => {
+                let page = client.dead_letters(topic, subscription, from, limit).await?;
+                let details = |letter| DeadLetterDetails { letter, errors: Vec::new() };
+                let letters = page.letters.into_iter().map(details).collect();
+                (letters, Vec::new(), Vec::new(), page.more.then_some(page.next))
+            }
+            found => {
+                found.map(|found| (found.letters, found.ids, found.outage_failures, found.next))?
+            }
+        };
     let (mut ids, mut outages) = (ids.into_iter(), outages.into_iter());
     let found = |details| Found {
         details,
@@ -246,9 +220,7 @@ fn group_row(group: &DeadLetterGroup) -> Vec<String> {
     vec![
         group.count.to_string(),
         group.reason.map_or("", DeadReason::as_str).to_owned(),
-        group
-            .code
-            .map_or_else(|| "other".to_owned(), |code| code.to_string()),
+        group.code.map_or_else(|| "other".to_owned(), |code| code.to_string()),
         text::short(error.as_bytes(), error.len()),
         group.first_offset.to_string(),
         timestamp::short(group.last_dead_at),

@@ -69,10 +69,7 @@ async fn on_one_broker(
     global: &GlobalArgs,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    let failed = |error| Failure::System {
-        what: "cannot create the demo's directory",
-        error,
-    };
+    let failed = |error| Failure::System { what: "cannot create the demo's directory", error };
     let directory = TempDir::with_prefix(PREFIX).map_err(failed)?;
     let file = directory.path().join("millpond.toml");
     std::fs::write(&file, CONFIG).map_err(failed)?;

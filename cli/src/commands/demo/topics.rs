@@ -48,36 +48,20 @@ type Handler = fn(&Job) -> Result<(), HandlerError>;
 pub async fn open(client: &Client, workload: &mut Workload) -> Result<(), Error> {
     for feed in &FEEDS {
         let rules = TopicRules::new().description(feed.description);
-        client
-            .create_topic_with(feed.topic, limited(RETENTION_MS), rules)
-            .await?;
+        client.create_topic_with(feed.topic, limited(RETENTION_MS), rules).await?;
     }
     let rules = TopicRules::new().description("Reports that a schedule asks for");
-    client
-        .create_topic_with("reports", limited(RETENTION_MS), rules)
-        .await?;
+    client.create_topic_with("reports", limited(RETENTION_MS), rules).await?;
     let every_minute = ScheduleSettings::new().cron("* * * * *");
     let stock_check = every_minute.key("stock").payload(r#"{"report":"stock"}"#);
-    client
-        .create_schedule("stock-check", "reports", stock_check)
-        .await?;
+    client.create_schedule("stock-check", "reports", stock_check).await?;
     for service in services() {
-        let Service {
-            topic,
-            name,
-            config,
-            rules,
-            handler,
-        } = service;
+        let Service { topic, name, config, rules, handler } = service;
         let is_stream = config.mode == SubscriptionMode::Stream;
         if !is_stream {
-            client
-                .create_topic(&default_dead_letter(topic, name), limited(0))
-                .await?;
+            client.create_topic(&default_dead_letter(topic, name), limited(0)).await?;
         }
-        client
-            .create_subscription_with(topic, name, config, StartAt::Earliest, rules)
-            .await?;
+        client.create_subscription_with(topic, name, config, StartAt::Earliest, rules).await?;
         if is_stream {
             let what = format!("consumer of {topic}/{name}");
             workload.spawn(what, read(client.clone(), topic, name));
@@ -118,12 +102,7 @@ fn services() -> [Service; 7] {
         Service {
             topic: "orders",
             name: "billing",
-            config: retried(
-                4,
-                Backoff::List {
-                    waits_ms: vec![500, 1_000, 3_000],
-                },
-            ),
+            config: retried(4, Backoff::List { waits_ms: vec![500, 1_000, 3_000] }),
             rules: about("Charges the customer's card; owned by the payments team"),
             handler: Some(bill),
         },
@@ -189,17 +168,13 @@ async fn work(
         sleep(Duration::from_millis(10 + job.offset().0 * 17 % 70)).await;
         handler(&job)
     };
-    let subscribe = client
-        .subscribe(topic, name)
-        .consumer_name(format!("{name}-worker-{number}"));
+    let subscribe = client.subscribe(topic, name).consumer_name(format!("{name}-worker-{number}"));
     let worker = subscribe.prefetch(16).worker().concurrency(4);
     worker.run(handle, std::future::pending()).await.map(drop)
 }
 
 async fn read(client: Client, topic: &str, name: &str) -> Result<(), Error> {
-    let subscribe = client
-        .subscribe(topic, name)
-        .consumer_name(format!("{name}-reader-1"));
+    let subscribe = client.subscribe(topic, name).consumer_name(format!("{name}-reader-1"));
     let mut stream = subscribe.open_stream().await?;
     while let Some(message) = stream.next().await {
         // The next commit makes up for one that a failover or a seek refuses.

@@ -70,9 +70,7 @@ pub async fn publish(
 }
 
 pub fn labelled(payload: String, key: String) -> Message {
-    Message::new(payload)
-        .key(key)
-        .header("content-type", "application/json")
+    Message::new(payload).key(key).header("content-type", "application/json")
 }
 
 pub fn order_id(number: u64) -> String {

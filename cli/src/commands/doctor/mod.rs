@@ -73,12 +73,7 @@ async fn diagnose(args: &DoctorArgs, global: &GlobalArgs) -> Result<Diagnosis, F
     if connect::is_http(&global.server) {
         let problem = "over HTTP, the UDP addresses were not probed";
         let remedy = "if you have QUIC clients, run this on one of their machines with --server millpond://HOST:PORT";
-        report.findings.push(Finding::new(
-            "udp_unchecked",
-            Severity::Notice,
-            problem,
-            remedy,
-        ));
+        report.findings.push(Finding::new("udp_unchecked", Severity::Notice, problem, remedy));
     }
     // A released script may gate a deployment on the exit code, and that deployment may be the cure for a failing task.
     let severity = match args.strict {
@@ -90,12 +85,7 @@ async fn diagnose(args: &DoctorArgs, global: &GlobalArgs) -> Result<Diagnosis, F
     }
     let rank = |one: &Finding| (one.severity != Severity::Critical, !is_problem(one));
     report.findings.sort_by_key(rank);
-    Ok(Diagnosis {
-        report,
-        probes,
-        queue_problems: of_queues.map(|list| list.total),
-        failure,
-    })
+    Ok(Diagnosis { report, probes, queue_problems: of_queues.map(|list| list.total), failure })
 }
 
 async fn ask_broker(

@@ -41,12 +41,7 @@ pub async fn probe_all(global: &GlobalArgs, report: &HealthReport) -> Result<Vec
         let list = Vec::from_iter(advertised).join(",");
         probes.extend(Box::pin(builder.probe(&list)).await?);
     }
-    join_all(
-        probes
-            .iter_mut()
-            .map(|probe| repeat_if_slow(&builder, probe)),
-    )
-    .await;
+    join_all(probes.iter_mut().map(|probe| repeat_if_slow(&builder, probe))).await;
     probes.sort_by(|a, b| a.address.cmp(&b.address));
     Ok(probes)
 }
@@ -101,23 +96,14 @@ fn of_probe(probe: &Probe) -> Option<Finding> {
             format!("this client cannot reach {address} ({error})"),
             "clients must be able to resolve every advertised address, and to reach it over UDP",
         ),
-        (Some(error), _)
-            if error
-                .code()
-                .is_some_and(|code| code != ErrorCode::Recovering) =>
-        {
-            (
-                "connection_refused",
-                format!("{address} refuses this client ({error})"),
-                "see `millpond_refused_total` in its metrics",
-            )
-        }
+        (Some(error), _) if error.code().is_some_and(|code| code != ErrorCode::Recovering) => (
+            "connection_refused",
+            format!("{address} refuses this client ({error})"),
+            "see `millpond_refused_total` in its metrics",
+        ),
         (_, Some(time)) if time > ROUND_TRIP_MAX => (
             "client_far",
-            format!(
-                "a round trip from this client to {address} takes {} ms",
-                time.as_millis()
-            ),
+            format!("a round trip from this client to {address} takes {} ms", time.as_millis()),
             "run clients closer to the broker, or check the network between them",
         ),
         _ => return None,
@@ -141,9 +127,7 @@ fn of_outage(probes: &[Probe], failure: &Failure) -> Finding {
         let (problem, remedy) = message.rsplit_once("; ").unwrap_or(fallback);
         critical(code, &format!("{}: {problem}", probe.address), remedy).about(&probe.address)
     };
-    let stalled = refusals
-        .iter()
-        .find(|(_, text)| text.starts_with(STALLED_PREFIX));
+    let stalled = refusals.iter().find(|(_, text)| text.starts_with(STALLED_PREFIX));
     let leader = probes.iter().find_map(|one| one.members.leader.as_ref());
     match (stalled, leader, refusals.first()) {
         (Some((probe, message)), ..) => quoted("commits_stalled", probe, message),

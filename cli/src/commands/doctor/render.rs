@@ -85,10 +85,7 @@ fn rows(diagnosis: &Diagnosis) -> Vec<Row> {
         let probed = probe.map(|probe| probe.address.clone());
         figures.address = figures.address.or(probed);
         let round_trip = probe.and_then(|probe| probe.round_trip);
-        Row {
-            figures,
-            client_round_trip_us: round_trip.map(|time| time.as_micros() as u64),
-        }
+        Row { figures, client_round_trip_us: round_trip.map(|time| time.as_micros() as u64) }
     };
     brokers.into_iter().enumerate().map(row).collect()
 }

@@ -63,26 +63,14 @@ mod tests {
 
     #[test]
     fn every_form_of_the_help_starts_with_tasks_and_has_each_heading_once() {
-        for line in [
-            "millpond",
-            "millpond -h",
-            "millpond --help",
-            "millpond help",
-        ] {
+        for line in ["millpond", "millpond -h", "millpond --help", "millpond help"] {
             let help = parse(line.split(' ')).unwrap_err().to_string();
-            assert!(
-                help.contains("Commands:\n   [Tasks and jobs]\n  task "),
-                "{line}: {help}"
-            );
+            assert!(help.contains("Commands:\n   [Tasks and jobs]\n  task "), "{line}: {help}");
             let list = help.lines().skip_while(|it| *it != "Commands:").skip(1);
             let mut list = list.take_while(|it| it.starts_with("  "));
             assert!(list.any(|it| it.starts_with("  completions ")), "{help}");
             for heading in GROUPS.iter().map(|(heading, _)| *heading).chain([OTHERS]) {
-                assert_eq!(
-                    help.matches(&format!("\n   [{heading}]\n")).count(),
-                    1,
-                    "{help}"
-                );
+                assert_eq!(help.matches(&format!("\n   [{heading}]\n")).count(), 1, "{help}");
             }
         }
     }

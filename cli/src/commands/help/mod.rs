@@ -127,9 +127,7 @@ mod tests {
     /// Returns every command with the words that invoke it.
     fn all(command: &Command, parent: &[String]) -> Vec<(Vec<String>, Command)> {
         let path = [parent, &[command.get_name().to_owned()]].concat();
-        let children = command
-            .get_subcommands()
-            .filter(|child| !child.is_hide_set());
+        let children = command.get_subcommands().filter(|child| !child.is_hide_set());
         let mut found: Vec<_> = children.flat_map(|child| all(child, &path)).collect();
         found.push((path, command.clone()));
         found
@@ -180,12 +178,7 @@ mod tests {
     fn every_example_belongs_to_a_command() {
         let commands = all(&command(), &[]);
         for (name, _) in examples::ALL {
-            assert!(
-                commands
-                    .iter()
-                    .any(|(path, _)| path[1..].join(" ") == *name),
-                "{name}"
-            );
+            assert!(commands.iter().any(|(path, _)| path[1..].join(" ") == *name), "{name}");
         }
     }
 

@@ -38,10 +38,7 @@ fn entry(arg: &Arg) -> String {
     let mut text = format!("- {}`{arg}`: {help}", short.unwrap_or_default());
     let values = arg.get_possible_values();
     if !values.is_empty() {
-        let names: Vec<_> = values
-            .iter()
-            .map(|value| format!("`{}`", value.get_name()))
-            .collect();
+        let names: Vec<_> = values.iter().map(|value| format!("`{}`", value.get_name())).collect();
         text += &format!(" One of {}.", names.join(", "));
     }
     if let [default] = arg.get_default_values() {
@@ -56,10 +53,7 @@ fn entry(arg: &Arg) -> String {
 /// Restores the final period that clap removes, and turns a trailing `[default: ...]` into a sentence.
 fn sentence(help: &str) -> String {
     let help = help.trim_end_matches('.');
-    match help
-        .strip_suffix(']')
-        .and_then(|help| help.split_once(" [default: "))
-    {
+    match help.strip_suffix(']').and_then(|help| help.split_once(" [default: ")) {
         Some((text, default)) => format!("{text}. Default: {default}."),
         None => format!("{help}."),
     }

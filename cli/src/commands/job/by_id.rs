@@ -91,10 +91,7 @@ impl LineWithId {
             false => job.offset,
         };
         let parsed = parse(self.at(&job.topic, &job.subscription, offset));
-        match parsed
-            .map_err(|error| Failure::Conflict(error.to_string()))?
-            .command
-        {
+        match parsed.map_err(|error| Failure::Conflict(error.to_string()))?.command {
             Command::Request(RequestCommand::Message(command)) => {
                 message::run(command, client, format).await
             }

@@ -116,10 +116,7 @@ pub async fn edit(
         true => client.preview_edit(topic, name, edit, &offsets).await?,
         false => client.edit_messages(topic, name, edit, &offsets).await?,
     };
-    match results
-        .first()
-        .map_or(EditResult::Unknown, |one| one.result)
-    {
+    match results.first().map_or(EditResult::Unknown, |one| one.result) {
         EditResult::Changed => report(job, action, preview, format),
         // It is due already, as `run-now` wants it.
         EditResult::NotDelayed if action == EditAction::RunNow => {
@@ -137,11 +134,7 @@ async fn check_dead_letter(
 ) -> Result<(), Failure> {
     let offsets = [job.dead_letter()?];
     let results = client.preview_edit(&job.topic, Some(&job.subscription), action, &offsets);
-    match results
-        .await?
-        .first()
-        .map_or(EditResult::Unknown, |one| one.result)
-    {
+    match results.await?.first().map_or(EditResult::Unknown, |one| one.result) {
         EditResult::Changed => Ok(()),
         result => Err(refusal(client, job, action, result).await),
     }
@@ -170,11 +163,9 @@ fn report(
 ) -> Result<(), Failure> {
     let is_finished = MessageSummary::from(&job.explanation).finished;
     let (verb, past, rest) = match action {
-        EditAction::Cancel if is_finished => (
-            "cancel the unfinished parts of",
-            "cancelled the unfinished parts of",
-            "",
-        ),
+        EditAction::Cancel if is_finished => {
+            ("cancel the unfinished parts of", "cancelled the unfinished parts of", "")
+        }
         EditAction::RunAgain if !is_finished => {
             ("retry the dead parts of", "retried the dead parts of", "")
         }

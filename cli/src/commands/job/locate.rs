@@ -44,13 +44,7 @@ impl LocatedJob {
             }
         };
         let explanation = client.explain(&topic, &subscription, offset).await?;
-        let job = Self {
-            id,
-            topic,
-            subscription,
-            offset,
-            explanation,
-        };
+        let job = Self { id, topic, subscription, offset, explanation };
         match job.state() {
             SummaryState::Unknown => Err(unknown()),
             _ => Ok(job),

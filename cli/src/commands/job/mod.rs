@@ -161,16 +161,8 @@ pub async fn run(command: JobCommand, client: &Client, format: Format) -> Result
             let found = LocatedJob::find(client, id).await?;
             return change::remove(client, &found, confirm, format).await;
         }
-        JobCommand::Cancel {
-            job,
-            running,
-            preview,
-            ..
-        } => match job.target {
-            Target::Job(id) => (
-                ChangeArgs { id, preview },
-                forced(EditAction::Cancel, running),
-            ),
+        JobCommand::Cancel { job, running, preview, .. } => match job.target {
+            Target::Job(id) => (ChangeArgs { id, preview }, forced(EditAction::Cancel, running)),
             Target::BulkAction(job) if running => {
                 return Err(Failure::Conflict(format!(
                     "--running needs a job's ID, but {job} is the number of a bulk action"
@@ -180,9 +172,7 @@ pub async fn run(command: JobCommand, client: &Client, format: Format) -> Result
         },
         JobCommand::GiveUp { job, running } => (job, forced(EditAction::DeadLetter, running)),
         JobCommand::RunNow(job) => (job, EditAction::RunNow.into()),
-        JobCommand::Reschedule {
-            job, at: Some(at), ..
-        } => (job, Edit::reschedule_at(at)),
+        JobCommand::Reschedule { job, at: Some(at), .. } => (job, Edit::reschedule_at(at)),
         JobCommand::Reschedule { job, delay, .. } => {
             (job, Edit::reschedule_in(delay.unwrap_or_default()))
         }

@@ -64,15 +64,9 @@ const COLUMNS: [Column; 7] = [
 
 fn row(part: &Part) -> Vec<String> {
     let cell = |text: Option<&str>| {
-        printable(&text::short(
-            text.unwrap_or_default().as_bytes(),
-            TEXT_CHARS_MAX,
-        ))
+        printable(&text::short(text.unwrap_or_default().as_bytes(), TEXT_CHARS_MAX))
     };
-    let gone = part
-        .result_error
-        .as_ref()
-        .map(|why| format!("(no result: {why})"));
+    let gone = part.result_error.as_ref().map(|why| format!("(no result: {why})"));
     vec![
         part.index.to_string(),
         part.state.as_str().to_owned(),
@@ -128,9 +122,7 @@ fn for_parts(id: MessageId, counts: &PartCounts, action: EditAction) -> Vec<Stri
     let unfinished = counted(counts.unfinished, "unfinished part");
     match action {
         EditAction::Cancel if counts.unfinished > 0 => {
-            return vec![format!(
-                "that also cancels its {unfinished}, running or not"
-            )];
+            return vec![format!("that also cancels its {unfinished}, running or not")];
         }
         EditAction::DeadLetter | EditAction::Purge if counts.unfinished > 0 => {
             return vec![format!("that does not stop its {unfinished}")];

@@ -43,12 +43,7 @@ pub fn run(args: &DumpArgs, storage: &DirStorage, format: Format) -> Result<(), 
 
 fn show(item: DumpItem<'_>, format: Format) -> Result<(), Failure> {
     match item {
-        DumpItem::Segment {
-            id,
-            file,
-            range,
-            contents,
-        } => {
+        DumpItem::Segment { id, file, range, contents } => {
             let sparse = contents == Contents::Sparse;
             match format {
                 Format::Json => output::json_row(&json!({
@@ -61,9 +56,7 @@ fn show(item: DumpItem<'_>, format: Format) -> Result<(), Failure> {
                 })),
                 Format::Human => {
                     let compacted = if sparse { ", compacted" } else { "" };
-                    output::row(format!(
-                        "segment {id} in {file}: entries {range}{compacted}"
-                    ))
+                    output::row(format!("segment {id} in {file}: entries {range}{compacted}"))
                 }
             }
         }
@@ -75,11 +68,7 @@ fn show(item: DumpItem<'_>, format: Format) -> Result<(), Failure> {
             })),
             Format::Human => output::row(format!("entries {range} are corrupt")),
         },
-        DumpItem::Entry {
-            header,
-            records,
-            position,
-        } => {
+        DumpItem::Entry { header, records, position } => {
             entry(&header, position, format)?;
             for record in records {
                 show_record(&header, &record, format)?;
@@ -120,16 +109,11 @@ fn show_record(
     // The record of a membership entry belongs to the cluster, not to the queue.
     let decoded =
         (header.kind != EntryKind::Membership).then(|| Record::decode(record.kind, record.body));
-    let publish = decoded
-        .as_ref()
-        .and_then(|decoded| decoded.as_ref().ok()?.as_publish());
+    let publish = decoded.as_ref().and_then(|decoded| decoded.as_ref().ok()?.as_publish());
     let (name, detail) = match &decoded {
         Some(Ok(decoded)) => describe(decoded),
         Some(Err(error)) => ("Unknown".to_owned(), error.to_string()),
-        None => (
-            "Membership".to_owned(),
-            format!("Membership {{ bytes: {} }}", record.body.len()),
-        ),
+        None => ("Membership".to_owned(), format!("Membership {{ bytes: {} }}", record.body.len())),
     };
     match format {
         Format::Json => {
@@ -148,10 +132,7 @@ fn show_record(
             output::json_row(&Value::Object(object))
         }
         Format::Human => {
-            output::row(format!(
-                "  {}.{} {stamp} {detail}",
-                header.index, record.number
-            ))?;
+            output::row(format!("  {}.{} {stamp} {detail}", header.index, record.number))?;
             publish.map_or(Ok(()), |publish| print_messages(publish.messages))
         }
     }
@@ -160,24 +141,14 @@ fn show_record(
 /// Returns the record's kind, and a description of all its fields except message bodies and saved values.
 fn describe(record: &Record<'_>) -> (String, String) {
     let detail = match record.as_publish() {
-        Some(PublishRecord {
-            topic,
-            producer,
-            epoch,
-            previous,
-            count,
-            messages,
-        }) => format!(
+        Some(PublishRecord { topic, producer, epoch, previous, count, messages }) => format!(
             "Publish {{ topic: {topic}, producer: {producer}, epoch: {epoch}, previous: {previous}, \
              count: {count}, bytes: {} }}",
             messages.len()
         ),
         None => match record {
             Record::Step(record) => {
-                format!(
-                    "Step {{ ack: {:?}, outputs: {:?} }}",
-                    record.ack, record.outputs
-                )
+                format!("Step {{ ack: {:?}, outputs: {:?} }}", record.ack, record.outputs)
             }
             Record::Group(record) => format!(
                 "Group {{ ack: {:?}, outputs: {:?}, members: {:?} }}",
@@ -192,11 +163,7 @@ fn describe(record: &Record<'_>) -> (String, String) {
             }
             Record::Schedule(record) => {
                 let mut record = record.clone();
-                if let ScheduleChange::Put {
-                    message: Some(message),
-                    ..
-                } = &mut record.change
-                {
+                if let ScheduleChange::Put { message: Some(message), .. } = &mut record.change {
                     *message = format!("{} bytes", message.len()).into();
                 }
                 format!("Schedule({record:?})")
@@ -204,10 +171,7 @@ fn describe(record: &Record<'_>) -> (String, String) {
             _ => format!("{record:?}"),
         },
     };
-    let name = detail
-        .split(|c: char| !c.is_ascii_alphanumeric())
-        .next()
-        .unwrap_or_default();
+    let name = detail.split(|c: char| !c.is_ascii_alphanumeric()).next().unwrap_or_default();
     (name.to_owned(), detail)
 }
 

@@ -67,12 +67,7 @@ pub struct DumpArgs {
     #[command(flatten)]
     dir: DirArgs,
     /// Start at this log index.
-    #[arg(
-        long,
-        value_name = "INDEX",
-        default_value_t = 0,
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     from: u64,
     /// Print at most N entries [default: all].
     #[arg(long, limit())]
@@ -94,13 +89,7 @@ pub fn run(command: &LogCommand, global: &GlobalArgs) -> Result<(), Failure> {
     match command {
         LogCommand::Verify(dir) => verify(dir.path(global)?, format),
         LogCommand::Dump(args) => dump::run(args, &open(args.dir.path(global)?)?, format),
-        LogCommand::Salvage {
-            dir,
-            accept_loss,
-            cut_at,
-            undo_clock_step,
-            preview,
-        } => {
+        LogCommand::Salvage { dir, accept_loss, cut_at, undo_clock_step, preview } => {
             let (dir, accepts) = (dir.path(global)?, *accept_loss && !preview.dry_run);
             let undo = undo_clock_step.then_some(CutAt::ClockStep);
             match cut_at.map(CutAt::Record).or(undo) {
@@ -118,10 +107,7 @@ pub fn run(command: &LogCommand, global: &GlobalArgs) -> Result<(), Failure> {
 fn open(dir: &Path) -> Result<DirStorage, Failure> {
     let within = dir.join(millpond_broker::broker::LOG_FOLDER);
     let path = if within.is_dir() { &within } else { dir };
-    std::fs::read_dir(path).map_err(|error| Failure::Read {
-        path: path.to_owned(),
-        error,
-    })?;
+    std::fs::read_dir(path).map_err(|error| Failure::Read { path: path.to_owned(), error })?;
     Ok(DirStorage::open(path, Mapping::Off)?)
 }
 
@@ -158,10 +144,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), Failure> {
 
 /// Returns false for a torn write. A power failure leaves those behind, and their data was never acknowledged.
 const fn is_corruption(finding: &Finding) -> bool {
-    !matches!(
-        finding.what,
-        FindingKind::Torn { .. } | FindingKind::TornRecord { .. }
-    )
+    !matches!(finding.what, FindingKind::Torn { .. } | FindingKind::TornRecord { .. })
 }
 
 fn to_json(report: &VerifyReport, owner: Owner) -> Value {
@@ -201,10 +184,7 @@ fn print_report(report: &VerifyReport, owner: Owner) -> Result<(), Failure> {
         ("entries", report.entries.to_string()),
         ("records", report.records.to_string()),
         ("range", report.range.map_or_else(none, |r| r.to_string())),
-        (
-            "snapshot",
-            report.snapshot.map_or_else(none, |at| format!("at {at}")),
-        ),
+        ("snapshot", report.snapshot.map_or_else(none, |at| format!("at {at}"))),
     ])?;
     output::line("")?;
     if report.findings.is_empty() {
@@ -294,11 +274,7 @@ fn dry_run(dir: &Path, format: Format) -> Result<(), Failure> {
         false => format!("accept the loss of entries {}", ranges.join(", ")),
     };
     let losses: Value = lost.iter().map(range_json).collect();
-    output::dry_run(
-        format,
-        &action,
-        json!({"accepted": false, "losses": losses}),
-    )
+    output::dry_run(format, &action, json!({"accepted": false, "losses": losses}))
 }
 
 fn accept(dir: &Path, format: Format) -> Result<(), Failure> {

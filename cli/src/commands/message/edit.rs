@@ -104,25 +104,14 @@ async fn by_offset(
     let action = edit.action;
     let offsets: Vec<_> = offsets.iter().copied().map(Offset).collect();
     let results = match is_dry_run {
-        true => {
-            client
-                .preview_edit(topic, subscription, edit.clone(), &offsets)
-                .await?
-        }
-        false => {
-            client
-                .edit_messages(topic, subscription, edit.clone(), &offsets)
-                .await?
-        }
+        true => client.preview_edit(topic, subscription, edit.clone(), &offsets).await?,
+        false => client.edit_messages(topic, subscription, edit.clone(), &offsets).await?,
     };
     let with = |wanted| {
         let results = results.iter().filter(|one| one.result == wanted);
         Vec::from_iter(results.map(|one| one.offset))
     };
-    let (changed, mut due) = (
-        with(EditResult::Changed).len(),
-        with(EditResult::NotDelayed),
-    );
+    let (changed, mut due) = (with(EditResult::Changed).len(), with(EditResult::NotDelayed));
     let postponed = match subscription {
         Some(_) => Vec::new(),
         None => postponed::among(client, topic, &due).await,
@@ -138,9 +127,7 @@ async fn by_offset(
         let columns = [Column::Right("OFFSET"), Column::Left("RESULT")];
         output::table(
             &columns,
-            results
-                .iter()
-                .map(|one| row(action, subscription, one, &postponed)),
+            results.iter().map(|one| row(action, subscription, one, &postponed)),
             "",
         )?;
     }

@@ -54,10 +54,7 @@ pub fn print(
         fields.push(("replaced by", format!("offset {newest}; see `{explain}`")));
     }
     for earlier in explanation.earlier.iter().rev() {
-        let (outcome, when) = (
-            earlier.outcome.as_str(),
-            when(earlier.at, earlier.by.as_deref()),
-        );
+        let (outcome, when) = (earlier.outcome.as_str(), when(earlier.at, earlier.by.as_deref()));
         fields.push(("before that", format!("{outcome}, {when}")));
     }
     if explanation.deliveries > 0 || !explanation.reasons.is_empty() {
@@ -67,32 +64,18 @@ pub fn print(
         ));
         fields.push(("deliveries", explanation.deliveries.to_string()));
     }
-    fields.extend(
-        explanation
-            .outage_failures
-            .iter()
-            .flat_map(output::outage::fields),
-    );
+    fields.extend(explanation.outage_failures.iter().flat_map(output::outage::fields));
     fields
         .extend((explanation.redrives > 0).then(|| ("redrives", explanation.redrives.to_string())));
     // The due time of a waiting follow-up is its deadline.
     let due = explanation.due.filter(|_| !explanation.waits_for_parts());
     fields.extend(due.map(|due| ("due", timestamp::short(due))));
-    fields.extend(
-        explanation
-            .consumer
-            .as_deref()
-            .map(|name| ("consumer", short(name))),
-    );
-    if let (Some(reason), Some(at)) = (
-        explanation.dead_reason.map(Named::name),
-        explanation.dead_letter,
-    ) {
+    fields.extend(explanation.consumer.as_deref().map(|name| ("consumer", short(name))));
+    if let (Some(reason), Some(at)) =
+        (explanation.dead_reason.map(Named::name), explanation.dead_letter)
+    {
         let show = format!("millpond dead-letters show {topic} {subscription} {at}");
-        fields.push((
-            "dead letter",
-            format!("{reason}, at offset {at}; see `{show}`"),
-        ));
+        fields.push(("dead letter", format!("{reason}, at offset {at}; see `{show}`")));
     }
     fields.extend(report_fields(explanation));
     output::fields(&fields)?;
@@ -116,10 +99,7 @@ fn group_fields(explanation: &Explanation) -> Vec<(&'static str, String)> {
             true => "; it runs even if parts have failed, or are unfinished by then",
             false => "",
         };
-        fields.push((
-            "deadline",
-            format!("{}{rule}", timestamp::short(counts.deadline)),
-        ));
+        fields.push(("deadline", format!("{}{rule}", timestamp::short(counts.deadline))));
     }
     if let Some(follow_up) = &explanation.part_of {
         let (id, topic, name) = (&follow_up.id, &follow_up.topic, &follow_up.subscription);
@@ -138,14 +118,8 @@ fn report_fields(explanation: &Explanation) -> impl Iterator<Item = (&'static st
         ("result", &explanation.result),
         ("no result", &explanation.result_error),
     ];
-    let texts = texts
-        .into_iter()
-        .filter_map(|(name, text)| Some((name, whole(text.as_ref()?))));
-    explanation
-        .duration_ms
-        .map(|ms| (label, format_ms(ms)))
-        .into_iter()
-        .chain(texts)
+    let texts = texts.into_iter().filter_map(|(name, text)| Some((name, whole(text.as_ref()?))));
+    explanation.duration_ms.map(|ms| (label, format_ms(ms))).into_iter().chain(texts)
 }
 
 fn print_saved(saved: &[SavedValueSummary]) -> Result<(), Failure> {
@@ -179,10 +153,7 @@ fn print_stacks(explanation: &Explanation) -> Result<(), Failure> {
             0 => String::new(),
             count => format!(", and of {count} before"),
         };
-        output::line(format!(
-            "\nStack of the failure at {}{others}:",
-            timestamp::short(last)
-        ))?;
+        output::line(format!("\nStack of the failure at {}{others}:", timestamp::short(last)))?;
         for line in stack.text.lines() {
             output::line(format!("  {}", whole(line)))?;
         }

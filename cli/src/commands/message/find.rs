@@ -53,8 +53,7 @@ impl Filters {
             let key = (found.topic.clone(), fate.subscription.clone());
             if may_be_filtered(&fate.explanation) && !self.0.contains_key(&key) {
                 let details = client.subscription_details(&key.0, &key.1).await;
-                self.0
-                    .insert(key, details.ok().and_then(|it| it.rules.filter));
+                self.0.insert(key, details.ok().and_then(|it| it.rules.filter));
             }
         }
     }
@@ -201,24 +200,16 @@ fn cells(explanation: &Explanation) -> [String; 5] {
         state => state,
     };
     let short = |text: &str| text::short(text.as_bytes(), TEXT_CHARS_MAX);
-    let by = explanation
-        .finished_by
-        .as_ref()
-        .or(explanation.consumer.as_ref());
+    let by = explanation.finished_by.as_ref().or(explanation.consumer.as_ref());
     // A timeout or a lost consumer leaves no text.
     let last_error = match explanation.last_error() {
-        Some("") => explanation
-            .history
-            .last()
-            .map(|last| format!("({})", last.outcome)),
+        Some("") => explanation.history.last().map(|last| format!("({})", last.outcome)),
         error => error.map(short),
     };
     [
         state.to_owned(),
         failures_cell(explanation.failures, explanation.outage_failures.as_ref()),
-        explanation
-            .finished_at
-            .map_or_else(String::new, timestamp::short),
+        explanation.finished_at.map_or_else(String::new, timestamp::short),
         by.map_or_else(String::new, |name| short(name)),
         last_error.unwrap_or_default(),
     ]

@@ -43,25 +43,15 @@ pub async fn run(client: &Client, args: FinishedArgs, format: Format) -> Result<
         let rows = left.min(PAGE_ROWS_MAX.into()) as u32;
         let page = match &args.task {
             Some(task) => {
-                client
-                    .finished_jobs(topic, name, task, args.outcome, before, rows)
-                    .await?
+                client.finished_jobs(topic, name, task, args.outcome, before, rows).await?
             }
-            None => {
-                client
-                    .finished_messages(topic, name, args.outcome, before, rows)
-                    .await?
-            }
+            None => client.finished_messages(topic, name, args.outcome, before, rows).await?,
         };
         pages.print(&page.messages, json::FinishedMessage::from, row)?;
         (before, left) = (page.next, left.saturating_sub(page.messages.len() as u64));
         if before.is_none() || left == 0 {
             let empty = page.no_history.as_ref().map(no_history_text);
-            return pages.finish(
-                empty
-                    .as_deref()
-                    .unwrap_or("no finished messages in the history"),
-            );
+            return pages.finish(empty.as_deref().unwrap_or("no finished messages in the history"));
         }
     }
 }

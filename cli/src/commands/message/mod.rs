@@ -131,21 +131,13 @@ impl Matching {
 /// Runs a `message` subcommand.
 pub async fn run(command: MessageCommand, client: &Client, format: Format) -> Result<(), Failure> {
     let (args, edit) = match command {
-        MessageCommand::List {
-            matching,
-            from,
-            limit,
-        } => {
+        MessageCommand::List { matching, from, limit } => {
             let from = position::in_topic(client, &matching.topic, from).await?;
             return list(client, &matching, from, limit.unwrap_or(u64::MAX), format).await;
         }
         MessageCommand::Finished(args) => return finished::run(client, args, format).await,
         MessageCommand::Tasks(args) => return tasks::run(client, args, format).await,
-        MessageCommand::Explain {
-            topic,
-            subscription,
-            offset,
-        } => {
+        MessageCommand::Explain { topic, subscription, offset } => {
             return explain::run(client, &topic, &subscription, Offset(offset), format).await;
         }
         MessageCommand::Find(args) => return find::run(client, args, format).await,
@@ -157,9 +149,7 @@ pub async fn run(command: MessageCommand, client: &Client, format: Format) -> Re
             (edit, Edit::dead_letter_running())
         }
         MessageCommand::DeadLetter { edit, .. } => (edit, EditAction::DeadLetter.into()),
-        MessageCommand::Reschedule {
-            edit, at: Some(at), ..
-        } => (edit, Edit::reschedule_at(at)),
+        MessageCommand::Reschedule { edit, at: Some(at), .. } => (edit, Edit::reschedule_at(at)),
         MessageCommand::Reschedule { edit, delay, .. } => {
             (edit, Edit::reschedule_in(delay.unwrap_or_default()))
         }
@@ -179,9 +169,7 @@ async fn list(
     let mut pages = Pages::new(format, &COLUMNS);
     while let Some(from) = next.filter(|_| left > 0) {
         let rows = left.min(PAGE_ROWS_MAX.into()) as u32;
-        let page = client
-            .messages(topic, subscription, &selection, from, rows)
-            .await?;
+        let page = client.messages(topic, subscription, &selection, from, rows).await?;
         pages.print(&page.messages, json::ListedMessage::from, row)?;
         (next, left) = (page.next, left.saturating_sub(page.messages.len() as u64));
     }
@@ -216,9 +204,7 @@ fn row(message: &ListedMessage) -> Vec<String> {
         message.state.as_str().to_owned(),
         message.due.map_or_else(String::new, timestamp::short),
         failures_cell(message.failures, message.outage_failures.as_ref()),
-        message
-            .code
-            .map_or_else(String::new, |code| code.to_string()),
+        message.code.map_or_else(String::new, |code| code.to_string()),
         text::short(message.error.as_bytes(), TEXT_CHARS_MAX),
         message.id.clone(),
         task(&message.message),

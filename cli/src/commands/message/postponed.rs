@@ -46,10 +46,7 @@ pub async fn among(client: &Client, topic: &str, offsets: &[Offset]) -> Vec<Post
         let waiting = results.filter(|one| one.result == EditResult::Changed);
         let offsets = Vec::from_iter(waiting.map(|one| one.offset));
         if !offsets.is_empty() {
-            found.push(Postponed {
-                subscription: view.name,
-                offsets,
-            });
+            found.push(Postponed { subscription: view.name, offsets });
         }
     }
     found

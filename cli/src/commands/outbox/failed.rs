@@ -32,10 +32,7 @@ pub struct FailedArgs {
 pub async fn run(remedy: Remedy, args: &FailedArgs, format: Format) -> Result<(), Failure> {
     let admin = args.database.connect(format).await?;
     let table = args.database.table().to_string();
-    let selection = Selection {
-        ids: (!args.all).then_some(&args.id[..]),
-        limit: args.limit,
-    };
+    let selection = Selection { ids: (!args.all).then_some(&args.id[..]), limit: args.limit };
     let is_dry_run = args.confirm.is_dry_run();
     let selected = if is_dry_run {
         admin.preview(selection).await?

@@ -48,11 +48,7 @@ pub struct RelayArgs {
 
 pub async fn run(args: &RelayArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let (database, table) = (args.database.database()?, args.database.table());
-    let mode = if args.once {
-        Mode::Once
-    } else {
-        Mode::Continuous
-    };
+    let mode = if args.once { Mode::Once } else { Mode::Continuous };
     let mut signals = Signals::listen()?;
     log_to_stderr(args.log_format)?;
     let format = global.output;
@@ -133,18 +129,10 @@ async fn serve_http(
     database: Database,
     table: Table,
 ) -> Result<SocketAddr, Failure> {
-    let failed = |error| Failure::System {
-        what: "cannot listen on the address of --http",
-        error,
-    };
-    let listener = tokio::net::TcpListener::bind(address)
-        .await
-        .map_err(failed)?;
+    let failed = |error| Failure::System { what: "cannot listen on the address of --http", error };
+    let listener = tokio::net::TcpListener::bind(address).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
-    tokio::spawn(http::serve(
-        listener,
-        Arc::new(Endpoints(Arc::clone(monitor))),
-    ));
+    tokio::spawn(http::serve(listener, Arc::new(Endpoints(Arc::clone(monitor)))));
     let monitor = Arc::clone(monitor);
     tokio::spawn(async move { monitor.watch_backlog(&database, &table).await });
     Ok(address)

@@ -45,11 +45,7 @@ pub async fn run(args: &StatusArgs, format: Format) -> Result<(), Failure> {
     }
     if !status.failed_rows.is_empty() {
         output::line("")?;
-        output::table(
-            FAILED_COLUMNS,
-            status.failed_rows.iter().map(failed_cells),
-            "",
-        )?;
+        output::table(FAILED_COLUMNS, status.failed_rows.iter().map(failed_cells), "")?;
     }
     Ok(())
 }

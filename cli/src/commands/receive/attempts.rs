@@ -109,11 +109,7 @@ struct AttemptCounts {
 
 impl AttemptLog {
     pub fn new(format: Format) -> Self {
-        Self {
-            format,
-            started: Instant::now(),
-            counts: Mutex::default(),
-        }
+        Self { format, started: Instant::now(), counts: Mutex::default() }
     }
 
     pub fn succeeded(&self) {
@@ -139,12 +135,7 @@ impl AttemptLog {
         if matches!(result, Err(Failure::Stdout(_))) {
             return;
         }
-        let AttemptCounts {
-            succeeded,
-            failed,
-            dead,
-            interrupted,
-        } = *self.counts.lock();
+        let AttemptCounts { succeeded, failed, dead, interrupted } = *self.counts.lock();
         let elapsed_ms = millis(self.started.elapsed());
         match self.format {
             Format::Json => print(json!({"summary": {

@@ -67,9 +67,7 @@ impl Browser<'_> {
         loop {
             let started = Instant::now();
             let scanned = self.scan(limits).await;
-            let left = limits
-                .deadline
-                .map(|at| at.saturating_duration_since(Instant::now()));
+            let left = limits.deadline.map(|at| at.saturating_duration_since(Instant::now()));
             match scanned {
                 Err(Failure::Client(error))
                     if error.is_retriable() && left != Some(Duration::ZERO) => {}
@@ -103,14 +101,9 @@ impl Browser<'_> {
             if wanted == 0 {
                 break;
             }
-            let page = self
-                .client
-                .ready_messages(topic, subscription, start)
-                .await?;
-            let unseen = page
-                .messages
-                .into_iter()
-                .filter(|ready| !self.shown.contains(&ready.offset));
+            let page = self.client.ready_messages(topic, subscription, start).await?;
+            let unseen =
+                page.messages.into_iter().filter(|ready| !self.shown.contains(&ready.offset));
             let unseen: Vec<_> = unseen.take(wanted).collect();
             for run in unseen.chunk_by(|a, b| a.offset.next() == b.offset) {
                 self.print_run(run, limits).await?;
@@ -128,10 +121,7 @@ impl Browser<'_> {
     ) -> Result<(), Failure> {
         while let Some(first) = run.first() {
             let limit = u32::try_from(run.len()).unwrap_or(u32::MAX);
-            let page = self
-                .client
-                .read_messages(&self.args.topic, first.offset, limit)
-                .await?;
+            let page = self.client.read_messages(&self.args.topic, first.offset, limit).await?;
             let (mut text, mut count) = (Vec::new(), 0);
             for message in &page.messages {
                 if let Ok(at) = run.binary_search_by_key(&message.offset, |ready| ready.offset) {
@@ -151,10 +141,8 @@ impl Browser<'_> {
 
     fn put(&self, message: &PeekedMessage, attempt: u32, out: &mut Vec<u8>) {
         let Ok((view, _)) = MessageView::split(&message.message) else {
-            let text = format!(
-                "the message at offset {} is corrupt and cannot be shown",
-                message.offset
-            );
+            let text =
+                format!("the message at offset {} is corrupt and cannot be shown", message.offset);
             return output::warn(self.format, text);
         };
         let headers = Headers::new(&message.extra).chain(view.headers());

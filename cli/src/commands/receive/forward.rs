@@ -62,11 +62,7 @@ pub async fn forward(
         return Err(failed.error.into());
     };
     Ok(match error.class() {
-        _ if matches!(
-            error.code(),
-            Some(ErrorCode::TooLarge | ErrorCode::LimitReached)
-        ) =>
-        {
+        _ if matches!(error.code(), Some(ErrorCode::TooLarge | ErrorCode::LimitReached)) => {
             Forwarded::Failed(*delivery, format!("cannot forward the output: {error}"))
         }
         ErrorClass::Backpressure | ErrorClass::Retriable | ErrorClass::Ambiguous => {

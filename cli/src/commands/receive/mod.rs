@@ -77,12 +77,7 @@ pub struct ReceiveArgs {
     ///
     /// A command is terminated when it exceeds the subscription's --processing-timeout, when it loses its lease, or 30s
     /// after the worker gets a stop signal. Processes that it leaves behind are terminated when it exits.
-    #[arg(
-        short = 'x',
-        long,
-        value_name = "COMMAND",
-        conflicts_with = "settlement"
-    )]
+    #[arg(short = 'x', long, value_name = "COMMAND", conflicts_with = "settlement")]
     exec: Option<String>,
     /// Publish the command's standard output to this topic as one message with the same key, in the same atomic step as
     /// the ack. Empty output publishes nothing.
@@ -126,9 +121,7 @@ enum TimeoutError {
 
 fn parse_kill_after(text: &str) -> Result<Duration, TimeoutError> {
     let grace = duration::parse(text)?;
-    (grace <= KILL_AFTER_MAX)
-        .then_some(grace)
-        .ok_or(TimeoutError::KillAfterTooLong)
+    (grace <= KILL_AFTER_MAX).then_some(grace).ok_or(TimeoutError::KillAfterTooLong)
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, TimeoutError> {
@@ -311,9 +304,7 @@ async fn create(args: &ReceiveArgs, client: &Client) -> Result<SubscriptionView,
         ..SubscriptionConfig::default()
     };
     let start = args.from.unwrap_or_default();
-    let created = client
-        .create_subscription(&args.topic, &args.subscription, config, start)
-        .await;
+    let created = client.create_subscription(&args.topic, &args.subscription, config, start).await;
     match created {
         Ok(view) => Ok(view),
         // Another client created it first, so its settings apply.
@@ -335,11 +326,7 @@ impl ReceiveArgs {
         if self.count.is_none() && self.timeout.is_none() {
             return Ok(response.await?);
         }
-        let limit = if is_last {
-            LAST_RESPONSE_WAIT
-        } else {
-            RESPONSE_WAIT
-        };
+        let limit = if is_last { LAST_RESPONSE_WAIT } else { RESPONSE_WAIT };
         Ok(with_timeout(limit, response).await??)
     }
 }
@@ -423,9 +410,7 @@ impl RunLimits {
 
     /// Restarts the idle timeout.
     fn reset_timeout(&mut self) {
-        self.deadline = self
-            .timeout
-            .and_then(|wait| Instant::now().checked_add(wait));
+        self.deadline = self.timeout.and_then(|wait| Instant::now().checked_add(wait));
     }
 
     const fn is_count_reached(&self) -> bool {
@@ -490,9 +475,8 @@ const LAST_RESPONSE_WAIT: Duration = Duration::from_secs(10);
 /// How long to wait for the response to any earlier settlement. This is enough for a broker restart.
 const RESPONSE_WAIT: Duration = Duration::from_secs(60);
 /// The error for a settlement without a response. If the broker did not get it, the messages are redelivered.
-const NO_RESPONSE: Error = Error::Timeout {
-    what: "the broker's response to the last acknowledgement",
-};
+const NO_RESPONSE: Error =
+    Error::Timeout { what: "the broker's response to the last acknowledgement" };
 /// How long running commands may continue once the worker is stopping.
 const EXEC_GRACE: Duration = Duration::from_secs(30);
 /// The maximum `--kill-after`.
@@ -508,21 +492,13 @@ mod tests {
     fn an_outage_is_reported_once_per_cause() {
         let mut reported = HashSet::new();
         let mut is_first_of_kind = |error: Error| is_first_of_kind(&mut reported, &error);
-        assert!(is_first_of_kind(Error::Connect(
-            "no answer within 1s".to_owned()
-        )));
-        assert!(!is_first_of_kind(Error::Connect(
-            "no answer within 2s".to_owned()
-        )));
+        assert!(is_first_of_kind(Error::Connect("no answer within 1s".to_owned())));
+        assert!(!is_first_of_kind(Error::Connect("no answer within 2s".to_owned())));
         assert!(is_first_of_kind(Error::Tls("another CA".to_owned())));
         for code in [ErrorCode::Memory, ErrorCode::Unauthorized] {
-            assert!(is_first_of_kind(Error::Rejected(WireError::new(
-                code, "refused"
-            ))));
+            assert!(is_first_of_kind(Error::Rejected(WireError::new(code, "refused"))));
         }
-        assert!(!is_first_of_kind(Error::Connect(
-            "no answer within 1s".to_owned()
-        )));
+        assert!(!is_first_of_kind(Error::Connect("no answer within 1s".to_owned())));
     }
 
     #[tokio::test]

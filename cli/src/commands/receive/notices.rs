@@ -19,12 +19,7 @@ pub struct PauseNotice<'a> {
 
 impl<'a> PauseNotice<'a> {
     pub const fn new(args: &'a ReceiveArgs, client: &'a Client, format: Format) -> Self {
-        Self {
-            args,
-            client,
-            format,
-            was_paused: false,
-        }
+        Self { args, client, format, was_paused: false }
     }
 
     /// Checks the subscription at intervals, because a consumer is not notified of a pause.
@@ -37,9 +32,7 @@ impl<'a> PauseNotice<'a> {
 
     /// Checks the subscription once. The consumer itself reports any error.
     pub async fn check(&mut self) {
-        let view = self
-            .client
-            .subscription(&self.args.topic, &self.args.subscription);
+        let view = self.client.subscription(&self.args.topic, &self.args.subscription);
         if let Ok(Ok(view)) = timeout(CHECK_TIMEOUT, view).await {
             self.observe(&view);
         }
@@ -66,11 +59,7 @@ pub struct StandbyNotice<'a> {
 
 impl<'a> StandbyNotice<'a> {
     pub const fn new(client: &'a Client, format: Format) -> Self {
-        Self {
-            client,
-            format,
-            was_on_standby: false,
-        }
+        Self { client, format, was_on_standby: false }
     }
 
     pub fn observe(&mut self, is_active: bool) {

@@ -35,9 +35,7 @@ pub async fn run(
         subscribe = subscribe.prefetch_bytes(2 * HELD_BYTES_MAX as u64);
         max_count = HELD_MAX;
     }
-    let prefetch = u32::try_from(limits.left)
-        .unwrap_or(max_count)
-        .min(max_count);
+    let prefetch = u32::try_from(limits.left).unwrap_or(max_count).min(max_count);
     let subscribe = subscribe.prefetch(prefetch).at_most(limits.left);
     let mut subscription = subscribe.open().await?;
     // Opening may take longer than the user's timeout.
@@ -54,9 +52,7 @@ pub async fn run(
         limits,
         format,
     );
-    let result = printed
-        .await
-        .map_err(|failure| root_cause(failure, subscription.next()));
+    let result = printed.await.map_err(|failure| root_cause(failure, subscription.next()));
     let settled = async {
         while let Some(settled) = settling.next().await {
             lost.absorb(settled.map_err(Failure::from))?;
@@ -161,11 +157,7 @@ impl HeldDeliveries {
         let deliveries = Arc::default();
         let every = Duration::from_millis(config.processing_timeout_ms.max(3) / 3);
         tokio::spawn(extend(Arc::downgrade(&deliveries), every));
-        Self {
-            deliveries,
-            bytes: 0,
-            max_count: HELD_MAX.min(config.max_in_flight) as usize,
-        }
+        Self { deliveries, bytes: 0, max_count: HELD_MAX.min(config.max_in_flight) as usize }
     }
 
     fn count(&self) -> usize {

@@ -19,19 +19,13 @@ pub struct Releases<'a> {
 
 impl<'a> Releases<'a> {
     pub const fn new(args: &'a ReceiveArgs, config: &SubscriptionConfig, format: Format) -> Self {
-        Self {
-            args,
-            max_deliveries: config.max_deliveries,
-            format,
-            exhausted: AtomicU64::new(0),
-        }
+        Self { args, max_deliveries: config.max_deliveries, format, exhausted: AtomicU64::new(0) }
     }
 
     pub fn release(&self, delivery: Delivery) -> SettleReceipt {
         // After a seek the delivery number is higher than the count, so the warning is not certain.
         let is_exhausted = delivery.delivery() >= self.max_deliveries;
-        self.exhausted
-            .fetch_add(is_exhausted.into(), Ordering::Relaxed);
+        self.exhausted.fetch_add(is_exhausted.into(), Ordering::Relaxed);
         delivery.release(None)
     }
 

@@ -31,10 +31,7 @@ pub async fn run(
         return Err(Failure::StreamMode);
     }
     let log = AttemptLog::new(format);
-    let mut subscription = client
-        .subscribe(&args.topic, &args.subscription)
-        .open_stream()
-        .await?;
+    let mut subscription = client.subscribe(&args.topic, &args.subscription).open_stream().await?;
     // Opening may take longer than the user's timeout.
     limits.reset_timeout();
     let mut standby = StandbyNotice::new(client, format);
@@ -151,17 +148,8 @@ async fn execute(
                     let offset = message.offset().0;
                     let shown = text::short(reason.as_bytes(), reason.len());
                     let (attempt, exit, disposition) = (1, Some(exit), Disposition::Uncommitted);
-                    log.failed(&FailedAttempt {
-                        offset,
-                        attempt,
-                        exit,
-                        reason,
-                        disposition,
-                    });
-                    return Err(Failure::Command {
-                        offset,
-                        reason: shown,
-                    });
+                    log.failed(&FailedAttempt { offset, attempt, exit, reason, disposition });
+                    return Err(Failure::Command { offset, reason: shown });
                 }
             }
         }

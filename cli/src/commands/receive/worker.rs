@@ -173,10 +173,7 @@ impl Worker<'_> {
         let ended = match &args.forward {
             None => self.runner.run(job, interruption).await,
             Some(topic) => {
-                let ended = self
-                    .runner
-                    .run_capturing(job, OUTPUT_BYTES_MAX, interruption)
-                    .await;
+                let ended = self.runner.run_capturing(job, OUTPUT_BYTES_MAX, interruption).await;
                 ended.map(|(ended, captured)| {
                     output = captured.map(|captured| (topic, captured));
                     ended
@@ -196,12 +193,7 @@ impl Worker<'_> {
                 if exit.is_start_failure() && !self.rejects(exit) =>
             {
                 let offset = delivery.offset().0;
-                Err(CommandError::NotStarted {
-                    offset,
-                    exit,
-                    reason,
-                }
-                .into())
+                Err(CommandError::NotStarted { offset, exit, reason }.into())
             }
             ended => Ok(ended),
         });
@@ -231,14 +223,10 @@ impl Worker<'_> {
             Ok(Forwarded::Done) => self.log.succeeded(),
             Ok(Forwarded::Released) => self.log.interrupted(),
             Ok(Forwarded::Failed(delivery, reason)) => {
-                output::warn(
-                    self.format,
-                    format!("offset {}: {reason}", delivery.offset()),
-                );
+                output::warn(self.format, format!("offset {}: {reason}", delivery.offset()));
                 let exit = CommandExit::Code(0);
                 return Handled::Settled(
-                    self.settle(delivery, CommandOutcome::Failure { exit, reason }, is_last)
-                        .await,
+                    self.settle(delivery, CommandOutcome::Failure { exit, reason }, is_last).await,
                 );
             }
             Ok(Forwarded::Aborted(delivery, failure)) => {
@@ -261,13 +249,7 @@ impl Worker<'_> {
     ) -> Result<(), Failure> {
         let (offset, attempt) = (delivery.offset().0, delivery.attempt());
         let failed = |exit, reason, disposition| {
-            self.log.failed(&FailedAttempt {
-                offset,
-                attempt,
-                exit,
-                reason,
-                disposition,
-            });
+            self.log.failed(&FailedAttempt { offset, attempt, exit, reason, disposition });
         };
         let receipt = match ended {
             CommandOutcome::Success => {
@@ -345,11 +327,7 @@ impl Worker<'_> {
 
     /// Returns true if the command was ended by the same signal that is stopping the worker.
     async fn is_stop_signal(&self, exit: CommandExit) -> bool {
-        self.signals
-            .clone()
-            .matching_exit_code(exit.code())
-            .await
-            .is_some()
+        self.signals.clone().matching_exit_code(exit.code()).await.is_some()
     }
 
     /// Waits until the worker's shutdown grace period has expired.

@@ -95,20 +95,10 @@ pub enum ScheduleCommand {
 /// Runs a `schedule` subcommand.
 pub async fn run(command: ScheduleCommand, client: &Client, format: Format) -> Result<(), Failure> {
     match command {
-        ScheduleCommand::Create {
-            name,
-            topic,
-            text,
-            settings,
-            paused,
-            if_not_exists,
-        } => {
+        ScheduleCommand::Create { name, topic, text, settings, paused, if_not_exists } => {
             let mut settings = settings.read(text).await?;
             settings.paused = paused.then_some(true);
-            match client
-                .create_schedule(&name, &topic, settings.clone())
-                .await
-            {
+            match client.create_schedule(&name, &topic, settings.clone()).await {
                 Err(error) if if_not_exists && error.code() == Some(ErrorCode::AlreadyExists) => {
                     report_existing(&client.schedule(&name).await?, &topic, settings, format)
                 }
@@ -122,12 +112,7 @@ pub async fn run(command: ScheduleCommand, client: &Client, format: Format) -> R
             show::list(&limit.first(all?), format)
         }
         ScheduleCommand::Show { name } => show::one(&client.schedule(&name).await?, format),
-        ScheduleCommand::Update {
-            name,
-            text,
-            settings,
-            no_headers,
-        } => {
+        ScheduleCommand::Update { name, text, settings, no_headers } => {
             let mut settings = settings.read(text).await?;
             settings.headers = settings.headers.or(no_headers.then(Vec::new));
             if settings == ScheduleSettings::new() {
@@ -140,11 +125,7 @@ pub async fn run(command: ScheduleCommand, client: &Client, format: Format) -> R
                 let (owner, old) = (format!("schedule {name}"), old.unwrap_or_default().payload);
                 losses::warn_of_emptied_payload(&owner, &old, new, format);
             }
-            show::changed(
-                &client.update_schedule(&name, settings).await?,
-                "updated",
-                format,
-            )
+            show::changed(&client.update_schedule(&name, settings).await?, "updated", format)
         }
         ScheduleCommand::Pause { name } => {
             show::changed(&client.pause_schedule(&name).await?, "paused", format)
@@ -155,16 +136,14 @@ pub async fn run(command: ScheduleCommand, client: &Client, format: Format) -> R
         ScheduleCommand::RunNow { name } => {
             show::ran(&client.run_schedule_now(&name).await?, format)
         }
-        ScheduleCommand::Delete {
-            name,
-            if_exists,
-            confirm,
-        } => match delete(client, &name, confirm, format).await {
-            Err(Failure::Client(error)) if if_exists && schedules::is_missing(&error) => {
-                existence::report_missing(format, "schedule", &name, confirm)
+        ScheduleCommand::Delete { name, if_exists, confirm } => {
+            match delete(client, &name, confirm, format).await {
+                Err(Failure::Client(error)) if if_exists && schedules::is_missing(&error) => {
+                    existence::report_missing(format, "schedule", &name, confirm)
+                }
+                result => result,
             }
-            result => result,
-        },
+        }
     }
 }
 
@@ -184,10 +163,7 @@ async fn delete(
     }
     if confirm.asks(format) {
         let topic = client.schedule(name).await?.topic;
-        confirm::ask(&format!(
-            "Delete schedule {name}, which publishes to {topic}?"
-        ))
-        .await?;
+        confirm::ask(&format!("Delete schedule {name}, which publishes to {topic}?")).await?;
     }
     client.delete_schedule(name).await?;
     match format {
@@ -205,9 +181,7 @@ fn report_existing(
 ) -> Result<(), Failure> {
     let differences = schedules::differences(&schedules::of(found), &schedules::normalized(wanted));
     let keys = differences.iter().map(|one| one.key);
-    let keys: Vec<_> = keys
-        .chain((found.topic != topic).then_some("topic"))
-        .collect();
+    let keys: Vec<_> = keys.chain((found.topic != topic).then_some("topic")).collect();
     if !keys.is_empty() {
         let text = format!(
             "schedule {} has different settings, which were not changed: {}",

@@ -20,12 +20,7 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "EXPRESSION")]
     cron: Option<String>,
     /// The IANA time zone of the cron expression, such as Europe/Berlin [default: UTC].
-    #[arg(
-        long,
-        visible_alias = "time-zone",
-        value_name = "ZONE",
-        conflicts_with = "every"
-    )]
+    #[arg(long, visible_alias = "time-zone", value_name = "ZONE", conflicts_with = "every")]
     tz: Option<String>,
     /// Fire at this interval, of at least 1s, counted from now.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ms, conflicts_with = "cron")]
@@ -67,17 +62,13 @@ impl SettingsArgs {
         settings.key = self.key.map(Bytes::from);
         settings.priority = self.priority.map(|priority| priority.0);
         settings.payload = match self.payload_file {
-            Some(path) => Some(
-                read_payload(&path)
-                    .await
-                    .map_err(|error| Failure::Read { path, error })?,
-            ),
+            Some(path) => {
+                Some(read_payload(&path).await.map_err(|error| Failure::Read { path, error })?)
+            }
             None => text.map(Bytes::from),
         };
         let headers = self.headers.into_iter();
-        Ok(headers.fold(settings, |settings, (name, value)| {
-            settings.header(name, value)
-        }))
+        Ok(headers.fold(settings, |settings, (name, value)| settings.header(name, value)))
     }
 }
 

@@ -29,8 +29,7 @@ pub fn list(all: &[ScheduleDetails], format: Format) -> Result<(), Failure> {
             one.topic.clone(),
             timing(one),
             state(one).to_owned(),
-            one.next_at
-                .map_or_else(|| "-".to_owned(), |at| occurrence(one, at)),
+            one.next_at.map_or_else(|| "-".to_owned(), |at| occurrence(one, at)),
             one.fired.to_string(),
             (one.dropped_missed + one.dropped_overlap + one.dropped_paused).to_string(),
             last_job(one).unwrap_or_else(|| "-".to_owned()),
@@ -81,11 +80,7 @@ pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
     ]);
     if let Some(message) = &one.message {
         fields.extend((!message.key.is_empty()).then(|| ("key", short(&message.key))));
-        fields.extend(
-            message
-                .priority
-                .map(|level| ("priority", level.to_string())),
-        );
+        fields.extend(message.priority.map(|level| ("priority", level.to_string())));
         for (name, value) in &message.headers {
             fields.push(("header", short(&[name.as_bytes(), b"=", value].concat())));
         }
@@ -104,14 +99,8 @@ pub fn changed(one: &ScheduleDetails, verb: &str, format: Format) -> Result<(), 
         }
         return output::json(&object);
     }
-    let next = one
-        .next_at
-        .map(|at| format!("; its next occurrence is {}", occurrence(one, at)));
-    output::line(format!(
-        "{verb} schedule {}{}",
-        one.name,
-        next.unwrap_or_default()
-    ))
+    let next = one.next_at.map(|at| format!("; its next occurrence is {}", occurrence(one, at)));
+    output::line(format!("{verb} schedule {}{}", one.name, next.unwrap_or_default()))
 }
 
 pub fn ran(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {

@@ -23,10 +23,7 @@ pub struct CoalesceArgs {
 impl CoalesceArgs {
     /// Adds these options to a message, and those of `defaults` that are missing here.
     pub fn apply(&self, defaults: &Self, message: Message) -> Result<Message, InputError> {
-        let key = self
-            .coalesce_key
-            .as_ref()
-            .or(defaults.coalesce_key.as_ref());
+        let key = self.coalesce_key.as_ref().or(defaults.coalesce_key.as_ref());
         let options = CoalesceOptions {
             coalesce_key: key.cloned(),
             debounce_ms: self.debounce.or(defaults.debounce),

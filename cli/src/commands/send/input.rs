@@ -57,23 +57,14 @@ impl Input {
         let (sender, batches) = mpsc::channel(BATCHES_AHEAD);
         let mut total_bytes = None;
         let (input, path): (Box<dyn Read + Send>, PathBuf) = match source {
-            Source::Texts(texts) if framing == Framing::Jsonl => (
-                Box::new(io::Cursor::new(texts.join("\n"))),
-                "the arguments".into(),
-            ),
+            Source::Texts(texts) if framing == Framing::Jsonl => {
+                (Box::new(io::Cursor::new(texts.join("\n"))), "the arguments".into())
+            }
             Source::Texts(texts) => {
                 let item = |text: String| Item::Message(Entry::new(&template, text.into(), None));
-                let batch = Batch {
-                    items: texts.into_iter().map(item).collect(),
-                    input_bytes: 0,
-                };
-                sender
-                    .try_send(Ok(batch))
-                    .expect("a new channel has capacity");
-                return Ok(Self {
-                    batches,
-                    total_bytes,
-                });
+                let batch = Batch { items: texts.into_iter().map(item).collect(), input_bytes: 0 };
+                sender.try_send(Ok(batch)).expect("a new channel has capacity");
+                return Ok(Self { batches, total_bytes });
             }
             Source::File(path) => match open_file(&path) {
                 Ok((file, size)) => {
@@ -88,20 +79,14 @@ impl Input {
             return Err(too_large(&path));
         }
         std::thread::spawn(move || {
-            let outbox = Outbox {
-                sender,
-                batch: RefCell::default(),
-            };
+            let outbox = Outbox { sender, batch: RefCell::default() };
             let result = read(input, &path, framing, &template, &outbox);
             // The items before a failure are delivered first. These sends fail only if `send` has stopped.
             if let (Ok(()), Err(failure)) = (outbox.flush(), result) {
                 let _ = outbox.sender.blocking_send(Err(failure));
             }
         });
-        Ok(Self {
-            batches,
-            total_bytes,
-        })
+        Ok(Self { batches, total_bytes })
     }
 
     /// Returns the next batch, or `None` at the end. Cancel-safe.
@@ -151,10 +136,7 @@ fn read_whole(input: impl Read, path: &Path) -> Result<Vec<u8>, Failure> {
     match limited.read_to_end(&mut payload) {
         Ok(count) if count > PAYLOAD_BYTES_MAX => Err(too_large(path)),
         Ok(_) => Ok(payload),
-        Err(error) => Err(Failure::Read {
-            path: path.to_owned(),
-            error,
-        }),
+        Err(error) => Err(Failure::Read { path: path.to_owned(), error }),
     }
 }
 
@@ -234,10 +216,7 @@ mod tests {
     #[test]
     fn an_endless_whole_file_is_refused_at_the_limit() {
         let longest = io::repeat(0).take(PAYLOAD_BYTES_MAX as u64);
-        assert_eq!(
-            read_whole(longest, Path::new("in")).unwrap().len(),
-            PAYLOAD_BYTES_MAX
-        );
+        assert_eq!(read_whole(longest, Path::new("in")).unwrap().len(), PAYLOAD_BYTES_MAX);
         let error = read_whole(io::repeat(0), Path::new("in")).unwrap_err();
         assert!(error.to_string().starts_with("in is larger than 16 MiB"));
     }

@@ -48,14 +48,7 @@ impl Entry {
     pub fn new(template: &Message, payload: Vec<u8>, line: Option<u64>) -> Self {
         let mut message = template.clone();
         message.payload = payload.into();
-        Self {
-            message,
-            line,
-            sequence: None,
-            has_own_delay: false,
-            coalesce: None,
-            exported: None,
-        }
+        Self { message, line, sequence: None, has_own_delay: false, coalesce: None, exported: None }
     }
 }
 

@@ -24,20 +24,13 @@ pub fn read(
     template: &Message,
     mut emit: impl FnMut(Item),
 ) -> Result<(), Failure> {
-    let mut objects = Objects {
-        input,
-        path,
-        line: 1,
-        array_line: None,
-    };
+    let mut objects = Objects { input, path, line: 1, array_line: None };
     let mut records = Records::new(template);
     while objects.skip_to_object()? {
         let line = objects.line;
         let object = objects.parse_object()?;
         let entry = records.convert(object, line, |warning| emit(Item::Warning(warning)));
-        emit(Item::Message(
-            entry.map_err(|error| error.at_line(Some(line)))?,
-        ));
+        emit(Item::Message(entry.map_err(|error| error.at_line(Some(line)))?));
     }
     Ok(())
 }
@@ -94,17 +87,10 @@ impl<R: BufRead> Objects<'_, R> {
             }
         }
         let (path, first_line) = (self.path, self.line);
-        let mut limited = Limited {
-            input: self,
-            bytes: 0,
-            shape: JsonShape::default(),
-            text: Vec::new(),
-        };
+        let mut limited =
+            Limited { input: self, bytes: 0, shape: JsonShape::default(), text: Vec::new() };
         let parsed = Deserializer::from_reader(&mut limited).into_iter().next();
-        let error = match (
-            parsed.expect("the input starts with a brace"),
-            limited.excess(),
-        ) {
+        let error = match (parsed.expect("the input starts with a brace"), limited.excess()) {
             (Ok(object), _) => return Ok(with_text_payload(object, &limited.text)),
             (Err(_), Some(excess)) => excess,
             (Err(error), None) if error.is_io() => {
@@ -137,17 +123,11 @@ struct Limited<R> {
 impl<R> Limited<R> {
     fn excess(&self) -> Option<InputError> {
         if self.shape.values > OBJECT_VALUES_MAX {
-            Some(InputError::TooManyValues {
-                limit: OBJECT_VALUES_MAX,
-            })
+            Some(InputError::TooManyValues { limit: OBJECT_VALUES_MAX })
         } else if self.shape.string_bytes > OBJECT_STRING_BYTES_MAX {
-            Some(InputError::TooMuchText {
-                limit: OBJECT_STRING_BYTES_MAX,
-            })
+            Some(InputError::TooMuchText { limit: OBJECT_STRING_BYTES_MAX })
         } else if self.bytes >= OBJECT_BYTES_MAX {
-            Some(InputError::RecordTooLong {
-                limit: OBJECT_BYTES_MAX,
-            })
+            Some(InputError::RecordTooLong { limit: OBJECT_BYTES_MAX })
         } else {
             None
         }
@@ -233,15 +213,9 @@ mod tests {
     fn lines_arrays_and_pretty_printed_objects_are_accepted() {
         for (input, second_line) in [
             ("{\"payload\":\"a\"}\n{\"payload\":\"b\"}", 2),
-            (
-                "{\"payload\":\"a\"}\r\n\r\n\u{feff}{\"payload\":\"b\"}\r\n",
-                3,
-            ),
+            ("{\"payload\":\"a\"}\r\n\r\n\u{feff}{\"payload\":\"b\"}\r\n", 3),
             ("[{\"payload\":\"a\"},\n{\"payload\":\"b\"}]\n[]\n", 2),
-            (
-                "{\n  \"payload\": \"a\"\n}\n{\n  \"payload\": \"b\"\n}\n",
-                4,
-            ),
+            ("{\n  \"payload\": \"a\"\n}\n{\n  \"payload\": \"b\"\n}\n", 4),
         ] {
             let expected = vec![(1, "a".to_owned()), (second_line, "b".to_owned())];
             assert_eq!(parse(input), (expected, None), "{input}");
@@ -269,10 +243,7 @@ mod tests {
                 "{\"payload\":\"b\"\n{}",
                 "line 2: invalid JSON: expected `,` or `}` (line 3, column 1)",
             ),
-            (
-                "{\"payload\":\"b",
-                "line 2: invalid JSON: EOF while parsing a string",
-            ),
+            ("{\"payload\":\"b", "line 2: invalid JSON: EOF while parsing a string"),
             ("{\n\"id\": 1\n}", "line 2: the object has no \"payload\""),
             ("[\n", "line 2: the JSON array is not closed"),
         ] {

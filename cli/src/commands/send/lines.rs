@@ -64,19 +64,17 @@ fn clean(line: &mut Vec<u8>) {
 
 /// Returns the text of a warning if the line suggests that the input is not meant to be split into lines.
 fn problem(line: &[u8], number: u64) -> Option<&'static str> {
-    Some(
-        if memchr(0, line).is_some() || str::from_utf8(line).is_err() {
-            "is binary data or text that is not UTF-8, and is sent without conversion; \
+    Some(if memchr(0, line).is_some() || str::from_utf8(line).is_err() {
+        "is binary data or text that is not UTF-8, and is sent without conversion; \
          use --whole-file to send a file as one message, or --raw to keep every byte of each line"
-        } else if memchr(b'\r', line).is_some() {
-            "contains a carriage return, which stays in the payload because other lines end in a line feed"
-        } else if number == 1 && matches!(line.trim_ascii(), b"{" | b"[") {
-            "looks like the start of a JSON document, but each line is sent as its own message; \
+    } else if memchr(b'\r', line).is_some() {
+        "contains a carriage return, which stays in the payload because other lines end in a line feed"
+    } else if number == 1 && matches!(line.trim_ascii(), b"{" | b"[") {
+        "looks like the start of a JSON document, but each line is sent as its own message; \
          use --whole-file to send a file as one message"
-        } else {
-            return None;
-        },
-    )
+    } else {
+        return None;
+    })
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -98,13 +96,7 @@ struct Lines<'a, R> {
 
 impl<'a, R: BufRead> Lines<'a, R> {
     fn new(input: R, path: &'a Path, endings: Option<Endings>) -> Self {
-        Self {
-            input,
-            path,
-            endings,
-            after_cr: false,
-            number: 0,
-        }
+        Self { input, path, endings, after_cr: false, number: 0 }
     }
 
     /// Returns the next line without the byte that ended it, or `None` at the end of the input.
@@ -143,18 +135,11 @@ impl<'a, R: BufRead> Lines<'a, R> {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(self.too_long());
         }
-        Ok(Item::Message(Entry::new(
-            template,
-            payload,
-            Some(self.number),
-        )))
+        Ok(Item::Message(Entry::new(template, payload, Some(self.number))))
     }
 
     fn too_long(&self) -> Failure {
-        Failure::LineTooLong {
-            line: self.number,
-            limit: PAYLOAD_BYTES_MAX,
-        }
+        Failure::LineTooLong { line: self.number, limit: PAYLOAD_BYTES_MAX }
     }
 }
 
@@ -191,14 +176,9 @@ mod tests {
 
     #[test]
     fn line_endings_and_byte_order_marks_are_not_payload() {
-        for input in [
-            "a\n b \n",
-            "a\n b ",
-            "a\r\n b \r\n",
-            "a\r b \r",
-            "a\r\r\n b \n",
-            "a\n\u{feff} b \r",
-        ] {
+        for input in
+            ["a\n b \n", "a\n b ", "a\r\n b \r\n", "a\r b \r", "a\r\r\n b \n", "a\n\u{feff} b \r"]
+        {
             assert_eq!(text(input.as_bytes()), ["a", " b "], "{input:?}");
         }
         assert!(text(&b""[..]).is_empty());
@@ -219,16 +199,8 @@ mod tests {
     fn suspicious_input_is_sent_with_one_warning() {
         for (input, warning, rest) in [
             (&b"\xff\n\0\n"[..], "line 1 is binary", ["\\xff", "\\x00"]),
-            (
-                b"a\rb\nc\n",
-                "line 1 contains a carriage return",
-                ["a\\rb", "c"],
-            ),
-            (
-                b"{\n}\n",
-                "line 1 looks like the start of a JSON",
-                ["{", "}"],
-            ),
+            (b"a\rb\nc\n", "line 1 contains a carriage return", ["a\\rb", "c"]),
+            (b"{\n}\n", "line 1 looks like the start of a JSON", ["{", "}"]),
         ] {
             let items = text(input);
             assert!(items[0].starts_with(warning), "{items:?}");

@@ -89,13 +89,7 @@ pub struct SendArgs {
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
     /// The key of every message.
-    #[arg(
-        short,
-        long,
-        value_name = "KEY",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(short, long, value_name = "KEY", default_value = "", hide_default_value = true)]
     key: String,
     /// The priority of every message, from 0 to 9. Subscriptions with priorities deliver higher ones first [default: 4].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]
@@ -207,10 +201,9 @@ impl SendArgs {
     fn reclassify(&self, failure: Failure) -> Failure {
         match failure {
             Failure::Client(Error::Ambiguous) if !self.is_repeatable() => failure,
-            Failure::Client(Error::Ambiguous | Error::SequenceBroken) => Error::Timeout {
-                what: "the broker's response",
+            Failure::Client(Error::Ambiguous | Error::SequenceBroken) => {
+                Error::Timeout { what: "the broker's response" }.into()
             }
-            .into(),
             other => other,
         }
     }
@@ -267,9 +260,7 @@ pub async fn run(args: SendArgs, global: &GlobalArgs) -> Result<(), Failure> {
     if state.blank_lines > 0 && global.output == Format::Human {
         let count = state.blank_lines;
         let plural = if count == 1 { "" } else { "s" };
-        output::note(format!(
-            "skipped {count} blank line{plural}; --raw sends blank lines too"
-        ));
+        output::note(format!("skipped {count} blank line{plural}; --raw sends blank lines too"));
     }
     // Messages are still pending only after a stop signal. Closing would then wait for the same acks again.
     if state.pending.is_empty() {
@@ -324,11 +315,8 @@ struct SendState {
 
 impl SendState {
     async fn all(&mut self, mut input: Input, signals: &mut Signals) -> Result<(), Failure> {
-        let (topic, format, bar) = (
-            self.args.topic.clone(),
-            self.format,
-            self.progress.bar.clone(),
-        );
+        let (topic, format, bar) =
+            (self.args.topic.clone(), self.format, self.progress.bar.clone());
         let warn = |text| bar.suspend(|| output::warn(format, text));
         let producer = self.current.subscribe();
         let work = async {
@@ -373,9 +361,7 @@ impl SendState {
                         self.numbering.iter_mut().for_each(Numbering::skip);
                     }
                     Item::Warning(text) => {
-                        self.progress
-                            .bar
-                            .suspend(|| output::warn(self.format, text));
+                        self.progress.bar.suspend(|| output::warn(self.format, text));
                     }
                 }
             }
@@ -385,23 +371,13 @@ impl SendState {
 
     /// Numbers one message and waits until the producer has accepted it.
     async fn enqueue(&mut self, entry: Entry) -> Result<(), Failure> {
-        let Entry {
-            mut message,
-            line,
-            sequence,
-            has_own_delay,
-            coalesce,
-            ..
-        } = entry;
+        let Entry { mut message, line, sequence, has_own_delay, coalesce, .. } = entry;
         if let Some(at) = self.args.at.filter(|_| !has_own_delay) {
             // Time has passed since the template was made, and a slow input may take hours.
             message.delay_ms = due::delay_ms(at);
         }
         if self.args.whole_file.is_some() && message.payload.is_empty() {
-            output::warn(
-                self.format,
-                "the input is empty, and so is the message's payload",
-            );
+            output::warn(self.format, "the input is empty, and so is the message's payload");
         }
         let message = self.args.with_key(message, self.enqueued);
         let message = coalesce
@@ -509,9 +485,7 @@ async fn oldest_ack(
     pending: &mut VecDeque<(Receipt, Option<u64>)>,
 ) -> Result<SendReceipt, Failure> {
     match pending.front_mut() {
-        Some((receipt, line)) => receipt
-            .await
-            .map_err(|error| attribute_to_line(error, *line)),
+        Some((receipt, line)) => receipt.await.map_err(|error| attribute_to_line(error, *line)),
         None => std::future::pending().await,
     }
 }
@@ -542,11 +516,7 @@ mod tests {
     }
 
     fn receipt(offset: u64, duplicate: bool) -> SendReceipt {
-        SendReceipt {
-            offset: Some(Offset(offset)),
-            duplicate,
-            sequence: Sequence(offset + 1),
-        }
+        SendReceipt { offset: Some(Offset(offset)), duplicate, sequence: Sequence(offset + 1) }
     }
 
     #[test]
@@ -556,26 +526,18 @@ mod tests {
         assert_eq!(totals.sentence(), "appended 0, 1 duplicates");
         totals.add(&receipt(7, false));
         totals.add(&receipt(8, false));
-        assert_eq!(
-            totals.sentence(),
-            "appended 2, 1 duplicates, offsets 7 to 8"
-        );
+        assert_eq!(totals.sentence(), "appended 2, 1 duplicates, offsets 7 to 8");
     }
 
     #[test]
     fn an_unknown_outcome_takes_precedence_over_a_refusal() {
-        let refused = Error::Backpressure {
-            reason: ErrorCode::BacklogLimit,
-            retry_after: Duration::ZERO,
-        };
+        let refused =
+            Error::Backpressure { reason: ErrorCode::BacklogLimit, retry_after: Duration::ZERO };
         let failed = |error: Error| Err(Failure::from(error));
         let exit_code = |sent, acked| worse_failure(sent, acked).unwrap_err().exit_code();
         let unknown = failed(Error::Ambiguous);
         assert_eq!(exit_code(failed(refused.clone()), unknown), 6);
-        assert_eq!(
-            exit_code(failed(Error::SequenceBroken), failed(refused.clone())),
-            3
-        );
+        assert_eq!(exit_code(failed(Error::SequenceBroken), failed(refused.clone())), 3);
         assert_eq!(exit_code(failed(refused), Ok(())), 3);
     }
 
@@ -602,10 +564,7 @@ mod tests {
             let failure = finish(&args(line), totals, failed, Format::Human).unwrap_err();
             (failure.exit_code(), failure.is_retriable())
         };
-        let (plain, keyed) = (
-            "millpond send t a b",
-            "millpond send t a b --idempotency-key k",
-        );
+        let (plain, keyed) = ("millpond send t a b", "millpond send t a b --idempotency-key k");
         let mut totals = Totals::default();
         assert_eq!(outcome(plain, &totals), (3, true));
         totals.add(&receipt(0, false));

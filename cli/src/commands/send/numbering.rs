@@ -16,10 +16,7 @@ pub struct Numbering {
 impl Numbering {
     /// Starts with the number that follows `last`.
     pub fn after(last: Sequence) -> Self {
-        Self {
-            last: last.0,
-            skipped: 0,
-        }
+        Self { last: last.0, skipped: 0 }
     }
 
     /// Uses up a number without a message. `--raw` sends blank lines and earlier versions always did, so the lines
@@ -38,9 +35,7 @@ impl Numbering {
                 return Err(InputError::SequenceNotIncreasing { given, last });
             }
             Some(given) => given,
-            None => last
-                .checked_add(skipped + 1)
-                .ok_or(InputError::SequenceOverflow)?,
+            None => last.checked_add(skipped + 1).ok_or(InputError::SequenceOverflow)?,
         };
         Ok((given.is_some() || skipped > 0).then_some(Sequence(self.last)))
     }
@@ -60,13 +55,7 @@ mod tests {
             numbering.assign(Some(7)),
             Err(InputError::SequenceNotIncreasing { given: 7, last: 7 })
         ));
-        assert_eq!(
-            numbering.assign(Some(u64::MAX)).unwrap(),
-            Some(Sequence(u64::MAX))
-        );
-        assert!(matches!(
-            numbering.assign(None),
-            Err(InputError::SequenceOverflow)
-        ));
+        assert_eq!(numbering.assign(Some(u64::MAX)).unwrap(), Some(Sequence(u64::MAX)));
+        assert!(matches!(numbering.assign(None), Err(InputError::SequenceOverflow)));
     }
 }

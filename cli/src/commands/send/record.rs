@@ -80,9 +80,7 @@ impl<'a> Records<'a> {
         message.headers.append(&mut headers);
         // A key among the headers comes from an export. It would make the copy a repeat of its original, or of another
         // stored message that had the same key at another time.
-        *message = std::mem::take(message)
-            .without_idempotency_key()
-            .without_coalesce_key();
+        *message = std::mem::take(message).without_idempotency_key().without_coalesce_key();
         *message = with_options(std::mem::take(message), &mut object)?;
 
         self.warn_of_ignored(&object, line, warn);
@@ -143,10 +141,9 @@ fn with_options(mut message: Message, object: &mut Object) -> Result<Message, In
     let is_unique = is_unique.ok_or_else(|| wrong_type("unique", "true or false"))?;
     match take_bytes(object, "idempotency_key")? {
         Some(key) => Ok(with_key(message, &key, is_unique)),
-        None if is_unique => Err(wrong_type(
-            "idempotency_key",
-            "a string, because \"unique\" is set",
-        )),
+        None if is_unique => {
+            Err(wrong_type("idempotency_key", "a string, because \"unique\" is set"))
+        }
         None => Ok(message),
     }
 }
@@ -204,9 +201,7 @@ fn take_bytes(object: &mut Object, name: &str) -> Result<Option<Vec<u8>>, InputE
 }
 
 fn scalar_bytes(field: &str, value: Value) -> Result<Vec<u8>, InputError> {
-    exact_text(value)
-        .map(String::into_bytes)
-        .ok_or_else(|| wrong_type(field, "a string"))
+    exact_text(value).map(String::into_bytes).ok_or_else(|| wrong_type(field, "a string"))
 }
 
 /// Accepts missing padding, and the line breaks that the `base64` tool inserts.
@@ -215,14 +210,9 @@ fn decode_base64(field: &str, value: &Value) -> Result<Vec<u8>, InputError> {
         &base64::alphabet::STANDARD,
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
     );
-    let text = value
-        .as_str()
-        .ok_or_else(|| wrong_type(field, "a string"))?;
+    let text = value.as_str().ok_or_else(|| wrong_type(field, "a string"))?;
     let text: String = text.lines().collect();
-    ENGINE.decode(text).map_err(|error| InputError::Base64 {
-        field: field.to_owned(),
-        error,
-    })
+    ENGINE.decode(text).map_err(|error| InputError::Base64 { field: field.to_owned(), error })
 }
 
 /// Removes `field`, a duration with a unit, or `field_ms`, a number of milliseconds.
@@ -240,9 +230,7 @@ fn take_ms(object: &mut Object, field: &'static str) -> Result<Option<u64>, Inpu
         }
         (Some(_), Some(_)) => return Err(InputError::BothFields(field.to_owned(), ms_field)),
     };
-    parsed
-        .map(Some)
-        .map_err(|error| InputError::Duration { field, error })
+    parsed.map(Some).map_err(|error| InputError::Duration { field, error })
 }
 
 fn take_sequence(object: &mut Object) -> Result<Option<u64>, InputError> {
@@ -263,10 +251,7 @@ fn take_headers(object: &mut Object) -> Result<Vec<Header>, InputError> {
             .filter(|(_, value)| !value.is_null())
             .map(|(name, value)| header(name, value))
             .collect(),
-        (None, Some(_)) => Err(wrong_type(
-            "headers",
-            "an object such as {\"name\": \"value\"}",
-        )),
+        (None, Some(_)) => Err(wrong_type("headers", "an object such as {\"name\": \"value\"}")),
         (None, None) => Ok(Vec::new()),
     }
 }
@@ -280,12 +265,7 @@ fn header(name: String, value: Value) -> Result<Header, InputError> {
 }
 
 fn listed_headers(list: Value) -> Result<Vec<Header>, InputError> {
-    let wrong = || {
-        wrong_type(
-            "header_list",
-            "an array of objects with \"name\" and \"value\"",
-        )
-    };
+    let wrong = || wrong_type("header_list", "an array of objects with \"name\" and \"value\"");
     let Value::Array(list) = list else {
         return Err(wrong());
     };
@@ -387,18 +367,10 @@ mod tests {
             ..Message::default()
         };
         let value = json!({"payload": "", "key": null, "headers": {"b": 7}, "delay": "2 s", "sequence": 4.0});
-        let (
-            Entry {
-                message, sequence, ..
-            },
-            _,
-        ) = convert(&template, value).unwrap();
+        let (Entry { message, sequence, .. }, _) = convert(&template, value).unwrap();
         assert_eq!(message.key, "default");
         assert_eq!(message.headers, headers(&[("a", b"flag"), ("b", b"7")]));
-        assert_eq!(
-            (message.delay_ms, message.ttl_ms, sequence),
-            (2_000, 9_000, Some(4))
-        );
+        assert_eq!((message.delay_ms, message.ttl_ms, sequence), (2_000, 9_000, Some(4)));
     }
 
     #[test]
@@ -426,34 +398,16 @@ mod tests {
                 json!({"payload": "a", "max_attempts": 65_536}),
                 "\"max_attempts\" must be a whole number from 1 to 65535",
             ),
-            (
-                json!({"payload": "a", "payload_base64": "YQ=="}),
-                "has both",
-            ),
-            (
-                json!({"payload_base64": "a!"}),
-                "\"payload_base64\" is not valid base64",
-            ),
-            (
-                json!({"payload": "a", "headers": {"h": []}}),
-                "\"headers.h\" must be a string",
-            ),
-            (
-                json!({"payload": "a", "delay": 90}),
-                "\"delay\" is not valid: 90 has no unit",
-            ),
+            (json!({"payload": "a", "payload_base64": "YQ=="}), "has both"),
+            (json!({"payload_base64": "a!"}), "\"payload_base64\" is not valid base64"),
+            (json!({"payload": "a", "headers": {"h": []}}), "\"headers.h\" must be a string"),
+            (json!({"payload": "a", "delay": 90}), "\"delay\" is not valid: 90 has no unit"),
             (
                 json!({"payload": "a", "delay": "1m", "ttl_ms": "60000"}),
                 "ttl (1m) must be longer than its delay (1m)",
             ),
-            (
-                json!({"payload": "a", "sequence": 0}),
-                "\"sequence\" must be",
-            ),
-            (
-                json!({"payload": "a", "key": "k".repeat(2_000)}),
-                "the key is 2000 bytes long",
-            ),
+            (json!({"payload": "a", "sequence": 0}), "\"sequence\" must be"),
+            (json!({"payload": "a", "key": "k".repeat(2_000)}), "the key is 2000 bytes long"),
         ] {
             let error = convert(&Message::default(), value).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
@@ -467,9 +421,7 @@ mod tests {
         for line in 1..200 {
             let value = json!({"payload": "", "created": 1, "dealy": "1h", format!("x{line}"): 1});
             let object = serde_json::from_value(value).unwrap();
-            records
-                .convert(object, line, |text| warnings.push(text))
-                .unwrap();
+            records.convert(object, line, |text| warnings.push(text)).unwrap();
         }
         assert_eq!(warnings[1], "line 1: the field \"dealy\" is ignored");
         assert_eq!(warnings[3], "line 2: the field \"x2\" is ignored");

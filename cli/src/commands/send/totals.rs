@@ -71,9 +71,7 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
-        let show_at = std::io::stderr()
-            .is_terminal()
-            .then(|| Instant::now() + PROGRESS_DELAY);
+        let show_at = std::io::stderr().is_terminal().then(|| Instant::now() + PROGRESS_DELAY);
         Self { bar, show_at }
     }
 

@@ -211,10 +211,7 @@ impl ServeArgs {
             builder.cluster_mut().first_token_file = Some(file.clone());
         }
         if self.secret_file.is_some() {
-            builder
-                .cluster_mut()
-                .secret_file
-                .clone_from(&self.secret_file);
+            builder.cluster_mut().secret_file.clone_from(&self.secret_file);
         }
         if !self.push_allow.is_empty() {
             let origins = self.push_allow.iter().map(|origin| origin.trim());
@@ -362,9 +359,7 @@ fn ready_line(broker: &Broker, data: &str, format: Format) -> String {
             let http = http.map_or_else(|| "off".to_owned(), |http| format!("on {http}"));
             let peers = broker.peer_addr().map(|peer| format!(", peers on {peer}"));
             let peers = peers.unwrap_or_default();
-            let api = broker
-                .api_url()
-                .map(|url| format!(", console and api on {url}"));
+            let api = broker.api_url().map(|url| format!(", console and api on {url}"));
             let api = api.unwrap_or_default();
             format!(
                 "millpond {version} listening on {listen}{peers}, http {http}{api}, data in {data}"
@@ -378,10 +373,7 @@ fn restart() -> std::io::Error {
     logging::finish();
     let mut args = std::env::args_os();
     let mut command = std::process::Command::new(platform::own_program());
-    command
-        .arg0(args.next().unwrap_or_default())
-        .args(args)
-        .exec()
+    command.arg0(args.next().unwrap_or_default()).args(args).exec()
 }
 
 #[cfg(test)]

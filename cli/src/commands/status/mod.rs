@@ -89,10 +89,7 @@ fn to_text(status: &Status) -> String {
     let mut fields = fields(view).to_vec();
     let after_log = fields.iter().position(|(name, _)| *name == "log");
     let after_log = after_log.map_or(0, |at| at + 1);
-    fields.splice(
-        after_log..after_log,
-        space.into_iter().flat_map(space_fields),
-    );
+    fields.splice(after_log..after_log, space.into_iter().flat_map(space_fields));
     let mut sections = vec![
         output::fields_text(&fields),
         topic::table(&view.topics),
@@ -126,41 +123,16 @@ fn fields(view: &StatusView) -> [(&'static str, String); 7] {
     [
         (
             "broker",
-            format!(
-                "{ready}, version {}, up {}",
-                view.broker_version,
-                format_ms(view.uptime_ms)
-            ),
+            format!("{ready}, version {}, up {}", view.broker_version, format_ms(view.uptime_ms)),
         ),
-        (
-            "store",
-            format!(
-                "{}, epoch {}",
-                output::hex(&view.store_id),
-                view.recovery_epoch
-            ),
-        ),
+        ("store", format!("{}, epoch {}", output::hex(&view.store_id), view.recovery_epoch)),
         ("connections", view.connections.to_string()),
-        (
-            "log",
-            format!(
-                "{} in {} segments",
-                size::format(view.log_bytes),
-                view.segments
-            ),
-        ),
-        (
-            "watermark",
-            format!("durable {} of {} appended", view.durable, view.appended),
-        ),
+        ("log", format!("{} in {} segments", size::format(view.log_bytes), view.segments)),
+        ("watermark", format!("durable {} of {} appended", view.durable, view.appended)),
         ("memory", share(view.memory_used, view.memory_budget)),
         (
             "disk",
-            format!(
-                "{} free of {}",
-                size::format(view.disk_free),
-                size::format(view.disk_total)
-            ),
+            format!("{} free of {}", size::format(view.disk_free), size::format(view.disk_total)),
         ),
     ]
 }
@@ -190,18 +162,13 @@ fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
     }
     if space.copy_bytes > 0 {
         let needed = size::format(space.copy_bytes);
-        fields.push((
-            "copy",
-            format!("a member needs {needed} free to receive one"),
-        ));
+        fields.push(("copy", format!("a member needs {needed} free to receive one")));
     }
     if space.history_bytes > 0 {
         let largest = space.largest_histories.iter();
         let largest = largest.map(|it| format!("{} {}", it.topic, size::format(it.bytes)));
-        let (total, largest) = (
-            size::format(space.history_bytes),
-            Vec::from_iter(largest).join(", "),
-        );
+        let (total, largest) =
+            (size::format(space.history_bytes), Vec::from_iter(largest).join(", "));
         let text =
             format!("about {total} is finished messages and their results; largest: {largest}");
         fields.push(("history", text));
@@ -237,10 +204,7 @@ mod tests {
         (space.failed_bytes, space.compacted_bytes) = (40 << 10, 1 << 20);
         let held = "2.0 MiB recent (not compacted yet), 40.0 KiB dead letters and errors";
         let cost = "wrote 1.0 MiB since the start, beside 9.0 MiB of commits";
-        let expected = [
-            ("held by", held.to_owned()),
-            ("compaction", cost.to_owned()),
-        ];
+        let expected = [("held by", held.to_owned()), ("compaction", cost.to_owned())];
         assert_eq!(space_fields(&space), expected);
 
         (space.result_bytes, space.reserve_bytes) = (3 << 20, 8 << 20);

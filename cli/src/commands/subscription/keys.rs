@@ -85,21 +85,11 @@ fn row(status: &KeyStatus) -> Vec<String> {
 
 fn blocked_by(status: &KeyStatus) -> String {
     match status {
-        KeyStatus {
-            is_blocked: false, ..
-        } => String::new(),
-        KeyStatus {
-            dead_letters: 1.., ..
-        } => counted(status.dead_letters, "dead letter"),
+        KeyStatus { is_blocked: false, .. } => String::new(),
+        KeyStatus { dead_letters: 1.., .. } => counted(status.dead_letters, "dead letter"),
         _ if status.rate_limited_until > status.holder_due => "rate per key".to_owned(),
-        KeyStatus {
-            holder_failures: 1..,
-            ..
-        } => "retry".to_owned(),
-        KeyStatus {
-            holder_due: Some(_),
-            ..
-        } => "delay".to_owned(),
+        KeyStatus { holder_failures: 1.., .. } => "retry".to_owned(),
+        KeyStatus { holder_due: Some(_), .. } => "delay".to_owned(),
         _ => "limit per key".to_owned(),
     }
 }

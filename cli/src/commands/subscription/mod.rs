@@ -137,33 +137,17 @@ pub async fn run(
         SubscriptionCommand::Pause(args) => switch(client, args, Switch::Pause, format).await,
         SubscriptionCommand::Resume(args) => switch(client, args, Switch::Resume, format).await,
         SubscriptionCommand::Replay(args) => rewind::run(args, client, format).await,
-        SubscriptionCommand::Seek {
-            topic,
-            name,
-            to,
-            confirm,
-        } => {
+        SubscriptionCommand::Seek { topic, name, to, confirm } => {
             position::check(client, &topic, to, format).await?;
             if to != StartAt::Latest {
                 replay::warn_of_removed(client, (&topic, &name), to, format).await;
                 replay::warn_of_known_ids(client, &topic, &name, format).await;
             }
             let request = Request::SubscriptionSeek { topic, name, to };
-            change::run_and_print(
-                client,
-                request,
-                confirm,
-                json::value(&json::Done::YES),
-                format,
-            )
-            .await
+            change::run_and_print(client, request, confirm, json::value(&json::Done::YES), format)
+                .await
         }
-        SubscriptionCommand::Delete {
-            topic,
-            name,
-            if_exists,
-            confirm,
-        } => {
+        SubscriptionCommand::Delete { topic, name, if_exists, confirm } => {
             let path = format!("{topic}/{name}");
             let request = Request::SubscriptionDelete { topic, name };
             let object = json::value(&json::Deleted::EXISTED);
@@ -188,14 +172,12 @@ async fn switch(
         (Some(task), _) => {
             return task::switch(client, TaskArgs::new(topic, name, task), to, format).await;
         }
-        (None, Switch::Pause) => client
-            .pause_subscription(&topic, &name)
-            .await
-            .map(|_| "paused")?,
-        (None, Switch::Resume) => client
-            .resume_subscription(&topic, &name)
-            .await
-            .map(|_| "resumed")?,
+        (None, Switch::Pause) => {
+            client.pause_subscription(&topic, &name).await.map(|_| "paused")?
+        }
+        (None, Switch::Resume) => {
+            client.resume_subscription(&topic, &name).await.map(|_| "resumed")?
+        }
     };
     output::done(format, &format!("{verb} subscription {topic}/{name}"))
 }
@@ -261,9 +243,7 @@ const fn mode(view: &SubscriptionView) -> &'static str {
 async fn filtered_since(client: &Client, all: &SubscriptionDetails) -> String {
     let SubscriptionView { topic, name, .. } = &all.view;
     if all.rules.filter.is_some()
-        && let Ok(stats) = client
-            .stats(Some(topic), Some(name), Span::Day.into())
-            .await
+        && let Ok(stats) = client.stats(Some(topic), Some(name), Span::Day.into()).await
         && let Some(since) = stats.counted_since
     {
         return since_start(since);
@@ -272,16 +252,7 @@ async fn filtered_since(client: &Client, all: &SubscriptionDetails) -> String {
 }
 
 fn show(all: &SubscriptionDetails, attempts: &str, since: &str) -> Result<(), Failure> {
-    let SubscriptionDetails {
-        view,
-        rules,
-        breaker,
-        lanes,
-        runnable,
-        ledger,
-        declared,
-        ..
-    } = all;
+    let SubscriptionDetails { view, rules, breaker, lanes, runnable, ledger, declared, .. } = all;
     let none = || "none".to_owned();
     let mut fields = vec![
         ("subscription", format!("{}/{}", view.topic, view.name)),
@@ -289,31 +260,18 @@ fn show(all: &SubscriptionDetails, attempts: &str, since: &str) -> Result<(), Fa
         ("ack floor", view.floor.to_string()),
         ("backlog", view.backlog.to_string()),
         ("ready", view.ready.to_string()),
-        (
-            "runnable",
-            runnable.map_or_else(|| "unknown".to_owned(), |count| count.to_string()),
-        ),
+        ("runnable", runnable.map_or_else(|| "unknown".to_owned(), |count| count.to_string())),
         ("in flight", view.in_flight.to_string()),
         ("scheduled", view.scheduled.to_string()),
-        (
-            "next due",
-            view.next_due.map_or_else(none, timestamp::short),
-        ),
+        ("next due", view.next_due.map_or_else(none, timestamp::short)),
         ("dead", view.dead.to_string()),
         ("dead-letter topic", view.dead_letter.clone()),
         ("consumers", view.consumers.to_string()),
-        (
-            "oldest ready",
-            view.oldest_ready_ms.map_or_else(none, format_ms),
-        ),
+        ("oldest ready", view.oldest_ready_ms.map_or_else(none, format_ms)),
         ("pinned", size::format(view.pinned_bytes)),
     ];
     fields.extend(ledger.iter().flat_map(details::ledger_fields));
-    fields.extend(
-        lanes
-            .iter()
-            .flat_map(|lanes| details::lane_fields(lanes, rules, since)),
-    );
+    fields.extend(lanes.iter().flat_map(|lanes| details::lane_fields(lanes, rules, since)));
     fields.push(("max attempts", attempts.to_owned()));
     fields.extend(policy(&view.config));
     let rules = details::rule_fields(&SubscriptionSettings {
@@ -325,11 +283,7 @@ fn show(all: &SubscriptionDetails, attempts: &str, since: &str) -> Result<(), Fa
     fields.extend(rules);
     for setting in declared {
         let DeclaredSetting { name, value, .. } = setting;
-        let value = if lifts_attempts(setting) {
-            "set by each task"
-        } else {
-            value
-        };
+        let value = if lifts_attempts(setting) { "set by each task" } else { value };
         let state = match setting.state.as_str() {
             "overridden" => " (overridden; set this value to follow the code again)",
             "refused" => " (refused; the worker's log has the reason)",
@@ -340,19 +294,13 @@ fn show(all: &SubscriptionDetails, attempts: &str, since: &str) -> Result<(), Fa
     if let Some(reason) = &view.stalled {
         fields.push(("stalled", reason.clone()));
     }
-    if let Some(failure) = breaker
-        .as_ref()
-        .and_then(|breaker| breaker.opened_by.as_ref())
-    {
+    if let Some(failure) = breaker.as_ref().and_then(|breaker| breaker.opened_by.as_ref()) {
         let error = match failure.error.as_str() {
             "" => failure.outcome.clone(),
             error => text::short(error.as_bytes(), error.len()),
         };
         let (code, at) = (failure.code, timestamp::short(failure.at));
-        fields.push((
-            "breaker opened by",
-            format!("{error} (code {code}, at {at})"),
-        ));
+        fields.push(("breaker opened by", format!("{error} (code {code}, at {at})")));
     }
     output::fields(&fields)
 }
@@ -364,10 +312,7 @@ fn policy(config: &SubscriptionConfig) -> [(&'static str, String); 8] {
         ("max age", config.max_age_ms.map_or_else(none, format_ms)),
         ("max in flight", config.max_in_flight.to_string()),
         ("lease", format_ms(config.lease_ms)),
-        (
-            "processing timeout",
-            format_ms(config.processing_timeout_ms),
-        ),
+        ("processing timeout", format_ms(config.processing_timeout_ms)),
         ("hold max", format_ms(config.hold_max_ms)),
         ("backoff", backoff(&config.backoff)),
         ("jitter", jitter(config.jitter).to_owned()),
@@ -377,11 +322,7 @@ fn policy(config: &SubscriptionConfig) -> [(&'static str, String); 8] {
 /// Describes a backoff in words.
 pub fn backoff(backoff: &Backoff) -> String {
     match backoff {
-        Backoff::Exponential {
-            initial_ms,
-            multiplier_milli,
-            max_ms,
-        } => format!(
+        Backoff::Exponential { initial_ms, multiplier_milli, max_ms } => format!(
             "{}, times {}, at most {}",
             format_ms(*initial_ms),
             f64::from(*multiplier_milli) / 1_000.0,
@@ -410,9 +351,7 @@ mod tests {
     #[test]
     fn a_backoff_is_described_in_words() {
         assert_eq!(backoff(&Backoff::default()), "1s, times 2, at most 10m");
-        let list = Backoff::List {
-            waits_ms: vec![1_000, 60_000],
-        };
+        let list = Backoff::List { waits_ms: vec![1_000, 60_000] };
         assert_eq!(backoff(&list), "1s, then 1m");
     }
 }

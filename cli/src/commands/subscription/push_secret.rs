@@ -51,17 +51,11 @@ async fn dry_run(args: &PushSecretArgs, client: &Client, format: Format) -> Resu
     let (topic, subscription) = (args.topic.clone(), args.name.clone());
     let path = format!("{topic}/{subscription}");
     let action = if args.rotate {
-        let rotate = RotatePushSecret {
-            topic,
-            subscription,
-        };
+        let rotate = RotatePushSecret { topic, subscription };
         client.dry_run(&rotate).await?;
         format!("add a second secret to subscription {path}")
     } else {
-        let retire = RetirePushSecret {
-            topic,
-            subscription,
-        };
+        let retire = RetirePushSecret { topic, subscription };
         client.dry_run(&retire).await?;
         format!("retire the older secret of subscription {path}")
     };

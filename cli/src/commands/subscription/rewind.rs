@@ -24,12 +24,7 @@ pub struct ReplayArgs {
 
 /// Replays a subscription. It asks first only if replayed messages would expire at once.
 pub async fn run(args: ReplayArgs, client: &Client, format: Format) -> Result<(), Failure> {
-    let ReplayArgs {
-        topic,
-        name,
-        from,
-        confirm,
-    } = args;
+    let ReplayArgs { topic, name, from, confirm } = args;
     position::check(client, &topic, from, format).await?;
     replay::warn_of_removed(client, (&topic, &name), from, format).await;
     replay::warn_of_known_ids(client, &topic, &name, format).await;
@@ -53,15 +48,9 @@ pub async fn run(args: ReplayArgs, client: &Client, format: Format) -> Result<()
 }
 
 fn summary(subscription: &str, impact: &Impact) -> String {
-    let (messages, from) = (
-        counted(impact.replayed, "message"),
-        impact.to.unwrap_or_default(),
-    );
+    let (messages, from) = (counted(impact.replayed, "message"), impact.to.unwrap_or_default());
     let mut text = format!("{messages} of subscription {subscription} from offset {from}");
-    for (count, fate) in [
-        (impact.dead_lettered, "dead-lettered"),
-        (impact.dropped, "dropped"),
-    ] {
+    for (count, fate) in [(impact.dead_lettered, "dead-lettered"), (impact.dropped, "dropped")] {
         if count > 0 {
             text += &format!(", {count} of them expired and so {fate}");
         }

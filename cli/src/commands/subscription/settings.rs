@@ -97,10 +97,7 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
     }
     if format == Format::Json {
         let object = json::Subscription::from(&view);
-        return output::json(&json::Created {
-            object,
-            created: true,
-        });
+        return output::json(&json::Created { object, created: true });
     }
     output::line(format!("created subscription {topic}/{name}"))?;
     report_raised_deliveries(&resolved)
@@ -137,9 +134,7 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
         change::run(client, request, args.confirm, format).await?
     } else {
         change::ask(client, &request, &rules, args.confirm, format).await?;
-        let (view, impact) = client
-            .update_subscription_with(topic, name, patch, rules)
-            .await?;
+        let (view, impact) = client.update_subscription_with(topic, name, patch, rules).await?;
         Changed::exact(request, Response::Subscription(view), impact)
     };
     let Response::Subscription(view) = &changed.response else {

@@ -24,18 +24,8 @@ use crate::output::{self, Format};
 use crate::values::timestamp;
 
 const WAITING: &[State] = &[State::Delayed, State::Retrying, State::Ready];
-const UNFINISHED: &[State] = &[
-    State::Delayed,
-    State::Retrying,
-    State::Ready,
-    State::Running,
-];
-const FINISHED: &[State] = &[
-    State::Dead,
-    State::Succeeded,
-    State::Cancelled,
-    State::Removed,
-];
+const UNFINISHED: &[State] = &[State::Delayed, State::Retrying, State::Ready, State::Running];
+const FINISHED: &[State] = &[State::Dead, State::Succeeded, State::Cancelled, State::Removed];
 
 #[derive(Debug, Args)]
 pub struct CancelArgs {
@@ -72,9 +62,7 @@ pub struct RemoveArgs {
 pub async fn cancel(client: &Client, args: &CancelArgs, format: Format) -> Result<(), Failure> {
     let change = Change {
         verb: Verb::Cancel,
-        selection: args
-            .task
-            .narrow(args.conditions.clone().selection(format)?)?,
+        selection: args.task.narrow(args.conditions.clone().selection(format)?)?,
         task: &args.task.find(client, ListTasks::default()).await?.rows,
         states: State::chosen(&args.state, WAITING),
         limit: args.limit,
@@ -85,9 +73,7 @@ pub async fn cancel(client: &Client, args: &CancelArgs, format: Format) -> Resul
 pub async fn remove(client: &Client, args: &RemoveArgs, format: Format) -> Result<(), Failure> {
     let change = Change {
         verb: Verb::Remove,
-        selection: args
-            .task
-            .narrow(args.period.add_to(Selection::all(), format)?)?,
+        selection: args.task.narrow(args.period.add_to(Selection::all(), format)?)?,
         task: &args.task.find(client, ListTasks::default()).await?.rows,
         states: State::chosen(&args.state, &[]),
         limit: args.limit,
@@ -135,10 +121,7 @@ impl Tally {
 
     /// Returns the fields for scripts.
     pub fn json(&self) -> Value {
-        let by_state = self
-            .changed
-            .iter()
-            .map(|(state, count)| (state.name(), count));
+        let by_state = self.changed.iter().map(|(state, count)| (state.name(), count));
         json!({"changed": self.total(), "skipped": self.skipped, "by_state": BTreeMap::from_iter(by_state)})
     }
 
@@ -146,10 +129,7 @@ impl Tally {
     pub fn check_complete(&self) -> Result<(), Failure> {
         match self.skipped {
             0 => Ok(()),
-            count => Err(Failure::PartlyChanged(format!(
-                "{} skipped",
-                counted(count, "job")
-            ))),
+            count => Err(Failure::PartlyChanged(format!("{} skipped", counted(count, "job")))),
         }
     }
 }
@@ -218,8 +198,7 @@ impl Change<'_> {
         let mut tally = Tally::default();
         for state in &self.states {
             let limit = self.limit.unwrap_or(u64::MAX) - tally.total();
-            self.step(client, (*state, limit), true, &mut tally, format)
-                .await?;
+            self.step(client, (*state, limit), true, &mut tally, format).await?;
         }
         Ok(tally)
     }
@@ -237,10 +216,7 @@ impl Change<'_> {
                 Some(agreed) => agreed.changed.get(state).copied().unwrap_or(0),
                 None => self.limit.unwrap_or(u64::MAX) - tally.total(),
             };
-            match self
-                .step(client, (*state, limit), false, &mut tally, format)
-                .await
-            {
+            match self.step(client, (*state, limit), false, &mut tally, format).await {
                 Err(cause) if tally.total() > 0 => {
                     let done = self.describe(&tally).1;
                     return Err(Failure::PartlyChanged(format!("{done}, and then: {cause}")));
@@ -284,21 +260,17 @@ impl Change<'_> {
         format: Format,
     ) -> Result<(), Failure> {
         if state != State::Dead || limit == 0 {
-            return self
-                .step_in_source(client, (state, limit), is_dry_run, tally, format)
-                .await;
+            return self.step_in_source(client, (state, limit), is_dry_run, tally, format).await;
         }
         // The jobs that are already without a dead letter go first. The last step then finds only those that were counted.
         let (dead, before) = (&[MessageOutcome::Dead], tally.total());
-        self.erase(client, (state, limit), dead, is_dry_run, tally)
-            .await?;
+        self.erase(client, (state, limit), dead, is_dry_run, tally).await?;
         let (left, before) = (limit - (tally.total() - before), tally.total());
         let purge = self.step_in_source(client, (state, left), is_dry_run, tally, format);
         let result = purge.await;
         let purged = tally.total() - before;
         if !is_dry_run && purged > 0 {
-            self.erase(client, (state, purged), dead, false, &mut Tally::default())
-                .await?;
+            self.erase(client, (state, purged), dead, false, &mut Tally::default()).await?;
         }
         result
     }
@@ -317,14 +289,10 @@ impl Change<'_> {
         let edit: Edit = match state.source() {
             _ if limit == 0 => return Ok(()),
             Source::History(outcomes) if self.verb == Verb::Remove => {
-                return self
-                    .erase(client, (state, limit), outcomes, is_dry_run, tally)
-                    .await;
+                return self.erase(client, (state, limit), outcomes, is_dry_run, tally).await;
             }
             Source::History(_) => {
-                return self
-                    .run_again(client, (state, limit), is_dry_run, tally)
-                    .await;
+                return self.run_again(client, (state, limit), is_dry_run, tally).await;
             }
             Source::DeadLetters => EditAction::Purge.into(),
             Source::Unfinished(pending) => {
@@ -335,12 +303,8 @@ impl Change<'_> {
                 }
             }
         };
-        let mut job = BulkEdit::new(
-            &self.task.topic,
-            Some(&self.task.subscription),
-            edit,
-            selection,
-        );
+        let mut job =
+            BulkEdit::new(&self.task.topic, Some(&self.task.subscription), edit, selection);
         // Without `--limit`, the remainder of the largest number is no limit to store.
         job.limit = Some(limit).filter(|limit| *limit < u64::MAX - tally.total());
         if is_dry_run {
@@ -401,21 +365,11 @@ impl Change<'_> {
             let offsets = Vec::from_iter(jobs.iter().map(|job| job.offset));
             let results = match is_dry_run {
                 _ if offsets.is_empty() => continue,
-                true => {
-                    client
-                        .preview_edit(topic, name, EditAction::RunAgain, &offsets)
-                        .await?
-                }
-                false => {
-                    client
-                        .edit_messages(topic, name, EditAction::RunAgain, &offsets)
-                        .await?
-                }
+                true => client.preview_edit(topic, name, EditAction::RunAgain, &offsets).await?,
+                false => client.edit_messages(topic, name, EditAction::RunAgain, &offsets).await?,
             };
-            let changed = results
-                .iter()
-                .filter(|one| one.result == EditResult::Changed)
-                .count() as u64;
+            let changed =
+                results.iter().filter(|one| one.result == EditResult::Changed).count() as u64;
             tally.add(state, changed, results.len() as u64 - changed);
             left = left.saturating_sub(changed);
         }

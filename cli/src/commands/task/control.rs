@@ -105,9 +105,7 @@ pub async fn switch(
     to: Switch,
     format: Format,
 ) -> Result<(), Failure> {
-    SwitchArgs { task, new: false }
-        .run(client, to, format)
-        .await
+    SwitchArgs { task, new: false }.run(client, to, format).await
 }
 
 pub async fn limit(client: &Client, args: &LimitTaskArgs, format: Format) -> Result<(), Failure> {
@@ -119,11 +117,7 @@ pub async fn limit(client: &Client, args: &LimitTaskArgs, format: Format) -> Res
         words::limits(&task).filter(|(it, _)| it.is_limit() || words::is_overridden(&task, it));
     let limits =
         Vec::from_iter(limits.map(|(it, value)| format!("{} {value}", it.name.replace('_', " "))));
-    let sentence = format!(
-        "set the limits of {}: {}",
-        full_name(&task),
-        limits.join("; ")
-    );
+    let sentence = format!("set the limits of {}: {}", full_name(&task), limits.join("; "));
     report(&task, &sentence, format)
 }
 

@@ -63,11 +63,7 @@ pub(super) struct Found<T> {
 
 impl From<TaskPage> for Found<Vec<TaskStatus>> {
     fn from(page: TaskPage) -> Self {
-        Self {
-            rows: page.tasks,
-            now: page.now,
-            is_counted: false,
-        }
+        Self { rows: page.tasks, now: page.now, is_counted: false }
     }
 }
 
@@ -91,27 +87,17 @@ impl QueueArgs {
 
     /// Returns the words that qualify a statement that nothing was found.
     pub(super) const fn visible(&self) -> &'static str {
-        if self.has_token {
-            " that this token may see"
-        } else {
-            ""
-        }
+        if self.has_token { " that this token may see" } else { "" }
     }
 
     /// If the named queue does not exist, replaces the broker's advice to create a topic with the queues that do.
     pub(super) async fn explain(&self, client: &Client, mut failure: Failure) -> Failure {
-        let everywhere = Self {
-            queue: None,
-            has_token: self.has_token,
-        };
+        let everywhere = Self { queue: None, has_token: self.has_token };
         if let (Failure::Client(Error::Rejected(error)), Some(queue)) = (&mut failure, &self.queue)
             && error.code == ErrorCode::UnknownTopic
             && let Ok(page) = everywhere.load(client, ListTasks::default()).await
         {
-            let names = page
-                .tasks
-                .iter()
-                .map(|task| queue_name(&task.topic, &task.subscription));
+            let names = page.tasks.iter().map(|task| queue_name(&task.topic, &task.subscription));
             let mut names = Vec::from_iter(BTreeSet::from_iter(names));
             if names.len() > QUEUES_LISTED_MAX {
                 let more = names.split_off(QUEUES_LISTED_MAX).len();
@@ -142,10 +128,7 @@ impl QueueArgs {
             query.skip += page.tasks.len() as u32;
             // A new task shifts the pages, which then repeat a row.
             let is_new = |task: &TaskStatus| {
-                seen.insert((
-                    queue_name(&task.topic, &task.subscription),
-                    task.task.clone(),
-                ))
+                seen.insert((queue_name(&task.topic, &task.subscription), task.task.clone()))
             };
             all.tasks.extend(page.tasks.into_iter().filter(is_new));
             if is_empty || u64::from(query.skip) >= all.total {
@@ -250,11 +233,7 @@ impl QueueArgs {
             ([], Some(_)) => "`millpond task list` shows the tasks".to_owned(),
             _ => format!("did you mean {}?", similar.join(" or ")),
         };
-        let place = if self.queue.is_some() {
-            " in this queue"
-        } else {
-            ""
-        };
+        let place = if self.queue.is_some() { " in this queue" } else { "" };
         Failure::NoSuchTask(format!(
             "the broker knows no task {name:?}{place}{}; {advice}",
             self.visible()
@@ -275,17 +254,8 @@ impl TaskArgs {
     #[must_use]
     pub fn new(topic: String, subscription: String, task: String) -> Self {
         let subscription = Some(subscription);
-        let queue = Some(Queue {
-            topic,
-            subscription,
-        });
-        Self {
-            task,
-            queues: QueueArgs {
-                queue,
-                has_token: false,
-            },
-        }
+        let queue = Some(Queue { topic, subscription });
+        Self { task, queues: QueueArgs { queue, has_token: false } }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -300,11 +270,7 @@ impl TaskArgs {
     ) -> Result<Found<TaskStatus>, Failure> {
         let found = self.queues.find_all(client, &self.task, query).await?;
         match <[_; 1]>::try_from(found.rows) {
-            Ok([task]) => Ok(Found {
-                rows: task,
-                now: found.now,
-                is_counted: found.is_counted,
-            }),
+            Ok([task]) => Ok(Found { rows: task, now: found.now, is_counted: found.is_counted }),
             Err(several) => {
                 let mut queues = Vec::from_iter(
                     several
@@ -333,9 +299,7 @@ impl TaskArgs {
 pub fn parse_task(text: &str) -> Result<String, String> {
     match text.len() {
         1..=NAME_BYTES_MAX => Ok(text.to_owned()),
-        bytes => Err(format!(
-            "the name has {bytes} bytes, but must have 1 to {NAME_BYTES_MAX}"
-        )),
+        bytes => Err(format!("the name has {bytes} bytes, but must have 1 to {NAME_BYTES_MAX}")),
     }
 }
 
@@ -344,10 +308,7 @@ fn parse_queue(text: &str) -> Result<Queue, name::NameError> {
     let (topic, subscription) = parts.map_or((text, None), |(topic, name)| (topic, Some(name)));
     name::check_topic(topic)?;
     subscription.map(name::check_subscription).transpose()?;
-    Ok(Queue {
-        topic: topic.to_owned(),
-        subscription: subscription.map(str::to_owned),
-    })
+    Ok(Queue { topic: topic.to_owned(), subscription: subscription.map(str::to_owned) })
 }
 
 fn of_count(topic: &str, subscription: &str, count: TaskCount) -> TaskStatus {

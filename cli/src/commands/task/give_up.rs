@@ -41,9 +41,6 @@ pub async fn run(client: &Client, args: &GiveUpArgs, format: Format) -> Result<(
         Edit::dead_letter_running(),
         selection,
     );
-    let extent = Extent::of(
-        args.confirm.is_dry_run(),
-        args.wait.choice().unwrap_or(true),
-    );
+    let extent = Extent::of(args.confirm.is_dry_run(), args.wait.choice().unwrap_or(true));
     bulk::run(client, &job, extent, args.confirm, format).await
 }

@@ -48,9 +48,7 @@ pub struct JobsArgs {
 
 pub async fn run(client: &Client, args: &JobsArgs, format: Format) -> Result<(), Failure> {
     let states = State::chosen(&args.state, State::value_variants());
-    let selection = args
-        .task
-        .narrow(args.conditions.clone().selection(format)?)?;
+    let selection = args.task.narrow(args.conditions.clone().selection(format)?)?;
     states::check(&states, &selection)?;
     let task = args.task.find(client, ListTasks::default()).await?.rows;
     let (mut pages, mut left) = (Pages::new(format, &COLUMNS), args.limit.unwrap_or(u64::MAX));

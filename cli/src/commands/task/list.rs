@@ -157,13 +157,7 @@ fn row(task: &TaskStatus) -> Vec<String> {
 fn counted_row(task: &TaskStatus) -> Vec<String> {
     let unknown = || "-".to_owned();
     let mut cells = vec![task_name(task.task.as_deref()), unknown()];
-    let jobs = [
-        task.ready,
-        task.running,
-        task.delayed,
-        task.retrying,
-        task.dead,
-    ];
+    let jobs = [task.ready, task.running, task.delayed, task.retrying, task.dead];
     cells.extend(jobs.iter().map(u64::to_string));
     cells.resize_with(COLUMNS.len() - 1, unknown);
     cells.push(queue_name(&task.topic, &task.subscription));

@@ -50,11 +50,7 @@ fn flag(setting: &'static TaskSetting) -> Arg {
         None if setting.is_limit() => format!("{help}, or `none`"),
         None => help.to_owned(),
     };
-    let check = |text: &str| {
-        setting
-            .give(&mut TaskRules::new(), text)
-            .map(|()| text.to_owned())
-    };
+    let check = |text: &str| setting.give(&mut TaskRules::new(), text).map(|()| text.to_owned());
     // clap wants names that live as long as the program.
     let arg = Arg::new(setting.name)
         .long(&*setting.name.replace('_', "-").leak())

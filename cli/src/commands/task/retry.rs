@@ -22,13 +22,8 @@ use crate::args::{Kinds, WaitArgs};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-const STATES: &[State] = &[
-    State::Retrying,
-    State::Dead,
-    State::Succeeded,
-    State::Cancelled,
-    State::Removed,
-];
+const STATES: &[State] =
+    &[State::Retrying, State::Dead, State::Succeeded, State::Cancelled, State::Removed];
 
 #[derive(Debug, Args)]
 #[command(mut_arg("wait", |arg| arg.help("Wait until all are queued again. This is the default")))]
@@ -117,11 +112,7 @@ pub async fn run(client: &Client, args: &RetryArgs, format: Format) -> Result<()
         ))?;
     }
     if task.paused || task.outage.is_some() {
-        let cause = if task.paused {
-            "is paused"
-        } else {
-            "has an outage"
-        };
+        let cause = if task.paused { "is paused" } else { "has an outage" };
         let resume = words::command("resume", &task);
         output::warn(
             format,
@@ -154,9 +145,8 @@ impl RetryArgs {
         let retrying = selection.clone().state(PendingState::Retrying);
         let run_now = self.waiting || states.contains(&State::Retrying);
         let run_now = run_now.then_some((EditAction::RunNow, retrying));
-        let redrive = states
-            .contains(&State::Dead)
-            .then(|| (EditAction::Redrive, selection.clone()));
+        let redrive =
+            states.contains(&State::Dead).then(|| (EditAction::Redrive, selection.clone()));
         let edit = |(action, selection)| {
             let mut edit = BulkEdit::new(&task.topic, Some(&task.subscription), action, selection);
             edit.limit = self.limit;
@@ -191,13 +181,7 @@ impl RetryArgs {
         let now = now
             .unwrap_or_else(|| Timestamp(jiff::Timestamp::now().as_microsecond().unsigned_abs()));
         selection.until = Some(selection.until.unwrap_or(now.next()).min(now.next()));
-        Ok(Some(Change {
-            verb: Verb::RunAgain,
-            task,
-            states,
-            selection,
-            limit: self.limit,
-        }))
+        Ok(Some(Change { verb: Verb::RunAgain, task, states, selection, limit: self.limit }))
     }
 }
 

@@ -68,10 +68,7 @@ const COLUMNS: [Column; 6] = [
 
 fn row(schedule: &ScheduleDetails) -> Vec<String> {
     let known = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
-    let error = schedule
-        .last_job
-        .as_ref()
-        .and_then(|job| job.error.as_deref());
+    let error = schedule.last_job.as_ref().and_then(|job| job.error.as_deref());
     vec![
         schedule.name.clone(),
         timing(schedule),

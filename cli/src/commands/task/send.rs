@@ -197,9 +197,7 @@ impl SendArgs {
                 .stored_key("--coalesce-key", self.coalesce.coalesce_key.as_deref())?,
             ..self.coalesce.clone()
         };
-        let message = coalesce
-            .apply(&coalesce, message)?
-            .header(TASK_HEADER, self.task.name());
+        let message = coalesce.apply(&coalesce, message)?.header(TASK_HEADER, self.task.name());
         message.check()?;
         Ok(message)
     }

@@ -82,23 +82,14 @@ async fn last_failed_job(client: &Client, task: &TaskStatus) -> Option<String> {
 }
 
 fn jobs(task: &TaskStatus, queue: &SubscriptionView) -> Fields {
-    let state = if queue.paused {
-        "its queue is paused"
-    } else {
-        words::state(task)
-    };
-    let oldest = task
-        .oldest_ready_ms
-        .map(|ms| format!(", the oldest for {}", rough(ms)));
+    let state = if queue.paused { "its queue is paused" } else { words::state(task) };
+    let oldest = task.oldest_ready_ms.map(|ms| format!(", the oldest for {}", rough(ms)));
     vec![
         ("task", task_name(task.task.as_deref())),
         ("queue", queue_name(&task.topic, &task.subscription)),
         ("state", state.to_owned()),
         ("workers", task.workers.to_string()),
-        (
-            "ready",
-            format!("{}{}", task.ready, oldest.unwrap_or_default()),
-        ),
+        ("ready", format!("{}{}", task.ready, oldest.unwrap_or_default())),
         ("runnable", task.runnable.to_string()),
         ("running", task.running.to_string()),
         ("delayed", task.delayed.to_string()),
@@ -114,13 +105,8 @@ fn limits(task: &TaskStatus, queue: &SubscriptionView) -> Fields {
         (None, cap) if cap < u16::MAX.into() => format!("at most {cap}; no worker has stated them"),
         (None, _) => "no worker has stated them".to_owned(),
     };
-    let own = [
-        ("from", task.backoff_initial_ms),
-        ("up to", task.backoff_max_ms),
-    ];
-    let own = own
-        .into_iter()
-        .filter_map(|(word, ms)| Some(format!("{word} {}", format_ms(ms?))));
+    let own = [("from", task.backoff_initial_ms), ("up to", task.backoff_max_ms)];
+    let own = own.into_iter().filter_map(|(word, ms)| Some(format!("{word} {}", format_ms(ms?))));
     let backoff = match Vec::from_iter(own).join(" ") {
         own if own.is_empty() => format!("{} (its queue's)", backoff(&queue.config.backoff)),
         own => own,
@@ -136,17 +122,9 @@ fn limits(task: &TaskStatus, queue: &SubscriptionView) -> Fields {
 }
 
 fn figures(period: &'static str, figures: &Figures, cut_at: Option<Timestamp>) -> Fields {
-    let Figures {
-        acked,
-        failed,
-        dead,
-        ..
-    } = figures;
+    let Figures { acked, failed, dead, .. } = figures;
     let since = cut_at.map_or_else(String::new, |at| format!(" {}", since_start(at)));
-    let mut fields = vec![(
-        period,
-        format!("{acked} acked, {failed} failed, {dead} died{since}"),
-    )];
+    let mut fields = vec![(period, format!("{acked} acked, {failed} failed, {dead} died{since}"))];
     for (label, durations) in [("run time", figures.running), ("wait", figures.waiting)] {
         if let Some(times) = json::Durations::of(durations) {
             let (mean, max) = (rough(times.mean_ms), rough(times.max_ms));
@@ -160,16 +138,10 @@ fn figures(period: &'static str, figures: &Figures, cut_at: Option<Timestamp>) -
 
 fn failures(task: &TaskStatus, failed: Option<&str>, now: Timestamp) -> Fields {
     let mut fields = Fields::new();
-    fields.extend(
-        task.last_success_at
-            .map(|at| ("last success", past(at, now))),
-    );
+    fields.extend(task.last_success_at.map(|at| ("last success", past(at, now))));
     if let Some(since) = task.failing_since {
         let count = task.failures_in_a_row;
-        fields.push((
-            "failing since",
-            format!("{}, {count} in a row", past(since, now)),
-        ));
+        fields.push(("failing since", format!("{}, {count} in a row", past(since, now))));
     }
     if let Some(failure) = &task.last_failure {
         let (at, code) = (past(failure.at, now), failure.code);
@@ -177,10 +149,7 @@ fn failures(task: &TaskStatus, failed: Option<&str>, now: Timestamp) -> Fields {
         fields.extend(failed.map(|id| ("last failed job", id.to_owned())));
         fields.push(("last error", words::error(&failure.error)));
     }
-    fields.extend(
-        task.last_dead_at
-            .map(|at| ("last dead letter", past(at, now))),
-    );
+    fields.extend(task.last_dead_at.map(|at| ("last dead letter", past(at, now))));
     if let Some(outage) = &task.outage {
         fields.extend([
             ("outage since", past(outage.since, now)),
@@ -215,15 +184,9 @@ fn own_problems(
 }
 
 fn paused_queue(queue: &SubscriptionView) -> Option<(String, Remedies)> {
-    let resume = format!(
-        "millpond subscription resume {}",
-        queue_name(&queue.topic, &queue.name)
-    );
+    let resume = format!("millpond subscription resume {}", queue_name(&queue.topic, &queue.name));
     queue.paused.then(|| {
-        (
-            "its queue is paused".to_owned(),
-            vec![step(resume, "start the jobs of all its tasks")],
-        )
+        ("its queue is paused".to_owned(), vec![step(resume, "start the jobs of all its tasks")])
     })
 }
 

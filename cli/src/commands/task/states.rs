@@ -121,13 +121,7 @@ pub struct Listing<'a> {
 
 impl<'a> Listing<'a> {
     pub const fn new(task: &'a TaskStatus, state: State, selection: &'a Selection) -> Self {
-        Self {
-            task,
-            state,
-            selection,
-            ended: 0,
-            next: None,
-        }
+        Self { task, state, selection, ended: 0, next: None }
     }
 
     /// Returns up to `limit` further jobs, or `None` at the end or for a limit of 0. A page may be empty.
@@ -160,19 +154,15 @@ impl<'a> Listing<'a> {
         rows: u32,
     ) -> Result<Page, Failure> {
         let (topic, name) = (&self.task.topic, Some(&*self.task.subscription));
-        let (selection, from) = (
-            self.selection.clone().state(state),
-            self.next.unwrap_or_default(),
-        );
+        let (selection, from) =
+            (self.selection.clone().state(state), self.next.unwrap_or_default());
         let page = client.messages(topic, name, &selection, from, rows).await?;
         let jobs = page.messages.into_iter().map(|one| ListedJob {
             id: one.id,
             state: self.state,
             offset: one.offset,
             published_at: one.published_at,
-            due: one
-                .due
-                .filter(|_| matches!(self.state, State::Delayed | State::Retrying)),
+            due: one.due.filter(|_| matches!(self.state, State::Delayed | State::Retrying)),
             finished_at: None,
             failures: one.failures,
             outage_failures: one.outage_failures,
@@ -183,14 +173,9 @@ impl<'a> Listing<'a> {
     }
 
     async fn dead(&self, client: &Client, rows: u32) -> Result<Page, Failure> {
-        let (topic, name, from) = (
-            &self.task.topic,
-            &self.task.subscription,
-            self.next.unwrap_or_default(),
-        );
-        let page = client
-            .find_dead_letters(topic, name, self.selection, from, rows)
-            .await?;
+        let (topic, name, from) =
+            (&self.task.topic, &self.task.subscription, self.next.unwrap_or_default());
+        let page = client.find_dead_letters(topic, name, self.selection, from, rows).await?;
         let (mut ids, mut outages) = (page.ids.into_iter(), page.outage_failures.into_iter());
         let letters = page.letters.into_iter().map(|details| details.letter);
         let jobs = letters.map(|one| ListedJob {
@@ -234,26 +219,19 @@ impl<'a> Listing<'a> {
                     .is_ok_and(|(view, _)| selection.matches_content(&view))
         };
         page.messages.retain(|one| !is_narrowed || is_match(one));
-        let left_out = page
-            .messages
-            .get(rows as usize)
-            .map(|one| one.offset.next());
-        let jobs = page
-            .messages
-            .into_iter()
-            .take(rows as usize)
-            .map(|one| ListedJob {
-                id: one.id,
-                state: self.state,
-                offset: one.offset,
-                published_at: one.published_at,
-                due: None,
-                finished_at: Some(one.finished_at),
-                failures: one.failures,
-                outage_failures: one.outage_failures,
-                error: one.error,
-                message: one.message,
-            });
+        let left_out = page.messages.get(rows as usize).map(|one| one.offset.next());
+        let jobs = page.messages.into_iter().take(rows as usize).map(|one| ListedJob {
+            id: one.id,
+            state: self.state,
+            offset: one.offset,
+            published_at: one.published_at,
+            due: None,
+            finished_at: Some(one.finished_at),
+            failures: one.failures,
+            outage_failures: one.outage_failures,
+            error: one.error,
+            message: one.message,
+        });
         Ok((jobs.collect(), left_out.or(page.next)))
     }
 }

@@ -98,12 +98,8 @@ pub fn limits(task: &TaskStatus) -> impl Iterator<Item = (&'static TaskSetting, 
     let rules = task.rules();
     let whole = TaskSetting::overridable().filter(|it| it.overridden_as() == Some(it.name));
     whole.filter_map(move |setting| {
-        let value = setting
-            .written(&rules)
-            .or(setting.is_limit().then(|| "none".into()))?;
-        let value = value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned);
+        let value = setting.written(&rules).or(setting.is_limit().then(|| "none".into()))?;
+        let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         Some(match (setting.kind, rules.burst) {
             (TaskSettingKind::Rate, Some(burst)) => {
                 (setting, format!("{value}, in bursts of {burst}"))
@@ -159,10 +155,7 @@ mod tests {
             let mut task = TaskStatus::default();
             (task.topic, task.subscription) = ("t".to_owned(), "s".to_owned());
             task.task = Some(name.to_owned());
-            assert_eq!(
-                command("show", &task),
-                format!("millpond task show --queue=t/s{end}")
-            );
+            assert_eq!(command("show", &task), format!("millpond task show --queue=t/s{end}"));
         }
     }
 }

@@ -30,10 +30,7 @@ impl Capture {
         let stdout = sender.into_blocking_fd()?;
         let reading = tokio::spawn(async move {
             let mut output = Vec::new();
-            (&mut receiver)
-                .take(bytes_max as u64)
-                .read_to_end(&mut output)
-                .await?;
+            (&mut receiver).take(bytes_max as u64).read_to_end(&mut output).await?;
             match tokio::io::copy(&mut receiver, &mut tokio::io::sink()).await? {
                 0 => Ok(output),
                 _ => Err(CaptureError::TooLong(bytes_max)),

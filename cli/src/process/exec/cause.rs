@@ -55,11 +55,8 @@ impl Cause {
             || is_indented && starts_with(FRAMES)
             || text.starts_with("goroutine ") && text.ends_with("]:");
         // Go prints a frame as a call.
-        let is_call = text.ends_with(')')
-            && text
-                .split(' ')
-                .next()
-                .is_some_and(|word| word.contains('('));
+        let is_call =
+            text.ends_with(')') && text.split(' ').next().is_some_and(|word| word.contains('('));
         let continues_trace = is_indented || is_call || starts_with(CONTINUATIONS);
         if !text.is_empty() {
             self.is_in_trace = begins_trace || self.is_in_trace && continues_trace;
@@ -77,10 +74,7 @@ mod tests {
 
     fn cause(output: &str) -> Option<String> {
         let mut cause = Cause::default();
-        output
-            .as_bytes()
-            .chunks(5)
-            .for_each(|part| cause.push(part));
+        output.as_bytes().chunks(5).for_each(|part| cause.push(part));
         cause.text()
     }
 

@@ -93,11 +93,7 @@ impl SupervisorEnd {
     pub async fn read_request(&mut self) -> io::Result<StartRequest> {
         let kill_after = Duration::from_millis(self.0.read_u64().await?);
         let command = String::from_utf8(self.field().await?).map_err(io::Error::other)?;
-        Ok(StartRequest {
-            command,
-            kill_after,
-            payload: self.field().await?,
-        })
+        Ok(StartRequest { command, kill_after, payload: self.field().await? })
     }
 
     /// Waits until the worker asks for a stop or exits. Cancel-safe.

@@ -70,15 +70,9 @@ impl Runner {
     /// Checks that `command` can be started, without running it. From then on this process reaps all its children.
     pub async fn new(command: &str, kill_after: Duration, format: Format) -> Result<Self, Failure> {
         preflight::check(command).await?;
-        children::reap_in_background().map_err(|error| Failure::System {
-            what: "cannot listen for signals",
-            error,
-        })?;
-        Ok(Self {
-            command: command.to_owned(),
-            kill_after,
-            format,
-        })
+        children::reap_in_background()
+            .map_err(|error| Failure::System { what: "cannot listen for signals", error })?;
+        Ok(Self { command: command.to_owned(), kill_after, format })
     }
 
     /// Runs the command and waits until all its processes have exited. If `stop` resolves first, they are terminated.
@@ -102,13 +96,7 @@ impl Runner {
         job: Job,
         bytes_max: usize,
         stop: impl Future<Output = Reason>,
-    ) -> Result<
-        (
-            CommandOutcome<Reason>,
-            Option<Result<Vec<u8>, CaptureError>>,
-        ),
-        Failure,
-    > {
+    ) -> Result<(CommandOutcome<Reason>, Option<Result<Vec<u8>, CaptureError>>), Failure> {
         let (capture, stdout) = Capture::start(bytes_max).map_err(cannot_supervise)?;
         Ok(match self.run_with(job, Some(stdout), stop).await? {
             CommandOutcome::Success => (CommandOutcome::Success, Some(capture.finish().await)),
@@ -152,8 +140,7 @@ impl Runner {
     ) -> io::Result<(children::Registered, WorkerEnd)> {
         let (registered, socket) = children::spawn_supervisor(environment(job), stdout)?;
         let mut link = WorkerEnd::new(socket)?;
-        link.start(&self.command, self.kill_after, &job.payload)
-            .await?;
+        link.start(&self.command, self.kill_after, &job.payload).await?;
         Ok((registered, link))
     }
 
@@ -204,17 +191,11 @@ impl Runner {
 }
 
 const fn cannot_run_shell(error: io::Error) -> Failure {
-    Failure::System {
-        what: "cannot run sh",
-        error,
-    }
+    Failure::System { what: "cannot run sh", error }
 }
 
 const fn cannot_supervise(error: io::Error) -> Failure {
-    Failure::System {
-        what: "cannot start the process that supervises the command",
-        error,
-    }
+    Failure::System { what: "cannot start the process that supervises the command", error }
 }
 
 fn environment(job: &Job) -> Vec<(String, OsString)> {
@@ -230,15 +211,9 @@ fn environment(job: &Job) -> Vec<(String, OsString)> {
     }
     variables.extend([
         ("MILLPOND_TOPIC".to_owned(), job.topic.clone().into()),
-        (
-            "MILLPOND_SUBSCRIPTION".to_owned(),
-            job.subscription.clone().into(),
-        ),
+        ("MILLPOND_SUBSCRIPTION".to_owned(), job.subscription.clone().into()),
         ("MILLPOND_OFFSET".to_owned(), job.offset.to_string().into()),
-        (
-            "MILLPOND_ATTEMPT".to_owned(),
-            job.attempt.to_string().into(),
-        ),
+        ("MILLPOND_ATTEMPT".to_owned(), job.attempt.to_string().into()),
         ("MILLPOND_KEY".to_owned(), os_string(&job.key)),
     ]);
     variables
@@ -247,11 +222,7 @@ fn environment(job: &Job) -> Vec<(String, OsString)> {
 /// Converts a header name to a valid environment variable name.
 fn variable(name: &str) -> String {
     let letter = |c: char| {
-        if c.is_ascii_alphanumeric() {
-            c.to_ascii_uppercase()
-        } else {
-            '_'
-        }
+        if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }
     };
     name.chars().map(letter).collect()
 }

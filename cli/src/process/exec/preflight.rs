@@ -28,10 +28,7 @@ async fn problem(command: &str) -> Result<Option<String>, Failure> {
     let parsed = shell(&["-n", "-c", command]).await?;
     // Where `sh` is bash, a command can change the syntax of its own later lines.
     if !parsed.status.success() && !command.contains("shopt") {
-        return Ok(Some(text::short(
-            parsed.stderr.trim_ascii(),
-            ERROR_CHARS_MAX,
-        )));
+        return Ok(Some(text::short(parsed.stderr.trim_ascii(), ERROR_CHARS_MAX)));
     }
     // The exit code of `typo | cat` is 0, so without this check its messages would even be acknowledged.
     for stage in first_pipeline(command) {
@@ -48,16 +45,14 @@ async fn missing_file(words: &[&str]) -> Result<Option<String>, Failure> {
     };
     let lookup = ["-c", r#"command -v -- "$1""#, "sh", program];
     let is_path = program.contains('/');
-    Ok(
-        if is_path && Path::new(program).exists() && !is_executable(program) {
-            Some(format!("{program} is not an executable file"))
-        } else if !shell(&lookup).await?.status.success() {
-            Some(format!("{program}: not found"))
-        } else {
-            let missing = script(words).filter(|script| !Path::new(script).exists());
-            missing.map(|script| format!("{script}: no such file"))
-        },
-    )
+    Ok(if is_path && Path::new(program).exists() && !is_executable(program) {
+        Some(format!("{program} is not an executable file"))
+    } else if !shell(&lookup).await?.status.success() {
+        Some(format!("{program}: not found"))
+    } else {
+        let missing = script(words).filter(|script| !Path::new(script).exists());
+        missing.map(|script| format!("{script}: no such file"))
+    })
 }
 
 async fn shell(args: &[&str]) -> Result<Output, Failure> {
@@ -105,10 +100,7 @@ fn first_pipeline(command: &str) -> Vec<&str> {
 
 /// Returns the words at the start of a simple command, up to the first that the shell would expand.
 fn leading_words(command: &str) -> Vec<&str> {
-    let is_literal = |word: &&str| {
-        word.chars()
-            .all(|c| c.is_alphanumeric() || "_-./+".contains(c))
-    };
+    let is_literal = |word: &&str| word.chars().all(|c| c.is_alphanumeric() || "_-./+".contains(c));
     let words = command.split_ascii_whitespace().take_while(is_literal);
     words.skip_while(|&word| word == "exec").collect()
 }
@@ -152,10 +144,7 @@ mod tests {
             ("sh no-such-script.sh", "no-such-script.sh: no such file"),
             ("echo 'unclosed", "sh"),
             ("no-such-program 'a;b'; true", "no-such-program: not found"),
-            (
-                "grep 'a|b' | no-such-program | cat",
-                "no-such-program: not found",
-            ),
+            ("grep 'a|b' | no-such-program | cat", "no-such-program: not found"),
         ] {
             let found = problem(command).await.unwrap().expect(command);
             assert!(found.contains(expected), "{command}: {found}");

@@ -58,11 +58,7 @@ async fn supervise() -> io::Result<()> {
         let _ = timeout(LINGER, attempt.all_exited()).await;
     }
     let survivors = attempt.terminate(kill_after, &mut link).await;
-    let finished = Finished {
-        status,
-        last_line: stderr.finish(STDERR_WAIT).await,
-        survivors,
-    };
+    let finished = Finished { status, last_line: stderr.finish(STDERR_WAIT).await, survivors };
     link.send(&Report::Finished(finished)).await;
     Ok(())
 }
@@ -70,11 +66,7 @@ async fn supervise() -> io::Result<()> {
 /// A service manager may signal every process of the service, but the worker decides when a command stops. The signals
 /// are caught rather than ignored, because the command would inherit an ignored signal.
 fn survive_stop_signals() -> io::Result<()> {
-    let always = [
-        SignalKind::interrupt(),
-        SignalKind::quit(),
-        SignalKind::terminate(),
-    ];
+    let always = [SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
     let hangup = (!platform::ignores_hangup()).then(SignalKind::hangup);
     // Tokio keeps a handler installed after its stream is dropped.
     let mut kinds = always.into_iter().chain(hangup);
@@ -106,11 +98,7 @@ impl Attempt {
             .stderr(stderr)
             .process_group(0)
             .spawn()?;
-        let attempt = Self {
-            shell: Pid::from_child(&shell),
-            status: None,
-            child_exited,
-        };
+        let attempt = Self { shell: Pid::from_child(&shell), status: None, child_exited };
         Ok((attempt, forwarder))
     }
 

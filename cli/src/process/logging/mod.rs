@@ -40,10 +40,7 @@ pub enum LogFormat {
 /// Starts the log, at the level that `RUST_LOG` selects.
 pub fn log_to_stderr(format: LogFormat) -> Result<(), Failure> {
     let queue = LineQueue::start(Stderr, move |count| dropped_line(format, count));
-    let queue = queue.map_err(|error| Failure::System {
-        what: "cannot start threads",
-        error,
-    })?;
+    let queue = queue.map_err(|error| Failure::System { what: "cannot start threads", error })?;
     let queue = QUEUE.get_or_init(|| queue);
     let filter = log_filter(std::env::var(EnvFilter::DEFAULT_ENV).ok().as_deref());
     let logs = tracing_subscriber::fmt()

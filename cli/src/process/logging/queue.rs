@@ -53,11 +53,7 @@ impl LineQueue {
         std::thread::Builder::new()
             .name("millpond-stderr".to_owned())
             .spawn(move || writer.write_lines(output, report))?;
-        Ok(Self {
-            sender,
-            shared,
-            added: AtomicU64::new(0),
-        })
+        Ok(Self { sender, shared, added: AtomicU64::new(0) })
     }
 
     /// Adds a line, which includes its line feed.
@@ -111,9 +107,7 @@ impl Shared {
             // No line may follow the last one in the queue, so its report cannot wait.
             if dropped > reported
                 && (self.lines.is_empty() || Instant::now() >= next_report)
-                && output
-                    .write_all(report(dropped - reported).as_bytes())
-                    .is_ok()
+                && output.write_all(report(dropped - reported).as_bytes()).is_ok()
             {
                 (reported, next_report) = (dropped, Instant::now() + REPORT_INTERVAL);
             }

@@ -52,9 +52,7 @@ fn a_copy_continues_after_a_restart_with_another_leader_and_a_newer_snapshot() {
     let before = snapshots(second);
     publish(&cluster, second, 3);
     wait::until(WAIT_MAX, || {
-        (snapshots(second) != before)
-            .then_some(())
-            .ok_or("no newer snapshot".to_owned())
+        (snapshots(second) != before).then_some(()).ok_or("no newer snapshot".to_owned())
     });
     cluster.good(&format!("cluster transfer {}", second.address));
     network.heal();
@@ -68,10 +66,7 @@ fn a_repair_continues_its_copy_after_a_restart() {
     let network = Network::default();
     let mut members = [(); 3].map(|()| Member::new());
     let relay = relay(&network, &members[0]);
-    let flags = format!(
-        "--advertise {} --peer-advertise {relay}",
-        members[0].address
-    );
+    let flags = format!("--advertise {} --peer-advertise {relay}", members[0].address);
     let bytes = found_with_messages(&mut members[0], ONE_SEGMENT, 8, &flags);
     let addresses = members.each_ref().map(|member| member.address.clone());
     let cluster = server(addresses.join(","), &members[0].data);
@@ -158,9 +153,7 @@ fn join(joiner: &mut Member, cluster: &Server, network: Option<&Network>) {
 
 fn relay(network: &Network, target: &Member) -> String {
     let address = port::stable_address();
-    network
-        .relay(address, target.peer.parse().unwrap())
-        .unwrap();
+    network.relay(address, target.peer.parse().unwrap()).unwrap();
     address.to_string()
 }
 

@@ -21,11 +21,8 @@ pub const PORTS: u16 = 23;
 fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
     let (dir, port) = (directory(), port::stable_ports(PORTS));
     let mut dev = Dev::start(command(dir.path(), &format!("--data dev --port {port}")));
-    let expected = format!(
-        "millpond://127.0.0.1:{port},127.0.0.1:{},127.0.0.1:{}",
-        port + 10,
-        port + 20
-    );
+    let expected =
+        format!("millpond://127.0.0.1:{port},127.0.0.1:{},127.0.0.1:{}", port + 10, port + 20);
     assert_eq!(dev.ready["server"], expected);
     let status = dev.server().json("cluster status");
     assert!(!status.to_string().contains("learner"), "{status}");
@@ -39,30 +36,17 @@ fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
         assert_says(&response, &["200 OK", &text(&status["id"])]);
     }
 
-    let leader = dev
-        .members()
-        .iter()
-        .position(|one| one["address"] == status["leader"]);
+    let leader = dev.members().iter().position(|one| one["address"] == status["leader"]);
     signal(dev.pids()[leader.unwrap()], "KILL");
     let mut warning = String::new();
     let mut stderr = BufReader::new(dev.child.stderr.take().unwrap());
     stderr.read_line(&mut warning).unwrap();
-    assert_says(
-        &warning,
-        &[
-            &text(&status["leader"]),
-            "signal 9",
-            "millpond serve --data",
-        ],
-    );
+    assert_says(&warning, &[&text(&status["leader"]), "signal 9", "millpond serve --data"]);
     note(&dev.server(), 2, "after");
     assert_eq!(dev.end("INT"), Some(0));
     assert_eq!(dev.running(), [0; 0]);
 
-    let moved = run(command(
-        dir.path(),
-        &format!("--data dev --port {}", port + 3),
-    ));
+    let moved = run(command(dir.path(), &format!("--data dev --port {}", port + 3)));
     assert_eq!(moved.code, 1, "{moved:?}");
     assert_says(&moved.err, &[&format!("--port {port}")]);
 
@@ -87,10 +71,7 @@ fn a_temporary_dev_cluster_is_deleted_after_a_failed_start_and_after_a_stop() {
     let taken = UdpSocket::bind(("127.0.0.1", port + 10)).unwrap();
     let failed = run(command(dir.path(), &format!("--port {port}")));
     assert_eq!(failed.code, 1, "{failed:?}");
-    assert_says(
-        &failed.err,
-        &[&format!(":{}", port + 10), "already in use", "--port"],
-    );
+    assert_says(&failed.err, &[&format!(":{}", port + 10), "already in use", "--port"]);
     assert_eq!(files(), 1);
     drop(taken);
 
@@ -106,11 +87,7 @@ fn commands_over_http_need_only_one_follower_even_across_a_failover() {
     let (dir, port) = (directory(), port::stable_ports(PORTS));
     let mut dev = Dev::start(command(dir.path(), &format!("--port {port}")));
     let leader = dev.server().json("cluster status")["leader"].take();
-    let leader = dev
-        .members()
-        .iter()
-        .position(|one| one["address"] == leader)
-        .unwrap();
+    let leader = dev.members().iter().position(|one| one["address"] == leader).unwrap();
     let url = format!("http://{}", text(&dev.members()[(leader + 1) % 3]["api"]));
     let good = |line| {
         let run = wait::until(WAIT_MAX, || match over(&url, line) {
@@ -125,11 +102,9 @@ fn commands_over_http_need_only_one_follower_even_across_a_failover() {
     good("send notes before after --producer-id notes --first-sequence 1");
     assert_eq!(notes(&dev.server()), ["before", "after"]);
     signal(dev.pids()[(leader + 2) % 3], "KILL");
-    wait::until(WAIT_MAX, || {
-        match over(&url, "status --connect-timeout 500ms") {
-            run if run.code == 3 && run.err.contains("majority") => Ok(()),
-            run => Err(format!("{run:?}")),
-        }
+    wait::until(WAIT_MAX, || match over(&url, "status --connect-timeout 500ms") {
+        run if run.code == 3 && run.err.contains("majority") => Ok(()),
+        run => Err(format!("{run:?}")),
     });
     dev.end("TERM");
 }
@@ -138,14 +113,7 @@ fn commands_over_http_need_only_one_follower_even_across_a_failover() {
 fn the_export_line_of_a_dev_cluster_names_every_api() {
     let (dir, port) = (directory(), port::stable_ports(PORTS));
     let mut command = millpond();
-    command.args([
-        "cluster",
-        "dev",
-        "--config",
-        CONFIG,
-        "--port",
-        &port.to_string(),
-    ]);
+    command.args(["cluster", "dev", "--config", CONFIG, "--port", &port.to_string()]);
     command.current_dir(dir.path()).env("TMPDIR", dir.path());
     let mut dev = Dev {
         child: Process::spawn(&mut command).unwrap(),
@@ -171,17 +139,13 @@ fn a_dev_cluster_ignores_the_variables_of_another_broker() {
         .env("MILLPOND_PUSH_ALLOW", "http://127.0.0.1:1");
     let mut dev = Dev::start(command);
     dev.server().good("topic create orders");
-    dev.server()
-        .good("subscription create orders hook --push http://127.0.0.1:1/hook");
+    dev.server().good("subscription create orders hook --push http://127.0.0.1:1/hook");
 
     signal(dev.pids()[0], "KILL");
     let mut warnings = BufReader::new(dev.child.stderr.take().unwrap()).lines();
     let mut next = || warnings.next().unwrap().unwrap();
     assert_says(&next(), &["ignores MILLPOND_BROKER_BACKUP_TO", "--config"]);
-    assert_says(
-        &next(),
-        &["env -u MILLPOND_BROKER_BACKUP_TO", "millpond serve"],
-    );
+    assert_says(&next(), &["env -u MILLPOND_BROKER_BACKUP_TO", "millpond serve"]);
     assert_eq!(dev.end("INT"), Some(0));
     assert!(!dir.path().join("backups").exists());
 }
@@ -196,10 +160,7 @@ pub fn directory() -> tempfile::TempDir {
 pub fn command(dir: &Path, flags: &str) -> Command {
     let mut command = millpond();
     command.args(["cluster", "dev", "-o", "json", "--config", CONFIG]);
-    command
-        .args(flags.split(' '))
-        .current_dir(dir)
-        .env("TMPDIR", dir);
+    command.args(flags.split(' ')).current_dir(dir).env("TMPDIR", dir);
     command
 }
 

@@ -11,10 +11,7 @@ use crate::common::{Running, WAIT_MAX, millpond, port, run, signal, text, wait};
 
 fn chaos(dir: &Path, flags: &str) -> Command {
     let mut command = millpond();
-    command
-        .arg("chaos")
-        .args(flags.split(' '))
-        .env("TMPDIR", dir);
+    command.arg("chaos").args(flags.split(' ')).env("TMPDIR", dir);
     command
 }
 
@@ -27,9 +24,7 @@ fn assert_nothing_left(dir: &Path) {
 fn brokers_in(dir: &Path) -> usize {
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
     let lines = processes.flat_map(|entry| std::fs::read_to_string(entry.path().join("cmdline")));
-    lines
-        .filter(|line| line.contains(dir.to_str().unwrap()))
-        .count()
+    lines.filter(|line| line.contains(dir.to_str().unwrap())).count()
 }
 
 #[test]
@@ -52,10 +47,7 @@ fn a_cluster_passes_a_kill_a_pause_and_a_partition() {
 #[test]
 fn lost_and_duplicated_messages_fail_the_verdict_and_keep_the_evidence() {
     let dir = tempfile::tempdir().unwrap();
-    let failed = run(chaos(
-        dir.path(),
-        "--faults kill-follower --sabotage -o json",
-    ));
+    let failed = run(chaos(dir.path(), "--faults kill-follower --sabotage -o json"));
     assert_eq!(failed.code, 4, "{failed:?}");
     let report = failed.json();
     assert_eq!(report["verdict"], "failed");
@@ -63,10 +55,7 @@ fn lost_and_duplicated_messages_fail_the_verdict_and_keep_the_evidence() {
     assert_eq!(report["messages"]["duplicated"], 1);
     assert_says(&report["violations"].to_string(), &["I1: ", "I3: "]);
     for file in ["history.txt", "broker-1.log"] {
-        assert!(
-            Path::new(&text(&report["evidence"])).join(file).exists(),
-            "{file}"
-        );
+        assert!(Path::new(&text(&report["evidence"])).join(file).exists(), "{file}");
     }
     assert_eq!(brokers_in(dir.path()), 0);
 }
@@ -88,10 +77,7 @@ fn an_interrupted_run_leaves_nothing_behind() {
 #[test]
 fn apply_export_and_bench_work_on_a_cluster() {
     let dir = directory();
-    let dev = Dev::start(command(
-        dir.path(),
-        &format!("--port {}", port::stable_ports(PORTS)),
-    ));
+    let dev = Dev::start(command(dir.path(), &format!("--port {}", port::stable_ports(PORTS))));
     let mut server = dev.server();
     // An election may also end an `apply` halfway.
     server.retry_on = &[3, 5, 6];

@@ -80,16 +80,10 @@ fn transfers_and_a_rolling_restart_lose_duplicate_and_charge_nothing() {
 
     load.next_round();
     let successor = &cluster.members[cluster.leader_first()[1]].address;
-    assert_eq!(
-        transfer(&cluster, &format!(" {successor}"))["leader"],
-        **successor
-    );
+    assert_eq!(transfer(&cluster, &format!(" {successor}"))["leader"], **successor);
     load.next_round();
     let transferred = transfer(&cluster, "");
-    assert_ne!(
-        text(&transferred["leader"]),
-        text(&transferred["previous_leader"])
-    );
+    assert_ne!(text(&transferred["leader"]), text(&transferred["previous_leader"]));
     let unknown = cluster.ends_with(1, "cluster transfer nobody");
     assert_says(&unknown.err, &["no member \"nobody\"", "cluster status"]);
 
@@ -105,9 +99,7 @@ fn transfers_and_a_rolling_restart_lose_duplicate_and_charge_nothing() {
             cluster.members[index].start();
             cluster.wait_until_whole();
         }
-        has_handed_over
-            .then_some(())
-            .ok_or_else(|| "no leader handed over on SIGTERM".to_owned())
+        has_handed_over.then_some(()).ok_or_else(|| "no leader handed over on SIGTERM".to_owned())
     });
     load.finish();
 }
@@ -133,11 +125,9 @@ fn a_minority_refuses_writes_and_reads_until_the_majority_is_back() {
 
 /// Runs `cluster transfer`, which is refused while the successor is slow to respond.
 fn transfer(cluster: &Cluster, argument: &str) -> serde_json::Value {
-    wait::until(WAIT_MAX, || {
-        match cluster.run(&format!("cluster transfer{argument} -o json")) {
-            run if run.code == 0 => Ok(run.json()),
-            run => Err(format!("{run:?}")),
-        }
+    wait::until(WAIT_MAX, || match cluster.run(&format!("cluster transfer{argument} -o json")) {
+        run if run.code == 0 => Ok(run.json()),
+        run => Err(format!("{run:?}")),
     })
 }
 
@@ -155,28 +145,19 @@ impl Probe {
         let runtime = Runtime::new().unwrap();
         let open = async || {
             let builder = Client::builder().ca_file(cluster.data.join("tls/ca.pem"));
-            let client = builder
-                .connect(&format!("millpond://{}", cluster.listen))
-                .await?;
+            let client = builder.connect(&format!("millpond://{}", cluster.listen)).await?;
             let producer = client.producer("probe").open().await?;
             Ok::<_, millpond_client::Error>((client, producer))
         };
         let open = || runtime.block_on(open()).map_err(|error| error.to_string());
         let (client, producer) = wait::until(WAIT_MAX, open);
-        Self {
-            producer,
-            sent: 0,
-            _client: client,
-            runtime,
-        }
+        Self { producer, sent: 0, _client: client, runtime }
     }
 
     /// Publishes one message, and prints the time from `fault_at` to its acknowledgement.
     fn publish(&mut self, figure: &str, fault_at: Instant) {
         let message = Message::new(self.sent.to_string());
-        self.runtime
-            .block_on(async { self.producer.send(message).await })
-            .unwrap();
+        self.runtime.block_on(async { self.producer.send(message).await }).unwrap();
         println!("durability: {figure} {}", fault_at.elapsed().as_millis());
         self.sent += 1;
     }

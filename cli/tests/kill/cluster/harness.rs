@@ -34,12 +34,7 @@ impl Member {
         let mut flags = BrokerFlags::member(dir.path().join("data"), dir.path().join(CONFIG));
         flags.http = "127.0.0.1:0".to_owned();
         std::fs::write(&flags.config, SMALL).unwrap();
-        Self {
-            flags,
-            http: String::new(),
-            process: None,
-            dir,
-        }
+        Self { flags, http: String::new(), process: None, dir }
     }
 
     /// Returns a command for this member's directory and configuration file. `line` is split at single spaces.
@@ -53,9 +48,7 @@ impl Member {
     /// Runs `cluster init` with this member's addresses, followed by `flags`.
     pub fn init(&self, flags: &str) -> Run {
         let mut command = millpond();
-        command
-            .args(self.init_arguments(&self.peer))
-            .args(flags.split_whitespace());
+        command.args(self.init_arguments(&self.peer)).args(flags.split_whitespace());
         run(command)
     }
 
@@ -146,9 +139,7 @@ impl Member {
 
     /// Returns the whole HTTP response from `path`.
     pub fn http_get(&self, path: &str) -> String {
-        http::send_blocking(http::get(&self.http, path))
-            .unwrap()
-            .to_string()
+        http::send_blocking(http::get(&self.http, path)).unwrap().to_string()
     }
 
     /// Waits until an HTTP response from `path` contains `expected`.
@@ -217,11 +208,7 @@ impl Cluster {
         std::fs::create_dir(ca.path().join("tls")).unwrap();
         std::fs::copy(members[0].ca_path(), ca.path().join("tls/ca.pem")).unwrap();
         let addresses = members.each_ref().map(|member| member.address.clone());
-        let mut cluster = Self {
-            members,
-            server: server(addresses.join(","), ca.path()),
-            _ca: ca,
-        };
+        let mut cluster = Self { members, server: server(addresses.join(","), ca.path()), _ca: ca };
         cluster.add(1);
         cluster.add(2);
         cluster.wait_until_whole();
@@ -285,11 +272,7 @@ impl Deref for Cluster {
 
 /// Returns a server whose commands are repeated after an election. Those that must succeed must be idempotent.
 pub fn server(addresses: String, data: &Path) -> Server {
-    Server {
-        listen: addresses,
-        data: data.to_owned(),
-        retry_on: ELECTION,
-    }
+    Server { listen: addresses, data: data.to_owned(), retry_on: ELECTION }
 }
 
 pub fn invite(server: &Server) -> String {
@@ -314,9 +297,7 @@ pub fn member<'a>(status: &'a Value, address: &str) -> Option<&'a Value> {
 /// Appends `payload` to the topic `notes` exactly once. `sequence` must rise.
 pub fn note(server: &Server, sequence: u64, payload: &str) {
     server.good("topic create notes --if-not-exists");
-    server.good(&format!(
-        "send notes {payload} --producer-id notes --first-sequence {sequence}"
-    ));
+    server.good(&format!("send notes {payload} --producer-id notes --first-sequence {sequence}"));
 }
 
 /// Returns the payloads in the topic `notes`.

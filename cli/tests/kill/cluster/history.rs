@@ -64,9 +64,7 @@ fn a_corrupt_clone_of_the_founder_is_reported_after_its_repair() {
     clone.kill();
     clone.start();
     let calling = format!("is calling from {}", clone.peer);
-    cluster.wait_for("status", |status| {
-        status["remarks"].to_string().contains(&calling)
-    });
+    cluster.wait_for("status", |status| status["remarks"].to_string().contains(&calling));
     note(&cluster, 3, "unharmed");
 }
 
@@ -114,9 +112,7 @@ fn the_time_follows_a_majority_of_the_clocks_and_never_one() {
     cluster.members[0].start();
     note(&cluster, 2, "led-by-the-wrong-clock");
     assert_eq!(days_ahead(&cluster), 0);
-    cluster.wait_for("status", |status| {
-        status["remarks"].to_string().contains("clocks disagree")
-    });
+    cluster.wait_for("status", |status| status["remarks"].to_string().contains("clocks disagree"));
 
     // Now it is the third member that has missed a month.
     set_clock_ahead(&cluster.members[1], 30 * DAY);

@@ -16,9 +16,8 @@ fn a_learner_that_was_removed_while_it_was_down_stops_when_it_returns() {
     let server = leader.server();
     learner.join(&invite(&server)).unwrap();
     learner.wait_until_ready();
-    server.wait_for("cluster status", |status| {
-        member(status, &learner.address).unwrap()["lag"] == 0
-    });
+    server
+        .wait_for("cluster status", |status| member(status, &learner.address).unwrap()["lag"] == 0);
     learner.kill();
 
     // A broker of another cluster at that address is not mistaken for a member that is down.
@@ -26,9 +25,7 @@ fn a_learner_that_was_removed_while_it_was_down_stops_when_it_returns() {
     stranger.peer.clone_from(&learner.peer);
     assert_eq!(stranger.init("").code, 0);
     stranger.start();
-    server.wait_for("status", |status| {
-        status.to_string().contains("is not that member")
-    });
+    server.wait_for("status", |status| status.to_string().contains("is not that member"));
     stranger.kill();
 
     let planned = server.json(&format!("cluster remove {} --dry-run", learner.address));
@@ -99,10 +96,7 @@ fn a_dead_member_and_then_the_leader_are_replaced_under_load() {
     wait::until(WAIT_MAX, || {
         let token = invite(&cluster);
         let error = cluster.members[dead].join(&token).unwrap_err();
-        error
-            .contains(&format!("cluster remove {old_id}"))
-            .then_some(())
-            .ok_or(error)
+        error.contains(&format!("cluster remove {old_id}")).then_some(()).ok_or(error)
     });
     load.next_round();
     cluster.remove(dead);
@@ -115,10 +109,7 @@ fn a_dead_member_and_then_the_leader_are_replaced_under_load() {
     cluster.remove(leader);
     let removed = &mut cluster.members[leader];
     assert_says(&removed.wait_for_failure(), &["was removed", "--join"]);
-    assert_says(
-        &removed.launch(removed.serve()).unwrap_err(),
-        &["was removed"],
-    );
+    assert_says(&removed.launch(removed.serve()).unwrap_err(), &["was removed"]);
     removed.wipe();
     assert_says(&cluster.good("cluster status").err, &["with 2 voters"]);
     load.next_round();
@@ -138,14 +129,7 @@ fn a_removal_asks_on_a_terminal() {
     let line = format!("millpond cluster remove {}", learner.peer);
 
     let (code, screen) = on_terminal(&server, &line, "n\n");
-    assert_says(
-        &screen,
-        &[
-            "Remove the learner",
-            &learner.address,
-            "nothing was changed",
-        ],
-    );
+    assert_says(&screen, &["Remove the learner", &learner.address, "nothing was changed"]);
     assert_eq!((code, is_member()), (1, true));
     let (code, screen) = on_terminal(&server, &line, "y\n");
     assert_eq!((code, is_member()), (0, false), "{screen}");
@@ -161,10 +145,7 @@ fn a_member_on_an_old_copy_of_its_directory_stops_and_nothing_is_lost() {
         let follower = &mut cluster.members[index];
         let backup = follower.data.with_file_name("backup");
         follower.terminate();
-        let copied = Command::new("cp")
-            .arg("-a")
-            .args([&follower.data, &backup])
-            .status();
+        let copied = Command::new("cp").arg("-a").args([&follower.data, &backup]).status();
         assert!(copied.unwrap().success());
         follower.start();
         sent += 1;
@@ -222,11 +203,7 @@ fn the_last_member_recovers_the_cluster_with_its_data() {
     assert_says(&recovered.err, &["verifying the log"]);
     assert_says(
         &recovered.out,
-        &[
-            &survivor.peer,
-            "millpond serve",
-            "Never start the other members",
-        ],
+        &[&survivor.peer, "millpond serve", "Never start the other members"],
     );
     survivor.start();
     // The producer's sequence has survived too, so this is a duplicate.

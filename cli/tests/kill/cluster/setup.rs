@@ -20,9 +20,7 @@ fn three_brokers_form_a_cluster_with_the_documented_commands() {
     let ready: Value = serde_json::from_str(&first.launch(first.serve()).unwrap()).unwrap();
     assert_eq!(ready["peer_listen"], *first.peer);
 
-    let seeds = [&first.address, &second.address, &third.address]
-        .map(String::as_str)
-        .join(",");
+    let seeds = [&first.address, &second.address, &third.address].map(String::as_str).join(",");
     let (founder, data) = (first.address.clone(), first.data.clone());
     let client = |line: &str| {
         wait::until(WAIT_MAX, || {
@@ -49,36 +47,20 @@ fn three_brokers_form_a_cluster_with_the_documented_commands() {
         "serve --listen {} --peer-listen {} --http off",
         third.address, third.peer
     ));
-    command.env(
-        "MILLPOND_JOIN",
-        text(&client("cluster invite -o json").json()["token"]),
-    );
-    assert_says(
-        &third.launch(command).unwrap(),
-        &[&format!("peers on {}", third.peer)],
-    );
+    command.env("MILLPOND_JOIN", text(&client("cluster invite -o json").json()["token"]));
+    assert_says(&third.launch(command).unwrap(), &[&format!("peers on {}", third.peer)]);
     let cluster = server(seeds.clone(), &data);
     let status = wait_for_three_voters(&cluster);
     let listed = status["members"].as_array().unwrap();
-    let with_role = |role: &str| {
-        listed
-            .iter()
-            .filter(|one| one["role"] == role)
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(
-        (with_role("leader").len(), with_role("follower").len()),
-        (1, 2)
-    );
+    let with_role =
+        |role: &str| listed.iter().filter(|one| one["role"] == role).collect::<Vec<_>>();
+    assert_eq!((with_role("leader").len(), with_role("follower").len()), (1, 2));
     assert_eq!(with_role("leader")[0]["address"], status["leader"]);
     second.wait_for_http("/metrics", "millpond_cluster_role{role=\"learner\"} 0");
 
     cluster.good("topic create orders --if-not-exists");
     let send = format!("send orders hello --server millpond://{seeds}");
-    assert_eq!(
-        client(&format!("{send} --producer-id p --first-sequence 1")).code,
-        0
-    );
+    assert_eq!(client(&format!("{send} --producer-id p --first-sequence 1")).code, 0);
     assert_eq!(cluster.messages("orders"), [(0, "hello".to_owned())]);
 
     // Without MILLPOND_DATA there is no CA. The first command fails before it connects to anything.
@@ -113,15 +95,9 @@ fn a_refused_join_says_why_and_can_be_repeated() {
     for wrong in ["nonsense", "", &token[..token.len() - 5], &changed] {
         assert_says(&joiner.join(wrong).unwrap_err(), &["not a join token"]);
     }
-    assert_says(
-        &joiner.join(&stale).unwrap_err(),
-        &["restarted", "cluster invite"],
-    );
+    assert_says(&joiner.join(&stale).unwrap_err(), &["restarted", "cluster invite"]);
     // A forgotten `--join` must not turn the directory into a single broker's.
-    assert_says(
-        &joiner.launch(joiner.serve()).unwrap_err(),
-        &["belongs to no cluster", "--join"],
-    );
+    assert_says(&joiner.launch(joiner.serve()).unwrap_err(), &["belongs to no cluster", "--join"]);
 
     let http = TcpListener::bind("127.0.0.1:0").unwrap();
     let http = (http.local_addr().unwrap().to_string(), http);
@@ -129,32 +105,20 @@ fn a_refused_join_says_why_and_can_be_repeated() {
         "serve --listen {} --peer-listen {} --http {} --join {token}",
         joiner.address, joiner.peer, http.0
     ));
-    assert_says(
-        &joiner.launch(command).unwrap_err(),
-        &[&http.0, "already in use", "--http"],
-    );
+    assert_says(&joiner.launch(command).unwrap_err(), &[&http.0, "already in use", "--http"]);
     let peer = UdpSocket::bind(&joiner.peer).unwrap();
-    assert_says(
-        &joiner.join(&token).unwrap_err(),
-        &[&joiner.peer, "--peer-listen"],
-    );
+    assert_says(&joiner.join(&token).unwrap_err(), &[&joiner.peer, "--peer-listen"]);
     drop(peer);
 
     let mut foreign = Member::new();
     let foreign_id = text(&foreign.init("-o json").json()["id"]);
-    assert_says(
-        &foreign.join(&token).unwrap_err(),
-        &["belongs to cluster", &foreign_id],
-    );
+    assert_says(&foreign.join(&token).unwrap_err(), &["belongs to cluster", &foreign_id]);
 
     let mut single = Member::new();
     single.launch(single.serve_alone()).unwrap();
     note(&single.server(), 1, "kept");
     single.terminate();
-    assert_says(
-        &single.join(&token).unwrap_err(),
-        &["single broker's data", "cluster init"],
-    );
+    assert_says(&single.join(&token).unwrap_err(), &["single broker's data", "cluster init"]);
     single.launch(single.serve_alone()).unwrap();
     assert_eq!(notes(&single.server()), ["kept"]);
 
@@ -167,11 +131,9 @@ fn a_refused_join_says_why_and_can_be_repeated() {
 
 #[test]
 fn the_join_token_is_not_shown_by_help_or_print_config() {
-    for line in [
-        "serve --help",
-        "serve --print-config",
-        "serve --print-config -o json --join s3cret",
-    ] {
+    for line in
+        ["serve --help", "serve --print-config", "serve --print-config -o json --join s3cret"]
+    {
         let mut command = millpond();
         command.args(line.split(' ')).env("MILLPOND_JOIN", "s3cret");
         let run = run(command);
@@ -183,27 +145,13 @@ fn the_join_token_is_not_shown_by_help_or_print_config() {
 #[test]
 fn a_single_broker_refuses_cluster_commands_and_recovery() {
     let mut broker = Broker::with(super::harness::SMALL);
-    for line in [
-        "cluster status",
-        "cluster invite",
-        "cluster transfer",
-        "cluster remove x",
-    ] {
-        assert_says(
-            &broker.ends_with(1, line).err,
-            &["not a member", "cluster init"],
-        );
+    for line in ["cluster status", "cluster invite", "cluster transfer", "cluster remove x"] {
+        assert_says(&broker.ends_with(1, line).err, &["not a member", "cluster init"]);
     }
     broker.terminate();
-    assert_says(
-        &broker.ends_with(1, "cluster recover --accept-loss").err,
-        &["cluster init"],
-    );
+    assert_says(&broker.ends_with(1, "cluster recover --accept-loss").err, &["cluster init"]);
     let missing = Member::new();
-    assert_eq!(
-        run(missing.offline("cluster recover --accept-loss")).code,
-        1
-    );
+    assert_eq!(run(missing.offline("cluster recover --accept-loss")).code, 1);
     assert!(!missing.data.exists());
 }
 
@@ -216,10 +164,7 @@ fn init_keeps_a_single_brokers_data_and_the_log_tools_know_a_member() {
     founder.terminate();
     assert_eq!(log(&founder, "verify").json()["cluster_member"], false);
     let founded = founder.init("--first-token ops -o json").json();
-    assert!(
-        text(&founded["first_token"]).starts_with("mp_"),
-        "{founded}"
-    );
+    assert!(text(&founded["first_token"]).starts_with("mp_"), "{founded}");
     assert_says(&founder.init("").err, &["already belongs to cluster"]);
 
     founder.start();
@@ -227,24 +172,15 @@ fn init_keeps_a_single_brokers_data_and_the_log_tools_know_a_member() {
     joiner.join(&invite(&cluster)).unwrap();
     note(&cluster, 2, "from-the-cluster");
     note(&cluster, 3, "last");
-    assert_eq!(
-        notes(&cluster),
-        ["from-the-single-broker", "from-the-cluster", "last"]
-    );
+    assert_eq!(notes(&cluster), ["from-the-single-broker", "from-the-cluster", "last"]);
     assert_eq!(cluster.json("token list")[0]["name"], "ops");
     // `serve --first-token` does nothing on a member, so the warning must not suggest it.
-    assert_says(
-        &cluster.good("token revoke ops").err,
-        &["last token", "on loopback"],
-    );
+    assert_says(&cluster.good("token revoke ops").err, &["last token", "on loopback"]);
     joiner.wait_until_ready();
     founder.terminate();
 
     let verified = log(&founder, "verify").json();
-    assert_eq!(
-        (&verified["cluster_member"], &verified["good"]),
-        (&json!(true), &json!(true))
-    );
+    assert_eq!((&verified["cluster_member"], &verified["good"]), (&json!(true), &json!(true)));
     let dumped = log(&founder, "dump").json_lines();
     let count = |kind: &str| dumped.iter().filter(|line| line["kind"] == kind).count();
     assert_eq!((count("Membership"), count("Unknown")), (1, 0));
@@ -264,10 +200,7 @@ fn init_keeps_a_single_brokers_data_and_the_log_tools_know_a_member() {
 /// Runs a `log` subcommand with JSON output.
 fn log(member: &Member, line: &str) -> Run {
     let mut command = millpond();
-    command
-        .args(["log", "-o", "json"])
-        .args(line.split(' '))
-        .arg(&member.data);
+    command.args(["log", "-o", "json"]).args(line.split(' ')).arg(&member.data);
     run(command)
 }
 

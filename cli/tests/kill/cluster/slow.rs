@@ -77,10 +77,7 @@ fn a_leader_is_elected_although_each_sync_outlasts_the_election_timeout() {
     let mut members = cluster.members.iter_mut();
     members.find(|it| it.address == leader).unwrap().kill();
 
-    assert_ne!(
-        text(&cluster.server.json("cluster status")["leader"]),
-        leader
-    );
+    assert_ne!(text(&cluster.server.json("cluster status")["leader"]), leader);
     std::fs::remove_file(cluster.faults.path().join("slow-disk")).unwrap();
     note(&cluster.server, 2, "after");
     assert_eq!(notes(&cluster.server), ["before", "after"]);
@@ -99,9 +96,7 @@ fn a_leader_with_a_slow_disk_hands_over_and_is_not_chosen_again() {
             return Ok(());
         }
         if cluster.leader() != slow && !member.log().contains("commits far more slowly") {
-            cluster
-                .server
-                .run(&format!("cluster transfer {}", member.address));
+            cluster.server.run(&format!("cluster transfer {}", member.address));
         }
         Err(format!("{:?}", cluster.server.run("send notes slow")))
     });

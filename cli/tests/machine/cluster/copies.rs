@@ -54,11 +54,7 @@ fn a_corrupt_member_waits_for_space_for_its_copy() {
     let segments = segments(&cluster, MEMBER);
     fs::write(&segments[segments.len() / 2], "").expect("an empty segment");
     start_without_space(&mut cluster);
-    assert!(
-        cluster
-            .log_of(MEMBER)
-            .contains("replaced with an intact copy")
-    );
+    assert!(cluster.log_of(MEMBER).contains("replaced with an intact copy"));
 }
 
 fn start_without_space(cluster: &mut Cluster) {
@@ -89,12 +85,9 @@ fn start_without_space(cluster: &mut Cluster) {
 /// Returns the paths of a member's segments, oldest first.
 fn segments(cluster: &Cluster, number: usize) -> Vec<PathBuf> {
     let files = fs::read_dir(cluster.members[number].launch.flags.data.join("log"));
-    let paths = files
-        .expect("the log")
-        .map(|file| file.expect("a file").path());
-    let mut segments: Vec<_> = paths
-        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
-        .collect();
+    let paths = files.expect("the log").map(|file| file.expect("a file").path());
+    let mut segments: Vec<_> =
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "log")).collect();
     segments.sort();
     segments
 }

@@ -81,23 +81,13 @@ fn places_of_message(world: &mut ClusterWorld, number: usize, sequence: u64) -> 
         let position = memmem::find(&fs::read(&path).expect("a segment"), &payload)?;
         Some((path, position as u64 + within))
     };
-    files(world, number, "seg-")
-        .into_iter()
-        .filter_map(place)
-        .collect()
+    files(world, number, "seg-").into_iter().filter_map(place).collect()
 }
 
 fn corrupt(world: &mut ClusterWorld, number: usize, places: &[Place], damage: Damage) {
     for (path, position) in places {
-        log(&format!(
-            "member {number}: {damage:?} at {position} of {}",
-            path.display()
-        ));
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .open(path)
-            .expect("the file");
+        log(&format!("member {number}: {damage:?} at {position} of {}", path.display()));
+        let file = File::options().read(true).write(true).open(path).expect("the file");
         match damage {
             Damage::Truncate => file.set_len(*position).expect("a shorter file"),
             Damage::FlipBit => {
@@ -110,10 +100,7 @@ fn corrupt(world: &mut ClusterWorld, number: usize, places: &[Place], damage: Da
         file.sync_all().expect("a sync");
     }
     let verified = world.cluster.verify(number);
-    assert!(
-        verified.is_err(),
-        "`log verify` finds nothing after {damage:?} at {places:?}"
-    );
+    assert!(verified.is_err(), "`log verify` finds nothing after {damage:?} at {places:?}");
 }
 
 fn restart_and_read(world: &mut ClusterWorld, numbers: &[usize]) {
@@ -127,9 +114,7 @@ fn restart_and_read(world: &mut ClusterWorld, numbers: &[usize]) {
 
 fn files(world: &ClusterWorld, number: usize, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(world.cluster.members[number].launch.flags.data.join("log"));
-    let entries = entries
-        .expect("the log")
-        .map(|entry| entry.expect("a file"));
+    let entries = entries.expect("the log").map(|entry| entry.expect("a file"));
     let matching = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     matching.map(|entry| entry.path()).collect()
 }

@@ -33,25 +33,13 @@ const QUICK_FAULTS: &[Fault] = &[
     ("bridge_partitions", cut_to_a_bridge),
     ("lost_majorities", lose_majority),
     ("full_leader_disks", fill_disk),
-    ("full_follower_disks", |world, leader| {
-        on_follower(world, leader, fill_disk)
-    }),
+    ("full_follower_disks", |world, leader| on_follower(world, leader, fill_disk)),
     ("hung_leader_disks", hang_disk),
-    ("hung_follower_disks", |world, leader| {
-        on_follower(world, leader, hang_disk)
-    }),
-    ("flipped_segment_bits", |world, _| {
-        corrupt_segment(world, Damage::FlipBit)
-    }),
-    ("truncated_segments", |world, _| {
-        corrupt_segment(world, Damage::Truncate)
-    }),
-    ("flipped_snapshot_bits", |world, _| {
-        corrupt_snapshot(world, Damage::FlipBit)
-    }),
-    ("truncated_snapshots", |world, _| {
-        corrupt_snapshot(world, Damage::Truncate)
-    }),
+    ("hung_follower_disks", |world, leader| on_follower(world, leader, hang_disk)),
+    ("flipped_segment_bits", |world, _| corrupt_segment(world, Damage::FlipBit)),
+    ("truncated_segments", |world, _| corrupt_segment(world, Damage::Truncate)),
+    ("flipped_snapshot_bits", |world, _| corrupt_snapshot(world, Damage::FlipBit)),
+    ("truncated_snapshots", |world, _| corrupt_snapshot(world, Damage::Truncate)),
     ("corruptions_of_two_members", corrupt_two_members),
     ("interrupted_replacements", replace_with_kills),
 ];
@@ -60,10 +48,7 @@ const QUICK_FAULTS: &[Fault] = &[
 const HOST_FAULTS: &[Fault] = &[
     ("slow_links", host_faults::slow_links),
     ("slow_disks", host_faults::slow_disks),
-    (
-        "dead_first_name_servers",
-        host_faults::dead_first_name_server,
-    ),
+    ("dead_first_name_servers", host_faults::dead_first_name_server),
     ("dead_name_servers", host_faults::dead_name_servers),
     ("wrong_clocks", host_faults::wrong_clock),
     ("wiped_members", host_faults::wipe_member),
@@ -199,15 +184,7 @@ fn cut_power_beside_a_pause(world: &mut ClusterWorld, leader: usize) {
 /// Clients can still reach the isolated leader.
 fn isolate_leader(world: &mut ClusterWorld, leader: usize) {
     let [first, second] = world.others(leader);
-    partition(
-        world,
-        &[
-            (leader, first),
-            (first, leader),
-            (leader, second),
-            (second, leader),
-        ],
-    );
+    partition(world, &[(leader, first), (first, leader), (leader, second), (second, leader)]);
 }
 
 /// The leader can either only send or only receive.

@@ -34,10 +34,7 @@ pub fn slow_links(world: &mut ClusterWorld, _: usize) {
     }
     let took = publish(world, LARGE_BYTES);
     let fastest = LARGE_BYTES as u64 / SLOW_BYTES_PER_SECOND;
-    assert!(
-        took.as_secs() >= fastest,
-        "the links are not slow: {took:?}"
-    );
+    assert!(took.as_secs() >= fastest, "the links are not slow: {took:?}");
     expect_service(world);
     world.cluster.network.heal();
 }
@@ -90,19 +87,11 @@ pub fn wrong_clock(world: &mut ClusterWorld, leader: usize) {
     world.cluster.make_leader(leader);
 
     let logged = world.cluster.log_of(leader);
-    let mut times = logged
-        .lines()
-        .filter_map(|line| line.split(' ').next()?.parse().ok());
+    let mut times = logged.lines().filter_map(|line| line.split(' ').next()?.parse().ok());
     let seen = Timestamp::duration_since(times.next_back().expect("a time"), Timestamp::now());
-    assert!(
-        seen.as_secs().abs_diff(shift) < 3_600,
-        "the member's clock is off by {seen:?}"
-    );
+    assert!(seen.as_secs().abs_diff(shift) < 3_600, "the member's clock is off by {seen:?}");
     let status = world.cluster.run_until_done(&["status"]);
-    let now: Timestamp = status["now"]
-        .as_str()
-        .and_then(|now| now.parse().ok())
-        .expect("a time");
+    let now: Timestamp = status["now"].as_str().and_then(|now| now.parse().ok()).expect("a time");
     let error = now.duration_since(Timestamp::now());
     assert!(
         error.unsigned_abs() < CLOCK_ERROR_MAX,
@@ -149,9 +138,7 @@ fn restart_without_name_servers(world: &mut ClusterWorld, leader: usize, count: 
     wait::until(WAIT_MAX, || {
         let servers = &world.cluster.hosts().name_servers[..count];
         let were_asked = servers.iter().all(|server| server.ignored() > 0);
-        were_asked
-            .then_some(())
-            .ok_or("no member asks the name servers".to_owned())
+        were_asked.then_some(()).ok_or("no member asks the name servers".to_owned())
     });
 }
 

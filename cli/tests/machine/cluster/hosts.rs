@@ -24,19 +24,14 @@ impl Hosts {
     pub fn new(dir: &Path) -> Self {
         propagate_unmounts();
         let name_servers = [NameServer::start(), NameServer::start()];
-        let lines = name_servers
-            .each_ref()
-            .map(|one| format!("nameserver {}\n", one.ip));
+        let lines = name_servers.each_ref().map(|one| format!("nameserver {}\n", one.ip));
         fs::write(dir.join("resolv.conf"), lines.concat()).expect("resolv.conf");
         fs::write(dir.join("preload.c"), include_str!("preload.c")).expect("the source");
         run(Command::new("cc")
             .args(["-shared", "-fPIC", "-o", "preload.so", "preload.c", "-ldl"])
             .arg(format!("-DSYNC_DELAY_MS={}", SYNC_DELAY.as_millis()))
             .current_dir(dir));
-        Self {
-            name_servers,
-            dir: dir.to_owned(),
-        }
+        Self { name_servers, dir: dir.to_owned() }
     }
 
     /// Returns the command line that precedes every start of a member.
@@ -78,14 +73,6 @@ impl Hosts {
 fn with_file(file: &Path, target: &str) -> Vec<String> {
     let script = format!("mount --bind \"$0\" {target}; exec \"$@\"");
     let file = file.display().to_string();
-    let words = [
-        "unshare",
-        "--mount",
-        "--propagation=slave",
-        "sh",
-        "-ec",
-        &script,
-        &file,
-    ];
+    let words = ["unshare", "--mount", "--propagation=slave", "sh", "-ec", &script, &file];
     words.map(str::to_owned).to_vec()
 }

@@ -58,16 +58,12 @@ pub enum Hosting {
 impl Cluster {
     /// Prepares empty disks, and starts nothing. `catch_up_bytes` is how much log is kept for a member that is behind.
     pub fn empty(catch_up_bytes: u64, hosting: Hosting) -> Self {
-        let scratch = tempfile::Builder::new()
-            .prefix("millpond-cluster-")
-            .tempdir();
+        let scratch = tempfile::Builder::new().prefix("millpond-cluster-").tempdir();
         let scratch = scratch.expect("a temporary directory");
         let config = scratch.path().join("config.toml");
         write_config(&config);
-        let mut file = std::fs::File::options()
-            .append(true)
-            .open(&config)
-            .expect("the configuration");
+        let mut file =
+            std::fs::File::options().append(true).open(&config).expect("the configuration");
         writeln!(file, "[cluster]\ncatch_up_bytes = {catch_up_bytes}").expect("the configuration");
         let hosts = (hosting == Hosting::Separate).then(|| Hosts::new(scratch.path()));
         if hosts.is_some() {
@@ -99,12 +95,7 @@ impl Cluster {
                 http,
             }
         };
-        Self {
-            members: (0..MEMBERS).map(member).collect(),
-            network,
-            hosts,
-            scratch,
-        }
+        Self { members: (0..MEMBERS).map(member).collect(), network, hosts, scratch }
     }
 
     /// Starts a cluster of three voters.
@@ -129,27 +120,19 @@ impl Cluster {
 
     pub fn start_founder(&mut self) {
         self.start(0);
-        std::fs::write(
-            self.scratch.path().join("ca.pem"),
-            self.members[0].launch.ca(),
-        )
-        .expect("the CA");
+        std::fs::write(self.scratch.path().join("ca.pem"), self.members[0].launch.ca())
+            .expect("the CA");
     }
 
     /// Returns the settings with which a member joins, including a new invitation.
     pub fn invite(&self, number: usize) -> Launch {
         let invitation = self.run_until_done(&["cluster", "invite"]);
         let token = invitation["token"].as_str().expect("a token");
-        let Member {
-            launch,
-            peer_advertise,
-            ..
-        } = &self.members[number];
+        let Member { launch, peer_advertise, .. } = &self.members[number];
         let mut launch = launch.clone();
-        launch.member_arguments.extend([
-            format!("--peer-advertise={peer_advertise}"),
-            format!("--join={token}"),
-        ]);
+        launch
+            .member_arguments
+            .extend([format!("--peer-advertise={peer_advertise}"), format!("--join={token}")]);
         launch
     }
 
@@ -157,9 +140,7 @@ impl Cluster {
     pub fn join(&mut self, number: usize) {
         let process = wait::until(WAIT_MAX, || {
             let started = self.invite(number).start(&[]);
-            started
-                .inspect_err(|ended| self.follow_advice(ended))
-                .map_err(|ended| ended.stderr)
+            started.inspect_err(|ended| self.follow_advice(ended)).map_err(|ended| ended.stderr)
         });
         self.members[number].process = Some(process);
     }
@@ -178,11 +159,9 @@ impl Cluster {
 
     /// Removes a member, unless an earlier attempt has done so.
     pub fn remove(&self, name: &str) {
-        wait::until(WAIT_MAX, || {
-            match self.run(&["cluster", "remove", name, "--yes"]) {
-                Err(error) if !error.contains("the cluster has no member") => Err(error),
-                _ => Ok(()),
-            }
+        wait::until(WAIT_MAX, || match self.run(&["cluster", "remove", name, "--yes"]) {
+            Err(error) if !error.contains("the cluster has no member") => Err(error),
+            _ => Ok(()),
         });
     }
 
@@ -200,29 +179,17 @@ impl Cluster {
     }
 
     pub fn kill(&mut self, number: usize) {
-        self.members[number]
-            .process
-            .take()
-            .expect("a running member")
-            .kill();
+        self.members[number].process.take().expect("a running member").kill();
     }
 
     /// Shuts a member down gracefully.
     pub fn terminate(&mut self, number: usize) {
-        let ended = self.members[number]
-            .process
-            .take()
-            .expect("a running member")
-            .terminate();
+        let ended = self.members[number].process.take().expect("a running member").terminate();
         assert_eq!(ended.code, Some(0), "member {number}: {ended:?}");
     }
 
     pub fn signal(&self, number: usize, signal: Signal) {
-        self.members[number]
-            .process
-            .as_ref()
-            .expect("a running member")
-            .signal(signal);
+        self.members[number].process.as_ref().expect("a running member").signal(signal);
     }
 
     /// Cuts the power of these members, all before the first is killed, and remounts their disks.
@@ -240,19 +207,14 @@ impl Cluster {
 
     /// Drops every packet from one member to another.
     pub fn cut_link(&self, from: usize, to: usize) {
-        self.network
-            .cut(self.members[from].peer_listen, self.members[to].peer_listen);
+        self.network.cut(self.members[from].peer_listen, self.members[to].peer_listen);
     }
 
     /// Panics if a member has exited by itself.
     pub fn assert_running(&mut self) {
         for (number, member) in self.members.iter_mut().enumerate() {
             if let Some(process) = &mut member.process {
-                assert!(
-                    !process.has_exited(),
-                    "member {number} has exited: {:?}",
-                    process.ended()
-                );
+                assert!(!process.has_exited(), "member {number} has exited: {:?}", process.ended());
             }
         }
     }
@@ -276,10 +238,7 @@ impl Cluster {
 
     pub fn leader_and_term(&self) -> (usize, u64) {
         let status = self.run_until_done(&["cluster", "status"]);
-        (
-            self.leader_in(&status),
-            status["term"].as_u64().expect("a term"),
-        )
+        (self.leader_in(&status), status["term"].as_u64().expect("a term"))
     }
 
     pub fn make_leader(&self, number: usize) {
@@ -295,11 +254,7 @@ impl Cluster {
                 let is_heard = member["silent_ms"].as_u64().is_some_and(|ms| ms < 500);
                 is_heard && member["role"] != "learner" && member["lag"].as_u64() <= Some(LAG_MAX)
             };
-            let current = status["members"]
-                .as_array()
-                .expect("members")
-                .iter()
-                .filter(is_current);
+            let current = status["members"].as_array().expect("members").iter().filter(is_current);
             let mut processes = self.members.iter().flat_map(|member| &member.process);
             if current.count() == MEMBERS
                 && processes.all(|process| matches!(process.get("/ready"), Ok((200, _))))
@@ -314,9 +269,7 @@ impl Cluster {
     /// Returns a client command for this cluster.
     fn command(&self, words: &[&str]) -> Command {
         let mut command = millpond(words);
-        command
-            .args(["--server", &self.url(), "--ca"])
-            .arg(self.scratch.path().join("ca.pem"));
+        command.args(["--server", &self.url(), "--ca"]).arg(self.scratch.path().join("ca.pem"));
         command
     }
 
@@ -385,10 +338,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.scratch.disable_cleanup(true);
-            report(&format!(
-                "the members' logs are in {}",
-                self.scratch.path().display()
-            ));
+            report(&format!("the members' logs are in {}", self.scratch.path().display()));
         }
     }
 }
@@ -401,10 +351,8 @@ pub fn log(what: &str) {
 /// Runs a command, and returns its JSON output or a description of its failure.
 pub fn json_of(command: &mut Command) -> Result<Value, String> {
     let output = command.output().expect("the command");
-    let (out, error) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
+    let (out, error) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     match output.status.success() {
         true => Ok(serde_json::from_str(&out).expect("JSON")),
         false => Err(format!("{command:?}: {}: {out}{error}", output.status)),
@@ -413,9 +361,6 @@ pub fn json_of(command: &mut Command) -> Result<Value, String> {
 
 fn millpond(words: &[&str]) -> Command {
     let mut command = Command::new(binary());
-    command
-        .args(words)
-        .args(["--output", "json"])
-        .stdin(Stdio::null());
+    command.args(words).args(["--output", "json"]).stdin(Stdio::null());
     command
 }

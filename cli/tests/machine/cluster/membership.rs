@@ -13,12 +13,8 @@ use crate::machine::load::Rng;
 use crate::machine::strace::Strace;
 
 /// The system calls at which a process is killed, and the highest count at which that happens.
-const KILL_POINTS: [(&str, u64); 4] = [
-    ("fsync", 10),
-    ("fdatasync", 5),
-    ("rename", 5),
-    ("pwrite64", 8),
-];
+const KILL_POINTS: [(&str, u64); 4] =
+    [("fsync", 10), ("fdatasync", 5), ("rename", 5), ("pwrite64", 8)];
 /// The line that a member logs when a copy begins to arrive.
 const COPY_BEGINS: &str = "receiving a copy of the leader's log";
 
@@ -27,11 +23,8 @@ pub fn found_after_a_kill(cluster: &mut Cluster, rng: &mut Rng) {
     wait::until(WAIT_MAX, || {
         let (wrapper, init) = (killer(cluster, rng), cluster.init_command());
         let mut command = Command::new(&wrapper[0]);
-        let output = command
-            .args(&wrapper[1..])
-            .arg(init.get_program())
-            .args(init.get_args())
-            .output();
+        let output =
+            command.args(&wrapper[1..]).arg(init.get_program()).args(init.get_args()).output();
         let output = output.expect("strace");
         if output.status.signal() == Some(Signal::KILL.as_raw()) {
             return Ok(());
@@ -75,9 +68,7 @@ fn remove_with_a_kill(world: &mut ClusterWorld, number: usize, leader: usize) {
         .with_client(async |client| {
             let result = tokio::time::timeout(delay, client.remove_member(&address)).await;
             world.cluster.kill(leader);
-            log(&format!(
-                "the removal of member {number} after {delay:?}: {result:?}"
-            ));
+            log(&format!("the removal of member {number} after {delay:?}: {result:?}"));
         })
         .expect("a connection");
     world.cluster.start(leader);
@@ -101,19 +92,11 @@ fn join_with_a_kill(world: &mut ClusterWorld, number: usize) {
 
 fn install_with_a_kill(world: &mut ClusterWorld, number: usize) {
     let launch = world.cluster.members[number].launch.clone();
-    let copies = || {
-        std::fs::read_to_string(&launch.stderr)
-            .expect("its log")
-            .matches(COPY_BEGINS)
-            .count()
-    };
+    let copies =
+        || std::fs::read_to_string(&launch.stderr).expect("its log").matches(COPY_BEGINS).count();
     let before = copies();
     world.cluster.network.heal();
-    wait::until(WAIT_MAX, || {
-        (copies() > before)
-            .then_some(())
-            .ok_or("no copy arrives".to_owned())
-    });
+    wait::until(WAIT_MAX, || (copies() > before).then_some(()).ok_or("no copy arrives".to_owned()));
     std::thread::sleep(Duration::from_millis(1 << world.rng.below(9)));
     world.cluster.kill(number);
     world.cluster.start(number);
@@ -124,7 +107,5 @@ fn killer(cluster: &Cluster, rng: &mut Rng) -> Vec<String> {
     let (call, count_max) = KILL_POINTS[rng.below(KILL_POINTS.len() as u64) as usize];
     let fault = format!("{call}:signal=KILL:when={}", 1 + rng.below(count_max));
     log(&fault);
-    Strace::new(cluster.scratch.path().join("trace"))
-        .inject(fault)
-        .command_line()
+    Strace::new(cluster.scratch.path().join("trace")).inject(fault).command_line()
 }

@@ -29,11 +29,7 @@ fn members_stay_within_their_budget_while_a_follower_is_down_and_catches_up() {
         cluster.wait_until_healthy();
     });
     let peak = while_down.max(while_catching_up);
-    println!(
-        "durability: cluster_rss_anon_peak_mib_of_{} {}",
-        BUDGET_BYTES >> 20,
-        peak >> 20
-    );
+    println!("durability: cluster_rss_anon_peak_mib_of_{} {}", BUDGET_BYTES >> 20, peak >> 20);
     assert!(
         peak <= BUDGET_BYTES,
         "{while_down} bytes while it is down, {while_catching_up} while it catches up"
@@ -42,23 +38,13 @@ fn members_stay_within_their_budget_while_a_follower_is_down_and_catches_up() {
 
 fn publish(cluster: &Cluster) {
     runtime(1).block_on(async {
-        let client = connect(&cluster.url(), cluster.ca(), "memory")
-            .await
-            .expect("a connection");
-        client
-            .create_topic("orders", TopicConfig::default())
-            .await
-            .expect("a topic");
+        let client = connect(&cluster.url(), cluster.ca(), "memory").await.expect("a connection");
+        client.create_topic("orders", TopicConfig::default()).await.expect("a topic");
         let producer = client.producer("orders").open().await.expect("a producer");
         let payload = Bytes::from(vec![1; MESSAGE_BYTES as usize]);
         let mut receipts = Vec::new();
         for _ in 0..PUBLISHED_BYTES / MESSAGE_BYTES {
-            receipts.push(
-                producer
-                    .enqueue(Message::new(payload.clone()))
-                    .await
-                    .expect("capacity"),
-            );
+            receipts.push(producer.enqueue(Message::new(payload.clone())).await.expect("capacity"));
         }
         for receipt in receipts {
             receipt.await.expect("an acknowledgement");
@@ -90,9 +76,7 @@ fn peak_during(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) -> u64 {
 
 fn rss_anon(id: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("a running member");
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("RssAnon:"));
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     let kibibytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     kibibytes.expect("the size of its memory") << 10
 }

@@ -48,9 +48,7 @@ pub fn expect_explanation(world: &mut ClusterWorld, numbers: &[usize], marks: &L
             scope.spawn(move || command.output().expect("the command"))
         };
         let asking: Vec<_> = numbers.iter().map(ask).collect();
-        let outputs = asking
-            .into_iter()
-            .map(|one| one.join().expect("its thread"));
+        let outputs = asking.into_iter().map(|one| one.join().expect("its thread"));
         outputs.collect::<Vec<_>>()
     });
     for status in statuses {
@@ -87,11 +85,7 @@ fn explains(cluster: &Cluster, number: usize, log_from: usize) -> Result<(), Str
     }
     let is_warning = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
     let log = cluster.log_of(number);
-    match log[log_from..]
-        .lines()
-        .filter(is_warning)
-        .any(names_the_cause)
-    {
+    match log[log_from..].lines().filter(is_warning).any(names_the_cause) {
         true => Ok(()),
         false => Err("its log has no warning of that".to_owned()),
     }

@@ -26,13 +26,8 @@ fn every_acknowledgement_follows_the_sync_of_a_follower() {
     });
     cluster.make_leader(0);
     let acknowledged = runtime(1).block_on(async {
-        let client = connect(&cluster.url(), cluster.ca(), "order")
-            .await
-            .expect("a connection");
-        client
-            .create_topic("orders", TopicConfig::default())
-            .await
-            .expect("a topic");
+        let client = connect(&cluster.url(), cluster.ca(), "order").await.expect("a connection");
+        client.create_topic("orders", TopicConfig::default()).await.expect("a topic");
         let producer = client.producer("orders").open().await.expect("a producer");
         let mut acknowledged = Vec::new();
         for number in 0..MESSAGES {
@@ -40,10 +35,7 @@ fn every_acknowledgement_follows_the_sync_of_a_follower() {
                 cluster.terminate(2);
             }
             let marker = format!("marker-{number}-end");
-            producer
-                .send(Message::new(marker.clone()))
-                .await
-                .expect("an acknowledgement");
+            producer.send(Message::new(marker.clone())).await.expect("an acknowledgement");
             acknowledged.push((marker, Timestamp::now().as_duration().as_secs_f64()));
         }
         acknowledged

@@ -22,13 +22,8 @@ pub struct ClusterWorld {
 impl ClusterWorld {
     /// Starts the load on a running cluster.
     pub fn new(cluster: Cluster, mut rng: Rng) -> Self {
-        let load = Load::start(
-            cluster.url(),
-            cluster.ca(),
-            BURST_PAUSE,
-            rng.below(u64::MAX),
-        )
-        .expect("the load");
+        let load = Load::start(cluster.url(), cluster.ca(), BURST_PAUSE, rng.below(u64::MAX))
+            .expect("the load");
         Self { load, cluster, rng }
     }
 
@@ -56,10 +51,7 @@ impl ClusterWorld {
     /// Returns the two other members, in random order.
     pub fn others(&mut self, number: usize) -> [usize; 2] {
         let step = 1 + self.rng.below(2) as usize;
-        [
-            (number + step) % MEMBERS,
-            (number + MEMBERS - step) % MEMBERS,
-        ]
+        [(number + step) % MEMBERS, (number + MEMBERS - step) % MEMBERS]
     }
 
     /// Records what the leader has stored, for the oracle to compare with what was acknowledged.
@@ -68,8 +60,7 @@ impl ClusterWorld {
         // An election may interrupt the reading.
         wait::until(WAIT_MAX, || {
             self.cluster.assert_running();
-            self.load
-                .check_recovered_state(async { sleep(WAIT_MAX).await })
+            self.load.check_recovered_state(async { sleep(WAIT_MAX).await })
         });
     }
 
@@ -85,9 +76,7 @@ impl ClusterWorld {
             self.load.replay_next_time();
             self.record_state();
             let has_led = self.cluster.leader_and_term() == (number, term);
-            has_led
-                .then_some(())
-                .ok_or(format!("member {number} does not stay the leader"))
+            has_led.then_some(()).ok_or(format!("member {number} does not stay the leader"))
         });
     }
 

@@ -88,10 +88,7 @@ mod tests {
     }
 
     fn members(addresses: &str) -> Members {
-        Members {
-            leader: None,
-            addresses: addresses.split(',').map(str::to_owned).collect(),
-        }
+        Members { leader: None, addresses: addresses.split(',').map(str::to_owned).collect() }
     }
 
     fn listed(roster: &Roster) -> Vec<String> {

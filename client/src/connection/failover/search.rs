@@ -123,13 +123,8 @@ impl<'a> Search<'a> {
     }
 
     fn new(dialer: &'a Dialer, roster: &'a mut Roster, goal: Goal) -> Self {
-        let mut search = Self {
-            dialer,
-            roster,
-            goal,
-            started: Instant::now(),
-            candidates: Vec::new(),
-        };
+        let mut search =
+            Self { dialer, roster, goal, started: Instant::now(), candidates: Vec::new() };
         search.update_candidates(Duration::ZERO);
         search
     }
@@ -255,8 +250,7 @@ impl<'a> Search<'a> {
         }
         // With a short timeout, every address still gets its turn in the first half.
         let share = self.dialer.connect_timeout() / (2 * targets.len().max(1) as u32);
-        self.candidates
-            .retain(|it| targets.iter().any(|target| it.is_for(target)));
+        self.candidates.retain(|it| targets.iter().any(|target| it.is_for(target)));
         for target in targets {
             if self.candidates.iter().any(|it| it.is_for(&target)) {
                 continue;
@@ -315,11 +309,7 @@ impl<'a> Search<'a> {
         // A rejected certificate or version keeps its type if no member contradicts it. On a reconnect, such an error
         // may end producers and consumers, so there all addresses must agree.
         let is_responding = self.is_any_responding();
-        let refusals: Vec<_> = self
-            .candidates
-            .iter()
-            .filter_map(Candidate::refusal)
-            .collect();
+        let refusals: Vec<_> = self.candidates.iter().filter_map(Candidate::refusal).collect();
         let is_first = matches!(self.goal, Goal::Connect { .. });
         if let Some(&refusal) = refusals.first()
             && !is_responding
@@ -368,10 +358,7 @@ impl<'a> Candidate<'a> {
             Goal::Connect { deadline } => {
                 (whole_ms(deadline.saturating_duration_since(now)), false)
             }
-            _ => (
-                redial_limit(self.backoff.attempts(), dialer.connect_timeout()),
-                true,
-            ),
+            _ => (redial_limit(self.backoff.attempts(), dialer.connect_timeout()), true),
         };
         let contact = Arc::new(Contact::default());
         let (target, reported) = (Arc::clone(&self.target), Arc::clone(&contact));
@@ -382,11 +369,7 @@ impl<'a> Candidate<'a> {
             }
             dialled
         };
-        self.attempt = Some(Attempt {
-            dialling: dialling.boxed(),
-            contact,
-            started: now,
-        });
+        self.attempt = Some(Attempt { dialling: dialling.boxed(), contact, started: now });
     }
 
     /// Makes the next attempt due now. An old attempt is abandoned unless it awaits the response to its `Hello`, because
@@ -422,8 +405,7 @@ impl<'a> Candidate<'a> {
 
     /// Returns the last error, unless it only says that the broker cannot be reached.
     fn refusal(&self) -> Option<&Error> {
-        self.error()
-            .filter(|error| !matches!(error, Error::Connect(_)))
+        self.error().filter(|error| !matches!(error, Error::Connect(_)))
     }
 
     fn describe(&self) -> String {
@@ -493,9 +475,6 @@ mod tests {
         let longest = |seconds| redial_limit(20, Duration::from_secs(seconds));
         assert_eq!(longest(10), Duration::from_secs(10));
         assert_eq!(longest(1), REDIAL_TIMEOUT);
-        assert_eq!(
-            redial_limit(1, Duration::from_secs(10)),
-            REDIAL_TIMEOUT_FIRST
-        );
+        assert_eq!(redial_limit(1, Duration::from_secs(10)), REDIAL_TIMEOUT_FIRST);
     }
 }

@@ -74,10 +74,8 @@ impl Silence {
             // A packet that was sent after that datagram is missed here, but its retransmission is not.
             (self.heard, self.length) = (now, None);
         } else if now.frames_sent != self.heard.frames_sent {
-            self.length = Some(
-                self.length
-                    .map_or(Duration::ZERO, |length| length + SILENCE_SAMPLE),
-            );
+            self.length =
+                Some(self.length.map_or(Duration::ZERO, |length| length + SILENCE_SAMPLE));
         }
         self.length >= Some(SILENCE_MIN.max(SILENCE_ROUND_TRIPS * round_trip))
     }
@@ -102,15 +100,10 @@ mod tests {
     /// Records samples of (datagrams received, frames sent), and returns the index of the first silent one.
     fn first_silent(samples: &[(u64, u64)], round_trip: Duration) -> Option<usize> {
         let mut silence = Silence::default();
-        samples
-            .iter()
-            .position(|&(datagrams_received, frames_sent)| {
-                let now = Counters {
-                    datagrams_received,
-                    frames_sent,
-                };
-                silence.record(now, round_trip)
-            })
+        samples.iter().position(|&(datagrams_received, frames_sent)| {
+            let now = Counters { datagrams_received, frames_sent };
+            silence.record(now, round_trip)
+        })
     }
 
     #[test]
@@ -123,10 +116,7 @@ mod tests {
         let mut samples = vec![(5, 5)];
         samples.extend([(5, 6); 20]);
         assert_eq!(first_silent(&samples, FAST), Some(1 + 3));
-        assert_eq!(
-            first_silent(&samples, Duration::from_millis(250)),
-            Some(1 + 10)
-        );
+        assert_eq!(first_silent(&samples, Duration::from_millis(250)), Some(1 + 10));
     }
 
     #[test]

@@ -195,8 +195,7 @@ impl SessionState {
         });
         // A cancelled job keeps its place under limits and keys until its worker has settled it.
         for lease in unstarted_jobs {
-            self.settle
-                .settle(lease, Outcome::Release { delay_ms: None });
+            self.settle.settle(lease, Outcome::Release { delay_ms: None });
         }
         self.advance_started();
         if self.outstanding == 0 && self.received >= self.lost_until {
@@ -205,8 +204,7 @@ impl SessionState {
         }
         self.lost_until = self.granted.max_messages;
         if self.lost.len() + removed.len() <= LOST_LEASES_MAX {
-            self.lost
-                .extend(removed.into_iter().map(|lease| (lease, reason)));
+            self.lost.extend(removed.into_iter().map(|lease| (lease, reason)));
         }
     }
 }

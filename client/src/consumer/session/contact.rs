@@ -28,11 +28,7 @@ pub(super) struct Contact {
 impl Contact {
     pub fn new() -> Self {
         let now = Instant::now();
-        Self {
-            heard_at: now,
-            first_leased_at: now,
-            ends_at: now + SILENCE_MAX,
-        }
+        Self { heard_at: now, first_leased_at: now, ends_at: now + SILENCE_MAX }
     }
 
     pub fn record_first_lease(&mut self) {

@@ -200,10 +200,7 @@ struct Notified {
 }
 
 impl Notified {
-    const BOTH: Self = Self {
-        credit: true,
-        settlements: true,
-    };
+    const BOTH: Self = Self { credit: true, settlements: true };
 }
 
 impl Session {
@@ -214,10 +211,7 @@ impl Session {
             state: Mutex::new(SessionState {
                 phase: Phase::Open,
                 error_reported: false,
-                resume: SessionResume {
-                    session: opened.session,
-                    token: opened.token,
-                },
+                resume: SessionResume { session: opened.session, token: opened.token },
                 mode: opened.mode,
                 lease_ms: opened.lease_ms,
                 processing_timeout_ms: opened.processing_timeout_ms,
@@ -240,10 +234,7 @@ impl Session {
                 settle: SettleQueue::default(),
                 close_sent: false,
                 waker: None,
-                stream: StreamPosition {
-                    committed: opened.position,
-                    ..StreamPosition::default()
-                },
+                stream: StreamPosition { committed: opened.position, ..StreamPosition::default() },
                 contact: Contact::new(),
                 worker: WorkerState::default(),
                 notified: Notified::default(),
@@ -316,13 +307,11 @@ impl Session {
         // Free the slot and the credit first. This happens even if the settlement can no longer be sent.
         let receipt = state.free(taken);
         // Then queue the settlement, and wake only the writers that have not been notified yet.
-        let slot = state
-            .check_can_settle(taken.session)
-            .map(|()| match (settlement, receipt) {
-                (settlement, Some(receipt)) => state.settle.job(lease, receipt, settlement, report),
-                (Settlement::Ack { awaited }, None) => state.settle.ack(lease, awaited),
-                (Settlement::Other(outcome), None) => state.settle.settle(lease, outcome),
-            });
+        let slot = state.check_can_settle(taken.session).map(|()| match (settlement, receipt) {
+            (settlement, Some(receipt)) => state.settle.job(lease, receipt, settlement, report),
+            (Settlement::Ack { awaited }, None) => state.settle.ack(lease, awaited),
+            (Settlement::Other(outcome), None) => state.settle.settle(lease, outcome),
+        });
         if state.gathers_until.is_some() && slot.is_ok() {
             return slot;
         }
@@ -390,13 +379,8 @@ impl Session {
 
     /// Releases, logs and counts a delivery that was dropped unsettled.
     pub fn dropped(&self, taken: DeliveryHandle) {
-        let release = Outcome::Release {
-            delay_ms: Some(DROPPED_DELAY_MS),
-        };
-        if self
-            .settle(taken, Settlement::Other(release), Report::default())
-            .is_ok()
-        {
+        let release = Outcome::Release { delay_ms: Some(DROPPED_DELAY_MS) };
+        if self.settle(taken, Settlement::Other(release), Report::default()).is_ok() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
                 offset = taken.lease.offset.0,
@@ -481,8 +465,7 @@ impl SessionState {
         }
         if self.mode == SubscriptionMode::Stream {
             self.remove_outstanding(buffered.bytes());
-            self.stream
-                .record_taken(Offset(buffered.lease().offset.0 + 1));
+            self.stream.record_taken(Offset(buffered.lease().offset.0 + 1));
             return false;
         }
         let lease = buffered.lease();
@@ -557,10 +540,7 @@ impl BufferedDelivery {
     }
 
     pub fn lease(&self) -> LeaseName {
-        LeaseName {
-            offset: self.delivered.meta.offset,
-            delivery: self.delivered.meta.delivery,
-        }
+        LeaseName { offset: self.delivered.meta.offset, delivery: self.delivered.meta.delivery }
     }
 
     /// Returns the receipt that a job session adds to each delivery.

@@ -29,10 +29,7 @@ impl Session {
             return None;
         }
         state.grant(self.prefetch);
-        let credit = ConsumerCredit {
-            credit: state.granted,
-            begun: state.started,
-        };
+        let credit = ConsumerCredit { credit: state.granted, begun: state.started };
         (credit != written).then_some(credit)
     }
 
@@ -73,11 +70,7 @@ impl Session {
             Phase::Detached => state.outstanding == 0 && state.settle.pending() == 0,
             Phase::Open | Phase::Ended(_) => false,
         };
-        if state.close_sent {
-            SettleNext::Close
-        } else {
-            SettleNext::Wait
-        }
+        if state.close_sent { SettleNext::Close } else { SettleNext::Wait }
     }
 
     pub async fn settle_work(&self) {
@@ -126,9 +119,7 @@ impl SessionState {
         }
         // Credit is cumulative within a generation and never shrinks. The new limit is everything received so far, plus
         // the free part of the prefetch, but no more than the application will still take in total.
-        let wanted = prefetch
-            .total
-            .saturating_sub(self.taken_total + self.buffer.len() as u64);
+        let wanted = prefetch.total.saturating_sub(self.taken_total + self.buffer.len() as u64);
         let capacity = prefetch.messages.saturating_sub(self.outstanding);
         let messages = self.received + capacity.min(wanted);
         let capacity = prefetch.bytes.saturating_sub(self.outstanding_bytes);

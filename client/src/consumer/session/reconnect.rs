@@ -22,8 +22,7 @@ impl Session {
     /// revoked, but new streams start with none, and reopening releases the deliveries that the application never took.
     pub async fn must_reopen(&self) {
         let is_job_session = self.origin.is_job_session;
-        self.wait_until(|state| state.must_replace_streams(is_job_session))
-            .await;
+        self.wait_until(|state| state.must_replace_streams(is_job_session)).await;
         let mut state = self.state.lock();
         if state.worker.is_stalled() {
             state.clear_buffer();
@@ -70,10 +69,7 @@ impl Session {
         let mut state = self.state.lock();
         // 1. Adopt the session that the broker opened. If it is a new one, all leases of the old one are gone.
         let same = opened.resumed && opened.session == state.resume.session;
-        state.resume = SessionResume {
-            session: opened.session,
-            token: opened.token,
-        };
+        state.resume = SessionResume { session: opened.session, token: opened.token };
         state.contact = Contact::new();
         state.lease_ms = opened.lease_ms;
         state.processing_timeout_ms = opened.processing_timeout_ms;
@@ -158,8 +154,7 @@ impl SessionState {
                 continue;
             }
             if outlived_a_crash {
-                self.orphans
-                    .insert(*lease, OrphanedLease::Active(held.published_at));
+                self.orphans.insert(*lease, OrphanedLease::Active(held.published_at));
             }
             if self.lost.len() < LOST_LEASES_MAX {
                 // Keep the reported reason: work on a message that a full topic evicted may still finish.
@@ -175,8 +170,7 @@ impl SessionState {
         // Step 4: the rest were in flight when the streams broke and never arrived. Release them, or they would stay
         // leased to a consumer that does not have them.
         for lease in unseen {
-            self.settle
-                .settle(lease, Outcome::Release { delay_ms: None });
+            self.settle.settle(lease, Outcome::Release { delay_ms: None });
         }
         // Step 5: withhold credit until all these settlements are resolved.
         self.settle.repeat();

@@ -48,8 +48,7 @@ impl Session {
 
     /// Waits until the application holds no delivery and every settlement has a response.
     pub async fn all_settled(&self) {
-        self.wait_until(|state| state.taken.is_empty() && state.settle.pending() == 0)
-            .await;
+        self.wait_until(|state| state.taken.is_empty() && state.settle.pending() == 0).await;
     }
 
     /// Waits until the session is no longer open.
@@ -64,8 +63,7 @@ impl Session {
     }
 
     pub async fn ended(&self) {
-        self.wait_until(|state| matches!(state.phase, Phase::Ended(_)))
-            .await;
+        self.wait_until(|state| matches!(state.phase, Phase::Ended(_))).await;
     }
 
     /// Waits for a condition whose changes signal `progress`.

@@ -66,8 +66,7 @@ impl Session {
 
     /// Waits until the broker has said whether this consumer is active or on standby.
     pub async fn role_known(&self) {
-        self.wait_until(|state| state.stream.active.is_some() || state.phase != Phase::Open)
-            .await;
+        self.wait_until(|state| state.stream.active.is_some() || state.phase != Phase::Open).await;
     }
 
     /// Records that a seek has completed. Buffered and in-flight messages may predate it, so the application gets

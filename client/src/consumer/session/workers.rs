@@ -109,8 +109,7 @@ impl Session {
         let is_waiting = !state.buffer.is_empty();
         state.worker.record_check(is_waiting);
         let is_stalled = state.worker.is_stalled();
-        self.buffer_watched
-            .store(is_waiting || is_stalled, Ordering::Relaxed);
+        self.buffer_watched.store(is_waiting || is_stalled, Ordering::Relaxed);
         let waker = state.waker.take_if(|_| is_stalled);
         drop(state);
         if is_stalled {
@@ -179,10 +178,7 @@ mod tests {
 
     #[test]
     fn a_worker_whose_handlers_always_block_stops_stalling_until_it_has_caught_up() {
-        let mut worker = WorkerState {
-            is_worker: true,
-            ..WorkerState::default()
-        };
+        let mut worker = WorkerState { is_worker: true, ..WorkerState::default() };
         let block = |worker: &mut WorkerState, checks: u32| {
             (0..checks).for_each(|_| worker.record_check(true));
             worker.record_run()

@@ -43,10 +43,7 @@ pub(super) struct Pass<'a> {
 
 impl Gate {
     pub fn new(limit: Option<Arc<Semaphore>>) -> Self {
-        Self {
-            limit,
-            keys: Mutex::default(),
-        }
+        Self { limit, keys: Mutex::default() }
     }
 
     /// Waits until the handler of this message may start. Cancel-safe.
@@ -64,9 +61,7 @@ impl Gate {
             None => None,
             Some(limit) => match Arc::clone(limit).try_acquire_owned() {
                 Ok(slot) => Some(slot),
-                Err(_) => Box::pin(extending(lease, Arc::clone(limit).acquire_owned()))
-                    .await
-                    .ok(),
+                Err(_) => Box::pin(extending(lease, Arc::clone(limit).acquire_owned())).await.ok(),
             },
         };
         let running = (!key.is_empty()).then(|| {
@@ -78,12 +73,7 @@ impl Gate {
             self.keys.lock().insert(key.to_vec(), Arc::clone(&running));
             running
         });
-        Pass {
-            gate: self,
-            key,
-            running,
-            _slot: slot,
-        }
+        Pass { gate: self, key, running, _slot: slot }
     }
 
     fn cancelled_handler(&self, key: &[u8], offset: Offset) -> Option<Arc<Running>> {
@@ -105,10 +95,7 @@ impl Drop for Pass<'_> {
     fn drop(&mut self) {
         if let Some(running) = &self.running {
             let mut keys = self.gate.keys.lock();
-            if keys
-                .get(self.key)
-                .is_some_and(|last| Arc::ptr_eq(last, running))
-            {
+            if keys.get(self.key).is_some_and(|last| Arc::ptr_eq(last, running)) {
                 keys.remove(self.key);
             }
             running.stopped.cancel();

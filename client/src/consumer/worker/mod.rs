@@ -70,12 +70,7 @@ pub struct WorkerBuilder {
 impl WorkerBuilder {
     pub(crate) fn new(subscribe: SubscribeBuilder) -> Self {
         let concurrency = std::thread::available_parallelism().map_or(1, usize::from);
-        Self {
-            subscribe,
-            concurrency,
-            drain_timeout: DRAIN_TIMEOUT,
-            shared_limit: None,
-        }
+        Self { subscribe, concurrency, drain_timeout: DRAIN_TIMEOUT, shared_limit: None }
     }
 
     /// Sets the maximum number of concurrent handlers, at least 1. Default: the number of processors.
@@ -200,16 +195,10 @@ impl OpenWorker {
         };
         // Stop new deliveries, which would only sit in the buffer until the slowest handler finished.
         subscription.session.0.detach();
-        if timeout(self.drain_timeout, stats.count_all(&mut running))
-            .await
-            .is_err()
-        {
+        if timeout(self.drain_timeout, stats.count_all(&mut running)).await.is_err() {
             // An aborted task drops its lease, which releases the message.
             stats.released += running.abort() as u64;
-            if timeout(ABORT_TIMEOUT, stats.count_all(&mut running))
-                .await
-                .is_err()
-            {
+            if timeout(ABORT_TIMEOUT, stats.count_all(&mut running)).await.is_err() {
                 tracing::warn!(
                     handlers = running.tasks(),
                     "stopping without the handlers that block their threads"
@@ -266,9 +255,7 @@ where
     };
     let delivery = Delivery::new(Arc::clone(&shared.session), buffered);
     let span = handler_span(&shared.span, &shared.source, &delivery);
-    run_handler(shared, delivery, is_full)
-        .instrument(span)
-        .await
+    run_handler(shared, delivery, is_full).instrument(span).await
 }
 
 /// Runs the handler for one delivery and settles it. If every slot is occupied at that point, the next message depends
@@ -333,19 +320,12 @@ where
         Outcome::Ack if shared.session.origin.is_job_session => {
             return TaskEnd::Acking(settle(lease, Outcome::Ack, outputs.report, true));
         }
-        outcome => (
-            outcome.clone(),
-            settle(lease, outcome, outputs.report, is_full()).await,
-        ),
+        outcome => (outcome.clone(), settle(lease, outcome, outputs.report, is_full()).await),
     };
     if !matches!(outcome, Outcome::Ack) {
         Box::pin(shared.failures.write(&shared.source, &received, &outcome)).await;
     }
-    TaskEnd::Done(TaskResult::Settled {
-        outcome,
-        panicked,
-        result,
-    })
+    TaskEnd::Done(TaskResult::Settled { outcome, panicked, result })
 }
 
 /// Returns a message whose handler has not started.
@@ -375,10 +355,7 @@ async fn ack_and_send(
     outputs: JobOutputs,
     trace: Option<TraceContext>,
 ) -> (Outcome, Result<(), Error>) {
-    let (error, lease) = match lease
-        .ack_and_send(outputs.messages, trace, outputs.report)
-        .await
-    {
+    let (error, lease) = match lease.ack_and_send(outputs.messages, trace, outputs.report).await {
         Ok(_) => return (Outcome::Ack, Ok(())),
         Err((error, None)) => return (Outcome::Ack, Err(error)),
         Err((error, Some(lease))) => (error, lease),
@@ -388,14 +365,9 @@ async fn ack_and_send(
         ErrorClass::RequestFatal | ErrorClass::Version => {
             Outcome::Nack(Nack::new(format!("cannot publish the outputs: {error}")))
         }
-        _ => Outcome::Release {
-            delay: Some(Duration::from_millis(DROPPED_DELAY_MS)),
-        },
+        _ => Outcome::Release { delay: Some(Duration::from_millis(DROPPED_DELAY_MS)) },
     };
-    (
-        outcome.clone(),
-        settle(lease, outcome, Report::None, true).await,
-    )
+    (outcome.clone(), settle(lease, outcome, Report::None, true).await)
 }
 
 fn handler_span(parent: &Span, source: &JobSource, delivery: &Delivery) -> Span {
@@ -451,17 +423,10 @@ impl WorkerStats {
             None | Some(TaskResult::Idle) => return,
             Some(TaskResult::Stopped(reason)) => {
                 self.timed_out += 1;
-                tracing::warn!(
-                    ?reason,
-                    "a handler was cancelled because its lease was lost"
-                );
+                tracing::warn!(?reason, "a handler was cancelled because its lease was lost");
                 return;
             }
-            Some(TaskResult::Settled {
-                outcome,
-                panicked,
-                result,
-            }) => (outcome, panicked, result),
+            Some(TaskResult::Settled { outcome, panicked, result }) => (outcome, panicked, result),
         };
         match outcome {
             Outcome::Ack => self.acked += 1,

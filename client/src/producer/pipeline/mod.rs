@@ -221,27 +221,19 @@ impl Pipeline {
         self.numbered |= sequence.is_some();
         let sequence = sequence.unwrap_or(self.last_assigned.next());
         if sequence <= self.last_assigned {
-            return Err(Error::SequenceNotRising {
-                last: self.last_assigned,
-                given: sequence,
-            });
+            return Err(Error::SequenceNotRising { last: self.last_assigned, given: sequence });
         }
         // 2. Close the open batch if the message does not fit. Also close it at `inherited`, so that a batch is either
         // entirely a repeat of an earlier producer's messages or entirely new.
         let crosses =
             |filling: &Filling| filling.first() <= self.inherited && sequence > self.inherited;
-        if self
-            .filling
-            .as_ref()
-            .is_some_and(|f| f.is_full_for(bytes) || crosses(f))
-        {
+        if self.filling.as_ref().is_some_and(|f| f.is_full_for(bytes) || crosses(f)) {
             self.close_filling(now());
         }
         // 3. Encode the message into the open batch. This is the only copy that the pipeline makes.
         let capacity = self.last_batch_bytes.max(bytes);
-        let filling = self
-            .filling
-            .get_or_insert_with(|| Filling::new(capacity, &self.failures, now()));
+        let filling =
+            self.filling.get_or_insert_with(|| Filling::new(capacity, &self.failures, now()));
         let sender = Sender::current();
         let (results, index) = filling.push(message, sequence, sender);
         if filling.is_full() {
@@ -333,11 +325,7 @@ impl Pipeline {
     /// # Errors
     /// `SequenceBroken` if no later message may be sent.
     pub fn expire(&mut self, now: Instant, wakeups: &mut Wakeups) -> Result<(), Error> {
-        let PipelineConfig {
-            linger,
-            send_timeout,
-            ..
-        } = self.config;
+        let PipelineConfig { linger, send_timeout, .. } = self.config;
         self.expire_pressure(now);
         // A batch times out as a whole. While nothing can be sent, close the open batch regularly so that recent
         // messages do not fail together with old ones.
@@ -357,10 +345,7 @@ impl Pipeline {
         let is_renewed = self.renewal.1.is_some_and(|at| at > limit);
         let old = |batch: &Batch| batch.since <= limit && !is_renewed;
         while self.to_resend.front().is_some_and(old) {
-            let batch = self
-                .to_resend
-                .pop_front()
-                .expect("the loop condition found an entry");
+            let batch = self.to_resend.pop_front().expect("the loop condition found an entry");
             self.fail_unsent(batch, wakeups);
         }
         for batch in self.sent.iter_mut().take_while(|batch| old(batch)) {
@@ -368,10 +353,7 @@ impl Pipeline {
             batch.abandon(wakeups);
         }
         while self.waiting.front().is_some_and(old) {
-            let batch = self
-                .waiting
-                .pop_front()
-                .expect("the loop condition found an entry");
+            let batch = self.waiting.pop_front().expect("the loop condition found an entry");
             self.fail_unsent(batch, wakeups);
         }
         self.check_sequence_intact()
@@ -558,8 +540,7 @@ impl Pipeline {
         let (count, bytes) = (batch.count, batch.bytes.len());
         let batch = batch.trim();
         let gone = count - batch.count;
-        self.pending
-            .take(u64::from(gone), bytes - batch.bytes.len());
+        self.pending.take(u64::from(gone), bytes - batch.bytes.len());
         self.unsent.add(u64::from(batch.count), batch.bytes.len());
         self.to_resend.push_back(batch);
     }

@@ -26,13 +26,9 @@ pub struct Pressure {
 impl Pipeline {
     pub fn pressure(&self) -> Option<Pressure> {
         match self.last_refusal {
-            Some(Error::Backpressure {
-                reason,
-                retry_after,
-            }) => Some(Pressure {
-                reason,
-                retry_after,
-            }),
+            Some(Error::Backpressure { reason, retry_after }) => {
+                Some(Pressure { reason, retry_after })
+            }
             _ => self.announced,
         }
     }
@@ -40,18 +36,12 @@ impl Pipeline {
     /// Returns the error that explains why there is no capacity.
     pub fn backpressure(&self) -> Error {
         if self.credit.is_none() {
-            return Error::Timeout {
-                what: "waiting for the connection to the broker",
-            };
+            return Error::Timeout { what: "waiting for the connection to the broker" };
         }
-        let pressure = self.pressure().unwrap_or(Pressure {
-            reason: ErrorCode::CommitQueue,
-            retry_after: REFUSED_WAIT,
-        });
-        Error::Backpressure {
-            reason: pressure.reason,
-            retry_after: pressure.retry_after,
-        }
+        let pressure = self
+            .pressure()
+            .unwrap_or(Pressure { reason: ErrorCode::CommitQueue, retry_after: REFUSED_WAIT });
+        Error::Backpressure { reason: pressure.reason, retry_after: pressure.retry_after }
     }
 
     /// Forgets the pressure whose end an idle producer would never learn of.

@@ -55,10 +55,9 @@ impl Pipeline {
             }
             // Reopening fenced the previous epoch, so a batch that is not stored by now never will be.
             batch.in_doubt &= batch.first <= last;
-            batch.stored = batch.in_doubt.then_some(Accepted {
-                offset: None,
-                duplicate: batch.first <= self.inherited,
-            });
+            batch.stored = batch
+                .in_doubt
+                .then_some(Accepted { offset: None, duplicate: batch.first <= self.inherited });
             self.waiting.push_back(batch);
         }
         // Restart the chain where the broker is.

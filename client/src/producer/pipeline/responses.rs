@@ -24,10 +24,9 @@ impl Pipeline {
         for row in &ack.rows {
             self.row(row, wakeups)?;
         }
-        self.announced = ack.pressure.map(|reason| Pressure {
-            reason,
-            retry_after: retry_after(Some(ack.retry_after_ms)),
-        });
+        self.announced = ack
+            .pressure
+            .map(|reason| Pressure { reason, retry_after: retry_after(Some(ack.retry_after_ms)) });
         self.idle_since = None;
         self.recovered();
         Ok(())

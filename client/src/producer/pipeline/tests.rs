@@ -18,10 +18,7 @@ use millpond_protocol::hot::{AckKind, AckRow, PublishAck};
 
 const HANDLE: ProducerHandle = ProducerHandle(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
-const WIDE: Credit = Credit {
-    max_messages: 1 << 40,
-    max_bytes: 1 << 40,
-};
+const WIDE: Credit = Credit { max_messages: 1 << 40, max_bytes: 1 << 40 };
 
 fn opened(last: u64, credit: Credit) -> ProducerOpened {
     ProducerOpened {
@@ -54,9 +51,7 @@ fn outcome(slot: &Slot) -> Option<PublishResult> {
     let context = Context::from_waker(Waker::noop());
     match slot.results.slots.poll(slot.index, &context) {
         Poll::Ready((nth, Ok(accepted))) => Some(Ok(Accepted {
-            offset: accepted
-                .offset
-                .map(|first| Offset(first.0 + u64::from(nth))),
+            offset: accepted.offset.map(|first| Offset(first.0 + u64::from(nth))),
             ..accepted
         })),
         Poll::Ready((_, error)) => Some(error),
@@ -101,26 +96,18 @@ fn appended(last: u64, offset: u64, count: u32) -> PublishAck {
 }
 
 fn good(offset: u64) -> Option<PublishResult> {
-    Some(Ok(Accepted {
-        offset: Some(Offset(offset)),
-        duplicate: false,
-    }))
+    Some(Ok(Accepted { offset: Some(Offset(offset)), duplicate: false }))
 }
 
 #[test]
 fn a_frame_announces_more_data_only_if_that_needs_no_ack_first() {
     let now = Instant::now();
-    let credit = |max_messages, max_bytes| Credit {
-        max_messages,
-        max_bytes,
-    };
+    let credit = |max_messages, max_bytes| Credit { max_messages, max_bytes };
     // Eight messages, each in its own batch.
     let quarter = "m".repeat(BEHIND_BYTES_MUCH / 4);
-    for (credit, much) in [
-        (credit(8, 1 << 40), 4),
-        (credit(7, 1 << 40), 0),
-        (credit(8, 7 * quarter.len() as u64), 0),
-    ] {
+    for (credit, much) in
+        [(credit(8, 1 << 40), 4), (credit(7, 1 << 40), 0), (credit(8, 7 * quarter.len() as u64), 0)]
+    {
         let mut pipeline = pipeline(0, WIDE);
         (0..8).for_each(|_| drop(push(&mut pipeline, &quarter, now)));
         pipeline.credit = Some(credit);
@@ -151,10 +138,7 @@ fn messages_refused_by_a_full_topic_are_resent_in_smaller_frames() {
         } else {
             taken += u64::from(sent.count);
             pipeline
-                .acked(
-                    &appended(taken, taken - u64::from(sent.count), sent.count),
-                    wakeups,
-                )
+                .acked(&appended(taken, taken - u64::from(sent.count), sent.count), wakeups)
                 .unwrap();
         }
     }
@@ -253,9 +237,7 @@ fn the_send_timeout_starts_after_the_linger_time() {
     pipeline.expire(now + TIMEOUT, wakeups).unwrap();
     assert!(frame(&mut pipeline, now + TIMEOUT).is_none());
     assert!(frame(&mut pipeline, now + 2 * TIMEOUT).is_some());
-    pipeline
-        .expire(now + 3 * TIMEOUT - Duration::from_secs(1), wakeups)
-        .unwrap();
+    pipeline.expire(now + 3 * TIMEOUT - Duration::from_secs(1), wakeups).unwrap();
     assert_eq!(outcome(&slot), None);
     pipeline.expire(now + 3 * TIMEOUT, wakeups).unwrap();
     assert_eq!(outcome(&slot), Some(Err(Error::Ambiguous)));
@@ -302,10 +284,7 @@ fn a_producer_that_was_forgotten_sends_nothing_before_it_is_open_again() {
     assert_eq!(verdicts, [Verdict::Continue, Verdict::Reopen]);
     assert!(frame(&mut pipeline, now).is_none());
     pipeline.lost();
-    let other = ProducerOpened {
-        producer: ProducerKey(2),
-        ..opened(0, WIDE)
-    };
+    let other = ProducerOpened { producer: ProducerKey(2), ..opened(0, WIDE) };
     pipeline.reopened(&other, wakeups).unwrap();
     assert_eq!(frame(&mut pipeline, now).unwrap().count, 1);
     assert!(slots.iter().all(|(slot, _)| outcome(slot).is_none()));
@@ -349,10 +328,7 @@ fn nothing_is_sent_until_every_frame_after_a_refusal_has_a_response() {
     assert!(frame(&mut pipeline, later).is_none());
     let gap = refusal(&slots[1].1, 0, ErrorCode::SequenceGap);
     pipeline.refused(&gap, now, wakeups).unwrap();
-    assert!(
-        frame(&mut pipeline, now).is_none(),
-        "the broker asked for a delay"
-    );
+    assert!(frame(&mut pipeline, now).is_none(), "the broker asked for a delay");
     let again = frame(&mut pipeline, later).unwrap();
     assert_eq!((again.previous, again.count), (Sequence(0), 1));
     let again = frame(&mut pipeline, later).unwrap();
@@ -394,17 +370,11 @@ fn a_batch_larger_than_the_credit_goes_out_in_parts() {
         push(&mut pipeline, text, now);
     }
     pipeline.lost();
-    let narrow = Credit {
-        max_messages: 2,
-        ..WIDE
-    };
+    let narrow = Credit { max_messages: 2, ..WIDE };
     pipeline.reopened(&opened(0, narrow), wakeups).unwrap();
     assert_eq!(frame(&mut pipeline, now).unwrap().count, 2);
     assert!(frame(&mut pipeline, now).is_none());
-    let more = PublishAck {
-        credit: WIDE,
-        ..PublishAck::default()
-    };
+    let more = PublishAck { credit: WIDE, ..PublishAck::default() };
     pipeline.acked(&more, wakeups).unwrap();
     let rest = frame(&mut pipeline, now).unwrap();
     assert_eq!((rest.previous, rest.count), (Sequence(2), 1));
@@ -413,16 +383,10 @@ fn a_batch_larger_than_the_credit_goes_out_in_parts() {
 #[test]
 fn without_credit_there_is_no_capacity() {
     let now = Instant::now();
-    let narrow = Credit {
-        max_messages: 1,
-        ..WIDE
-    };
+    let narrow = Credit { max_messages: 1, ..WIDE };
     let mut pipeline = pipeline(0, narrow);
     push(&mut pipeline, "a", now);
-    let full = pipeline
-        .push(&Message::new("b"), None, || now)
-        .err()
-        .unwrap();
+    let full = pipeline.push(&Message::new("b"), None, || now).err().unwrap();
     assert_eq!(full.class(), ErrorClass::Backpressure);
 }
 
@@ -432,10 +396,7 @@ fn a_sequence_must_rise() {
     let mut pipeline = pipeline(4, WIDE);
     let message = Message::new("a");
     let low = pipeline.push(&message, Some(Sequence(4)), || now).err();
-    let expected = Error::SequenceNotRising {
-        last: Sequence(4),
-        given: Sequence(4),
-    };
+    let expected = Error::SequenceNotRising { last: Sequence(4), given: Sequence(4) };
     assert_eq!(low, Some(expected));
     let skipped = pipeline.push(&message, Some(Sequence(40)), || now).unwrap();
     assert_eq!(skipped.sequence, Sequence(40));
@@ -460,10 +421,7 @@ fn an_outbox_row_that_the_broker_has_is_a_duplicate() {
     let mut ack = appended(5, 9, 1);
     ack.rows[0].kind = AckKind::Duplicate;
     pipeline.acked(&ack, wakeups).unwrap();
-    let duplicate = Accepted {
-        offset: Some(Offset(9)),
-        duplicate: true,
-    };
+    let duplicate = Accepted { offset: Some(Offset(9)), duplicate: true };
     assert_eq!(outcome(&slot), Some(Ok(duplicate)));
 }
 
@@ -518,10 +476,7 @@ fn a_message_known_to_be_stored_succeeds_without_an_offset() {
     pipeline.refused(&low, young, wakeups).unwrap();
     assert_eq!(pipeline.expire(now + TIMEOUT, wakeups), Ok(()));
     pipeline.fail(&Error::Closed, wakeups);
-    let somewhere = Accepted {
-        offset: None,
-        duplicate: false,
-    };
+    let somewhere = Accepted { offset: None, duplicate: false };
     for slot in &slots {
         assert_eq!(outcome(slot), Some(Ok(somewhere)));
     }
@@ -535,10 +490,7 @@ fn a_new_deduplication_state_cannot_resolve_messages_in_doubt() {
     let doubtful = push(&mut pipeline, "a", now);
     frame(&mut pipeline, now).unwrap();
     pipeline.lost();
-    let other = ProducerOpened {
-        producer: ProducerKey(2),
-        ..opened(0, WIDE)
-    };
+    let other = ProducerOpened { producer: ProducerKey(2), ..opened(0, WIDE) };
     pipeline.reopened(&other, wakeups).unwrap();
     assert_eq!(outcome(&doubtful), Some(Err(Error::Ambiguous)));
     assert!(pipeline.is_empty());
@@ -585,12 +537,7 @@ impl Broker {
         };
         for &sequence in old {
             let offset = self.log.iter().position(|&s| s == sequence);
-            self.row(
-                sequence,
-                offset.expect("accepted once"),
-                1,
-                AckKind::Duplicate,
-            );
+            self.row(sequence, offset.expect("accepted once"), 1, AckKind::Duplicate);
         }
         if let Some(code) = code {
             let mut refused = refusal(publish, self.last, code);
@@ -618,11 +565,7 @@ impl Broker {
         match self.responses.pop_front() {
             None => return false,
             Some(ModelResponse::Ack(row)) => {
-                let ack = PublishAck {
-                    credit: WIDE,
-                    rows: vec![row],
-                    ..PublishAck::default()
-                };
+                let ack = PublishAck { credit: WIDE, rows: vec![row], ..PublishAck::default() };
                 pipeline.acked(&ack, wakeups).unwrap();
             }
             Some(ModelResponse::Refused(refused)) => {
@@ -751,10 +694,7 @@ fn an_idle_producer_keeps_only_the_pressure_whose_end_the_broker_announces() {
     for (reason, is_kept) in [(ErrorCode::DiskLow, true), (ErrorCode::Quota, false)] {
         let (now, wakeups) = (Instant::now(), &mut Wakeups::default());
         let mut pipeline = pipeline(0, WIDE);
-        let pressed = PublishAck {
-            pressure: Some(reason),
-            ..PublishAck::default()
-        };
+        let pressed = PublishAck { pressure: Some(reason), ..PublishAck::default() };
         pipeline.acked(&pressed, wakeups).unwrap();
         pipeline.expire(now, wakeups).unwrap();
         assert!(pipeline.pressure().is_some());
@@ -785,11 +725,7 @@ fn a_small_batch_waits_for_an_ack_while_several_frames_are_in_flight() {
     let mut pipeline = pipeline(0, WIDE);
     for n in 0..COALESCE_FRAMES {
         push(&mut pipeline, "a", now);
-        assert_eq!(
-            frame(&mut pipeline, now).map(|f| f.count),
-            Some(1),
-            "frame {n}"
-        );
+        assert_eq!(frame(&mut pipeline, now).map(|f| f.count), Some(1), "frame {n}");
     }
     push(&mut pipeline, "b", now);
     push(&mut pipeline, "c", now);

@@ -46,9 +46,7 @@ impl PublishStreams {
     /// Returns the publish streams of a connection, which last as long as it does.
     pub fn of(link: &Link) -> &Self {
         let streams = link.publishing.get_or_init(|| Box::new(Self::default()));
-        streams
-            .downcast_ref()
-            .expect("only this function sets the field")
+        streams.downcast_ref().expect("only this function sets the field")
     }
 
     /// Opens a producer on a stream that has capacity. This assigns the handle in `request`.
@@ -178,12 +176,7 @@ impl Registration {
         let close_frame = close_frame(self.slot.handle, self.leaving);
         self.slot.stream.push(close_frame);
         let _ = timeout(FINISH_TIMEOUT, &mut self.ended).await;
-        self.slot
-            .stream
-            .state
-            .lock()
-            .producers
-            .remove(&self.slot.handle);
+        self.slot.stream.state.lock().producers.remove(&self.slot.handle);
     }
 }
 
@@ -215,35 +208,22 @@ impl PublishStream {
         {
             return None;
         }
-        let request = OpenProducer {
-            handle,
-            ..request.clone()
-        };
+        let request = OpenProducer { handle, ..request.clone() };
         let frame = match io::encode(FrameType::OpenProducer, &request) {
             Ok(frame) => frame,
             Err(end) => return Some(Err(end)),
         };
         state.highest = handle;
-        let producer = StreamProducer {
-            opening: Some(opened_sender),
-            core: None,
-            ended: Some(ended_sender),
-        };
+        let producer =
+            StreamProducer { opening: Some(opened_sender), core: None, ended: Some(ended_sender) };
         state.producers.insert(handle, producer);
         self.push_to(state, WriterTask::Write(frame));
-        let slot = StreamSlot {
-            stream: Arc::clone(self),
-            handle,
-        };
+        let slot = StreamSlot { stream: Arc::clone(self), handle };
         let leaving = match request.resume {
             Some(_) => Leaving::ForNow,
             None => Leaving::ForGood,
         };
-        let registration = Registration {
-            slot,
-            ended,
-            leaving,
-        };
+        let registration = Registration { slot, ended, leaving };
         Some(Ok((registration, response)))
     }
 
@@ -299,9 +279,7 @@ impl PublishStream {
 
     fn take_tasks(&self, schedule: &mut WriteSchedule, out: &mut Outgoing) {
         let mut state = self.state.lock();
-        let StreamState {
-            tasks, producers, ..
-        } = &mut *state;
+        let StreamState { tasks, producers, .. } = &mut *state;
         for handle in schedule.due.drain(..) {
             schedule.queue.extend(turn(producers, handle));
         }
@@ -351,16 +329,10 @@ impl PublishStream {
             StreamEnd::Refused(error) => Error::from(error.clone()).is_retriable(),
             _ => false,
         };
-        for sender in producers
-            .into_values()
-            .filter_map(|producer| producer.ended)
-        {
+        for sender in producers.into_values().filter_map(|producer| producer.ended) {
             // The producer may already have left.
-            let _ = sender.send(if is_busy {
-                RegistrationEnd::Busy
-            } else {
-                RegistrationEnd::Reopen
-            });
+            let _ =
+                sender.send(if is_busy { RegistrationEnd::Busy } else { RegistrationEnd::Reopen });
         }
     }
 }

@@ -112,11 +112,7 @@ impl StreamProducer {
             Some(Error::Fenced) => RegistrationEnd::Fatal(Error::Fenced),
             Some(error) => {
                 tracing::info!(%error, "the broker ended a producer");
-                if error.is_retriable() {
-                    RegistrationEnd::Busy
-                } else {
-                    RegistrationEnd::Reopen
-                }
+                if error.is_retriable() { RegistrationEnd::Busy } else { RegistrationEnd::Reopen }
             }
         };
         if let Some(sender) = self.ended {

@@ -44,7 +44,6 @@ impl<'a> SolitarySlot<'a> {
     }
 
     pub fn refused(&self, refused: &PublishRefused) -> Result<Verdict, String> {
-        self.core
-            .refused(&self.slot.stream, self.slot.handle, refused)
+        self.core.refused(&self.slot.stream, self.slot.handle, refused)
     }
 }

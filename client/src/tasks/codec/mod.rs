@@ -92,10 +92,7 @@ fn without_types(payload: &[u8]) -> Option<&[u8]> {
 pub(super) fn members(container: &str) -> impl Iterator<Item = &str> {
     let mut rest = container.trim_start().get(1..).unwrap_or_default();
     std::iter::from_fn(move || {
-        let text = rest
-            .trim_start()
-            .trim_start_matches([',', ':'])
-            .trim_start();
+        let text = rest.trim_start().trim_start_matches([',', ':']).trim_start();
         let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
         // The closing bracket is no value.
         values.next()?.ok()?;
@@ -126,9 +123,9 @@ pub(super) fn decode_saved<V: DeserializeOwned>(json: &str) -> Result<V, String>
 
 fn within(text: String, bytes_max: usize) -> Result<String, String> {
     match text.len() {
-        bytes if bytes > bytes_max => Err(format!(
-            "it has {bytes} bytes as JSON, but the limit is {bytes_max}"
-        )),
+        bytes if bytes > bytes_max => {
+            Err(format!("it has {bytes} bytes as JSON, but the limit is {bytes_max}"))
+        }
         _ => Ok(text),
     }
 }

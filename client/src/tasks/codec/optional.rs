@@ -35,19 +35,11 @@ pub(in crate::tasks) fn header_for<T: Serialize + DeserializeOwned>(
         let value: T =
             serde_json::from_str(&without_nulls(payload, |it| names.contains(&it))).ok()?;
         let again = count_nulls(&serde_json::to_string(&value).ok()?);
-        let names = names
-            .iter()
-            .filter(|&&name| again.get(name) == nulls.get(name));
+        let names = names.iter().filter(|&&name| again.get(name) == nulls.get(name));
         Some(Vec::from_iter(names.map(|&name| name.to_owned())))
     };
     let is_plain = |name: &&str| name.len() <= NAME_BYTES_MAX && !name.contains([',', '\\']);
-    let names = Vec::from_iter(
-        nulls
-            .keys()
-            .map(String::as_str)
-            .filter(is_plain)
-            .take(NAMES_MAX),
-    );
+    let names = Vec::from_iter(nulls.keys().map(String::as_str).filter(is_plain).take(NAMES_MAX));
     // If the type requires one of them, each is tried alone.
     let unused = unused_among(&names)
         .unwrap_or_else(|| names.chunks(1).filter_map(unused_among).flatten().collect());
@@ -67,10 +59,8 @@ pub(super) fn decode_with<T>(
     let (Ok(text), Ok(header)) = (str::from_utf8(payload), str::from_utf8(header)) else {
         return Err(problem);
     };
-    let (mut text, mut names) = (
-        text.to_owned(),
-        Vec::from_iter(header.split(',').take(NAMES_MAX)),
-    );
+    let (mut text, mut names) =
+        (text.to_owned(), Vec::from_iter(header.split(',').take(NAMES_MAX)));
     while let Some(index) = names.iter().position(|name| is_unknown(name, &problem)) {
         let unknown = names.swap_remove(index);
         text = without_nulls(&text, |name| name == unknown);
@@ -84,9 +74,7 @@ pub(super) fn decode_with<T>(
 
 /// Reads the text that serde has for `deny_unknown_fields`. This crate has the same, with the field's path.
 fn is_unknown(name: &str, problem: &str) -> bool {
-    let path = problem
-        .strip_prefix("unknown field `")
-        .and_then(|rest| rest.split('`').next());
+    let path = problem.strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
     let parents = path.and_then(|path| path.strip_suffix(name));
     !name.is_empty() && parents.is_some_and(|it| it.is_empty() || it.ends_with('.'))
 }

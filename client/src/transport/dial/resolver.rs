@@ -77,10 +77,7 @@ impl Resolver {
     /// The lookup failed or timed out, and none has succeeded before.
     pub async fn resolve(&self, mut limit: Duration) -> Result<Resolved, Error> {
         if let Ok(ip) = self.host.parse::<IpAddr>() {
-            return Ok(Resolved {
-                addresses: vec![SocketAddr::new(ip, self.port)],
-                failure: None,
-            });
+            return Ok(Resolved { addresses: vec![SocketAddr::new(ip, self.port)], failure: None });
         }
         if !self.state.borrow().addresses.is_empty() {
             limit = DNS_REFRESH_WAIT.min(limit / 2);
@@ -102,10 +99,7 @@ impl Resolver {
         });
         match failure {
             Some(failure) if state.addresses.is_empty() => Err(failure),
-            failure => Ok(Resolved {
-                addresses: state.addresses.clone(),
-                failure,
-            }),
+            failure => Ok(Resolved { addresses: state.addresses.clone(), failure }),
         }
     }
 
@@ -187,10 +181,7 @@ mod tests {
         let (respond, response) = oneshot::channel();
         let resolver = scripted(vec![async { Ok(response.await.unwrap()) }.boxed()]);
         let error = resolver.resolve(SHORT).await.unwrap_err().to_string();
-        assert!(
-            error.contains("\"queue.test\" cannot be resolved: no name server"),
-            "{error}"
-        );
+        assert!(error.contains("\"queue.test\" cannot be resolved: no name server"), "{error}");
         assert!(!error.contains("UDP"), "{error}");
         respond.send(addresses("127.0.0.1:1")).unwrap();
         let resolved = resolver.resolve(LONG).await.unwrap();

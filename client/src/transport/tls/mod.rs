@@ -55,10 +55,7 @@ impl Trust {
         if self.system_roots {
             add_system_roots(&mut roots)?;
         }
-        Ok(Trusted {
-            roots: Arc::new(roots),
-            system_roots: self.system_roots,
-        })
+        Ok(Trusted { roots: Arc::new(roots), system_roots: self.system_roots })
     }
 
     /// Returns true if reading the certificates again may give different ones.
@@ -136,16 +133,12 @@ impl Ca {
             }
         };
         let unusable = |cause: String| {
-            Error::Tls(format!(
-                "no CA certificate can be read from {source}: {cause}"
-            ))
+            Error::Tls(format!("no CA certificate can be read from {source}: {cause}"))
         };
         let certificates = found.map_err(|error| unusable(error.to_string()))?;
         for (number, certificate) in (1..).zip(certificates) {
             roots.add(certificate).map_err(|_| {
-                unusable(format!(
-                    "certificate {number} in it is corrupt; copy the file again"
-                ))
+                unusable(format!("certificate {number} in it is corrupt; copy the file again"))
             })?;
         }
         Ok(())
@@ -189,10 +182,7 @@ mod tests {
     use super::*;
 
     fn config(pem: &[u8]) -> Result<QuicClientConfig, Error> {
-        let trust = Trust {
-            ca: Some(Ca::Pem(pem.to_vec())),
-            system_roots: false,
-        };
+        let trust = Trust { ca: Some(Ca::Pem(pem.to_vec())), system_roots: false };
         trust.load()?.config("localhost")
     }
 

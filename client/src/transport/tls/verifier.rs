@@ -6,8 +6,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use millpond_net::credentials::chain;
 use millpond_net::credentials::Roots;
+use millpond_net::credentials::chain;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -120,11 +120,7 @@ impl Verifier {
             false => format!("{name:?} or {host:?}"),
         };
         if presented.is_empty() {
-            let kind = if host.parse::<IpAddr>().is_ok() {
-                "IP"
-            } else {
-                "DNS"
-            };
+            let kind = if host.parse::<IpAddr>().is_ok() { "IP" } else { "DNS" };
             return format!(
                 "is not valid for {wanted}: it has no subject alternative name, and the common name (CN) does not \
                  count; issue it again, with openssl by adding `-addext subjectAltName={kind}:{host}`"
@@ -132,16 +128,10 @@ impl Verifier {
         }
         // webpki writes each name as `DnsName("a")` or `IpAddress(::1)`.
         let names = presented.iter().take(NAMES_SHOWN_MAX).map(|name| {
-            let inner = name
-                .split_once('(')
-                .map_or(name.as_str(), |(_, inner)| inner);
+            let inner = name.split_once('(').map_or(name.as_str(), |(_, inner)| inner);
             inner.trim_matches(['"', ')'])
         });
-        let more = if presented.len() > NAMES_SHOWN_MAX {
-            " and others"
-        } else {
-            ""
-        };
+        let more = if presented.len() > NAMES_SHOWN_MAX { " and others" } else { "" };
         format!(
             "is not valid for {wanted}, only for {}{more}; connect by one of those names, or add this one to the \
              broker's `tls.names` or to its own certificate",

@@ -271,9 +271,7 @@ pub(crate) fn spells(text: &str, word: &str) -> bool {
 
 /// Parses an array of conditions, or a single one. Commas belong to a condition, so a string is not split.
 pub(crate) fn filter(json: &Json) -> Result<Filter, String> {
-    let items = json
-        .as_array()
-        .map_or(std::slice::from_ref(json), Vec::as_slice);
+    let items = json.as_array().map_or(std::slice::from_ref(json), Vec::as_slice);
     let conditions: Result<Vec<_>, _> = items.iter().map(text).collect();
     Filter::new(conditions?).map_err(|error| error.to_string())
 }
@@ -297,10 +295,7 @@ fn items(json: &Json, split: fn(&str) -> Vec<String>) -> Vec<Json> {
         Json::Array(items) => items.clone(),
         Json::String(text) => {
             let separator = [',', ';'].into_iter().find(|it| text.contains(*it));
-            text.trim()
-                .split(separator.unwrap_or('\n'))
-                .map(Json::from)
-                .collect()
+            text.trim().split(separator.unwrap_or('\n')).map(Json::from).collect()
         }
         single => vec![single.clone()],
     };
@@ -312,9 +307,5 @@ fn items(json: &Json, split: fn(&str) -> Vec<String>) -> Vec<Json> {
 }
 
 fn numbers(items: &[Json], parse: impl Fn(&Json) -> Result<u64, String>) -> Result<Value, String> {
-    items
-        .iter()
-        .map(parse)
-        .collect::<Result<_, _>>()
-        .map(Value::Numbers)
+    items.iter().map(parse).collect::<Result<_, _>>().map(Value::Numbers)
 }

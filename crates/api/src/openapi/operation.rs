@@ -21,11 +21,7 @@ pub(super) struct Operation<'a> {
 
 impl<'a> Paths<'a> {
     pub(super) fn new(generator: &'a mut SchemaGenerator) -> Self {
-        Self {
-            generator,
-            items: Map::new(),
-            tag: "",
-        }
+        Self { generator, items: Map::new(), tag: "" }
     }
 
     /// Adds an operation. `path` is below `/v1`.
@@ -37,12 +33,10 @@ impl<'a> Paths<'a> {
         summary: &str,
     ) -> Operation<'_> {
         let item = self.items.entry(format!("/v1{path}")).or_insert(json!({}));
-        let names = path
-            .split('/')
-            .filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
-        let parameters: Vec<_> = names
-            .map(|name| json!({"$ref": format!("#/components/parameters/{name}")}))
-            .collect();
+        let names =
+            path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
+        let parameters: Vec<_> =
+            names.map(|name| json!({"$ref": format!("#/components/parameters/{name}")})).collect();
         if !parameters.is_empty() {
             item["parameters"] = parameters.into();
         }
@@ -55,10 +49,7 @@ impl<'a> Paths<'a> {
             "summary": summary,
             "responses": {"4XX": error, "5XX": error},
         });
-        Operation {
-            generator: self.generator,
-            object,
-        }
+        Operation { generator: self.generator, object }
     }
 
     pub(super) fn finish(self) -> Map<String, Value> {
@@ -124,20 +115,14 @@ impl Operation<'_> {
     pub(super) fn named_body(self, name: &str, schema: Value) -> Self {
         let is_required = schema.get("required").is_some();
         let reference = requests::define(self.generator, name, schema);
-        self.set(
-            "requestBody",
-            json!({"required": is_required, "content": content(reference)}),
-        )
+        self.set("requestBody", json!({"required": is_required, "content": content(reference)}))
     }
 
     /// Sets the body to an array of at least `min` items.
     pub(super) fn batch(self, min: u32, item: fn(&mut SchemaGenerator) -> Value) -> Self {
         let (items, max) = (item(self.generator), crate::json::request::BATCH_MAX);
         let schema = json!({"type": "array", "items": items, "minItems": min, "maxItems": max});
-        self.set(
-            "requestBody",
-            json!({"required": true, "content": content(schema)}),
-        )
+        self.set("requestBody", json!({"required": true, "content": content(schema)}))
     }
 
     pub(super) fn ok<T: JsonSchema>(self) -> Self {

@@ -32,9 +32,7 @@ pub(super) fn parameters<T: Described>(
     omitted: &[&str],
 ) -> Vec<Value> {
     let parameter = |(name, mut schema): (String, Value)| {
-        let about = schema
-            .as_object_mut()
-            .and_then(|all| all.remove("description"));
+        let about = schema.as_object_mut().and_then(|all| all.remove("description"));
         json!({"name": name, "in": "query", "description": about, "schema": schema})
     };
     let object = Object::of::<T>(generator, true, omitted);
@@ -43,13 +41,8 @@ pub(super) fn parameters<T: Described>(
 
 /// Adds a schema to the document's components, and returns a reference to it.
 pub(super) fn define(generator: &mut SchemaGenerator, name: &str, schema: Value) -> Value {
-    let previous = generator
-        .definitions_mut()
-        .insert(name.to_owned(), schema.clone());
-    assert!(
-        previous.is_none_or(|previous| previous == schema),
-        "two schemas are named {name}"
-    );
+    let previous = generator.definitions_mut().insert(name.to_owned(), schema.clone());
+    assert!(previous.is_none_or(|previous| previous == schema), "two schemas are named {name}");
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
@@ -73,11 +66,7 @@ pub(super) fn settlement(generator: &mut SchemaGenerator) -> Value {
 impl Property for Settlements {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
         let items = settlement_forms(object.generator, ("Worker", SubscriptionName::describe));
-        object.add(
-            name,
-            about,
-            json!({"type": "array", "items": items, "maxItems": BATCH_MAX}),
-        );
+        object.add(name, about, json!({"type": "array", "items": items, "maxItems": BATCH_MAX}));
     }
 }
 
@@ -137,11 +126,7 @@ impl Property for Declarations {
         }
         item["required"] = json!(names);
         let items = define(object.generator, title, item);
-        object.add(
-            name,
-            about,
-            json!({"type": "array", "items": items, "maxItems": BATCH_MAX}),
-        );
+        object.add(name, about, json!({"type": "array", "items": items, "maxItems": BATCH_MAX}));
     }
 }
 
@@ -198,11 +183,7 @@ fn settlement_forms(generator: &mut SchemaGenerator, family: Family) -> Value {
         form::<Extend>(generator, family, "extend"),
         form::<GiveBack>(generator, family, "give_back"),
     ];
-    define(
-        generator,
-        &format!("{}Settlement", family.0),
-        json!({"oneOf": forms}),
-    )
+    define(generator, &format!("{}Settlement", family.0), json!({"oneOf": forms}))
 }
 
 impl Property for JsonText {
@@ -241,8 +222,7 @@ impl<K: Property, T: Copy + Into<u64>> Property for Or<K, T> {
             object.property(name)["default"] = default.into();
         } else {
             // Generators make a field with the keyword `default` mandatory, or send it beside its other spelling.
-            self.0
-                .describe(object, name, &format!("{about} Default: {default}."));
+            self.0.describe(object, name, &format!("{about} Default: {default}."));
         }
     }
 }
@@ -260,10 +240,7 @@ impl<K: Property> Property for Quotable<K> {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
         self.0.describe(object, name, about);
         if !object.is_query {
-            object.extend(
-                name,
-                json!({"type": ["integer", "string"], "pattern": "^[+]?[0-9]+$"}),
-            );
+            object.extend(name, json!({"type": ["integer", "string"], "pattern": "^[+]?[0-9]+$"}));
         }
     }
 }
@@ -310,11 +287,7 @@ impl Property for Duration {
 impl Property for PerSecond {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
         let written = json!({"type": "string", "examples": ["100/s"]});
-        object.add(
-            without_per_s(name),
-            &format!("Like {name}, with a unit."),
-            written,
-        );
+        object.add(without_per_s(name), &format!("Like {name}, with a unit."), written);
         Count(1, u32::MAX).describe(object, name, about);
     }
 }
@@ -350,22 +323,14 @@ impl Property for Headers {
         let map = json!({"type": "object", "additionalProperties": value, "maxProperties": self.0});
         object.add(name, &format!("{about} {names}"), map);
         let list = json!({"type": "array", "items": reference::<NewHeader>(object.generator), "maxItems": self.0});
-        object.add(
-            "header_list",
-            "Replaces `headers`, and may repeat a name.",
-            list,
-        );
+        object.add("header_list", "Replaces `headers`, and may repeat a name.", list);
     }
 }
 
 impl<T: Described> Property for Items<T> {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
         let items = reference::<T>(object.generator);
-        object.add(
-            name,
-            about,
-            json!({"type": "array", "items": items, "maxItems": self.0}),
-        );
+        object.add(name, about, json!({"type": "array", "items": items, "maxItems": self.0}));
         object.required.push(name.to_owned());
     }
 }

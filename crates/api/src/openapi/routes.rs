@@ -17,14 +17,8 @@ const OF_MESSAGES: &[&str] = &["state", "at", "delay", "delay_ms", "running"];
 const OVERVIEW: &str = "It covers what the status does: the first 5,000 topics and subscriptions that the token may see.";
 const TASKS: &str = "It covers the queues of tasks whose topics the token may read or consume.";
 /// The conditions that need a subscription.
-const OF_SUBSCRIPTIONS: &[&str] = &[
-    "state",
-    "reason",
-    "code",
-    "error",
-    "error_contains",
-    "error_shape",
-];
+const OF_SUBSCRIPTIONS: &[&str] =
+    &["state", "reason", "code", "error", "error_contains", "error_shape"];
 
 pub(super) fn describe(api: &mut Paths<'_>) {
     macro_rules! add {

@@ -43,14 +43,7 @@ impl JsonSchema for RulesInForce {
             let schema = with(schema.into(), json!({"description": about}));
             properties.insert(name.to_owned(), nullable(schema));
         };
-        for &TaskSetting {
-            name,
-            field,
-            kind,
-            help,
-            ..
-        } in TASK_SETTINGS
-        {
+        for &TaskSetting { name, field, kind, help, .. } in TASK_SETTINGS {
             match kind {
                 TaskSettingKind::Count | TaskSettingKind::Limit => {
                     add(field, u32::json_schema(generator), help)

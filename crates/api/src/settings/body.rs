@@ -39,10 +39,7 @@ impl<S: Settings> Change<S> {
         {
             change
                 .give_backoff(&backoff)
-                .map_err(|problem| FieldError {
-                    field: BACKOFF,
-                    problem,
-                })?;
+                .map_err(|problem| FieldError { field: BACKOFF, problem })?;
         }
         Ok(change)
     }
@@ -65,17 +62,15 @@ impl<S: Settings> Change<S> {
         match [written, stored].map(|json| json.filter(|json| !json.is_null())) {
             [None, None] => Ok(()),
             [Some(_), Some(_)] => Err(error(name, together_with(field))),
-            [Some(json), None] => self
-                .give_written(setting, &json)
-                .map_err(|problem| error(name, problem)),
-            [None, Some(json)] => self
-                .give_stored(setting, &json)
-                .map_err(|problem| error(field, problem)),
+            [Some(json), None] => {
+                self.give_written(setting, &json).map_err(|problem| error(name, problem))
+            }
+            [None, Some(json)] => {
+                self.give_stored(setting, &json).map_err(|problem| error(field, problem))
+            }
         }?;
-        let problem = self
-            .edit(name)
-            .and_then(Edit::value)
-            .and_then(|value| malformed(setting, value));
+        let problem =
+            self.edit(name).and_then(Edit::value).and_then(|value| malformed(setting, value));
         problem.map_or(Ok(()), |problem| Err(error(name, problem)))
     }
 
@@ -131,11 +126,7 @@ impl<S: Settings> Change<S> {
         let row = |name: &str| S::setting(name).expect("the table has every part of a backoff");
         if json.is_string() || json.is_array() {
             let is_list = json.is_array() || waits(json).len() > 1;
-            let name = if is_list {
-                "backoff_list"
-            } else {
-                "backoff_fixed"
-            };
+            let name = if is_list { "backoff_list" } else { "backoff_fixed" };
             return self.give_written(row(name), json);
         }
         let patch = SubscriptionPatch {

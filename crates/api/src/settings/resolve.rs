@@ -47,11 +47,7 @@ pub fn resolve<S: Settings>(
     {
         return Err(SettingsError::Fixed(setting.name));
     }
-    Ok(Resolved {
-        settings,
-        change: change.clone(),
-        current: current.cloned(),
-    })
+    Ok(Resolved { settings, change: change.clone(), current: current.cloned() })
 }
 
 impl<S: Settings> Change<S> {

@@ -24,11 +24,7 @@ pub fn request<S: Settings>() -> Json {
             properties.insert(name.to_owned(), with(schema, json!({"description": help})));
         };
         if let Some((name, schema)) = daily(setting) {
-            add(
-                name,
-                schema,
-                &format!("Like `{}`, but per day.", setting.field),
-            );
+            add(name, schema, &format!("Like `{}`, but per day.", setting.field));
         }
         if setting.storage == Storage::Backoff {
             let waits = list(Kind::Duration.written_schema());
@@ -146,10 +142,7 @@ fn range<S: Settings>(setting: &Setting<S>) -> Option<(u64, u64)> {
             _ => None,
         }
     };
-    Some((
-        refusal(0).map_or(0, |error| error.min),
-        refusal(max).map_or(max, |error| error.max),
-    ))
+    Some((refusal(0).map_or(0, |error| error.min), refusal(max).map_or(max, |error| error.max)))
 }
 
 const WHOLE_BACKOFF: &str = "The whole backoff: an object, a fixed wait such as `5s`, or a list such as `1s,10s,5m`. \

@@ -21,9 +21,7 @@ impl Settings for SubscriptionSettings {
     const TABLE: &'static [Setting<Self>] = OF_SUBSCRIPTION;
 
     fn check(&self) -> Result<(), SettingsError> {
-        if let Backoff::Exponential {
-            initial_ms, max_ms, ..
-        } = self.config.backoff
+        if let Backoff::Exponential { initial_ms, max_ms, .. } = self.config.backoff
             && initial_ms > max_ms
         {
             return Err(SettingsError::Conflict(format!(
@@ -35,13 +33,10 @@ impl Settings for SubscriptionSettings {
         self.config.check()?;
         self.rules.check()?;
         if let Some(Err(problem)) = self.push_url().map(push::origin) {
-            return Err(SettingsError::Conflict(format!(
-                "the URL in --push {problem}"
-            )));
+            return Err(SettingsError::Conflict(format!("the URL in --push {problem}")));
         }
         let name = self.config.dead_letter.as_deref();
-        name.map_or(Ok(()), check_topic)
-            .map_err(SettingsError::Name)
+        name.map_or(Ok(()), check_topic).map_err(SettingsError::Name)
     }
 
     fn normalize(&mut self) {

@@ -42,9 +42,7 @@ pub enum TaskSettingKind {
 impl TaskSetting {
     /// Returns the settings that an operator may override.
     pub fn overridable() -> impl Iterator<Item = &'static Self> {
-        TASK_SETTINGS
-            .iter()
-            .filter(|it| it.overridden_as().is_some())
+        TASK_SETTINGS.iter().filter(|it| it.overridden_as().is_some())
     }
 
     /// Returns its name in a task's `overridden`. That of a burst is its rate's.
@@ -62,9 +60,7 @@ impl TaskSetting {
     /// Parses the written form of its value into `rules`.
     pub fn give(&self, rules: &mut TaskRules, text: &str) -> Result<(), String> {
         let (min, max) = self.range();
-        let count = count::parse::<u64>(text)
-            .ok()
-            .filter(|it| (min..=max).contains(it));
+        let count = count::parse::<u64>(text).ok().filter(|it| (min..=max).contains(it));
         let value = match self.kind {
             _ if self.is_limit() && spells(text, NONE) => Value::Number(0),
             TaskSettingKind::Rate => Value::Number(rate::parse_per_day(text)?),

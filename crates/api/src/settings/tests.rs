@@ -26,43 +26,26 @@ fn updated(current: &SubscriptionSettings, body: Json) -> Resolved<SubscriptionS
 /// Checks every row, and returns the settings with only that row set.
 fn walk<S: Settings + std::fmt::Debug>() -> Vec<(&'static Setting<S>, S)> {
     let defaults = json!(S::default());
-    for (group, schema) in [
-        ("config", schema::config::<S>()),
-        ("rules", schema::rules::<S>()),
-    ] {
+    for (group, schema) in [("config", schema::config::<S>()), ("rules", schema::rules::<S>())] {
         let names = |json: &Json| json.as_object().unwrap().keys().cloned().collect();
         let (fields, rows): (BTreeSet<_>, BTreeSet<_>) =
             (names(&defaults[group]), names(&schema["properties"]));
-        assert_eq!(
-            fields, rows,
-            "each field of `{group}` needs a row in the table"
-        );
+        assert_eq!(fields, rows, "each field of `{group}` needs a row in the table");
     }
     let request = schema::request::<S>();
     let check = |setting: &'static Setting<S>| {
         let (name, field) = (setting.name, setting.field);
-        assert!(
-            !setting.label.is_empty() && setting.help.ends_with('.'),
-            "{name}"
-        );
+        assert!(!setting.label.is_empty() && setting.help.ends_with('.'), "{name}");
         assert!(
             request["properties"][name].is_object() && request["properties"][field].is_object()
         );
         let written = change::<S>(json!({name: setting.kind.example()})).unwrap();
         let settings = resolve(None, &written).unwrap().settings;
         assert_ne!(settings, S::default(), "{name}");
-        assert_eq!(
-            setting.written(&settings),
-            Some(setting.kind.example()),
-            "{name}"
-        );
+        assert_eq!(setting.written(&settings), Some(setting.kind.example()), "{name}");
         assert_eq!(Change::between(&S::default(), &settings), written, "{name}");
 
-        let group = if setting.storage == Storage::Rule {
-            "rules"
-        } else {
-            "config"
-        };
+        let group = if setting.storage == Storage::Rule { "rules" } else { "config" };
         let stored = change::<S>(json!({field: json!(settings)[group][field]})).unwrap();
         assert_eq!(resolve(None, &stored).unwrap().settings, settings, "{name}");
 
@@ -107,10 +90,7 @@ fn every_subscription_setting_is_the_same_in_all_its_forms() {
             let (patch, rules) = resolved.update("t", "s");
             let mut config = from.config.patched(&patch);
             config.dead_letter.take_if(|name| name == "t.s.dead");
-            assert_eq!(
-                (&config, &from.rules.updated(&rules)),
-                (&to.config, &to.rules)
-            );
+            assert_eq!((&config, &from.rules.updated(&rules)), (&to.config, &to.rules));
             let received = SubscriptionChange::of_update(&patch, rules);
             let received = resolve(Some(from), &received).unwrap().settings;
             assert_eq!(received.config, from.config.patched(&patch));
@@ -150,28 +130,12 @@ fn a_url_brings_its_breaker_codes_unless_others_are_chosen() {
     let implied = Some(vec![1, 2, 3, 502, 503]);
     for (before, body, expected) in [
         (json!({}), json!({"push": url}), implied.clone()),
-        (
-            json!({}),
-            json!({"push": url, "breaker_code": "none"}),
-            None,
-        ),
-        (
-            json!({"breaker_code": [7]}),
-            json!({"push": url}),
-            Some(vec![7]),
-        ),
+        (json!({}), json!({"push": url, "breaker_code": "none"}), None),
+        (json!({"breaker_code": [7]}), json!({"push": url}), Some(vec![7])),
         (json!({"push": url}), json!({"push": other}), implied),
-        (
-            json!({"push": url, "breaker_code": []}),
-            json!({"push": other}),
-            None,
-        ),
+        (json!({"push": url, "breaker_code": []}), json!({"push": other}), None),
         (json!({"push": url}), json!({"push": "none"}), None),
-        (
-            json!({"push": url, "breaker_code": [7]}),
-            json!({"push_url": ""}),
-            Some(vec![7]),
-        ),
+        (json!({"push": url, "breaker_code": [7]}), json!({"push_url": ""}), Some(vec![7])),
     ] {
         let current = created(before).settings;
         let resolved = updated(&current, body);
@@ -192,10 +156,7 @@ fn a_url_brings_its_breaker_codes_unless_others_are_chosen() {
 fn push_settings_that_cannot_take_effect_get_a_warning() {
     let crowded = json!({"push": "https://a.example", "push_concurrency": 9, "max_in_flight": 2});
     for (body, expected) in [
-        (
-            json!({"push_timeout": "5s"}),
-            "until the subscription has a URL",
-        ),
+        (json!({"push_timeout": "5s"}), "until the subscription has a URL"),
         (crowded, "only 2 of the 9"),
     ] {
         let warnings = created(body).warnings(&TopicConfig::default(), Spelling::Keys);
@@ -205,45 +166,25 @@ fn push_settings_that_cannot_take_effect_get_a_warning() {
 
 #[test]
 fn a_part_of_the_backoff_keeps_the_others() {
-    let exponential = |initial_ms, max_ms| Backoff::Exponential {
-        initial_ms,
-        multiplier_milli: 3_000,
-        max_ms,
-    };
+    let exponential =
+        |initial_ms, max_ms| Backoff::Exponential { initial_ms, multiplier_milli: 3_000, max_ms };
     let current = created(json!({"backoff": exponential(5, 50)})).settings;
     for (body, expected) in [
         (json!({"backoff_max": "70ms"}), exponential(5, 70)),
         (json!({"backoff_initial": "1s"}), exponential(1_000, 1_000)),
         (json!({"backoff": "5s"}), Backoff::Fixed { wait_ms: 5_000 }),
-        (
-            json!({"backoff": "1s, 2s"}),
-            Backoff::List {
-                waits_ms: vec![1_000, 2_000],
-            },
-        ),
+        (json!({"backoff": "1s, 2s"}), Backoff::List { waits_ms: vec![1_000, 2_000] }),
     ] {
-        assert_eq!(
-            updated(&current, body).update("t", "s").0.backoff,
-            Some(expected)
-        );
+        assert_eq!(updated(&current, body).update("t", "s").0.backoff, Some(expected));
     }
 }
 
 #[test]
 fn a_null_removes_a_limit_and_leaves_other_settings_absent() {
     let current = created(json!({"max_age": "1h", "lease": "5s", "fair": true})).settings;
-    let after = updated(
-        &current,
-        json!({"max_age_ms": null, "lease": null, "fair": null}),
-    );
-    let config = SubscriptionConfig {
-        max_age_ms: None,
-        ..current.config.clone()
-    };
-    assert_eq!(
-        (after.settings.config, after.settings.rules),
-        (config, current.rules)
-    );
+    let after = updated(&current, json!({"max_age_ms": null, "lease": null, "fair": null}));
+    let config = SubscriptionConfig { max_age_ms: None, ..current.config.clone() };
+    assert_eq!((after.settings.config, after.settings.rules), (config, current.rules));
 }
 
 #[test]
@@ -252,10 +193,7 @@ fn rules_that_are_limits_and_the_dead_letter_topic_can_be_removed() {
     let current = created(given).settings;
     assert_eq!(current.rules.rate_per_hour, Some(1_800));
     let removals = json!({"rate": null, "max_in_flight_per_key": null, "dead_letter": ""});
-    assert_eq!(
-        updated(&current, removals).settings,
-        SubscriptionSettings::default()
-    );
+    assert_eq!(updated(&current, removals).settings, SubscriptionSettings::default());
 }
 
 #[test]
@@ -263,17 +201,11 @@ fn values_that_look_like_removals_get_one_warning() {
     for (body, expected) in [
         (json!({"dead_letter": "none"}), "an empty name restores"),
         (json!({"filter": ["none", "a"]}), "none is ignored"),
-        (
-            json!({"fair": false, "max_in_flight_per_key": 2}),
-            "fair sharing stays on",
-        ),
+        (json!({"fair": false, "max_in_flight_per_key": 2}), "fair sharing stays on"),
     ] {
         let resolved = created(body);
         let warnings = resolved.warnings(&TopicConfig::default(), Spelling::Keys);
-        assert!(
-            matches!(&warnings[..], [only] if only.contains(expected)),
-            "{warnings:?}"
-        );
+        assert!(matches!(&warnings[..], [only] if only.contains(expected)), "{warnings:?}");
         assert_eq!(resolved.change.warnings(Spelling::Keys), warnings);
     }
 }
@@ -313,21 +245,13 @@ fn an_update_that_narrows_a_filter_warns_and_names_the_way_to_pause_a_task() {
         let warnings = resolved.warnings(&TopicConfig::default(), Spelling::Keys);
         let found = warnings.iter().find(|text| text.contains("discards"));
         assert_eq!(found.is_some(), expected.is_some(), "{new}: {warnings:?}");
-        assert!(
-            found
-                .zip(expected)
-                .is_none_or(|(it, part)| it.contains(part)),
-            "{found:?}"
-        );
+        assert!(found.zip(expected).is_none_or(|(it, part)| it.contains(part)), "{found:?}");
     }
 }
 
 #[test]
 fn an_update_of_an_sqs_queue_warns_of_its_redrive_policy() {
-    let resolved = updated(
-        &SubscriptionSettings::default(),
-        json!({"max_deliveries": 7}),
-    );
+    let resolved = updated(&SubscriptionSettings::default(), json!({"max_deliveries": 7}));
     assert!(resolved.sqs_warning("t", SQS_SUBSCRIPTION).is_some());
     assert_eq!(resolved.sqs_warning("t", "work"), None);
 }
@@ -342,16 +266,10 @@ fn a_rate_per_day_is_exact_in_all_its_forms() {
         assert_eq!(row.written(settings), Some(json!(format!("{per_day}/d"))));
         assert_eq!(resolved.change.warnings(Spelling::Flags), [""; 0]);
         assert_eq!(hourly.rules.updated(&rules), settings.rules);
-        assert_eq!(
-            SubscriptionChange::of_update(&patch, rules),
-            resolved.change
-        );
+        assert_eq!(SubscriptionChange::of_update(&patch, rules), resolved.change);
         let reported = json!({"rate_per_hour": per_hour, "rate_per_day": per_day});
         assert_eq!(created(reported).settings, *settings);
-        assert_eq!(
-            created(json!({"rate_per_day": per_day})).settings,
-            *settings
-        );
+        assert_eq!(created(json!({"rate_per_day": per_day})).settings, *settings);
         // An older broker must find no unknown rule in a change to a rate per hour.
         let back = updated(settings, json!({"rate_per_hour": 1, "rate_per_day": null}));
         assert_eq!(back.update("t", "s").1, hourly.rules);
@@ -386,43 +304,19 @@ fn refusals_name_the_setting() {
             json!({"lease": 20}),
             "\"lease\" must be a duration such as \"20s\"; for milliseconds, use \"lease_ms\"",
         ),
-        (
-            json!({"max_attempts": 0}),
-            "\"max_attempts\" must be a whole number of at least 1",
-        ),
-        (
-            json!({"lease": "1s", "lease_ms": 1}),
-            "together with \"lease_ms\"",
-        ),
-        (
-            json!({"max_attempts": 1_u64 << 32}),
-            "\"max_attempts\" must be a whole number",
-        ),
+        (json!({"max_attempts": 0}), "\"max_attempts\" must be a whole number of at least 1"),
+        (json!({"lease": "1s", "lease_ms": 1}), "together with \"lease_ms\""),
+        (json!({"max_attempts": 1_u64 << 32}), "\"max_attempts\" must be a whole number"),
         (json!({"push_url": 1}), "\"push_url\" must be a string"),
-        (
-            json!({"push": "a.example"}),
-            "the URL in push must start with",
-        ),
+        (json!({"push": "a.example"}), "the URL in push must start with"),
         (json!({"push_reject_code": [200]}), "must be 300 to 599"),
         (json!({"push_timeout": "16m"}), "must be 100 to 900000"),
         (json!({"order_by_key": "key"}), "must be true or false"),
-        (
-            json!({"backoff": {"fixed": {"wait_ms": 1, "x": 2}}}),
-            "has unknown parts",
-        ),
-        (
-            json!({"backoff": "1s", "backoff_max": "2s"}),
-            "together with \"backoff_max\"",
-        ),
+        (json!({"backoff": {"fixed": {"wait_ms": 1, "x": 2}}}), "has unknown parts"),
+        (json!({"backoff": "1s", "backoff_max": "2s"}), "together with \"backoff_max\""),
         (json!({"lease": "1ms"}), "lease (ms) must be 1000 to"),
-        (
-            json!({"dead_letter": "a b"}),
-            "\"dead_letter\" is not valid",
-        ),
-        (
-            json!({"backoff_initial": "2s", "backoff_max": "1s"}),
-            "longer than backoff_max 1s",
-        ),
+        (json!({"dead_letter": "a b"}), "\"dead_letter\" is not valid"),
+        (json!({"backoff_initial": "2s", "backoff_max": "1s"}), "longer than backoff_max 1s"),
         (
             json!({"backoff_max": "2s", "backoff_list": "1s"}),
             "backoff_list cannot be combined with backoff_max",
@@ -439,16 +333,11 @@ fn refusals_name_the_setting() {
 #[test]
 fn the_schema_has_the_ranges_of_the_checks() {
     let schema = schema::request::<SubscriptionSettings>();
-    for (field, min, max) in [
-        ("lease_ms", 1_000, 43_200_000),
-        ("max_attempts", 1, 65_535),
-        ("breaker_after", 0, 1_000),
-    ] {
+    for (field, min, max) in
+        [("lease_ms", 1_000, 43_200_000), ("max_attempts", 1, 65_535), ("breaker_after", 0, 1_000)]
+    {
         let property = &schema["properties"][field];
-        assert_eq!(
-            (&property["minimum"], &property["maximum"]),
-            (&json!(min), &json!(max))
-        );
+        assert_eq!((&property["minimum"], &property["maximum"]), (&json!(min), &json!(max)));
     }
 }
 
@@ -469,12 +358,6 @@ fn a_list_may_have_spaces_or_semicolons_between_its_items() {
         assert_eq!(read(json!({"backoff_list": text})), three, "{text}");
         assert_eq!(read(json!({"backoff": text})), three, "{text}");
     }
-    assert_eq!(
-        read(json!({"backoff": "1h 30m"})),
-        read(json!({"backoff_fixed": "90m"}))
-    );
-    assert_eq!(
-        read(json!({"breaker_code": "502 503"})),
-        read(json!({"breaker_code": [502, 503]}))
-    );
+    assert_eq!(read(json!({"backoff": "1h 30m"})), read(json!({"backoff_fixed": "90m"})));
+    assert_eq!(read(json!({"breaker_code": "502 503"})), read(json!({"breaker_code": [502, 503]})));
 }

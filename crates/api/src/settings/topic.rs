@@ -50,15 +50,13 @@ impl TopicChange {
     #[must_use]
     pub fn of_update(patch: &TopicPatch, rules: TopicRules) -> Self {
         let config = TopicConfig::default().patched(patch);
-        Self::of_parts(&TopicSettings { config, rules }, |setting| {
-            match setting.name {
-                "retention" => patch.retention_ms.is_some(),
-                "max_bytes" => patch.max_bytes.is_some(),
-                "max_messages" => patch.max_messages.is_some(),
-                "on_limit" => patch.on_limit.is_some(),
-                "ttl" => patch.ttl_ms.is_some(),
-                _ => false,
-            }
+        Self::of_parts(&TopicSettings { config, rules }, |setting| match setting.name {
+            "retention" => patch.retention_ms.is_some(),
+            "max_bytes" => patch.max_bytes.is_some(),
+            "max_messages" => patch.max_messages.is_some(),
+            "on_limit" => patch.on_limit.is_some(),
+            "ttl" => patch.ttl_ms.is_some(),
+            _ => false,
         })
     }
 }

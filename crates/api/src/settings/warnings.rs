@@ -111,10 +111,9 @@ impl Resolved<TopicSettings> {
         }
         let of_subscription = |(name, subscription): (&str, &SubscriptionConfig)| {
             let found = match subscription.mode {
-                SubscriptionMode::Queue if sets_ttl => [
-                    lost_attempts(subscription, config, false),
-                    idle_max_age(subscription, config),
-                ],
+                SubscriptionMode::Queue if sets_ttl => {
+                    [lost_attempts(subscription, config, false), idle_max_age(subscription, config)]
+                }
                 SubscriptionMode::Queue => [None, None],
                 SubscriptionMode::Stream => [
                     ignored_ttl(config).filter(|_| sets_ttl),
@@ -131,9 +130,7 @@ impl Resolved<TopicSettings> {
         warnings.extend(affected.by_ref().take(NAMED_SUBSCRIPTIONS_MAX));
         if let more @ 1.. = affected.count() {
             let plural = if more == 1 { "" } else { "s" };
-            warnings.push(format!(
-                "similar conflicts affect {more} more subscription{plural}"
-            ));
+            warnings.push(format!("similar conflicts affect {more} more subscription{plural}"));
         }
         warnings
     }
@@ -149,11 +146,7 @@ impl Resolved<SubscriptionSettings> {
             SubscriptionMode::Stream => {
                 own.extend(ignored_by_stream(&self.change));
                 if self.current.is_none() {
-                    own.extend(
-                        ignored_ttl(topic)
-                            .into_iter()
-                            .chain(dropped_at_limit(topic)),
-                    );
+                    own.extend(ignored_ttl(topic).into_iter().chain(dropped_at_limit(topic)));
                 }
             }
         }
@@ -166,10 +159,7 @@ impl Resolved<SubscriptionSettings> {
     /// Describes the messages that an update of the filter will discard.
     fn of_filter(&self) -> Option<String> {
         let old = self.current.as_ref()?.rules.filter.clone();
-        let (old, new) = (
-            old.unwrap_or_default(),
-            self.settings.rules.filter.as_ref()?,
-        );
+        let (old, new) = (old.unwrap_or_default(), self.settings.rules.filter.as_ref()?);
         if !new.narrows_header(&old, TASK_HEADER) {
             let text = "from now on, this subscription discards every new message that does not match the filter, \
                         without a dead letter";
@@ -253,11 +243,8 @@ impl Resolved<SubscriptionSettings> {
     /// Describes parts of an exponential backoff that do more or less than they seem to.
     fn of_backoff(&self) -> Vec<String> {
         let (mut warnings, change) = (Vec::new(), &self.change);
-        let Backoff::Exponential {
-            initial_ms,
-            multiplier_milli,
-            max_ms,
-        } = self.settings.config.backoff
+        let Backoff::Exponential { initial_ms, multiplier_milli, max_ms } =
+            self.settings.config.backoff
         else {
             return warnings;
         };
@@ -359,36 +346,27 @@ fn attempts_within(config: &SubscriptionConfig, lifetime_ms: u64) -> u32 {
         Jitter::Full => 0.5,
     };
     let wait_ms = |retry: u32| match &config.backoff {
-        Backoff::Exponential {
-            initial_ms,
-            multiplier_milli,
-            max_ms,
-        } => {
+        Backoff::Exponential { initial_ms, multiplier_milli, max_ms } => {
             let growth = (f64::from(*multiplier_milli) / 1_000.0).powf(f64::from(retry));
             (*initial_ms as f64 * growth).min(*max_ms as f64)
         }
         Backoff::Fixed { wait_ms } => *wait_ms as f64,
-        Backoff::List { waits_ms } => waits_ms
-            .get(retry as usize)
-            .or(waits_ms.last())
-            .map_or(0.0, |ms| *ms as f64),
+        Backoff::List { waits_ms } => {
+            waits_ms.get(retry as usize).or(waits_ms.last()).map_or(0.0, |ms| *ms as f64)
+        }
     };
     let mut age_ms = 0.0;
     let fits = |retry: &u32| {
         age_ms += wait_ms(*retry) * jitter;
         age_ms < lifetime_ms as f64
     };
-    1 + (0..config.max_attempts.saturating_sub(1))
-        .take_while(fits)
-        .count() as u32
+    1 + (0..config.max_attempts.saturating_sub(1)).take_while(fits).count() as u32
 }
 
 /// Describes a max age that no message reaches, because the topic's TTL is shorter.
 fn idle_max_age(config: &SubscriptionConfig, topic: &TopicConfig) -> Option<String> {
-    let (max_age, ttl) = config
-        .max_age_ms
-        .zip(topic.ttl_ms)
-        .filter(|(max_age, ttl)| ttl < max_age)?;
+    let (max_age, ttl) =
+        config.max_age_ms.zip(topic.ttl_ms).filter(|(max_age, ttl)| ttl < max_age)?;
     Some(format!(
         "messages expire after the topic's --ttl {}, before --max-age {}, unless they have a longer TTL of their own",
         format_ms(ttl),
@@ -402,9 +380,7 @@ fn ignored_by_stream(change: &SubscriptionChange) -> Option<String> {
         let is_refused = setting.storage == Storage::Rule || setting.kind == Kind::Topic;
         setting.is_for_queues && !is_refused && **edit != Edit::Clear
     });
-    let flags: Vec<_> = ignored
-        .map(|(one, _)| format!("--{}", one.flag()))
-        .collect();
+    let flags: Vec<_> = ignored.map(|(one, _)| format!("--{}", one.flag())).collect();
     (!flags.is_empty()).then(|| {
         format!("a stream subscription ignores {}: it has no retries and does not lease single messages; use --mode queue for those", flags.join(", "))
     })
@@ -442,18 +418,12 @@ mod tests {
     #[test]
     fn attempts_are_counted_until_the_waits_add_up_to_the_lifetime() {
         // Attempts begin at 0, 1, 3, 7, 15, 31 and 63 s.
-        let exact = SubscriptionConfig {
-            jitter: Jitter::None,
-            ..SubscriptionConfig::default()
-        };
+        let exact = SubscriptionConfig { jitter: Jitter::None, ..SubscriptionConfig::default() };
         for (lifetime_ms, attempts) in [(1_000, 1), (1_001, 2), (60_000, 6), (u64::MAX, 16)] {
             assert_eq!(attempts_within(&exact, lifetime_ms), attempts);
         }
         assert_eq!(attempts_within(&SubscriptionConfig::default(), 60_000), 7);
-        let many = SubscriptionConfig {
-            max_attempts: 65_535,
-            ..exact
-        };
+        let many = SubscriptionConfig { max_attempts: 65_535, ..exact };
         assert_eq!(attempts_within(&many, u64::MAX), 65_535);
     }
 }

@@ -53,10 +53,7 @@ impl AckingConsumer {
         while self.left > minimum {
             match self.next().await? {
                 Event::Delivered(delivery) => {
-                    let since = self
-                        .received
-                        .is_multiple_of(SAMPLE_EVERY)
-                        .then(Instant::now);
+                    let since = self.received.is_multiple_of(SAMPLE_EVERY).then(Instant::now);
                     let receipt = delivery.ack_later();
                     self.in_flight.push_back(PendingAck { receipt, since });
                     self.received += 1;

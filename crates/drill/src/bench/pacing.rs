@@ -63,17 +63,11 @@ impl Pace {
     /// wake-up. A wake-up more than one interval late means that the machine stalled, and latency then counts from the
     /// due time. `benches/peers/src/load/mod.rs` uses the same rule.
     fn latency_start(self, due: Duration, woke: Duration) -> Duration {
-        if woke > due + self.interval {
-            due
-        } else {
-            woke
-        }
+        if woke > due + self.interval { due } else { woke }
     }
 }
 
 /// Reads the time, relative to the origin, from which a message's latency counts.
 pub fn timestamp(payload: &[u8]) -> Option<Duration> {
-    Some(Duration::from_nanos(u64::from_le_bytes(
-        *payload.first_chunk()?,
-    )))
+    Some(Duration::from_nanos(u64::from_le_bytes(*payload.first_chunk()?)))
 }

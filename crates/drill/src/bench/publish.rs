@@ -44,11 +44,7 @@ impl Pipeline {
             .buffered(OPENING_MAX)
             .try_collect()
             .await?;
-        Ok(Self::with_producers(
-            producers,
-            message(message_bytes),
-            window,
-        ))
+        Ok(Self::with_producers(producers, message(message_bytes), window))
     }
 
     /// Returns a pipeline that publishes copies of `message`.
@@ -160,10 +156,7 @@ impl Pipeline {
     }
 
     async fn push(&mut self) -> Result<(), Error> {
-        let since = self
-            .sent
-            .is_multiple_of(self.sample_every)
-            .then(Instant::now);
+        let since = self.sent.is_multiple_of(self.sample_every).then(Instant::now);
         let message = (self.make)(self.sent);
         let receipt = self.producers[self.next_producer].enqueue(message).await?;
         self.in_flight.push_back(PendingPublish { receipt, since });

@@ -48,10 +48,7 @@ impl BrokerFlags {
 
     /// Returns the arguments that found a cluster on its directory. The other members will reach it at `peer_advertise`.
     pub fn init_arguments(&self, peer_advertise: &str) -> Vec<OsString> {
-        let addresses = [
-            ("--advertise", &*self.address),
-            ("--peer-advertise", peer_advertise),
-        ];
+        let addresses = [("--advertise", &*self.address), ("--peer-advertise", peer_advertise)];
         self.arguments(&["cluster", "init"], &addresses)
     }
 

@@ -99,11 +99,7 @@ impl Process {
             let bytes = std::fs::read(path).ok()?;
             Some(String::from_utf8_lossy(bytes.get(*from as usize..)?).into_owned())
         });
-        Exit {
-            code: status.code(),
-            signal: status.signal(),
-            stderr: logged.unwrap_or_default(),
-        }
+        Exit { code: status.code(), signal: status.signal(), stderr: logged.unwrap_or_default() }
     }
 
     /// Sends a signal, and then calls [`expect_exit`](Self::expect_exit). Panics if its exit has been seen already.

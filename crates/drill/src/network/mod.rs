@@ -36,8 +36,7 @@ impl Network {
 
     /// Limits what one peer socket sends to all others together.
     pub fn limit(&self, from: SocketAddr, bytes_per_second: u64) {
-        self.relays
-            .conditions(|it| it.limit(from, bytes_per_second));
+        self.relays.conditions(|it| it.limit(from, bytes_per_second));
     }
 
     /// Restores all links.

@@ -84,11 +84,7 @@ impl Relays {
         let relay = front.local_addr()?;
         let (this, socket) = (state.this.clone(), front.clone());
         let forward = receive(this, socket, move |state, sender, packet| {
-            let route = Route {
-                sender,
-                relay,
-                target,
-            };
+            let route = Route { sender, relay, target };
             if !state.flows.contains_key(&route) {
                 // Without a socket, the packet is lost.
                 let _ = state.open(route, front.clone());
@@ -158,12 +154,7 @@ impl State {
         });
         let mut replies = JoinSet::new();
         replies.spawn_on(forward, &self.runtime);
-        let flow = Flow {
-            front,
-            back,
-            heard: Instant::now(),
-            _replies: replies,
-        };
+        let flow = Flow { front, back, heard: Instant::now(), _replies: replies };
         self.flows.insert(route, flow);
         Ok(())
     }

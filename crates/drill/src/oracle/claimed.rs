@@ -30,47 +30,29 @@ pub struct Claimed {
 impl Claimed {
     pub fn new(history: &History) -> Self {
         let keeps_all = history.topics.first().is_some_and(|topic| topic.keeps_all);
-        Self {
-            keeps_all,
-            ..Self::default()
-        }
+        Self { keeps_all, ..Self::default() }
     }
 
     pub fn observe(&mut self, now: usize, event: &Event, violations: &mut Violations) {
         match event {
             Event::Keyed { digest, key } => _ = self.keys.insert(*digest, *key),
             Event::SendTaken { messages, at } => {
-                for sent in messages
-                    .iter()
-                    .filter(|sent| self.keys.contains_key(&sent.digest))
-                {
+                for sent in messages.iter().filter(|sent| self.keys.contains_key(&sent.digest)) {
                     self.taken_at.entry(sent.digest).or_insert(*at);
                 }
             }
-            Event::KeyAcked {
-                digest,
-                offset,
-                is_repeat: true,
-                ..
-            } => _ = self.repeats.insert(*digest, *offset),
-            Event::KeyAcked {
-                digest, offset, at, ..
-            } => self.check_unclaimed(now, *digest, (*offset, *at), violations),
-            Event::StepSent { offset, outputs } => {
-                _ = self
-                    .requests
-                    .entry(*offset)
-                    .or_default()
-                    .insert(outputs.clone())
+            Event::KeyAcked { digest, offset, is_repeat: true, .. } => {
+                _ = self.repeats.insert(*digest, *offset)
             }
-            Event::Accepted {
-                topic: 0, messages, ..
-            } => {
-                self.stored.extend(
-                    messages
-                        .iter()
-                        .filter_map(|ack| Some((ack.digest, ack.offset?))),
-                );
+            Event::KeyAcked { digest, offset, at, .. } => {
+                self.check_unclaimed(now, *digest, (*offset, *at), violations)
+            }
+            Event::StepSent { offset, outputs } => {
+                _ = self.requests.entry(*offset).or_default().insert(outputs.clone())
+            }
+            Event::Accepted { topic: 0, messages, .. } => {
+                self.stored
+                    .extend(messages.iter().filter_map(|ack| Some((ack.digest, ack.offset?))));
             }
             Event::Started { topics, .. } | Event::MemberRead { topics, .. } => self.read(topics),
             Event::Admin(Admin::Seek { sub: 0 }) => self.has_sought = true,
@@ -92,12 +74,8 @@ impl Claimed {
     }
 
     fn read(&mut self, topics: &[TopicSeen]) {
-        let messages = topics
-            .iter()
-            .filter(|seen| seen.topic == 0)
-            .flat_map(|seen| &seen.messages);
-        self.stored
-            .extend(messages.map(|message| (message.digest, message.offset)));
+        let messages = topics.iter().filter(|seen| seen.topic == 0).flat_map(|seen| &seen.messages);
+        self.stored.extend(messages.map(|message| (message.digest, message.offset)));
     }
 
     /// Checks that a message which was stored at `offset` by the time `at` follows no claim that still held.
@@ -110,10 +88,7 @@ impl Claimed {
     ) {
         let key = self.keys.get(&digest);
         for (other, _) in self.keys.iter().filter(|(_, other)| Some(*other) == key) {
-            let is_earlier = self
-                .stored
-                .get(other)
-                .is_some_and(|stored| *stored < offset);
+            let is_earlier = self.stored.get(other).is_some_and(|stored| *stored < offset);
             let held_until = self
                 .taken_at
                 .get(other)
@@ -128,21 +103,15 @@ impl Claimed {
     }
 
     fn check_repeats(&self, violations: &mut Violations) {
-        let digests: BTreeMap<_, _> = self
-            .stored
-            .iter()
-            .map(|(digest, offset)| (*offset, *digest))
-            .collect();
+        let digests: BTreeMap<_, _> =
+            self.stored.iter().map(|(digest, offset)| (*offset, *digest)).collect();
         for (digest, offset) in &self.repeats {
             violations.check(!self.stored.contains_key(digest), I18, || {
-                format!(
-                    "a repeat of offset {offset} was stored at offset {}",
-                    self.stored[digest]
-                )
+                format!("a repeat of offset {offset} was stored at offset {}", self.stored[digest])
             });
-            let is_claimant = digests.get(offset).map_or(!self.keeps_all, |other| {
-                self.keys.get(other) == self.keys.get(digest)
-            });
+            let is_claimant = digests
+                .get(offset)
+                .map_or(!self.keeps_all, |other| self.keys.get(other) == self.keys.get(digest));
             violations.check(is_claimant, I18, || {
                 format!("a message was acknowledged as a repeat of offset {offset}, which does not have its key")
             });
@@ -151,20 +120,14 @@ impl Claimed {
 
     fn check_requests(&self, violations: &mut Violations) {
         for (offset, requests) in &self.requests {
-            violations.check(
-                self.has_sought || self.published_requests(*offset) <= 1,
-                I19,
-                || format!("the outputs of several requests for offset {offset} exist"),
-            );
+            violations.check(self.has_sought || self.published_requests(*offset) <= 1, I19, || {
+                format!("the outputs of several requests for offset {offset} exist")
+            });
             let stored = |outputs: &Vec<u64>| {
-                outputs
-                    .iter()
-                    .filter(|digest| self.stored.contains_key(digest))
-                    .count()
+                outputs.iter().filter(|digest| self.stored.contains_key(digest)).count()
             };
-            let are_whole = requests
-                .iter()
-                .all(|outputs| [0, outputs.len()].contains(&stored(outputs)));
+            let are_whole =
+                requests.iter().all(|outputs| [0, outputs.len()].contains(&stored(outputs)));
             violations.check(are_whole || !self.keeps_all, I19, || {
                 format!("only some outputs of a request for offset {offset} exist")
             });
@@ -175,11 +138,7 @@ impl Claimed {
     fn published_requests(&self, offset: u64) -> usize {
         let requests = self.requests.get(&offset).into_iter().flatten();
         requests
-            .filter(|outputs| {
-                outputs
-                    .iter()
-                    .any(|digest| self.stored.contains_key(digest))
-            })
+            .filter(|outputs| outputs.iter().any(|digest| self.stored.contains_key(digest)))
             .count()
     }
 }

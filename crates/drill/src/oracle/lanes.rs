@@ -33,20 +33,15 @@ impl Sample {
     }
 
     fn of_key(&self, key: Key) -> impl Iterator<Item = &LaneMessage> + Clone {
-        self.0
-            .iter()
-            .filter(move |message| message.label.key == key)
+        self.0.iter().filter(move |message| message.label.key == key)
     }
 
     fn count(&self, key: Key, state: LaneState) -> usize {
-        self.of_key(key)
-            .filter(|message| message.state == state)
-            .count()
+        self.of_key(key).filter(|message| message.state == state).count()
     }
 
     fn unfinished(&self, key: Key) -> impl Iterator<Item = &LaneMessage> + Clone {
-        self.of_key(key)
-            .filter(|message| message.state != LaneState::Dead)
+        self.of_key(key).filter(|message| message.state != LaneState::Dead)
     }
 
     /// Returns whether sorting and order certainly allow a lease of this message.
@@ -54,9 +49,7 @@ impl Sample {
         let key = message.label.key;
         let is_next = || {
             // A later message that has been delivered may hold the key.
-            let mut others = self
-                .unfinished(key)
-                .filter(|other| other.offset != message.offset);
+            let mut others = self.unfinished(key).filter(|other| other.offset != message.offset);
             others.all(|other| {
                 other.offset > message.offset
                     && other.state == LaneState::Waiting
@@ -132,22 +125,15 @@ impl Lanes {
     }
 
     fn check_state(&self, now: usize, rules: LaneRules, violations: &mut Violations) {
-        for message in self
-            .after
-            .0
-            .iter()
-            .filter(|message| message.state != LaneState::Waiting)
-        {
+        for message in self.after.0.iter().filter(|message| message.state != LaneState::Waiting) {
             violations.check(!message.label.is_excluded, I21, || {
                 format!("event {now}: the filter excludes {message:?}")
             });
             let key = message.label.key;
             let leases = self.after.count(key, LaneState::Leased);
-            violations.check(
-                leases <= 1 || !orders(rules, key) || rules.has_batches,
-                I22,
-                || format!("event {now}: the ordered key {key:?} has {leases} leases"),
-            );
+            violations.check(leases <= 1 || !orders(rules, key) || rules.has_batches, I22, || {
+                format!("event {now}: the ordered key {key:?} has {leases} leases")
+            });
             violations.check(is_in_limit(rules, leases), I24, || {
                 format!(
                     "event {now}: the key {key:?} has {leases} leases, which is beyond its limit"
@@ -180,10 +166,7 @@ impl Lanes {
             let key = message.label.key;
             match last.insert(key, *offset).filter(|_| orders(rules, key)) {
                 Some(last) => {
-                    let next = self
-                        .before
-                        .unfinished(key)
-                        .find(|other| other.offset > last);
+                    let next = self.before.unfinished(key).find(|other| other.offset > last);
                     violations.check(next == Some(&message), I22, || {
                         format!("event {now}: {offset} is taken after {last}, instead of {next:?}")
                     });
@@ -218,9 +201,7 @@ impl Lanes {
             new.offset < holder.offset && (new.deliveries, new.redrives) == (0, 0)
         };
         let holder = holder.filter(|it| before.get(it.offset).is_some() && !is_replayed(it));
-        let mut earlier = before
-            .unfinished(key)
-            .filter(|other| other.offset < new.offset);
+        let mut earlier = before.unfinished(key).filter(|other| other.offset < new.offset);
         let is_next = match holder {
             Some(holder) => holder.offset == new.offset,
             // It may hold its key by a lease that no client has seen. Redrives and dead letters then wait for it.
@@ -234,9 +215,7 @@ impl Lanes {
         };
         // The first message of a visibility take returns without waiting for the later ones.
         let is_repeated = rules.has_batches && new.has_due_time;
-        let mut leased = before
-            .of_key(key)
-            .filter(|it| it.state == LaneState::Leased);
+        let mut leased = before.of_key(key).filter(|it| it.state == LaneState::Leased);
         let is_free = leased.all(|other| is_repeated && other.offset > new.offset);
         violations.check(is_next && is_free, I22, || {
             let messages: Vec<_> = before.of_key(key).collect();
@@ -255,12 +234,9 @@ impl Lanes {
         let (before, after) = (&self.before, &self.after);
         let is_untouched = |message: &LaneMessage| {
             let has_other_reason = message.has_other_reason;
-            after.get(message.offset).is_some_and(|later| {
-                LaneMessage {
-                    has_other_reason,
-                    ..*later
-                } == *message
-            })
+            after
+                .get(message.offset)
+                .is_some_and(|later| LaneMessage { has_other_reason, ..*later } == *message)
         };
         let is_ready = |message: &&LaneMessage| {
             !message.has_due_time && !message.is_set_apart && before.is_free(rules, message)
@@ -269,12 +245,7 @@ impl Lanes {
             true => 0,
             false => before.count(new.label.key, LaneState::Leased),
         };
-        for rival in before
-            .0
-            .iter()
-            .filter(is_ready)
-            .filter(|rival| is_untouched(rival))
-        {
+        for rival in before.0.iter().filter(is_ready).filter(|rival| is_untouched(rival)) {
             // Any message of its key that has changed may have been leased first.
             let of_key = before.unfinished(rival.label.key);
             let rival_leases = of_key

@@ -109,10 +109,7 @@ impl Violations {
     fn report(&mut self, invariant: Invariant, description: impl FnOnce() -> String) {
         if self.found.len() < VIOLATIONS_MAX {
             let description = description();
-            self.found.push(Violation {
-                invariant,
-                description,
-            });
+            self.found.push(Violation { invariant, description });
         }
     }
 

@@ -75,9 +75,7 @@ impl Published {
 
     pub fn observe(&mut self, now: usize, event: &Event, violations: &mut Violations) {
         match event {
-            Event::Send {
-                topic, messages, ..
-            } => {
+            Event::Send { topic, messages, .. } => {
                 for sent in messages {
                     self.sent(now, *topic, *sent);
                 }
@@ -94,26 +92,19 @@ impl Published {
                     }
                 }
             }
-            Event::Accepted {
-                producer,
-                topic,
-                messages,
-            } => self.accepted(now, producer.key, *topic, messages, violations),
-            Event::ProducerOpened {
-                producer,
-                last_sequence,
-                last_known,
-            } => violations.check(last_sequence >= last_known, I3, || {
-                format!(
-                    "event {now}: producer {} reopened with last sequence {last_sequence}, but \
+            Event::Accepted { producer, topic, messages } => {
+                self.accepted(now, producer.key, *topic, messages, violations)
+            }
+            Event::ProducerOpened { producer, last_sequence, last_known } => {
+                violations.check(last_sequence >= last_known, I3, || {
+                    format!(
+                        "event {now}: producer {} reopened with last sequence {last_sequence}, but \
                      {last_known} was acknowledged",
-                    producer.key
-                )
-            }),
-            Event::ProducerForgotten {
-                producer,
-                last_known,
-            } => violations.report(I3, || {
+                        producer.key
+                    )
+                })
+            }
+            Event::ProducerForgotten { producer, last_known } => violations.report(I3, || {
                 format!(
                     "event {now}: producer {producer} was forgotten after acks up to {last_known}"
                 )
@@ -203,9 +194,7 @@ impl Published {
         *self.batches.entry(producer).or_default() += 1;
         let mut before: Option<u64> = None;
         for placed in messages {
-            let other = self
-                .sequences
-                .insert((producer, placed.sequence), placed.digest);
+            let other = self.sequences.insert((producer, placed.sequence), placed.digest);
             violations.check(other.is_none_or(|other| other == placed.digest), I3, || {
                 format!(
                     "event {now}: producer {producer} got acks for two messages with sequence {}",
@@ -213,9 +202,8 @@ impl Published {
                 )
             });
             let Some(message) = self.messages.get_mut(&placed.digest) else {
-                violations.report(I1, || {
-                    format!("event {now}: acknowledged, never sent: {placed:?}")
-                });
+                violations
+                    .report(I1, || format!("event {now}: acknowledged, never sent: {placed:?}"));
                 continue;
             };
             message.is_acknowledged = true;
@@ -298,10 +286,7 @@ impl Published {
         let mut expected = seen.from;
         for message in &seen.messages {
             violations.check(message.offset >= expected, I4, || {
-                format!(
-                    "event {now}: offset {} of topic {no} appears twice",
-                    message.offset
-                )
+                format!("event {now}: offset {} of topic {no} appears twice", message.offset)
             });
             if self.rules[no].keeps_all && !self.topics[no].is_purged {
                 violations.check(message.offset <= expected, I1, || {
@@ -320,10 +305,7 @@ impl Published {
         topic.read_until = topic.read_until.max(expected);
         if self.rules[no].keeps_all && !self.topics[no].is_purged {
             violations.check(seen.first_kept == 0, I1, || {
-                format!(
-                    "event {now}: topic {no} dropped the offsets below {}",
-                    seen.first_kept
-                )
+                format!("event {now}: topic {no} dropped the offsets below {}", seen.first_kept)
             });
             violations.check(expected == seen.next, I1, || {
                 format!(

@@ -19,17 +19,10 @@ pub struct Replicated {
 impl Replicated {
     pub fn observe(&mut self, now: usize, event: &Event, violations: &mut Violations) {
         match event {
-            Event::LeaderClock {
-                at,
-                real_us,
-                is_inherited,
-            } => {
+            Event::LeaderClock { at, real_us, is_inherited } => {
                 let latest = self.ahead_us + real_us + real_us / SLEW_DIVISOR + SLACK_US;
                 violations.check(!is_inherited || *at <= latest, I5, || {
-                    format!(
-                        "event {now}: a failover moved the time forward by {} us",
-                        at - latest
-                    )
+                    format!("event {now}: a failover moved the time forward by {} us", at - latest)
                 });
                 self.ahead_us = self.ahead_us.max(at.saturating_sub(*real_us));
             }
@@ -39,9 +32,8 @@ impl Replicated {
             Event::Diverged { member, index, how } => violations.report(C1, || {
                 format!("event {now}: member {member} differs at entry {index}: {how}")
             }),
-            Event::ResponseWithoutMajority { member, why } => violations.report(C2, || {
-                format!("event {now}: member {member} responded, but {why}")
-            }),
+            Event::ResponseWithoutMajority { member, why } => violations
+                .report(C2, || format!("event {now}: member {member} responded, but {why}")),
             _ => {}
         }
     }

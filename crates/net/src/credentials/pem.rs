@@ -36,10 +36,7 @@ pub enum PemError {
         "the private key is encrypted; remove the passphrase with `openssl pkey -in FILE -out NEW.key`"
     )]
     EncryptedKey,
-    #[error(
-        "it holds a PEM block of type {label}, not a {wanted}{}",
-        advice(label)
-    )]
+    #[error("it holds a PEM block of type {label}, not a {wanted}{}", advice(label))]
     OtherBlock { label: String, wanted: &'static str },
 }
 
@@ -117,9 +114,7 @@ fn blocks(text: &str) -> Result<Vec<Block<'_>>, PemError> {
     };
     let mut blocks = Vec::new();
     for part in text.split(BEGIN).skip(1) {
-        let Some((label, rest)) = part
-            .split_once("-----")
-            .filter(|(label, _)| is_label(label))
+        let Some((label, rest)) = part.split_once("-----").filter(|(label, _)| is_label(label))
         else {
             continue;
         };
@@ -135,9 +130,7 @@ fn blocks(text: &str) -> Result<Vec<Block<'_>>, PemError> {
 fn without_comments(bytes: &[u8]) -> String {
     let text = ascii_text(bytes);
     let lines = text.split_inclusive(['\n', '\r']);
-    lines
-        .filter(|line| !line.trim_start().starts_with('#'))
-        .collect()
+    lines.filter(|line| !line.trim_start().starts_with('#')).collect()
 }
 
 fn is_der_certificate(bytes: &[u8]) -> bool {
@@ -146,10 +139,7 @@ fn is_der_certificate(bytes: &[u8]) -> bool {
 
 fn der_key(bytes: &[u8]) -> Option<PrivateKeyDer<'static>> {
     // A PKCS#12 file starts like a key, with a sequence and a version number. Its version is 3.
-    let is_pkcs12 = matches!(
-        bytes,
-        [0x30, 0x82, _, _, 2, 1, 3, ..] | [0x30, 0x80, 2, 1, 3, ..]
-    );
+    let is_pkcs12 = matches!(bytes, [0x30, 0x82, _, _, 2, 1, 3, ..] | [0x30, 0x80, 2, 1, 3, ..]);
     let key = PrivateKeyDer::try_from(bytes).ok().filter(|_| !is_pkcs12);
     key.map(|key| key.clone_key())
 }

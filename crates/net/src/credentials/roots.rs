@@ -21,10 +21,7 @@ impl Roots {
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
         let mut anchors = RootCertStore::empty();
         anchors.add_parsable_certificates(certificates.iter().cloned());
-        Self {
-            anchors,
-            certificates,
-        }
+        Self { anchors, certificates }
     }
 
     /// Trusts the system's certificates. Blocks on file I/O.

@@ -48,9 +48,6 @@ mod tests {
     #[test]
     fn a_file_must_hold_one_word() {
         assert_eq!(from_file(b"\r\n"), Err(TokenFileError::Empty));
-        assert_eq!(
-            from_file(b"mp_a\nmp_b"),
-            Err(TokenFileError::SeveralWords(2))
-        );
+        assert_eq!(from_file(b"mp_a\nmp_b"), Err(TokenFileError::SeveralWords(2)));
     }
 }

@@ -63,10 +63,7 @@ impl AsyncUdpSocket for KernelSocket {
     }
 
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Writable {
-            socket: self,
-            waiting: None,
-        })
+        Box::pin(Writable { socket: self, waiting: None })
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -128,15 +125,7 @@ mod tests {
         sender.connect(socket.local_addr().unwrap()).unwrap();
         let mut space = [[0; 8]; BATCH_SIZE];
         let mut meta = [RecvMeta::default(); BATCH_SIZE];
-        for burst in [
-            1,
-            1,
-            BATCH_SIZE - 1,
-            BATCH_SIZE,
-            BATCH_SIZE + 1,
-            2 * BATCH_SIZE,
-            1,
-        ] {
+        for burst in [1, 1, BATCH_SIZE - 1, BATCH_SIZE, BATCH_SIZE + 1, 2 * BATCH_SIZE, 1] {
             let sent = Vec::from_iter(0..burst as u8);
             for number in &sent {
                 sender.send(&[*number]).unwrap();

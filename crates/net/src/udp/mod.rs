@@ -69,9 +69,7 @@ fn drive(mut driver: Driver) -> impl Future<Output = ()> {
             polled = driver.as_mut().poll(context);
         }
         PENDING_BATCH.with(|pending| {
-            pending
-                .borrow_mut()
-                .take_if(|batch| batch.poll_send(context).is_ready())
+            pending.borrow_mut().take_if(|batch| batch.poll_send(context).is_ready())
         });
         polled
     });
@@ -158,10 +156,7 @@ impl Batch {
     fn new(socket: Arc<dyn AsyncUdpSocket>, first: &Transmit) -> Self {
         let mut batch = Self {
             socket,
-            head: Transmit {
-                contents: &[],
-                ..*first
-            },
+            head: Transmit { contents: &[], ..*first },
             contents: Vec::with_capacity(BATCH_BYTES_MAX),
             is_open: true,
             writable: None,
@@ -190,10 +185,7 @@ impl Batch {
     }
 
     fn send(&self) -> io::Result<()> {
-        self.socket.try_send(&Transmit {
-            contents: &self.contents,
-            ..self.head
-        })
+        self.socket.try_send(&Transmit { contents: &self.contents, ..self.head })
     }
 
     fn accepts(&self, socket: &Arc<dyn AsyncUdpSocket>, next: &Transmit) -> bool {

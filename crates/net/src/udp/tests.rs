@@ -20,12 +20,7 @@ struct FakeTransmit {
     bytes: usize,
 }
 
-const TEN: FakeTransmit = FakeTransmit {
-    port: 1,
-    ecn: None,
-    size: 1_452,
-    bytes: 14_520,
-};
+const TEN: FakeTransmit = FakeTransmit { port: 1, ecn: None, size: 1_452, bytes: 14_520 };
 
 impl FakeTransmit {
     fn send(self, socket: &dyn AsyncUdpSocket, mark: usize) -> io::Result<()> {
@@ -60,9 +55,7 @@ impl AsyncUdpSocket for Kernel {
         if self.is_full.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let cut = transmit
-            .contents
-            .chunks(transmit.segment_size.unwrap_or(usize::MAX));
+        let cut = transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX));
         assert!(transmit.contents.len() <= 65_507 && cut.len() <= 64);
         let datagram = |bytes: &[u8]| (transmit.destination, transmit.ecn, bytes.to_vec());
         self.calls.lock().push(cut.map(datagram).collect());
@@ -118,10 +111,7 @@ fn connection(kernel: &Arc<Kernel>, all: &[FakeTransmit]) -> impl Future<Output 
 }
 
 fn turn(task: Pin<&mut impl Future<Output = ()>>) {
-    assert!(
-        task.poll(&mut Context::from_waker(Waker::noop()))
-            .is_pending()
-    );
+    assert!(task.poll(&mut Context::from_waker(Waker::noop())).is_pending());
 }
 
 #[test]
@@ -154,11 +144,7 @@ fn a_transmit_outside_a_driver_is_sent_immediately() {
 }
 
 fn fake_transmit() -> impl Strategy<Value = FakeTransmit> {
-    let sized = |size| FakeTransmit {
-        size,
-        bytes: 10 * size,
-        ..TEN
-    };
+    let sized = |size| FakeTransmit { size, bytes: 10 * size, ..TEN };
     prop_oneof![
         8 => Just(TEN),
         1 => Just(FakeTransmit { port: 2, ..TEN }),

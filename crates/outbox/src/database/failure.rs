@@ -25,11 +25,7 @@ pub fn of_host(
     if let Some((mode, later)) = second {
         let text = describe(&later);
         if text != cause {
-            let way = if mode == SslMode::Disable {
-                "without"
-            } else {
-                "with"
-            };
+            let way = if mode == SslMode::Disable { "without" } else { "with" };
             cause = format!("{cause}; then, {way} TLS: {text}");
         }
         if lacks_password(&later) || (later.code().is_some() && !may_depend_on_tls(&later)) {
@@ -57,21 +53,16 @@ pub fn of_all_hosts(mut errors: Vec<Error>) -> Error {
 
 /// Returns true if a connection that failed in this way may succeed with TLS switched on or off.
 pub fn may_depend_on_tls(error: &tokio_postgres::Error) -> bool {
-    let codes = [
-        SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
-        SqlState::PROTOCOL_VIOLATION,
-    ];
+    let codes = [SqlState::INVALID_AUTHORIZATION_SPECIFICATION, SqlState::PROTOCOL_VIOLATION];
     tls_cause(error).is_some() || error.code().is_some_and(|code| codes.contains(code))
 }
 
 /// Returns the error with its cause, which the driver's own text leaves out.
 pub fn describe(error: &tokio_postgres::Error) -> String {
     match (error.as_db_error(), error.source()) {
-        (Some(refusal), _) => format!(
-            "{}{}",
-            refusal.message(),
-            advice(refusal.code().code(), refusal.message())
-        ),
+        (Some(refusal), _) => {
+            format!("{}{}", refusal.message(), advice(refusal.code().code(), refusal.message()))
+        }
         _ if lacks_password(error) => {
             "it asks for a password, but neither the URL nor PGPASSWORD has one".to_owned()
         }
@@ -98,10 +89,7 @@ fn is_login_failure(error: &tokio_postgres::Error) -> bool {
     match error.as_db_error() {
         // PgBouncer does not use PostgreSQL's code for it.
         Some(refusal) => {
-            let texts = [
-                "password authentication failed",
-                "SASL authentication failed",
-            ];
+            let texts = ["password authentication failed", "SASL authentication failed"];
             *refusal.code() == SqlState::INVALID_PASSWORD
                 || texts.iter().any(|text| refusal.message().contains(text))
         }
@@ -130,10 +118,7 @@ fn is_temporary(code: &str, message: &str) -> bool {
         "08P01" | "XX000" => !refusals.iter().any(|text| message.contains(text)),
         // The classes are connection, transaction state (which includes read-only), rollback, resources, object
         // state, operator intervention (which includes timeouts) and system error.
-        _ => matches!(
-            code.get(..2),
-            Some("08" | "25" | "40" | "53" | "55" | "57" | "58")
-        ),
+        _ => matches!(code.get(..2), Some("08" | "25" | "40" | "53" | "55" | "57" | "58")),
     }
 }
 
@@ -178,10 +163,7 @@ mod tests {
     #[test]
     fn a_restart_or_a_standby_is_temporary_but_a_wrong_password_is_not() {
         assert!(is_temporary("57P03", "the database system is starting up"));
-        assert!(is_temporary(
-            "25006",
-            "cannot execute DELETE in a read-only transaction"
-        ));
+        assert!(is_temporary("25006", "cannot execute DELETE in a read-only transaction"));
         assert!(is_temporary("08P01", "server conn crashed?"));
         assert!(!is_temporary("08P01", "SASL authentication failed"));
         assert!(!is_temporary("28P01", "password authentication failed"));

@@ -57,10 +57,7 @@ impl Database {
         let text = File::open(path)
             .map_err(TextError::Io)
             .and_then(|file| text_file::read(file, FILE_BYTES_MAX))
-            .map_err(|error| Error::UrlFile {
-                path: path.to_owned(),
-                cause: error.to_string(),
-            })?;
+            .map_err(|error| Error::UrlFile { path: path.to_owned(), cause: error.to_string() })?;
         let url_file = path.is_file().then(|| path.to_owned());
         let has_password = |pair: &url::Pair| pair.name == "password" && !pair.value.is_empty();
         Ok(Self {
@@ -168,9 +165,9 @@ impl Database {
         };
         let (first, second) = self.tls.attempts();
         let connected = match (attempt(first).await, second) {
-            (Err(error), Some(mode)) if failure::may_depend_on_tls(&error) => attempt(mode)
-                .await
-                .map_err(|later| (error, Some((mode, later)))),
+            (Err(error), Some(mode)) if failure::may_depend_on_tls(&error) => {
+                attempt(mode).await.map_err(|later| (error, Some((mode, later))))
+            }
             (result, _) => result.map_err(|error| (error, None)),
         };
         let (client, driver) = connected
@@ -200,17 +197,14 @@ fn host_config(parameters: &Parameters, nth: usize, count: usize) -> Result<Conf
                 value.split(',').nth(nth).unwrap_or_default()
             }
             ("hostaddr", _) | ("port", 2..) => {
-                return Err(invalid(
-                    "its lists of hosts, addresses and ports differ in length",
-                ));
+                return Err(invalid("its lists of hosts, addresses and ports differ in length"));
             }
             _ => value.as_str(),
         };
         let value = value.replace('\\', r"\\").replace('\'', r"\'");
         text += &format!("{name}='{value}' ");
     }
-    text.parse()
-        .map_err(|error| Error::Url(failure::describe(&error)))
+    text.parse().map_err(|error| Error::Url(failure::describe(&error)))
 }
 
 /// A statement's parameters with their types, which spare the driver a named statement.
@@ -334,10 +328,7 @@ mod tests {
     #[test]
     fn the_primary_is_chosen_among_several_hosts() {
         let wanted = |text| database(text).unwrap().hosts[0].get_target_session_attrs();
-        assert_eq!(
-            wanted("postgres://a,b:5433/db"),
-            TargetSessionAttrs::ReadWrite
-        );
+        assert_eq!(wanted("postgres://a,b:5433/db"), TargetSessionAttrs::ReadWrite);
         assert_eq!(wanted("postgres://a/db"), TargetSessionAttrs::Any);
     }
 

@@ -48,10 +48,7 @@ pub fn parse(
         set(&mut parameters, previous, value)?;
     }
     for (name, variable) in SUPPORTED {
-        if let Some(value) = variable
-            .and_then(&environment)
-            .filter(|value| !value.is_empty())
-        {
+        if let Some(value) = variable.and_then(&environment).filter(|value| !value.is_empty()) {
             parameters.entry(*name).or_insert(value);
         }
     }
@@ -81,12 +78,7 @@ fn set(parameters: &mut Parameters, name: &'static str, value: &str) -> Result<(
         _ => &[],
     };
     // A misspelled level ranks highest, so that it is refused later.
-    let rank = |value: &str| {
-        levels
-            .iter()
-            .position(|level| *level == value)
-            .unwrap_or(usize::MAX)
-    };
+    let rank = |value: &str| levels.iter().position(|level| *level == value).unwrap_or(usize::MAX);
     if rank(value) >= rank(known) {
         value.clone_into(known);
     }
@@ -99,9 +91,7 @@ fn check_separated(name: &str, value: &str) -> Result<(), Error> {
     if name == "password" {
         Ok(())
     } else if value.contains("://") {
-        Err(invalid(
-            "give the URL alone, without a name and = before it",
-        ))
+        Err(invalid("give the URL alone, without a name and = before it"))
     } else if value.contains("password=") || value.contains("pwd=") {
         Err(invalid(SEPARATOR_ADVICE))
     } else {
@@ -129,13 +119,9 @@ fn supported(name: &str) -> Option<&'static str> {
 fn refusal(pair: &Pair, previous: &str) -> Error {
     let name = pair.name.as_str();
     let is_word = name.len() <= NAME_BYTES_MAX
-        && name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     if WELL_KNOWN.contains(&name) {
-        return invalid(&format!(
-            "the relay cannot honor its parameter {name}; remove it"
-        ));
+        return invalid(&format!("the relay cannot honor its parameter {name}; remove it"));
     }
     let subject = match (is_word && !pair.may_be_secret, previous) {
         (true, _) => format!("its parameter {name}"),
@@ -145,23 +131,13 @@ fn refusal(pair: &Pair, previous: &str) -> Error {
         }
     };
     let names: Vec<_> = SUPPORTED.iter().map(|(name, _)| *name).collect();
-    invalid(&format!(
-        "{subject} is unknown; use only {}",
-        names.join(", ")
-    ))
+    invalid(&format!("{subject} is unknown; use only {}", names.join(", ")))
 }
 
 const NAME_BYTES_MAX: usize = 64;
 
 /// From the weakest to the strictest.
-const SSL_MODES: &[&str] = &[
-    "disable",
-    "allow",
-    "prefer",
-    "require",
-    "verify-ca",
-    "verify-full",
-];
+const SSL_MODES: &[&str] = &["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
 
 const SEPARATOR_ADVICE: &str = "write postgres://USER:PASSWORD@HOST:PORT/DATABASE?NAME=VALUE&NAME=VALUE, \
      or pairs with spaces between them, as in host=HOST user=USER password=PASSWORD dbname=DATABASE";
@@ -251,9 +227,7 @@ mod tests {
 
     fn parsed(text: &str) -> String {
         let pairs = parse(text, |_| None).unwrap().into_iter();
-        let pairs: Vec<_> = pairs
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect();
+        let pairs: Vec<_> = pairs.map(|(name, value)| format!("{name}={value}")).collect();
         pairs.join("|")
     }
 
@@ -274,10 +248,7 @@ mod tests {
             ("postgresql://h/db?schema=public", "dbname=db|host=h"),
             ("postgres://h?supa=base-pooler.x", "host=h"),
             ("host=h TimeZone=Asia/Tokyo", "host=h"),
-            (
-                "postgres://h?target_session_attrs=primary",
-                "host=h|target_session_attrs=read-write",
-            ),
+            ("postgres://h?target_session_attrs=primary", "host=h|target_session_attrs=read-write"),
             ("host=h password=pwd=://", "host=h|password=pwd=://"),
         ] {
             assert_eq!(parsed(text), expected);
@@ -307,18 +278,10 @@ mod tests {
             ("sslmode=verify-ca", "requiressl=1", "sslmode=verify-ca"),
             ("sslmode=disable", "ssl=true", "sslmode=require"),
             ("sslmode=prefer", "ssl=verify-ca", "sslmode=verify-ca"),
-            (
-                "sslmode=verify-full",
-                "sslmode=require",
-                "sslmode=verify-full",
-            ),
+            ("sslmode=verify-full", "sslmode=require", "sslmode=verify-full"),
             ("sslmode=verify_full", "ssl=true", "sslmode=verify_full"),
             ("sslrootcert=system", "ssl=true", "sslrootcert=system"),
-            (
-                "channel_binding=require",
-                "channel_binding=disable",
-                "channel_binding=require",
-            ),
+            ("channel_binding=require", "channel_binding=disable", "channel_binding=require"),
         ] {
             assert_eq!(parsed(&format!("{first} {second}")), expected);
             assert_eq!(parsed(&format!("{second} {first}")), expected);

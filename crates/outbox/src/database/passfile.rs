@@ -65,15 +65,11 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
         return Err(io::Error::other("it is not a regular file"));
     }
     if metadata.permissions().mode() & 0o077 != 0 {
-        return Err(io::Error::other(
-            "other users have access to it, so run chmod 600 on it",
-        ));
+        return Err(io::Error::other("other users have access to it, so run chmod 600 on it"));
     }
     if metadata.len() > FILE_BYTES_MAX {
         let limit_mib = FILE_BYTES_MAX >> 20;
-        return Err(io::Error::other(format!(
-            "it is larger than the limit of {limit_mib} MiB"
-        )));
+        return Err(io::Error::other(format!("it is larger than the limit of {limit_mib} MiB")));
     }
     let mut text = Vec::new();
     Decoder::new(File::open(path)?.take(FILE_BYTES_MAX)).read_to_end(&mut text)?;
@@ -97,8 +93,7 @@ fn find(text: &[u8], wanted: &[String; 4]) -> Option<(usize, Vec<u8>)> {
     // A comment needs no rule, because no host starts with `#`.
     let lines = text.split(|byte| *byte == b'\n').zip(1..);
     let mut lines = lines.flat_map(|(line, number)| {
-        line.split(|byte| *byte == b'\r')
-            .zip(std::iter::repeat(number))
+        line.split(|byte| *byte == b'\r').zip(std::iter::repeat(number))
     });
     lines.find_map(|(line, number)| Some((number, password(line.trim_ascii_start())?)))
 }
@@ -136,11 +131,7 @@ mod tests {
             (["/elsewhere", "1", "x", "y"], None),
         ] {
             let expected = expected.map(|(line, password)| (line, password.as_bytes().to_vec()));
-            assert_eq!(
-                find(text, &wanted.map(str::to_owned)),
-                expected,
-                "{wanted:?}"
-            );
+            assert_eq!(find(text, &wanted.map(str::to_owned)), expected, "{wanted:?}");
         }
     }
 }

@@ -209,11 +209,7 @@ fn read<T>(
 }
 
 fn unusable(parameter: &'static str, path: &Path, cause: impl Display) -> Error {
-    Error::TlsFile {
-        parameter,
-        path: path.to_owned(),
-        cause: cause.to_string(),
-    }
+    Error::TlsFile { parameter, path: path.to_owned(), cause: cause.to_string() }
 }
 
 /// The value of `sslrootcert` that selects the system's root CAs.
@@ -233,13 +229,8 @@ mod tests {
     fn certificate(common_name: &str, names: &[&str]) -> CertificateDer<'static> {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(names).unwrap();
-        params
-            .distinguished_name
-            .push(DnType::CommonName, common_name);
-        params
-            .self_signed(&KeyPair::generate().unwrap())
-            .unwrap()
-            .into()
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap().into()
     }
 
     fn accepts(
@@ -253,9 +244,7 @@ mod tests {
             algorithms: ring::default_provider().signature_verification_algorithms,
         };
         let name = ServerName::try_from("db").unwrap();
-        verifier
-            .verify_server_cert(server, &[], &name, &[], UnixTime::now())
-            .is_ok()
+        verifier.verify_server_cert(server, &[], &name, &[], UnixTime::now()).is_ok()
     }
 
     #[test]

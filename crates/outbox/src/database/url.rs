@@ -58,11 +58,7 @@ fn url_pairs(scheme: &str, rest: &str) -> Result<Vec<Pair>, Error> {
     let (hosts, ports): (Vec<&str>, Vec<&str>) = addresses.split(',').map(host_and_port).unzip();
     let (hosts, ports) = (hosts.join(","), ports.join(","));
     let pair = |name, value, may_be_secret| -> Result<Pair, Error> {
-        Ok(Pair {
-            name: decode(name)?,
-            value: decode(value)?,
-            may_be_secret,
-        })
+        Ok(Pair { name: decode(name)?, value: decode(value)?, may_be_secret })
     };
     let mut pairs = vec![
         pair("user", user, false)?,
@@ -82,10 +78,7 @@ fn url_pairs(scheme: &str, rest: &str) -> Result<Vec<Pair>, Error> {
 }
 
 fn host_and_port(address: &str) -> (&str, &str) {
-    match address
-        .strip_prefix('[')
-        .and_then(|rest| rest.split_once(']'))
-    {
+    match address.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, rest)) => (host, rest.strip_prefix(':').unwrap_or(rest)),
         None => address.split_once(':').unwrap_or((address, "")),
     }
@@ -108,11 +101,7 @@ fn keyword_pairs(mut text: &str) -> Result<Vec<Pair>, Error> {
         })?;
         let (value, rest) = keyword_value(rest.trim_start())?;
         let name = name.trim_end();
-        pairs.push(Pair {
-            name: name.to_owned(),
-            value,
-            may_be_secret,
-        });
+        pairs.push(Pair { name: name.to_owned(), value, may_be_secret });
         may_be_secret |= name == "password";
         text = rest.trim_start();
     }

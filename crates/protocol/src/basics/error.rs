@@ -157,11 +157,7 @@ pub struct WireError {
 impl WireError {
     /// Creates an error without a retry delay.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self {
-            code,
-            message: message.into(),
-            retry_after_ms: None,
-        }
+        Self { code, message: message.into(), retry_after_ms: None }
     }
 
     /// Sets the retry delay, in milliseconds.

@@ -55,9 +55,7 @@ impl FromStr for MessageId {
 
     fn from_str(text: &str) -> Result<Self, WireError> {
         let id = u128::from_str_radix(&text.replace('-', ""), 16).map(Self);
-        let id = id
-            .ok()
-            .filter(|id| id.to_string().eq_ignore_ascii_case(text));
+        let id = id.ok().filter(|id| id.to_string().eq_ignore_ascii_case(text));
         id.ok_or_else(|| {
             let text = "the ID to find is not a UUID; give it as a publish returned it, or as a handler saw it in job.id";
             WireError::new(ErrorCode::Malformed, text)
@@ -68,12 +66,7 @@ impl FromStr for MessageId {
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c, d] = [96, 80, 64, 48].map(|shift| (self.0 >> shift) as u32);
-        let (b, c, d, e) = (
-            b as u16,
-            c as u16,
-            d as u16,
-            self.0 as u64 & 0xffff_ffff_ffff,
-        );
+        let (b, c, d, e) = (b as u16, c as u16, d as u16, self.0 as u64 & 0xffff_ffff_ffff);
         write!(f, "{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}")
     }
 }
@@ -84,11 +77,7 @@ mod tests {
 
     #[test]
     fn an_id_is_a_uuid_that_holds_the_store_the_topic_and_the_offset() {
-        let id = MessageId::new(
-            &[0xab; 16],
-            TopicId(0x0123_4567),
-            Offset(0x0001_0000_0000_002a),
-        );
+        let id = MessageId::new(&[0xab; 16], TopicId(0x0123_4567), Offset(0x0001_0000_0000_002a));
         assert_eq!(id.to_string(), "abababa0-1234-8567-8001-00000000002a");
         let parsed: MessageId = id.to_string().to_uppercase().parse().unwrap();
         let place = (TopicId(0x0123_4567), Offset(0x0001_0000_0000_002a));
@@ -98,12 +87,9 @@ mod tests {
 
     #[test]
     fn only_the_usual_form_of_a_uuid_is_parsed() {
-        for text in [
-            "",
-            "42",
-            "abababa012348567800100000000002a",
-            "+bababa0-1234-8567-8001-00000000002a",
-        ] {
+        for text in
+            ["", "42", "abababa012348567800100000000002a", "+bababa0-1234-8567-8001-00000000002a"]
+        {
             assert!(text.parse::<MessageId>().is_err(), "{text}");
         }
     }

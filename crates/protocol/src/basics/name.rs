@@ -36,10 +36,9 @@ fn check(name: &str, allow_dots: bool) -> Result<(), NameError> {
     let allowed =
         |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_' || (allow_dots && c == '.');
     match name.chars().find(|&c| !allowed(c)) {
-        Some(found) => Err(NameError::Character {
-            found,
-            dot: if allow_dots { " and '.'" } else { "" },
-        }),
+        Some(found) => {
+            Err(NameError::Character { found, dot: if allow_dots { " and '.'" } else { "" } })
+        }
         None => Ok(()),
     }
 }

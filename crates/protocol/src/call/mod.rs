@@ -414,10 +414,9 @@ impl Call {
 impl From<DecodeError> for WireError {
     fn from(error: DecodeError) -> Self {
         match error {
-            DecodeError::Malformed => Self::new(
-                ErrorCode::Malformed,
-                "the fields of the call cannot be decoded",
-            ),
+            DecodeError::Malformed => {
+                Self::new(ErrorCode::Malformed, "the fields of the call cannot be decoded")
+            }
             DecodeError::UnknownMethod(_) | DecodeError::UnknownTag { .. } => Self::new(
                 ErrorCode::Version,
                 format!("the broker is too old for this call ({error}); upgrade the broker"),

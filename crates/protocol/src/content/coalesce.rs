@@ -75,8 +75,7 @@ impl MessageBuilder {
     /// Removes the coalesce key and the longest wait, for example from a copy of a message that must be stored again.
     #[must_use]
     pub fn without_coalesce_key(mut self) -> Self {
-        self.headers
-            .retain(|(name, _)| name != COALESCE_KEY_HEADER && name != DEBOUNCE_MAX_HEADER);
+        self.headers.retain(|(name, _)| name != COALESCE_KEY_HEADER && name != DEBOUNCE_MAX_HEADER);
         self
     }
 }

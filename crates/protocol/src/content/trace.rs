@@ -232,9 +232,7 @@ mod tests {
     fn states_are_joined_and_an_unusable_one_is_left_out() {
         let state = |values: [&str; 2]| {
             let states = values.map(|value| ("TraceState", value.as_bytes()));
-            let headers = states
-                .into_iter()
-                .chain([("Traceparent", PARENT.as_bytes())]);
+            let headers = states.into_iter().chain([("Traceparent", PARENT.as_bytes())]);
             TraceContext::from_headers(headers).unwrap().state
         };
         assert_eq!(state(["a=1", "b=2"]), "a=1,b=2");

@@ -105,12 +105,7 @@ impl FromStr for Scope {
 
     fn from_str(text: &str) -> Result<Self, ScopeError> {
         let (action, topics) = text.split_once(':').ok_or(ScopeError::Form)?;
-        let actions = [
-            Action::Publish,
-            Action::Consume,
-            Action::Read,
-            Action::Admin,
-        ];
+        let actions = [Action::Publish, Action::Consume, Action::Read, Action::Admin];
         let action = actions.into_iter().find(|known| known.as_str() == action);
         let action = action.ok_or(ScopeError::Action)?;
         if topics != "*" {
@@ -174,12 +169,7 @@ mod tests {
 
     #[test]
     fn only_admin_includes_other_actions() {
-        let actions = [
-            Action::Publish,
-            Action::Consume,
-            Action::Read,
-            Action::Admin,
-        ];
+        let actions = [Action::Publish, Action::Consume, Action::Read, Action::Admin];
         for granted in actions {
             let scope = scope(&format!("{granted}:a"));
             for asked in actions {

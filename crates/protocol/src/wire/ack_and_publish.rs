@@ -66,10 +66,7 @@ pub struct Outputs {
 impl Outputs {
     /// Encodes messages that have passed [`Message::check`]. Those of one topic keep their order.
     pub fn encode(outputs: &[(String, Message)]) -> Result<Self, WireError> {
-        let bytes = outputs
-            .iter()
-            .map(|(_, message)| message.encoded_bytes())
-            .sum();
+        let bytes = outputs.iter().map(|(_, message)| message.encoded_bytes()).sum();
         let mut indexes: Vec<_> = (0..outputs.len()).collect();
         indexes.sort_by_key(|index| &outputs[*index].0);
         let groups = indexes.chunk_by(|a, b| outputs[*a].0 == outputs[*b].0);
@@ -82,11 +79,7 @@ impl Outputs {
             outputs[*index].1.encode(Sequence(sequence), &mut messages);
         }
         let messages = messages.freeze();
-        Ok(Self {
-            topics,
-            messages,
-            indexes,
-        })
+        Ok(Self { topics, messages, indexes })
     }
 
     /// Returns the position of each output among the encoded messages, in the order in which they were given.
@@ -103,12 +96,8 @@ impl Outputs {
     #[must_use]
     pub fn results(&self, runs: &[OutputRun]) -> Option<Vec<(Offset, bool)>> {
         let mut found = runs.iter().flat_map(|run| {
-            (0..run.count).map(|nth| {
-                (
-                    Offset(run.offset.0.saturating_add(nth.into())),
-                    run.is_repeat,
-                )
-            })
+            (0..run.count)
+                .map(|nth| (Offset(run.offset.0.saturating_add(nth.into())), run.is_repeat))
         });
         let mut results = vec![(Offset(0), false); self.indexes.len()];
         for index in &self.indexes {
@@ -148,9 +137,7 @@ mod tests {
     use super::*;
 
     fn to(topics: impl IntoIterator<Item = impl ToString>) -> Result<Outputs, ErrorCode> {
-        let outputs = topics
-            .into_iter()
-            .map(|topic| (topic.to_string(), Message::new("x")));
+        let outputs = topics.into_iter().map(|topic| (topic.to_string(), Message::new("x")));
         Outputs::encode(&Vec::from_iter(outputs)).map_err(|error| error.code)
     }
 
@@ -158,11 +145,7 @@ mod tests {
     fn results_return_to_the_order_of_the_request() {
         let outputs = to(["b", "a", "b"]).unwrap();
         assert_eq!(outputs.topics, [("a".to_owned(), 1), ("b".to_owned(), 2)]);
-        let run = |offset, count, is_repeat| OutputRun {
-            offset: Offset(offset),
-            count,
-            is_repeat,
-        };
+        let run = |offset, count, is_repeat| OutputRun { offset: Offset(offset), count, is_repeat };
         let runs = [run(7, 1, true), run(20, 2, false)];
         let expected =
             [(20, false), (7, true), (21, false)].map(|(at, is_repeat)| (Offset(at), is_repeat));
@@ -178,10 +161,7 @@ mod tests {
         assert_eq!(to(0..17).unwrap_err(), ErrorCode::TooLarge);
         assert_eq!(to(["a b"]).unwrap_err(), ErrorCode::InvalidName);
         let twice = [("a".to_owned(), 1), ("a".to_owned(), 1)];
-        assert_eq!(
-            check_outputs(&twice, 0).unwrap_err().code,
-            ErrorCode::Malformed
-        );
+        assert_eq!(check_outputs(&twice, 0).unwrap_err().code, ErrorCode::Malformed);
         let too_large = check_outputs(&twice[..1], ACK_OUTPUT_BYTES_MAX + 1);
         assert_eq!(too_large.unwrap_err().code, ErrorCode::TooLarge);
     }

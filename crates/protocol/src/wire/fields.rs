@@ -296,15 +296,8 @@ mod tests {
     }
 
     fn family(limit: Option<Option<u64>>) -> New {
-        let child = New {
-            name: "child".into(),
-            limit,
-            children: Vec::new(),
-        };
-        New {
-            children: vec![child],
-            ..New::default()
-        }
+        let child = New { name: "child".into(), limit, children: Vec::new() };
+        New { children: vec![child], ..New::default() }
     }
 
     #[test]

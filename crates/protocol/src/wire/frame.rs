@@ -165,11 +165,7 @@ impl Frame {
 
     /// Returns the frame if it has type `kind`, and an error otherwise.
     pub fn expect(self, kind: FrameType) -> Result<Self, FrameError> {
-        if self.kind == kind {
-            Ok(self)
-        } else {
-            Err(FrameError::Unexpected { found: self.kind })
-        }
+        if self.kind == kind { Ok(self) } else { Err(FrameError::Unexpected { found: self.kind }) }
     }
 }
 
@@ -294,19 +290,13 @@ mod tests {
         for &kind in FrameType::ALL {
             let body = "x".repeat(body_bytes_max(kind) + 1);
             let encoded = encode(kind, &body);
-            assert!(
-                matches!(encoded, Err(FrameError::TooLong { .. })),
-                "{kind:?}"
-            );
+            assert!(matches!(encoded, Err(FrameError::TooLong { .. })), "{kind:?}");
         }
     }
 
     #[test]
     fn the_maximum_number_of_leases_fits_in_one_frame() {
-        let longest = LeaseName {
-            offset: Offset(u64::MAX),
-            delivery: Delivery(u32::MAX),
-        };
+        let longest = LeaseName { offset: Offset(u64::MAX), delivery: Delivery(u32::MAX) };
         let leases = vec![longest; MAX_IN_FLIGHT_MAX as usize];
         let opened = ConsumerOpened {
             session: SessionId(u64::MAX),

@@ -256,10 +256,7 @@ impl ConsumerCredit {
     pub fn decode(body: &[u8]) -> Result<Self, FrameError> {
         let (raw, _) = prefix_of::<[U64; 3]>(body)?;
         Ok(Self {
-            credit: Credit {
-                max_messages: raw[0].get(),
-                max_bytes: raw[1].get(),
-            },
+            credit: Credit { max_messages: raw[0].get(), max_bytes: raw[1].get() },
             begun: raw[2].get(),
         })
     }
@@ -427,10 +424,7 @@ pub fn decode_deliver(mut body: impl Buf) -> Result<Vec<Delivered>, FrameError> 
         for nth in 0..run.count.get() {
             let length = lengths.next().ok_or(INCONSISTENT_LENGTHS)?;
             out.push(Delivered {
-                meta: DeliverMeta {
-                    offset: Offset(first.offset.0 + u64::from(nth)),
-                    ..first
-                },
+                meta: DeliverMeta { offset: Offset(first.offset.0 + u64::from(nth)), ..first },
                 extra: extra.clone(),
                 message: body.copy_to_bytes(length.get() as usize),
             });
@@ -503,9 +497,7 @@ pub fn decode_acks(body: &[u8]) -> Result<(Vec<AckRun>, bool), FrameError> {
     let runs: Vec<_> = rows.iter().map(AckRunRaw::run).collect::<Result<_, _>>()?;
     let offsets: u64 = runs.iter().map(|run| u64::from(run.run)).sum();
     if offsets > SETTLE_OFFSETS_MAX {
-        return Err(FrameError::Body(
-            "an acks frame may cover at most 65,536 offsets",
-        ));
+        return Err(FrameError::Body("an acks frame may cover at most 65,536 offsets"));
     }
     Ok((runs, unawaited.get() == 0))
 }
@@ -522,15 +514,9 @@ impl AckRunRaw {
     fn run(&self) -> Result<AckRun, FrameError> {
         let (offset, run) = (self.offset.get(), self.run.get());
         if run == 0 || offset.checked_add(u64::from(run)).is_none() {
-            return Err(FrameError::Body(
-                "a run of acknowledgements is empty or too long",
-            ));
+            return Err(FrameError::Body("a run of acknowledgements is empty or too long"));
         }
-        Ok(AckRun {
-            offset: Offset(offset),
-            delivery: Delivery(self.delivery.get()),
-            run,
-        })
+        Ok(AckRun { offset: Offset(offset), delivery: Delivery(self.delivery.get()), run })
     }
 }
 
@@ -573,10 +559,7 @@ mod tests {
     fn a_publish_ack_round_trips() {
         let ack = PublishAck {
             handle: ProducerHandle(7),
-            credit: Credit {
-                max_messages: 5,
-                max_bytes: 6,
-            },
+            credit: Credit { max_messages: 5, max_bytes: 6 },
             pressure: Some(ErrorCode::DiskLow),
             retry_after_ms: 100,
             rows: vec![AckRow {
@@ -620,10 +603,7 @@ mod tests {
 
         let ack = PublishAck {
             handle: ProducerHandle(0x0a),
-            credit: Credit {
-                max_messages: 1,
-                max_bytes: 2,
-            },
+            credit: Credit { max_messages: 1, max_bytes: 2 },
             pressure: Some(ErrorCode::Memory),
             retry_after_ms: 4,
             rows: vec![AckRow {
@@ -653,10 +633,7 @@ mod tests {
             delivery: Delivery(2),
             attempt: 3,
         };
-        let single = DeliverMeta {
-            offset: Offset(20),
-            ..first
-        };
+        let single = DeliverMeta { offset: Offset(20), ..first };
         let mut head = DeliverHead::default();
         assert_eq!(head.push(first, b"", [2, 0]), 2);
         assert_eq!(head.push(first, b"", []), 0);
@@ -666,15 +643,9 @@ mod tests {
 
         let decoded = decode_deliver(&body[..]).unwrap();
         let metas: Vec<_> = decoded.iter().map(|decoded| decoded.meta).collect();
-        let second = DeliverMeta {
-            offset: Offset(8),
-            ..first
-        };
+        let second = DeliverMeta { offset: Offset(8), ..first };
         assert_eq!(metas, [first, second, single]);
-        let bytes: Vec<_> = decoded
-            .iter()
-            .map(|d| (&d.extra[..], &d.message[..]))
-            .collect();
+        let bytes: Vec<_> = decoded.iter().map(|d| (&d.extra[..], &d.message[..])).collect();
         assert_eq!(bytes, [(&b""[..], &b"xy"[..]), (b"", b""), (b"abc", b"z")]);
         for cut in 0..body.len() {
             assert!(decode_deliver(&body[..cut]).is_err());
@@ -752,25 +723,14 @@ mod tests {
     #[test]
     fn an_empty_run_of_acks_is_malformed() {
         let mut out = BytesMut::new();
-        encode_acks(
-            &[AckRun {
-                offset: Offset(1),
-                delivery: Delivery(1),
-                run: 0,
-            }],
-            true,
-            &mut out,
-        );
+        encode_acks(&[AckRun { offset: Offset(1), delivery: Delivery(1), run: 0 }], true, &mut out);
         assert!(decode_acks(&out[HEADER_BYTES..]).is_err());
     }
 
     #[test]
     fn an_acks_frame_covers_a_bounded_number_of_offsets() {
-        let run = AckRun {
-            offset: Offset(0),
-            delivery: Delivery(1),
-            run: SETTLE_OFFSETS_MAX as u32,
-        };
+        let run =
+            AckRun { offset: Offset(0), delivery: Delivery(1), run: SETTLE_OFFSETS_MAX as u32 };
         let decode = |runs: &[AckRun], awaited| {
             let mut out = BytesMut::new();
             encode_acks(runs, awaited, &mut out);

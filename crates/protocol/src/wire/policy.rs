@@ -81,11 +81,7 @@ pub enum Backoff {
 impl Default for Backoff {
     /// Returns an exponential backoff that starts at 1 s and doubles up to 10 min.
     fn default() -> Self {
-        Self::Exponential {
-            initial_ms: 1_000,
-            multiplier_milli: 2_000,
-            max_ms: 600_000,
-        }
+        Self::Exponential { initial_ms: 1_000, multiplier_milli: 2_000, max_ms: 600_000 }
     }
 }
 
@@ -203,11 +199,7 @@ impl Backoff {
     /// Checks that waits are at most 30 days, the multiplier is 1 to 100, and a list has 1 to 64 entries.
     pub fn check(&self) -> Result<(), PolicyError> {
         match self {
-            Self::Exponential {
-                initial_ms,
-                multiplier_milli,
-                max_ms,
-            } => {
+            Self::Exponential { initial_ms, multiplier_milli, max_ms } => {
                 within("backoff initial (ms)", *initial_ms, 1, DELAY_MS_MAX)?;
                 within(
                     "backoff multiplier (thousandths)",
@@ -219,12 +211,7 @@ impl Backoff {
             }
             Self::Fixed { wait_ms } => within("backoff wait (ms)", *wait_ms, 0, DELAY_MS_MAX),
             Self::List { waits_ms } => {
-                within(
-                    "backoff list length",
-                    waits_ms.len() as u64,
-                    1,
-                    BACKOFF_LIST_MAX as u64,
-                )?;
+                within("backoff list length", waits_ms.len() as u64, 1, BACKOFF_LIST_MAX as u64)?;
                 let each = |&ms| within("backoff list wait (ms)", ms, 0, DELAY_MS_MAX);
                 waits_ms.iter().try_for_each(each)
             }
@@ -237,20 +224,10 @@ impl SubscriptionConfig {
     pub fn check(&self) -> Result<(), PolicyError> {
         self.backoff.check()?;
         within("lease (ms)", self.lease_ms, 1_000, 12 * HOUR_MS)?;
-        within(
-            "processing timeout (ms)",
-            self.processing_timeout_ms,
-            100,
-            24 * HOUR_MS,
-        )?;
+        within("processing timeout (ms)", self.processing_timeout_ms, 100, 24 * HOUR_MS)?;
         within("hold max (ms)", self.hold_max_ms, 1_000, 24 * HOUR_MS)?;
         within("max attempts", u64::from(self.max_attempts), 1, 65_535)?;
-        within(
-            "max deliveries",
-            u64::from(self.max_deliveries),
-            1,
-            1_000_000,
-        )?;
+        within("max deliveries", u64::from(self.max_deliveries), 1, 1_000_000)?;
         let max = u64::from(MAX_IN_FLIGHT_MAX);
         within("max in flight", u64::from(self.max_in_flight), 1, max)?;
         match self.max_age_ms {
@@ -275,10 +252,7 @@ impl SubscriptionConfig {
     pub fn patched(&self, patch: &SubscriptionPatch) -> Self {
         let mut next = self.clone();
         set(&mut next.lease_ms, &patch.lease_ms);
-        set(
-            &mut next.processing_timeout_ms,
-            &patch.processing_timeout_ms,
-        );
+        set(&mut next.processing_timeout_ms, &patch.processing_timeout_ms);
         set(&mut next.hold_max_ms, &patch.hold_max_ms);
         set(&mut next.backoff, &patch.backoff);
         set(&mut next.jitter, &patch.jitter);
@@ -298,9 +272,7 @@ impl SubscriptionPatch {
     /// the new `max_attempts` short.
     #[must_use]
     pub fn with_room_for_attempts(mut self, current: &SubscriptionConfig) -> Self {
-        let exceeding = self
-            .max_attempts
-            .filter(|attempts| *attempts > current.max_deliveries);
+        let exceeding = self.max_attempts.filter(|attempts| *attempts > current.max_deliveries);
         self.max_deliveries = self.max_deliveries.or(exceeding.map(deliveries_for));
         self
     }
@@ -345,16 +317,7 @@ pub(crate) fn within(
     min: u64,
     max: u64,
 ) -> Result<(), PolicyError> {
-    if (min..=max).contains(&found) {
-        Ok(())
-    } else {
-        Err(PolicyError {
-            name,
-            min,
-            max,
-            found,
-        })
-    }
+    if (min..=max).contains(&found) { Ok(()) } else { Err(PolicyError { name, min, max, found }) }
 }
 
 #[cfg(test)]
@@ -374,17 +337,8 @@ mod tests {
 
     #[test]
     fn a_patch_changes_only_what_it_names() {
-        let patch = SubscriptionPatch {
-            max_attempts: Some(3),
-            ..Default::default()
-        };
+        let patch = SubscriptionPatch { max_attempts: Some(3), ..Default::default() };
         let next = SubscriptionConfig::default().patched(&patch);
-        assert_eq!(
-            next,
-            SubscriptionConfig {
-                max_attempts: 3,
-                ..Default::default()
-            }
-        );
+        assert_eq!(next, SubscriptionConfig { max_attempts: 3, ..Default::default() });
     }
 }

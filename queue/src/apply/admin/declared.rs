@@ -20,9 +20,7 @@ impl Queue {
 
     /// Returns the names of the declared schedules, with their declarations.
     pub fn declared_schedules(&self) -> impl Iterator<Item = (&str, &Declared)> {
-        let all = self
-            .declared
-            .range(DeclaredObject::Schedule(String::new())..);
+        let all = self.declared.range(DeclaredObject::Schedule(String::new())..);
         all.filter_map(|(object, declared)| match object {
             DeclaredObject::Schedule(name) => Some((name.as_str(), declared)),
             _ => None,

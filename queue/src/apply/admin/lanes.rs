@@ -23,10 +23,8 @@ impl Queue {
         record: &LaneRecord,
         out: &mut Vec<Effect>,
     ) -> Outcome {
-        let (LaneRecord::Sort {
-            subscription: id, ..
-        }
-        | LaneRecord::Wake { subscription: id }) = *record;
+        let (LaneRecord::Sort { subscription: id, .. } | LaneRecord::Wake { subscription: id }) =
+            *record;
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
@@ -40,11 +38,9 @@ impl Queue {
                 sub.dispatch.lanes.is_wake_proposed = false;
                 sub.dispatch.lanes.has_woken = true;
             }
-            LaneRecord::Sort {
-                generation,
-                messages,
-                ..
-            } => self.sort_backlog(at, id, *generation, (messages, &[]), out),
+            LaneRecord::Sort { generation, messages, .. } => {
+                self.sort_backlog(at, id, *generation, (messages, &[]), out)
+            }
         }
         self.wake(id);
         Outcome::Done
@@ -59,10 +55,7 @@ impl Queue {
     ) -> Result<SubscriptionRules, WireError> {
         self.check_push_level(&changes)?;
         if let Err(error) = self.check_task_level()
-            && changes
-                .task_order
-                .take()
-                .is_some_and(|it| it != TaskOrder::Auto)
+            && changes.task_order.take().is_some_and(|it| it != TaskOrder::Auto)
         {
             return Err(error);
         }
@@ -131,17 +124,11 @@ impl Queue {
             sub.flow.full_at_ns = new.continued(old, sub.flow.full_at_ns, now);
         }
         if let Some(lanes) = &mut sub.lanes {
-            lanes
-                .rates
-                .set_rule(Bucket::per_key(&sub.rules), now, level);
+            lanes.rates.set_rule(Bucket::per_key(&sub.rules), now, level);
         }
         let (has_tasks, wants_tasks) = (sub.tasks().is_some(), sub.rules.task_order.is_some());
-        let shape = |rules| {
-            (
-                Sorting::is_needed(rules) || has_tasks,
-                Layout::of(rules, level, has_tasks),
-            )
-        };
+        let shape =
+            |rules| (Sorting::is_needed(rules) || has_tasks, Layout::of(rules, level, has_tasks));
         if shape(&before) != shape(&sub.rules) {
             self.rebuild_lanes(id, now);
         } else if let Some(sorting) = &mut sub.sorting
@@ -266,11 +253,7 @@ impl Queue {
         }
         sub.spared = spared;
         sub.filters.forget_earlier();
-        sub.sorting = Some(Sorting {
-            generation: self.last,
-            sorted_to: from,
-            filtered_to: 0,
-        });
+        sub.sorting = Some(Sorting { generation: self.last, sorted_to: from, filtered_to: 0 });
         if let Some(lanes) = &mut sub.lanes {
             lanes.restart();
         }
@@ -289,19 +272,17 @@ pub fn rule_conflict(
 ) -> Option<&'static str> {
     let rules = current.cloned().unwrap_or_default().updated(changes);
     let order = |rules: &SubscriptionRules| (rules.order_by_key, rules.block_key_on_dead);
-    Some(
-        if current.is_some_and(|current| order(current) != order(&rules)) {
-            "order by key, and what a dead letter does to its key, are fixed at creation; create another subscription"
-        } else if rules.block_key_on_dead.is_some() && !rules.is_ordered() {
-            "a dead letter can block its key only in a subscription with order by key; set the order as well"
-        } else if rules.is_ordered() && rules.priorities.is_some() {
-            "priorities would reorder the messages of a key; choose either order by key or priorities"
-        } else if rules.is_ordered() && rules.is_fair() {
-            "order by key already gives each key one message at a time, in turns; omit fair sharing and the limit per key"
-        } else if rules.max_retrying.is_some() && (rules.is_ordered() || rules.is_fair()) {
-            "a limit on waiting retries would let failing keys stop the others; remove it to use order by key, fair sharing or a rate per key"
-        } else {
-            return None;
-        },
-    )
+    Some(if current.is_some_and(|current| order(current) != order(&rules)) {
+        "order by key, and what a dead letter does to its key, are fixed at creation; create another subscription"
+    } else if rules.block_key_on_dead.is_some() && !rules.is_ordered() {
+        "a dead letter can block its key only in a subscription with order by key; set the order as well"
+    } else if rules.is_ordered() && rules.priorities.is_some() {
+        "priorities would reorder the messages of a key; choose either order by key or priorities"
+    } else if rules.is_ordered() && rules.is_fair() {
+        "order by key already gives each key one message at a time, in turns; omit fair sharing and the limit per key"
+    } else if rules.max_retrying.is_some() && (rules.is_ordered() || rules.is_fair()) {
+        "a limit on waiting retries would let failing keys stop the others; remove it to use order by key, fair sharing or a rate per key"
+    } else {
+        return None;
+    })
 }

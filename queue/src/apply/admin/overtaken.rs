@@ -77,8 +77,7 @@ impl Queue {
         let mut returned = OffsetSet::default();
         if offset < sub.ack_floor {
             sub.sort_again(offset, &returned, &mut self.dirty);
-            sub.spared
-                .extend(sub.rules.filter.is_some().then_some(offset));
+            sub.spared.extend(sub.rules.filter.is_some().then_some(offset));
             sub.mark_all_sets(&mut self.dirty);
             returned = sub.lower_ack_floor(offset);
             sub.mark_all_sets(&mut self.dirty);

@@ -77,12 +77,7 @@ impl Queue {
             Some(since) if sub.created_at >= since => format!("/{}/{}", id.0, sub.created_at.0),
             _ => String::new(),
         };
-        let label = |version| {
-            (
-                version,
-                format!("{}/{}/{version}{identity}", topic.name, sub.name),
-            )
-        };
+        let label = |version| (version, format!("{}/{}/{version}{identity}", topic.name, sub.name));
         let versions = sub.rules.active_secret_versions();
         versions.into_iter().map(label).collect()
     }
@@ -98,13 +93,8 @@ impl Queue {
         let endings = sub.history.endings(offset, topic);
         let ending = endings.iter().rfind(|it| it.cause != Cause::DeadLettered);
         // If the endings were erased, a tombstone has taken their place.
-        let tombstone = || {
-            sub.history
-                .retained
-                .endings(offset)
-                .into_iter()
-                .find(|it| it.is_tombstone())
-        };
+        let tombstone =
+            || sub.history.retained.endings(offset).into_iter().find(|it| it.is_tombstone());
         ending.cloned().or_else(tombstone).map(|ending| ending.at)
     }
 

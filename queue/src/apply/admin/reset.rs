@@ -78,11 +78,7 @@ impl Queue {
             return Outcome::error(ErrorCode::LimitReached, message);
         }
         let is_first = self.first_reset(topic).is_none();
-        let reset = Reset {
-            operation,
-            topic,
-            progress: None,
-        };
+        let reset = Reset { operation, topic, progress: None };
         self.resets.insert(at.timestamp, reset);
         self.dirty.mark(dirty::RESETS);
         match is_first {
@@ -105,10 +101,7 @@ impl Queue {
             return Outcome::error(ErrorCode::Malformed, "the operation is not running");
         };
         self.dirty.mark(dirty::RESETS);
-        let mut progress = reset
-            .progress
-            .clone()
-            .or_else(|| self.start_reset(&reset, out));
+        let mut progress = reset.progress.clone().or_else(|| self.start_reset(&reset, out));
         if let Some(progress) = &mut progress {
             self.report_revoked(&progress.held, lost_reason(reset.operation), out);
             self.advance_reset(at, (id, &reset), progress, left, out);

@@ -41,9 +41,7 @@ impl Queue {
             (Rules::Subscription(rules), _, Outcome::SubscriptionCreated(id))
             | (
                 Rules::Subscription(rules),
-                Record::SubscriptionUpdate {
-                    subscription: id, ..
-                },
+                Record::SubscriptionUpdate { subscription: id, .. },
                 Outcome::Done,
             ) => {
                 self.change_rules(*id, rules, at.timestamp);
@@ -65,10 +63,9 @@ impl Queue {
                     let topic = self.topics.get(topic).ok_or_else(unknown_topic)?;
                     topic.config.patched(patch).check().map_err(invalid)
                 }
-                Record::SubscriptionUpdate {
-                    subscription,
-                    patch,
-                } => self.check_subscription_update(*subscription, patch),
+                Record::SubscriptionUpdate { subscription, patch } => {
+                    self.check_subscription_update(*subscription, patch)
+                }
                 _ => Ok(()),
             }
         };
@@ -84,15 +81,13 @@ impl Queue {
             Rules::Subscription(rules) => rules,
         };
         rules.check().map_err(invalid)?;
-        self.loggable_subscription_rules(rules.clone())
-            .map_err(Outcome::Error)?;
+        self.loggable_subscription_rules(rules.clone()).map_err(Outcome::Error)?;
         if needs_queue_mode(rules) && self.configures_stream(record) {
             let text = "push delivery, order by key, fair sharing, priorities, filters, an order of tasks, rate limits, circuit breakers, \
                         limits on retries and dropping expired messages need a queue subscription, but this is a stream subscription";
             return Err(Outcome::error(ErrorCode::WrongMode, text));
         }
-        self.conflict_in(record, rules)
-            .map_or(Ok(()), |text| Err(invalid(text)))
+        self.conflict_in(record, rules).map_or(Ok(()), |text| Err(invalid(text)))
     }
 
     /// Returns the changes in a form that may be logged at the current feature level, or an error

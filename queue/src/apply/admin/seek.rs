@@ -58,10 +58,7 @@ impl Queue {
         self.replay(id, seek.target..next);
         let sub = &self.subscriptions[&id];
         if let Some(active) = sub.active {
-            out.push(Effect::Active {
-                session: active,
-                from: sub.position(),
-            });
+            out.push(Effect::Active { session: active, from: sub.position() });
             if let Some(session) = self.sessions.get_mut(&active) {
                 session.live.read = sub.ack_floor;
             }
@@ -106,10 +103,8 @@ impl Queue {
             return;
         };
         let mut kept = seek.due_later(sub, topic, offsets.clone());
-        let returned = sub
-            .arrivals
-            .range(offsets.clone())
-            .filter(|(_, at)| !seek.skips_returned(topic, *at));
+        let returned =
+            sub.arrivals.range(offsets.clone()).filter(|(_, at)| !seek.skips_returned(topic, *at));
         kept.extend(returned.map(|(offset, _)| offset));
         let mut first = offsets.start;
         for run in kept.runs().chain(std::iter::once(offsets.end..offsets.end)) {
@@ -128,10 +123,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        let Some(topic) = self
-            .topics
-            .get_mut(&sub.topic)
-            .filter(|it| offsets.end <= it.next)
+        let Some(topic) = self.topics.get_mut(&sub.topic).filter(|it| offsets.end <= it.next)
         else {
             return;
         };
@@ -182,9 +174,7 @@ impl Queue {
         self.reset_dispatch(id);
         self.note_subscription(id);
         self.finished.insert(topic_id);
-        self.scheduler
-            .timers
-            .arm(Timer::Subscription(id), self.last);
+        self.scheduler.timers.arm(Timer::Subscription(id), self.last);
         self.scheduler.timers.arm(Timer::Topic(topic_id), self.last);
         self.wake(id);
         Outcome::Done
@@ -224,8 +214,7 @@ impl Subscription {
         let end = offsets.end().min(self.cursor);
         let mut delayed = OffsetSet::default();
         delayed.extend(topic.delays.offsets(first, end));
-        self.ready_set
-            .insert_difference(offsets, &delayed, first..end);
+        self.ready_set.insert_difference(offsets, &delayed, first..end);
         dirty.mark_sets(self.id, first, end);
     }
 }

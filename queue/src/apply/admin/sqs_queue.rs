@@ -45,42 +45,28 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         let result = match record {
-            SqsQueueRecord::Create {
-                topic,
-                subscription,
-                change,
-            } => self.create_sqs_queue(at, topic, subscription, change, out),
-            SqsQueueRecord::CreateWithRules {
-                topic,
-                subscription,
-                change,
-                rules,
-            } => self.create_with_rules(at, (topic, subscription), change, rules, out),
-            SqsQueueRecord::Update {
-                subscription,
-                change,
-            } => self.update_sqs_queue(at, *subscription, change, out),
+            SqsQueueRecord::Create { topic, subscription, change } => {
+                self.create_sqs_queue(at, topic, subscription, change, out)
+            }
+            SqsQueueRecord::CreateWithRules { topic, subscription, change, rules } => {
+                self.create_with_rules(at, (topic, subscription), change, rules, out)
+            }
+            SqsQueueRecord::Update { subscription, change } => {
+                self.update_sqs_queue(at, *subscription, change, out)
+            }
             SqsQueueRecord::Delete { subscription } => {
                 self.delete_sqs_queue(at, *subscription, out)
             }
-            SqsQueueRecord::StartMove {
-                subscription,
-                destination,
-                rate_per_s,
-            } => Ok(self.start_move(at, *subscription, *destination, *rate_per_s)),
-            SqsQueueRecord::MoveStep {
-                subscription,
-                task,
-                offsets,
-                next,
-            } => Ok(self.move_step(at, (*subscription, *task), offsets, *next, out)),
+            SqsQueueRecord::StartMove { subscription, destination, rate_per_s } => {
+                Ok(self.start_move(at, *subscription, *destination, *rate_per_s))
+            }
+            SqsQueueRecord::MoveStep { subscription, task, offsets, next } => {
+                Ok(self.move_step(at, (*subscription, *task), offsets, *next, out))
+            }
             SqsQueueRecord::CancelMove { subscription, task } => {
                 Ok(self.cancel_move(*subscription, *task))
             }
-            SqsQueueRecord::ShareFairly {
-                subscription,
-                change,
-            } => self
+            SqsQueueRecord::ShareFairly { subscription, change } => self
                 .update_sqs_queue(at, *subscription, change, out)
                 .inspect(|_| self.share_fairly(at, *subscription)),
         };
@@ -173,10 +159,7 @@ impl Queue {
         change: &QueueChange,
         out: &mut Vec<Effect>,
     ) -> Result<Outcome, Outcome> {
-        let sub = self
-            .subscriptions
-            .get(&id)
-            .ok_or_else(unknown_subscription)?;
+        let sub = self.subscriptions.get(&id).ok_or_else(unknown_subscription)?;
         if !sub.is_queue() {
             return Err(Outcome::error(
                 ErrorCode::WrongMode,
@@ -186,11 +169,7 @@ impl Queue {
         let checked =
             self.check_change(Some(sub.topic), &sub.config, &sub.sqs_queue.labels, change)?;
         self.apply_change(at, id, change, checked, out);
-        if let Some(sub) = self
-            .subscriptions
-            .get_mut(&id)
-            .filter(|_| change.is_setting)
-        {
+        if let Some(sub) = self.subscriptions.get_mut(&id).filter(|_| change.is_setting) {
             sub.sqs_queue.changed_at = Some(at.timestamp);
         }
         Ok(Outcome::Done)
@@ -207,10 +186,8 @@ impl Queue {
         let link = change.dead_letter.as_ref();
         let patch = SubscriptionPatch {
             max_age_ms: change.max_age_ms.map(Some),
-            max_deliveries: link.map(|link| {
-                link.as_ref()
-                    .map_or(DELIVERIES_MAX, |link| link.max_deliveries)
-            }),
+            max_deliveries: link
+                .map(|link| link.as_ref().map_or(DELIVERIES_MAX, |link| link.max_deliveries)),
             ..SubscriptionPatch::default()
         };
         if let Err(error) = config.patched(&patch).check() {
@@ -249,10 +226,7 @@ impl Queue {
             );
             return Err(Outcome::error(ErrorCode::LimitReached, text));
         }
-        let all = self
-            .subscriptions
-            .values()
-            .map(|sub| label_bytes(&sub.sqs_queue.labels));
+        let all = self.subscriptions.values().map(|sub| label_bytes(&sub.sqs_queue.labels));
         if bytes > before && all.sum::<usize>() + bytes - before > ALL_LABEL_BYTES_MAX {
             let text = format!(
                 "the tags and attributes of all queues would exceed {ALL_LABEL_BYTES_MAX} bytes; remove some"
@@ -293,11 +267,7 @@ impl Queue {
         id: SubscriptionId,
         out: &mut Vec<Effect>,
     ) -> Result<Outcome, Outcome> {
-        let topic = self
-            .subscriptions
-            .get(&id)
-            .ok_or_else(unknown_subscription)?
-            .topic;
+        let topic = self.subscriptions.get(&id).ok_or_else(unknown_subscription)?.topic;
         self.give_up_backlog(id);
         self.remove_subscription(id, out);
         if self.has_level(Level::Accounting)
@@ -306,10 +276,7 @@ impl Queue {
             topic.sqs_floor = topic.next;
             self.dirty.mark(dirty::sqs_floor(topic.id, 0));
         }
-        let Some(unused) = self
-            .topics
-            .get(&topic)
-            .filter(|topic| topic.subscriptions.is_empty())
+        let Some(unused) = self.topics.get(&topic).filter(|topic| topic.subscriptions.is_empty())
         else {
             return Ok(Outcome::Done);
         };
@@ -318,11 +285,7 @@ impl Queue {
             self.relink(at, source, None, out);
         }
         // Keep the topic if it is the default dead-letter topic of one of its sources.
-        if self
-            .topics
-            .get(&topic)
-            .is_some_and(|topic| topic.sources.is_empty())
-        {
+        if self.topics.get(&topic).is_some_and(|topic| topic.sources.is_empty()) {
             self.remove_topic(topic, out);
         }
         Ok(Outcome::Done)
@@ -382,15 +345,9 @@ impl Queue {
     pub(super) fn leads_to(&self, from: TopicId, to: TopicId) -> bool {
         let (mut open, mut seen) = (vec![from], BTreeSet::from([from]));
         while let Some(topic) = open.pop() {
-            let subs = self
-                .topics
-                .get(&topic)
-                .into_iter()
-                .flat_map(|topic| self.subscriptions_of(topic));
-            open.extend(
-                subs.filter_map(|sub| sub.dead_topic)
-                    .filter(|dead| seen.insert(*dead)),
-            );
+            let subs =
+                self.topics.get(&topic).into_iter().flat_map(|topic| self.subscriptions_of(topic));
+            open.extend(subs.filter_map(|sub| sub.dead_topic).filter(|dead| seen.insert(*dead)));
         }
         seen.contains(&to)
     }

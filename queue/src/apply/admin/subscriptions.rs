@@ -74,16 +74,8 @@ impl Queue {
             at.timestamp,
             &self.store,
         );
-        self.subscriptions.insert(
-            id,
-            Subscription {
-                dead_topic,
-                start,
-                ack_floor: start,
-                cursor: start,
-                ..sub
-            },
-        );
+        self.subscriptions
+            .insert(id, Subscription { dead_topic, start, ack_floor: start, cursor: start, ..sub });
         if let Some(topic) = self.topics.get_mut(&topic_id) {
             topic.subscriptions.insert(name, id);
             topic.keep_backlog();
@@ -103,12 +95,8 @@ impl Queue {
         self.dirty.mark(dirty::topic(topic_id, 0));
         self.dirty.mark(dirty::subscription(id, 0));
         self.finished.insert(topic_id);
-        self.scheduler
-            .timers
-            .arm(Timer::Topic(topic_id), at.timestamp);
-        self.scheduler
-            .timers
-            .arm(Timer::Subscription(id), at.timestamp);
+        self.scheduler.timers.arm(Timer::Topic(topic_id), at.timestamp);
+        self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
         Outcome::SubscriptionCreated(id)
     }
 
@@ -266,27 +254,20 @@ impl Queue {
                 // is still waiting.
                 let (ack_floor, scanned) = (sub.ack_floor.min(sub.age_floor), sub.age_floor);
                 let waits = sub.retries.next_in(ack_floor, scanned);
-                let leased = sub
-                    .leases
-                    .next(ack_floor)
-                    .map(|run| run.first.max(ack_floor));
+                let leased = sub.leases.next(ack_floor).map(|run| run.first.max(ack_floor));
                 let first = waits.into_iter().chain(leased).fold(scanned, u64::min);
                 sub.age_floor = first;
                 sub.dispatch.age_proposed = sub.dispatch.age_proposed.min(first);
             }
             for session in &sub.sessions {
-                self.scheduler
-                    .timers
-                    .arm(Timer::Session(*session), at.timestamp);
+                self.scheduler.timers.arm(Timer::Session(*session), at.timestamp);
             }
         }
         self.reindex_last_attempts(id);
         self.note_push_change(id);
         self.note_subscription(id);
         self.dirty.mark(dirty::subscription(id, 0));
-        self.scheduler
-            .timers
-            .arm(Timer::Subscription(id), at.timestamp);
+        self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
         self.wake(id);
         Outcome::Done
     }
@@ -297,10 +278,7 @@ impl Queue {
         id: SubscriptionId,
         patch: &SubscriptionPatch,
     ) -> Result<(), Outcome> {
-        let sub = self
-            .subscriptions
-            .get(&id)
-            .ok_or_else(unknown_subscription)?;
+        let sub = self.subscriptions.get(&id).ok_or_else(unknown_subscription)?;
         let config = sub.config.patched(patch);
         if let Err(error) = config.check() {
             return Err(Outcome::error(ErrorCode::InvalidPolicy, error.to_string()));
@@ -436,17 +414,9 @@ impl Queue {
         for session in &sub.sessions {
             self.sessions.remove(session);
             self.scheduler.timers.drop(Timer::Session(*session));
-            out.push(Effect::SessionEnded {
-                session: *session,
-                code: ErrorCode::Deleted,
-            });
+            out.push(Effect::SessionEnded { session: *session, code: ErrorCode::Deleted });
         }
-        out.extend(
-            sub.dispatch
-                .takers
-                .ids()
-                .map(|taker| Effect::TakerEnded { taker }),
-        );
+        out.extend(sub.dispatch.takers.ids().map(|taker| Effect::TakerEnded { taker }));
         self.unlink_dead_topic(id, sub.dead_topic);
         if let Some(topic) = self.topics.get_mut(&sub.topic) {
             topic.subscriptions.remove(&sub.name);
@@ -462,9 +432,7 @@ impl Queue {
                 // scan them again.
                 topic.restart_expiry(ledger.head.floor);
                 self.dirty.mark(dirty::topic(sub.topic, 0));
-                self.scheduler
-                    .timers
-                    .arm(Timer::Topic(sub.topic), self.last);
+                self.scheduler.timers.arm(Timer::Topic(sub.topic), self.last);
             }
         }
         self.finished.insert(sub.topic);
@@ -474,13 +442,9 @@ impl Queue {
         self.task_queues.remove(&id);
         self.mark_blocks_stale(sub.topic, 0..sub.ack_floor);
         self.forget_moves(id);
-        for timer in [
-            Timer::Subscription,
-            Timer::TimedLeases,
-            Timer::Takers,
-            Timer::Move,
-            Timer::Breaker,
-        ] {
+        for timer in
+            [Timer::Subscription, Timer::TimedLeases, Timer::Takers, Timer::Move, Timer::Breaker]
+        {
             self.scheduler.timers.drop(timer(id));
         }
         sub.closed_chunks().for_each(|chunk| self.dirty.mark(chunk));
@@ -542,10 +506,7 @@ impl Queue {
             && first <= reader.live.read
             && end > sub.ack_floor
         {
-            let name = |offset| LeaseName {
-                offset: Offset(offset),
-                delivery: Delivery(0),
-            };
+            let name = |offset| LeaseName { offset: Offset(offset), delivery: Delivery(0) };
             out.push(Effect::LeasesLost {
                 session: reader.id,
                 leases: vec![name(first), name(end - 1)],
@@ -590,11 +551,7 @@ impl Queue {
             session.leases -= (leases.len() as u64).min(session.leases);
         }
         self.counters.lost(reason, leases.len() as u64);
-        out.push(Effect::LeasesLost {
-            session: id,
-            leases,
-            reason,
-        });
+        out.push(Effect::LeasesLost { session: id, leases, reason });
     }
 
     /// Drops all retries of a subscription, and releases their pins.
@@ -634,10 +591,7 @@ impl Queue {
             Cause::Dropped => LostReason::Expired,
             _ => LostReason::Purged,
         };
-        let ack_floor = self
-            .subscriptions
-            .get(&id)
-            .map_or(first, |sub| sub.ack_floor);
+        let ack_floor = self.subscriptions.get(&id).map_or(first, |sub| sub.ack_floor);
         let from = ack_floor.min(first);
         self.revoke(id, from, first, reason, out);
         self.forget_retries(id, from, first);

@@ -37,10 +37,9 @@ impl Queue {
     /// Checks that a subscription is a queue of tasks, or can become one.
     pub(crate) fn check_task_queue(&self, id: SubscriptionId) -> Result<(), WireError> {
         let (code, text) = match self.subscriptions.get(&id) {
-            None => (
-                ErrorCode::UnknownSubscription,
-                "the subscription does not exist; create it first",
-            ),
+            None => {
+                (ErrorCode::UnknownSubscription, "the subscription does not exist; create it first")
+            }
             Some(sub) if !sub.is_queue() => (
                 ErrorCode::WrongMode,
                 "a stream subscription has no tasks; use a queue subscription",
@@ -115,50 +114,28 @@ impl Queue {
     ) -> Result<(), WireError> {
         let now = at.timestamp;
         match change {
-            TaskChange::State {
-                default_attempts,
-                policies,
-            } => {
+            TaskChange::State { default_attempts, policies } => {
                 let policies = policies.iter().map(|(name, it)| (name, it.clone().into()));
                 self.state_policies(id, *default_attempts, policies.collect(), now)?;
             }
-            TaskChange::StateRules {
-                default_attempts,
-                policies,
-            } => {
+            TaskChange::StateRules { default_attempts, policies } => {
                 let policies = policies.iter().map(|(name, it)| (name, it.0.clone()));
                 self.state_policies(id, *default_attempts, policies.collect(), now)?;
             }
             TaskChange::Withdraw => self.withdraw_policies(id, now),
-            TaskChange::Control {
-                task,
-                resets,
-                paused,
-                limits,
-            } => {
+            TaskChange::Control { task, resets, paused, limits } => {
                 self.control_task(id, task, (*resets, (*limits).into()), *paused, now)?;
             }
-            TaskChange::ControlRules {
-                task,
-                resets,
-                paused,
-                overrides,
-            } => {
+            TaskChange::ControlRules { task, resets, paused, overrides } => {
                 self.control_task(id, task, (*resets, overrides.0.clone()), *paused, now)?;
             }
-            TaskChange::Sort {
-                generation,
-                messages,
-                tasks,
-            } => {
+            TaskChange::Sort { generation, messages, tasks } => {
                 let tasks = self.number_tasks(id, tasks.iter());
                 self.sort_backlog(at, id, *generation, (messages, &tasks), out);
             }
-            TaskChange::SortDead {
-                from,
-                offsets,
-                tasks,
-            } => self.sort_dead(id, from.0, offsets, tasks),
+            TaskChange::SortDead { from, offsets, tasks } => {
+                self.sort_dead(id, from.0, offsets, tasks)
+            }
             TaskChange::Index(jobs) => self.index_earlier(id, jobs),
             TaskChange::SetAside { offsets } => {
                 let sub = self.subscriptions.get_mut(&id);
@@ -189,11 +166,7 @@ impl Queue {
         self.name_tasks(id, [task], now);
         self.named_task(id, task)?.configure(now, |task| {
             let earlier = std::mem::take(&mut task.overrides);
-            task.overrides = if resets {
-                overrides
-            } else {
-                overrides.or(earlier)
-            };
+            task.overrides = if resets { overrides } else { overrides.or(earlier) };
             match paused {
                 Some(true) => _ = task.paused_at.get_or_insert(now),
                 Some(false) => task.paused_at = None,
@@ -364,11 +337,7 @@ impl Queue {
             lanes.refund_key(lease.offset.0, now);
         }
         let task = sub.task_id(lease.offset.0).unwrap_or_default();
-        let earlier = sub
-            .dispatch
-            .unrunnable
-            .get(&task)
-            .filter(|it| it.until > now);
+        let earlier = sub.dispatch.unrunnable.get(&task).filter(|it| it.until > now);
         let report = Unrunnable {
             since: earlier.map_or(now, |it| it.since),
             until: now.plus_ms(UNRUNNABLE_REPORTED_MS),

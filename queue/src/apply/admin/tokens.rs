@@ -38,11 +38,7 @@ impl Queue {
         }
         self.dirty.mark(dirty::TOKENS);
         self.tokens.changes += 1;
-        let token = Token {
-            hash: *hash,
-            created_at: at.timestamp,
-            limits: limits.clone(),
-        };
+        let token = Token { hash: *hash, created_at: at.timestamp, limits: limits.clone() };
         self.tokens.by_name.insert(name.to_owned(), token);
         Outcome::Done
     }
@@ -52,10 +48,9 @@ impl Queue {
         self.tokens.changes += 1;
         match self.tokens.by_name.remove(name) {
             Some(_) => Outcome::Done,
-            None => Outcome::error(
-                ErrorCode::UnknownToken,
-                format!("token {name:?} does not exist"),
-            ),
+            None => {
+                Outcome::error(ErrorCode::UnknownToken, format!("token {name:?} does not exist"))
+            }
         }
     }
 }

@@ -56,16 +56,8 @@ impl Queue {
         self.next_topic += 1;
         let name: Arc<str> = name.into();
         self.topic_names.insert(name.clone(), id);
-        self.topics.insert(
-            id,
-            Topic::new(
-                id,
-                name,
-                config,
-                at.timestamp,
-                (&self.size_runs, &self.store),
-            ),
-        );
+        self.topics
+            .insert(id, Topic::new(id, name, config, at.timestamp, (&self.size_runs, &self.store)));
         self.open_topic_ledger(id);
         self.dirty.mark(dirty::META);
         self.dirty.mark(dirty::topic(id, 0));
@@ -162,8 +154,7 @@ impl Queue {
         let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
         let (name, next) = (topic.name.clone(), topic.next);
         let rows = topic.index.rows.front().map_or(next, |row| row.first);
-        self.dirty
-            .mark_span(|at| dirty::rows(id, at), dirty::ROWS_SHIFT, rows, next + 1);
+        self.dirty.mark_span(|at| dirty::rows(id, at), dirty::ROWS_SHIFT, rows, next + 1);
         for sub in subscriptions {
             self.remove_subscription(sub, out);
         }
@@ -179,9 +170,7 @@ impl Queue {
         self.forget_declared(&crate::record::DeclaredObject::Topic(id));
         self.forget_expiry_rescan(id);
         if let Some(topic) = self.topics.remove(&id) {
-            topic
-                .ledger_chunks()
-                .for_each(|chunk| self.dirty.mark(chunk));
+            topic.ledger_chunks().for_each(|chunk| self.dirty.mark(chunk));
         }
         self.drops.totals.remove(&id);
         self.topic_names.remove(&name);
@@ -255,11 +244,7 @@ impl Queue {
     /// reclaimed.
     pub(crate) fn rest_of_trim_end(&self, id: TopicId) -> Option<u64> {
         let topic = self.topics.get(&id)?;
-        let expired_end = || {
-            topic
-                .ttl_floor
-                .min(topic.reclaimed.next_absent(topic.first))
-        };
+        let expired_end = || topic.ttl_floor.min(topic.reclaimed.next_absent(topic.first));
         let end = self.finished_end(id, 0, 0).unwrap_or_else(expired_end);
         (end > topic.first).then_some(end)
     }
@@ -312,11 +297,8 @@ impl Queue {
     /// Returns the earliest offset that a subscription needs, or `None` if the topic has no subscriptions.
     pub(crate) fn needed(&self, id: TopicId) -> Option<u64> {
         let topic = self.topics.get(&id)?;
-        let of = |id: &SubscriptionId| {
-            self.subscriptions
-                .get(id)
-                .map(|sub| sub.first_needed(topic))
-        };
+        let of =
+            |id: &SubscriptionId| self.subscriptions.get(id).map(|sub| sub.first_needed(topic));
         topic.subscriptions.values().filter_map(of).min()
     }
 
@@ -330,11 +312,7 @@ impl Queue {
         if first <= topic.first {
             return;
         }
-        let from = topic
-            .index
-            .rows
-            .front()
-            .map_or(topic.first, |row| row.first);
+        let from = topic.index.rows.front().map_or(topic.first, |row| row.first);
         if !topic.reclaimed.is_empty() {
             if !topic.finished.offsets().is_empty() {
                 let mut removed = OffsetSet::default();
@@ -364,10 +342,7 @@ impl Queue {
         topic.delays.remove_below(first);
         if head != topic.delays.head() {
             head.map(|head| self.delay_heads.remove(&(head, id)));
-            topic
-                .delays
-                .head()
-                .map(|head| self.delay_heads.insert((head, id)));
+            topic.delays.head().map(|head| self.delay_heads.insert((head, id)));
         }
         if !self.groups.deleted.is_empty() {
             self.note_members_trimmed(id, before..first);

@@ -30,11 +30,7 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         match record {
-            EditRecord::Edit {
-                collection,
-                change,
-                items,
-            } => {
+            EditRecord::Edit { collection, change, items } => {
                 let edit = |item: &EditItem| {
                     let mut edited = EditedMessage::default();
                     edited.offset = item.offset;
@@ -45,11 +41,7 @@ impl Queue {
             }
             EditRecord::StartBulkAction(plan) => self.start_bulk_action(plan, None),
             EditRecord::StartCounted(plan, counts) => self.start_bulk_action(plan, Some(*counts)),
-            EditRecord::BulkActionStep {
-                bulk_action,
-                items,
-                next,
-            } => self.bulk_action_step(
+            EditRecord::BulkActionStep { bulk_action, items, next } => self.bulk_action_step(
                 at,
                 *bulk_action,
                 items.iter().map(|item| item.offset),
@@ -57,25 +49,19 @@ impl Queue {
                 *next,
                 out,
             ),
-            EditRecord::BulkActionStepSkipping {
-                bulk_action,
-                items,
-                expiring,
-                next,
-            } => self.bulk_action_step(
-                at,
-                *bulk_action,
-                items.iter().map(|item| item.offset),
-                expiring,
-                *next,
-                out,
-            ),
+            EditRecord::BulkActionStepSkipping { bulk_action, items, expiring, next } => self
+                .bulk_action_step(
+                    at,
+                    *bulk_action,
+                    items.iter().map(|item| item.offset),
+                    expiring,
+                    *next,
+                    out,
+                ),
             EditRecord::CancelBulkAction { bulk_action } => self.cancel_bulk_action(*bulk_action),
-            EditRecord::Resent {
-                topic,
-                letter,
-                target,
-            } => self.resent(*topic, *letter, *target, out),
+            EditRecord::Resent { topic, letter, target } => {
+                self.resent(*topic, *letter, *target, out)
+            }
             EditRecord::AddressNext(id) => self.address_next(*id),
         }
     }
@@ -180,11 +166,7 @@ impl Queue {
         self.edits.cancel(id, offset, &mut self.dirty);
         self.book(id, offset..offset + 1, cause);
         for sub in self.waiting_in(id, offset) {
-            if self
-                .subscriptions
-                .get(&sub)
-                .is_some_and(|sub| sub.is_queue())
-            {
+            if self.subscriptions.get(&sub).is_some_and(|sub| sub.is_queue()) {
                 self.skip_message(sub, offset, cause);
             }
         }
@@ -195,11 +177,7 @@ impl Queue {
         self.replace_delay(id, offset, Some(due));
         self.scheduler.timers.arm(Timer::Topic(id), due);
         for sub in self.waiting_in(id, offset) {
-            if self
-                .subscriptions
-                .get(&sub)
-                .is_some_and(|sub| sub.retries.contains(offset))
-            {
+            if self.subscriptions.get(&sub).is_some_and(|sub| sub.retries.contains(offset)) {
                 self.set_due(sub, offset, due);
             }
         }
@@ -216,17 +194,14 @@ impl Queue {
         if let Some(due) = due {
             topic.delays.insert(offset, due);
         }
-        self.delay_heads
-            .extend(topic.delays.head().map(|head| (head, id)));
+        self.delay_heads.extend(topic.delays.head().map(|head| (head, id)));
     }
 
     /// Returns the subscriptions of a topic that have not finished this message.
     pub(in crate::apply) fn waiting_in(&self, id: TopicId, offset: u64) -> Vec<SubscriptionId> {
         let topic = self.topics.get(&id).into_iter();
         let subs = topic.flat_map(|topic| self.subscriptions_of(topic));
-        subs.filter(|sub| !sub.is_finished(offset))
-            .map(|sub| sub.id)
-            .collect()
+        subs.filter(|sub| !sub.is_finished(offset)).map(|sub| sub.id).collect()
     }
 
     /// Finishes a message that is neither finished nor leased.
@@ -323,25 +298,16 @@ impl Queue {
         operator: &str,
         out: &mut Vec<Effect>,
     ) {
-        let run = self
-            .subscriptions
-            .get(&id)
-            .and_then(|sub| sub.leases.get(offset));
+        let run = self.subscriptions.get(&id).and_then(|sub| sub.leases.get(offset));
         // A first delivery has no retry entry.
-        let first = run.map_or_else(Retry::default, |run| {
-            Retry::first(run.session, run.delivery)
-        });
+        let first = run.map_or_else(Retry::default, |run| Retry::first(run.session, run.delivery));
         self.interrupt(id, offset, out);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
         let mut retry = sub.retries.take(offset).map_or(first, |retry| *retry);
         self.pins.unpin_record(retry.record_id());
-        retry.remember(operator_failure(
-            Some(&retry),
-            &Arc::from(operator),
-            at.timestamp,
-        ));
+        retry.remember(operator_failure(Some(&retry), &Arc::from(operator), at.timestamp));
         retry.set_record_id(Some(at.record_id));
         self.dead_letter_message(at, id, offset, retry, DeadReason::Rejected);
         self.wake(id);
@@ -403,10 +369,8 @@ impl Queue {
             // If no `AddressNext` record came first, the filters of other subscriptions may have
             // excluded the copy. A seek must not replay it in those subscriptions either.
             for id in topic.subscriptions.values() {
-                if let Some(sub) = self
-                    .subscriptions
-                    .get_mut(id)
-                    .filter(|sub| sub.is_finished(copy))
+                if let Some(sub) =
+                    self.subscriptions.get_mut(id).filter(|sub| sub.is_finished(copy))
                 {
                     sub.foreign.insert_range(copy..copy + 1);
                 }
@@ -431,13 +395,8 @@ impl Queue {
     /// message: it has a body of its own, and is not leased.
     fn last_if_unread(&self, id: TopicId) -> Option<u64> {
         let topic = self.topics.get(&id)?;
-        let last = topic
-            .next
-            .checked_sub(1)
-            .filter(|last| *last >= topic.first)?;
-        let is_leased = self
-            .subscriptions_of(topic)
-            .any(|sub| sub.leases.get(last).is_some());
+        let last = topic.next.checked_sub(1).filter(|last| *last >= topic.first)?;
+        let is_leased = self.subscriptions_of(topic).any(|sub| sub.leases.get(last).is_some());
         (!is_leased && self.body_of(id, Offset(last)) == (id, Offset(last))).then_some(last)
     }
 }

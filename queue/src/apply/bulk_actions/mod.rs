@@ -43,16 +43,10 @@ impl Queue {
             is_plain && plan.change == Change::Purge && plan.rate == BulkActionRate::Unlimited;
         let limit = RUNNING_BULK_ACTIONS_MAX + if is_plain_purge { PURGE_SLOTS } else { 0 };
         let pool = self.pool_of(&action);
-        let running = self
-            .bulk_actions
-            .running()
-            .filter(|(_, action)| self.pool_of(action) == pool);
+        let running =
+            self.bulk_actions.running().filter(|(_, action)| self.pool_of(action) == pool);
         if running.count() >= limit {
-            let noun = if pool == Pool::Redrives {
-                "redrives"
-            } else {
-                "bulk actions"
-            };
+            let noun = if pool == Pool::Redrives { "redrives" } else { "bulk actions" };
             let message = format!(
                 "the limit of {limit} concurrent {noun} is reached; wait for one or cancel one"
             );
@@ -113,10 +107,7 @@ impl Queue {
                 self.change_match(at, &mut action, offset.0, out);
             }
         }
-        for _ in skipped
-            .iter()
-            .filter(|offset| remaining.contains(&offset.0))
-        {
+        for _ in skipped.iter().filter(|offset| remaining.contains(&offset.0)) {
             action.skipped += 1;
             action.fail_move(FILTERED_OUT);
         }
@@ -179,11 +170,7 @@ impl Queue {
                 .all
                 .retain(|_, action| !action.is_running() || action.pool() != Pool::Edits);
         }
-        let running = self
-            .bulk_actions
-            .all
-            .iter_mut()
-            .filter(|(_, action)| action.is_running());
+        let running = self.bulk_actions.all.iter_mut().filter(|(_, action)| action.is_running());
         // A move task resumes without waiting for its rate limit, as it did in earlier releases.
         let running = running.map(|(key, action)| match action.task {
             Some(_) => (key, &mut action.pace, BulkActionRate::Unlimited, None),
@@ -191,19 +178,12 @@ impl Queue {
         });
         let legacy = self.bulk_actions.legacy.iter_mut();
         let legacy = legacy.map(|(key, action)| {
-            (
-                key,
-                &mut action.pace,
-                BulkActionRate::per_second(action.rate_per_s),
-                None,
-            )
+            (key, &mut action.pace, BulkActionRate::per_second(action.rate_per_s), None)
         });
         for (key, pace, rate, resumes_at) in running.chain(legacy) {
             *pace = BulkActionPace::resumed(rate, now);
             pace.not_before = pace.not_before.max(resumes_at.unwrap_or(now));
-            self.scheduler
-                .timers
-                .arm(Timer::BulkAction(*key), pace.not_before);
+            self.scheduler.timers.arm(Timer::BulkAction(*key), pace.not_before);
         }
     }
 

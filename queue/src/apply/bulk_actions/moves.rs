@@ -39,11 +39,7 @@ impl Queue {
                 "messages cannot be moved out of a stream subscription",
             );
         }
-        if self
-            .moves(id)
-            .iter()
-            .any(|task| task.state == MoveState::Running)
-        {
+        if self.moves(id).iter().any(|task| task.state == MoveState::Running) {
             let text = "this queue already has a running move task; wait for it or cancel it";
             return Outcome::error(ErrorCode::AlreadyExists, text);
         }
@@ -85,17 +81,8 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id) else {
             return;
         };
-        let MoveTask {
-            view,
-            destination,
-            next,
-            end,
-            pace,
-        } = task;
-        let topic = self
-            .topics
-            .get(&sub.topic)
-            .map(|topic| topic.name.to_string());
+        let MoveTask { view, destination, next, end, pace } = task;
+        let topic = self.topics.get(&sub.topic).map(|topic| topic.name.to_string());
         let plan = BulkActionPlan {
             topic: topic.unwrap_or_default(),
             subscription: Some(sub.name.to_string()),
@@ -151,10 +138,7 @@ impl Queue {
             return Ok(false);
         };
         let topic = sub.topic;
-        let exists = self
-            .topics
-            .get(&topic)
-            .is_some_and(|topic| offset < topic.next);
+        let exists = self.topics.get(&topic).is_some_and(|topic| offset < topic.next);
         if !exists || sub.is_finished(offset) || sub.leases.get(offset).is_some() {
             return Ok(false);
         }
@@ -178,10 +162,8 @@ impl Queue {
         let Some(target) = self.topics.get(&destination) else {
             return Err("the destination has been deleted");
         };
-        let (body, size) = (
-            self.body_of(topic, Offset(offset)),
-            self.reference_size(topic, offset),
-        );
+        let (body, size) =
+            (self.body_of(topic, Offset(offset)), self.reference_size(topic, offset));
         let letter = self.dead_letter_at(topic, Offset(offset));
         if self.is_unreleased(body) || letter.is_some_and(|it| self.is_needed_by_group(&it)) {
             return Ok(false);
@@ -221,10 +203,7 @@ impl Queue {
             None => self.legacy_cancel_move(id, task),
         };
         let text = "no running move task has this id; list the queue's tasks to find it";
-        view.map_or_else(
-            || Outcome::error(ErrorCode::OffsetOutOfRange, text),
-            Outcome::Move,
-        )
+        view.map_or_else(|| Outcome::error(ErrorCode::OffsetOutOfRange, text), Outcome::Move)
     }
 
     /// Forgets the move tasks of a subscription that has been deleted.

@@ -127,9 +127,7 @@ impl Subscription {
             {
                 let Flow { outage, keys, .. } = &mut self.flow;
                 let outages = outage.iter_mut().chain(keys.outages.values_mut());
-                outages
-                    .filter(|it| it.probe == Some(lease))
-                    .for_each(|it| it.hasten(now));
+                outages.filter(|it| it.probe == Some(lease)).for_each(|it| it.hasten(now));
             }
             return !is_charged;
         }
@@ -238,9 +236,7 @@ impl Subscription {
             return;
         };
         self.flow.keys.outages.retain(|key, outage| {
-            let has_succeeded = outage
-                .probe
-                .is_some_and(|probe| acked.contains(&probe.offset.0));
+            let has_succeeded = outage.probe.is_some_and(|probe| acked.contains(&probe.offset.0));
             let is_idle =
                 outage.probe_at.plus_ms(PROBE_MS_MAX) <= now && !lanes.keys.contains(*key);
             !has_succeeded && !is_idle
@@ -265,9 +261,7 @@ impl Queue {
             _ => sub.flow.order.ack(first..end),
         }
         sub.close_key_outages(first..end, self.last);
-        sub.flow
-            .openers
-            .retain(|offset| !(first..end).contains(offset));
+        sub.flow.openers.retain(|offset| !(first..end).contains(offset));
         let grown = sub.flow.ramp.map(|limit| u64::from(limit) + (end - first));
         let grown = grown.filter(|limit| *limit < u64::from(sub.config.max_in_flight));
         sub.flow.ramp = grown.map(|limit| limit as u32);
@@ -277,11 +271,7 @@ impl Queue {
         let Some(outage) = &mut sub.flow.outage else {
             return;
         };
-        if outage
-            .probe
-            .take_if(|probe| (first..end).contains(&probe.offset.0))
-            .is_none()
-        {
+        if outage.probe.take_if(|probe| (first..end).contains(&probe.offset.0)).is_none() {
             return;
         }
         outage.successes += 1;
@@ -302,10 +292,7 @@ impl Queue {
         let both = sub.and_then(|sub| Some((sub, self.topics.get(&sub.topic)?)));
         both.is_some_and(|(sub, topic)| {
             if sub.lanes.is_some() {
-                return sub
-                    .probe_candidates()
-                    .iter()
-                    .any(|(_, is_untried)| *is_untried);
+                return sub.probe_candidates().iter().any(|(_, is_untried)| *is_untried);
             }
             sub.backlog(topic.next)
                 > sub.leases.count()
@@ -318,17 +305,11 @@ impl Queue {
     /// Closes the breaker at an operator's request. That does not show that the messages which
     /// opened it are at fault, so they may open it again.
     pub(in crate::apply) fn reset_breaker(&mut self, id: SubscriptionId) {
-        if let Some(tasks) = self
-            .subscriptions
-            .get_mut(&id)
-            .and_then(Subscription::tasks_mut)
-        {
+        if let Some(tasks) = self.subscriptions.get_mut(&id).and_then(Subscription::tasks_mut) {
             tasks.resume_all(self.last);
         }
-        if let Some(sub) = self
-            .subscriptions
-            .get_mut(&id)
-            .filter(|sub| sub.outages().next().is_some())
+        if let Some(sub) =
+            self.subscriptions.get_mut(&id).filter(|sub| sub.outages().next().is_some())
         {
             sub.flow.openers.clear();
             sub.flow.keys = KeyBreakers::default();

@@ -26,12 +26,7 @@ impl Queue {
             self.journal.missed += 1;
             return;
         }
-        let entry = JournalEntry {
-            subscription,
-            offsets,
-            at: self.last,
-            kind: describe(self),
-        };
+        let entry = JournalEntry { subscription, offsets, at: self.last, kind: describe(self) };
         self.journal.entries.push(entry);
     }
 }

@@ -84,7 +84,9 @@ pub(in crate::apply) enum LeaseEnd {
     Unsent,
     /// The push failed through no fault of the message, and the subscription has no circuit breaker
     /// to decide the cost.
-    Deferred { delay_ms: Option<u64> },
+    Deferred {
+        delay_ms: Option<u64>,
+    },
 }
 
 /// Why a message was released, which decides whether its delivery counts towards `max_deliveries`.
@@ -106,11 +108,8 @@ pub(in crate::apply) enum ReleaseCause {
 }
 
 impl LeaseEnd {
-    pub(in crate::apply) const RELEASE: Self = Self::Release {
-        delay_ms: None,
-        suspect: false,
-        cause: ReleaseCause::Other,
-    };
+    pub(in crate::apply) const RELEASE: Self =
+        Self::Release { delay_ms: None, suspect: false, cause: ReleaseCause::Other };
 
     fn settlement_kind(self) -> SettlementKind {
         match self {

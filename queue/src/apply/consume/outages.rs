@@ -57,15 +57,12 @@ impl Queue {
         }
         match ending {
             // The job was not tried, so it says nothing about its task.
-            LeaseEnd::Release {
-                cause: ReleaseCause::Misfit,
-                ..
-            } => sub.set_clock(offset, Clock::Interrupted),
+            LeaseEnd::Release { cause: ReleaseCause::Misfit, .. } => {
+                sub.set_clock(offset, Clock::Interrupted)
+            }
             // A release with a delay comes from the job itself, and shows that it works. A worker
             // that only gives a job back, as in a drain, requests no delay.
-            LeaseEnd::Release {
-                delay_ms: Some(_), ..
-            } => {
+            LeaseEnd::Release { delay_ms: Some(_), .. } => {
                 sub.note_recovery(offset);
                 sub.lapse_streaks_of(task, offset);
             }
@@ -125,10 +122,7 @@ impl Queue {
         };
         let draw = mix(mix(offset) ^ now.0);
         let paced_ms = waits.map_or(0, |it| paced_wait_ms(it, age_ms, draw));
-        Some((
-            failure.delay_ms.unwrap_or(backoff_ms).max(paced_ms),
-            summary,
-        ))
+        Some((failure.delay_ms.unwrap_or(backoff_ms).max(paced_ms), summary))
     }
 }
 
@@ -147,16 +141,10 @@ impl Subscription {
 
     /// Returns whether a job's task or key is held, by a streak or by the breaker of a queue with fair keys.
     fn holds_job(&self, scope: Scope, offset: u64) -> bool {
-        let streaks = self
-            .tasks()
-            .into_iter()
-            .flat_map(|it| it.outages().streaks_of(scope));
+        let streaks = self.tasks().into_iter().flat_map(|it| it.outages().streaks_of(scope));
         let is_held = match streaks.map(|(_, it)| it.held).max().unwrap_or_default() {
             HeldJobs::None => false,
-            HeldJobs::Failing => self
-                .retries
-                .get(offset)
-                .is_some_and(|it| it.outage().is_some()),
+            HeldJobs::Failing => self.retries.get(offset).is_some_and(|it| it.outage().is_some()),
             HeldJobs::All => true,
         };
         is_held
@@ -189,9 +177,8 @@ impl Subscription {
             streak.jobs = streak.jobs.saturating_add(is_new);
             if is_outage_error {
                 streak.errors = streak.errors.saturating_add(1);
-                streak.first_errors = streak
-                    .first_errors
-                    .saturating_add(retry.unrecovered_since().is_none().into());
+                streak.first_errors =
+                    streak.first_errors.saturating_add(retry.unrecovered_since().is_none().into());
             }
             if let Some(after) = break_after {
                 // Count the failures across the queue too. If all tasks are failing, a task with

@@ -76,16 +76,9 @@ impl Queue {
 
     /// Stores a report whose settlement has been accepted.
     pub(in crate::apply) fn keep_report(&mut self, id: SubscriptionId, reported: Reported) {
-        let Reported {
-            offset,
-            duration_ms,
-            report,
-        } = reported;
+        let Reported { offset, duration_ms, report } = reported;
         let (at, keeps_history) = (self.last, self.keeps_history(id));
-        let letter = self
-            .subscriptions
-            .get(&id)
-            .and_then(|sub| self.dead_letter_of(sub, offset));
+        let letter = self.subscriptions.get(&id).and_then(|sub| self.dead_letter_of(sub, offset));
         let has_died = letter.is_some_and(|letter| letter.dead_at == at);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
@@ -110,11 +103,7 @@ impl Queue {
                 return;
             }
         };
-        let result = JobResult {
-            value,
-            at,
-            duration_ms,
-        };
+        let result = JobResult { value, at, duration_ms };
         self.keep_part_result(id, offset, &result);
         if let Some(sub) = self.subscriptions.get_mut(&id).filter(|_| keeps_history) {
             sub.history.reports.set_result(offset, result);

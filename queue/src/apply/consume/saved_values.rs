@@ -66,10 +66,7 @@ impl Queue {
         check_job_limits(&sub.saved_values, offset, &record.values, level)?;
         let has_changed = level >= Level::Failures
             && sub.may_still_fail(offset)
-            && !record
-                .values
-                .iter()
-                .all(|it| sub.saved_values.has(offset, it));
+            && !record.values.iter().all(|it| sub.saved_values.has(offset, it));
         let mut has_new_step = false;
         for value in &record.values {
             has_new_step |= sub.saved_values.insert(offset, value, now) && value.is_step;

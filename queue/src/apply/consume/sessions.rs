@@ -41,18 +41,11 @@ impl Queue {
         self.recovery_epoch = recovery_epoch;
         self.dirty.mark(dirty::META);
         let (hold, draining) = (self.scheduler.hold, self.scheduler.draining);
-        self.scheduler = Scheduler {
-            hold,
-            draining,
-            started_at: at.timestamp,
-            ..Scheduler::default()
-        };
+        self.scheduler =
+            Scheduler { hold, draining, started_at: at.timestamp, ..Scheduler::default() };
         let grace = at.timestamp.plus_ms(SESSION_GRACE_MS);
         for session in self.sessions.values_mut() {
-            session.live = Live {
-                deadline: grace,
-                ..Live::default()
-            };
+            session.live = Live { deadline: grace, ..Live::default() };
             self.scheduler.timers.arm(Timer::Session(session.id), grace);
         }
         for sub in self.subscriptions.values_mut() {
@@ -63,13 +56,9 @@ impl Queue {
             sub.dispatch.reset(sub.cursor);
             sub.dispatch.age_proposed = sub.age_floor;
             self.scheduler.to_sort.extend(sub.sorting.map(|_| sub.id));
-            self.scheduler
-                .timers
-                .arm(Timer::Subscription(sub.id), at.timestamp);
+            self.scheduler.timers.arm(Timer::Subscription(sub.id), at.timestamp);
             if let Some(deadline) = sub.leases.first_deadline() {
-                self.scheduler
-                    .timers
-                    .arm(Timer::TimedLeases(sub.id), deadline);
+                self.scheduler.timers.arm(Timer::TimedLeases(sub.id), deadline);
             }
             if let Some(task) = sub.sqs_queue.running_move() {
                 task.pace = BulkActionPace::default();
@@ -105,13 +94,9 @@ impl Queue {
             topic.claims.next_at_start = topic.next;
             topic.claims.is_debounce_admitted = false;
             if !topic.claims.rows.is_empty() {
-                self.scheduler
-                    .timers
-                    .arm(Timer::Claims(topic.id), at.timestamp);
+                self.scheduler.timers.arm(Timer::Claims(topic.id), at.timestamp);
             }
-            self.scheduler
-                .timers
-                .arm(Timer::Topic(topic.id), at.timestamp);
+            self.scheduler.timers.arm(Timer::Topic(topic.id), at.timestamp);
         }
         self.resume_bulk_actions(at.timestamp);
         self.arm_schedules();
@@ -284,23 +269,15 @@ impl Queue {
     ) {
         let started: BTreeMap<u64, u64> = match clean {
             true => BTreeMap::new(),
-            false => started
-                .iter()
-                .map(|run| (run.offset.0, u64::from(run.count)))
-                .collect(),
+            false => started.iter().map(|run| (run.offset.0, u64::from(run.count))).collect(),
         };
         let was_started = |offset: u64| {
             let run = started.range(..=offset).next_back();
             run.is_some_and(|(first, count)| offset - first < *count)
         };
-        let all = runs
-            .iter()
-            .flat_map(|run| (run.first..run.end).map(move |at| (at, run)));
+        let all = runs.iter().flat_map(|run| (run.first..run.end).map(move |at| (at, run)));
         let level = self.rule_level();
-        let offsets = all
-            .clone()
-            .map(|(offset, _)| offset)
-            .filter(|offset| was_started(*offset));
+        let offsets = all.clone().map(|(offset, _)| offset).filter(|offset| was_started(*offset));
         let sub = self.subscriptions.get(&session.subscription);
         let culprit = sub.and_then(|sub| sub.culprit(offsets, level));
         for (offset, run) in all {
@@ -347,10 +324,7 @@ impl Queue {
     fn notify_session_lost(&mut self, id: SessionId, runs: &[LeaseRun], out: &mut Vec<Effect>) {
         let leases: Vec<_> = runs.iter().flat_map(names).collect();
         self.notify_lost(id, leases, LostReason::LeaseExpired, out);
-        out.push(Effect::SessionEnded {
-            session: id,
-            code: ErrorCode::SessionEnded,
-        });
+        out.push(Effect::SessionEnded { session: id, code: ErrorCode::SessionEnded });
     }
 
     /// In stream mode, promotes the longest-waiting standby if the session that ended was the active one.
@@ -367,10 +341,7 @@ impl Queue {
             if let Some(session) = self.sessions.get_mut(&active) {
                 session.live.read = sub.ack_floor;
             }
-            out.push(Effect::Active {
-                session: active,
-                from: sub.position(),
-            });
+            out.push(Effect::Active { session: active, from: sub.position() });
         }
     }
 
@@ -405,9 +376,7 @@ impl Queue {
         }
         let id = sub.id;
         self.finish_below(id, next.0, Cause::Acked);
-        Outcome::Committed {
-            next: self.subscriptions[&id].position(),
-        }
+        Outcome::Committed { next: self.subscriptions[&id].position() }
     }
 
     /// Applies a `Lease` record. Deliveries that are no longer valid, because the state changed after they were
@@ -420,10 +389,7 @@ impl Queue {
         ranges: &[LeaseRange],
         out: &mut Vec<Effect>,
     ) -> Outcome {
-        let known = self
-            .sessions
-            .get(&id)
-            .is_some_and(|session| session.subscription == sub_id);
+        let known = self.sessions.get(&id).is_some_and(|session| session.subscription == sub_id);
         let (mut lost, mut yielded) = (Vec::new(), 0);
         for range in ranges {
             let (first, end) = (range.offset.0, range.offset.0 + u64::from(range.count));
@@ -445,11 +411,7 @@ impl Queue {
             if lost.len() > yielded {
                 self.counters.lost(reason, (lost.len() - yielded) as u64);
             }
-            out.push(Effect::LeasesLost {
-                session: id,
-                leases: lost,
-                reason,
-            });
+            out.push(Effect::LeasesLost { session: id, leases: lost, reason });
         }
         self.dirty.mark(dirty::leases(sub_id, 0));
         self.dirty.mark(dirty::subscription(sub_id, 0));
@@ -549,8 +511,7 @@ impl Queue {
         };
         if is_new {
             let offsets = run.first..run.first + leased;
-            sub.tally
-                .note_first_deliveries(offsets, &sub.retries, topic, timestamp);
+            sub.tally.note_first_deliveries(offsets, &sub.retries, topic, timestamp);
         }
         if leased > 0 && sub.is_throttled() {
             sub.count_leases(&run, leased, timestamp, level);
@@ -571,21 +532,11 @@ impl Queue {
 
 pub(in crate::apply) fn names(run: &LeaseRun) -> impl Iterator<Item = LeaseName> + use<> {
     let delivery = Delivery(run.delivery);
-    (run.first..run.end).map(move |offset| LeaseName {
-        offset: Offset(offset),
-        delivery,
-    })
+    (run.first..run.end).map(move |offset| LeaseName { offset: Offset(offset), delivery })
 }
 
 pub(super) fn run_of(first: u64, end: u64, session: SessionId, delivery: u32) -> LeaseRun {
-    LeaseRun {
-        first,
-        end,
-        session,
-        delivery,
-        started_at: None,
-        term: None,
-    }
+    LeaseRun { first, end, session, delivery, started_at: None, term: None }
 }
 
 impl Subscription {
@@ -640,10 +591,8 @@ impl Subscription {
         if planted::is(Bug::FloorMovesBack) {
             self.ack_floor = self.ack_floor.saturating_sub(1).max(self.start);
         }
-        let (forgets, charges) = (
-            planted::is(Bug::RestartForgetsDue),
-            planted::is(Bug::RestartCharges),
-        );
+        let (forgets, charges) =
+            (planted::is(Bug::RestartForgetsDue), planted::is(Bug::RestartCharges));
         if !forgets && !charges {
             return;
         }

@@ -167,9 +167,7 @@ impl Queue {
 
     fn finish_acked(&mut self, sub_id: SubscriptionId, session: SessionId, offsets: Range<u64>) {
         let overtaken = self.overtaken_among(sub_id, offsets.clone());
-        self.finish_by(sub_id, offsets, Cause::Acked, |queue| {
-            queue.consumer_name(session)
-        });
+        self.finish_by(sub_id, offsets, Cause::Acked, |queue| queue.consumer_name(session));
         for (offset, member) in overtaken {
             self.replay_overtaken(sub_id, offset, member);
         }
@@ -213,10 +211,7 @@ impl Queue {
         ack: &AckRun,
     ) -> Result<(), MessageState> {
         let sub = self.subscriptions.get(&sub_id).ok_or(MessageState::Gone)?;
-        let lease = LeaseName {
-            offset: Offset(offset),
-            delivery: ack.delivery,
-        };
+        let lease = LeaseName { offset: Offset(offset), delivery: ack.delivery };
         match self.check_late_ack(sub, session, lease, at.timestamp) {
             // A repeated ack succeeds.
             Err(MessageState::Acked) => return Ok(()),
@@ -248,11 +243,7 @@ impl Queue {
         let state = sub.state_of(offset, topic, now);
         if state == MessageState::Acked {
             let was_cancelled = sub.cancelled_leases.covers(lease);
-            return Err(if was_cancelled {
-                MessageState::Gone
-            } else {
-                state
-            });
+            return Err(if was_cancelled { MessageState::Gone } else { state });
         }
         // The ack is valid if it names a lease that the message really had since it last entered
         // the subscription.
@@ -263,9 +254,7 @@ impl Queue {
         // A delivery is sent before its lease is durable, so after a broker crash the lease can be missing although the
         // work was done. Such a lease would have had the next delivery number, and its session must predate the
         // restart. The upper half of a session id is the recovery epoch in which it was opened.
-        let last = retry
-            .map_or(0, |retry| retry.delivery)
-            .max(sub.delivery_base);
+        let last = retry.map_or(0, |retry| retry.delivery).max(sub.delivery_base);
         let predates_restart = (session.0 >> 32) < u64::from(self.recovery_epoch);
         let lease_lost_in_crash = predates_restart
             && sub.lanes.is_none()
@@ -274,9 +263,7 @@ impl Queue {
             && delivery == last + 1
             && sub.sessions.contains(&session)
             && self.predates_identity(sub.topic, lease.offset);
-        (was_leased || lease_lost_in_crash)
-            .then_some(())
-            .ok_or(state)
+        (was_leased || lease_lost_in_crash).then_some(()).ok_or(state)
     }
 
     /// Returns whether a message was stored before the last startup.
@@ -328,11 +315,9 @@ impl Queue {
                 delay_ms: delay_ms.map(|shared_ms| item.own_delay_ms.unwrap_or(shared_ms)),
                 started_at: item.begun_at,
             },
-            Settlement::Reject { kind, code, .. } => LeaseEnd::Reject {
-                kind: *kind,
-                code: *code,
-                started_at: item.begun_at,
-            },
+            Settlement::Reject { kind, code, .. } => {
+                LeaseEnd::Reject { kind: *kind, code: *code, started_at: item.begun_at }
+            }
             // A suspect that is released before its handler started has not been shown to be harmless.
             Settlement::Release { delay_ms } => LeaseEnd::Release {
                 delay_ms: *delay_ms,
@@ -381,9 +366,5 @@ fn settlement_kind(settlement: &Settlement) -> Option<SettlementKind> {
 }
 
 fn refusal(ordinal: u64, state: MessageState) -> Refusal {
-    Refusal {
-        ordinal,
-        code: ErrorCode::LeaseLost,
-        state,
-    }
+    Refusal { ordinal, code: ErrorCode::LeaseLost, state }
 }

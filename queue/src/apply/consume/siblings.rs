@@ -66,10 +66,7 @@ impl Queue {
     pub(super) fn next_coalesced(&self, id: SubscriptionId, offsets: Range<u64>) -> Option<u64> {
         let (sub, topic) = self.subscription_and_topic(id)?;
         let listed = sub.siblings.next_in(offsets.clone());
-        listed
-            .into_iter()
-            .chain(topic.coalesced.next_in(offsets))
-            .min()
+        listed.into_iter().chain(topic.coalesced.next_in(offsets)).min()
     }
 
     /// Holds or replaces a job whose lease is about to be granted, if its siblings require that. Returns whether it did.
@@ -184,9 +181,7 @@ impl Queue {
     pub(in crate::apply) fn replace_expired(&mut self, id: SubscriptionId, offset: u64) -> bool {
         let both = self.with_siblings(id);
         let successor = both.and_then(|(sub, topic)| sub.successor_of(offset, topic, self.last));
-        successor
-            .inspect(|new| self.replace_sibling(id, offset, *new))
-            .is_some()
+        successor.inspect(|new| self.replace_sibling(id, offset, *new)).is_some()
     }
 
     /// Returns the lineage of an unfinished message: its coalesce key and the offset at which it
@@ -260,9 +255,7 @@ impl Queue {
             }
             // Register the previous job with this key too, because it may have been sent before the
             // subscription existed. Do not do so after a seek, when it may be a replayed job.
-            let previous = terms
-                .previous
-                .filter(|at| sub.delivery_base == 0 && is_new(*at));
+            let previous = terms.previous.filter(|at| sub.delivery_base == 0 && is_new(*at));
             if let Some(sub) = self.subscriptions.get_mut(&id) {
                 for offset in previous.into_iter().chain([offset]) {
                     sub.siblings.add(offset, job);

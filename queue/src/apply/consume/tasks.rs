@@ -33,18 +33,10 @@ impl Queue {
     ) -> Option<FreeFailure> {
         self.note_run_for_outages(ended, ending, now);
         let (kind, code, delay_ms) = match ending {
-            LeaseEnd::Failure {
-                kind,
-                code,
-                delay_ms,
-                ..
-            } => (kind, code, delay_ms),
+            LeaseEnd::Failure { kind, code, delay_ms, .. } => (kind, code, delay_ms),
             LeaseEnd::Reject { code, .. } => (FailureKind::Reject, code, None),
             // A worker that stops releases its jobs without a delay, which says nothing about their task.
-            LeaseEnd::Release {
-                delay_ms: Some(1..),
-                ..
-            } if self.has_level(Level::Failures) => {
+            LeaseEnd::Release { delay_ms: Some(1..), .. } if self.has_level(Level::Failures) => {
                 let sub = self.subscriptions.get_mut(&ended.sub)?;
                 sub.note_task_release(ended.offset, now);
                 return None;
@@ -57,13 +49,7 @@ impl Queue {
             "" => kind.as_str(),
             error => error,
         });
-        let failure = JobFailure {
-            task,
-            kind,
-            code,
-            error,
-            delay_ms,
-        };
+        let failure = JobFailure { task, kind, code, error, delay_ms };
         note_failure(sub.tasks_mut()?.row_mut(task), ended, &failure, now);
         if !matches!(kind, FailureKind::Nack | FailureKind::ProcessingTimeout) {
             return None;
@@ -98,6 +84,5 @@ fn note_failure(task: &mut Task, ended: &EndedLease<'_>, failure: &JobFailure, n
     });
     task.streak.get_or_insert((now, 0)).1 += 1;
     let running = ended.run.start().map(|at| Durations::between(at, now, 1));
-    task.activity
-        .note(Event::Failed(running.unwrap_or_default()), now);
+    task.activity.note(Event::Failed(running.unwrap_or_default()), now);
 }

@@ -75,10 +75,7 @@ impl Queue {
     /// returns the consumer that the current record names, or a default name.
     pub(in crate::apply) fn consumer_name(&self, session: SessionId) -> Option<Arc<str>> {
         match LeaseKind::of(session) {
-            Some(_) => self
-                .acting_consumer
-                .clone()
-                .or_else(|| Some(TAKER_NAME.into())),
+            Some(_) => self.acting_consumer.clone().or_else(|| Some(TAKER_NAME.into())),
             None => Some(self.sessions.get(&session)?.consumer.clone()),
         }
     }
@@ -109,10 +106,7 @@ impl Queue {
             };
             sub.leases.takes.insert(at.timestamp, facts);
         }
-        let term = Term {
-            taken_at: at.timestamp,
-            deadline: at.timestamp.plus_ms(take.lease_ms),
-        };
+        let term = Term { taken_at: at.timestamp, deadline: at.timestamp.plus_ms(take.lease_ms) };
         let mut taken = Vec::new();
         for range in &take.ranges {
             let (first, end) = (range.offset.0, range.offset.0 + u64::from(range.count));
@@ -177,11 +171,7 @@ impl Queue {
                 self.keep_report(id, reported);
             }
             if let Err((code, state)) = settled {
-                refused.push(Refusal {
-                    ordinal,
-                    code,
-                    state,
-                });
+                refused.push(Refusal { ordinal, code, state });
             }
         }
         self.counters.settlements_late += refused.len() as u64;
@@ -216,23 +206,16 @@ impl Queue {
         }
         match item.settlement {
             LoggedSettlement::Ack => {
-                let ack = AckRun {
-                    offset: lease.offset,
-                    delivery: lease.delivery,
-                    run: 1,
-                };
+                let ack = AckRun { offset: lease.offset, delivery: lease.delivery, run: 1 };
                 let mut refused = Vec::new();
                 self.ack_run(at, id, holder, &ack, 0, &mut refused);
-                refused
-                    .pop()
-                    .map_or(Ok(()), |refusal| Err(lost(refusal.state)))
+                refused.pop().map_or(Ok(()), |refusal| Err(lost(refusal.state)))
             }
             LoggedSettlement::Nack { .. }
             | LoggedSettlement::Reject { .. }
             | LoggedSettlement::Release { .. } => {
                 let entry = item.as_entry().expect("these settlements have an entry");
-                self.settle_item(at, id, holder, (&entry).into())
-                    .map_err(lost)
+                self.settle_item(at, id, holder, (&entry).into()).map_err(lost)
             }
             LoggedSettlement::Extend { lease_ms } => {
                 let current = self.timed_lease(id, lease);
@@ -393,19 +376,14 @@ impl Queue {
             };
             (item.lease, ending, item.story.is_worker_lost())
         });
-        let released = record
-            .released
-            .iter()
-            .map(|lease| (*lease, LeaseEnd::RELEASE, false));
+        let released = record.released.iter().map(|lease| (*lease, LeaseEnd::RELEASE, false));
         for (lease, mut ending, is_worker_lost) in failed.chain(released) {
             let is_overdue = |(_, term): (_, Term)| {
                 term.deadline <= at.timestamp || planted::is(Bug::ExtendedLeaseTimesOut)
             };
             if self.timed_lease(id, lease).is_some_and(is_overdue) {
                 if matches!(ending, LeaseEnd::Failure { .. }) {
-                    ending = self
-                        .ending_after_crash(id, lease.offset.0)
-                        .unwrap_or(ending);
+                    ending = self.ending_after_crash(id, lease.offset.0).unwrap_or(ending);
                 }
                 let error = match ending {
                     LeaseEnd::Failure { .. } if is_worker_lost => WORKER_LOST_ERROR,
@@ -426,13 +404,11 @@ impl Queue {
         let sub = &self.subscriptions[&id];
         match sub.leases.take_of(sub.leases.get(offset)?)?.scope {
             TakeScope::Single => None,
-            TakeScope::Batch => self
-                .is_last_attempt(sub, offset)
-                .then_some(LeaseEnd::Release {
-                    delay_ms: None,
-                    suspect: true,
-                    cause: ReleaseCause::Other,
-                }),
+            TakeScope::Batch => self.is_last_attempt(sub, offset).then_some(LeaseEnd::Release {
+                delay_ms: None,
+                suspect: true,
+                cause: ReleaseCause::Other,
+            }),
             TakeScope::Worker => {
                 let is_suspect = sub.retries.get(offset).is_some_and(|retry| retry.suspect);
                 (!is_suspect).then_some(LeaseEnd::Interrupted)
@@ -493,10 +469,7 @@ impl Queue {
         let holder = LeaseKind::Visibility.holder();
         if let Some(run) = sub.leases.get(first) {
             let end = first + 1;
-            return match run
-                .term
-                .filter(|_| run.session == holder && is_reachable(run.delivery))
-            {
+            return match run.term.filter(|_| run.session == holder && is_reachable(run.delivery)) {
                 Some(term) => Visibility::Hidden(LeaseRun { first, end, ..*run }, term),
                 None => other,
             };
@@ -522,9 +495,7 @@ impl Queue {
         let sub = self.subscriptions.get(&id);
         let topic = sub.and_then(|sub| self.topics.get(&sub.topic));
         let both = sub.zip(topic);
-        both.map_or(MessageState::Gone, |(sub, topic)| {
-            sub.state_of(lease.offset.0, topic, now)
-        })
+        both.map_or(MessageState::Gone, |(sub, topic)| sub.state_of(lease.offset.0, topic, now))
     }
 
     fn timed_leases_changed(&mut self, id: SubscriptionId) {

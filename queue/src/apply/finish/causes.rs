@@ -29,11 +29,7 @@ impl Queue {
     /// Creates a topic's ledger. The messages that are still needed start as unhandled, except
     /// those that some subscription is certain to have handled.
     pub(in crate::apply) fn open_topic_ledger(&mut self, id: TopicId) {
-        let Some(topic) = self
-            .topics
-            .get(&id)
-            .filter(|_| self.has_level(Level::Causes))
-        else {
+        let Some(topic) = self.topics.get(&id).filter(|_| self.has_level(Level::Causes)) else {
             return;
         };
         let stored = topic.first..topic.next;
@@ -46,9 +42,7 @@ impl Queue {
             let mut needed = sub.unfinished(stored.clone());
             needed.insert_all(&sub.parked, topic.first);
             unhandled.insert_all(&needed, 0);
-            if sub
-                .ledger
-                .is_some_and(|it| it.finished(Cause::Filtered) == 0)
+            if sub.ledger.is_some_and(|it| it.finished(Cause::Filtered) == 0)
                 && sub.rules.filter.is_none()
             {
                 handled.insert_gaps(&needed, sub.start..topic.next);
@@ -73,10 +67,8 @@ impl Queue {
     /// Books the unclaimed messages among `offsets`: as filtered if the filters have excluded them,
     /// or as expired if the topic's TTL has passed.
     pub(in crate::apply) fn discard_unclaimed(&mut self, id: TopicId, offsets: Range<u64>) {
-        let Some((topic, ledger)) = self
-            .topics
-            .get(&id)
-            .and_then(|it| Some((it, it.ledger.as_ref()?)))
+        let Some((topic, ledger)) =
+            self.topics.get(&id).and_then(|it| Some((it, it.ledger.as_ref()?)))
         else {
             return;
         };
@@ -90,20 +82,16 @@ impl Queue {
         let Range { start, end } = expired.bounds();
 
         // A dead letter or a moved message was not published here, so it waits for a subscription that wants it.
-        let (later, mut excluded) = (
-            ledger.head.backlog_end.clamp(start, end)..end,
-            OffsetSet::default(),
-        );
+        let (later, mut excluded) =
+            (ledger.head.backlog_end.clamp(start, end)..end, OffsetSet::default());
         excluded.insert_difference(&expired, topic.dead_letters.offsets(), later.clone());
         for offset in topic.aliases.keys(later) {
             excluded.remove(offset);
         }
 
         // Dead letters are exempt from the TTL while their topic has a subscription.
-        let ttl_end = topic
-            .config
-            .ttl_ms
-            .map_or(0, |ms| topic.index.older_end(self.last, ms, topic.next));
+        let ttl_end =
+            topic.config.ttl_ms.map_or(0, |ms| topic.index.older_end(self.last, ms, topic.next));
         expired.remove_from(ttl_end.min(topic.ttl_floor));
         let mut letters = OffsetSet::default();
         letters.insert_within(topic.dead_letters.offsets(), expired.bounds());
@@ -140,10 +128,8 @@ impl Queue {
         let Some((sub, topic)) = self.subscription_and_topic(id) else {
             return;
         };
-        let Some(ledger) = topic
-            .ledger
-            .as_ref()
-            .filter(|_| sub.is_queue() && topic.config.retention_ms == 0)
+        let Some(ledger) =
+            topic.ledger.as_ref().filter(|_| sub.is_queue() && topic.config.retention_ms == 0)
         else {
             return;
         };
@@ -182,20 +168,13 @@ impl Queue {
             && let Some(sub) = self.subscriptions.get(&id)
             && let Some(topic) = self.topics.get(&sub.topic)
             && let firsts = [sub.arrivals.offsets(), &sub.reopened].map(|set| set.next_present(0))
-            && let Some(offset) = firsts
-                .into_iter()
-                .flatten()
-                .min()
-                .filter(|offset| *offset < end)
+            && let Some(offset) = firsts.into_iter().flatten().min().filter(|offset| *offset < end)
         {
             // The message can stay at its offset only if a later subscription could receive it
             // there. Otherwise it needs a copy.
             let can_stay = topic.retains(offset)
                 && !topic.has_outlived_ttl(offset, at.timestamp)
-                && self
-                    .edits
-                    .cancelled(topic.id)
-                    .is_none_or(|set| !set.contains(offset));
+                && self.edits.cancelled(topic.id).is_none_or(|set| !set.contains(offset));
             // While another subscription awaits the message, it counts towards the topic's limit. A
             // copy would count a second time, and could cause an eviction.
             let is_awaited = |it: &Subscription| {
@@ -283,14 +262,8 @@ impl Queue {
     ) {
         let topic = &self.topics[&self.subscriptions[&id].topic];
         let inherited = (overrides, self.lineage_of(id, offset));
-        let (body, size) = (
-            self.body_of(topic.id, Offset(offset)),
-            topic.reference_size(offset),
-        );
-        let (copy, subs) = (
-            topic.next,
-            Vec::from_iter(topic.subscriptions.values().copied()),
-        );
+        let (body, size) = (self.body_of(topic.id, Offset(offset)), topic.reference_size(offset));
+        let (copy, subs) = (topic.next, Vec::from_iter(topic.subscriptions.values().copied()));
         let topic = topic.id;
         self.append_alias(at, topic, body, size, inherited);
         for sub in subs {

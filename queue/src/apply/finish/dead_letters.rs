@@ -26,11 +26,7 @@ use crate::state::volatile::timers::Timer;
 impl Queue {
     /// Returns the message's overrides, from its retry entry if it was redriven and otherwise from its topic.
     pub(crate) fn overrides(&self, sub: &Subscription, offset: u64, retry: &Retry) -> Overrides {
-        let of_topic = || {
-            self.topics
-                .get(&sub.topic)
-                .map(|topic| topic.overrides_of(offset))
-        };
+        let of_topic = || self.topics.get(&sub.topic).map(|topic| topic.overrides_of(offset));
         retry.overrides().or_else(of_topic).unwrap_or_default()
     }
 
@@ -71,14 +67,10 @@ impl Queue {
             }
             return;
         }
-        let parked_at = location
-            .is_none()
-            .then(|| self.park(at, sub_id, offset, &retry));
+        let parked_at = location.is_none().then(|| self.park(at, sub_id, offset, &retry));
         let level = self.rule_level();
         if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
-            let rejection = retry
-                .last_error()
-                .filter(|_| reason == DeadReason::Rejected);
+            let rejection = retry.last_error().filter(|_| reason == DeadReason::Rejected);
             let is_kept =
                 rejection.is_some_and(|(code, text)| sub.keeps_dead_letter(code, text, level));
             match parked_at.filter(|_| is_kept) {
@@ -150,10 +142,7 @@ impl Queue {
                 .filter(|_| retry.latest_outage().is_none())
                 .map(|failure| failure.code),
             outage: retry.outage().cloned().map(Box::new),
-            errors: retry
-                .history()
-                .map(|failure| failure.error.clone())
-                .collect(),
+            errors: retry.history().map(|failure| failure.error.clone()).collect(),
         };
         let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset));
         let dead_topic = sub.dead_topic;
@@ -375,12 +364,7 @@ impl Queue {
         let letters = topic.dead_letters.keys(first..end);
         // A dead letter that was finished recently is kept for its history, unless it blocks its
         // key.
-        let blocks = |at| {
-            topic
-                .dead_letters
-                .get(at)
-                .is_some_and(|it| self.blocks_key(&it))
-        };
+        let blocks = |at| topic.dead_letters.get(at).is_some_and(|it| self.blocks_key(&it));
         let goes = |at: &u64| {
             self.is_handled(topic, *at) && (!topic.finished.offsets().contains(*at) || blocks(*at))
         };
@@ -581,10 +565,7 @@ impl Queue {
             sub.spared.insert(topic.next);
             self.dirty.mark(dirty::spared(sub.id, 0));
         }
-        let inherited = (
-            letter.overrides,
-            self.lineage_of_letter(dead, location, letter),
-        );
+        let inherited = (letter.overrides, self.lineage_of_letter(dead, location, letter));
         let copy = self.topics.get(&letter.source).map_or(0, |it| it.next);
         self.append_alias(at, letter.source, letter.body, size, inherited);
         self.note_letter_copied(letter, copy);

@@ -31,40 +31,26 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         match expired {
-            Expired::Processing {
-                subscription,
-                session,
-                items,
-            } => self.expire_processing(at, *subscription, *session, items, out),
-            Expired::Held {
-                subscription,
-                session,
-                ranges,
-            } => {
+            Expired::Processing { subscription, session, items } => {
+                self.expire_processing(at, *subscription, *session, items, out)
+            }
+            Expired::Held { subscription, session, ranges } => {
                 let ending = match self.has_level(Level::Failures) {
                     true => LeaseEnd::Recall,
                     false => LeaseEnd::RELEASE,
                 };
                 self.expire_held(at, *subscription, *session, ranges, ending, out)
             }
-            Expired::Recalled {
-                subscription,
-                session,
-                ranges,
-            } => self.expire_held(at, *subscription, *session, ranges, LeaseEnd::Recall, out),
+            Expired::Recalled { subscription, session, ranges } => {
+                self.expire_held(at, *subscription, *session, ranges, LeaseEnd::Recall, out)
+            }
             Expired::Ttl { topic, offsets } => self.expire_message_ttls(at, *topic, offsets),
             Expired::TopicTtl { topic, below } => self.expire_topic_ttl(at, *topic, below.0),
-            Expired::MaxAge {
-                subscription,
-                below,
-            } => self.expire_age(at, *subscription, below.0),
+            Expired::MaxAge { subscription, below } => self.expire_age(at, *subscription, below.0),
             Expired::Producers { producers } => {
                 let idle = |queue: &Self, key| {
                     let before = Timestamp(at.timestamp.0.saturating_sub(PRODUCER_IDLE_US));
-                    queue
-                        .producers
-                        .get(key)
-                        .is_some_and(|producer| producer.used <= before)
+                    queue.producers.get(key).is_some_and(|producer| producer.used <= before)
                 };
                 for key in producers {
                     if idle(self, *key) {
@@ -79,10 +65,7 @@ impl Queue {
 
     /// Returns whether the message is still leased to this session under this delivery number.
     fn leased_as(&self, id: SubscriptionId, session: SessionId, lease: LeaseName) -> bool {
-        let run = self
-            .subscriptions
-            .get(&id)
-            .and_then(|sub| sub.leases.get(lease.offset.0));
+        let run = self.subscriptions.get(&id).and_then(|sub| sub.leases.get(lease.offset.0));
         run.is_some_and(|run| run.session == session && run.delivery == lease.delivery.0)
     }
 
@@ -209,10 +192,8 @@ impl Queue {
         }
         topic.ttl_floor = below;
         self.dirty.mark(dirty::topic(id, 0));
-        let with_own_ttl = topic
-            .overrides
-            .range(from..below)
-            .filter(|(_, e)| e.expires_at.is_some());
+        let with_own_ttl =
+            topic.overrides.range(from..below).filter(|(_, e)| e.expires_at.is_some());
         let with_own_ttl: Vec<_> = with_own_ttl.map(|(at, _)| at).collect();
         let subs: Vec<_> = topic.subscriptions.values().copied().collect();
         if subs.is_empty() {
@@ -290,9 +271,7 @@ impl Queue {
             self.expire_one(at, id, offset, DeadReason::MaxAge);
         }
         self.expire_redriven(at, id);
-        self.scheduler
-            .timers
-            .arm(Timer::Subscription(id), at.timestamp);
+        self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
         Outcome::Done
     }
 
@@ -308,10 +287,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        let is_redriven = sub
-            .retries
-            .get(offset)
-            .is_some_and(|retry| retry.redrives() > 0);
+        let is_redriven = sub.retries.get(offset).is_some_and(|retry| retry.redrives() > 0);
         if !sub.is_queue()
             || offset < sub.start
             || is_redriven

@@ -175,9 +175,7 @@ impl Queue {
         let Some(start) = start.filter(|start| *start < offsets.end) else {
             return 0;
         };
-        let (rows, end) = sub
-            .history
-            .drop_removed(start..topic.next_remembered(start), topic);
+        let (rows, end) = sub.history.drop_removed(start..topic.next_remembered(start), topic);
         if end < offsets.end {
             self.history.mark_stale(id, end..offsets.end);
         }

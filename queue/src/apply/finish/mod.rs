@@ -114,9 +114,7 @@ impl Queue {
         };
         let end = offsets.end.min(topic.dead_letters_scanned);
         if offsets.start < end {
-            topic
-                .dead_letters_to_recheck
-                .insert_range(offsets.start, end);
+            topic.dead_letters_to_recheck.insert_range(offsets.start, end);
         }
         self.scheduler.timers.arm(Timer::Topic(id), self.last);
     }

@@ -62,8 +62,7 @@ impl Queue {
         match outcome {
             Outcome::Continues(id) => self.history.set_operator(Task::Reset(*id), name),
             Outcome::BulkAction(status) if status.state == BulkActionState::Running => {
-                self.history
-                    .set_operator(Task::BulkAction(status.job), name);
+                self.history.set_operator(Task::BulkAction(status.job), name);
             }
             _ => {}
         }

@@ -28,10 +28,7 @@ impl Queue {
         if !is_bounded {
             return topic.restore_expirations(from..topic.next);
         }
-        let from = self
-            .expiry_rescans
-            .get(&id)
-            .map_or(from, |at| from.min(*at));
+        let from = self.expiry_rescans.get(&id).map_or(from, |at| from.min(*at));
         self.restore_some_expirations(id, from);
     }
 

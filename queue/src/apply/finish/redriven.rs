@@ -21,9 +21,8 @@ impl Queue {
                 return;
             };
             sub.dispatch.is_redriven_expiry_proposed = false;
-            let Some(((arrived, offset), topic)) = sub
-                .next_to_expire(from, level)
-                .zip(self.topics.get(&sub.topic))
+            let Some(((arrived, offset), topic)) =
+                sub.next_to_expire(from, level).zip(self.topics.get(&sub.topic))
             else {
                 return;
             };
@@ -43,9 +42,7 @@ impl Queue {
     pub(in crate::apply) fn requeue_redriven(&mut self, id: SubscriptionId, offset: u64) {
         let sub = self.subscriptions.get_mut(&id);
         if sub.is_some_and(|sub| sub.arrivals.requeue(offset)) {
-            self.scheduler
-                .timers
-                .arm(Timer::Subscription(id), self.last);
+            self.scheduler.timers.arm(Timer::Subscription(id), self.last);
         }
     }
 }

@@ -26,12 +26,8 @@ impl Queue {
         let Some(rights) = self.groups.acting.clone() else {
             return;
         };
-        let cascade = Cascade::Edit {
-            kind,
-            next: 0,
-            rights,
-            operator: Arc::clone(&self.history.operator),
-        };
+        let cascade =
+            Cascade::Edit { kind, next: 0, rights, operator: Arc::clone(&self.history.operator) };
         self.groups.rows.edit(id, |group| {
             if !group.is_forgotten() {
                 group.cascade = Some(cascade);
@@ -49,13 +45,7 @@ impl Queue {
         budget: &mut Budget,
         out: &mut Vec<Effect>,
     ) -> Timestamp {
-        let Some(Cascade::Edit {
-            kind,
-            next,
-            rights,
-            operator,
-        }) = &group.cascade
-        else {
+        let Some(Cascade::Edit { kind, next, rights, operator }) = &group.cascade else {
             return self.last;
         };
         self.groups.acting = Some(rights.clone());

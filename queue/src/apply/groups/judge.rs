@@ -68,16 +68,11 @@ fn error_of(group: &Group) -> Option<String> {
     let failures = [
         (counts.dead, "died".to_owned()),
         (counts.removed, format!("{} removed", was(counts.removed))),
-        (
-            counts.unfinished,
-            format!("{} unfinished after {timeout}", was(counts.unfinished)),
-        ),
+        (counts.unfinished, format!("{} unfinished after {timeout}", was(counts.unfinished))),
     ];
     let mut failures = failures.into_iter().filter(|(count, _)| *count > 0);
     let (count, what) = failures.next()?;
     let noun = if total == 1 { "part" } else { "parts" };
     let first = format!("{count} of {total} {noun} {what}");
-    Some(failures.fold(first, |text, (count, what)| {
-        format!("{text}, {count} {what}")
-    }))
+    Some(failures.fold(first, |text, (count, what)| format!("{text}, {count} {what}")))
 }

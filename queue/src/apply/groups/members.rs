@@ -169,12 +169,7 @@ impl Queue {
             None => Some(start),
         };
         if let Some(from) = first.filter(|from| *from < end) {
-            let review = Review {
-                topic,
-                from,
-                end,
-                erased_below,
-            };
+            let review = Review { topic, from, end, erased_below };
             self.groups.review(id, review);
             self.arm_group_timer(self.last);
         }

@@ -117,10 +117,7 @@ impl Queue {
         };
         let (topic, known_as) = (sub.topic, sub.groups.known_as);
         if self.has_level(Level::Failures) {
-            let deleted = Deleted {
-                topic,
-                name: sub.name.clone(),
-            };
+            let deleted = Deleted { topic, name: sub.name.clone() };
             self.groups.deleted.insert(known_as.0.into(), deleted);
             return self.review((topic, known_as), 0..u64::MAX, 0);
         }

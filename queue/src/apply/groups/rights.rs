@@ -29,15 +29,8 @@ impl Queue {
             Outcome::Redrive(view) => view.job,
             _ => return,
         };
-        if self
-            .bulk_actions
-            .all
-            .get(&number)
-            .is_some_and(|it| it.is_running())
-        {
-            self.groups
-                .rights
-                .insert(Task::BulkAction(number).key(), rights);
+        if self.bulk_actions.all.get(&number).is_some_and(|it| it.is_running()) {
+            self.groups.rights.insert(Task::BulkAction(number).key(), rights);
         }
     }
 }

@@ -15,11 +15,7 @@ impl Queue {
         failure: &JobFailure,
         now: Timestamp,
     ) -> Option<u64> {
-        let (id, offset, sub) = (
-            failure.task,
-            ended.offset,
-            self.subscriptions.get(&ended.sub)?,
-        );
+        let (id, offset, sub) = (failure.task, ended.offset, self.subscriptions.get(&ended.sub)?);
         let (tasks, rules) = (sub.tasks()?, BreakerRules::of(&sub.rules));
         let class = if failure.kind == FailureKind::Nack && sub.is_outage_code(id, failure.code) {
             FailureClass::Suspicious(FailedAttempt {

@@ -75,9 +75,7 @@ impl Queue {
             };
             let size = topic.returned.size(offset).unwrap_or_default();
             let holders = self.subscriptions_of(topic);
-            let holders: Vec<_> = holders
-                .filter(|sub| sub.reopened.contains(offset))
-                .collect();
+            let holders: Vec<_> = holders.filter(|sub| sub.reopened.contains(offset)).collect();
             if on_limit == OnLimit::DeadLetter && holders.iter().any(|sub| sub.is_unsorted(offset))
             {
                 // The message's key may have to be blocked, so eviction waits until it has been

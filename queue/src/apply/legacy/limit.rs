@@ -71,20 +71,13 @@ impl Queue {
         let subs: Vec<_> = subs.filter_map(|id| self.subscriptions.get(id)).collect();
         let max = (LEGACY_RANGE_QUERIES_MAX / subs.len().max(1)).clamp(2, LEGACY_RANGES_MAX);
         let next = topic.next;
-        let needed = subs
-            .iter()
-            .map(|sub| sub.first_needed(topic))
-            .min()
-            .unwrap_or(next);
+        let needed = subs.iter().map(|sub| sub.first_needed(topic)).min().unwrap_or(next);
         let mut at = first;
         (1..=max).map_while(move |nth| {
             let kept = topic.reclaimed.next_absent(at);
             let (start, end) = if kept < needed {
                 let reclaimed = topic.reclaimed.next_present(kept);
-                (
-                    kept,
-                    reclaimed.map_or(needed, |reclaimed| reclaimed.min(needed)),
-                )
+                (kept, reclaimed.map_or(needed, |reclaimed| reclaimed.min(needed)))
             } else {
                 let starts = subs.iter().map(|sub| sub.needed_from(at));
                 let start = starts.fold(next, u64::min);

@@ -46,10 +46,8 @@ impl Queue {
             return Outcome::error(ErrorCode::LimitReached, message);
         }
         let matcher = DeadLetterMatcher::new(source_topic, subscription, filter);
-        let LetterCounts {
-            matching,
-            redrivable,
-        } = counts.unwrap_or_else(|| self.count_letters(dead, &matcher));
+        let LetterCounts { matching, redrivable } =
+            counts.unwrap_or_else(|| self.count_letters(dead, &matcher));
         // The part of its total that a redrive does not return is reported as skipped.
         let total = match self.has_level(Level::Accounting) {
             true => matching,
@@ -77,9 +75,7 @@ impl Queue {
         self.bulk_actions.legacy.insert(key, redrive);
         self.forget_redrives();
         self.dirty.mark(dirty::LEGACY_REDRIVES);
-        self.scheduler
-            .timers
-            .arm(Timer::BulkAction(key), at.timestamp);
+        self.scheduler.timers.arm(Timer::BulkAction(key), at.timestamp);
         Outcome::Redrive(view)
     }
 
@@ -100,11 +96,8 @@ impl Queue {
             return Outcome::Redrive(redrive.view(key));
         }
         let redrive = redrive.clone();
-        let matcher = DeadLetterMatcher::new(
-            &redrive.source_topic,
-            &redrive.subscription,
-            &redrive.filter,
-        );
+        let matcher =
+            DeadLetterMatcher::new(&redrive.source_topic, &redrive.subscription, &redrive.filter);
         let mut done = 0;
         for letter in letters {
             // The dead letter may have been handled or removed since the step was proposed.
@@ -130,9 +123,7 @@ impl Queue {
         redrive.finished = redrive.next >= redrive.end || redrive.done >= redrive.total;
         let view = redrive.view(key);
         self.forget_redrives();
-        self.scheduler
-            .timers
-            .arm(Timer::BulkAction(key), at.timestamp);
+        self.scheduler.timers.arm(Timer::BulkAction(key), at.timestamp);
         Outcome::Redrive(view)
     }
 
@@ -148,26 +139,14 @@ impl Queue {
     }
 
     fn running_redrives(&self) -> usize {
-        self.bulk_actions
-            .legacy
-            .values()
-            .filter(|redrive| !redrive.finished)
-            .count()
+        self.bulk_actions.legacy.values().filter(|redrive| !redrive.finished).count()
     }
 
     /// Removes the oldest finished redrives beyond `FINISHED_BULK_ACTIONS_MAX`.
     fn forget_redrives(&mut self) {
-        let finished = self
-            .bulk_actions
-            .legacy
-            .iter()
-            .rev()
-            .filter(|(_, redrive)| redrive.finished);
-        for key in Vec::from_iter(
-            finished
-                .skip(FINISHED_BULK_ACTIONS_MAX)
-                .map(|(key, _)| *key),
-        ) {
+        let finished =
+            self.bulk_actions.legacy.iter().rev().filter(|(_, redrive)| redrive.finished);
+        for key in Vec::from_iter(finished.skip(FINISHED_BULK_ACTIONS_MAX).map(|(key, _)| *key)) {
             self.bulk_actions.legacy.remove(&key);
         }
     }

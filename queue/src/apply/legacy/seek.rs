@@ -67,10 +67,7 @@ impl Queue {
             ledger.is_partial |= has_holes;
         }
         if let Some(active) = sub.active {
-            out.push(Effect::Active {
-                session: active,
-                from: sub.position(),
-            });
+            out.push(Effect::Active { session: active, from: sub.position() });
             if let Some(session) = self.sessions.get_mut(&active) {
                 session.live.read = sub.ack_floor;
             }
@@ -120,9 +117,7 @@ impl Queue {
         }
         sub.done.insert_all(&finished, start);
         let newly_covered = start..sub.start.clamp(start, end);
-        let holes = sub
-            .done
-            .count_between(newly_covered.start, newly_covered.end);
+        let holes = sub.done.count_between(newly_covered.start, newly_covered.end);
         sub.start = sub.start.min(start);
         sub.set_ack_floor(sub.ack_floor, &mut self.dirty);
         sub.mark_all_sets(&mut self.dirty);

@@ -36,11 +36,7 @@ pub(in crate::apply) fn note_seen(
     offsets: Range<u64>,
 ) {
     let Range { mut start, end } = offsets;
-    if unseen
-        .offsets()
-        .next_present(start)
-        .is_none_or(|at| at >= end)
-    {
+    if unseen.offsets().next_present(start).is_none_or(|at| at >= end) {
         return;
     }
     let (mut seen, mut kept) = (OffsetSet::default(), OffsetSet::default());

@@ -41,10 +41,9 @@ impl Queue {
                 && outputs.sum::<u64>() == u64::from(count)
         };
         Some(match done {
-            Some(done) if is_this(&done) => AckAndPublishResult::Done {
-                runs: done.runs,
-                is_resent: true,
-            },
+            Some(done) if is_this(&done) => {
+                AckAndPublishResult::Done { runs: done.runs, is_resent: true }
+            }
             other => AckAndPublishResult::LeaseLost {
                 state,
                 may_be_forgotten: sub.is_none_or(|sub| {
@@ -87,10 +86,7 @@ impl Queue {
             skip += publish.count;
         }
         self.remember_outputs(at, request.ack, runs.clone());
-        let result = AckAndPublishResult::Done {
-            runs,
-            is_resent: false,
-        };
+        let result = AckAndPublishResult::Done { runs, is_resent: false };
         Outcome::Step { result, appended }
     }
 
@@ -167,17 +163,10 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id).filter(|sub| sub.is_queue()) else {
             return;
         };
-        let is_stored = self
-            .topics
-            .get(&sub.topic)
-            .is_some_and(|topic| offset.0 < topic.next);
+        let is_stored = self.topics.get(&sub.topic).is_some_and(|topic| offset.0 < topic.next);
         if let Some(run) = sub.leases.get(offset.0).copied() {
             let delivery = Delivery(run.delivery);
-            let acked = AckRun {
-                offset,
-                delivery,
-                run: 1,
-            };
+            let acked = AckRun { offset, delivery, run: 1 };
             self.acting_consumer = sub.leases.taker_of(&run).map(Into::into);
             self.ack_run(at, id, run.session, &acked, 0, &mut Vec::new());
             self.acting_consumer = None;

@@ -60,11 +60,7 @@ impl Queue {
             true => rows = ack_rows(&placed),
             false => rows.extend(ack_rows(&placed)),
         }
-        Outcome::Keyed {
-            topic: publish.topic,
-            rows,
-            appended,
-        }
+        Outcome::Keyed { topic: publish.topic, rows, appended }
     }
 
     fn check_batch(&mut self, publish: &PublishRecord<'_>) -> Result<Batch, Outcome> {
@@ -73,10 +69,7 @@ impl Queue {
         }
         let batch = read_batch(Sequence(0), Sequence(0), publish.count, publish.messages);
         match batch {
-            None => Err(Outcome::error(
-                ErrorCode::Malformed,
-                "the batch is malformed",
-            )),
+            None => Err(Outcome::error(ErrorCode::Malformed, "the batch is malformed")),
             Some(_) if !self.topics.contains_key(&publish.topic) => Err(unknown_topic()),
             Some(batch) => Ok(batch),
         }
@@ -101,11 +94,8 @@ impl Queue {
             false => check.next.0,
         };
         let mut known = check.repeats.iter().peekable();
-        let (mut placed, mut batch, mut next) = (
-            SmallVec::<[Placed<'a>; 4]>::new(),
-            Batch::default(),
-            topic.next,
-        );
+        let (mut placed, mut batch, mut next) =
+            (SmallVec::<[Placed<'a>; 4]>::new(), Batch::default(), topic.next);
         let (base, mut has_coalescing) = (next, false);
         let mut recent_claims = RecentClaims::new(recent, at.timestamp, level);
         for (index, message) in messages {
@@ -157,9 +147,7 @@ impl Queue {
             // Admission has checked the limit, so this only makes room among the finished messages.
             self.has_capacity(id, new, batch.new_bytes, LimitCheck::AtAdmission);
             let stored = || placed.iter().filter(|placed| !placed.is_repeat);
-            self.append_views(at, id, new, &batch, || {
-                stored().map(|placed| placed.message)
-            });
+            self.append_views(at, id, new, &batch, || stored().map(|placed| placed.message));
             self.counters.published += u64::from(new);
         }
         if has_coalescing || has_stretches {
@@ -199,38 +187,27 @@ impl Queue {
             return;
         }
         self.dirty.mark(dirty::producer(publish.producer));
-        self.producers
-            .update(publish.producer, at.timestamp, |producer| {
-                for (nth, one) in (1..).zip(placed) {
-                    producer.last = one.message.sequence();
-                    producer.remember_one(one.offset, one.is_repeat, nth == placed.len());
-                }
-            });
+        self.producers.update(publish.producer, at.timestamp, |producer| {
+            for (nth, one) in (1..).zip(placed) {
+                producer.last = one.message.sequence();
+                producer.remember_one(one.offset, one.is_repeat, nth == placed.len());
+            }
+        });
         self.bound_producers(publish.producer);
     }
 
     pub(crate) fn apply_claims(&mut self, at: RecordMeta, record: &ClaimRecord) -> Outcome {
         match *record {
             ClaimRecord::Clear { topic } => self.clear_claims(topic),
-            ClaimRecord::Sweep {
-                topic,
-                from,
-                through,
-            } => {
+            ClaimRecord::Sweep { topic, from, through } => {
                 let keeping = (self.rule_level(), &self.pins);
                 let Some(topic) = self.topics.get_mut(&topic) else {
                     return unknown_topic();
                 };
                 // Rows may have been added since the step was proposed.
-                let rows = topic
-                    .claims
-                    .rows
-                    .range(from..=through)
-                    .take(2 * SWEEP_STEP_MAX);
+                let rows = topic.claims.rows.range(from..=through).take(2 * SWEEP_STEP_MAX);
                 let expired = rows.filter(|(_, claim)| {
-                    topic
-                        .keeps_claim_until(claim, at.timestamp, keeping)
-                        .is_none()
+                    topic.keeps_claim_until(claim, at.timestamp, keeping).is_none()
                 });
                 for digest in Vec::from_iter(expired.map(|(digest, _)| digest)) {
                     topic.claims.rows.delete(digest);
@@ -269,12 +246,7 @@ pub(super) fn appended_runs(topic: TopicId, skip: u32, placed: &[Placed<'_>]) ->
     for (index, one) in (skip..).zip(placed).filter(|(_, one)| !one.is_repeat) {
         match runs.last_mut() {
             Some(run) if run.skip + run.count == index => run.count += 1,
-            _ => runs.push(AppendedRun {
-                topic,
-                base: Offset(one.offset),
-                count: 1,
-                skip: index,
-            }),
+            _ => runs.push(AppendedRun { topic, base: Offset(one.offset), count: 1, skip: index }),
         }
     }
     runs

@@ -43,13 +43,7 @@ pub(super) struct RecentClaims<'a> {
 
 impl<'a> RecentClaims<'a> {
     pub fn new(from: u64, now: Timestamp, level: Level) -> Self {
-        Self {
-            from,
-            in_batch: BTreeMap::new(),
-            last_in_order: BTreeMap::new(),
-            now,
-            level,
-        }
+        Self { from, in_batch: BTreeMap::new(), last_in_order: BTreeMap::new(), now, level }
     }
 
     /// Notes a message of this batch that is stored.
@@ -121,11 +115,7 @@ impl<'a> RecentClaims<'a> {
             job.terms.stretch = offset;
         }
         if let Some(last) = self.last_in_order.get(message.key()) {
-            send.terms.stretch = if *last == offset {
-                job.terms.stretch
-            } else {
-                NO_STRETCH
-            };
+            send.terms.stretch = if *last == offset { job.terms.stretch } else { NO_STRETCH };
         }
         // A later message of the same commit group may postpone a debounced message, even one
         // without a delay.
@@ -155,10 +145,7 @@ impl Queue {
         let mut queues = self.subscriptions_of(topic).filter(|sub| sub.is_queue());
         let sub = match subscription {
             Some(name) => topic.subscriptions.get(name).copied(),
-            None => queues
-                .next()
-                .filter(|_| queues.next().is_none())
-                .map(|sub| sub.id),
+            None => queues.next().filter(|_| queues.next().is_none()).map(|sub| sub.id),
         };
         // A replaced message is unfinished again if an operator has asked for that.
         let sub = sub.and_then(|id| self.subscriptions.get(&id));
@@ -229,8 +216,7 @@ impl Queue {
                 let previous = topic.claims.coalescing(coalescing.key).map(|it| it.offset);
                 topic.coalesced.set_previous(one.offset, previous);
                 if one.message.delay_ms() == 0 {
-                    self.sibling_events
-                        .push_back(SiblingEvent::Due(id, one.offset));
+                    self.sibling_events.push_back(SiblingEvent::Due(id, one.offset));
                 }
             }
             let deadline = match coalescing.debounce_max_ms {
@@ -255,10 +241,7 @@ impl Queue {
         };
         if let Some(topic) = self.topics.get(&id)
             && topic.coalesced.get(repeat.offset).is_some_and(is_close)
-            && topic
-                .delays
-                .get(repeat.offset)
-                .is_some_and(|due| (self.last..wanted).contains(&due))
+            && topic.delays.get(repeat.offset).is_some_and(|due| (self.last..wanted).contains(&due))
         {
             self.move_delay(id, repeat.offset, wanted);
         }

@@ -44,11 +44,9 @@ impl Queue {
             }
         }
         match record.unnamed() {
-            Record::Lease {
-                subscription,
-                ranges,
-                ..
-            } => self.end_delays_among(*subscription, ranges),
+            Record::Lease { subscription, ranges, .. } => {
+                self.end_delays_among(*subscription, ranges)
+            }
             Record::Take(take) | Record::WorkerTake(take) => {
                 self.end_delays_among(take.subscription, &take.ranges)
             }

@@ -45,10 +45,8 @@ impl Queue {
         // The group that each member has started.
         let mut started: Vec<Option<GroupId>> = Vec::with_capacity(record.members.len());
         for member in &record.members {
-            let ((topic, message), place) = (
-                listed[member.output as usize],
-                places[member.output as usize],
-            );
+            let ((topic, message), place) =
+                (listed[member.output as usize], places[member.output as usize]);
             let outer = match member.parent {
                 Some(Parent::Listed(parent)) => started[parent as usize],
                 Some(Parent::Joined(group)) => Some(group),
@@ -63,11 +61,7 @@ impl Queue {
 
         if record.ack.is_none() {
             for (&(topic, message), place) in listed.iter().zip(&mut places) {
-                let one = Placed {
-                    message,
-                    offset: place.offset.0,
-                    is_repeat: place.is_repeat,
-                };
+                let one = Placed { message, offset: place.offset.0, is_repeat: place.is_repeat };
                 place.is_repeat = self.note_send(at, topic, one);
             }
         }
@@ -75,10 +69,7 @@ impl Queue {
         if let Some(ack) = record.ack {
             self.remember_outputs(at, ack, runs.clone());
         }
-        let result = AckAndPublishResult::Done {
-            runs,
-            is_resent: false,
-        };
+        let result = AckAndPublishResult::Done { runs, is_resent: false };
         Outcome::Step { result, appended }
     }
 
@@ -96,10 +87,7 @@ impl Queue {
             let skip = places.len();
             let own = (0..publish.count).zip(&duplicates[skip..]);
             let repeats = own.filter_map(|(index, it)| it.map(|it| (index, it.offset())));
-            let check = KeyCheck {
-                next: check.next,
-                repeats: repeats.collect(),
-            };
+            let check = KeyCheck { next: check.next, repeats: repeats.collect() };
             let messages = (0..).zip(views(publish.messages));
             let placed = self.store_keyed(at, publish.topic, messages, &check);
             appended.extend(appended_runs(publish.topic, skip as u32, &placed));
@@ -162,10 +150,7 @@ impl Queue {
             };
             self.add_part(group, &queue, part)
         });
-        let link = Link {
-            is_follow_up: member.wait.is_some(),
-            part,
-        };
+        let link = Link { is_follow_up: member.wait.is_some(), part };
         self.groups.links.insert_new((queue.id, offset), link);
         if let Some(wait) = member.wait {
             let serial = self.serial(member.output.into());
@@ -254,10 +239,7 @@ impl Queue {
             && let Some(claim) = topic.claim_on(key.bytes).filter(|it| it.offset == offset.0)
         {
             let expires_at = claim.expires_at.plus_ms(wait.timeout_ms);
-            let claim = Claim {
-                expires_at,
-                ..claim
-            };
+            let claim = Claim { expires_at, ..claim };
             topic.claim(key.bytes, claim, u64::MAX);
         }
     }

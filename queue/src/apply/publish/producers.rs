@@ -110,10 +110,7 @@ impl Queue {
         let claimed = claimed.map(|resume| resume.epoch);
         let from = claimed.map_or(0, |claimed| u64::from(claimed.0));
         let is_repeat = from + 1 == u64::from(epoch.0)
-            && self
-                .producers
-                .get(key)
-                .is_some_and(|producer| producer.resumed_from == from);
+            && self.producers.get(key).is_some_and(|producer| producer.resumed_from == from);
         let epoch = match claimed {
             // This repeats the previous resume. If its response was lost, nothing has been published in the new epoch.
             // If it is a late duplicate, it must not fence what was published since. Either way, keep the epoch.
@@ -127,19 +124,11 @@ impl Queue {
                     producer.resumed_from = from;
                 });
                 self.dirty.mark(dirty::producer(key));
-                out.push(Effect::ProducerFenced {
-                    producer: key,
-                    epoch,
-                });
+                out.push(Effect::ProducerFenced { producer: key, epoch });
                 epoch
             }
         };
-        Outcome::ProducerOpened {
-            topic,
-            producer: key,
-            epoch,
-            last_sequence: last,
-        }
+        Outcome::ProducerOpened { topic, producer: key, epoch, last_sequence: last }
     }
 
     fn new_producer(
@@ -164,9 +153,7 @@ impl Queue {
         self.dirty.mark(dirty::META);
         self.dirty.mark(dirty::producer(key));
         self.bound_producers(key);
-        self.scheduler
-            .timers
-            .arm(Timer::Producers, timestamp.plus_ms(PRODUCER_IDLE_MS));
+        self.scheduler.timers.arm(Timer::Producers, timestamp.plus_ms(PRODUCER_IDLE_MS));
         key
     }
 
@@ -212,14 +199,7 @@ impl Queue {
             let error = WireError::new(ErrorCode::BacklogLimit, message).retry_after(100);
             return refused(last, error);
         }
-        self.accept(
-            at,
-            publish.topic,
-            publish.producer,
-            publish.count,
-            &batch,
-            publish.messages,
-        )
+        self.accept(at, publish.topic, publish.producer, publish.count, &batch, publish.messages)
     }
 
     /// Checks a publish against the state of its producer. Returns the batch and the last accepted sequence.
@@ -227,14 +207,7 @@ impl Queue {
         &mut self,
         publish: &PublishRecord<'_>,
     ) -> Result<(Batch, Sequence), Outcome> {
-        let PublishRecord {
-            topic,
-            producer: key,
-            epoch,
-            previous,
-            count,
-            messages,
-        } = *publish;
+        let PublishRecord { topic, producer: key, epoch, previous, count, messages } = *publish;
 
         // Step 1: the producer must exist, belong to this topic and be in its current epoch.
         let Some(producer) = self.producers.get(key) else {
@@ -278,10 +251,7 @@ impl Queue {
                  resend the messages after that",
                 batch.before_new
             );
-            return Err(refused(
-                last,
-                WireError::new(ErrorCode::SequenceGap, message),
-            ));
+            return Err(refused(last, WireError::new(ErrorCode::SequenceGap, message)));
         }
         Ok((batch, last))
     }
@@ -299,12 +269,7 @@ impl Queue {
         self.counters.published += u64::from(count);
         Outcome::Published {
             rows: Vec::new(),
-            appended: Some(AppendedRun {
-                topic,
-                base,
-                count,
-                skip: 0,
-            }),
+            appended: Some(AppendedRun { topic, base, count, skip: 0 }),
             last_accepted: Sequence(0),
         }
     }
@@ -356,18 +321,11 @@ impl Queue {
             }
         }
         let new = count - batch.duplicates;
-        let last_accepted = self
-            .producers
-            .get(key)
-            .map_or(batch.last, |p| p.last.max(batch.last));
+        let last_accepted = self.producers.get(key).map_or(batch.last, |p| p.last.max(batch.last));
         if new == 0 {
             self.producers.update(key, at.timestamp, |_| ());
             self.dirty.mark(dirty::producer(key));
-            return Outcome::Published {
-                rows,
-                appended: None,
-                last_accepted,
-            };
+            return Outcome::Published { rows, appended: None, last_accepted };
         }
         let base = self.append(at, id, new, batch, messages);
         self.remember(at, key, base, new, batch, messages);
@@ -421,12 +379,7 @@ impl Queue {
         let Some(topic) = self.topics.get_mut(&id) else {
             return 0;
         };
-        let base = topic.append(
-            u64::from(new),
-            batch.new_bytes,
-            at.timestamp,
-            &mut self.dirty,
-        );
+        let base = topic.append(u64::from(new), batch.new_bytes, at.timestamp, &mut self.dirty);
         if batch.has_overrides {
             for (view, offset) in fresh().zip(base..) {
                 self.store_overrides(at.timestamp, id, offset, view);
@@ -474,10 +427,7 @@ impl Queue {
         }
         if let Some(expires_at) = expires_at {
             topic.expirations.insert_new((expires_at, offset), ());
-            if topic
-                .expirations_proposed
-                .is_some_and(|last| (expires_at, offset) < last)
-            {
+            if topic.expirations_proposed.is_some_and(|last| (expires_at, offset) < last) {
                 // This expiration sorts before ones that were already proposed, so the scan must restart to find it.
                 topic.expirations_proposed = None;
             }
@@ -526,10 +476,7 @@ impl Queue {
 }
 
 fn refused(last_accepted: Sequence, error: WireError) -> Outcome {
-    Outcome::PublishRefused {
-        last_accepted,
-        error,
-    }
+    Outcome::PublishRefused { last_accepted, error }
 }
 
 fn fenced() -> WireError {
@@ -546,12 +493,8 @@ pub(super) fn read_batch(
     count: u32,
     messages: &[u8],
 ) -> Option<Batch> {
-    let mut batch = Batch {
-        before_new: previous,
-        last: previous,
-        is_dense: true,
-        ..Batch::default()
-    };
+    let mut batch =
+        Batch { before_new: previous, last: previous, is_dense: true, ..Batch::default() };
     let mut rest = messages;
     for _ in 0..count {
         let (view, after) = MessageView::split(rest).ok()?;

@@ -79,10 +79,7 @@ impl Queue {
                     tables.messages.insert(id, MessageRow(message.clone()));
                 }
             }
-            ScheduleChange::Advance {
-                progress,
-                has_published,
-            } => {
+            ScheduleChange::Advance { progress, has_published } => {
                 let offset = topic.next.checked_sub(1).filter(|_| *has_published);
                 tables.rows.edit(id, |row| {
                     totals.add_growth(row.schedule.progress.counts, progress.counts);
@@ -107,11 +104,7 @@ impl Queue {
     /// Returns the job that the previous record appended for this schedule, or `None` if the
     /// schedule has not just published one.
     fn new_job(&self, record: &ScheduleRecord) -> Option<LastJob> {
-        let ScheduleChange::Advance {
-            has_published: true,
-            ..
-        } = record.change
-        else {
+        let ScheduleChange::Advance { has_published: true, .. } = record.change else {
             return None;
         };
         let topic = self.topics.get(&record.topic)?;
@@ -119,31 +112,18 @@ impl Queue {
         // Filters ran when the message was appended, so one may already have excluded it.
         let mut subs = self.subscriptions_of(topic);
         let is_filtered = subs.any(|sub| sub.rules.filter.is_some() && sub.is_finished(offset));
-        Some(LastJob {
-            filtered_at: is_filtered.then_some(self.last),
-            ..LastJob::new(self.last)
-        })
+        Some(LastJob { filtered_at: is_filtered.then_some(self.last), ..LastJob::new(self.last) })
     }
 
     /// If the record adds a message, returns the schedule's earlier messages that are still
     /// unfinished. They must be tracked because the new message may finish before they do.
     fn unfinished_runs(&self, record: &ScheduleRecord, id: u64) -> Option<Vec<Offset>> {
-        let ScheduleChange::Advance {
-            has_published: true,
-            ..
-        } = record.change
-        else {
+        let ScheduleChange::Advance { has_published: true, .. } = record.change else {
             return None;
         };
         let topic = self.topics.get(&record.topic);
-        let row = topic
-            .filter(|_| self.has_level(Level::Accounting))?
-            .schedules
-            .rows
-            .get(id)?;
-        let unfinished = row
-            .offsets()
-            .filter(|at| self.is_unfinished(record.topic, *at));
+        let row = topic.filter(|_| self.has_level(Level::Accounting))?.schedules.rows.get(id)?;
+        let unfinished = row.offsets().filter(|at| self.is_unfinished(record.topic, *at));
         let mut unfinished: Vec<_> = unfinished.collect();
         if unfinished.len() > EARLIER_RUNS_MAX {
             // Drop an entry from the middle. The last message to finish is usually either the

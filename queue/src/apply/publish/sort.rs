@@ -40,11 +40,7 @@ impl Queue {
         messages: impl Fn() -> M,
     ) {
         let (subscriptions_max, mut tests_left, mut cost_left) = match self.rule_level() {
-            Level::First => (
-                legacy::sort::subscriptions_max(count),
-                usize::MAX,
-                usize::MAX,
-            ),
+            Level::First => (legacy::sort::subscriptions_max(count), usize::MAX, usize::MAX),
             _ => (SORT_COST_MAX, TESTED_IN_PUBLISH_MAX, SORT_COST_MAX),
         };
         let topic = self.topics.get(&topic_id).into_iter();
@@ -100,10 +96,8 @@ impl Queue {
                 });
             }
         }
-        let (end, firsts) = (
-            base + messages.len() as u64,
-            (base..).step_by(Span::OFFSETS_MAX as usize),
-        );
+        let (end, firsts) =
+            (base + messages.len() as u64, (base..).step_by(Span::OFFSETS_MAX as usize));
         if firsts
             .zip(claimed)
             .any(|(first, claimed)| !Span::new(first, end - first).only(!claimed).is_empty())

@@ -140,10 +140,7 @@ impl Dispatcher<'_> {
         let own_ttl = own_ttl.map(|(offset, _)| offset.max(at + 1));
         let past_topic_ttl = (at < self.ttl_end).then_some(at + 1);
         let end = self.sub.cursor_run_end(at, end, self.topic);
-        own_ttl
-            .into_iter()
-            .chain(past_topic_ttl)
-            .fold(end, u64::min)
+        own_ttl.into_iter().chain(past_topic_ttl).fold(end, u64::min)
     }
 
     /// Returns the next offset to examine after one that the cursor cannot deliver.
@@ -160,12 +157,6 @@ impl Dispatcher<'_> {
     }
 
     pub(super) fn first_delivery_range(&self, first: u64, end: u64, fresh: bool) -> ReadyRange {
-        ReadyRange {
-            first,
-            end,
-            delivery: self.sub.delivery_base + 1,
-            attempt: 1,
-            fresh,
-        }
+        ReadyRange { first, end, delivery: self.sub.delivery_base + 1, attempt: 1, fresh }
     }
 }

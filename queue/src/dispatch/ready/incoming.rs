@@ -29,9 +29,7 @@ impl Dispatcher<'_> {
         } else if let Some(sorted) = incoming.sorted.get(&self.sub.id) {
             let is_next =
                 |(lane, task)| self.is_task_free(task) && self.is_next_in_lanes(lane, sorted.len());
-            let next = sorted
-                .iter()
-                .filter(|(at, lane)| *at >= from && lane.is_none_or(is_next));
+            let next = sorted.iter().filter(|(at, lane)| *at >= from && lane.is_none_or(is_next));
             next.map(|(at, _)| *at).take(max as usize).for_each(add);
         }
     }
@@ -54,9 +52,7 @@ impl Dispatcher<'_> {
         let may_evict = topic.config.on_limit != OnLimit::RefusePublish
             && topic.exceeds_limit(incoming.count, incoming.bytes);
         let ages = topic.config.ttl_ms.into_iter().chain(sub.config.max_age_ms);
-        let mut expirations = ages
-            .map(|ms| incoming.since.plus_ms(ms))
-            .chain(incoming.expires_at);
+        let mut expirations = ages.map(|ms| incoming.since.plus_ms(ms)).chain(incoming.expires_at);
         is_complete
             && !may_evict
             && expirations.all(|at| at > self.now)

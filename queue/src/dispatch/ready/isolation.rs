@@ -103,8 +103,7 @@ impl Dispatcher<'_> {
         // Prefer sessions that are not stuck. A stuck one would get the message repeatedly until it reached
         // `max_deliveries`.
         let any_accepts = self.sub.sessions.iter().any(|id| self.accepts_messages(id));
-        self.sessions_with_capacity()
-            .filter(move |id| !any_accepts || self.accepts_messages(id))
+        self.sessions_with_capacity().filter(move |id| !any_accepts || self.accepts_messages(id))
     }
 
     fn sessions_with_capacity(&self) -> impl Iterator<Item = SessionId> {
@@ -114,12 +113,7 @@ impl Dispatcher<'_> {
                 session.map(|session| session.capacity(self.average_bytes, self.unsent_max));
             capacity > Some(0)
         };
-        self.sub
-            .dispatch
-            .sessions_with_credit
-            .iter()
-            .copied()
-            .filter(has_capacity)
+        self.sub.dispatch.sessions_with_credit.iter().copied().filter(has_capacity)
     }
 
     fn is_empty(&self, id: &SessionId) -> bool {

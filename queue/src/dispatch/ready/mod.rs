@@ -129,10 +129,7 @@ impl Queue {
         budget: usize,
         out: &mut Vec<Proposal>,
     ) -> PassResult {
-        let nothing = PassResult {
-            dispatched: 0,
-            more: false,
-        };
+        let nothing = PassResult { dispatched: 0, more: false };
         // With more delays over than this, `EndDelays` records bring the rest into `ready_set`.
         let matured_max = match self.has_level(Level::Accounting) {
             true => DELAY_ENDINGS_MAX,
@@ -155,14 +152,7 @@ impl Queue {
             self.scheduler.timers.arm(Timer::Subscription(id), at);
         }
         if sub.paused || sub.is_held() || only.is_none() && !sub.has_consumers() {
-            lanes::maintain_counts(
-                sub,
-                topic,
-                &self.store,
-                &mut self.scheduler.timers,
-                now,
-                out,
-            );
+            lanes::maintain_counts(sub, topic, &self.store, &mut self.scheduler.timers, now, out);
             return nothing;
         }
         // Expiry and eviction take effect only through records, which may lag behind. Work out now which messages they
@@ -231,10 +221,7 @@ impl Queue {
         };
         dispatcher.arm_retry_timer();
         dispatcher.conclude_tasks();
-        PassResult {
-            dispatched: dispatched as usize,
-            more: dispatcher.more,
-        }
+        PassResult { dispatched: dispatched as usize, more: dispatcher.more }
     }
 }
 
@@ -249,14 +236,9 @@ impl Dispatcher<'_> {
             return 0;
         };
         while dispatched < budget {
-            let read = session
-                .live
-                .read
-                .max(self.sub.ack_floor)
-                .max(self.topic.first);
-            let capacity = session
-                .capacity(self.average_bytes, self.unsent_max)
-                .min(DELIVERY_BATCH_MAX);
+            let read = session.live.read.max(self.sub.ack_floor).max(self.topic.first);
+            let capacity =
+                session.capacity(self.average_bytes, self.unsent_max).min(DELIVERY_BATCH_MAX);
             // Skip reclaimed messages.
             let read = self.sub.done.next_absent(read);
             let read = read + u64::from(planted::is(Bug::StreamSkips) && read % 8 == 5);
@@ -298,11 +280,7 @@ impl Dispatcher<'_> {
         loop {
             let free = self.sub.free_leases_after(self.expected_acks);
             let free = free.min(budget - dispatched);
-            let free = if self.sub.is_throttled() {
-                free.min(self.throttle())
-            } else {
-                free
-            };
+            let free = if self.sub.is_throttled() { free.min(self.throttle()) } else { free };
             if free == 0 {
                 return dispatched;
             }
@@ -391,11 +369,7 @@ impl Dispatcher<'_> {
 
         // Step 2: collect up to one share of each kind. First deliveries stop at `max_retrying`, because each of them
         // could become another retry.
-        let retries = if due > 0 {
-            self.due_retries(share as usize, due)
-        } else {
-            Vec::new()
-        };
+        let retries = if due > 0 { self.due_retries(share as usize, due) } else { Vec::new() };
         let mut fresh = Vec::new();
         self.sub.dispatch.awaits_fewer_retries = self.sub.is_at_max_retrying();
         if !self.sub.dispatch.awaits_fewer_retries && !self.are_tables_full {
@@ -444,9 +418,7 @@ impl Dispatcher<'_> {
     /// Returns whether a cancelled handler, which has yet to stop, has a message or its coalesce key.
     fn is_withheld(&self, offset: u64) -> bool {
         self.sub.stopping.runs(offset, self.now)
-            || self
-                .sub
-                .is_coalesce_key_stopping(offset, self.topic, self.now)
+            || self.sub.is_coalesce_key_stopping(offset, self.topic, self.now)
     }
 
     /// Proposes a lease record that gives these ranges to a session.
@@ -468,11 +440,7 @@ impl Dispatcher<'_> {
         for range in ranges {
             let count = range.end - range.first;
             let (offset, delivery) = (Offset(range.first), Delivery(range.delivery));
-            lease_ranges.push(LeaseRange {
-                offset,
-                count: count as u32,
-                delivery,
-            });
+            lease_ranges.push(LeaseRange { offset, count: count as u32, delivery });
             deliveries.push(DeliveryRange {
                 offset,
                 count: count as u32,
@@ -497,11 +465,7 @@ impl Dispatcher<'_> {
         let next = session.next_deadline(config.processing_timeout_ms, config.hold_max_ms);
         self.timers.arm(Timer::Session(id), next);
         self.out.push(Proposal::Lease {
-            record: Record::Lease {
-                subscription: self.sub.id,
-                session: id,
-                ranges: lease_ranges,
-            },
+            record: Record::Lease { subscription: self.sub.id, session: id, ranges: lease_ranges },
             session: id,
             subscription: self.sub.id,
             topic: self.topic.id,

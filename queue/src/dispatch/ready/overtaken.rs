@@ -24,20 +24,8 @@ impl Dispatcher<'_> {
         let other = share.first().map(|range| range.first);
         let mut due = Vec::from_iter(overtaken.into_iter().filter(|at| self.may_merge(*at)));
         due.extend(other);
-        let priority = |offset| {
-            Some(
-                self.sub
-                    .lanes
-                    .as_ref()?
-                    .members
-                    .get(offset)?
-                    .lane()
-                    .priority,
-            )
-        };
-        let next = due
-            .into_iter()
-            .min_by_key(|at| (Reverse(priority(*at)), *at));
+        let priority = |offset| Some(self.sub.lanes.as_ref()?.members.get(offset)?.lane().priority);
+        let next = due.into_iter().min_by_key(|at| (Reverse(priority(*at)), *at));
         if let Some(offset) = next.filter(|_| next != other) {
             *share = Vec::from_iter(self.retry_range(offset));
         }

@@ -160,10 +160,7 @@ impl Dispatcher<'_> {
 
     /// Its lease moves the cursor, and the messages that it passes then wait in `ready_set`.
     fn untried_at(&self, position: Position) -> Option<ReadyRange> {
-        let (ready, cursor) = (
-            &self.sub.ready_set,
-            self.sub.dispatch.cursor.max(self.first),
-        );
+        let (ready, cursor) = (&self.sub.ready_set, self.sub.dispatch.cursor.max(self.first));
         let first = ready.next_present(self.ready_from);
         let first = first.map_or(cursor, |first| first.min(cursor));
         let end = self.sorted_end.min(cursor.saturating_add(SCAN_MAX));

@@ -30,11 +30,7 @@ pub(super) struct SweepPass {
 
 impl SweepPass {
     pub(super) fn new(retries_min: usize) -> Self {
-        Self {
-            retries_min,
-            reads_left: RETRY_SWEEP_READ_MAX,
-            from: 0,
-        }
+        Self { retries_min, reads_left: RETRY_SWEEP_READ_MAX, from: 0 }
     }
 }
 
@@ -109,10 +105,7 @@ impl Dispatcher<'_> {
 
     /// Returns the first `max` available retries outside the sweep, by (due time, offset).
     fn earliest_retries(&mut self, max: usize) -> impl Iterator<Item = u64> + use<> {
-        debug_assert!(
-            max > 0,
-            "an empty result would move `due_from` past every due retry"
-        );
+        debug_assert!(max > 0, "an empty result would move `due_from` past every due retry");
         let (retries, end) = (&self.sub.retries, (due_by(self.now), u64::MAX));
         let due = || retries.due().keys(self.due_from..=end);
         // Expired retries can be skipped in later passes too. Proposed ones cannot, because their record may be refused.
@@ -151,11 +144,7 @@ impl Dispatcher<'_> {
             return true;
         }
         self.is_expired(offset)
-            && self
-                .sub
-                .retries
-                .get(offset)
-                .is_none_or(|retry| retry.redrives() == 0)
+            && self.sub.retries.get(offset).is_none_or(|retry| retry.redrives() == 0)
     }
 
     /// Returns the next delivery of a message that waits as a retry, and records how late it is.

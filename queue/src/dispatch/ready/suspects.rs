@@ -23,10 +23,8 @@ impl Dispatcher<'_> {
         self.propose_leases(id, &[range]);
         self.count_suspect(range.first, None);
         if let Some(session) = self.sessions.get_mut(&id) {
-            session.live.suspect = Some(LeaseName {
-                offset: Offset(range.first),
-                delivery: Delivery(range.delivery),
-            });
+            session.live.suspect =
+                Some(LeaseName { offset: Offset(range.first), delivery: Delivery(range.delivery) });
         }
         true
     }
@@ -49,24 +47,17 @@ impl Dispatcher<'_> {
                 self.sub.session_allowance(session, self.now) > 0 && !self.holds_suspect(session)
             })
             .min_by_key(|session| {
-                (
-                    session.is_last_resort(),
-                    session.leases + session.live.proposed,
-                )
+                (session.is_last_resort(), session.leases + session.live.proposed)
             })
             .map(|session| session.id)
     }
 
     fn holds_suspect(&self, session: &Session) -> bool {
-        session
-            .live
-            .suspect
-            .is_some_and(|LeaseName { offset, delivery }| {
-                let proposed = self.sub.dispatch.overlay.get(&(offset.0, delivery.0));
-                let leased = self.sub.leases.get(offset.0);
-                proposed.is_some_and(|it| it.session == session.id)
-                    || leased
-                        .is_some_and(|run| (run.session, run.delivery) == (session.id, delivery.0))
-            })
+        session.live.suspect.is_some_and(|LeaseName { offset, delivery }| {
+            let proposed = self.sub.dispatch.overlay.get(&(offset.0, delivery.0));
+            let leased = self.sub.leases.get(offset.0);
+            proposed.is_some_and(|it| it.session == session.id)
+                || leased.is_some_and(|run| (run.session, run.delivery) == (session.id, delivery.0))
+        })
     }
 }

@@ -33,9 +33,7 @@ impl Dispatcher<'_> {
     }
 
     pub(super) fn serve_taker(&mut self, free: u64) -> u64 {
-        let Some((taker, ranges)) = self
-            .choose_suspect()
-            .or_else(|| self.choose_for_taker(free))
+        let Some((taker, ranges)) = self.choose_suspect().or_else(|| self.choose_for_taker(free))
         else {
             return 0;
         };

@@ -60,12 +60,10 @@ impl Queue {
             (EditAction::Cancel, ..) => Change::Cancel,
             (EditAction::RunAgain, ..) => Change::RunAgain,
             (EditAction::RunNow, ..) => Change::RunNow,
-            (EditAction::DeadLetter, ..) if edit.running => Change::DeadLetterRunning {
-                operator: operator.to_owned(),
-            },
-            (EditAction::DeadLetter, ..) => Change::DeadLetter {
-                operator: operator.to_owned(),
-            },
+            (EditAction::DeadLetter, ..) if edit.running => {
+                Change::DeadLetterRunning { operator: operator.to_owned() }
+            }
+            (EditAction::DeadLetter, ..) => Change::DeadLetter { operator: operator.to_owned() },
             (EditAction::Redrive, ..) => Change::Redrive(RedriveTarget::Subscription),
             (EditAction::RedriveToTopic, ..) => Change::Redrive(RedriveTarget::Topic),
             (EditAction::Purge, ..) => Change::Purge,
@@ -114,12 +112,7 @@ impl Queue {
     ) -> Result<Record<'static>, WireError> {
         let offsets = self.checked_offsets(&collection, offsets)?;
         let items = self.edit_items(&collection, &change, &offsets, now);
-        Ok(EditRecord::Edit {
-            collection,
-            change,
-            items,
-        }
-        .into())
+        Ok(EditRecord::Edit { collection, change, items }.into())
     }
 
     /// Returns the results that an edit would have now.
@@ -157,9 +150,8 @@ impl Queue {
             let changed: Vec<_> = results.iter_mut().filter(is_changed).collect();
             let offsets: Vec<_> = changed.iter().map(|one| one.offset).collect();
             let room = self.redrive_room(*topic, &offsets, *target);
-            for (_, one) in (0..)
-                .zip(changed)
-                .filter(|(nth, _)| room.is_some_and(|room| *nth >= room))
+            for (_, one) in
+                (0..).zip(changed).filter(|(nth, _)| room.is_some_and(|room| *nth >= room))
             {
                 one.result = EditResult::NoRoom;
             }
@@ -187,10 +179,9 @@ impl Queue {
     /// Returns the number of messages that one record can change within `LOOKUPS_MAX`.
     pub(super) fn affordable_offsets(&self, collection: &Collection) -> usize {
         let lookups = match collection {
-            Collection::Delayed(id) => self
-                .topics
-                .get(id)
-                .map_or(0, |topic| topic.subscriptions.len()),
+            Collection::Delayed(id) => {
+                self.topics.get(id).map_or(0, |topic| topic.subscriptions.len())
+            }
             _ => 1,
         };
         (LOOKUPS_MAX / lookups.max(1)).max(1)
@@ -212,11 +203,7 @@ impl Queue {
             );
             return Err(WireError::new(ErrorCode::OffsetOutOfRange, text));
         };
-        if self
-            .topics
-            .get(&dead)
-            .is_some_and(|topic| !self.is_redrivable(topic, offset.0))
-        {
+        if self.topics.get(&dead).is_some_and(|topic| !self.is_redrivable(topic, offset.0)) {
             let text = format!(
                 "the dead letter at offset {offset} has been handled by the subscriptions of its dead-letter topic; to send it anyway, export it and publish it again"
             );
@@ -316,31 +303,23 @@ impl Queue {
                 self.run_again_result(*id, offset)
             }
             Collection::Subscription(id) => self.waiting_result(*id, change, offset, now),
-            Collection::DeadLetters {
-                topic,
-                source_topic,
-                subscription,
-            } => self.dead_result(*topic, (source_topic, subscription), change, offset),
+            Collection::DeadLetters { topic, source_topic, subscription } => {
+                self.dead_result(*topic, (source_topic, subscription), change, offset)
+            }
         };
         result.unwrap_or(EditResult::NotFound)
     }
 
     fn delayed_result(&self, id: TopicId, offset: u64, now: Timestamp) -> Option<EditResult> {
         let topic = self.topics.get(&id).filter(|topic| offset < topic.next)?;
-        let is_cancelled = self
-            .edits
-            .cancelled(id)
-            .is_some_and(|set| set.contains(offset));
+        let is_cancelled = self.edits.cancelled(id).is_some_and(|set| set.contains(offset));
         let has_run = self.has_level(Level::Causes) && self.is_finished_everywhere(topic, offset);
         Some(
             if offset < topic.first || is_cancelled || has_run || topic.reclaimed.contains(offset) {
                 EditResult::Finished
             } else if topic.delays.get(offset).is_none_or(|due| due <= now) {
                 EditResult::NotDelayed
-            } else if self
-                .subscriptions_of(topic)
-                .any(|sub| sub.leases.get(offset).is_some())
-            {
+            } else if self.subscriptions_of(topic).any(|sub| sub.leases.get(offset).is_some()) {
                 EditResult::Leased
             } else {
                 EditResult::Changed
@@ -491,10 +470,7 @@ pub(crate) fn filtered_copy() -> WireError {
 fn distinct(offsets: &[Offset]) -> Result<Vec<Offset>, WireError> {
     let count = offsets.len();
     if count == 0 {
-        return Err(WireError::new(
-            ErrorCode::Malformed,
-            "the edit names no offsets",
-        ));
+        return Err(WireError::new(ErrorCode::Malformed, "the edit names no offsets"));
     }
     if count > EDIT_OFFSETS_MAX {
         let text = format!(

@@ -108,19 +108,15 @@ impl Queue {
     pub fn select(&self, search: &Search, max: usize, now: Timestamp) -> Selected {
         let max = max.clamp(1, SLICE_ROWS_MAX);
         let found = match &search.collection {
-            Collection::Delayed(id) => self
-                .topics
-                .get(id)
-                .map(|topic| self.select_pending(search, topic, None, max, now)),
+            Collection::Delayed(id) => {
+                self.topics.get(id).map(|topic| self.select_pending(search, topic, None, max, now))
+            }
             Collection::Subscription(id) => self.subscriptions.get(id).and_then(|sub| {
                 Some(self.select_pending(search, self.topics.get(&sub.topic)?, Some(sub), max, now))
             }),
             Collection::DeadLetters { .. } => Some(self.select_dead(search, max, now)),
         };
-        found.unwrap_or(Selected {
-            candidates: Vec::new(),
-            next: Offset(search.offsets.end),
-        })
+        found.unwrap_or(Selected { candidates: Vec::new(), next: Offset(search.offsets.end) })
     }
 
     /// Returns the dead letters behind a slice of a subscription's messages, if the search's filter tests their headers.
@@ -161,10 +157,7 @@ impl Queue {
         let Collection::Subscription(id) = &plan.collection else {
             return false;
         };
-        let sub = self
-            .subscriptions
-            .get(id)
-            .filter(|sub| !sub.is_finished(offset));
+        let sub = self.subscriptions.get(id).filter(|sub| !sub.is_finished(offset));
         let topic = sub.and_then(|sub| self.topics.get(&sub.topic));
         topic.is_some_and(|topic| {
             !self.matches(&plan.selection, sub, &listed(topic, sub, offset, now), now)
@@ -222,10 +215,7 @@ impl Queue {
                 at = search.offsets.end;
                 break;
             };
-            if jobs
-                .as_mut()
-                .is_some_and(|it| it.first_from(offset) != Some(offset))
-            {
+            if jobs.as_mut().is_some_and(|it| it.first_from(offset) != Some(offset)) {
                 at = offset + 1;
                 continue;
             }
@@ -286,19 +276,11 @@ impl Queue {
         mut visit: impl FnMut(Offset, Cow<'_, DeadLetter>, bool) -> ControlFlow<()>,
     ) -> Offset {
         let end = Offset(search.offsets.end);
-        let Collection::DeadLetters {
-            topic,
-            source_topic,
-            subscription,
-        } = &search.collection
+        let Collection::DeadLetters { topic, source_topic, subscription } = &search.collection
         else {
             return end;
         };
-        let Some(dead) = self
-            .topics
-            .get(topic)
-            .filter(|_| !search.offsets.is_empty())
-        else {
+        let Some(dead) = self.topics.get(topic).filter(|_| !search.offsets.is_empty()) else {
             return end;
         };
         let (named, mut jobs) = (search.named_offsets(), self.cursor_for(search, dead));
@@ -313,18 +295,12 @@ impl Queue {
         let mut from = start.max(all_end);
         let of_tasks = std::iter::from_fn(|| {
             let offset = jobs.as_mut()?.first_from(from).filter(|at| *at < end.0)?;
-            from = dead
-                .dead_letters
-                .offsets()
-                .next_present(offset + 1)
-                .unwrap_or(end.0);
+            from = dead.dead_letters.offsets().next_present(offset + 1).unwrap_or(end.0);
             Some(offset)
         });
         let single = named.into_iter().flatten().chain(of_tasks);
         let single = single.map(|offset| (offset, dead.dead_letters.get(offset)));
-        let letters = all
-            .map(|(offset, letter)| (offset, Some(letter)))
-            .chain(single);
+        let letters = all.map(|(offset, letter)| (offset, Some(letter))).chain(single);
         let (mut tested, is_spent) = (0, self.task_slice_limit());
         for (read, (offset, letter)) in letters.enumerate() {
             if read == DEAD_SCAN_MAX
@@ -379,12 +355,7 @@ impl Queue {
             Some(_) => return None,
         };
         let offset = Offset(offset);
-        Some(Candidate {
-            offset,
-            body,
-            is_blocked,
-            row,
-        })
+        Some(Candidate { offset, body, is_blocked, row })
     }
 }
 

@@ -149,9 +149,7 @@ impl Queue {
         };
         match topic.subscriptions.is_empty() {
             true => offset >= topic.first && !topic.reclaimed.contains(offset),
-            false => self
-                .subscriptions_of(topic)
-                .any(|sub| !sub.is_finished(offset)),
+            false => self.subscriptions_of(topic).any(|sub| !sub.is_finished(offset)),
         }
     }
 
@@ -174,10 +172,7 @@ impl Queue {
             skips_overlap: false,
             is_paused: false,
             message_bytes: message.bytes() as u32,
-            progress: ScheduleProgress {
-                next,
-                ..ScheduleProgress::default()
-            },
+            progress: ScheduleProgress { next, ..ScheduleProgress::default() },
         };
         settings::set_policies(&mut schedule, settings)?;
         if self.planned_schedule(name).is_some() {
@@ -204,10 +199,8 @@ impl Queue {
     ) -> Result<SchedulePlan, WireError> {
         let (name, settings) = (&call.schedule.name, &call.settings);
         let (topic, old) = self.find_planned(&call.schedule)?;
-        let mut schedule = Schedule {
-            timing: settings::timing(Some(&old.timing), settings)?,
-            ..old.clone()
-        };
+        let mut schedule =
+            Schedule { timing: settings::timing(Some(&old.timing), settings)?, ..old.clone() };
         settings::set_policies(&mut schedule, settings)?;
         let progress = &mut schedule.progress;
         if schedule.timing != old.timing {
@@ -306,15 +299,8 @@ impl Queue {
         {
             planned.message.clone_from(message);
         }
-        let record = ScheduleRecord {
-            name,
-            topic,
-            change,
-        };
-        SchedulePlan {
-            message: None,
-            record: Record::Schedule(Box::new(record)),
-        }
+        let record = ScheduleRecord { name, topic, change };
+        SchedulePlan { message: None, record: Record::Schedule(Box::new(record)) }
     }
 
     /// Builds a schedule's message for a slot, and reserves its share of the topic's limit.
@@ -362,9 +348,7 @@ impl Queue {
             Some(planned) if !planted::is(Bug::SchedulePlannedFromStale) => {
                 planned.schedule.clone()
             }
-            _ => self
-                .schedule_row(name)
-                .map(|(topic, row)| (topic, row.schedule.clone())),
+            _ => self.schedule_row(name).map(|(topic, row)| (topic, row.schedule.clone())),
         }
     }
 

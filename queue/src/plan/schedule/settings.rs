@@ -50,9 +50,9 @@ pub fn timing(old: Option<&Timing>, settings: &ScheduleSettings) -> Result<Timin
             expression: expression.clone(),
             zone: zone.or(old_zone).map_or(DEFAULT_ZONE, |zone| zone).into(),
         }),
-        (None, None) => old
-            .cloned()
-            .ok_or_else(|| invalid("a schedule needs a cron expression or an interval")),
+        (None, None) => {
+            old.cloned().ok_or_else(|| invalid("a schedule needs a cron expression or an interval"))
+        }
     }
 }
 
@@ -84,24 +84,9 @@ pub fn message(
     let header_bytes = message.bytes() - message.payload.len() - message.key.len();
     for (subject, found, limit, unit) in [
         ("key", message.key.len(), KEY_BYTES_MAX, "bytes"),
-        (
-            "message",
-            message.headers.len(),
-            SCHEDULE_HEADERS_MAX,
-            "headers",
-        ),
-        (
-            "message",
-            header_bytes,
-            SCHEDULE_HEADERS_BYTES_MAX,
-            "bytes of headers",
-        ),
-        (
-            "message",
-            message.bytes(),
-            SCHEDULE_MESSAGE_BYTES_MAX,
-            "bytes",
-        ),
+        ("message", message.headers.len(), SCHEDULE_HEADERS_MAX, "headers"),
+        ("message", header_bytes, SCHEDULE_HEADERS_BYTES_MAX, "bytes of headers"),
+        ("message", message.bytes(), SCHEDULE_MESSAGE_BYTES_MAX, "bytes"),
     ] {
         if found > limit {
             let text =
@@ -118,9 +103,9 @@ pub fn message(
         }
     }
     match message.priority {
-        Some(priority @ 10..) => Err(invalid(format!(
-            "the priority is {priority}, but it must be from 0 to 9"
-        ))),
+        Some(priority @ 10..) => {
+            Err(invalid(format!("the priority is {priority}, but it must be from 0 to 9")))
+        }
         _ => Ok(message),
     }
 }

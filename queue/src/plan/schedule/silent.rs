@@ -58,11 +58,7 @@ impl Queue {
         refused.retain(|_, it| now.ms_since(it.last_at) < REFUSED_KEPT_MS);
         let since = refused.remove(name).map_or(now, |it| it.since);
         if refused.len() < REFUSED_MAX {
-            let entry = RefusedSchedule {
-                topic,
-                since,
-                last_at: now,
-            };
+            let entry = RefusedSchedule { topic, since, last_at: now };
             refused.insert(name.into(), entry);
         }
     }

@@ -28,9 +28,7 @@ pub enum Slots<C> {
 impl<C: Calendar> Slots<C> {
     pub fn new(timing: &Timing) -> Result<Self, WireError> {
         match timing {
-            Timing::Every { ms } => Ok(Self::Every {
-                us: ms.saturating_mul(1_000).max(1),
-            }),
+            Timing::Every { ms } => Ok(Self::Every { us: ms.saturating_mul(1_000).max(1) }),
             Timing::Cron { expression, zone } => C::new(expression, zone)
                 .map(Self::Cron)
                 .map_err(|text| WireError::new(ErrorCode::InvalidPolicy, text)),

@@ -63,9 +63,7 @@ impl Queue {
         now: Timestamp,
     ) -> SchedulePage {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let all = self
-            .schedule_names
-            .range::<str, _>((start, Bound::Unbounded));
+        let all = self.schedule_names.range::<str, _>((start, Bound::Unbounded));
         let mut listed = all.filter(|(name, _)| self.schedule_topic(name).is_some_and(&is_listed));
         let mut page = SchedulePage::default();
         for (name, _) in listed.by_ref().take(PAGE_SCHEDULES_MAX) {
@@ -77,8 +75,7 @@ impl Queue {
 
     /// Returns the schedules that have a cron expression, in name order. This reads the row of every schedule.
     pub fn cron_schedules(&self) -> impl Iterator<Item = CronSchedule<'_>> {
-        self.schedule_names_after(None)
-            .filter_map(|name| self.cron_schedule(name))
+        self.schedule_names_after(None).filter_map(|name| self.cron_schedule(name))
     }
 
     /// Returns the names of the schedules that follow `after`, in order.
@@ -87,9 +84,7 @@ impl Queue {
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a str> + use<'a> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let names = self
-            .schedule_names
-            .range::<str, _>((start, Bound::Unbounded));
+        let names = self.schedule_names.range::<str, _>((start, Bound::Unbounded));
         names.map(|(name, _)| &**name)
     }
 
@@ -101,12 +96,7 @@ impl Queue {
             return None;
         };
         let topic = self.schedule_topic(name)?;
-        Some(CronSchedule {
-            name,
-            topic,
-            expression,
-            zone,
-        })
+        Some(CronSchedule { name, topic, expression, zone })
     }
 
     /// Returns the name of the topic to which a schedule publishes.

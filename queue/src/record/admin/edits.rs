@@ -26,7 +26,9 @@ pub enum EditRecord {
         next: Offset,
     },
     /// Stops a bulk action, which may also be one that `Record::Redrive` started.
-    CancelBulkAction { bulk_action: u64 },
+    CancelBulkAction {
+        bulk_action: u64,
+    },
     /// Declares that the last message of `topic` is the edited copy of a dead letter. It must directly follow the
     /// `Append` of that message in the same log entry, which makes the two atomic.
     Resent {
@@ -57,11 +59,7 @@ pub enum Collection {
     /// The unfinished messages of a queue subscription.
     Subscription(SubscriptionId),
     /// The dead letters of (`source_topic`, `subscription`) stored in `topic`.
-    DeadLetters {
-        topic: TopicId,
-        source_topic: String,
-        subscription: String,
-    },
+    DeadLetters { topic: TopicId, source_topic: String, subscription: String },
 }
 
 /// An edit whose arguments are resolved.
@@ -146,14 +144,11 @@ impl BulkActionPlan {
     /// start. Conditions on contents would make that too slow.
     pub(crate) fn counted_source(&self) -> Option<(TopicId, &str, &str)> {
         match (&self.collection, &self.change) {
-            (
-                Collection::DeadLetters {
-                    topic,
-                    source_topic,
-                    subscription,
-                },
-                Change::Redrive(_),
-            ) if !self.selection.tests_content() => Some((*topic, source_topic, subscription)),
+            (Collection::DeadLetters { topic, source_topic, subscription }, Change::Redrive(_))
+                if !self.selection.tests_content() =>
+            {
+                Some((*topic, source_topic, subscription))
+            }
             _ => None,
         }
     }
@@ -162,8 +157,7 @@ impl BulkActionPlan {
 impl BulkActionRate {
     /// Converts the rate of a record in which 0 means no limit.
     pub(crate) fn per_second(rate: Option<u32>) -> Self {
-        rate.filter(|rate| *rate > 0)
-            .map_or(Self::Unlimited, Self::PerSecond)
+        rate.filter(|rate| *rate > 0).map_or(Self::Unlimited, Self::PerSecond)
     }
 
     /// Returns the limit per day.

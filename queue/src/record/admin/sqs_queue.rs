@@ -65,7 +65,9 @@ pub enum SqsQueueRecord {
         change: QueueChange,
     },
     /// Deletes the subscription, and its topic if that has no other.
-    Delete { subscription: SubscriptionId },
+    Delete {
+        subscription: SubscriptionId,
+    },
     /// Starts moving the subscription's waiting messages to `destination`, or else back to where they failed.
     StartMove {
         subscription: SubscriptionId,

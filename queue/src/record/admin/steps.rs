@@ -96,11 +96,9 @@ impl BulkOperation {
     pub fn of(record: &Record<'_>) -> Option<Self> {
         Some(match record {
             Record::SubscriptionSeek { subscription, to } => Self::Seek(*subscription, *to),
-            Record::SubscriptionRewind {
-                subscription,
-                to,
-                keep,
-            } => Self::Rewind(*subscription, *to, *keep),
+            Record::SubscriptionRewind { subscription, to, keep } => {
+                Self::Rewind(*subscription, *to, *keep)
+            }
             Record::TopicPurge { topic } => Self::Purge(*topic),
             Record::TopicDelete { topic } => Self::DeleteTopic(*topic),
             Record::SubscriptionDelete { subscription } => Self::DeleteSubscription(*subscription),
@@ -125,11 +123,9 @@ impl BulkOperation {
     pub(crate) fn record(self) -> Record<'static> {
         match self {
             Self::Seek(subscription, to) => Record::SubscriptionSeek { subscription, to },
-            Self::Rewind(subscription, to, keep) => Record::SubscriptionRewind {
-                subscription,
-                to,
-                keep,
-            },
+            Self::Rewind(subscription, to, keep) => {
+                Record::SubscriptionRewind { subscription, to, keep }
+            }
             Self::Purge(topic) => Record::TopicPurge { topic },
             Self::DeleteTopic(topic) => Record::TopicDelete { topic },
             Self::DeleteSubscription(subscription) => Record::SubscriptionDelete { subscription },

@@ -10,39 +10,21 @@ use crate::record::{FailureHistory, LeaseRange};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expired {
     /// Handlers that ran longer than `processing_timeout`.
-    Processing {
-        subscription: SubscriptionId,
-        session: SessionId,
-        items: Vec<Overdue>,
-    },
+    Processing { subscription: SubscriptionId, session: SessionId, items: Vec<Overdue> },
     /// Messages that a consumer held for longer than `hold_max` without starting them.
-    Held {
-        subscription: SubscriptionId,
-        session: SessionId,
-        ranges: Vec<LeaseRange>,
-    },
+    Held { subscription: SubscriptionId, session: SessionId, ranges: Vec<LeaseRange> },
     /// Messages whose own TTL has passed.
-    Ttl {
-        topic: TopicId,
-        offsets: Vec<Offset>,
-    },
+    Ttl { topic: TopicId, offsets: Vec<Offset> },
     /// The messages before `below` are older than the topic's TTL.
     TopicTtl { topic: TopicId, below: Offset },
     /// The messages before `below` are older than the subscription's `max_age`. From `Level::Accounting` on, this also
     /// expires the redriven messages that are too old, wherever they are.
-    MaxAge {
-        subscription: SubscriptionId,
-        below: Offset,
-    },
+    MaxAge { subscription: SubscriptionId, below: Offset },
     /// Producers that were idle too long.
     Producers { producers: Vec<ProducerKey> },
     /// Messages that waited in a lagging consumer's prefetch buffer while another consumer was idle. These deliveries
     /// do not count towards `max_deliveries`. Those of `Held` do, below `Level::Failures`.
-    Recalled {
-        subscription: SubscriptionId,
-        session: SessionId,
-        ranges: Vec<LeaseRange>,
-    },
+    Recalled { subscription: SubscriptionId, session: SessionId, ranges: Vec<LeaseRange> },
 }
 
 /// A lease that exceeded the processing timeout. `story` is the message's failure history.

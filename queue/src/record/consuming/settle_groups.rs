@@ -74,9 +74,7 @@ impl SettleGroupsRecord {
         let is_valid = count <= SETTLE_OFFSETS_MAX
             && (delays.is_empty() || has_all_delays)
             && record.ranges().all(has_last);
-        is_valid
-            .then_some(record)
-            .ok_or(RecordError::Layout { kind })
+        is_valid.then_some(record).ok_or(RecordError::Layout { kind })
     }
 
     fn ranges(&self) -> impl Iterator<Item = &LeaseRange> {
@@ -129,11 +127,7 @@ impl SettleGroup {
 }
 
 fn range_of(lease: LeaseName) -> LeaseRange {
-    LeaseRange {
-        offset: lease.offset,
-        count: 1,
-        delivery: lease.delivery,
-    }
+    LeaseRange { offset: lease.offset, count: 1, delivery: lease.delivery }
 }
 
 #[cfg(test)]
@@ -145,16 +139,8 @@ mod tests {
 
     fn record_of(offset: u64, count: u32) -> Record<'static> {
         let group = SettleGroup {
-            ranges: vec![LeaseRange {
-                offset: Offset(offset),
-                count,
-                delivery: Delivery(2),
-            }],
-            outcome: Outcome::Nack {
-                delay_ms: None,
-                code: 9,
-                reason: "no".into(),
-            },
+            ranges: vec![LeaseRange { offset: Offset(offset), count, delivery: Delivery(2) }],
+            outcome: Outcome::Nack { delay_ms: None, code: 9, reason: "no".into() },
             begun_at: Some(Timestamp(6)),
             history: Vec::new(),
         };

@@ -22,11 +22,7 @@ pub enum Settlement {
     /// Finishes a message under a native lease.
     Ack,
     /// Fails an attempt under a native lease. The message is retried after `delay_ms` or else the backoff.
-    Nack {
-        delay_ms: Option<u64>,
-        code: u32,
-        reason: String,
-    },
+    Nack { delay_ms: Option<u64>, code: u32, reason: String },
     /// A nack of [`PUSH_CONSUMER`](crate::internal::PUSH_CONSUMER) that costs no attempt. It needs
     /// [`Level::Causes`](crate::internal::Level::Causes).
     Excused {
@@ -37,11 +33,7 @@ pub enum Settlement {
         reason: String,
     },
     /// Dead-letters a message under a native lease.
-    Reject {
-        kind: RejectKind,
-        code: u32,
-        reason: String,
-    },
+    Reject { kind: RejectKind, code: u32, reason: String },
     /// Ends a native lease without charging an attempt.
     Release { delay_ms: Option<u64> },
     /// A release of a job that its worker cannot run.
@@ -74,12 +66,7 @@ impl Excuse {
     /// Returns a nack that carries this reason, and so costs no attempt.
     #[must_use]
     pub fn nack(self, code: u16, reason: String, delay_ms: Option<u64>) -> Settlement {
-        Settlement::Excused {
-            excuse: self,
-            delay_ms,
-            code,
-            reason,
-        }
+        Settlement::Excused { excuse: self, delay_ms, code, reason }
     }
 
     /// Returns the code that the log stores for a nack with this excuse.
@@ -99,25 +86,10 @@ impl From<Settlement> for LoggedSettlement {
     fn from(settlement: Settlement) -> Self {
         match settlement {
             Settlement::Ack => Self::Ack,
-            Settlement::Nack {
-                delay_ms,
-                code,
-                reason,
-            } => Self::Nack {
-                delay_ms,
-                code,
-                reason,
-            },
-            Settlement::Excused {
-                excuse,
-                delay_ms,
-                code,
-                reason,
-            } => Self::Nack {
-                delay_ms,
-                code: excuse.encode(code),
-                reason,
-            },
+            Settlement::Nack { delay_ms, code, reason } => Self::Nack { delay_ms, code, reason },
+            Settlement::Excused { excuse, delay_ms, code, reason } => {
+                Self::Nack { delay_ms, code: excuse.encode(code), reason }
+            }
             Settlement::Reject { kind, code, reason } => Self::Reject { kind, code, reason },
             Settlement::Release { delay_ms } | Settlement::Misfit { delay_ms } => {
                 Self::Release { delay_ms }
@@ -144,14 +116,7 @@ mod tests {
         ] {
             let (delay_ms, reason) = (Some(7), "why".to_owned());
             let logged = LoggedSettlement::from(excuse.nack(502, reason.clone(), delay_ms));
-            assert_eq!(
-                logged,
-                LoggedSettlement::Nack {
-                    delay_ms,
-                    code,
-                    reason
-                }
-            );
+            assert_eq!(logged, LoggedSettlement::Nack { delay_ms, code, reason });
             assert_eq!(Excuse::decode(code), Some((excuse, 502)));
         }
         assert_eq!([502, 0x5_01f6].map(Excuse::decode), [None; 2]);

@@ -56,17 +56,9 @@ pub enum LoggedSettlement {
     /// Finishes a message under a native lease.
     Ack,
     /// Fails an attempt under a native lease. The message is retried after `delay_ms` or else the backoff.
-    Nack {
-        delay_ms: Option<u64>,
-        code: u32,
-        reason: String,
-    },
+    Nack { delay_ms: Option<u64>, code: u32, reason: String },
     /// Dead-letters a message under a native lease.
-    Reject {
-        kind: RejectKind,
-        code: u32,
-        reason: String,
-    },
+    Reject { kind: RejectKind, code: u32, reason: String },
     /// Ends a native lease without charging an attempt.
     Release { delay_ms: Option<u64> },
     /// Makes a native lease end `lease_ms` from now. `None` renews it for the length of its take, and never shortens it.
@@ -94,15 +86,9 @@ impl TakenSettlement {
     #[must_use]
     pub fn as_entry(&self) -> Option<SettleEntry> {
         let outcome = match self.settlement.clone() {
-            LoggedSettlement::Nack {
-                delay_ms,
-                code,
-                reason,
-            } => Outcome::Nack {
-                delay_ms,
-                code,
-                reason,
-            },
+            LoggedSettlement::Nack { delay_ms, code, reason } => {
+                Outcome::Nack { delay_ms, code, reason }
+            }
             LoggedSettlement::Reject { kind, code, reason } => {
                 Outcome::Reject { kind, code, reason }
             }

@@ -45,14 +45,9 @@ pub fn blank_errors(
     body: &mut [u8],
     mut is_gone: impl FnMut(SubscriptionId, Offset) -> bool,
 ) -> bool {
-    let has_errors = matches!(
-        kind,
-        kind::Settle | kind::SettleGroups | kind::SettleTaken | kind::Named
-    );
-    let Some(mut record) = has_errors
-        .then(|| Record::decode(kind, body).ok())
-        .flatten()
-    else {
+    let has_errors =
+        matches!(kind, kind::Settle | kind::SettleGroups | kind::SettleTaken | kind::Named);
+    let Some(mut record) = has_errors.then(|| Record::decode(kind, body).ok()).flatten() else {
         return false;
     };
     let mut has_changed = false;
@@ -69,11 +64,7 @@ pub fn blank_errors(
         other => other,
     };
     match inner {
-        Record::Settle {
-            subscription,
-            items,
-            ..
-        } => {
+        Record::Settle { subscription, items, .. } => {
             for item in items {
                 if let Some(text) = text_of(&mut item.outcome) {
                     visit(*subscription, text, &mut [item.lease.offset].into_iter());

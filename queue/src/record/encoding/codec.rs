@@ -155,50 +155,32 @@ impl<'a> Record<'a> {
             Self::Start { recovery_epoch } => put(recovery_epoch, out),
             Self::TopicCreate { name, config } => put(&(name, config), out),
             Self::ForgetFinished { topic, keep } => put(&(topic, keep), out),
-            Self::EraseFinished {
-                subscription,
-                offsets,
-                before,
-            } => put(&(subscription, offsets, before), out),
+            Self::EraseFinished { subscription, offsets, before } => {
+                put(&(subscription, offsets, before), out)
+            }
             Self::TopicUpdate { topic, patch } => put(&(topic, patch), out),
             Self::TopicPurge { topic } | Self::TopicDelete { topic } => put(topic, out),
-            Self::SubscriptionCreate {
-                topic,
-                name,
-                config,
-                start,
-            } => put(&(topic, name, config, start), out),
-            Self::SubscriptionUpdate {
-                subscription,
-                patch,
-            } => put(&(subscription, patch), out),
+            Self::SubscriptionCreate { topic, name, config, start } => {
+                put(&(topic, name, config, start), out)
+            }
+            Self::SubscriptionUpdate { subscription, patch } => put(&(subscription, patch), out),
             Self::SubscriptionPause { subscription }
             | Self::SubscriptionResume { subscription }
             | Self::SubscriptionDelete { subscription } => put(subscription, out),
             Self::SubscriptionSeek { subscription, to } => put(&(subscription, to), out),
-            Self::SubscriptionRewind {
-                subscription,
-                to,
-                keep,
-            } => put(&(subscription, to, keep), out),
-            Self::OpenProducer {
-                topic,
-                producer_id,
-                resume,
-            } => put(&(topic, producer_id, resume, 0_u64), out),
+            Self::SubscriptionRewind { subscription, to, keep } => {
+                put(&(subscription, to, keep), out)
+            }
+            Self::OpenProducer { topic, producer_id, resume } => {
+                put(&(topic, producer_id, resume, 0_u64), out)
+            }
             Self::CloseProducer { producer, epoch } => put(&(producer, epoch), out),
-            Self::SessionOpen {
-                subscription,
-                session,
-                token,
-                consumer_name,
-            } => put(&(subscription, session, token, consumer_name), out),
-            Self::SessionEnd {
-                session,
-                clean,
-                begun,
-                story,
-            } => put(&(session, clean, begun, story), out),
+            Self::SessionOpen { subscription, session, token, consumer_name } => {
+                put(&(subscription, session, token, consumer_name), out)
+            }
+            Self::SessionEnd { session, clean, begun, story } => {
+                put(&(session, clean, begun, story), out)
+            }
             Self::SettleGroups(record) => record.encode(out),
             Self::Expire(expired) => put(expired, out),
             Self::WithRules(with) => with.encode(out),
@@ -226,46 +208,22 @@ impl<'a> Record<'a> {
             Self::Bulk(record) => put(record, out),
             Self::Digest(record) => put(record, out),
             Self::Trim { topic, first } => put(&(topic, first), out),
-            Self::Redrive {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-                rate_per_s,
-                target,
-            } => put(
-                &(
-                    topic,
-                    source_topic,
-                    subscription,
-                    filter,
-                    rate_per_s,
-                    target,
-                ),
-                out,
-            ),
-            Self::RedriveStep {
-                bulk_action,
-                letters,
-                next,
-            } => put(&(bulk_action, letters, next), out),
+            Self::Redrive { topic, source_topic, subscription, filter, rate_per_s, target } => {
+                put(&(topic, source_topic, subscription, filter, rate_per_s, target), out)
+            }
+            Self::RedriveStep { bulk_action, letters, next } => {
+                put(&(bulk_action, letters, next), out)
+            }
             Self::RedriveCancel { bulk_action } => put(bulk_action, out),
-            Self::DeadPurge {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-            } => put(&(topic, source_topic, subscription, filter), out),
+            Self::DeadPurge { topic, source_topic, subscription, filter } => {
+                put(&(topic, source_topic, subscription, filter), out)
+            }
             Self::TokenAdd { name, hash } => put(&(name, hash), out),
             Self::TokenAddLimited { name, hash, limits } => {
                 put(&(name, hash, limits.encode()), out)
             }
             Self::TokenRevoke { name } => put(name, out),
-            Self::Skip {
-                from,
-                to,
-                messages_max,
-            } => put(&(from, to, messages_max), out),
+            Self::Skip { from, to, messages_max } => put(&(from, to, messages_max), out),
             Self::Mark(mark) => put(mark, out),
             Self::IdentifiedMark(mark, identity) => put(&(mark, identity), out),
             Self::Damaged { topic, ranges } | Self::LetGo { topic, ranges } => {
@@ -307,19 +265,11 @@ impl<'a> Record<'a> {
             }
             kind::SubscriptionCreate => {
                 let (topic, name, config, start) = get(kind, bytes)?;
-                Self::SubscriptionCreate {
-                    topic,
-                    name,
-                    config,
-                    start,
-                }
+                Self::SubscriptionCreate { topic, name, config, start }
             }
             kind::SubscriptionUpdate => {
                 let (subscription, patch) = get(kind, bytes)?;
-                Self::SubscriptionUpdate {
-                    subscription,
-                    patch,
-                }
+                Self::SubscriptionUpdate { subscription, patch }
             }
             kind::SubscriptionPause => {
                 let subscription = get(kind, bytes)?;
@@ -335,11 +285,7 @@ impl<'a> Record<'a> {
             }
             kind::SubscriptionRewind => {
                 let (subscription, to, keep) = get(kind, bytes)?;
-                Self::SubscriptionRewind {
-                    subscription,
-                    to,
-                    keep,
-                }
+                Self::SubscriptionRewind { subscription, to, keep }
             }
             kind::SubscriptionDelete => {
                 let subscription = get(kind, bytes)?;
@@ -348,11 +294,7 @@ impl<'a> Record<'a> {
             kind::OpenProducer => {
                 // The last field is no longer used, but remains part of the format.
                 let (topic, producer_id, resume, _): (_, _, _, u64) = get(kind, bytes)?;
-                Self::OpenProducer {
-                    topic,
-                    producer_id,
-                    resume,
-                }
+                Self::OpenProducer { topic, producer_id, resume }
             }
             kind::CloseProducer => {
                 let (producer, epoch) = get(kind, bytes)?;
@@ -360,21 +302,11 @@ impl<'a> Record<'a> {
             }
             kind::SessionOpen => {
                 let (subscription, session, token, consumer_name) = get(kind, bytes)?;
-                Self::SessionOpen {
-                    subscription,
-                    session,
-                    token,
-                    consumer_name,
-                }
+                Self::SessionOpen { subscription, session, token, consumer_name }
             }
             kind::SessionEnd => {
                 let (session, clean, begun, story) = get(kind, bytes)?;
-                Self::SessionEnd {
-                    session,
-                    clean,
-                    begun,
-                    story,
-                }
+                Self::SessionEnd { session, clean, begun, story }
             }
             kind::SettleGroups => Self::SettleGroups(SettleGroupsRecord::decode(bytes)?),
             kind::Expire => Self::Expire(get(kind, bytes)?),
@@ -393,11 +325,7 @@ impl<'a> Record<'a> {
             }
             kind::EraseFinished => {
                 let (subscription, offsets, before) = get(kind, bytes)?;
-                Self::EraseFinished {
-                    subscription,
-                    offsets,
-                    before,
-                }
+                Self::EraseFinished { subscription, offsets, before }
             }
             kind::WorkerTake => Self::WorkerTake(checked_take(get(kind, bytes)?)?),
             kind::SettleTaken => Self::SettleTaken(get(kind, bytes)?),
@@ -421,22 +349,11 @@ impl<'a> Record<'a> {
             kind::Redrive => {
                 let (topic, source_topic, subscription, filter, rate_per_s, target) =
                     get(kind, bytes)?;
-                Self::Redrive {
-                    topic,
-                    source_topic,
-                    subscription,
-                    filter,
-                    rate_per_s,
-                    target,
-                }
+                Self::Redrive { topic, source_topic, subscription, filter, rate_per_s, target }
             }
             kind::RedriveStep => {
                 let (bulk_action, letters, next) = get(kind, bytes)?;
-                Self::RedriveStep {
-                    bulk_action,
-                    letters,
-                    next,
-                }
+                Self::RedriveStep { bulk_action, letters, next }
             }
             kind::RedriveCancel => {
                 let bulk_action = get(kind, bytes)?;
@@ -444,12 +361,7 @@ impl<'a> Record<'a> {
             }
             kind::DeadPurge => {
                 let (topic, source_topic, subscription, filter) = get(kind, bytes)?;
-                Self::DeadPurge {
-                    topic,
-                    source_topic,
-                    subscription,
-                    filter,
-                }
+                Self::DeadPurge { topic, source_topic, subscription, filter }
             }
             kind::TokenAdd => {
                 let (name, hash) = get(kind, bytes)?;
@@ -462,11 +374,7 @@ impl<'a> Record<'a> {
             }
             kind::Skip => {
                 let (from, to, messages_max) = get(kind, bytes)?;
-                Self::Skip {
-                    from,
-                    to,
-                    messages_max,
-                }
+                Self::Skip { from, to, messages_max }
             }
             kind::Mark => Self::Mark(get(kind, bytes)?),
             kind::IdentifiedMark => {
@@ -491,10 +399,7 @@ impl<'a> Record<'a> {
 fn checked_take(take: TakeRecord) -> Result<TakeRecord, RecordError> {
     let count = |range: &LeaseRange| u64::from(range.count);
     let total: u64 = take.ranges.iter().map(count).sum();
-    let mut ends = take
-        .ranges
-        .iter()
-        .map(|range| range.offset.0.checked_add(count(range)));
+    let mut ends = take.ranges.iter().map(|range| range.offset.0.checked_add(count(range)));
     match total <= u64::from(TAKE_MESSAGES_MAX) && ends.all(|end| end.is_some()) {
         true => Ok(take),
         false => Err(RecordError::Layout { kind: kind::Take }),

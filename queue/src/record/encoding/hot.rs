@@ -124,22 +124,13 @@ pub(in crate::record) fn encode(record: &Record<'_>, out: &mut Vec<u8>) {
         return;
     }
     match record {
-        Record::Lease {
-            subscription,
-            session,
-            ranges,
-        } => {
+        Record::Lease { subscription, session, ranges } => {
             fixed(*subscription, ranges.len(), *session, out);
             for range in ranges {
                 row(range.offset, range.count, range.delivery.0, out);
             }
         }
-        Record::Settle {
-            subscription,
-            session,
-            acks,
-            items,
-        } => {
+        Record::Settle { subscription, session, acks, items } => {
             fixed(*subscription, acks.len(), *session, out);
             for ack in acks {
                 row(ack.offset, ack.delivery.0, ack.run, out);
@@ -148,11 +139,7 @@ pub(in crate::record) fn encode(record: &Record<'_>, out: &mut Vec<u8>) {
                 put(items, out);
             }
         }
-        Record::Commit {
-            subscription,
-            session,
-            next,
-        } => {
+        Record::Commit { subscription, session, next } => {
             fixed(*subscription, 0, *session, out);
             out.extend_from_slice(&next.0.to_le_bytes());
         }
@@ -179,11 +166,7 @@ fn read(kind: u8, bytes: &[u8]) -> Option<Record<'_>> {
     let session = SessionId(fixed.session.get());
     if kind == kind::Commit {
         let next = U64::ref_from_bytes(rest).ok()?;
-        return Some(Record::Commit {
-            subscription,
-            session,
-            next: Offset(next.get()),
-        });
+        return Some(Record::Commit { subscription, session, next: Offset(next.get()) });
     }
     let (rows, rest) =
         <[RunRow]>::ref_from_prefix_with_elems(rest, fixed.count.get() as usize).ok()?;
@@ -206,12 +189,7 @@ fn read(kind: u8, bytes: &[u8]) -> Option<Record<'_>> {
         [] => Vec::new(),
         rest => get(kind, rest).ok()?,
     };
-    Some(Record::Settle {
-        subscription,
-        session,
-        acks: rows.iter().map(ack_run).collect(),
-        items,
-    })
+    Some(Record::Settle { subscription, session, acks: rows.iter().map(ack_run).collect(), items })
 }
 
 /// Returns whether a run is empty or extends past the largest possible offset.
@@ -234,11 +212,7 @@ fn lease_range(row: &RunRow) -> LeaseRange {
 }
 
 fn ack_run(row: &RunRow) -> AckRun {
-    AckRun {
-        offset: Offset(row.offset.get()),
-        delivery: Delivery(row.a.get()),
-        run: row.b.get(),
-    }
+    AckRun { offset: Offset(row.offset.get()), delivery: Delivery(row.a.get()), run: row.b.get() }
 }
 
 fn fixed(subscription: SubscriptionId, count: usize, session: SessionId, out: &mut Vec<u8>) {
@@ -251,10 +225,6 @@ fn fixed(subscription: SubscriptionId, count: usize, session: SessionId, out: &m
 }
 
 fn row(offset: Offset, a: u32, b: u32, out: &mut Vec<u8>) {
-    let row = RunRow {
-        offset: offset.0.into(),
-        a: a.into(),
-        b: b.into(),
-    };
+    let row = RunRow { offset: offset.0.into(), a: a.into(), b: b.into() };
     out.extend_from_slice(row.as_bytes());
 }

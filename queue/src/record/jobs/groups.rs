@@ -105,12 +105,7 @@ impl<'a> GroupRecord<'a> {
         let (all, trailer) = split_trailer(bytes).ok_or(RecordError::Layout { kind })?;
         let (ack, outputs, members) = get(kind, trailer)?;
         let messages = all.messages;
-        let record = Self {
-            ack,
-            outputs,
-            members,
-            messages,
-        };
+        let record = Self { ack, outputs, members, messages };
         let bytes: u64 = record.outputs.iter().map(|it| u64::from(it.bytes)).sum();
         match bytes == messages.len() as u64
             && all == PublishRecord::without_producer(TopicId(0), record.count(), messages)

@@ -46,10 +46,7 @@ impl ReportsRecord {
         lease: LeaseName,
         is_wanted: fn(&Report) -> bool,
     ) -> Option<Report> {
-        let at = self
-            .items
-            .iter()
-            .position(|(of, report)| *of == lease && is_wanted(report));
+        let at = self.items.iter().position(|(of, report)| *of == lease && is_wanted(report));
         Some(self.items.remove(at.filter(|_| id == self.subscription)?).1)
     }
 }

@@ -28,10 +28,6 @@ pub struct NamedValue {
 
 impl From<SavedValue> for NamedValue {
     fn from(value: SavedValue) -> Self {
-        Self {
-            name: value.name,
-            json: value.json,
-            is_step: value.is_step,
-        }
+        Self { name: value.name, json: value.json, is_step: value.is_step }
     }
 }

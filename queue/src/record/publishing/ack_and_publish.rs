@@ -79,16 +79,8 @@ impl<'a> AckAndPublishRecord<'a> {
         let (all, trailer) = split_trailer(bytes).ok_or(RecordError::Layout { kind })?;
         let (ack, outputs) = get(kind, trailer)?;
         let messages = all.messages;
-        let request = Self {
-            ack,
-            outputs,
-            messages,
-        };
-        let bytes: u64 = request
-            .outputs
-            .iter()
-            .map(|output| u64::from(output.bytes))
-            .sum();
+        let request = Self { ack, outputs, messages };
+        let bytes: u64 = request.outputs.iter().map(|output| u64::from(output.bytes)).sum();
         match bytes == messages.len() as u64
             && all == PublishRecord::without_producer(TopicId(0), request.count(), messages)
         {

@@ -34,11 +34,7 @@ pub struct KeyCheck {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimRecord {
     /// Removes the expired claims whose digests are in `from..=through`.
-    Sweep {
-        topic: TopicId,
-        from: u128,
-        through: u128,
-    },
+    Sweep { topic: TopicId, from: u128, through: u128 },
     /// Ends every claim.
     Clear { topic: TopicId },
 }

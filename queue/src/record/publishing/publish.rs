@@ -24,21 +24,9 @@ impl<'a> Record<'a> {
         match *self {
             Self::Admitted(publish) | Self::Append(publish) => Some(publish),
             Self::Keyed(ref keyed) => Some(keyed.publish),
-            Self::Publish {
-                topic,
-                producer,
-                epoch,
-                previous,
-                count,
-                messages,
-            } => Some(PublishRecord {
-                topic,
-                producer,
-                epoch,
-                previous,
-                count,
-                messages,
-            }),
+            Self::Publish { topic, producer, epoch, previous, count, messages } => {
+                Some(PublishRecord { topic, producer, epoch, previous, count, messages })
+            }
             _ => None,
         }
     }

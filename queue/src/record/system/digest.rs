@@ -38,10 +38,7 @@ pub enum DigestItem {
 
 impl DigestPosition {
     /// The position before the whole state.
-    pub const START: Self = Self {
-        owner: DigestOwner::Queue,
-        item: DigestItem::FIRST,
-    };
+    pub const START: Self = Self { owner: DigestOwner::Queue, item: DigestItem::FIRST };
 }
 
 impl DigestItem {

@@ -83,10 +83,7 @@ impl Queue {
     fn migrate_overrides(&mut self, id: TopicId, rows: Vec<OverridesRow>) -> Result<()> {
         let topic = self.topics.get_mut(&id).ok_or(ORPHAN)?;
         for row in rows {
-            let overrides = Overrides {
-                expires_at: row.expires_at,
-                ..row.overrides
-            };
+            let overrides = Overrides { expires_at: row.expires_at, ..row.overrides };
             if overrides != Overrides::default() {
                 topic.overrides.insert(row.offset, overrides);
             }
@@ -109,8 +106,7 @@ impl Queue {
             self.pins.pin_body(letter.body);
             self.pins.pin_record(Some(letter.place));
             if let Some(sub) = self.subscriptions.get_mut(&letter.subscription_id) {
-                sub.dead
-                    .insert(letter.source_offset.0, (id, Offset(offset)));
+                sub.dead.insert(letter.source_offset.0, (id, Offset(offset)));
             }
             topic.dead_letters.append(offset, letter);
         }

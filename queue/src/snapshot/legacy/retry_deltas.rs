@@ -96,11 +96,8 @@ const KIND_SHIFT: u32 = 9;
 const STATE_END: u64 = 1 << 11;
 
 /// Ordered by their numbers in the format. Settlements are numbered from 1, because 0 means none.
-const SETTLEMENTS: [SettlementKind; 3] = [
-    SettlementKind::Nack,
-    SettlementKind::Reject,
-    SettlementKind::Release,
-];
+const SETTLEMENTS: [SettlementKind; 3] =
+    [SettlementKind::Nack, SettlementKind::Reject, SettlementKind::Release];
 const KINDS: [FailureKind; 4] = [
     FailureKind::Nack,
     FailureKind::Reject,
@@ -116,10 +113,7 @@ pub fn is_page(chunk: &[u8]) -> bool {
 
 /// Decodes the rows of a page. At the first invalid row, yields `None` and stops.
 pub fn read(chunk: &[u8]) -> impl Iterator<Item = Option<RetryRow<'_>>> {
-    let mut reader = Reader {
-        rest: chunk.get(1..).unwrap_or_default(),
-        ..Reader::default()
-    };
+    let mut reader = Reader { rest: chunk.get(1..).unwrap_or_default(), ..Reader::default() };
     std::iter::from_fn(move || {
         if reader.rest.is_empty() {
             return None;
@@ -194,9 +188,7 @@ impl<'a> Reader<'a> {
             && is_failure_valid
             && (!self.has(HAS_RECORD_ID) || fits(RECORD))
             && (!self.has(HAS_OVERRIDES) || are_overrides_valid)
-            && [DELIVERY, FAILURES, DELIVERIES, RELEASES, REDRIVES]
-                .into_iter()
-                .all(fits)
+            && [DELIVERY, FAILURES, DELIVERIES, RELEASES, REDRIVES].into_iter().all(fits)
     }
 
     fn row(&self) -> RetryRow<'a> {
@@ -216,9 +208,7 @@ impl<'a> Reader<'a> {
             suspect: self.has(SUSPECT),
             lost: self.has(LOST),
             due: self.due(),
-            first_attempt_at: self
-                .has(HAS_STARTED)
-                .then_some(Timestamp(columns[FIRST_ATTEMPT])),
+            first_attempt_at: self.has(HAS_STARTED).then_some(Timestamp(columns[FIRST_ATTEMPT])),
             record_id: self.record_id(),
             overrides: self.has(HAS_OVERRIDES).then_some(Overrides {
                 max_attempts: columns[OVERRIDE_ATTEMPTS] as u16,
@@ -265,10 +255,7 @@ impl<'a> Reader<'a> {
     fn lease(&mut self, delivery: u32, session: SessionId) -> Option<(u32, SessionId)> {
         let (earlier, session_delta): (i64, i64) = self.take()?;
         let earlier = u32::try_from(i64::from(delivery).checked_add(earlier)?).ok()?;
-        Some((
-            earlier,
-            SessionId(session.0.wrapping_add(session_delta as u64)),
-        ))
+        Some((earlier, SessionId(session.0.wrapping_add(session_delta as u64))))
     }
 
     fn failure(&mut self) -> Option<FailureRow<'a>> {

@@ -97,9 +97,7 @@ impl BulkAction {
     /// Returns its selection without the texts that it has looked for, if it has ended and still has any. They are parts of
     /// jobs, such as a customer's address. The names of tasks stay.
     pub fn erased_selection(&self) -> Option<Selection> {
-        let mut erased = Some(&self.plan.selection)
-            .filter(|_| !self.is_running())?
-            .clone();
+        let mut erased = Some(&self.plan.selection).filter(|_| !self.is_running())?.clone();
         let conditions = self.plan.selection.filter.conditions();
         let (of_task, others): (Vec<_>, Vec<_>) =
             conditions.partition(|it| it.starts_with("millpond-task="));
@@ -152,10 +150,7 @@ impl BulkAction {
         (status.rate_per_s, status.rate_per_hour, status.rate_per_day) = self.plan.rate.fields();
         (status.changed, status.skipped) = (self.changed, self.skipped);
         let found = self.changed.saturating_add(self.skipped);
-        status.total = self
-            .counted
-            .max(found)
-            .min(self.plan.limit.unwrap_or(u64::MAX));
+        status.total = self.counted.max(found).min(self.plan.limit.unwrap_or(u64::MAX));
         let [done, all] = match found < self.counted {
             true => [found, self.counted],
             false => [self.next, self.end].map(|at| at.saturating_sub(self.first)),
@@ -178,13 +173,8 @@ impl BulkActionPace {
     /// Returns the pace after a startup. The time of the last step may be unknown, so a bulk action with a rate pauses
     /// briefly.
     pub fn resumed(rate: BulkActionRate, now: Timestamp) -> Self {
-        let gap_ms = rate
-            .per_day()
-            .map_or(0, |rate| (86_400_000 / rate.max(1)).clamp(100, 1_000));
-        Self {
-            not_before: now.plus_ms(gap_ms),
-            proposed: false,
-        }
+        let gap_ms = rate.per_day().map_or(0, |rate| (86_400_000 / rate.max(1)).clamp(100, 1_000));
+        Self { not_before: now.plus_ms(gap_ms), proposed: false }
     }
 
     /// Returns the number of messages that one step may change. With a rate, that is a tenth of a second's quota.
@@ -205,9 +195,7 @@ impl BulkActionPace {
 
     /// Returns when the time is over that `count` changes take at this rate.
     pub fn after(from: Timestamp, count: usize, rate: BulkActionRate) -> Timestamp {
-        let us = rate
-            .per_day()
-            .map_or(0, |rate| count as u64 * 86_400_000_000 / rate.max(1));
+        let us = rate.per_day().map_or(0, |rate| count as u64 * 86_400_000_000 / rate.max(1));
         Timestamp(from.0.saturating_add(us))
     }
 }

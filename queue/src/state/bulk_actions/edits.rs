@@ -42,12 +42,7 @@ impl Edits {
     /// Restores the cancelled offsets. Returns false if a chunk is invalid.
     pub fn restore_cancelled(&mut self, chunks: Vec<CancelledChunk>) -> bool {
         chunks.into_iter().all(|(topic, key, bytes)| {
-            !bytes.is_empty()
-                && self
-                    .cancelled
-                    .entry(topic)
-                    .or_default()
-                    .set_chunk(key, &bytes)
+            !bytes.is_empty() && self.cancelled.entry(topic).or_default().set_chunk(key, &bytes)
         })
     }
 
@@ -57,8 +52,7 @@ impl Edits {
 
     pub fn cancelled_chunks(&self) -> impl Iterator<Item = CancelledChunk> {
         self.cancelled.iter().flat_map(|(topic, set)| {
-            set.chunk_keys()
-                .map(|key| (*topic, key, set.chunk_bytes(key)))
+            set.chunk_keys().map(|key| (*topic, key, set.chunk_bytes(key)))
         })
     }
 }

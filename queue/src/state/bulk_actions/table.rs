@@ -27,15 +27,7 @@ pub type StoredBulkAction = (u64, BulkAction, u64, Option<MoveDetails>);
 impl BulkActions {
     pub fn restore(&mut self, (stored, times): (Vec<StoredBulkAction>, BTreeMap<u64, Timestamp>)) {
         let whole = |(key, action, counted, task)| {
-            (
-                key,
-                BulkAction {
-                    counted,
-                    task,
-                    resumes_at: times.get(&key).copied(),
-                    ..action
-                },
-            )
+            (key, BulkAction { counted, task, resumes_at: times.get(&key).copied(), ..action })
         };
         self.all = stored.into_iter().map(whole).collect();
     }
@@ -50,8 +42,7 @@ impl BulkActions {
     /// bulk actions.
     pub fn resumption_times(&self) -> BTreeMap<u64, Timestamp> {
         let all = self.all.iter();
-        all.filter_map(|(key, action)| Some((*key, action.resumes_at?)))
-            .collect()
+        all.filter_map(|(key, action)| Some((*key, action.resumes_at?))).collect()
     }
 
     pub fn running(&self) -> impl Iterator<Item = (u64, &BulkAction)> {

@@ -19,13 +19,7 @@ impl Row for DeadLetter {
         out.text(&self.subscription);
         out.value(&(self.source, self.subscription_id, self.body.0, self.reason));
         out.value(&(self.failures, self.deliveries, self.releases, self.redrives));
-        out.value(&(
-            self.overrides,
-            self.settled,
-            self.delivery,
-            self.session,
-            self.code,
-        ));
+        out.value(&(self.overrides, self.settled, self.delivery, self.session, self.code));
         out.number(self.errors.len() as u64);
         let mut before = "";
         for error in &self.errors {
@@ -49,9 +43,7 @@ impl Row for DeadLetter {
         let (source, subscription_id, body_topic, reason) = input.value()?;
         let (failures, deliveries, releases, redrives) = input.value()?;
         let (overrides, settled, delivery, session, code) = input.value()?;
-        let count = input
-            .number::<usize>()
-            .filter(|count| *count <= HISTORY_MAX)?;
+        let count = input.number::<usize>().filter(|count| *count <= HISTORY_MAX)?;
         let mut errors = Vec::with_capacity(count);
         for _ in 0..count {
             errors.push(input.text_after(errors.last())?);
@@ -69,10 +61,7 @@ impl Row for DeadLetter {
             source_topic,
             subscription,
             subscription_id,
-            body: (
-                body_topic,
-                Offset(source_offset.wrapping_add(body_distance)),
-            ),
+            body: (body_topic, Offset(source_offset.wrapping_add(body_distance))),
             reason,
             place: RecordId { index, record },
             failures,
@@ -92,13 +81,8 @@ impl Row for DeadLetter {
     }
 
     fn heap_bytes(&self) -> usize {
-        let texts = self
-            .errors
-            .iter()
-            .chain([&self.source_topic, &self.subscription]);
-        texts
-            .map(|text| text.len() + 2 * size_of::<Arc<str>>())
-            .sum::<usize>()
+        let texts = self.errors.iter().chain([&self.source_topic, &self.subscription]);
+        texts.map(|text| text.len() + 2 * size_of::<Arc<str>>()).sum::<usize>()
             + OutageFailures::heap_bytes(self.outage.as_deref())
     }
 }

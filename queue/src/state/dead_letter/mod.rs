@@ -66,10 +66,8 @@ impl DeadLetter {
         }
         let (code, text) = self.code.zip(self.errors.last())?;
         // Without a text of its own, a failure is described by its kind, unless it was a nack or a reject.
-        let was_settled = matches!(
-            self.settled,
-            Some(SettlementKind::Nack | SettlementKind::Reject)
-        );
+        let was_settled =
+            matches!(self.settled, Some(SettlementKind::Nack | SettlementKind::Reject));
         let is_final = was_settled && self.reason != DeadReason::MaxDeliveries;
         (is_final || !text.is_empty()).then(|| (code, Arc::clone(text)))
     }
@@ -111,23 +109,14 @@ pub(crate) struct DeadLetterMatcher<'a> {
 
 impl<'a> DeadLetterMatcher<'a> {
     pub fn new(source_topic: &'a str, subscription: &'a str, filter: &DeadFilter) -> Self {
-        Self::of(
-            source_topic,
-            subscription,
-            Selection::of_dead_filter(filter),
-        )
+        Self::of(source_topic, subscription, Selection::of_dead_filter(filter))
     }
 
     pub fn of(source_topic: &'a str, subscription: &'a str, selection: Selection) -> Self {
         let mut offsets: Vec<_> = selection.offsets.iter().map(|offset| offset.0).collect();
         offsets.sort_unstable();
         offsets.dedup();
-        Self {
-            source_topic,
-            subscription,
-            selection,
-            offsets,
-        }
+        Self { source_topic, subscription, selection, offsets }
     }
 
     /// Returns whether the dead letter at this offset matches.

@@ -250,10 +250,7 @@ impl Key for PartId {
     }
 
     fn unpack(packed: u128) -> Self {
-        Self {
-            group: Key::unpack(packed >> 32),
-            index: packed as u32,
-        }
+        Self { group: Key::unpack(packed >> 32), index: packed as u32 }
     }
 }
 
@@ -322,9 +319,9 @@ impl Row for Group {
         let names = self.queues.iter().map(|it| &it.name).chain([&self.home]);
         let names = names.map(|it| it.topic.len() + it.subscription.len() + 2 * TEXT_BYTES);
         let cascade = match &self.cascade {
-            Some(Cascade::Edit {
-                rights, operator, ..
-            }) => rights.heap_bytes() + operator.len() + TEXT_BYTES,
+            Some(Cascade::Edit { rights, operator, .. }) => {
+                rights.heap_bytes() + operator.len() + TEXT_BYTES
+            }
             _ => 0,
         };
         size_of_val(&*self.queues) + names.sum::<usize>() + cascade

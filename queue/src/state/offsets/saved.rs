@@ -64,10 +64,7 @@ impl SavedSet {
     /// Passes the numbers of the parts that have changed since the last call to `each`.
     pub fn take_changed(&mut self, each: impl FnMut(u64)) {
         let changed = std::mem::take(&mut self.changed);
-        changed
-            .iter()
-            .flat_map(|nth| parts_of(nth * PART_CHUNKS[0]))
-            .for_each(each);
+        changed.iter().flat_map(|nth| parts_of(nth * PART_CHUNKS[0])).for_each(each);
     }
 
     /// Restores the result of [`Self::part`]. Returns false if it is invalid.
@@ -80,11 +77,10 @@ impl SavedSet {
 
     /// Returns the numbers of the parts that have members, or that the last snapshot may have. Some come more than once.
     pub fn parts(&self) -> impl Iterator<Item = u64> {
-        self.set.span_keys().flat_map(parts_of).chain(
-            self.changed
-                .iter()
-                .flat_map(|nth| parts_of(nth * PART_CHUNKS[0])),
-        )
+        self.set
+            .span_keys()
+            .flat_map(parts_of)
+            .chain(self.changed.iter().flat_map(|nth| parts_of(nth * PART_CHUNKS[0])))
     }
 
     /// Returns the contents of a part, whose number may have wrapped.
@@ -109,8 +105,7 @@ impl SavedSet {
     fn mark(&mut self, offsets: Range<u64>) {
         if !offsets.is_empty() {
             let width = PART_CHUNKS[0] * CHUNK;
-            self.changed
-                .insert_range(offsets.start / width, offsets.end.div_ceil(width));
+            self.changed.insert_range(offsets.start / width, offsets.end.div_ceil(width));
         }
     }
 }

@@ -214,9 +214,7 @@ impl OffsetSet {
             let chunk_end = (key + 1).saturating_mul(CHUNK);
             let excluded_end = minus.next_absent(start);
             let run_end = set.next_absent(start).min(range.end);
-            let run_end = minus
-                .next_present(start)
-                .map_or(run_end, |at| at.min(run_end));
+            let run_end = minus.next_present(start).map_or(run_end, |at| at.min(run_end));
             at = chunk_end.max(excluded_end).max(run_end);
             if run_end == at {
                 self.insert_range(start, run_end);
@@ -511,10 +509,7 @@ impl Extend<u64> for OffsetSet {
 impl Chunk {
     /// Creates a bitmap in which every word is `word`.
     fn of(word: u64) -> Self {
-        Self::Bits(Box::new(Bits {
-            words: [word; WORDS],
-            count: word.count_ones() * WORDS as u32,
-        }))
+        Self::Bits(Box::new(Bits { words: [word; WORDS], count: word.count_ones() * WORDS as u32 }))
     }
 
     /// Returns the number of the first chunk that this entry covers, given its key `last`.
@@ -546,9 +541,7 @@ impl Bits {
     fn last(&self) -> u64 {
         let mut words = self.words.iter().enumerate().rev();
         let last = words.find(|(_, word)| **word != 0);
-        last.map_or(0, |(index, word)| {
-            index as u64 * 64 + u64::from(word.ilog2())
-        })
+        last.map_or(0, |(index, word)| index as u64 * 64 + u64::from(word.ilog2()))
     }
 }
 

@@ -17,10 +17,7 @@ pub struct OffsetTable<V: Row, H: Holder<V> = V> {
 
 impl<V: Row, H: Holder<V>> OffsetTable<V, H> {
     pub fn new(id: TableId, store: &Store) -> Self {
-        Self {
-            table: Table::new(id, store),
-            offsets: OffsetSet::default(),
-        }
+        Self { table: Table::new(id, store), offsets: OffsetSet::default() }
     }
 
     pub fn insert(&mut self, offset: u64, value: H) {
@@ -65,10 +62,7 @@ impl<V: Row, H: Holder<V>> OffsetTable<V, H> {
     }
 
     pub fn check_invariants(&self) {
-        assert!(
-            self.table.keys(..).eq(self.offsets.iter()),
-            "the set has the keys of its table"
-        );
+        assert!(self.table.keys(..).eq(self.offsets.iter()), "the set has the keys of its table");
     }
 }
 

@@ -129,10 +129,7 @@ pub struct ProcessingClock {
 impl ProcessingClock {
     pub fn names(&self) -> impl Iterator<Item = LeaseName> + use<> {
         let delivery = Delivery(self.delivery);
-        (self.first..self.end).map(move |offset| LeaseName {
-            offset: Offset(offset),
-            delivery,
-        })
+        (self.first..self.end).map(move |offset| LeaseName { offset: Offset(offset), delivery })
     }
 }
 
@@ -184,10 +181,7 @@ impl Live {
         let before = first - sent.first;
         let after = sent.count - before - count;
         let parts = [
-            SentRange {
-                count: before,
-                ..sent
-            },
+            SentRange { count: before, ..sent },
             SentRange {
                 ordinal: sent.ordinal + before,
                 first: first + count,
@@ -213,9 +207,7 @@ impl Session {
         let unsent = live.dispatched.saturating_sub(live.sent_messages);
         let messages = live.credit.max_messages.saturating_sub(live.dispatched);
         let messages = messages.min(unsent_max.saturating_sub(unsent));
-        let bytes = live
-            .sent_bytes
-            .saturating_add(unsent.saturating_mul(average_bytes));
+        let bytes = live.sent_bytes.saturating_add(unsent.saturating_mul(average_bytes));
         match live.credit.max_bytes.saturating_sub(bytes) {
             0 => 0,
             // A message larger than the remaining byte credit must still get through.
@@ -282,10 +274,7 @@ impl Session {
             suspect: self.live.suspect,
             ..Live::default()
         };
-        self.live.listing.insert(Box::new(Listing {
-            earlier_clocks,
-            ..Listing::default()
-        }))
+        self.live.listing.insert(Box::new(Listing { earlier_clocks, ..Listing::default() }))
     }
 
     /// Returns the earliest time at which a lease deadline, processing timeout, hold timeout or recall check is due.

@@ -19,9 +19,7 @@ owns_tables!(CancelledLeases: deliveries);
 impl CancelledLeases {
     /// Creates the subscription's table 40.
     pub fn new(owner: Owner, store: &Store) -> Self {
-        Self {
-            deliveries: Table::new(TableId(owner, 40), store),
-        }
+        Self { deliveries: Table::new(TableId(owner, 40), store) }
     }
 
     /// Adds a lease, in place of the one with the lowest offset if there are too many.

@@ -132,11 +132,7 @@ impl DispatchState {
         if fresh {
             self.cursor = self.cursor.max(end);
         }
-        let proposed = Proposed {
-            end,
-            session,
-            fresh,
-        };
+        let proposed = Proposed { end, session, fresh };
         self.overlay.insert((first, delivery), proposed);
     }
 
@@ -159,16 +155,11 @@ impl DispatchState {
     /// Returns the first offset from `cursor` on that is not known to be unavailable.
     pub fn after_skipped(&self, cursor: u64) -> u64 {
         let (from, to) = self.skipped;
-        if from <= cursor {
-            cursor.max(to)
-        } else {
-            cursor
-        }
+        if from <= cursor { cursor.max(to) } else { cursor }
     }
 
     pub fn is_draining(&self, id: SessionId) -> bool {
-        self.draining
-            .is_some_and(|(draining, _)| draining == Some(id))
+        self.draining.is_some_and(|(draining, _)| draining == Some(id))
     }
 
     /// Forgets which offsets were skipped as expired, because a policy change may have revived them.

@@ -35,11 +35,7 @@ pub struct EarlierFilter {
 impl FilterHistory {
     /// Notes that `filter` is being replaced, and that the messages in `sorted_to..end` have yet to be tested by it.
     pub fn replace(&mut self, filter: Filter, sorted_to: u64, end: u64) {
-        let Self {
-            mut earlier,
-            retest,
-            ..
-        } = std::mem::take(self);
+        let Self { mut earlier, retest, .. } = std::mem::take(self);
         earlier.retain(|earlier| earlier.end > sorted_to);
         if end > earlier.last().map_or(sorted_to, |last| last.end) {
             earlier.push(EarlierFilter { end, filter });
@@ -54,10 +50,7 @@ impl FilterHistory {
 
     /// Has the `current` filter test what a seek to `target` replays. Replaced filters apply only from `untested_from` on.
     pub fn note_seek(&mut self, current: &Filter, target: u64, untested_from: u64) {
-        let until = |end| EarlierFilter {
-            end,
-            filter: current.clone(),
-        };
+        let until = |end| EarlierFilter { end, filter: current.clone() };
         self.earlier.retain(|earlier| earlier.end > untested_from);
         let from = self
             .retest
@@ -65,11 +58,7 @@ impl FilterHistory {
             .filter(|(_, it)| it.end > untested_from && it.filter == *current)
             .map_or(target, |(from, _)| from.min(target));
         self.retest = self.earlier.last().map(|last| (from, until(last.end)));
-        if self
-            .earlier
-            .first()
-            .is_some_and(|first| first.filter != *current)
-        {
+        if self.earlier.first().is_some_and(|first| first.filter != *current) {
             self.earlier.insert(0, until(untested_from));
         }
     }

@@ -80,10 +80,7 @@ pub struct Term {
 impl LeaseRun {
     /// Returns the name of this run's lease on one message.
     pub fn name_of(&self, offset: u64) -> LeaseName {
-        LeaseName {
-            offset: Offset(offset),
-            delivery: Delivery(self.delivery),
-        }
+        LeaseName { offset: Offset(offset), delivery: Delivery(self.delivery) }
     }
 
     fn is_like(&self, other: &Self) -> bool {
@@ -161,8 +158,7 @@ impl Leases {
 
     /// Returns whether this lease is the one that its message has now.
     pub fn is_current(&self, lease: LeaseName) -> bool {
-        self.get(lease.offset.0)
-            .is_some_and(|run| run.delivery == lease.delivery.0)
+        self.get(lease.offset.0).is_some_and(|run| run.delivery == lease.delivery.0)
     }
 
     /// Returns the first run that contains or follows this offset.
@@ -220,10 +216,7 @@ impl Leases {
 
     /// Removes and returns all leases, without visiting any.
     pub fn cut_all(&mut self) -> Self {
-        let empty = Self {
-            grace: self.grace,
-            ..Self::default()
-        };
+        let empty = Self { grace: self.grace, ..Self::default() };
         std::mem::replace(self, empty)
     }
 
@@ -257,10 +250,7 @@ impl Leases {
 
     /// Keeps the native leases that were taken before `now` from running out before `until`.
     pub fn grant_grace(&mut self, now: Timestamp, until: Timestamp) {
-        self.grace = Grace {
-            taken_before: now,
-            until: until.max(self.grace.until),
-        };
+        self.grace = Grace { taken_before: now, until: until.max(self.grace.until) };
         let key = |run: &LeaseRun| Some((self.grace.deadline(run)?, run.end - 1));
         self.by_deadline = self.iter().filter_map(key).collect();
     }
@@ -300,10 +290,7 @@ impl Leases {
         let started = self.iter().filter(|run| run.started_at.is_some());
         for run in Vec::from_iter(started.copied()) {
             self.cut(run.first, run.end);
-            self.insert(LeaseRun {
-                started_at: None,
-                ..run
-            });
+            self.insert(LeaseRun { started_at: None, ..run });
         }
     }
 
@@ -342,14 +329,7 @@ mod tests {
     use super::*;
 
     fn run(first: u64, end: u64) -> LeaseRun {
-        LeaseRun {
-            first,
-            end,
-            session: SessionId(1),
-            delivery: 1,
-            started_at: None,
-            term: None,
-        }
+        LeaseRun { first, end, session: SessionId(1), delivery: 1, started_at: None, term: None }
     }
 
     #[test]
@@ -378,10 +358,8 @@ mod tests {
     #[test]
     fn a_session_lists_its_scattered_leases_in_order_while_they_come_and_go() {
         let mut leases = Leases::default();
-        let single = |offset: u64| LeaseRun {
-            session: SessionId(offset % 4),
-            ..run(offset, offset + 1)
-        };
+        let single =
+            |offset: u64| LeaseRun { session: SessionId(offset % 4), ..run(offset, offset + 1) };
         (0..400).for_each(|nth| leases.insert(single(nth * 7 % 400)));
         for offset in (0..400).map(|nth| nth * 11 % 400).filter(|at| at % 40 != 1) {
             leases.set_start_time(offset, offset + 1, Timestamp(offset));

@@ -135,17 +135,9 @@ impl From<Ledger> for Stored {
         let tail = match (ledger.is_partial, ledger.replaced) {
             (false, 0) => Tail::Whole,
             (true, 0) => Tail::Partial,
-            (is_partial, replaced) => Tail::WithReplaced {
-                is_partial,
-                replaced,
-            },
+            (is_partial, replaced) => Tail::WithReplaced { is_partial, replaced },
         };
-        Self(
-            ledger.since,
-            ledger.entered_less_next,
-            ledger.finished,
-            tail,
-        )
+        Self(ledger.since, ledger.entered_less_next, ledger.finished, tail)
     }
 }
 
@@ -154,17 +146,8 @@ impl From<Stored> for Ledger {
         let (is_partial, replaced) = match tail {
             Tail::Whole => (false, 0),
             Tail::Partial => (true, 0),
-            Tail::WithReplaced {
-                is_partial,
-                replaced,
-            } => (is_partial, replaced),
+            Tail::WithReplaced { is_partial, replaced } => (is_partial, replaced),
         };
-        Self {
-            since,
-            entered_less_next,
-            finished,
-            is_partial,
-            replaced,
-        }
+        Self { since, entered_less_next, finished, is_partial, replaced }
     }
 }

@@ -357,8 +357,7 @@ impl Subscription {
         let (first, end) = (offsets.start.max(self.ack_floor), offsets.end);
         let next = move |run: &Range<u64>| self.next_unfinished_run(run.end..end);
         let runs = std::iter::successors(self.next_unfinished_run(first..end), next);
-        runs.map(|run| run.start)
-            .chain(self.history.retained.ends(first..end))
+        runs.map(|run| run.start).chain(self.history.retained.ends(first..end))
     }
 
     /// Marks offsets as finished, and returns how many were unfinished. Only `Queue::finish` may call it.
@@ -427,10 +426,7 @@ impl Subscription {
     pub fn closed_chunks(&self) -> impl Iterator<Item = u64> {
         let id = self.id;
         let closed = self.closed.parts().map(move |part| dirty::closed(id, part));
-        let foreign = self
-            .foreign
-            .parts()
-            .map(move |part| dirty::foreign(id, part));
+        let foreign = self.foreign.parts().map(move |part| dirty::foreign(id, part));
         let overtaken = self.overtaken.parts();
         let overtaken = overtaken.map(move |part| dirty::overtaken(id, part));
         let kept = self.kept_by_hook.parts();
@@ -486,11 +482,7 @@ impl Subscription {
                 MessageState::Acked
             };
         }
-        if topic.delays.contains(offset) {
-            MessageState::Scheduled
-        } else {
-            MessageState::Ready
-        }
+        if topic.delays.contains(offset) { MessageState::Scheduled } else { MessageState::Ready }
     }
 
     /// Returns since when a message that waits has been ready, or when it will be. `topic` must be its topic.

@@ -97,9 +97,7 @@ impl Subscription {
 
     /// Returns whether an earlier message in a member's lane is ready for its first delivery. The lane must not be ordered.
     pub fn follows_first_delivery(&self, offset: u64) -> bool {
-        self.main_line(offset, 0, 1)
-            .first()
-            .is_some_and(|first| *first < offset)
+        self.main_line(offset, 0, 1).first().is_some_and(|first| *first < offset)
     }
 
     /// Returns whether the whole subscription runs one message at a time. With order by key, the keys still take turns.
@@ -131,10 +129,7 @@ impl Subscription {
             let has_followers = leases > u32::from(is_leased(&holder));
             offset < holder
                 || has_followers
-                    && self
-                        .main_line(offset, offset, IN_ORDER_MAX)
-                        .iter()
-                        .any(is_leased)
+                    && self.main_line(offset, offset, IN_ORDER_MAX).iter().any(is_leased)
         })
     }
 

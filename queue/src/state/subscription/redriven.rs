@@ -64,9 +64,7 @@ impl Arrivals {
     pub fn requeue(&mut self, offset: u64) -> bool {
         let missing = self.get(offset).map(|at| (at, offset));
         let missing = missing.filter(|key| !self.by_time.contains(*key));
-        missing
-            .map(|key| self.by_time.insert_new(key, ()))
-            .is_some()
+        missing.map(|key| self.by_time.insert_new(key, ())).is_some()
     }
 
     /// Returns the time and offset of the first message in the queue for expiry.
@@ -94,9 +92,7 @@ impl Arrivals {
 
     /// Returns the offset and the time of each message in a range.
     pub fn range(&self, offsets: Range<u64>) -> impl Iterator<Item = (u64, Timestamp)> {
-        self.by_offset
-            .range(offsets)
-            .map(|(offset, at)| (offset, *at))
+        self.by_offset.range(offsets).map(|(offset, at)| (offset, *at))
     }
 
     /// Returns the queue for expiry, oldest first.
@@ -175,10 +171,7 @@ impl Returned {
     }
 
     pub fn size(&self, offset: u64) -> Option<u64> {
-        let size = self
-            .offsets
-            .contains(offset)
-            .then(|| self.sizes.get(offset));
+        let size = self.offsets.contains(offset).then(|| self.sizes.get(offset));
         size.flatten().map(|size| (*size).into())
     }
 

@@ -122,9 +122,7 @@ impl SavedValues {
         let add = |size: SavedSize, value: &NamedValue| {
             size.with(value, self.find(offset, &value.name).1.as_ref())
         };
-        values
-            .iter()
-            .fold(self.size(offset).unwrap_or_default(), add)
+        values.iter().fold(self.size(offset).unwrap_or_default(), add)
     }
 
     /// Returns a job's names, in the order in which they were first saved.

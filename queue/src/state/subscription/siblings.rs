@@ -57,20 +57,12 @@ pub struct Rank {
 
 impl Sibling {
     pub fn new(key: KeyDigest, since: Timestamp) -> Self {
-        Self {
-            key,
-            since,
-            has_started: false,
-            may_merge: true,
-        }
+        Self { key, since, has_started: false, may_merge: true }
     }
 
     /// Returns a job that is to run as it is.
     fn exempt(key: KeyDigest, since: Timestamp) -> Self {
-        Self {
-            may_merge: false,
-            ..Self::new(key, since)
-        }
+        Self { may_merge: false, ..Self::new(key, since) }
     }
 }
 
@@ -100,17 +92,13 @@ impl Siblings {
     pub fn add_exempt(&mut self, offset: u64, lineage: Lineage, now: Timestamp) {
         self.add(offset, Sibling::exempt(lineage.key, now));
         if lineage.sent_as != offset {
-            self.copies
-                .insert(lineage.key.with(offset), lineage.sent_as);
+            self.copies.insert(lineage.key.with(offset), lineage.sent_as);
         }
     }
 
     pub fn note_lease(&mut self, offset: u64, lineage: Lineage, now: Timestamp) {
         let key = lineage.key;
-        let job = Sibling {
-            has_started: true,
-            ..Sibling::new(key, now)
-        };
+        let job = Sibling { has_started: true, ..Sibling::new(key, now) };
         self.add_exempt(offset, lineage, now);
         self.jobs.insert(offset, job);
         self.held.remove(key, offset);

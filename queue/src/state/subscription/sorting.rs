@@ -71,22 +71,14 @@ impl Subscription {
 
     /// Returns whether a message is in a lane. It stays there when a seek moves the frontier back before it.
     pub fn is_in_lane(&self, offset: u64) -> bool {
-        self.lanes
-            .as_ref()
-            .is_some_and(|lanes| lanes.members.get(offset).is_some())
+        self.lanes.as_ref().is_some_and(|lanes| lanes.members.get(offset).is_some())
     }
 
     /// Returns the offset below which every unfinished message has passed the filter, if there is a filter.
     pub fn untested_from(&self) -> Option<u64> {
         let sorting = self.sorting.filter(|_| self.rules.filter.is_some())?;
-        let tested_to = sorting
-            .sorted_to
-            .max(sorting.filtered_to)
-            .max(self.ack_floor);
-        Some(
-            self.done
-                .next_absent(self.filters.unfiltered_end(tested_to)),
-        )
+        let tested_to = sorting.sorted_to.max(sorting.filtered_to).max(self.ack_floor);
+        Some(self.done.next_absent(self.filters.unfiltered_end(tested_to)))
     }
 
     /// Returns those of `offsets` that are unfinished, and that the filter has yet to pass.
@@ -162,9 +154,7 @@ impl Subscription {
     /// delivered or redriven, or has passed an earlier filter.
     pub fn subject_to_filter(&self, span: Span) -> Span {
         let (bounds, sorting) = (span.bounds(), self.sorting.unwrap_or_default());
-        let mut tested = span
-            .without_range(0..sorting.filtered_to)
-            .without_set(&self.spared);
+        let mut tested = span.without_range(0..sorting.filtered_to).without_set(&self.spared);
         for run in self.leases.between(bounds.start, bounds.end) {
             tested = tested.without_range(run.first..run.end);
         }

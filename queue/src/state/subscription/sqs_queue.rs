@@ -91,8 +91,5 @@ impl SqsQueue {
 
 /// Returns the total size of the keys and values.
 pub fn label_bytes(labels: &Labels) -> usize {
-    labels
-        .iter()
-        .map(|(key, value)| key.len() + value.len())
-        .sum()
+    labels.iter().map(|(key, value)| key.len() + value.len()).sum()
 }

@@ -60,9 +60,9 @@ impl StoppingHandlers {
         let handler = self.handlers.get_mut(&lease.offset.0);
         if let Some(handler) = handler.filter(|it| it.lease == lease && it.until > now) {
             handler.until = match settlement {
-                LoggedSettlement::Extend { lease_ms } => now
-                    .plus_ms(lease_ms.unwrap_or(handler.lease_ms))
-                    .min(handler.latest),
+                LoggedSettlement::Extend { lease_ms } => {
+                    now.plus_ms(lease_ms.unwrap_or(handler.lease_ms)).min(handler.latest)
+                }
                 _ => now,
             };
         }
@@ -111,8 +111,7 @@ impl StoppingHandlers {
     }
 
     pub fn holds(&self, key: KeyHash, now: Timestamp) -> bool {
-        self.running(now)
-            .any(|it| it.key.is_none_or(|held| held == key))
+        self.running(now).any(|it| it.key.is_none_or(|held| held == key))
     }
 
     fn running(&self, now: Timestamp) -> impl Iterator<Item = &Handler> {
@@ -162,9 +161,7 @@ impl Subscription {
     /// or unsorted. Not for `apply`.
     pub fn hidden_runs_of_task(&self, id: TaskId, now: Timestamp) -> u64 {
         let all = self.stopping.running(now);
-        all.filter(|it| it.task.is_none_or(|task| task == id))
-            .count() as u64
-            + self.unsorted_runs()
+        all.filter(|it| it.task.is_none_or(|task| task == id)).count() as u64 + self.unsorted_runs()
     }
 
     /// Likewise, for the limit per key. Returns 0 if there is no such limit.
@@ -191,11 +188,7 @@ impl Subscription {
 
     /// Returns whether a cancelled handler has this message's coalesce key at `now`.
     pub fn is_coalesce_key_stopping(&self, offset: u64, topic: &Topic, now: Timestamp) -> bool {
-        let is_held = |key| {
-            self.stopping
-                .running(now)
-                .any(|it| it.coalesce_key == Some(key))
-        };
+        let is_held = |key| self.stopping.running(now).any(|it| it.coalesce_key == Some(key));
         !self.stopping.is_empty() && self.coalesce_key(offset, topic).is_some_and(is_held)
     }
 

@@ -129,11 +129,7 @@ impl Takers {
         };
         self.join(group, taker.id);
         self.by_deadline.insert((taker.until, taker.id));
-        let waiting = Waiting {
-            taker,
-            worker,
-            group,
-        };
+        let waiting = Waiting { taker, worker, group };
         self.by_id.insert(taker.id, waiting);
     }
 

@@ -145,10 +145,7 @@ impl Coalesced {
     }
 
     pub fn get(&self, offset: u64) -> Option<Terms> {
-        let row = self
-            .offsets()
-            .contains(offset)
-            .then(|| self.rows.get(offset));
+        let row = self.offsets().contains(offset).then(|| self.rows.get(offset));
         row.flatten().map(|terms| *terms)
     }
 
@@ -244,8 +241,7 @@ impl Topic {
         let stretch = ordering_key.map_or(0, |ordering_key| {
             let tail = self.coalesced.tails.offsets(ordering_key, 0).next();
             let tail = tail.and_then(|offset| self.coalesced.get(offset));
-            tail.filter(|it| it.key == key)
-                .map_or(offset, |it| it.stretch)
+            tail.filter(|it| it.key == key).map_or(offset, |it| it.stretch)
         });
         Some(Terms {
             key,

@@ -54,12 +54,7 @@ impl LastJob {
             }
             _ => {
                 self.failures.retain(|it| it.subscription != subscription);
-                self.failures.push(JobEnding {
-                    subscription,
-                    cause,
-                    at,
-                    error: String::new(),
-                });
+                self.failures.push(JobEnding { subscription, cause, at, error: String::new() });
                 self.is_incomplete |= self.failures.len() > FAILURES_MAX;
                 self.failures.truncate(FAILURES_MAX);
             }

@@ -49,11 +49,7 @@ impl TopicLedger {
             backlog_end: next,
             has_return: false,
         };
-        Self {
-            head,
-            saved: None,
-            handled,
-        }
+        Self { head, saved: None, handled }
     }
 
     /// Books those of `offsets` that are not handled yet.

@@ -168,10 +168,7 @@ pub struct Overrides {
 impl Overrides {
     /// Returns the overrides with which a message starts again: all but its expiry.
     pub fn lasting(self) -> Self {
-        Self {
-            expires_at: None,
-            ..self
-        }
+        Self { expires_at: None, ..self }
     }
 }
 
@@ -286,12 +283,7 @@ impl Topic {
     /// delays are set: delayed messages keep their exact sizes when a block has to be averaged.
     pub fn sizes_appended(&mut self, base: u64, dirty: &mut Dirty) {
         let id = self.id;
-        dirty.mark_span(
-            |at| dirty::sizes(id, at),
-            dirty::SIZES_SHIFT,
-            base,
-            self.next,
-        );
+        dirty.mark_span(|at| dirty::sizes(id, at), dirty::SIZES_SHIFT, base, self.next);
         for key in base / CHUNK..self.next / CHUNK {
             if self.sizes.is_over_budget() {
                 let offsets = key * CHUNK..(key + 1) * CHUNK;
@@ -425,16 +417,11 @@ impl Topic {
         let delay = self.delays.range(from, u64::MAX).nth(many);
         let delay = delay.map(|(at, _)| at);
         let coalesced = self.coalesced.keys(from..u64::MAX).nth(many);
-        [overrides, letter, alias, delay, coalesced]
-            .into_iter()
-            .flatten()
-            .min()
+        [overrides, letter, alias, delay, coalesced].into_iter().flatten().min()
     }
 
     pub fn overrides_of(&self, offset: u64) -> Overrides {
-        self.overrides
-            .get(offset)
-            .map_or_else(Overrides::default, |found| *found)
+        self.overrides.get(offset).map_or_else(Overrides::default, |found| *found)
     }
 
     /// Marks the messages in `first..end` as reclaimed and drops their per-message state.
@@ -468,12 +455,9 @@ impl Topic {
         let mut kept = Vec::new();
         if !self.overrides.is_empty() && sets.iter().any(|set| !set.is_empty()) {
             let rows = self.overrides.range(offsets.clone());
-            kept.extend(
-                rows.map(|(offset, it)| (offset, it.lasting()))
-                    .filter(|(offset, it)| {
-                        *it != Overrides::default() && sets.iter().any(|set| set.contains(*offset))
-                    }),
-            );
+            kept.extend(rows.map(|(offset, it)| (offset, it.lasting())).filter(|(offset, it)| {
+                *it != Overrides::default() && sets.iter().any(|set| set.contains(*offset))
+            }));
         }
         let coalesced = self.coalesced.keys(offsets.clone());
         let coalesced = coalesced.filter(|offset| sets.iter().any(|set| set.contains(*offset)));
@@ -594,12 +578,7 @@ impl Index {
             row.last = timestamp;
             return row.first;
         }
-        self.rows.push_back(IndexRow {
-            first: offset,
-            timestamp,
-            last: timestamp,
-            before,
-        });
+        self.rows.push_back(IndexRow { first: offset, timestamp, last: timestamp, before });
         let rows = self.rows.len();
         if rows <= ROWS_UNMERGED_MAX || !rows.is_power_of_two() {
             return offset;

@@ -49,12 +49,7 @@ struct Run(u32);
 
 impl Sizes {
     pub fn new(runs_of_all_topics: RunCounter) -> Self {
-        Self {
-            blocks: BTreeMap::new(),
-            total: Usage::default(),
-            runs: 0,
-            runs_of_all_topics,
-        }
+        Self { blocks: BTreeMap::new(), total: Usage::default(), runs: 0, runs_of_all_topics }
     }
 
     /// Records that each of `offsets` has `size` bytes. They must follow all offsets recorded so far.
@@ -131,9 +126,7 @@ impl Sizes {
         if runs != runs_before {
             self.runs = self.runs - runs_before + runs;
             let change = runs.wrapping_sub(runs_before);
-            self.runs_of_all_topics
-                .0
-                .fetch_add(change, Ordering::Relaxed);
+            self.runs_of_all_topics.0.fetch_add(change, Ordering::Relaxed);
         }
     }
 
@@ -182,12 +175,7 @@ impl Drop for Sizes {
 
 impl Block {
     fn new(first: u64) -> Self {
-        Self {
-            first,
-            end: first,
-            runs: Vec::new(),
-            total: Usage::default(),
-        }
+        Self { first, end: first, runs: Vec::new(), total: Usage::default() }
     }
 
     fn push(&mut self, offsets: Range<u64>, size: u64) {
@@ -228,9 +216,7 @@ impl Block {
             (start, to) = (end, to + 1);
         }
         // A block never begins with a gap.
-        let gaps = rewritten
-            .iter()
-            .take_while(|run| from == 0 && run.size() == 0);
+        let gaps = rewritten.iter().take_while(|run| from == 0 && run.size() == 0);
         let (skipped, count) = gaps.fold((0, 0), |(n, count), run| (n + 1, count + run.count()));
         self.first += count;
         self.runs.splice(from..to, rewritten.drain(skipped..));
@@ -268,12 +254,7 @@ impl Block {
         let total = runs.iter().map(|run| Usage::of(run.count(), run.size()));
         let total = total.sum();
         let is_valid = runs.first()?.size() > 0 && first % CHUNK + count <= CHUNK;
-        is_valid.then_some(Self {
-            first,
-            end,
-            runs,
-            total,
-        })
+        is_valid.then_some(Self { first, end, runs, total })
     }
 
     /// Returns the first offset, and the runs as little-endian words.

@@ -23,10 +23,7 @@ pub struct Usage {
 impl Usage {
     /// Returns the usage of `count` messages of `size` bytes each. Size 0 stands for no message.
     pub(crate) fn of(count: u64, size: u64) -> Self {
-        Self {
-            messages: count * size.min(1),
-            bytes: count * size,
-        }
+        Self { messages: count * size.min(1), bytes: count * size }
     }
 
     /// Returns whether this is more than a topic with this configuration may hold.
@@ -40,10 +37,7 @@ impl Add for Usage {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self {
-            messages: self.messages + other.messages,
-            bytes: self.bytes + other.bytes,
-        }
+        Self { messages: self.messages + other.messages, bytes: self.bytes + other.bytes }
     }
 }
 
@@ -107,8 +101,7 @@ impl UsageCache {
     pub fn invalidate(&mut self, offsets: Range<u64>) {
         let end = offsets.end.min(self.measured_end);
         if offsets.start < end {
-            self.stale
-                .insert_range(offsets.start / CHUNK, end.div_ceil(CHUNK));
+            self.stale.insert_range(offsets.start / CHUNK, end.div_ceil(CHUNK));
         }
     }
 

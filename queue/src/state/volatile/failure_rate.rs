@@ -83,11 +83,7 @@ impl FailureRate {
     pub fn mostly_failing(&self, now: Timestamp) -> Option<MostlyFailing> {
         let since = self.since.filter(|_| !self.is_silent(now))?;
         let (failed, attempts) = self.judged();
-        Some(MostlyFailing {
-            failed,
-            attempts,
-            since,
-        })
+        Some(MostlyFailing { failed, attempts, since })
     }
 
     /// Returns whether its last failure is too old to matter.
@@ -99,13 +95,8 @@ impl FailureRate {
     fn minute_at(&mut self, now: Timestamp) -> &mut Minute {
         let number = now.ms_since(Timestamp(0)) / MINUTE_MS;
         if self.minutes.back().is_none_or(|last| last.number < number) {
-            self.minutes
-                .retain(|old| old.number + KEPT_MINUTES > number);
-            self.minutes.push_back(Minute {
-                number,
-                failed: 0,
-                acked: 0,
-            });
+            self.minutes.retain(|old| old.number + KEPT_MINUTES > number);
+            self.minutes.push_back(Minute { number, failed: 0, acked: 0 });
         }
         self.minutes.back_mut().expect("one was pushed if need be")
     }

@@ -32,10 +32,9 @@ impl Histograms {
 
     /// Sets the percentiles of the figures that have the same durations.
     pub fn set_percentiles(&self, figures: &mut Figures) {
-        for (histogram, durations) in [
-            (&self.waiting, &mut figures.waiting),
-            (&self.running, &mut figures.running),
-        ] {
+        for (histogram, durations) in
+            [(&self.waiting, &mut figures.waiting), (&self.running, &mut figures.running)]
+        {
             durations.p95_us = histogram.p95_us().min(durations.max_us);
         }
     }

@@ -246,11 +246,9 @@ fn a_job_that_is_moved_away_and_back_keeps_its_key() {
 fn a_copy_ranks_by_its_own_offset_only_until_the_upgrade_to_level_5() {
     let upgrade: fn(&mut Case) = |case| _ = case.rig.apply(&Record::Level(Level::Outages.number()));
     let resend: fn(&mut Case) = Case::resend;
-    for (steps, left) in [
-        (vec![resend], vec![]),
-        (vec![resend, upgrade], vec![1]),
-        (vec![upgrade, resend], vec![1]),
-    ] {
+    for (steps, left) in
+        [(vec![resend], vec![]), (vec![resend, upgrade], vec![1]), (vec![upgrade, resend], vec![1])]
+    {
         let mut case = Case::with_newer_retry(Level::Tasks);
         steps.iter().for_each(|step| step(&mut case));
         case.run(2, Action::Ack);
@@ -301,8 +299,7 @@ fn a_seek_to_a_time_keeps_an_old_job_only_for_a_later_repeat() {
         case.rig.wait(BACKOFF_MS);
         case.rig.restart_from_snapshot();
         let (to, keep) = (StartPosition::At(Offset(2)), Keep::DueFrom(time));
-        case.rig
-            .apply(&BulkOperation::Rewind(case.sub, to, keep).record());
+        case.rig.apply(&BulkOperation::Rewind(case.sub, to, keep).record());
         assert_eq!(case.rig.work_off(case.sub), kept);
     }
 }

@@ -60,14 +60,7 @@ fn layouts() -> [SubscriptionRules; 5] {
 }
 
 fn taker(count: u32, until: Timestamp) -> Taker {
-    Taker {
-        id: 0,
-        count,
-        bytes: 1 << 20,
-        kind: LeaseKind::Native,
-        lease_ms: 36_000_000,
-        until,
-    }
+    Taker { id: 0, count, bytes: 1 << 20, kind: LeaseKind::Native, lease_ms: 36_000_000, until }
 }
 
 impl Rig {
@@ -78,12 +71,7 @@ impl Rig {
         rules: SubscriptionRules,
     ) -> SubscriptionId {
         let (config, start) = (plain(), StartPosition::Earliest);
-        let mut record = Record::SubscriptionCreate {
-            topic,
-            name,
-            config,
-            start,
-        };
+        let mut record = Record::SubscriptionCreate { topic, name, config, start };
         if !rules.is_empty() {
             record = record.with_rules(Rules::Subscription(rules)).unwrap();
         }
@@ -97,9 +85,7 @@ impl Rig {
     pub(super) fn take_granted(&mut self, sub: SubscriptionId, count: u32) -> Vec<LeaseName> {
         for _ in 0..1_000 {
             let logged = self.log.len();
-            self.queue
-                .add_taker(sub, taker(count, self.now), self.now)
-                .unwrap();
+            self.queue.add_taker(sub, taker(count, self.now), self.now).unwrap();
             self.run();
             self.queue.cancel_taker(sub, 0);
             let taken = self.taken.pop().map_or_else(Vec::new, |(_, taken)| taken);
@@ -215,10 +201,8 @@ fn a_message_neither_repeats_nor_replaces_one_that_goes_elsewhere() {
 #[test]
 fn a_stream_subscription_gets_every_message() {
     let (mut rig, topic, _) = with_subscription();
-    let config = SubscriptionConfig {
-        mode: millpond_protocol::SubscriptionMode::Stream,
-        ..plain()
-    };
+    let config =
+        SubscriptionConfig { mode: millpond_protocol::SubscriptionMode::Stream, ..plain() };
     rig.sub_with(topic, "stream", config);
     let outcome = rig.append_keyed(topic, &[unique(), unique()]);
     assert_eq!(placed(&outcome), [(0, true), (1, true)]);
@@ -281,10 +265,7 @@ fn a_job_does_not_start_while_its_replacement_is_being_logged() {
 #[test]
 fn a_replaced_message_is_explained_and_never_replayed() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.append_keyed(topic, &[debounced(), debounced()]);
@@ -307,11 +288,7 @@ fn a_replaced_message_is_explained_and_never_replayed() {
 fn replaced_messages_take_no_room_and_are_reclaimed_behind_a_waiting_one() {
     for on_limit in [OnLimit::RefusePublish, OnLimit::Drop, OnLimit::DeadLetter] {
         let mut rig = Rig::large();
-        let config = TopicConfig {
-            max_messages: Some(3),
-            on_limit,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { max_messages: Some(3), on_limit, ..TopicConfig::default() };
         let topic = rig.topic_with("t", config);
         let sub = rig.sub(topic, "s");
         rig.publish(topic, 1);

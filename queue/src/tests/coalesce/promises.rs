@@ -74,9 +74,7 @@ struct History {
 
 impl Wishes {
     fn message(self) -> Message {
-        let mut message = Message::new("x")
-            .key(self.ordering_key)
-            .with_priority(self.priority);
+        let mut message = Message::new("x").key(self.ordering_key).with_priority(self.priority);
         message = message.max_attempts(self.attempts);
         if let Some(ms) = self.ttl_ms {
             message = message.ttl(Duration::from_millis(ms));
@@ -96,17 +94,13 @@ impl Wishes {
 impl Sent {
     /// Returns the earliest and the latest time at which its run may be due.
     fn due(&self) -> (Timestamp, Timestamp) {
-        let (min_ms, max_ms) = self
-            .wishes
-            .delay_ms
-            .map_or((0, DEBOUNCE_MAX_MS), |ms| (ms, ms + ms.min(1_000)));
+        let (min_ms, max_ms) =
+            self.wishes.delay_ms.map_or((0, DEBOUNCE_MAX_MS), |ms| (ms, ms + ms.min(1_000)));
         (self.at.plus_ms(min_ms), self.at.plus_ms(max_ms))
     }
 
     fn expires_at(&self) -> Timestamp {
-        self.wishes
-            .ttl_ms
-            .map_or(Timestamp(u64::MAX), |ms| self.at.plus_ms(ms))
+        self.wishes.ttl_ms.map_or(Timestamp(u64::MAX), |ms| self.at.plus_ms(ms))
     }
 
     /// Returns whether a job has its coalesce key and its place.
@@ -139,12 +133,7 @@ impl History {
             (sub, rules.clone(), Account::default())
         });
         let (subs, jobs) = (subs.collect(), Vec::new());
-        Self {
-            rig,
-            topic,
-            subs,
-            jobs,
-        }
+        Self { rig, topic, subs, jobs }
     }
 
     fn run(mut self, steps: &[Step]) {
@@ -168,11 +157,7 @@ impl History {
                 self.check_debts(index);
             }
             let (sub, _, account) = &self.subs[index];
-            assert!(
-                account.debts.is_empty(),
-                "no run follows {:?}",
-                account.debts
-            );
+            assert!(account.debts.is_empty(), "no run follows {:?}", account.debts);
             assert_eq!(self.rig.view(*sub).backlog, 0);
         }
     }
@@ -190,21 +175,12 @@ impl History {
             let placed = placed(&self.rig.apply(record));
             for (&wishes, (_, is_stored)) in batch.iter().zip(placed) {
                 let at = if is_stored { self.rig.now } else { admitted_at };
-                let sent = Sent {
-                    wishes,
-                    at,
-                    position: self.jobs.len() as u64,
-                };
+                let sent = Sent { wishes, at, position: self.jobs.len() as u64 };
                 self.jobs.extend(is_stored.then_some(sent));
-                for (_, _, account) in self
-                    .subs
-                    .iter_mut()
-                    .filter(|_| wishes.coalesce_key.is_some())
+                for (_, _, account) in
+                    self.subs.iter_mut().filter(|_| wishes.coalesce_key.is_some())
                 {
-                    account.debts.push(Debt {
-                        sent,
-                        has_run: false,
-                    });
+                    account.debts.push(Debt { sent, has_run: false });
                 }
             }
         }
@@ -214,9 +190,8 @@ impl History {
         let (sub, rules, account) = &mut self.subs[index];
         let asked_at = self.rig.now;
         let (leases, jobs) = (self.rig.take_granted(*sub, count), &self.jobs);
-        let (now, key_of) = (self.rig.now, |it: &LeaseName| {
-            jobs[it.offset.0 as usize].wishes.coalesce_key
-        });
+        let (now, key_of) =
+            (self.rig.now, |it: &LeaseName| jobs[it.offset.0 as usize].wishes.coalesce_key);
         for lease in leases.iter().copied() {
             let (offset, key) = (lease.offset.0, key_of(&lease));
             assert!(
@@ -228,10 +203,7 @@ impl History {
                 !account.outdated.contains(&offset),
                 "the retry of {offset} follows a newer success"
             );
-            assert!(
-                key.is_none() || jobs[offset as usize].due().0 <= now,
-                "{offset} runs early"
-            );
+            assert!(key.is_none() || jobs[offset as usize].due().0 <= now, "{offset} runs early");
             account.running.push(lease);
             account.starts.entry(offset).or_insert((now, now)).1 = now;
             for debt in &mut account.debts {
@@ -267,9 +239,7 @@ impl History {
         let has_key = |sent: &Sent| sent.wishes.coalesce_key == Some(key);
         if is_success {
             let older = account.starts.range(..offset).map(|(at, _)| *at);
-            account
-                .outdated
-                .extend(older.filter(|at| has_key(&jobs[*at as usize])));
+            account.outdated.extend(older.filter(|at| has_key(&jobs[*at as usize])));
             account.debts.retain(|debt| {
                 !(debt.has_run && has_key(&debt.sent) && debt.sent.due().0 <= last_start)
             });
@@ -279,9 +249,7 @@ impl History {
                 !(sent.due().0 <= first_start && sent.is_honored_by(offset, jobs, rules))
             });
         } else {
-            account
-                .backoff_ends
-                .insert(key, self.rig.now.plus_ms(BACKOFF_MS));
+            account.backoff_ends.insert(key, self.rig.now.plus_ms(BACKOFF_MS));
         }
     }
 
@@ -299,10 +267,7 @@ impl History {
                     && sent.is_honored_by(offset, &self.jobs, rules)
                     && (earliest..=latest.max(now)).contains(&start)
             };
-            assert!(
-                (0..topic.next).any(stands_for_it),
-                "no job stands for {sent:?}"
-            );
+            assert!((0..topic.next).any(stands_for_it), "no job stands for {sent:?}");
         }
     }
 }
@@ -316,24 +281,18 @@ fn wishes() -> impl Strategy<Value = Wishes> {
         prop_oneof![5 => Just(None), 1 => Just(Some(45_000)), 1 => Just(Some(600_000))],
         prop_oneof![5 => Just(ATTEMPTS), 1 => Just(1), 1 => Just(5)],
     );
-    all.prop_map(
-        |(coalesce_key, ordering_key, priority, delay_ms, ttl_ms, attempts)| Wishes {
-            coalesce_key,
-            ordering_key,
-            priority,
-            delay_ms,
-            ttl_ms,
-            attempts,
-        },
-    )
+    all.prop_map(|(coalesce_key, ordering_key, priority, delay_ms, ttl_ms, attempts)| Wishes {
+        coalesce_key,
+        ordering_key,
+        priority,
+        delay_ms,
+        ttl_ms,
+        attempts,
+    })
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let failure = Action::Nack {
-        delay_ms: Some(BACKOFF_MS),
-        code: 1,
-        reason: String::new(),
-    };
+    let failure = Action::Nack { delay_ms: Some(BACKOFF_MS), code: 1, reason: String::new() };
     let action =
         prop_oneof![3 => Just(Action::Ack), 4 => Just(failure), 1 => Just(Action::GiveBack)];
     let batches = prop::collection::vec(prop::collection::vec(wishes(), 1..3), 1..3);
@@ -349,21 +308,12 @@ fn step() -> impl Strategy<Value = Step> {
 /// Runs a fixed set of histories, or as many random ones as `PROPTEST_CASES` says.
 #[test]
 fn every_send_is_followed_by_a_run_that_honors_it() {
-    let config = Config {
-        failure_persistence: None,
-        ..Config::default()
-    };
+    let config = Config { failure_persistence: None, ..Config::default() };
     let mut runner = match std::env::var_os("PROPTEST_CASES") {
         Some(_) => TestRunner::new(config),
         None => {
             let rng = TestRunner::deterministic().new_rng();
-            TestRunner::new_with_rng(
-                Config {
-                    cases: 48,
-                    ..config
-                },
-                rng,
-            )
+            TestRunner::new_with_rng(Config { cases: 48, ..config }, rng)
         }
     };
     let mut layouts = layouts().to_vec();
@@ -388,10 +338,7 @@ fn the_checker_rejects_the_rule_of_level_3() {
         ttl_ms: None,
         attempts: ATTEMPTS,
     };
-    let now = Wishes {
-        delay_ms: Some(0),
-        ..later
-    };
+    let now = Wishes { delay_ms: Some(0), ..later };
     let steps = [later, now].map(|wishes| Step::Send(vec![vec![wishes]]));
     History::new(Level::Causes, &[SubscriptionRules::new()]).run(&steps);
 }

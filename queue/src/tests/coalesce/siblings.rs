@@ -11,20 +11,11 @@ pub(super) const NONE: [u64; 0] = [];
 
 /// The kinds of update that no repeat can absorb, and plain ones.
 fn updates() -> [Message; 4] {
-    [
-        unique(),
-        debounced(),
-        unique().ttl(3_600 * SECOND),
-        unique().delay(5 * SECOND),
-    ]
+    [unique(), debounced(), unique().ttl(3_600 * SECOND), unique().delay(5 * SECOND)]
 }
 
 pub(super) fn failure(delay_ms: Option<u64>) -> Action {
-    Action::Nack {
-        delay_ms,
-        code: 1,
-        reason: String::new(),
-    }
+    Action::Nack { delay_ms, code: 1, reason: String::new() }
 }
 
 fn with_rules(rules: SubscriptionRules) -> (Rig, TopicId, SubscriptionId) {
@@ -37,20 +28,11 @@ fn with_rules(rules: SubscriptionRules) -> (Rig, TopicId, SubscriptionId) {
 /// Returns a subscription in strict order, which has run `count` jobs of one key and is about to replay them.
 fn replaying(count: u64) -> (Rig, TopicId, SubscriptionId) {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let subscription = rig.ruled_sub(topic, "s", SubscriptionRules::new().max_retrying(1));
-    let patch = SubscriptionPatch {
-        max_in_flight: Some(1),
-        ..SubscriptionPatch::default()
-    };
-    rig.apply(&Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    });
+    let patch = SubscriptionPatch { max_in_flight: Some(1), ..SubscriptionPatch::default() };
+    rig.apply(&Record::SubscriptionUpdate { subscription, patch });
     for offset in 0..count {
         rig.send_coalescing(topic, unique());
         assert_eq!(rig.work_off(subscription), [offset]);
@@ -98,14 +80,7 @@ fn a_successor_waits_for_the_run_before_it_and_holds_up_nothing_else() {
         let status = rig.queue.message_status(sub, Offset(1), rig.now).unwrap();
         assert_eq!(status.state, Some(MessageState::Ready));
         let view = rig.view(sub);
-        assert_eq!(
-            (
-                view.ready,
-                view.scheduled,
-                rig.queue.runnable(&view, rig.now)
-            ),
-            (1, 0, 0)
-        );
+        assert_eq!((view.ready, view.scheduled, rig.queue.runnable(&view, rig.now)), (1, 0, 0));
         rig.act(sub, running[0], Action::Ack).unwrap();
         assert_eq!(rig.work_off(sub), [1]);
     }
@@ -117,10 +92,7 @@ fn a_session_gets_no_delivery_before_the_siblings_allow_its_lease() {
     assert!(!rig.queue.delivers_after_commit(sub));
     rig.append_keyed(
         topic,
-        &[
-            unique().max_attempts(5).delay(SECOND / 2),
-            unique().max_attempts(1).delay(SECOND),
-        ],
+        &[unique().max_attempts(5).delay(SECOND / 2), unique().max_attempts(1).delay(SECOND)],
     );
     assert!(rig.queue.delivers_after_commit(sub));
     rig.wait(1_000);
@@ -145,10 +117,7 @@ fn a_successor_takes_over_the_backoff_of_a_failed_job_with_fresh_attempts() {
         assert_eq!(replacement, Some(Offset(1)));
 
         // This one would expire during the backoff.
-        assert_eq!(
-            rig.send_coalescing(topic, unique().ttl(9 * SECOND)),
-            (2, true)
-        );
+        assert_eq!(rig.send_coalescing(topic, unique().ttl(9 * SECOND)), (2, true));
         let hurried = rig.take_granted(sub, 10);
         assert_eq!(offsets(&hurried), [2]);
         rig.act(sub, hurried[0], failure(Some(60_000))).unwrap();
@@ -202,10 +171,7 @@ fn a_key_that_keeps_changing_behind_a_backlog_runs_in_its_turn_with_its_newest_m
                 let waiting = BTreeSet::from_iter(sent.iter().filter(|at| !sub.is_finished(**at)));
                 assert!(waiting.len() <= 2, "{waiting:?}");
             }
-            assert!(
-                matches!(runs[..], [4 | 5, ..]),
-                "{runs:?} {rules:?} {update:?}"
-            );
+            assert!(matches!(runs[..], [4 | 5, ..]), "{runs:?} {rules:?} {update:?}");
         }
     }
 }
@@ -263,10 +229,7 @@ fn a_preview_does_not_count_a_job_that_a_newer_one_replaces_as_dead() {
             max_age_ms: Some(Some(max_age_ms)),
             ..SubscriptionPatch::default()
         };
-        let record = Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        };
+        let record = Record::SubscriptionUpdate { subscription, patch };
         let counted = rig.queue.impact(&record, rig.now).dead_lettered;
         rig.apply(&record);
         rig.run_for(1_000);
@@ -310,10 +273,7 @@ fn tasks_do_not_share_a_coalesce_key() {
 #[test]
 fn a_replay_runs_every_job_but_one_at_a_time() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let subscription = rig.sub(topic, "s");
     for _ in 0..20 {
@@ -344,19 +304,12 @@ fn replaying_delayed(
     is_running: bool,
 ) -> (Rig, TopicId, SubscriptionId) {
     let mut rig = Rig::at(level);
-    let config = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let subscription = rig.sub(topic, "s");
     rig.append_keyed(topic, &[Message::new("other"), delayed]);
     assert_eq!(rig.work_off(subscription), [0]);
-    rig.edit(
-        &Collection::Subscription(subscription),
-        Change::RunNow,
-        &[1],
-    );
+    rig.edit(&Collection::Subscription(subscription), Change::RunNow, &[1]);
     let running = rig.take_granted(subscription, 1);
     assert_eq!(offsets(&running), [1]);
 
@@ -428,10 +381,7 @@ fn a_redriven_job_does_not_run_beside_a_newer_one() {
             target,
         });
         rig.run();
-        assert_eq!(
-            (rig.view(sub).backlog, rig.take_granted(sub, 10)),
-            (2, vec![])
-        );
+        assert_eq!((rig.view(sub).backlog, rig.take_granted(sub, 10)), (2, vec![]));
         rig.act(sub, running[0], Action::Ack).unwrap();
         assert_eq!(rig.work_off(sub).len(), 1);
     }
@@ -442,11 +392,7 @@ fn a_job_that_runs_again_from_the_history_does_not_run_beside_a_newer_one() {
     let (mut rig, topic, sub) = with_subscription();
     let patch = Default::default();
     let history = Rules::Topic(TopicRules::new().history_ms(3_600_000));
-    rig.apply(
-        &Record::TopicUpdate { topic, patch }
-            .with_rules(history)
-            .unwrap(),
-    );
+    rig.apply(&Record::TopicUpdate { topic, patch }.with_rules(history).unwrap());
     rig.send_coalescing(topic, unique());
     assert_eq!(rig.work_off(sub), [0]);
     rig.send_coalescing(topic, unique());
@@ -476,17 +422,9 @@ fn a_cancelled_handler_keeps_its_key_until_it_has_stopped() {
     for rules in layouts() {
         let (mut rig, topic, sub) = with_rules(rules);
         rig.send_coalescing(topic, unique());
-        let part = TakePart {
-            subscription: sub,
-            taker: taker(1, rig.now),
-            running: 0,
-        };
-        let take = WorkerTake {
-            count: 1,
-            suspects: 1,
-            parts: vec![part],
-            choices: BTreeMap::new(),
-        };
+        let part = TakePart { subscription: sub, taker: taker(1, rig.now), running: 0 };
+        let take =
+            WorkerTake { count: 1, suspects: 1, parts: vec![part], choices: BTreeMap::new() };
         rig.queue.add_worker_take(0, take);
         rig.run();
         rig.edit(&Collection::Subscription(sub), Change::CancelRunning, &[0]);

@@ -15,38 +15,21 @@ fn a_handled_dead_letter_is_reclaimed_after_an_unclaimed_one() {
     assert_eq!(rig.offsets(), [2, 3]);
     rig.acks(handler, 2, &[(2, 1, 2)]);
     rig.run();
-    assert_eq!(
-        dead_letter_offsets(&rig),
-        [0, 1, 2, 3],
-        "the stream has not read it"
-    );
+    assert_eq!(dead_letter_offsets(&rig), [0, 1, 2, 3], "the stream has not read it");
     rig.consumer(stream, 3, 100);
     assert_eq!(rig.offsets(), [2, 3]);
-    rig.apply(&Record::Commit {
-        subscription: stream,
-        session: SessionId(3),
-        next: Offset(3),
-    });
+    rig.apply(&Record::Commit { subscription: stream, session: SessionId(3), next: Offset(3) });
     rig.run();
     assert_eq!(dead_letter_offsets(&rig), [0, 1, 3]);
-    assert!(
-        !rig.queue.is_live(topic, Offset(3)),
-        "its body is reclaimed too"
-    );
+    assert!(!rig.queue.is_live(topic, Offset(3)), "its body is reclaimed too");
     assert!(rig.queue.is_live(topic, Offset(4)));
     let all = rig.sub(dead, "all");
     assert_eq!(rig.view(all).backlog, 3, "holes are not counted");
     rig.apply(&Record::SubscriptionDelete { subscription: all });
-    rig.apply(&Record::SubscriptionDelete {
-        subscription: stream,
-    });
+    rig.apply(&Record::SubscriptionDelete { subscription: stream });
     rig.run();
     redrive_all(&mut rig);
-    assert_eq!(
-        rig.offsets(),
-        [0, 1],
-        "handled dead letters are not redriven"
-    );
+    assert_eq!(rig.offsets(), [0, 1], "handled dead letters are not redriven");
     assert_eq!(rig.queue.first_kept(dead), Offset(4));
 }
 
@@ -71,10 +54,7 @@ fn a_handled_dead_letter_is_not_redriven_while_an_earlier_one_waits() {
     assert_eq!(rig.offsets(), [0, 4], "the first and the last letter");
     let view = rig.queue.redrive_view(bulk_action).unwrap();
     assert_eq!((view.total, view.done, view.finished), (4, 2, true));
-    assert_eq!(
-        rig.queue.bulk_action_status(bulk_action).unwrap().skipped,
-        2
-    );
+    assert_eq!(rig.queue.bulk_action_status(bulk_action).unwrap().skipped, 2);
 }
 
 #[test]
@@ -93,11 +73,7 @@ fn a_handled_dead_letter_is_reclaimed_after_a_parked_one() {
     assert_eq!(dead_letter_offsets(&rig), [0, 1, 2]);
     rig.apply(&Record::SubscriptionDelete { subscription: one });
     rig.run();
-    assert_eq!(
-        dead_letter_offsets(&rig),
-        [0, 1],
-        "the remaining subscription has handled it"
-    );
+    assert_eq!(dead_letter_offsets(&rig), [0, 1], "the remaining subscription has handled it");
 }
 
 #[test]
@@ -126,20 +102,12 @@ fn a_handled_dead_letter_is_kept_for_retention_and_after_a_seek_back() {
     for proposal in proposed {
         rig.enact(&proposal, &mut Vec::new());
     }
-    assert_eq!(
-        dead_letter_offsets(&rig),
-        [0, 1, 3],
-        "the seek needs one again"
-    );
+    assert_eq!(dead_letter_offsets(&rig), [0, 1, 3], "the seek needs one again");
     let got = rig.run();
     assert_eq!(got.iter().map(|got| got.offset).collect::<Vec<_>>(), [3]);
     rig.ack(handler, 2, 3, got[0].delivery);
     rig.run_for(59_000);
-    assert_eq!(
-        dead_letter_offsets(&rig),
-        [0, 1, 3],
-        "it counts from the ack"
-    );
+    assert_eq!(dead_letter_offsets(&rig), [0, 1, 3], "it counts from the ack");
     rig.run_for(2_000);
     assert_eq!(dead_letter_offsets(&rig), [0, 1]);
 }
@@ -160,10 +128,7 @@ fn merged_index_rows_only_delay_reclaiming_a_handled_dead_letter() {
             ..Default::default()
         },
     });
-    let skip = Record::SubscriptionSeek {
-        subscription: handler,
-        to: StartPosition::Latest,
-    };
+    let skip = Record::SubscriptionSeek { subscription: handler, to: StartPosition::Latest };
     rig.apply(&skip);
     for _ in 0..2_046 {
         rig.wait(ROW_MS);
@@ -212,10 +177,7 @@ fn many_handled_dead_letters_are_reclaimed_in_batches() {
     rig.publish(topic, many);
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun {
-            offset: Offset(3),
-            count: many as u32,
-        }],
+        ranges: vec![crate::internal::OffsetRun { offset: Offset(3), count: many as u32 }],
     });
     assert_eq!(rig.view(sub).dead, 2 + many);
     // Handle them all at once.

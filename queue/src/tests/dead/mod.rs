@@ -14,10 +14,7 @@ use super::*;
 use crate::state::topic::ROW_MS;
 
 fn config(max_attempts: u32) -> SubscriptionConfig {
-    SubscriptionConfig {
-        max_attempts,
-        ..plain()
-    }
+    SubscriptionConfig { max_attempts, ..plain() }
 }
 
 /// Creates a topic with three messages, of which the first two are dead-lettered.
@@ -62,11 +59,8 @@ pub(super) fn redrive(
 #[test]
 fn a_dead_letter_topic_stays_within_its_limit() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        max_messages: Some(1),
-        on_limit: OnLimit::Drop,
-        ..Default::default()
-    };
+    let config =
+        TopicConfig { max_messages: Some(1), on_limit: OnLimit::Drop, ..Default::default() };
     rig.topic_with("t.s.dead", config);
     let (_, sub) = two_dead(&mut rig);
     rig.run();
@@ -78,12 +72,8 @@ fn a_dead_letter_topic_stays_within_its_limit() {
 fn a_limit_does_not_count_holes_in_a_dead_letter_topic() {
     for (max_messages, max_bytes) in [(Some(3), None), (None, Some(3 * 17))] {
         let mut rig = Rig::new();
-        let config = TopicConfig {
-            max_messages,
-            max_bytes,
-            on_limit: OnLimit::Drop,
-            ..Default::default()
-        };
+        let config =
+            TopicConfig { max_messages, max_bytes, on_limit: OnLimit::Drop, ..Default::default() };
         rig.topic_with("t.s.dead", config);
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");
@@ -94,10 +84,7 @@ fn a_limit_does_not_count_holes_in_a_dead_letter_topic() {
             // Give each message its own index row, so that its size is exact.
             rig.wait(ROW_MS);
         }
-        let last = DeadFilter {
-            offsets: vec![Offset(2)],
-            ..Default::default()
-        };
+        let last = DeadFilter { offsets: vec![Offset(2)], ..Default::default() };
         redrive(&mut rig, last, None, RedriveTarget::Subscription);
         for got in rig.run() {
             rig.ack(sub, 1, got.offset, got.delivery);
@@ -147,10 +134,7 @@ fn at_level_2_a_seek_that_would_expire_redriven_messages_is_detected() {
     for (waited_ms, expected) in [(1_000, None), (60_000, Some(Offset(3)))] {
         let mut rig = Rig::at(Level::Accounting);
         let topic = rig.topic("t");
-        let config = SubscriptionConfig {
-            max_age_ms: Some(20_000),
-            ..plain()
-        };
+        let config = SubscriptionConfig { max_age_ms: Some(20_000), ..plain() };
         let sub = rig.sub_with(topic, "s", config);
         rig.sub(topic, "keeps");
         rig.publish(topic, 3);
@@ -197,21 +181,11 @@ fn a_message_is_dead_lettered_with_its_history_after_max_attempts() {
     }
     let letters = rig.dead_letters("t", "s");
     let (offset, letter) = &letters[0];
-    assert_eq!(
-        (*offset, letter.source, letter.source_offset),
-        (0, topic, Offset(0))
-    );
+    assert_eq!((*offset, letter.source, letter.source_offset), (0, topic, Offset(0)));
     assert_eq!(letter.reason, DeadReason::MaxAttempts);
-    assert_eq!(
-        (letter.failures, letter.deliveries, letter.releases),
-        (3, 3, 0)
-    );
+    assert_eq!((letter.failures, letter.deliveries, letter.releases), (3, 3, 0));
     assert!(rig.queue.record_is_pinned(letter.place));
-    let logged = rig
-        .log
-        .iter()
-        .find(|logged| logged.record_id == letter.place)
-        .unwrap();
+    let logged = rig.log.iter().find(|logged| logged.record_id == letter.place).unwrap();
     let Ok(Record::SettleGroups(record)) = Record::decode(logged.kind, &logged.bytes) else {
         panic!("the dead letter must point to its last settlement");
     };
@@ -228,10 +202,7 @@ fn a_message_is_dead_lettered_with_its_history_after_max_attempts() {
 fn many_releases_end_at_max_deliveries() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_deliveries: 4,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_deliveries: 4, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 1);
     rig.consumer(sub, 1, 100);
@@ -270,10 +241,7 @@ fn a_cycle_of_dead_letter_topics_is_refused() {
     let create = |topic, dead: &str| Record::SubscriptionCreate {
         topic,
         name: "x",
-        config: SubscriptionConfig {
-            dead_letter: Some(dead.into()),
-            ..plain()
-        },
+        config: SubscriptionConfig { dead_letter: Some(dead.into()), ..plain() },
         start: StartPosition::Earliest,
     };
     for (topic, dead) in [(a, "a"), (rig.queue.topic_id("b.s.dead").unwrap(), "b")] {
@@ -291,10 +259,7 @@ fn the_dead_letter_topic_cannot_change_while_it_holds_dead_letters() {
             dead_letter: Some(name.into()),
             ..Default::default()
         };
-        code(&rig.apply(&Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        }))
+        code(&rig.apply(&Record::SubscriptionUpdate { subscription, patch }))
     };
     assert_eq!(move_to("errors"), Some(ErrorCode::NotEmpty));
     assert_eq!(move_to("t.s.dead"), None, "the topic is unchanged");
@@ -310,10 +275,7 @@ fn deleting_a_subscription_keeps_its_dead_letters() {
     assert!(rig.queue.is_live(topic, Offset(1)));
     rig.apply(&Record::TopicDelete { topic });
     assert_eq!(rig.dead_letters("t", "s").len(), 2);
-    assert!(
-        rig.queue.is_live(topic, Offset(1)),
-        "bodies outlive their topic"
-    );
+    assert!(rig.queue.is_live(topic, Offset(1)), "bodies outlive their topic");
     assert!(!rig.queue.is_live(topic, Offset(2)));
 }
 
@@ -357,10 +319,7 @@ fn removing_the_last_orphaned_dead_letter_deletes_its_topic() {
     let mut rig = Rig::new();
     let (_, subscription) = two_dead(&mut rig);
     rig.apply(&Record::SubscriptionDelete { subscription });
-    let first = DeadFilter {
-        limit: Some(1),
-        ..Default::default()
-    };
+    let first = DeadFilter { limit: Some(1), ..Default::default() };
     redrive(&mut rig, first, None, RedriveTarget::Topic);
     rig.run();
     assert_eq!(dead_letter_offsets(&rig), [1]);
@@ -380,10 +339,7 @@ fn orphaned_dead_letters_are_found_in_a_topic_of_any_name() {
     let topic = rig.topic("t");
     let [sub, _] = ["s", "other"].map(|name| {
         let dead_letter = Some("errors".into());
-        let config = SubscriptionConfig {
-            dead_letter,
-            ..plain()
-        };
+        let config = SubscriptionConfig { dead_letter, ..plain() };
         rig.sub_with(topic, name, config)
     });
     rig.publish(topic, 2);
@@ -397,11 +353,7 @@ fn orphaned_dead_letters_are_found_in_a_topic_of_any_name() {
     let mode = millpond_protocol::SubscriptionMode::Stream;
     for config in [plain(), SubscriptionConfig { mode, ..plain() }] {
         let subscription = rig.sub_with(topic, "s", config);
-        assert_eq!(
-            dead_letter_offsets(&rig),
-            [0],
-            "the subscription was recreated"
-        );
+        assert_eq!(dead_letter_offsets(&rig), [0], "the subscription was recreated");
         rig.apply(&Record::SubscriptionDelete { subscription });
     }
     redrive(&mut rig, DeadFilter::default(), None, RedriveTarget::Topic);
@@ -416,10 +368,7 @@ fn purging_a_topic_spares_the_bodies_of_dead_letters() {
     let (topic, sub) = two_dead(&mut rig);
     rig.publish(topic, 2);
     rig.run();
-    assert_eq!(
-        rig.apply(&Record::TopicPurge { topic }),
-        Outcome::Purged { count: 2 }
-    );
+    assert_eq!(rig.apply(&Record::TopicPurge { topic }), Outcome::Purged { count: 2 });
     assert_eq!(rig.view(sub).backlog, 0);
     assert!(rig.queue.is_live(topic, Offset(0)));
     assert!(!rig.queue.is_live(topic, Offset(3)));
@@ -430,10 +379,7 @@ fn purging_a_topic_spares_the_bodies_of_dead_letters() {
 fn a_purge_does_not_count_dead_letters_already_removed() {
     let mut rig = Rig::new();
     two_dead(&mut rig);
-    let last = DeadFilter {
-        offsets: vec![Offset(1)],
-        ..Default::default()
-    };
+    let last = DeadFilter { offsets: vec![Offset(1)], ..Default::default() };
     redrive(&mut rig, last, None, RedriveTarget::Subscription);
     assert_eq!(rig.offsets(), [1]);
     let topic = rig.queue.topic_id("t.s.dead").unwrap();
@@ -452,16 +398,9 @@ fn a_corrupt_body_is_dead_lettered_as_damaged() {
     rig.run();
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun {
-            offset: Offset(0),
-            count: 2,
-        }],
+        ranges: vec![crate::internal::OffsetRun { offset: Offset(0), count: 2 }],
     });
-    let reasons: Vec<_> = rig
-        .dead_letters("t", "s")
-        .iter()
-        .map(|(_, l)| l.reason)
-        .collect();
+    let reasons: Vec<_> = rig.dead_letters("t", "s").iter().map(|(_, l)| l.reason).collect();
     assert_eq!(reasons, [DeadReason::Damaged; 2]);
     rig.grant(1, 5);
     assert_eq!(rig.offsets(), [2]);
@@ -477,10 +416,7 @@ fn a_finished_redriven_message_pins_nothing() {
             rig.ack(sub, 1, got.offset, got.delivery);
         }
         for offset in 0..rig.queue.topics[&topic].next {
-            assert!(
-                !rig.queue.is_live(topic, Offset(offset)),
-                "{offset} {target:?}"
-            );
+            assert!(!rig.queue.is_live(topic, Offset(offset)), "{offset} {target:?}");
         }
         // Repeat with a message that is redriven to its topic and then to its subscription.
         rig.publish(topic, 1);
@@ -494,10 +430,7 @@ fn a_finished_redriven_message_pins_nothing() {
             rig.ack(sub, 1, got.offset, got.delivery);
         }
         for offset in 0..rig.queue.topics[&topic].next {
-            assert!(
-                !rig.queue.is_live(topic, Offset(offset)),
-                "{offset} {target:?}"
-            );
+            assert!(!rig.queue.is_live(topic, Offset(offset)), "{offset} {target:?}");
         }
     }
 }
@@ -546,19 +479,13 @@ fn many_other_dead_letters_do_not_hide_orphaned_ones() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let busy = rig.sub(topic, "busy");
-    let config = SubscriptionConfig {
-        dead_letter: Some("errors".into()),
-        ..plain()
-    };
+    let config = SubscriptionConfig { dead_letter: Some("errors".into()), ..plain() };
     let subscription = rig.sub_with(topic, "s", config);
     let many = 1_000_u32;
     rig.publish(topic, many.into());
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun {
-            offset: Offset(0),
-            count: many,
-        }],
+        ranges: vec![crate::internal::OffsetRun { offset: Offset(0), count: many }],
     });
     rig.apply(&Record::SubscriptionDelete { subscription });
     assert_eq!(rig.view(busy).dead, u64::from(many));
@@ -576,10 +503,8 @@ fn the_hole_left_by_a_removed_dead_letter_is_never_delivered() {
         rig.settle(sub, 1, got.offset, 1, reject());
     }
     let dead = rig.queue.dead_topic("t", "s").unwrap();
-    let stream = SubscriptionConfig {
-        mode: millpond_protocol::SubscriptionMode::Stream,
-        ..plain()
-    };
+    let stream =
+        SubscriptionConfig { mode: millpond_protocol::SubscriptionMode::Stream, ..plain() };
     let stream = rig.sub_with(dead, "stream", stream);
     let old = rig.sub(dead, "old");
     rig.consumer(old, 2, 100);
@@ -598,35 +523,22 @@ fn the_hole_left_by_a_removed_dead_letter_is_never_delivered() {
         filter: filter(&[3]),
     });
     rig.consumer(stream, 3, 100);
-    assert_eq!(
-        rig.offsets(),
-        [0, 4, 5],
-        "a stream that is behind skips the holes"
-    );
+    assert_eq!(rig.offsets(), [0, 4, 5], "a stream that is behind skips the holes");
     let new = rig.sub(dead, "new");
     assert_eq!(rig.view(new).backlog, 3);
     rig.consumer(new, 4, 100);
-    assert_eq!(
-        rig.offsets(),
-        [0, 4, 5],
-        "a new subscription skips the holes"
-    );
+    assert_eq!(rig.offsets(), [0, 4, 5], "a new subscription skips the holes");
     seek(&mut rig, old, 0);
     assert_eq!(rig.offsets(), [0, 4, 5], "a seek back skips the holes");
-    rig.apply(&Record::Commit {
-        subscription: stream,
-        session: SessionId(3),
-        next: Offset(1),
-    });
+    rig.apply(&Record::Commit { subscription: stream, session: SessionId(3), next: Offset(1) });
     assert_eq!(rig.view(stream).floor, Offset(4));
 }
 
 #[test]
 fn dead_letters_before_the_start_of_every_subscription_are_kept() {
-    for mode in [
-        millpond_protocol::SubscriptionMode::Queue,
-        millpond_protocol::SubscriptionMode::Stream,
-    ] {
+    for mode in
+        [millpond_protocol::SubscriptionMode::Queue, millpond_protocol::SubscriptionMode::Stream]
+    {
         let mut rig = Rig::new();
         let (topic, sub) = two_dead(&mut rig);
         let dead = rig.queue.dead_topic("t", "s").unwrap();
@@ -637,12 +549,7 @@ fn dead_letters_before_the_start_of_every_subscription_are_kept() {
             start: StartPosition::Latest,
         });
         assert_eq!(rig.dead_letters("t", "s").len(), 2);
-        redrive(
-            &mut rig,
-            DeadFilter::default(),
-            None,
-            RedriveTarget::Subscription,
-        );
+        redrive(&mut rig, DeadFilter::default(), None, RedriveTarget::Subscription);
         for got in rig.run() {
             rig.settle(sub, 1, got.offset, got.delivery, reject());
         }

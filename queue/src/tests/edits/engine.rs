@@ -16,9 +16,7 @@ impl Rig {
 fn a_redrive_takes_offsets_a_failure_and_a_slow_rate_together() {
     let mut rig = Rig::new();
     let (_, sub, dead) = rig.with_dead_letters(5);
-    let selection = Selection::all()
-        .code(0)
-        .only_offsets([4, 1, 1, 9].map(Offset));
+    let selection = Selection::all().code(0).only_offsets([4, 1, 1, 9].map(Offset));
     let rate = BulkActionRate::PerHour(60);
     let started = rig.bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
         rate,
@@ -54,14 +52,8 @@ fn a_step_is_proposed_after_the_leases_of_its_round() {
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 5);
-    let cancel = plan(
-        &Collection::Subscription(sub),
-        Change::Cancel,
-        Selection::all(),
-    );
-    let bulk_action = rig
-        .bulk_action_record(EditRecord::StartBulkAction(cancel))
-        .job;
+    let cancel = plan(&Collection::Subscription(sub), Change::Cancel, Selection::all());
+    let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(cancel)).job;
     rig.consumer(sub, 1, 2);
     assert_eq!(rig.offsets(), [0, 1]);
     let status = rig.queue.bulk_action_status(bulk_action).unwrap();
@@ -118,24 +110,14 @@ fn bulk_actions_of_every_kind_finish_after_the_level_is_raised() {
             topic: rig.queue.dead_topic("t", "s").unwrap(),
             source_topic: "t",
             subscription: "s",
-            filter: DeadFilter {
-                limit: Some(15),
-                ..DeadFilter::default()
-            },
+            filter: DeadFilter { limit: Some(15), ..DeadFilter::default() },
             rate_per_s,
             target: RedriveTarget::Subscription,
         });
-        let start = SqsQueueRecord::StartMove {
-            subscription: moved,
-            destination: Some(topic),
-            rate_per_s,
-        };
+        let start =
+            SqsQueueRecord::StartMove { subscription: moved, destination: Some(topic), rate_per_s };
         rig.apply(&Record::Labelled(Box::new(start)));
-        let cancel = plan(
-            &Collection::Subscription(cancelled),
-            Change::Cancel,
-            Selection::all(),
-        );
+        let cancel = plan(&Collection::Subscription(cancelled), Change::Cancel, Selection::all());
         rig.bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
             rate: BulkActionRate::PerSecond(10),
             ..cancel
@@ -151,24 +133,16 @@ fn bulk_actions_of_every_kind_finish_after_the_level_is_raised() {
         if restarts {
             rig.reload();
         }
-        assert_eq!(
-            (views(&rig.queue), rig.queue.running_bulk_actions().count()),
-            (before, 3)
-        );
+        assert_eq!((views(&rig.queue), rig.queue.running_bulk_actions().count()), (before, 3));
         for proposal in under_way.iter().flatten() {
             rig.enact(proposal, &mut Vec::new());
         }
         rig.run_for(3_000);
         let bulk_actions = rig.queue.list_bulk_actions(&Default::default());
         let results = Vec::from_iter(
-            bulk_actions
-                .iter()
-                .map(|bulk_action| (bulk_action.state, bulk_action.changed)),
+            bulk_actions.iter().map(|bulk_action| (bulk_action.state, bulk_action.changed)),
         );
-        assert_eq!(
-            results,
-            [15, 20, 20].map(|count| (BulkActionState::Finished, count))
-        );
+        assert_eq!(results, [15, 20, 20].map(|count| (BulkActionState::Finished, count)));
         assert_eq!(rig.queue.moves(moved)[0].state, MoveState::Completed);
         assert_eq!((rig.view(sub).ready, rig.view(sub).dead), (35, 5));
     }

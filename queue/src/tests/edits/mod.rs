@@ -27,10 +27,7 @@ fn a_due_time_beyond_30_days_needs_level_3_and_is_at_most_366_days_ahead() {
     ] {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
-        let message = Message {
-            delay_ms,
-            ..Message::new("x")
-        };
+        let message = Message { delay_ms, ..Message::new("x") };
         let outcome = rig.try_publish(topic, &[message]);
         let is_published = matches!(outcome, Outcome::Published { .. });
         assert_eq!(is_published, is_allowed, "{outcome:?}");
@@ -47,10 +44,7 @@ fn a_due_time_beyond_30_days_needs_level_3_and_is_at_most_366_days_ahead() {
 
 impl Rig {
     pub(super) fn publish_delayed(&mut self, topic: TopicId, count: usize) {
-        let message = Message {
-            delay_ms: HOUR_MS,
-            ..Message::new("x")
-        };
+        let message = Message { delay_ms: HOUR_MS, ..Message::new("x") };
         self.publish_messages(topic, &vec![message; count]);
     }
 
@@ -62,17 +56,9 @@ impl Rig {
         offsets: &[u64],
     ) -> Vec<EditResult> {
         let offsets: Vec<_> = offsets.iter().copied().map(Offset).collect();
-        let preview = self
-            .queue
-            .preview_edit(collection, &change, &offsets, self.now)
-            .unwrap();
-        let record = self
-            .queue
-            .edit_record(collection.clone(), change, &offsets, self.now);
-        assert_eq!(
-            self.apply(&record.unwrap()),
-            Outcome::Edited(preview.clone())
-        );
+        let preview = self.queue.preview_edit(collection, &change, &offsets, self.now).unwrap();
+        let record = self.queue.edit_record(collection.clone(), change, &offsets, self.now);
+        assert_eq!(self.apply(&record.unwrap()), Outcome::Edited(preview.clone()));
         preview.iter().map(|edited| edited.result).collect()
     }
 
@@ -87,9 +73,7 @@ impl Rig {
         let step = self.queue.next_step(bulk_action)?;
         let found = self.queue.select(&step.search, step.offsets_max, self.now);
         let offsets: Vec<_> = found.candidates.iter().map(|one| one.offset).collect();
-        self.queue
-            .step_record(bulk_action, &offsets, found.next, self.now)
-            .ok()
+        self.queue.step_record(bulk_action, &offsets, found.next, self.now).ok()
     }
 
     fn finish_bulk_action(&mut self, bulk_action: u64) -> BulkActionStatus {
@@ -105,17 +89,8 @@ impl Rig {
         selection: Selection,
     ) -> Vec<(u64, PendingState)> {
         let offsets = self.queue.offsets_of(collection);
-        let search = Search {
-            collection: collection.clone(),
-            selection,
-            change: None,
-            offsets,
-        };
-        let found = self
-            .queue
-            .select(&search, 100, self.now)
-            .candidates
-            .into_iter();
+        let search = Search { collection: collection.clone(), selection, change: None, offsets };
+        let found = self.queue.select(&search, 100, self.now).candidates.into_iter();
         found
             .map(|one| match one.row {
                 CandidateRow::Pending(message) => (one.offset.0, message.state),
@@ -129,11 +104,7 @@ impl Rig {
         let topic = self.topic("t");
         let sub = self.sub(topic, "s");
         self.publish(topic, count);
-        self.edit(
-            &Collection::Subscription(sub),
-            by_operator(),
-            &Vec::from_iter(0..count),
-        );
+        self.edit(&Collection::Subscription(sub), by_operator(), &Vec::from_iter(0..count));
         let dead = Collection::DeadLetters {
             topic: self.queue.dead_topic("t", "s").unwrap(),
             source_topic: "t".into(),
@@ -156,9 +127,7 @@ fn plan(collection: &Collection, change: Change, selection: Selection) -> BulkAc
 }
 
 fn by_operator() -> Change {
-    Change::DeadLetter {
-        operator: "ops".into(),
-    }
+    Change::DeadLetter { operator: "ops".into() }
 }
 
 /// Returns a subscription in which 0 is retrying, 1 leased, 2 acknowledged, 3 ready and 4 delayed.
@@ -179,22 +148,14 @@ fn messages_are_listed_by_state_and_last_failure() {
     use PendingState::{Delayed, Ready, Retrying};
     let mut rig = Rig::new();
     let (_, all) = one_of_each(&mut rig);
-    let expected = [
-        (0, Retrying),
-        (1, PendingState::Leased),
-        (3, Ready),
-        (4, Delayed),
-    ];
+    let expected = [(0, Retrying), (1, PendingState::Leased), (3, Ready), (4, Delayed)];
     assert_eq!(rig.listed(&all, Selection::all()), expected);
     for one in expected {
         assert_eq!(rig.listed(&all, Selection::all().state(one.1)), [one]);
     }
     assert_eq!(rig.listed(&all, Selection::all().code(5)), [(0, Retrying)]);
     assert_eq!(rig.listed(&all, Selection::all().code(0)), []);
-    assert_eq!(
-        rig.listed(&Collection::Delayed(TopicId(1)), Selection::all()),
-        [(4, Delayed)]
-    );
+    assert_eq!(rig.listed(&Collection::Delayed(TopicId(1)), Selection::all()), [(4, Delayed)]);
 }
 
 #[test]
@@ -202,10 +163,7 @@ fn cancel_finishes_every_waiting_message_without_a_dead_letter() {
     let mut rig = Rig::new();
     let (sub, all) = one_of_each(&mut rig);
     let results = rig.edit(&all, Change::Cancel, &[5, 0, 1, 2, 3, 4, 0]);
-    assert_eq!(
-        results,
-        [Changed, Leased, Finished, Changed, Changed, NotFound]
-    );
+    assert_eq!(results, [Changed, Leased, Finished, Changed, Changed, NotFound]);
     rig.ack(sub, 1, 1, 1);
     rig.grant(1, 10);
     assert_eq!(rig.run_for(2 * HOUR_MS), []);
@@ -238,10 +196,7 @@ fn a_rescheduled_message_is_not_delivered_before_its_new_time() {
     rig.ack(sub, 1, 1, 1);
     let later = Change::Reschedule(rig.now.plus_ms(2 * HOUR_MS));
     assert_eq!(rig.edit(&all, later, &[0, 3, 4]), [Changed; 3]);
-    assert_eq!(
-        [0, 3].map(|offset| rig.reasons(sub, offset).remove(0)),
-        ["backoff", "delayed"]
-    );
+    assert_eq!([0, 3].map(|offset| rig.reasons(sub, offset).remove(0)), ["backoff", "delayed"]);
     assert_eq!(rig.view(sub).scheduled, 3);
     rig.grant(1, 10);
     assert_eq!(rig.run_for(2 * HOUR_MS - 1), []);
@@ -259,10 +214,7 @@ fn at_level_2_a_seek_undoes_a_subscriptions_edits_except_dead_letters() {
     rig.edit(&all, Change::Cancel, &[1]);
     rig.edit(&all, Change::Reschedule(rig.now.plus_ms(HOUR_MS)), &[2]);
     rig.edit(&all, by_operator(), &[3]);
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::Earliest,
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::Earliest });
     rig.consumer(sub, 1, 10);
     assert_eq!(rig.offsets(), [0, 1, 2]);
 }
@@ -272,36 +224,22 @@ fn a_topics_cancel_holds_for_later_subscriptions_and_seeks_but_not_for_streams()
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let first = rig.sub(topic, "first");
-    let stream = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
+    let stream = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
     let stream = rig.sub_with(topic, "stream", stream);
     rig.publish(topic, 1);
     rig.publish_delayed(topic, 2);
     let delayed = Collection::Delayed(topic);
-    assert_eq!(
-        rig.edit(&delayed, Change::Cancel, &[0, 1, 3]),
-        [NotDelayed, Changed, NotFound]
-    );
-    assert_eq!(
-        rig.edit(&delayed, Change::RunNow, &[1, 2]),
-        [Finished, Changed]
-    );
+    assert_eq!(rig.edit(&delayed, Change::Cancel, &[0, 1, 3]), [NotDelayed, Changed, NotFound]);
+    assert_eq!(rig.edit(&delayed, Change::RunNow, &[1, 2]), [Finished, Changed]);
     rig.queue = Queue::restore(Options::default(), rig.queue.chunks().into_iter()).unwrap();
     rig.apply(&Record::Start { recovery_epoch: 1 });
     let second = rig.sub(topic, "second");
-    let seek = Record::SubscriptionSeek {
-        subscription: first,
-        to: StartPosition::Earliest,
-    };
+    let seek = Record::SubscriptionSeek { subscription: first, to: StartPosition::Earliest };
     assert_eq!(rig.queue.impact(&seek, rig.now).replayed, 0);
     rig.apply(&seek);
-    for (session, sub, expected) in [
-        (1, first, &[2, 0][..]),
-        (2, second, &[0, 2]),
-        (3, stream, &[0, 1, 2]),
-    ] {
+    for (session, sub, expected) in
+        [(1, first, &[2, 0][..]), (2, second, &[0, 2]), (3, stream, &[0, 1, 2])]
+    {
         rig.consumer(sub, session, 10);
         assert_eq!(rig.offsets(), expected);
     }
@@ -319,10 +257,7 @@ fn a_topics_reschedule_also_moves_a_subscriptions_own_due_time() {
     rig.consumer(early, 1, 1);
     assert_eq!(rig.offsets(), [0]);
     let later = Change::Reschedule(rig.now.plus_ms(2 * HOUR_MS));
-    assert_eq!(
-        rig.edit(&Collection::Delayed(topic), later, &[0, 1]),
-        [Leased, Changed]
-    );
+    assert_eq!(rig.edit(&Collection::Delayed(topic), later, &[0, 1]), [Leased, Changed]);
     rig.ack(early, 1, 0, 1);
     rig.grant(1, 10);
     assert_eq!(rig.run_for(2 * HOUR_MS - 1), []);
@@ -335,34 +270,19 @@ fn a_topics_reschedule_also_moves_a_subscriptions_own_due_time() {
 fn an_operators_dead_letter_keeps_the_history_and_counts_no_attempt() {
     let mut rig = Rig::new();
     let (_, all) = one_of_each(&mut rig);
-    let record = rig
-        .queue
-        .edit_record(all.clone(), by_operator(), &[Offset(0)], rig.now);
-    let Ok(Record::Steer(record)) = record else {
-        panic!()
-    };
-    let EditRecord::Edit { items, .. } = *record else {
-        panic!()
-    };
-    let history: Vec<_> = items[0]
-        .history
-        .iter()
-        .map(|item| (&*item.consumer, item.code))
-        .collect();
+    let record = rig.queue.edit_record(all.clone(), by_operator(), &[Offset(0)], rig.now);
+    let Ok(Record::Steer(record)) = record else { panic!() };
+    let EditRecord::Edit { items, .. } = *record else { panic!() };
+    let history: Vec<_> =
+        items[0].history.iter().map(|item| (&*item.consumer, item.code)).collect();
     assert_eq!(history, [("consumer-1", 5), ("ops", 5)]);
-    assert_eq!(
-        rig.edit(&all, by_operator(), &[0, 1, 4]),
-        [Changed, Leased, Changed]
-    );
+    assert_eq!(rig.edit(&all, by_operator(), &[0, 1, 4]), [Changed, Leased, Changed]);
     let letters = rig.dead_letters("t", "s").into_iter();
     let letters = letters.map(|(_, letter)| (letter.reason, letter.failures, letter.place.index.0));
     let index = rig.log.len() as u64;
     assert_eq!(
         Vec::from_iter(letters),
-        [
-            (DeadReason::Rejected, 1, index),
-            (DeadReason::Rejected, 0, index)
-        ]
+        [(DeadReason::Rejected, 1, index), (DeadReason::Rejected, 0, index)]
     );
 }
 
@@ -374,14 +294,8 @@ fn a_bulk_action_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
     rig.publish(topic, 600);
     rig.consumer(sub, 1, 1);
     assert_eq!(rig.offsets(), [0]);
-    let cancel = plan(
-        &Collection::Subscription(sub),
-        Change::Cancel,
-        Selection::all(),
-    );
-    let bulk_action = rig
-        .bulk_action_record(EditRecord::StartBulkAction(cancel))
-        .job;
+    let cancel = plan(&Collection::Subscription(sub), Change::Cancel, Selection::all());
+    let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(cancel)).job;
     rig.publish(topic, 5);
     let step = rig.next_step_record(bulk_action).unwrap();
     let status = rig.bulk_action_record(step.clone());
@@ -389,11 +303,7 @@ fn a_bulk_action_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
         (status.state, status.changed, status.skipped, status.percent),
         (BulkActionState::Running, 255, 1, 42)
     );
-    assert_eq!(
-        rig.bulk_action_record(step),
-        status,
-        "a repeated step changes nothing"
-    );
+    assert_eq!(rig.bulk_action_record(step), status, "a repeated step changes nothing");
     rig.queue = Queue::restore(Options::default(), rig.queue.chunks().into_iter()).unwrap();
     let status = rig.finish_bulk_action(bulk_action);
     assert_eq!(
@@ -406,14 +316,8 @@ fn a_bulk_action_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
 fn a_step_skips_a_message_that_no_longer_matches_and_a_cancelled_bulk_action_changes_nothing() {
     let mut rig = Rig::new();
     let (sub, all) = one_of_each(&mut rig);
-    let retrying = plan(
-        &all,
-        Change::Cancel,
-        Selection::all().state(PendingState::Retrying),
-    );
-    let bulk_action = rig
-        .bulk_action_record(EditRecord::StartBulkAction(retrying))
-        .job;
+    let retrying = plan(&all, Change::Cancel, Selection::all().state(PendingState::Retrying));
+    let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(retrying)).job;
     let step = rig.next_step_record(bulk_action).unwrap();
     rig.edit(&all, Change::RunNow, &[0]);
     let status = rig.bulk_action_record(step);
@@ -438,11 +342,8 @@ fn a_step_skips_a_message_that_no_longer_matches_and_a_cancelled_bulk_action_cha
 fn running_and_finished_bulk_actions_are_limited() {
     let mut rig = Rig::new();
     let (_, all) = one_of_each(&mut rig);
-    let start = Record::from(EditRecord::StartBulkAction(plan(
-        &all,
-        Change::RunNow,
-        Selection::all(),
-    )));
+    let start =
+        Record::from(EditRecord::StartBulkAction(plan(&all, Change::RunNow, Selection::all())));
     for _ in 0..64 {
         rig.bulk_action_record(start.clone());
     }
@@ -452,38 +353,22 @@ fn running_and_finished_bulk_actions_are_limited() {
         rig.bulk_action_record(start.clone());
     }
     assert_eq!(rig.finish_bulk_action(1).state, BulkActionState::Finished);
-    assert_eq!(
-        rig.queue.list_bulk_actions(&Default::default()).len(),
-        63 + 64
-    );
+    assert_eq!(rig.queue.list_bulk_actions(&Default::default()).len(), 63 + 64);
 }
 
 #[test]
 fn dead_letters_are_redriven_up_to_a_limit_and_purged_in_steps() {
     let mut rig = Rig::new();
     let (_, sub, dead) = rig.with_dead_letters(300);
-    let redrive = plan(
-        &dead,
-        Change::Redrive(RedriveTarget::Subscription),
-        Selection::all(),
-    );
+    let redrive = plan(&dead, Change::Redrive(RedriveTarget::Subscription), Selection::all());
     let bulk_action = rig
         .bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
             limit: Some(3),
             ..redrive
         }))
         .job;
-    assert_eq!(
-        (
-            rig.finish_bulk_action(bulk_action).changed,
-            rig.view(sub).ready
-        ),
-        (3, 3)
-    );
-    assert_eq!(
-        rig.queue.redrive_view(bulk_action).map(|view| view.done),
-        Some(3)
-    );
+    assert_eq!((rig.finish_bulk_action(bulk_action).changed, rig.view(sub).ready), (3, 3));
+    assert_eq!(rig.queue.redrive_view(bulk_action).map(|view| view.done), Some(3));
 
     let purge = Record::DeadPurge {
         topic: rig.queue.dead_topic("t", "s").unwrap(),
@@ -491,16 +376,8 @@ fn dead_letters_are_redriven_up_to_a_limit_and_purged_in_steps() {
         subscription: "s",
         filter: DeadFilter::default(),
     };
-    let bulk_action = rig
-        .bulk_action_record(rig.queue.stepped_purge(&purge).unwrap())
-        .job;
-    assert_eq!(
-        (
-            rig.finish_bulk_action(bulk_action).changed,
-            rig.view(sub).dead
-        ),
-        (297, 0)
-    );
+    let bulk_action = rig.bulk_action_record(rig.queue.stepped_purge(&purge).unwrap()).job;
+    assert_eq!((rig.finish_bulk_action(bulk_action).changed, rig.view(sub).dead), (297, 0));
     assert_eq!(rig.queue.stepped_purge(&purge), None);
 }
 
@@ -513,23 +390,10 @@ fn an_edited_copy_reaches_only_the_failed_subscription_and_only_once() {
     let mut resend = |offset, target| {
         rig.publish(topic, 1);
         let letter = (dead, Offset(offset));
-        rig.apply(
-            &EditRecord::Resent {
-                topic,
-                letter,
-                target,
-            }
-            .into(),
-        )
+        rig.apply(&EditRecord::Resent { topic, letter, target }.into())
     };
-    assert_eq!(
-        resend(0, RedriveTarget::Subscription),
-        Outcome::Resent(Offset(2))
-    );
-    assert_eq!(
-        code(&resend(0, RedriveTarget::Topic)),
-        Some(ErrorCode::OffsetOutOfRange)
-    );
+    assert_eq!(resend(0, RedriveTarget::Subscription), Outcome::Resent(Offset(2)));
+    assert_eq!(code(&resend(0, RedriveTarget::Topic)), Some(ErrorCode::OffsetOutOfRange));
     assert_eq!(resend(1, RedriveTarget::Topic), Outcome::Resent(Offset(4)));
     rig.consumer(sub, 1, 10);
     assert_eq!((rig.offsets(), rig.view(sub).dead), (vec![2, 4], 0));
@@ -544,16 +408,11 @@ fn a_bulk_action_leaves_the_messages_that_would_expire_before_their_new_time() {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");
-        let short_lived = Message {
-            ttl_ms: 60_000,
-            ..Message::new("x")
-        };
+        let short_lived = Message { ttl_ms: 60_000, ..Message::new("x") };
         rig.publish_messages(topic, &[Message::new("x"), short_lived]);
         let later = Change::Reschedule(rig.now.plus_ms(HOUR_MS));
         let plan = plan(&Collection::Subscription(sub), later, Selection::all());
-        let bulk_action = rig
-            .bulk_action_record(EditRecord::StartBulkAction(plan))
-            .job;
+        let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(plan)).job;
         let step = rig.next_step_record(bulk_action).unwrap();
         rig.bulk_action_record(step.clone());
         let status = rig.bulk_action_record(step);
@@ -582,9 +441,7 @@ fn handled_dead_letters_count_as_skipped_from_the_second_level_on() {
         });
         assert!(matches!(plain, Outcome::Redrive(view) if view.total == 1 + skipped));
         let plan = plan(&letters, Change::Redrive(target), Selection::all());
-        let bulk_action = rig
-            .bulk_action_record(EditRecord::StartBulkAction(plan))
-            .job;
+        let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(plan)).job;
         let status = rig.finish_bulk_action(bulk_action);
         assert_eq!((status.changed, status.skipped), (1, skipped));
     }
@@ -599,10 +456,8 @@ fn a_handled_dead_letter_is_not_resent() {
     rig.consumer(handler, 1, 10);
     assert_eq!(rig.offsets(), [0, 1]);
     rig.ack(handler, 1, 1, 1);
-    let destination = |offset| {
-        rig.queue
-            .resend_destination(dead, Offset(offset), RedriveTarget::Subscription)
-    };
+    let destination =
+        |offset| rig.queue.resend_destination(dead, Offset(offset), RedriveTarget::Subscription);
     assert!(destination(0).is_ok());
     let refusal = destination(1).unwrap_err();
     assert!(refusal.message.contains("has been handled"), "{refusal}");
@@ -639,18 +494,10 @@ fn an_edit_of_delayed_messages_is_limited_by_the_number_of_subscriptions() {
         rig.sub(topic, &format!("s{nth}"));
     }
     let delayed = Collection::Delayed(topic);
-    assert_eq!(
-        rig.edit(&delayed, Change::Cancel, &Vec::from_iter(0..500))
-            .len(),
-        500
-    );
+    assert_eq!(rig.edit(&delayed, Change::Cancel, &Vec::from_iter(0..500)).len(), 500);
     let offsets = Vec::from_iter((0..501).map(Offset));
-    let preview = rig
-        .queue
-        .preview_edit(&delayed, &Change::Cancel, &offsets, rig.now);
-    let record = rig
-        .queue
-        .edit_record(delayed, Change::Cancel, &offsets, rig.now);
+    let preview = rig.queue.preview_edit(&delayed, &Change::Cancel, &offsets, rig.now);
+    let record = rig.queue.edit_record(delayed, Change::Cancel, &offsets, rig.now);
     for refusal in [preview.unwrap_err(), record.unwrap_err()] {
         assert_eq!(refusal.code, ErrorCode::TooLarge);
         assert!(refusal.message.contains("at most 500"), "{refusal}");
@@ -662,41 +509,24 @@ fn edits_that_make_no_sense_are_refused() {
     let rig = Rig::new();
     let (delayed, month) = (Collection::Delayed(TopicId(1)), 30 * 24 * HOUR_MS);
     let resolve = |edit: Edit| {
-        rig.queue
-            .resolve_change(&delayed, &edit, "ops", rig.now)
-            .map_err(|error| error.code)
+        rig.queue.resolve_change(&delayed, &edit, "ops", rig.now).map_err(|error| error.code)
     };
     let after = |ms| Edit::reschedule_in(std::time::Duration::from_millis(ms));
-    assert_eq!(
-        resolve(after(month)),
-        Ok(Change::Reschedule(rig.now.plus_ms(month)))
-    );
+    assert_eq!(resolve(after(month)), Ok(Change::Reschedule(rig.now.plus_ms(month))));
     assert_eq!(resolve(after(u64::MAX)), Err(ErrorCode::InvalidPolicy));
-    for action in [
-        EditAction::Reschedule,
-        EditAction::DeadLetter,
-        EditAction::Purge,
-        EditAction::Unknown,
-    ] {
+    for action in
+        [EditAction::Reschedule, EditAction::DeadLetter, EditAction::Purge, EditAction::Unknown]
+    {
         assert_eq!(resolve(action.into()), Err(ErrorCode::Malformed));
     }
-    let too_many = rig.queue.edit_record(
-        delayed.clone(),
-        Change::Cancel,
-        &[Offset(0); 1_001],
-        rig.now,
-    );
+    let too_many =
+        rig.queue.edit_record(delayed.clone(), Change::Cancel, &[Offset(0); 1_001], rig.now);
     assert_eq!(too_many.unwrap_err().code, ErrorCode::TooLarge);
 }
 
 #[test]
 fn edit_records_have_these_bytes() {
-    let items = || {
-        vec![crate::internal::EditItem {
-            offset: Offset(7),
-            history: Vec::new(),
-        }]
-    };
+    let items = || vec![crate::internal::EditItem { offset: Offset(7), history: Vec::new() }];
     let dead = Collection::DeadLetters {
         topic: TopicId(2),
         source_topic: "t".into(),
@@ -707,17 +537,10 @@ fn edit_records_have_these_bytes() {
         rate: BulkActionRate::PerSecond(9),
         ..plan(&dead, Change::Purge, Selection::all().code(6))
     };
-    let edit = |collection, change| EditRecord::Edit {
-        collection,
-        change,
-        items: items(),
-    };
+    let edit = |collection, change| EditRecord::Edit { collection, change, items: items() };
     let golden: [(EditRecord, &[u8]); 8] = [
         (
-            edit(
-                Collection::Delayed(TopicId(2)),
-                Change::Reschedule(Timestamp(5)),
-            ),
+            edit(Collection::Delayed(TopicId(2)), Change::Reschedule(Timestamp(5))),
             &[0, 0, 2, 1, 5, 1, 7, 0],
         ),
         (
@@ -729,11 +552,7 @@ fn edit_records_have_these_bytes() {
             b"\x01\x01t\x01\x01s\x02\x02\x01t\x01s\x05\x06\x01\x03\x03\x01\x01\x06\x01\x08\x01\x09",
         ),
         (
-            EditRecord::BulkActionStep {
-                bulk_action: 4,
-                items: items(),
-                next: Offset(8),
-            },
+            EditRecord::BulkActionStep { bulk_action: 4, items: items(), next: Offset(8) },
             &[2, 4, 1, 7, 0, 8],
         ),
         (EditRecord::CancelBulkAction { bulk_action: 4 }, &[3, 4]),

@@ -16,10 +16,7 @@ impl Rig {
         rules: SubscriptionRules,
     ) -> Outcome {
         let patch = SubscriptionPatch::default();
-        let update = Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        };
+        let update = Record::SubscriptionUpdate { subscription, patch };
         self.apply(&update.with_rules(Rules::Subscription(rules)).unwrap())
     }
 
@@ -29,11 +26,7 @@ impl Rig {
 
     pub(super) fn reasons(&self, sub: SubscriptionId, offset: u64) -> Vec<String> {
         let explanation = self.queue.explain(sub, Offset(offset), self.now).unwrap();
-        explanation
-            .reasons
-            .into_iter()
-            .map(|reason| reason.code)
-            .collect()
+        explanation.reasons.into_iter().map(|reason| reason.code).collect()
     }
 
     /// Runs for `ms` with session 1 settling each delivery at once. Returns the time and offset of each.
@@ -82,11 +75,7 @@ fn with_rules(
 }
 
 fn two_attempts() -> SubscriptionConfig {
-    SubscriptionConfig {
-        max_attempts: 2,
-        max_deliveries: 2,
-        ..plain()
-    }
+    SubscriptionConfig { max_attempts: 2, max_deliveries: 2, ..plain() }
 }
 
 /// The code of `nack()`.
@@ -111,16 +100,9 @@ fn neither_a_restart_nor_a_seek_grants_a_new_burst() {
     rig.restart_from_snapshot();
     let to = StartPosition::Earliest;
     rig.apply(&Record::SubscriptionSeek { subscription, to });
-    assert_eq!(
-        rig.take(subscription, crate::internal::LeaseKind::Native, 1_000),
-        []
-    );
+    assert_eq!(rig.take(subscription, crate::internal::LeaseKind::Native, 1_000), []);
     rig.wait(60_000);
-    assert_eq!(
-        rig.take(subscription, crate::internal::LeaseKind::Native, 1_000)
-            .len(),
-        1
-    );
+    assert_eq!(rig.take(subscription, crate::internal::LeaseKind::Native, 1_000).len(), 1);
 }
 
 #[test]
@@ -135,20 +117,11 @@ fn a_faster_rate_applies_at_once_and_a_removed_one_frees_the_backlog() {
 
 #[test]
 fn an_outage_kills_nothing_and_the_backlog_drains_in_growing_steps() {
-    let (mut rig, sub) = with_rules(
-        two_attempts(),
-        SubscriptionRules::new().breaker_codes([DOWN]),
-        40,
-    );
+    let (mut rig, sub) =
+        with_rules(two_attempts(), SubscriptionRules::new().breaker_codes([DOWN]), 40);
     let seen = rig.work(sub, 600_000, |_| false);
-    let probes: Vec<_> = seen[40..46]
-        .iter()
-        .map(|(ms, offset)| (ms / 1_000, *offset))
-        .collect();
-    assert_eq!(
-        probes,
-        [(5, 0), (15, 1), (35, 2), (75, 3), (135, 4), (195, 5)]
-    );
+    let probes: Vec<_> = seen[40..46].iter().map(|(ms, offset)| (ms / 1_000, *offset)).collect();
+    assert_eq!(probes, [(5, 0), (15, 1), (35, 2), (75, 3), (135, 4), (195, 5)]);
     assert_eq!((rig.breaker(sub).as_str(), rig.view(sub).dead), ("open", 0));
     assert_eq!(rig.reasons(sub, 39), ["breaker_open"]);
 
@@ -157,8 +130,7 @@ fn an_outage_kills_nothing_and_the_backlog_drains_in_growing_steps() {
     while let got @ [_, ..] = &rig.run()[..] {
         steps.push(got.len());
         assert!(got.iter().all(|one| one.attempt == 1));
-        got.iter()
-            .for_each(|one| drop(rig.ack(sub, 1, one.offset, one.delivery)));
+        got.iter().for_each(|one| drop(rig.ack(sub, 1, one.offset, one.delivery)));
     }
     assert_eq!(steps, [1, 4, 8, 16, 11]);
     assert_eq!(rig.breaker(sub), "closed");
@@ -173,34 +145,21 @@ fn only_different_messages_that_fail_with_no_ack_between_them_open_the_breaker()
     rig.publish(topic, 1);
     rig.work(sub, 0, |_| false);
     assert_eq!(rig.breaker(sub), "open");
-    assert_eq!(
-        rig.queue.explain(sub, Offset(6), rig.now).unwrap().failures,
-        1
-    );
+    assert_eq!(rig.queue.explain(sub, Offset(6), rig.now).unwrap().failures, 1);
     rig.publish(topic, 1);
-    assert_eq!(
-        rig.work(sub, 5_001, |_| true)[0].1,
-        7,
-        "a new message is the first probe"
-    );
+    assert_eq!(rig.work(sub, 5_001, |_| true)[0].1, 7, "a new message is the first probe");
 }
 
 #[test]
 fn three_probes_close_the_breaker_and_a_message_that_still_fails_cannot_open_it_again() {
-    let (mut rig, sub) = with_rules(
-        two_attempts(),
-        SubscriptionRules::new().breaker_codes([DOWN]),
-        1,
-    );
+    let (mut rig, sub) =
+        with_rules(two_attempts(), SubscriptionRules::new().breaker_codes([DOWN]), 1);
     rig.work(sub, 0, |_| false);
     rig.publish(rig.queue.topic_id("t").unwrap(), 100);
     let seen = rig.work(sub, 7_000, |offset| offset > 0);
     assert_eq!(seen[..4], [(5_000, 1), (5_000, 2), (5_000, 3), (5_000, 0)]);
     let view = rig.view(sub);
-    assert_eq!(
-        (view.backlog, view.dead, rig.breaker(sub).as_str()),
-        (0, 1, "closed")
-    );
+    assert_eq!((view.backlog, view.dead, rig.breaker(sub).as_str()), (0, 1, "closed"));
 }
 
 #[test]
@@ -242,10 +201,7 @@ fn a_suspect_that_fails_as_a_probe_does_not_take_the_next_probes() {
         rig.consumer(sub, 1, 100);
     }
     let probes = rig.work(sub, 40_000, |_| false);
-    assert_eq!(
-        probes.iter().map(|(_, offset)| *offset).collect::<Vec<_>>(),
-        [0, 1, 2]
-    );
+    assert_eq!(probes.iter().map(|(_, offset)| *offset).collect::<Vec<_>>(), [0, 1, 2]);
 }
 
 #[test]
@@ -261,18 +217,12 @@ fn opening_calls_back_prefetched_messages_and_refuses_leases_that_were_proposed(
     assert_eq!(rig.run(), []);
     assert_eq!((rig.view(sub).in_flight, rig.view(sub).ready), (1, 5));
     rig.ack(sub, 1, 1, 1);
-    assert_eq!(
-        rig.breaker(sub),
-        "open",
-        "an ack that is no probe's proves nothing"
-    );
+    assert_eq!(rig.breaker(sub), "open", "an ack that is no probe's proves nothing");
 }
 
 #[test]
 fn a_queue_of_only_bad_messages_empties_once_the_outage_has_lasted_too_long() {
-    let rules = SubscriptionRules::new()
-        .breaker_codes([DOWN])
-        .breaker_max_ms(300_000);
+    let rules = SubscriptionRules::new().breaker_codes([DOWN]).breaker_max_ms(300_000);
     let (mut rig, sub) = with_rules(two_attempts(), rules, 2);
     rig.work(sub, 299_000, |_| false);
     assert_eq!(rig.view(sub).dead, 0);
@@ -287,10 +237,7 @@ fn an_outage_survives_a_restart_and_ends_by_a_resume_or_with_its_rule() {
     rig.work(subscription, 0, |_| false);
     rig.end(1);
     rig.restart_from_snapshot();
-    assert_eq!(
-        rig.reasons(subscription, 0),
-        ["breaker_open", "no_consumer"]
-    );
+    assert_eq!(rig.reasons(subscription, 0), ["breaker_open", "no_consumer"]);
     rig.apply(&Record::SubscriptionResume { subscription });
     rig.granted.clear();
     rig.consumer(subscription, 1, 100);
@@ -315,10 +262,7 @@ fn a_stream_subscription_refuses_these_rules() {
 fn an_explanation_gives_every_reason_that_holds() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_in_flight: 1,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_in_flight: 1, ..plain() };
     let subscription = rig.sub_with(topic, "s", config);
     let mut delayed = Message::new("x");
     delayed.delay_ms = 60_000;
@@ -330,10 +274,7 @@ fn an_explanation_gives_every_reason_that_holds() {
     rig.nack(subscription, 1, 0, 1);
     rig.run();
     rig.apply(&Record::SubscriptionPause { subscription });
-    assert_eq!(
-        rig.reasons(subscription, 0),
-        ["backoff", "paused", "max_in_flight", "no_credit"]
-    );
+    assert_eq!(rig.reasons(subscription, 0), ["backoff", "paused", "max_in_flight", "no_credit"]);
     assert_eq!(rig.reasons(subscription, 1), [""; 0], "it is leased");
     let failed = rig.queue.explain(subscription, Offset(0), rig.now).unwrap();
     assert_eq!((failed.failures, failed.history[0].code), (1, DOWN));
@@ -351,11 +292,7 @@ fn a_late_delete_finishes_a_message_whose_timeout_an_outage_left_uncounted() {
     let hidden = rig.take_leases(sub, LeaseKind::Visibility, 10)[0];
     rig.publish(topic, 1);
     let failed = rig.take_leases(sub, LeaseKind::Native, 1_000)[0];
-    let nack = Settlement::Nack {
-        delay_ms: None,
-        code: DOWN,
-        reason: String::new(),
-    };
+    let nack = Settlement::Nack { delay_ms: None, code: DOWN, reason: String::new() };
     rig.act(sub, failed, nack).unwrap();
     rig.wait(10);
     rig.run();
@@ -379,17 +316,12 @@ fn a_late_change_of_visibility_in_an_outage_does_not_lower_the_receive_count() {
     }
     rig.publish(rig.queue.topic_id("t").unwrap(), 1);
     let failed = rig.take_leases(subscription, Native, 1_000)[0];
-    let nack = Settlement::Nack {
-        delay_ms: Some(60_000),
-        code: DOWN,
-        reason: String::new(),
-    };
+    let nack = Settlement::Nack { delay_ms: Some(60_000), code: DOWN, reason: String::new() };
     rig.act(subscription, failed, nack).unwrap();
     // The outage leaves the third receive uncounted, however often its timeout runs out.
     for _ in 0..3 {
         rig.run_for(10);
-        rig.act(subscription, hidden, Settlement::Hide { ms: 10 })
-            .unwrap();
+        rig.act(subscription, hidden, Settlement::Hide { ms: 10 }).unwrap();
         rig.restart_from_snapshot();
     }
     rig.run_for(10);
@@ -430,8 +362,7 @@ fn settlements_without_a_breaker_do_not_reach_its_code() {
     rig.ack(sub, 1, 1, 1);
     rig.end(1);
     let hidden = rig.take_leases(sub, crate::internal::LeaseKind::Visibility, 10)[0];
-    rig.act(sub, hidden, crate::internal::Settlement::Delete)
-        .unwrap();
+    rig.act(sub, hidden, crate::internal::Settlement::Delete).unwrap();
     assert_eq!(rig.view(sub).backlog, 0);
     assert_eq!(rig.queue.subscriptions[&sub].flow, Default::default());
 }
@@ -446,11 +377,7 @@ fn an_open_breaker_names_the_failure_that_opened_it() {
     let failure = opened_by(&rig).unwrap();
     assert_eq!((failure.code, &*failure.outcome), (DOWN, "nack"));
     assert!(!failure.error.is_empty());
-    assert_eq!(
-        failure.at.ms_since(opened_at),
-        0,
-        "probes do not replace it"
-    );
+    assert_eq!(failure.at.ms_since(opened_at), 0, "probes do not replace it");
     let flow = &rig.queue.subscriptions[&sub].flow;
     let restored = crate::state::subscription::flow::Flow::decode(&flow.encode());
     assert_eq!(restored.as_ref(), Some(flow));

@@ -16,21 +16,12 @@ impl Tenants {
     fn new(level: Level, max_in_flight: u32, rules: SubscriptionRules) -> Self {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
-        let config = SubscriptionConfig {
-            max_attempts: 1,
-            max_in_flight,
-            ..plain()
-        };
+        let config = SubscriptionConfig { max_attempts: 1, max_in_flight, ..plain() };
         let sub = rig.sub_with(topic, "s", config);
         assert_eq!(rig.set_rules(sub, rules), Outcome::Done);
         rig.consumer(sub, 1, 100_000);
         let keys = Vec::new();
-        Self {
-            rig,
-            topic,
-            sub,
-            keys,
-        }
+        Self { rig, topic, sub, keys }
     }
 
     fn fair(rules: SubscriptionRules) -> Self {
@@ -52,8 +43,7 @@ impl Tenants {
         let keys = &self.keys;
         let succeeds = |offset: u64| !keys[offset as usize].starts_with("down");
         let seen = self.rig.work(self.sub, ms, succeeds).into_iter();
-        seen.map(|(ms, offset)| (ms, &*keys[offset as usize]))
-            .collect()
+        seen.map(|(ms, offset)| (ms, &*keys[offset as usize])).collect()
     }
 
     fn recover(&mut self, ms: u64) {
@@ -107,10 +97,7 @@ fn at_the_first_level_an_ack_hides_the_failures_of_lower_offsets() {
 #[test]
 fn the_breaker_opens_for_delayed_messages_that_a_later_one_has_passed() {
     let mut tenants = Tenants::new(Level::NEWEST, 1_000, after(5));
-    let delayed = Message {
-        delay_ms: 1_000,
-        ..Message::new("x")
-    };
+    let delayed = Message { delay_ms: 1_000, ..Message::new("x") };
     tenants.send_like("down", 100, delayed);
     tenants.send("up", 1);
     tenants.work(60_000);
@@ -192,10 +179,7 @@ fn an_outage_of_more_keys_than_can_be_tracked_kills_nothing_and_ends() {
         tenants.send(&format!("down-{nth}"), 1);
     }
     tenants.work(600_000);
-    let outages = &tenants.rig.queue.subscriptions[&tenants.sub]
-        .flow
-        .keys
-        .outages;
+    let outages = &tenants.rig.queue.subscriptions[&tenants.sub].flow.keys.outages;
     assert_eq!(outages.len(), KEY_OUTAGES_MAX);
     assert_eq!(tenants.backlog_and_dead(), (count, 0));
     tenants.recover(120_000);
@@ -219,17 +203,13 @@ fn a_keys_outage_survives_a_restart_and_ends_by_a_resume_or_with_fair_sharing() 
     tenants.work(0);
     tenants.rig.restart_from_snapshot();
     assert_eq!(tenants.status(), ("open".into(), Some(1)));
-    tenants
-        .rig
-        .apply(&Record::SubscriptionResume { subscription });
+    tenants.rig.apply(&Record::SubscriptionResume { subscription });
     assert_eq!(tenants.status(), ("closed".into(), None));
 
     let mut tenants = Tenants::fair(at_code());
     tenants.send("down", 10);
     tenants.work(0);
-    tenants
-        .rig
-        .set_rules(tenants.sub, SubscriptionRules::new().fair(false));
+    tenants.rig.set_rules(tenants.sub, SubscriptionRules::new().fair(false));
     assert_eq!(tenants.status(), ("closed".into(), None));
 }
 

@@ -27,18 +27,12 @@ fn keys_and_delays_that_could_change_when_a_job_runs_are_refused() {
     let (home, work) = (flows.home, flows.work);
     let of_part = |change: fn(Message) -> Message| after(home, vec![with(job(work), change)]);
     let of_follow_up = |line, change: fn(Message) -> Message| with(after(line, vec![]), change);
-    let delayed = |message| Message {
-        delay_ms: 5,
-        ..message
-    };
+    let delayed = |message| Message { delay_ms: 5, ..message };
     for (tree, reason) in [
         (of_part(|it| it.with_unique_key("k")), "unique key"),
         (of_part(|it| it.with_idempotency_key("k")), "idempotency"),
         (of_part(|it| it.with_coalesce_key("k")), "coalesce key"),
-        (
-            of_follow_up(home, |it| it.with_coalesce_key("k")),
-            "coalesce key",
-        ),
+        (of_follow_up(home, |it| it.with_coalesce_key("k")), "coalesce key"),
         (of_follow_up(home, delayed), "cannot have a delay"),
         (of_follow_up(ordered, |it| it.key("k")), "ordered by key"),
         (joining(job(work)), "only a part of a group"),
@@ -59,10 +53,7 @@ fn a_member_needs_a_queue_that_will_run_it() {
     let mut flows = Flows::new();
     let rules = SubscriptionRules::new().filter(Filter::new(["kind=a"]).unwrap());
     let filtered = flows.line("filtered", TopicConfig::default(), rules);
-    let stream = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
+    let stream = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
     let (home, work) = (flows.home, flows.work);
     flows.rig.sub_with(work.topic, "stream", stream);
     let dead = flows.rig.queue.dead_topic("work", "run").unwrap();
@@ -136,9 +127,7 @@ fn of_two_requests_with_one_key_in_a_log_entry_only_the_first_has_parts() {
     });
     // The subscription of the parts goes between their admission and their record.
     let subscription = work.sub;
-    flows
-        .rig
-        .apply(&Record::SubscriptionDelete { subscription });
+    flows.rig.apply(&Record::SubscriptionDelete { subscription });
     let appended = records.map(|record| flows.rig.apply(&record.unwrap()).appended().len());
     assert_eq!(appended, [2, 0]);
     assert_eq!(flows.error(home, 0), "1 of 1 part was removed");
@@ -184,10 +173,7 @@ fn the_bytes_of_the_records_never_change_and_a_part_needs_its_follow_up() {
         key: parent.map(|_| 9),
         wait,
     };
-    let wait = Wait {
-        timeout_ms: 5,
-        is_partial: true,
-    };
+    let wait = Wait { timeout_ms: 5, is_partial: true };
     let mut group = GroupRecord {
         ack: None,
         outputs: vec![AckOutput {
@@ -196,10 +182,7 @@ fn the_bytes_of_the_records_never_change_and_a_part_needs_its_follow_up() {
             bytes: 1,
             check: KeyCheck::default(),
         }],
-        members: vec![
-            member(1, None, Some(wait)),
-            member(0, Some(Parent::Listed(0)), None),
-        ],
+        members: vec![member(1, None, Some(wait)), member(0, Some(Parent::Listed(0)), None)],
         messages: b"m",
     };
     let bytes_of = |record: Record<'_>| {
@@ -208,15 +191,10 @@ fn the_bytes_of_the_records_never_change_and_a_part_needs_its_follow_up() {
         bytes
     };
     let bytes = bytes_of(Record::Group(Box::new(group.clone())));
-    let trailer = [
-        0, 1, 7, 2, 1, 0, 0, 2, 1, 3, 0, 0, 1, 5, 1, 0, 3, 1, 0, 0, 1, 9, 0,
-    ];
+    let trailer = [0, 1, 7, 2, 1, 0, 0, 2, 1, 3, 0, 0, 1, 5, 1, 0, 3, 1, 0, 0, 1, 9, 0];
     assert_eq!(bytes[32..], [b"m", &trailer[..]].concat());
     assert!(Record::decode(98, &bytes).is_ok());
-    assert_eq!(
-        Record::decode(99, &[0]),
-        Ok(Record::Groups(GroupsRecord::Step))
-    );
+    assert_eq!(Record::decode(99, &[0]), Ok(Record::Groups(GroupsRecord::Step)));
     group.members.reverse();
     assert!(Record::decode(98, &bytes_of(Record::Group(Box::new(group)))).is_err());
 }

@@ -64,19 +64,12 @@ fn no_new_due_time_starts_a_waiting_follow_up() {
 #[test]
 fn at_level_5_no_seek_returns_a_follow_up_that_has_been_skipped() {
     let mut flows = Flows::on(Rig::at(Level::Outages));
-    let (home, work) = (
-        flows.line("kept", retaining(), SubscriptionRules::new()),
-        flows.work,
-    );
+    let (home, work) = (flows.line("kept", retaining(), SubscriptionRules::new()), flows.work);
     flows.start(after(home, vec![]));
     flows.start(after(home, vec![job(work)]));
     assert_eq!(flows.work_off(home, &[]), [0]);
     flows.seek(home, StartPosition::Earliest);
-    assert_eq!(
-        flows.work_off(home, &[]),
-        [0],
-        "one that has run is replayed"
-    );
+    assert_eq!(flows.work_off(home, &[]), [0], "one that has run is replayed");
     flows.seek(home, StartPosition::Latest);
     flows.seek(home, StartPosition::Earliest);
     assert_eq!(flows.work_off(home, &[]), [0]);
@@ -89,14 +82,8 @@ fn at_level_5_no_seek_returns_a_follow_up_that_has_been_skipped() {
 #[test]
 fn no_other_subscription_gets_a_waiting_follow_up() {
     let mut flows = Flows::new();
-    let (home, work) = (
-        flows.line("kept", retaining(), SubscriptionRules::new()),
-        flows.work,
-    );
-    let beside = |flows: &mut Flows, name| Line {
-        sub: flows.rig.sub(home.topic, name),
-        ..home
-    };
+    let (home, work) = (flows.line("kept", retaining(), SubscriptionRules::new()), flows.work);
+    let beside = |flows: &mut Flows, name| Line { sub: flows.rig.sub(home.topic, name), ..home };
     let earlier = beside(&mut flows, "earlier");
     flows.start(after(home, vec![job(work), job(home)]));
     let later = beside(&mut flows, "later");
@@ -123,9 +110,7 @@ fn at_level_5_deleting_the_queue_of_a_redriven_follow_up_leaves_no_copy_to_run()
     flows.pass(1);
     flows.redrive(home, 0);
     let subscription = home.sub;
-    flows
-        .rig
-        .apply(&Record::SubscriptionDelete { subscription });
+    flows.rig.apply(&Record::SubscriptionDelete { subscription });
     let sub = flows.rig.sub(home.topic, "run");
     assert_eq!(flows.work_off(Line { sub, ..home }, &[]), NONE);
 }
@@ -171,10 +156,7 @@ fn redriving_a_follow_up_repeats_only_what_failed_at_every_level() {
     let mut flows = Flows::new();
     let (home, work) = (flows.home, flows.work);
     let inner = after(home, vec![job(work); 20]);
-    flows.start(within(
-        DAY_MS,
-        after(home, vec![inner, job(work), job(work)]),
-    ));
+    flows.start(within(DAY_MS, after(home, vec![inner, job(work), job(work)])));
     let failing = Vec::from_iter((3..15).chain([21]));
     flows.work_off(work, &failing);
     assert_eq!(flows.error(home, 1), "12 of 20 parts died");
@@ -204,10 +186,7 @@ fn at_level_5_a_redriven_follow_up_dies_again_if_a_part_cannot_return() {
 #[test]
 fn the_redrive_of_parts_waits_for_room_in_their_topic() {
     let mut flows = Flows::new();
-    let (home, small) = (
-        flows.home,
-        flows.line("small", holding(2), SubscriptionRules::new()),
-    );
+    let (home, small) = (flows.home, flows.line("small", holding(2), SubscriptionRules::new()));
     flows.start(after(home, vec![job(small); 2]));
     flows.work_off(small, &[0, 1]);
     flows.rig.append(small.topic, &[Message::new("x")]).unwrap();
@@ -224,35 +203,22 @@ fn the_redrive_of_parts_waits_for_room_in_their_topic() {
 fn cancelling_a_follow_up_cancels_its_unfinished_parts_at_every_level() {
     let mut flows = Flows::new();
     let (home, work) = (flows.home, flows.work);
-    let parts = vec![
-        after(home, vec![job(work); 20]),
-        within(1, after(home, vec![job(work)])),
-        job(work),
-    ];
+    let parts =
+        vec![after(home, vec![job(work); 20]), within(1, after(home, vec![job(work)])), job(work)];
     flows.start(after(home, parts));
     flows.pass(1);
     let running = flows.take(work);
     flows.ack(work, running[0]);
     assert_eq!(flows.edit(home, Change::Cancel, 0), Changed);
     flows.round();
-    assert!(
-        flows.rig.view(work.sub).backlog > 0,
-        "one step is not enough"
-    );
+    assert!(flows.rig.view(work.sub).backlog > 0, "one step is not enough");
     flows.rig.restart_from_snapshot();
     assert_eq!(flows.counts(home, 1), "1 of 20, 19 removed");
     assert_eq!(flows.counts(home, 0), "0 of 3, 1 dead, 2 removed");
-    assert_eq!(
-        [home, work].map(|it| flows.rig.view(it.sub).backlog),
-        [0, 0]
-    );
+    assert_eq!([home, work].map(|it| flows.rig.view(it.sub).backlog), [0, 0]);
     let join = flows.send(Some((work, running[1])), vec![joining(job(work))]);
     assert_eq!(join.unwrap_err().code, ErrorCode::LeaseLost);
-    let part = flows
-        .rig
-        .queue
-        .explain(work.sub, Offset(19), flows.rig.now)
-        .unwrap();
+    let part = flows.rig.queue.explain(work.sub, Offset(19), flows.rig.now).unwrap();
     assert_eq!(part.outcome, Some(MessageOutcome::Cancelled));
     assert_eq!(part.finished_by.as_deref(), Some("ops"));
 }
@@ -271,12 +237,7 @@ fn a_cancel_needs_the_right_to_every_topic_that_it_reaches() {
     assert!(check(0, &full).is_ok() && check(2, &limited).is_ok());
 
     // A record without rights reaches nothing.
-    let record = queue.edit_record(
-        collection.clone(),
-        Change::Cancel,
-        &[Offset(2)],
-        flows.rig.now,
-    );
+    let record = queue.edit_record(collection.clone(), Change::Cancel, &[Offset(2)], flows.rig.now);
     let Outcome::Edited(results) = flows.rig.apply(&record.unwrap()) else {
         panic!("the edit was refused");
     };
@@ -312,10 +273,7 @@ fn a_bulk_redrive_skips_a_follow_up_whose_parts_it_may_not_reach() {
     flows.start_with(1);
     flows.work_off(work, &[0]);
     flows.redrive_all(home, &token(&["admin:home"]));
-    assert_eq!(
-        [home, work].map(|it| flows.state(it, 0)),
-        [MessageState::Dead; 2]
-    );
+    assert_eq!([home, work].map(|it| flows.state(it, 0)), [MessageState::Dead; 2]);
     flows.redrive_all(home, &TokenLimits::default());
     assert_eq!(flows.work_off(work, &[]), [0]);
     assert_eq!(flows.work_off(home, &[]), [0]);

@@ -9,17 +9,9 @@ fn a_follow_up_waits_for_the_parts_that_its_last_part_adds() {
     let (home, work) = (flows.home, flows.work);
     flows.start_with(1);
     let lease = Some((work, flows.take(work)[0]));
-    let outputs = vec![
-        joining(job(work)),
-        job(work),
-        joining(after(work, vec![job(home)])),
-    ];
+    let outputs = vec![joining(job(work)), job(work), joining(after(work, vec![job(home)]))];
     let sent = flows.send(lease, outputs.clone()).unwrap();
-    assert_eq!(
-        flows.send(lease, outputs).unwrap(),
-        sent,
-        "a resend adds nothing"
-    );
+    assert_eq!(flows.send(lease, outputs).unwrap(), sent, "a resend adds nothing");
     assert_eq!(flows.counts(home, 0), "1 of 3");
     assert_eq!(flows.work_off(work, &[]), [1, 2]);
     assert_eq!(flows.work_off(home, &[]), [1]);
@@ -35,9 +27,7 @@ fn an_ordinary_job_may_start_a_group_with_its_ack_but_not_join_one() {
     let lease = Some((home, flows.take(home)[0]));
     let error = flows.send(lease, vec![joining(job(work))]).unwrap_err();
     assert_eq!(error.code, ErrorCode::Malformed);
-    flows
-        .send(lease, vec![after(home, vec![job(work)])])
-        .unwrap();
+    flows.send(lease, vec![after(home, vec![job(work)])]).unwrap();
     assert_eq!(flows.state(home, 0), MessageState::Acked);
     assert!(flows.is_waiting(home, 1));
 }
@@ -65,10 +55,7 @@ fn a_part_key_is_held_for_the_life_of_its_own_group() {
 #[test]
 fn joins_may_overshoot_their_own_full_topic_like_any_output_of_an_ack() {
     let mut flows = Flows::new();
-    let (home, small) = (
-        flows.home,
-        flows.line("small", holding(2), SubscriptionRules::new()),
-    );
+    let (home, small) = (flows.home, flows.line("small", holding(2), SubscriptionRules::new()));
     flows.start(after(home, vec![job(small); 2]));
     let leases = flows.take(small);
     let joins = vec![joining(job(small)); 2];
@@ -136,8 +123,5 @@ fn a_join_gets_the_same_offsets_after_the_entry_of_its_group_is_lost() {
         replay(&mut whole, logged);
     }
     queue.check_invariants();
-    assert_eq!(
-        [&whole, &queue].map(|it| it.topics[&work.topic].next),
-        [2, 2]
-    );
+    assert_eq!([&whole, &queue].map(|it| it.topics[&work.topic].next), [2, 2]);
 }

@@ -39,9 +39,7 @@ fn a_waiting_follow_up_is_delayed_until_its_deadline_and_holds_up_no_other_job()
     let mut flows = Flows::new();
     let (home, work) = (flows.home, flows.work);
     flows.register(home);
-    flows
-        .rig
-        .set_rules(home.sub, SubscriptionRules::new().max_retrying(1));
+    flows.rig.set_rules(home.sub, SubscriptionRules::new().max_retrying(1));
     let sent = flows.rig.now.next();
     flows.start(within(DAY_MS, after(home, vec![job(work)])));
     flows.start_with(1);
@@ -50,33 +48,18 @@ fn a_waiting_follow_up_is_delayed_until_its_deadline_and_holds_up_no_other_job()
     let counts = queue.state_counts(home.topic, Some(home.sub), now);
     assert_eq!((counts.ready, counts.delayed, counts.retrying), (0, 2, 0));
     let view = flows.rig.view(home.sub);
-    assert_eq!(
-        (queue.runnable(&view, now), view.oldest_ready_ms),
-        (0, None)
-    );
-    let late = TaskView {
-        late_after_ms: Some(1),
-        ..TaskView::default()
-    };
+    assert_eq!((queue.runnable(&view, now), view.oldest_ready_ms), (0, None));
+    let late = TaskView { late_after_ms: Some(1), ..TaskView::default() };
     let tasks = queue.task_statuses(home.sub, &late, now);
     let task = tasks.iter().find(|it| it.task.is_some()).unwrap();
-    assert_eq!(
-        (task.delayed, task.retrying, task.problems.len()),
-        (2, 0, 0)
-    );
+    assert_eq!((task.delayed, task.retrying, task.problems.len()), (2, 0, 0));
     let explanation = queue.explain(home.sub, Offset(0), now).unwrap();
     assert_eq!(explanation.due, Some(sent.plus_ms(DAY_MS)));
     assert_eq!(explanation.parts.unwrap().deadline, sent.plus_ms(DAY_MS));
-    let part_of = queue
-        .explain(work.sub, Offset(0), now)
-        .unwrap()
-        .part_of
-        .unwrap();
+    let part_of = queue.explain(work.sub, Offset(0), now).unwrap().part_of.unwrap();
     let id = queue.message_id((home.topic, Offset(0))).to_string();
     assert_eq!((part_of.id, &*part_of.topic), (id, "home"));
-    let listed = flows
-        .rig
-        .listed(&Collection::Subscription(home.sub), Selection::all());
+    let listed = flows.rig.listed(&Collection::Subscription(home.sub), Selection::all());
     assert_eq!(listed, [0, 1].map(|at| (at, PendingState::Delayed)));
     flows.rig.append(home.topic, &[job(home).message]).unwrap();
     assert_eq!(flows.work_off(home, &[]), [2]);
@@ -98,11 +81,7 @@ fn retries_and_late_acks_count_a_part_once() {
     let retried = flows.take(work)[0];
     assert!(flows.rig.act(work.sub, second, Action::Ack).is_err());
     let (delay_ms, code, reason) = (Some(0), 1, "again".to_owned());
-    let nack = Action::Nack {
-        delay_ms,
-        code,
-        reason,
-    };
+    let nack = Action::Nack { delay_ms, code, reason };
     flows.rig.act(work.sub, retried, nack).unwrap();
     assert_eq!(flows.edit(work, Change::RunAgain, 0), EditResult::Changed);
     assert_eq!(flows.counts(home, 0), "1 of 2");
@@ -126,10 +105,7 @@ fn a_failed_part_makes_the_follow_up_a_dead_letter_that_a_hook_gets() {
     let leases = flows.take(work);
     flows.reject(work, leases[0]);
     flows.ack(work, leases[1]);
-    assert!(
-        flows.is_waiting(home, 0),
-        "it is judged when the last part ends"
-    );
+    assert!(flows.is_waiting(home, 0), "it is judged when the last part ends");
     flows.ack(work, leases[2]);
     assert_eq!(flows.error(home, 0), "1 of 4 parts died, 1 was removed");
     assert_eq!(flows.counts(home, 0), "2 of 4, 1 dead, 1 removed");
@@ -147,10 +123,7 @@ fn at_its_deadline_a_follow_up_dies_and_its_parts_go_on() {
     flows.rig.run_for(2 * HOUR_MS - 1_000);
     assert!(flows.is_waiting(home, 0));
     flows.rig.run_for(1_000);
-    assert_eq!(
-        flows.error(home, 0),
-        "3 of 3 parts were unfinished after 2h"
-    );
+    assert_eq!(flows.error(home, 0), "3 of 3 parts were unfinished after 2h");
     assert_eq!(flows.work_off(work, &[]), [0, 1, 2]);
     assert_eq!(flows.counts(home, 0), "3 of 3");
     assert!(flows.take(home).is_empty());
@@ -198,14 +171,8 @@ fn a_follow_up_learns_of_every_way_in_which_its_parts_can_go() {
         }
         assert_eq!(flows.error(flows.home, 0), removed, "way {way}");
     }
-    let evicting = |on_limit| TopicConfig {
-        on_limit,
-        ..holding(1)
-    };
-    let expiring = TopicConfig {
-        ttl_ms: Some(1_000),
-        ..TopicConfig::default()
-    };
+    let evicting = |on_limit| TopicConfig { on_limit, ..holding(1) };
+    let expiring = TopicConfig { ttl_ms: Some(1_000), ..TopicConfig::default() };
     for (config, drops, error) in [
         (evicting(OnLimit::Drop), false, removed),
         (evicting(OnLimit::DeadLetter), false, "9 of 9 parts died"),
@@ -225,21 +192,13 @@ fn a_follow_up_learns_of_every_way_in_which_its_parts_can_go() {
 fn a_follow_up_that_outlives_its_max_age_dies_and_waits_again_when_redriven() {
     let mut flows = Flows::new();
     let (home, work) = (flows.home, flows.work);
-    let patch = SubscriptionPatch {
-        max_age_ms: Some(Some(HOUR_MS)),
-        ..SubscriptionPatch::default()
-    };
+    let patch =
+        SubscriptionPatch { max_age_ms: Some(Some(HOUR_MS)), ..SubscriptionPatch::default() };
     let subscription = home.sub;
-    flows.rig.apply(&Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    });
+    flows.rig.apply(&Record::SubscriptionUpdate { subscription, patch });
     flows.start_with(1);
     flows.pass(2 * HOUR_MS);
-    assert_eq!(
-        flows.rig.dead_letters("home", "run")[0].1.reason,
-        DeadReason::MaxAge
-    );
+    assert_eq!(flows.rig.dead_letters("home", "run")[0].1.reason, DeadReason::MaxAge);
     flows.redrive(home, 0);
     assert!(flows.is_waiting(home, 0));
     flows.work_off(work, &[]);
@@ -266,9 +225,7 @@ fn nested_follow_ups_run_once_each_from_the_inside_out() {
 fn a_restart_at_any_point_neither_starts_nor_strands_a_follow_up() {
     let mut flows = Flows::new();
     let (home, work) = (flows.home, flows.work);
-    flows
-        .send(None, vec![after(home, vec![job(work); 2])])
-        .unwrap();
+    flows.send(None, vec![after(home, vec![job(work); 2])]).unwrap();
     flows.start(within(DAY_MS, after(home, vec![after(home, vec![])])));
     flows.rig.restart_from_snapshot();
     let taken = flows.take(home);

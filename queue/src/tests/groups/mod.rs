@@ -88,11 +88,8 @@ impl Flows {
 
     /// Makes a subscription a queue of tasks, as a worker's registration does.
     fn register(&mut self, line: Line) {
-        let registration = Registration {
-            id: "w".to_owned(),
-            name: "w".to_owned(),
-            ..Registration::default()
-        };
+        let registration =
+            Registration { id: "w".to_owned(), name: "w".to_owned(), ..Registration::default() };
         let statement = Statement {
             default_attempts: Some(3),
             policies: [("task".to_owned(), Default::default())].into(),
@@ -218,10 +215,7 @@ impl Flows {
     /// Logs an operator's record as the broker does. It takes no step.
     fn operate(&mut self, record: &Record<'_>, limits: &TokenLimits) -> Outcome {
         let queue = &self.rig.queue;
-        let before = [
-            queue.rights_record(record, limits),
-            queue.operator_record(record, "ops"),
-        ];
+        let before = [queue.rights_record(record, limits), queue.operator_record(record, "ops")];
         for record in before.iter().flatten() {
             self.rig.apply(record);
         }
@@ -281,11 +275,7 @@ impl Flows {
         }
         self.rig.append(line.topic, &[job(line).message]).unwrap();
         let topic = line.topic;
-        let record = EditRecord::Resent {
-            topic,
-            letter,
-            target,
-        };
+        let record = EditRecord::Resent { topic, letter, target };
         match self.operate(&record.into(), &TokenLimits::default()) {
             Outcome::Resent(copy) => copy.0,
             other => panic!("{other:?}"),
@@ -305,9 +295,7 @@ impl Flows {
 
     fn seek(&mut self, line: Line, to: StartPosition) {
         let subscription = line.sub;
-        let outcome = self
-            .rig
-            .apply(&Record::SubscriptionSeek { subscription, to });
+        let outcome = self.rig.apply(&Record::SubscriptionSeek { subscription, to });
         assert_eq!(outcome, Outcome::Done);
     }
 
@@ -336,10 +324,7 @@ impl Flows {
 
     /// Returns the number of rows that all groups have.
     fn rows(&self) -> u64 {
-        let (groups, subs) = (
-            &self.rig.queue.groups,
-            self.rig.queue.subscriptions.values(),
-        );
+        let (groups, subs) = (&self.rig.queue.groups, self.rig.queue.subscriptions.values());
         let of_subs = subs.map(|sub| sub.groups.all.len() + sub.groups.unreleased.len());
         let of_parts = groups.parts.len() + groups.results.len() + groups.keys.len();
         let of_returns = groups.copies.len() + groups.deleted.len();
@@ -395,25 +380,15 @@ fn with(mut given: GroupMessage, change: impl FnOnce(Message) -> Message) -> Gro
 }
 
 fn rejection() -> Action {
-    Action::Reject {
-        kind: RejectKind::Rejected,
-        code: 6,
-        reason: "broken".to_owned(),
-    }
+    Action::Reject { kind: RejectKind::Rejected, code: 6, reason: "broken".to_owned() }
 }
 
 fn retaining() -> TopicConfig {
-    TopicConfig {
-        retention_ms: 30 * DAY_MS,
-        ..TopicConfig::default()
-    }
+    TopicConfig { retention_ms: 30 * DAY_MS, ..TopicConfig::default() }
 }
 
 fn holding(max: u64) -> TopicConfig {
-    TopicConfig {
-        max_messages: Some(max),
-        ..TopicConfig::default()
-    }
+    TopicConfig { max_messages: Some(max), ..TopicConfig::default() }
 }
 
 fn token(scopes: &[&str]) -> TokenLimits {

@@ -36,11 +36,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut flows = Flows::new();
         let rules = SubscriptionRules::new().fair(seed.is_multiple_of(2));
-        let lines = [
-            flows.home,
-            flows.work,
-            flows.line("kept", retaining(), rules),
-        ];
+        let lines = [flows.home, flows.work, flows.line("kept", retaining(), rules)];
         flows.register(lines[0]);
         if seed.is_multiple_of(3) {
             flows.set_history(lines[1], 0);
@@ -119,11 +115,7 @@ impl World {
     fn expected(&self, known: &Known) -> [u64; 3] {
         let mut counts = [0; 3];
         for part in &known.parts {
-            let ends = [
-                self.succeeded.contains_key(part),
-                self.is_unfinished(*part),
-                true,
-            ];
+            let ends = [self.succeeded.contains_key(part), self.is_unfinished(*part), true];
             counts[ends.iter().position(|it| *it).unwrap()] += 1;
         }
         counts
@@ -189,12 +181,7 @@ impl World {
             }
         }
         for (job, known) in &self.groups {
-            let Some(PartPage {
-                counts: shown,
-                parts,
-                ..
-            }) = self.shown(*job)
-            else {
+            let Some(PartPage { counts: shown, parts, .. }) = self.shown(*job) else {
                 assert!(!self.is_unfinished(*job), "{job:?} has lost its group");
                 continue;
             };
@@ -206,10 +193,7 @@ impl World {
                     continue;
                 };
                 let result = self.succeeded.get(part).cloned().flatten();
-                assert!(
-                    listed.result == result || listed.result_error.is_some(),
-                    "{listed:?}"
-                );
+                assert!(listed.result == result || listed.result_error.is_some(), "{listed:?}");
             }
             let counts = [shown.succeeded, shown.unfinished, shown.failed() + left_out];
             assert_eq!(counts, self.expected(known), "the counts of {job:?}");
@@ -225,10 +209,7 @@ impl World {
         let line = self.lines[index];
         for lease in self.flows.take(line) {
             let known = self.groups.get(&(index, lease.offset.0));
-            assert!(
-                known.is_none_or(|it| it.may_run),
-                "{lease:?} has started early: {known:?}"
-            );
+            assert!(known.is_none_or(|it| it.may_run), "{lease:?} has started early: {known:?}");
             self.leases.push((index, line, lease));
         }
     }
@@ -240,12 +221,7 @@ impl World {
         if self.flows.rig.queue.timed_lease(line.sub, lease).is_none() {
             return;
         }
-        let is_part = self
-            .flows
-            .rig
-            .queue
-            .part_of(line.sub, lease.offset)
-            .is_some();
+        let is_part = self.flows.rig.queue.part_of(line.sub, lease.offset).is_some();
         let mut groups = self.groups.iter();
         let follow_up = groups.find(|(_, known)| known.parts.contains(&job));
         let mut result = None;
@@ -263,9 +239,7 @@ impl World {
                     self.learn(tree, Some(follow_up), &mut sent);
                 }
             }
-            _ => self
-                .flows
-                .ack_with(line, lease, result.insert(self.dice.to_string())),
+            _ => self.flows.ack_with(line, lease, result.insert(self.dice.to_string())),
         }
         self.succeeded.insert(job, result);
     }

@@ -62,23 +62,14 @@ fn parts_are_listed_in_the_order_of_adding_by_page_and_by_state() {
     for (from, index, next) in [(0, 2, Some(3)), (3, 3, None)] {
         call.from = from;
         let page = flows.list(home, 0, &call).unwrap();
-        assert_eq!(
-            (page.parts[0].index, page.parts.len(), page.next),
-            (index, 1, next)
-        );
+        assert_eq!((page.parts[0].index, page.parts.len(), page.next), (index, 1, next));
     }
     call.from = u64::MAX;
     assert_eq!(flows.list(home, 0, &call).unwrap().parts, []);
-    assert_eq!(
-        flows.list(work, 0, &call).unwrap_err().code,
-        ErrorCode::OffsetOutOfRange
-    );
+    assert_eq!(flows.list(work, 0, &call).unwrap_err().code, ErrorCode::OffsetOutOfRange);
     for limit in [0, 1_001] {
         call.limit = limit;
-        assert_eq!(
-            flows.list(home, 0, &call).unwrap_err().code,
-            ErrorCode::Malformed
-        );
+        assert_eq!(flows.list(home, 0, &call).unwrap_err().code, ErrorCode::Malformed);
     }
 }
 
@@ -137,18 +128,10 @@ fn erasing_or_purging_a_part_takes_its_result_and_says_so() {
     flows.return_offsets(work);
     flows.erase(work, 0);
     let results = flows.results();
-    assert!(
-        results[0]
-            .as_ref()
-            .is_err_and(|it| it.contains("removed on request"))
-    );
+    assert!(results[0].as_ref().is_err_and(|it| it.contains("removed on request")));
     assert_eq!(results[1], returned("1"));
     flows.rig.apply(&Record::TopicPurge { topic: work.topic });
-    assert!(
-        flows.results()[1]
-            .as_ref()
-            .is_err_and(|it| it.contains("purged"))
-    );
+    assert!(flows.results()[1].as_ref().is_err_and(|it| it.contains("purged")));
     assert_eq!(flows.counts(flows.home, 0), "2 of 2");
 }
 
@@ -172,10 +155,7 @@ fn an_erasure_finds_the_results_that_have_outlasted_their_history() {
     };
     assert_eq!(selected(&flows, |_| ()), [0, 1, 2]);
     assert_eq!(selected(&flows, |it| it.offset = Some(Offset(1))), [1]);
-    assert_eq!(
-        selected(&flows, |it| it.tasks = Some(vec!["other".to_owned()])),
-        NONE
-    );
+    assert_eq!(selected(&flows, |it| it.tasks = Some(vec!["other".to_owned()])), NONE);
     flows.erase(work, 1);
     assert_eq!(selected(&flows, |_| ()), [0, 2]);
     let results = flows.results();
@@ -242,9 +222,7 @@ fn the_group_of_a_deleted_follow_up_goes_with_its_last_part() {
     flows.start_with(1);
     flows.rig.apply(&Record::TopicDelete { topic: home.topic });
     let lease = flows.take(work)[0];
-    flows
-        .send(Some((work, lease)), vec![joining(job(work))])
-        .unwrap();
+    flows.send(Some((work, lease)), vec![joining(job(work))]).unwrap();
     assert_eq!(flows.work_off(work, &[]), [1]);
     assert_eq!(flows.rows(), 0);
 }
@@ -261,8 +239,5 @@ fn a_removed_part_cannot_be_read_in_a_topic_without_a_history() {
     let leases = flows.take(work);
     flows.ack_with(work, leases[1], "1");
     flows.erase(work, 1);
-    assert_eq!(
-        flows.rig.queue.removed_runs(topic, 0..2, 9).pop(),
-        Some(1..2)
-    );
+    assert_eq!(flows.rig.queue.removed_runs(topic, 0..2, 9).pop(), Some(1..2));
 }

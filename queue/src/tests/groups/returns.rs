@@ -128,9 +128,7 @@ fn a_subscription_that_is_created_again_takes_over_its_groups() {
     assert!(flows.is_waiting(home, 0));
     let leases = flows.take(work);
     flows.ack_with(work, leases[0], "2");
-    flows
-        .send(Some((work, leases[1])), vec![joining(job(work))])
-        .unwrap();
+    flows.send(Some((work, leases[1])), vec![joining(job(work))]).unwrap();
     flows.delete(work);
     let work = flows.recreate(work);
     flows.ack_all_with(work, "3");
@@ -199,16 +197,8 @@ fn the_second_dead_letter_of_a_follow_up_does_not_start_it_early() {
 fn the_parts_of_a_deleted_subscription_end_when_their_topic_gives_them_up() {
     let ways: [fn(&mut Flows); 4] = [
         |flows| _ = flows.edit(flows.home, Change::Cancel, 0),
-        |flows| {
-            _ = flows.rig.apply(&Record::TopicPurge {
-                topic: flows.work.topic,
-            })
-        },
-        |flows| {
-            _ = flows.rig.apply(&Record::TopicDelete {
-                topic: flows.work.topic,
-            })
-        },
+        |flows| _ = flows.rig.apply(&Record::TopicPurge { topic: flows.work.topic }),
+        |flows| _ = flows.rig.apply(&Record::TopicDelete { topic: flows.work.topic }),
         |flows| {
             let sub = flows.rig.sub(flows.work.topic, "other");
             flows.work_off(Line { sub, ..flows.work }, &[]);
@@ -292,11 +282,7 @@ fn a_retry_leaves_out_a_part_that_an_operator_has_removed() {
     flows.edit_dead(work, Change::Purge, 0);
     flows.reject(work, leases[1]);
     flows.ack_with(work, leases[2], "2");
-    assert_eq!(
-        flows.error(home, 0),
-        "2 of 3 parts died",
-        "the removal alone starts nothing"
-    );
+    assert_eq!(flows.error(home, 0), "2 of 3 parts died", "the removal alone starts nothing");
     flows.redrive(home, 0);
     flows.work_off(work, &[1]);
     assert_eq!(flows.error(home, 0), "1 of 2 parts died");

@@ -12,10 +12,7 @@ fn filled(flows: &mut Flows, config: TopicConfig, parts: usize) -> (Line, u64) {
 
 #[test]
 fn acks_can_send_to_a_topic_that_follow_ups_have_filled() {
-    let by_bytes = TopicConfig {
-        max_bytes: Some(100),
-        ..TopicConfig::default()
-    };
+    let by_bytes = TopicConfig { max_bytes: Some(100), ..TopicConfig::default() };
     for config in [holding(2), by_bytes] {
         let mut flows = Flows::new();
         let ((small, count), work) = (filled(&mut flows, config, 3), flows.work);

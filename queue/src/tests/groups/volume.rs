@@ -12,16 +12,9 @@ struct Stored {
 
 impl Stored {
     fn new(table_bytes: u64) -> Self {
-        let mut rig = Rig::with(Options {
-            retry_bytes_max: table_bytes,
-            ..Options::default()
-        });
+        let mut rig = Rig::with(Options { retry_bytes_max: table_bytes, ..Options::default() });
         rig.is_large = true;
-        Self {
-            flows: Flows::on(rig),
-            disk: Disk::default(),
-            table_bytes,
-        }
+        Self { flows: Flows::on(rig), disk: Disk::default(), table_bytes }
     }
 
     fn check_memory(&mut self) {
@@ -73,9 +66,7 @@ impl Stored {
             let pager = self.flows.take(home)[0];
             let part = |nth| with_key(&format!("{page}/{nth}"), job(work));
             let parts = (0..999).map(part).chain([job(home)]).map(joining);
-            self.flows
-                .send(Some((home, pager)), parts.collect())
-                .unwrap();
+            self.flows.send(Some((home, pager)), parts.collect()).unwrap();
             self.settle();
         }
         assert_eq!(self.work_off(work), pages * 999);
@@ -130,12 +121,7 @@ fn no_record_visits_all_parts_of_a_cancelled_or_purged_group() {
         stored.start(vec![job(work); 999]);
         let before = stored.flows.rig.queue.work();
         match is_purge {
-            true => drop(
-                stored
-                    .flows
-                    .rig
-                    .apply(&Record::TopicPurge { topic: work.topic }),
-            ),
+            true => drop(stored.flows.rig.apply(&Record::TopicPurge { topic: work.topic })),
             false => drop(stored.flows.edit(home, Change::Cancel, 0)),
         }
         let first = stored.flows.rig.queue.work() - before;

@@ -149,10 +149,7 @@ fn no_unsorted_message_is_delivered_even_if_it_is_due_or_a_record_asks_for_it() 
     }
     let soon = Change::Reschedule(lanes.rig.now.plus_ms(5));
     let collection = Collection::Subscription(lanes.sub);
-    assert_eq!(
-        lanes.rig.edit(&collection, soon, &[0, 1]),
-        [EditResult::Changed; 2]
-    );
+    assert_eq!(lanes.rig.edit(&collection, soon, &[0, 1]), [EditResult::Changed; 2]);
     lanes.rig.wait(10);
     assert_eq!(lanes.get(100), NONE);
     lanes.rig.lease(lanes.sub, 1, 2, 1);

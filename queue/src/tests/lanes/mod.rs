@@ -50,12 +50,7 @@ impl Lanes {
             panic!("the subscription was refused");
         };
         rig.consumer(sub, 1, 0);
-        Self {
-            rig,
-            topic,
-            sub,
-            published,
-        }
+        Self { rig, topic, sub, published }
     }
 
     fn publish(&mut self, texts: &[&str]) {
@@ -63,8 +58,7 @@ impl Lanes {
     }
 
     fn send(&mut self, message: Message) {
-        self.rig
-            .publish_messages(self.topic, std::slice::from_ref(&message));
+        self.rig.publish_messages(self.topic, std::slice::from_ref(&message));
         self.published.push(message);
     }
 
@@ -95,8 +89,7 @@ impl Lanes {
         let run = *leases.get(offset).expect("the message is leased");
         match outcome {
             Some(outcome) => {
-                self.rig
-                    .settle(self.sub, run.session.0, offset, run.delivery, outcome)
+                self.rig.settle(self.sub, run.session.0, offset, run.delivery, outcome)
             }
             None => self.rig.ack(self.sub, run.session.0, offset, run.delivery),
         };
@@ -128,8 +121,7 @@ impl Lanes {
 
     fn seek(&mut self) {
         let (subscription, to) = (self.sub, StartPosition::Earliest);
-        self.rig
-            .apply(&Record::SubscriptionSeek { subscription, to });
+        self.rig.apply(&Record::SubscriptionSeek { subscription, to });
     }
 
     fn reasons(&self, offset: u64) -> Vec<String> {
@@ -138,17 +130,14 @@ impl Lanes {
 
     fn dead(&self) -> Vec<(u64, DeadReason)> {
         let letters = self.rig.dead_letters("t", "s").into_iter();
-        letters
-            .map(|(_, letter)| (letter.source_offset.0, letter.reason))
-            .collect()
+        letters.map(|(_, letter)| (letter.source_offset.0, letter.reason)).collect()
     }
 }
 
 /// Makes a message from `KEY` or `KEY/PRIORITY`.
 fn message(text: &str) -> Message {
-    let (key, priority) = text
-        .split_once('/')
-        .map_or((text, None), |(key, level)| (key, Some(level)));
+    let (key, priority) =
+        text.split_once('/').map_or((text, None), |(key, level)| (key, Some(level)));
     let header = |level: &str| ("mp-priority".into(), level.to_owned().into());
     Message {
         key: key.to_owned().into(),
@@ -167,11 +156,7 @@ fn create(
     let record = Record::SubscriptionCreate {
         topic,
         name: "s",
-        config: SubscriptionConfig {
-            mode,
-            backoff,
-            ..plain()
-        },
+        config: SubscriptionConfig { mode, backoff, ..plain() },
         start: StartPosition::Earliest,
     };
     rig.apply(&record.with_rules(Rules::Subscription(rules)).unwrap())
@@ -194,16 +179,9 @@ fn only_the_failing_key_waits_for_its_retry() {
     lanes.ack(2);
     assert_eq!(lanes.get(0), [3]);
     assert_eq!(lanes.reasons(1), ["behind_key"]);
-    let page = lanes
-        .rig
-        .queue
-        .keys(lanes.sub, 0, true, 10, lanes.rig.now)
-        .unwrap();
-    let blocked: Vec<_> = page
-        .keys
-        .iter()
-        .map(|key| (key.holder, key.backlog, key.holder_failures))
-        .collect();
+    let page = lanes.rig.queue.keys(lanes.sub, 0, true, 10, lanes.rig.now).unwrap();
+    let blocked: Vec<_> =
+        page.keys.iter().map(|key| (key.holder, key.backlog, key.holder_failures)).collect();
     assert_eq!(blocked, [(Some(Offset(0)), 2, 1)]);
 
     lanes.rig.wait(1_001);
@@ -245,10 +223,7 @@ fn a_dead_letter_blocks_its_key_through_a_seek_until_it_is_redriven() {
     lanes.publish(&["a", "a", "b"]);
     assert_eq!(lanes.get(100), [0, 2]);
     lanes.reject(0);
-    assert_eq!(
-        (lanes.get(0), lanes.reasons(1)),
-        (vec![], vec!["key_dead".to_owned()])
-    );
+    assert_eq!((lanes.get(0), lanes.reasons(1)), (vec![], vec!["key_dead".to_owned()]));
     lanes.ack(2);
     lanes.seek();
     lanes.sort();
@@ -267,31 +242,20 @@ fn a_visibility_take_gets_a_run_of_one_key_and_an_ended_lease_deletes_nothing() 
     let offsets = |leases: &[LeaseName]| Vec::from_iter(leases.iter().map(|lease| lease.offset.0));
     let first = rig.take_leases(sub, LeaseKind::Visibility, 30_000);
     assert_eq!(offsets(&first), [0, 2, 3, 1]);
-    for (lease, action) in [
-        (first[0], Action::Delete),
-        (first[2], Action::Hide { ms: 0 }),
-    ] {
+    for (lease, action) in [(first[0], Action::Delete), (first[2], Action::Hide { ms: 0 })] {
         rig.act(sub, lease, action).unwrap();
     }
     assert_eq!(rig.take_leases(sub, LeaseKind::Visibility, 30_000), []);
     assert!(rig.act(sub, first[2], Action::Delete).is_err());
     rig.act(sub, first[1], Action::Hide { ms: 0 }).unwrap();
-    assert_eq!(
-        offsets(&rig.take_leases(sub, LeaseKind::Visibility, 30_000)),
-        [2, 3]
-    );
+    assert_eq!(offsets(&rig.take_leases(sub, LeaseKind::Visibility, 30_000)), [2, 3]);
 }
 
 impl Lanes {
     /// Takes the ready messages under a visibility timeout, and checks their offsets.
     fn receive<const N: usize>(&mut self, expected: [u64; N]) -> [LeaseName; N] {
-        let leases = self
-            .rig
-            .take_leases(self.sub, LeaseKind::Visibility, 30_000);
-        assert_eq!(
-            Vec::from_iter(leases.iter().map(|it| it.offset.0)),
-            expected
-        );
+        let leases = self.rig.take_leases(self.sub, LeaseKind::Visibility, 30_000);
+        assert_eq!(Vec::from_iter(leases.iter().map(|it| it.offset.0)), expected);
         leases.try_into().unwrap()
     }
 
@@ -388,15 +352,7 @@ fn a_message_that_the_filter_excludes_neither_expires_nor_is_evicted_into_a_dead
     assert_eq!(lanes.dead(), [(1, DeadReason::Expired)]);
     lanes.publish(&["no", "yes"]);
     assert_eq!(lanes.get(0), [5]);
-    assert_eq!(
-        lanes
-            .rig
-            .queue
-            .subscription_counters(lanes.sub)
-            .unwrap()
-            .filtered,
-        4
-    );
+    assert_eq!(lanes.rig.queue.subscription_counters(lanes.sub).unwrap().filtered, 4);
 }
 
 #[test]
@@ -417,41 +373,28 @@ fn lanes_can_be_added_and_removed_while_messages_are_leased_waiting_and_dead() {
     assert_eq!(lanes.get(3), [0, 1, 2]);
     lanes.reject(0);
     lanes.nack(1);
-    lanes
-        .rig
-        .set_rules(lanes.sub, SubscriptionRules::new().fair(true));
+    lanes.rig.set_rules(lanes.sub, SubscriptionRules::new().fair(true));
     lanes.sort();
     assert_eq!(lanes.get(1), [4]);
     lanes.redrive();
     assert_eq!(lanes.get(0), NONE);
     lanes.sort();
     assert_eq!(lanes.get(2), [3, 0]);
-    lanes
-        .rig
-        .set_rules(lanes.sub, SubscriptionRules::new().fair(false));
+    lanes.rig.set_rules(lanes.sub, SubscriptionRules::new().fair(false));
     lanes.rig.wait(1_001);
     assert_eq!(lanes.get(100), [1, 5]);
 }
 
 #[test]
 fn an_unreadable_message_is_dead_and_blocks_no_key() {
-    let mut lanes = Lanes::with(
-        TopicConfig::default(),
-        &["a", "a"],
-        ordered().block_key_on_dead(true),
-    );
+    let mut lanes =
+        Lanes::with(TopicConfig::default(), &["a", "a"], ordered().block_key_on_dead(true));
     let mut step = lanes.rig.queue.sort_step().unwrap();
     step.push(None);
     lanes.rig.apply(&step.finish_first());
     lanes.sort();
-    assert_eq!(
-        (lanes.get(100), lanes.dead()),
-        (vec![1], vec![(0, DeadReason::Damaged)])
-    );
-    let status = lanes
-        .rig
-        .queue
-        .message_status(lanes.sub, Offset(0), lanes.rig.now);
+    assert_eq!((lanes.get(100), lanes.dead()), (vec![1], vec![(0, DeadReason::Damaged)]));
+    let status = lanes.rig.queue.message_status(lanes.sub, Offset(0), lanes.rig.now);
     assert_eq!(status.unwrap().state, Some(MessageState::Dead));
 }
 
@@ -480,30 +423,16 @@ fn rules_that_contradict_each_other_are_refused() {
         ErrorCode::WrongMode
     );
     let sub = rig.sub(topic, "plain");
-    assert_eq!(
-        code(rig.set_rules(sub, ordered())),
-        ErrorCode::InvalidPolicy
-    );
+    assert_eq!(code(rig.set_rules(sub, ordered())), ErrorCode::InvalidPolicy);
 }
 
 #[test]
 fn a_bad_message_of_a_high_priority_does_not_keep_the_breaker_open() {
-    let mut lanes = Lanes::new(
-        SubscriptionRules::new()
-            .priorities(true)
-            .breaker_codes([503]),
-    );
+    let mut lanes = Lanes::new(SubscriptionRules::new().priorities(true).breaker_codes([503]));
     lanes.publish(&["/9", "", "", ""]);
     assert_eq!(lanes.get(1), [0]);
     let (delay_ms, code, reason) = (None, 503, String::new());
-    lanes.settle(
-        0,
-        Some(Settlement::Nack {
-            delay_ms,
-            code,
-            reason,
-        }),
-    );
+    lanes.settle(0, Some(Settlement::Nack { delay_ms, code, reason }));
     lanes.rig.wait(5_001);
     for probe in 1..=3 {
         assert_eq!(lanes.get(1), [probe]);
@@ -514,18 +443,11 @@ fn a_bad_message_of_a_high_priority_does_not_keep_the_breaker_open() {
 
 #[test]
 fn an_operator_cannot_dead_letter_a_message_before_its_key_is_known() {
-    let mut lanes = Lanes::with(
-        TopicConfig::default(),
-        &["a", "a"],
-        ordered().block_key_on_dead(true),
-    );
+    let mut lanes =
+        Lanes::with(TopicConfig::default(), &["a", "a"], ordered().block_key_on_dead(true));
     let dead_letter = |lanes: &mut Lanes| {
-        let change = Change::DeadLetter {
-            operator: "ops".into(),
-        };
-        lanes
-            .rig
-            .edit(&Collection::Subscription(lanes.sub), change, &[0])
+        let change = Change::DeadLetter { operator: "ops".into() };
+        lanes.rig.edit(&Collection::Subscription(lanes.sub), change, &[0])
     };
     assert_eq!(dead_letter(&mut lanes), [EditResult::Unsorted]);
     lanes.sort();
@@ -538,11 +460,7 @@ fn an_edited_copy_is_refused_if_it_would_be_filtered_out_or_overtaken() {
     for (rules, copy, expected) in [
         (only("@key=a"), "a", Ok(())),
         (only("@key=a"), "b", Err(ErrorCode::InvalidPolicy)),
-        (
-            ordered().block_key_on_dead(true),
-            "a",
-            Err(ErrorCode::WrongMode),
-        ),
+        (ordered().block_key_on_dead(true), "a", Err(ErrorCode::WrongMode)),
     ] {
         let mut lanes = Lanes::new(rules);
         lanes.publish(&["a"]);
@@ -560,31 +478,15 @@ fn an_edited_copy_is_refused_if_it_would_be_filtered_out_or_overtaken() {
 
 #[test]
 fn a_lower_limit_drops_sorted_messages_in_steps() {
-    let config = TopicConfig {
-        on_limit: OnLimit::Drop,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { on_limit: OnLimit::Drop, ..TopicConfig::default() };
     let mut lanes = Lanes::with(config, &["a"; 2_000], ordered());
     lanes.sort();
-    let (topic, patch) = (
-        lanes.topic,
-        TopicPatch {
-            max_messages: Some(Some(10)),
-            ..TopicPatch::default()
-        },
-    );
+    let (topic, patch) =
+        (lanes.topic, TopicPatch { max_messages: Some(Some(10)), ..TopicPatch::default() });
     lanes.rig.apply(&Record::TopicUpdate { topic, patch });
     assert_eq!(lanes.get(0), NONE);
     assert_eq!(lanes.get(1), [1_990]);
-    assert_eq!(
-        lanes
-            .rig
-            .log
-            .iter()
-            .filter(|logged| logged.kind == crate::kind::Trim)
-            .count(),
-        2
-    );
+    assert_eq!(lanes.rig.log.iter().filter(|logged| logged.kind == crate::kind::Trim).count(), 2);
 }
 
 #[test]
@@ -597,25 +499,10 @@ fn a_suspect_is_delivered_although_its_key_keeps_reaching_its_limit() {
         lanes.rig.consumer(lanes.sub, session, 1);
         lanes.rig.run();
     }
-    let (session, begun) = (
-        SessionId(1),
-        vec![OffsetRun {
-            offset: Offset(0),
-            count: 2,
-        }],
-    );
-    lanes.rig.apply(&Record::SessionEnd {
-        session,
-        clean: false,
-        begun,
-        story: None,
-    });
-    lanes
-        .rig
-        .edit(&Collection::Subscription(lanes.sub), Change::Cancel, &[1]);
-    [2, 3]
-        .into_iter()
-        .for_each(|session| lanes.rig.grant(session, 10));
+    let (session, begun) = (SessionId(1), vec![OffsetRun { offset: Offset(0), count: 2 }]);
+    lanes.rig.apply(&Record::SessionEnd { session, clean: false, begun, story: None });
+    lanes.rig.edit(&Collection::Subscription(lanes.sub), Change::Cancel, &[1]);
+    [2, 3].into_iter().for_each(|session| lanes.rig.grant(session, 10));
     assert_eq!(lanes.rig.offsets(), [4]);
 
     // Session 2 is being drained, and must not take these although the suspect's key is at its limit.

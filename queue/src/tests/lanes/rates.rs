@@ -12,10 +12,8 @@ pub(super) fn each_second(burst: u32) -> SubscriptionRules {
 
 impl Lanes {
     pub(super) fn update(&mut self, rules: SubscriptionRules) -> Outcome {
-        let record = Record::SubscriptionUpdate {
-            subscription: self.sub,
-            patch: Default::default(),
-        };
+        let record =
+            Record::SubscriptionUpdate { subscription: self.sub, patch: Default::default() };
         let record = record.with_rules(Rules::Subscription(rules)).unwrap();
         self.rig.apply(&record)
     }
@@ -23,8 +21,7 @@ impl Lanes {
     /// Runs for `ms`, and returns each delivery's offset with the whole seconds before it.
     fn timeline(&mut self, ms: u64) -> Vec<(u64, u64)> {
         let got = self.rig.run_for(ms).into_iter();
-        got.map(|(ms, got)| (got.offset, (ms + 10) / 1_000))
-            .collect()
+        got.map(|(ms, got)| (got.offset, (ms + 10) / 1_000)).collect()
     }
 
     fn buckets(&self) -> u64 {
@@ -98,9 +95,7 @@ fn no_restart_seek_or_other_rule_grants_a_new_burst() {
     lanes.sort();
     assert_eq!(lanes.rig.offsets(), NONE);
     let (subscription, to) = (lanes.sub, StartPosition::Latest);
-    lanes
-        .rig
-        .apply(&Record::SubscriptionSeek { subscription, to });
+    lanes.rig.apply(&Record::SubscriptionSeek { subscription, to });
     lanes.publish(&["a"]);
     assert_eq!(lanes.timeline(2_000), [(2, 1)]);
 }
@@ -118,11 +113,7 @@ fn an_ordered_key_keeps_its_order_and_its_rate() {
     let mut lanes = Lanes::new(each_second(1).order_by_key(true));
     lanes.publish(&["a", "a", "b"]);
     assert_eq!(lanes.get(100), [0, 2]);
-    let ack = AckRun {
-        offset: Offset(0),
-        delivery: Delivery(1),
-        run: 1,
-    };
+    let ack = AckRun { offset: Offset(0), delivery: Delivery(1), run: 1 };
     lanes.rig.queue.expect_acks(lanes.sub, SessionId(1), &[ack]);
     assert!(lanes.rig.dispatch().is_empty(), "no successor is proposed");
     lanes.ack(0);
@@ -163,9 +154,7 @@ fn a_new_rate_reaches_every_waiting_key() {
     const KEYS: usize = 520;
     let keys = (0..3 * KEYS).map(|nth| message(&format!("k{}", nth % KEYS)));
     let mut lanes = Lanes::new(SubscriptionRules::new().rate_per_key_per_hour(1).fair(true));
-    lanes
-        .rig
-        .publish_messages(lanes.topic, &Vec::from_iter(keys));
+    lanes.rig.publish_messages(lanes.topic, &Vec::from_iter(keys));
     assert_eq!(lanes.get(2_000).len(), KEYS);
     lanes.update(each_second(1));
     assert_eq!(lanes.timeline(900), []);
@@ -186,11 +175,7 @@ fn a_smaller_burst_leaves_no_key_stuck() {
 
 #[test]
 fn a_lower_rate_grants_a_new_burst_only_below_level_4() {
-    let of_key = |rate| {
-        SubscriptionRules::new()
-            .rate_per_key_per_hour(rate)
-            .burst_per_key(10)
-    };
+    let of_key = |rate| SubscriptionRules::new().rate_per_key_per_hour(rate).burst_per_key(10);
     let of_all = |rate| SubscriptionRules::new().rate_per_hour(rate).rate_burst(10);
     for rules in [of_key, of_all] {
         for (level, extra) in [(Level::Causes, 9), (Level::Tasks, 0)] {
@@ -208,24 +193,14 @@ fn a_rate_per_day_is_rounded_or_refused_below_level_4() {
     let (rig, none) = (Rig::at(Level::Causes), SubscriptionRules::new);
     let logged = |rules| rig.queue.loggable_subscription_rules(rules).ok();
     let daily = none().rate_per_day(47).rate_per_key_per_day(1_000);
-    assert_eq!(
-        logged(daily),
-        Some(none().rate_per_hour(1).rate_per_key_per_hour(41))
-    );
-    assert_eq!(
-        logged(none().rate_per_day(0)),
-        Some(none().rate_per_hour(0))
-    );
+    assert_eq!(logged(daily), Some(none().rate_per_hour(1).rate_per_key_per_hour(41)));
+    assert_eq!(logged(none().rate_per_day(0)), Some(none().rate_per_hour(0)));
     assert_eq!(logged(none().rate_per_key_per_day(23)), None);
 }
 
 #[test]
 fn idle_keys_are_forgotten_without_consumers_but_not_before_their_buckets_are_full() {
-    let mut lanes = Lanes::new(
-        SubscriptionRules::new()
-            .rate_per_key_per_hour(6)
-            .burst_per_key(3),
-    );
+    let mut lanes = Lanes::new(SubscriptionRules::new().rate_per_key_per_hour(6).burst_per_key(3));
     lanes.publish(&["a", "b", "b", "b"]);
     for offset in lanes.get(100) {
         lanes.ack(offset);
@@ -245,9 +220,7 @@ fn the_rule_needs_level_3_and_a_queue() {
     let refused = create(&mut rig, topic, SubscriptionMode::Queue, each_second(1));
     assert_eq!(code(&refused), Some(ErrorCode::InvalidPolicy));
     let removal = SubscriptionRules::new().rate_per_key_per_hour(0);
-    let logged = rig
-        .queue
-        .loggable_subscription_rules(removal.burst_per_key(0));
+    let logged = rig.queue.loggable_subscription_rules(removal.burst_per_key(0));
     assert_eq!(logged, Ok(SubscriptionRules::new()));
 
     let mut rig = Rig::new();
@@ -272,10 +245,7 @@ fn many_limited_keys_fit_the_default_budget() {
 /// Gives each of `keys` keys one delivery and a second message that waits for its rate. Then delivers those too.
 fn limit_keys(keys: u64, budget: u64) {
     const BATCH: u64 = 100;
-    let mut rig = Rig::with(Options {
-        retry_bytes_max: budget,
-        ..Options::default()
-    });
+    let mut rig = Rig::with(Options { retry_bytes_max: budget, ..Options::default() });
     rig.is_large = true;
     let (topic, disk) = (rig.topic("t"), Disk::default());
     let rules = SubscriptionRules::new().rate_per_key_per_hour(1);

@@ -25,20 +25,14 @@ fn kinds() -> Vec<(SubscriptionRules, u32)> {
 impl Lanes {
     /// Returns a subscription that has acknowledged messages 0 and 1 of one key, and is running 2.
     fn running_third(level: Level, (rules, max_in_flight): (SubscriptionRules, u32)) -> Self {
-        let config = TopicConfig {
-            retention_ms: 3_600_000,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
         let mut lanes = Self::at(level, config, &[], rules);
         let patch = SubscriptionPatch {
             max_in_flight: Some(max_in_flight),
             ..SubscriptionPatch::default()
         };
         let subscription = lanes.sub;
-        lanes.rig.apply(&Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        });
+        lanes.rig.apply(&Record::SubscriptionUpdate { subscription, patch });
         lanes.publish(&["a", "a", "a"]);
         for offset in 0..3 {
             assert_eq!(lanes.get(1), [offset]);
@@ -51,8 +45,7 @@ impl Lanes {
 
     fn send_update(&mut self) {
         let update = message("a").with_coalesce_key("k");
-        self.rig
-            .append_keyed(self.topic, std::slice::from_ref(&update));
+        self.rig.append_keyed(self.topic, std::slice::from_ref(&update));
         self.published.push(update);
     }
 
@@ -120,16 +113,9 @@ fn a_job_that_has_taken_over_a_backoff_follows_the_replay() {
 #[test]
 fn a_running_update_runs_again_after_the_replayed_ones_even_without_an_order() {
     let tasks = |order| SubscriptionRules::new().task_order(order);
-    for rules in [
-        SubscriptionRules::new(),
-        tasks(TaskOrder::Fair),
-        tasks(TaskOrder::Sent),
-    ] {
+    for rules in [SubscriptionRules::new(), tasks(TaskOrder::Fair), tasks(TaskOrder::Sent)] {
         for has_free_slot in [true, false] {
-            let config = TopicConfig {
-                retention_ms: 3_600_000,
-                ..TopicConfig::default()
-            };
+            let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
             let mut lanes = Lanes::with(config, &[], rules.clone());
             lanes.send_update();
             assert_eq!(lanes.get(1), [0]);
@@ -244,9 +230,7 @@ fn a_seek_that_replays_nothing_before_a_running_message_does_not_replay_it() {
     for kind in kinds() {
         let mut lanes = Lanes::running_third(Level::NEWEST, kind.clone());
         let (subscription, to) = (lanes.sub, StartPosition::At(Offset(2)));
-        lanes
-            .rig
-            .apply(&Record::SubscriptionSeek { subscription, to });
+        lanes.rig.apply(&Record::SubscriptionSeek { subscription, to });
         lanes.ack(2);
         assert_eq!(lanes.work(), [], "{kind:?}");
     }
@@ -254,10 +238,7 @@ fn a_seek_that_replays_nothing_before_a_running_message_does_not_replay_it() {
 
 #[test]
 fn a_replay_inside_a_visibility_take_waits_for_the_whole_take() {
-    let config = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let mut lanes = Lanes::with(config, &[], ordered());
     lanes.publish(&["a", "a", "a"]);
     let sub = lanes.sub;

@@ -13,11 +13,7 @@ impl Lanes {
     #[track_caller]
     fn assert_runs(&mut self, expected: usize) {
         assert_eq!(self.runnable(), expected as u64);
-        self.rig.consumer(
-            self.sub,
-            100 + self.rig.log.len() as u64,
-            expected as u64 + 5,
-        );
+        self.rig.consumer(self.sub, 100 + self.rig.log.len() as u64, expected as u64 + 5);
         assert_eq!((self.rig.offsets().len(), self.runnable()), (expected, 0));
     }
 }
@@ -49,17 +45,12 @@ fn a_pause_and_max_in_flight_limit_the_count() {
     let subscription = lanes.sub;
     lanes.rig.apply(&Record::SubscriptionPause { subscription });
     assert_eq!(lanes.runnable(), 0);
-    lanes
-        .rig
-        .apply(&Record::SubscriptionResume { subscription });
+    lanes.rig.apply(&Record::SubscriptionResume { subscription });
     let patch = millpond_protocol::policy::SubscriptionPatch {
         max_in_flight: Some(3),
         ..Default::default()
     };
-    lanes.rig.apply(&Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    });
+    lanes.rig.apply(&Record::SubscriptionUpdate { subscription, patch });
     assert_eq!(lanes.get(1), [0]);
     lanes.assert_runs(2);
 }
@@ -136,11 +127,7 @@ fn a_key_does_not_count_while_its_cancelled_handler_may_still_run() {
     let mut lanes = Lanes::new(ordered());
     lanes.rig.end(1);
     lanes.publish(&["a", "a"]);
-    let range = LeaseRange {
-        offset: Offset(0),
-        count: 1,
-        delivery: Delivery(1),
-    };
+    let range = LeaseRange { offset: Offset(0), count: 1, delivery: Delivery(1) };
     let take = crate::internal::TakeRecord {
         subscription: lanes.sub,
         kind: LeaseKind::Native,

@@ -6,9 +6,7 @@ const BOTH: [Level; 2] = [Level::Accounting, Level::Causes];
 
 impl Case {
     fn unsubscribe(&mut self) {
-        self.rig.apply(&Record::SubscriptionDelete {
-            subscription: self.sub,
-        });
+        self.rig.apply(&Record::SubscriptionDelete { subscription: self.sub });
     }
 
     fn resubscribe(&mut self, rules: SubscriptionRules) {
@@ -48,20 +46,10 @@ fn a_subscription_that_starts_late_leaves_the_backlog() {
     let left = BOTH.map(|level| {
         let mut case = with_backlog(level, "aaa");
         case.watch_from_latest();
-        let ranges = vec![crate::internal::OffsetRun {
-            offset: Offset(0),
-            count: 3,
-        }];
-        case.rig.apply(&Record::LetGo {
-            topic: case.topic,
-            ranges,
-        });
-        let shown = (
-            case.unclaimed(),
-            case.rig
-                .queue
-                .live_between(case.topic, Offset(0), Offset(3)),
-        );
+        let ranges = vec![crate::internal::OffsetRun { offset: Offset(0), count: 3 }];
+        case.rig.apply(&Record::LetGo { topic: case.topic, ranges });
+        let shown =
+            (case.unclaimed(), case.rig.queue.live_between(case.topic, Offset(0), Offset(3)));
         case.resubscribe(SubscriptionRules::new());
         (shown, case.backlog_and_dead().0)
     });
@@ -74,17 +62,8 @@ fn a_filter_discards_later_messages_but_not_the_backlog() {
     case.resubscribe(only_key("a"));
     case.publish("bbbb");
     case.consume(1, None);
-    assert_eq!(
-        (
-            case.unclaimed(),
-            case.rig.queue.topic_usage(case.topic).messages
-        ),
-        (2, 2)
-    );
-    assert_eq!(
-        case.topic_ledger(),
-        "7 = 2 unfinished + 1 acked + 4 filtered"
-    );
+    assert_eq!((case.unclaimed(), case.rig.queue.topic_usage(case.topic).messages), (2, 2));
+    assert_eq!(case.topic_ledger(), "7 = 2 unfinished + 1 acked + 4 filtered");
 }
 
 #[test]
@@ -103,12 +82,10 @@ fn a_deleted_subscription_leaves_what_no_other_has_handled() {
         case.rig.consumer(other, 2, 0);
         case.publish("abb");
         case.consume_in(other, 2, 1, None);
-        let impact = case.rig.queue.impact(
-            &Record::SubscriptionDelete {
-                subscription: case.sub,
-            },
-            case.rig.now,
-        );
+        let impact = case
+            .rig
+            .queue
+            .impact(&Record::SubscriptionDelete { subscription: case.sub }, case.rig.now);
         case.unsubscribe();
         case.resubscribe(SubscriptionRules::new());
         (impact.kept, case.backlog_and_dead().0)
@@ -119,16 +96,10 @@ fn a_deleted_subscription_leaves_what_no_other_has_handled() {
 #[test]
 fn deleting_the_last_subscription_does_not_count_a_message_that_its_own_ttl_keeps() {
     let mut case = with_backlog(Level::Causes, "");
-    let patch = TopicPatch {
-        ttl_ms: Some(Some(1_000)),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { ttl_ms: Some(Some(1_000)), ..TopicPatch::default() };
     let topic = case.topic;
     case.rig.apply(&Record::TopicUpdate { topic, patch });
-    case.send(Message {
-        ttl_ms: 60_000,
-        ..Message::new("x")
-    });
+    case.send(Message { ttl_ms: 60_000, ..Message::new("x") });
     case.watch_from_latest();
     case.rig.run_for(2_000);
     case.sub = case.rig.queue.subscription_id(topic, "monitor").unwrap();
@@ -183,22 +154,13 @@ fn a_limit_and_a_ttl_remove_unclaimed_messages() {
     case.watch_from_latest();
     case.limit(2, OnLimit::Drop);
     case.settle_down();
-    let patch = TopicPatch {
-        ttl_ms: Some(Some(1_000)),
-        ..TopicPatch::default()
-    };
-    let update = Record::TopicUpdate {
-        topic: case.topic,
-        patch,
-    };
+    let patch = TopicPatch { ttl_ms: Some(Some(1_000)), ..TopicPatch::default() };
+    let update = Record::TopicUpdate { topic: case.topic, patch };
     case.rig.wait(2_000);
     assert_eq!(case.rig.queue.impact(&update, case.rig.now).dropped, 2);
     case.rig.apply(&update);
     case.settle_down();
-    assert_eq!(
-        case.topic_ledger(),
-        "3 = 0 unfinished + 2 expired + 1 dropped"
-    );
+    assert_eq!(case.topic_ledger(), "3 = 0 unfinished + 2 expired + 1 dropped");
     assert_eq!(case.rig.queue.first_kept(case.topic), Offset(3));
 }
 
@@ -263,9 +225,7 @@ fn an_eviction_that_is_no_longer_needed_takes_nothing() {
         case.limit(1, OnLimit::Drop);
         let proposals = case.rig.dispatch();
         case.limit(9, OnLimit::Drop);
-        proposals
-            .iter()
-            .for_each(|it| case.rig.enact(it, &mut Vec::new()));
+        proposals.iter().for_each(|it| case.rig.enact(it, &mut Vec::new()));
         case.rig.grant(1, 9);
         case.rig.offsets()
     });
@@ -294,20 +254,14 @@ fn handled_messages_do_not_count_again_when_the_last_subscription_goes() {
     case.unsubscribe();
     case.settle_down();
     case.resubscribe(SubscriptionRules::new());
-    assert_eq!(
-        (case.consume(1, None), case.backlog_and_dead()),
-        (vec![0], (0, 0))
-    );
+    assert_eq!((case.consume(1, None), case.backlog_and_dead()), (vec![0], (0, 0)));
 }
 
 #[test]
 fn a_longer_ttl_of_its_own_keeps_an_unclaimed_message() {
     let mut case = with_backlog(Level::Causes, "");
     case.update_topic(case.topic, |patch| patch.ttl_ms = Some(Some(1_000)));
-    case.send(Message {
-        ttl_ms: 9_000,
-        ..Message::new("x")
-    });
+    case.send(Message { ttl_ms: 9_000, ..Message::new("x") });
     case.rig.run_for(2_000);
     case.watch_from_latest();
     assert_eq!(case.unclaimed(), 1);
@@ -366,8 +320,7 @@ fn a_new_subscription_gets_no_finished_message_that_only_a_waiting_one_keeps_sto
             case.consume(1, outcome);
         }
         case.publish("a");
-        case.rig
-            .edit(&Collection::Subscription(case.sub), Change::Cancel, &[3]);
+        case.rig.edit(&Collection::Subscription(case.sub), Change::Cancel, &[3]);
         case.sub = case.rig.sub(case.topic, "renamed");
         case.seek(0);
         case.backlog_and_dead().0

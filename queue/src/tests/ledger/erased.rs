@@ -27,8 +27,7 @@ impl Case {
     }
 
     fn edit_own(&mut self, change: Change, offsets: &[u64]) -> Vec<EditResult> {
-        self.rig
-            .edit(&Collection::Subscription(self.sub), change, offsets)
+        self.rig.edit(&Collection::Subscription(self.sub), change, offsets)
     }
 }
 
@@ -77,15 +76,11 @@ fn neither_a_seek_nor_an_edit_brings_back_an_erased_cancelled_message() {
     assert_eq!(case.erase(case.erasure(&[Acked])), 1);
     assert!(case.finished(None).is_empty() && case.erasure(&[Skipped]).offsets.is_empty());
     assert_eq!([case.story(0), case.story(1)], ["not_retained"; 2]);
-    assert_eq!(
-        case.edit_own(Change::RunAgain, &[0, 1]),
-        [EditResult::NotRetained; 2]
-    );
+    assert_eq!(case.edit_own(Change::RunAgain, &[0, 1]), [EditResult::NotRetained; 2]);
 
     // The retention still promises a replay of the acked one.
     let (subscription, to) = (case.sub, StartPosition::Earliest);
-    case.rig
-        .apply(&Record::SubscriptionSeek { subscription, to });
+    case.rig.apply(&Record::SubscriptionSeek { subscription, to });
     assert!(case.rig.queue.subscriptions[&case.sub].is_finished(1));
     assert_eq!(case.consume(1, None), [0]);
     assert_eq!(case.story(0), "acked by consumer-1");
@@ -141,11 +136,7 @@ fn nothing_is_erased_below_the_level_or_without_valid_outcomes() {
     let refusal = |level, outcomes: &[MessageOutcome]| {
         let case = Case::with(level, SubscriptionRules::new());
         let call = PurgeFinished::new("t", "s", outcomes);
-        case.rig
-            .queue
-            .plan_erasure(case.sub, &call)
-            .unwrap_err()
-            .to_string()
+        case.rig.queue.plan_erasure(case.sub, &call).unwrap_err().to_string()
     };
     assert!(refusal(Level::Causes, &[Acked]).contains("feature level 4"));
     assert!(refusal(Level::Tasks, &[Dead, Purged]).contains("one or more"));

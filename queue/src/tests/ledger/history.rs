@@ -37,9 +37,7 @@ impl Case {
         let found = self.explain(offset);
         let earlier = found.earlier.into_iter();
         let earlier = earlier.map(|it| (it.outcome, it.by, it.history));
-        let last = found
-            .outcome
-            .map(|it| (it, found.finished_by, found.history));
+        let last = found.outcome.map(|it| (it, found.finished_by, found.history));
         let told = earlier.chain(last).map(|(outcome, by, history)| {
             let errors = history.iter().map(|attempt| format!("{}, ", attempt.error));
             let by = by.map_or_else(String::new, |name| format!(" by {name}"));
@@ -62,11 +60,7 @@ impl Case {
 
     pub(super) fn fail(&mut self, error: &str) {
         let (delay_ms, code, reason) = (Some(0), 5, error.into());
-        let nack = Settlement::Nack {
-            delay_ms,
-            code,
-            reason,
-        };
+        let nack = Settlement::Nack { delay_ms, code, reason };
         self.consume(1, Some(nack));
     }
 
@@ -74,12 +68,7 @@ impl Case {
     pub(super) fn finished(&self, outcome: Option<MessageOutcome>) -> Vec<u64> {
         let (mut offsets, mut next) = (Vec::new(), Some(Offset(u64::MAX)));
         while let Some(before) = next {
-            let window = FinishedWindow {
-                outcome,
-                before,
-                messages_max: 2,
-                bytes_max: u64::MAX,
-            };
+            let window = FinishedWindow { outcome, before, messages_max: 2, bytes_max: u64::MAX };
             let page = self.rig.queue.finished_messages(self.sub, window).unwrap();
             assert!(page.messages.len() <= 2 && page.next != next);
             offsets.extend(page.messages.iter().map(|message| message.offset.0));
@@ -111,13 +100,7 @@ fn an_acked_message_keeps_its_failures_its_consumer_and_its_time() {
     let counts = [0, 1].map(|at| (case.explain(at).failures, case.explain(at).deliveries));
     assert_eq!(counts, [(2, 3), (0, 1)]);
     assert_eq!(case.explain(0).finished_at, Some(acked_at));
-    assert!(
-        case.rig
-            .queue
-            .pins_between(LogIndex(0), LogIndex(99))
-            .next()
-            .is_none()
-    );
+    assert!(case.rig.queue.pins_between(LogIndex(0), LogIndex(99)).next().is_none());
 
     let disk = Disk::default();
     disk.write(&mut case.rig.queue);
@@ -131,11 +114,7 @@ fn each_way_to_finish_has_its_own_outcome() {
     case.retain(case.topic);
     case.publish_dead("a");
     case.publish("ba");
-    case.send(Message {
-        key: "a".into(),
-        ttl_ms: 10,
-        ..Message::new("x")
-    });
+    case.send(Message { key: "a".into(), ttl_ms: 10, ..Message::new("x") });
     case.publish("aa");
     case.rig.wait(2_000);
     case.settle_down();
@@ -145,12 +124,7 @@ fn each_way_to_finish_has_its_own_outcome() {
     case.seek(0);
     case.settle_down();
     let stories = [0, 1, 2, 3].map(|offset| case.story(offset));
-    let expected = [
-        "dead by consumer-1",
-        "filtered; filtered",
-        "cancelled by ops",
-        "expired",
-    ];
+    let expected = ["dead by consumer-1", "filtered; filtered", "cancelled by ops", "expired"];
     assert_eq!(stories, expected);
     case.seek_as_operator(StartPosition::At(Offset(5)));
     assert_eq!(case.story(4), "skipped by ops");
@@ -212,10 +186,7 @@ fn a_redriven_message_keeps_the_failures_of_each_run_apart() {
     let story = "first, never, dead by consumer-1; second, acked by consumer-1";
     assert_eq!(case.story(0), story);
     let found = case.explain(0);
-    assert_eq!(
-        (found.failures, found.deliveries, found.redrives),
-        (1, 2, 1)
-    );
+    assert_eq!((found.failures, found.deliveries, found.redrives), (1, 2, 1));
 }
 
 #[test]
@@ -247,8 +218,7 @@ fn one_record_stores_consecutive_acks_as_one_run_which_a_replay_splits() {
     let mut case = Case::retaining();
     case.rig.publish(case.topic, 100);
     case.rig.lease(case.sub, 1, 0, 100);
-    case.rig
-        .acks(case.sub, 1, &[(0, 1, 10), (10, 1, 1), (11, 1, 89)]);
+    case.rig.acks(case.sub, 1, &[(0, 1, 10), (10, 1, 1), (11, 1, 89)]);
     assert_eq!(case.runs(), 1);
     case.seek(40);
     case.seek(60);
@@ -335,10 +305,7 @@ fn the_operator_of_a_bulk_action_is_named_by_each_of_its_steps_and_by_nothing_el
         case.rig.apply(&step.unwrap());
     }
     let stories = [0, 1, 2].map(|offset| case.story(offset));
-    assert_eq!(
-        stories,
-        ["cancelled by ops", "cancelled", "cancelled by ops"]
-    );
+    assert_eq!(stories, ["cancelled by ops", "cancelled", "cancelled by ops"]);
     assert!(!case.rig.queue.history.has_operators());
 }
 
@@ -377,10 +344,7 @@ fn dropping_a_long_history_reads_only_its_ends() {
 #[test]
 fn the_histories_of_many_subscriptions_are_dropped_over_several_entries() {
     let mut rig = Rig::large();
-    let config = TopicConfig {
-        retention_ms: HOUR_MS,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: HOUR_MS, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let subs = Vec::from_iter((0..200).map(|nth| rig.sub(topic, &format!("s{nth}"))));
     rig.publish(topic, 1);

@@ -38,21 +38,13 @@ impl Case {
         let topic = rig.topic("t");
         let sub = subscribe(&mut rig, topic, "s", rules);
         rig.consumer(sub, 1, 0);
-        Self {
-            rig,
-            topic,
-            sub,
-            published: Vec::new(),
-        }
+        Self { rig, topic, sub, published: Vec::new() }
     }
 
     /// Publishes one message for each character, which is its key.
     fn publish(&mut self, keys: &str) {
         for key in keys.bytes() {
-            self.send(Message {
-                key: vec![key].into(),
-                ..Message::new("x")
-            });
+            self.send(Message { key: vec![key].into(), ..Message::new("x") });
         }
     }
 
@@ -110,10 +102,8 @@ impl Case {
     }
 
     fn set_rules(&mut self, rules: SubscriptionRules) {
-        let update = Record::SubscriptionUpdate {
-            subscription: self.sub,
-            patch: Default::default(),
-        };
+        let update =
+            Record::SubscriptionUpdate { subscription: self.sub, patch: Default::default() };
         let update = update.with_rules(Rules::Subscription(rules)).unwrap();
         assert_eq!(self.rig.apply(&update), Outcome::Done);
     }
@@ -137,8 +127,7 @@ impl Case {
 
     fn seek(&mut self, offset: u64) {
         let (subscription, to) = (self.sub, StartPosition::At(Offset(offset)));
-        self.rig
-            .apply(&Record::SubscriptionSeek { subscription, to });
+        self.rig.apply(&Record::SubscriptionSeek { subscription, to });
     }
 
     fn dead_topic(&self) -> TopicId {
@@ -156,10 +145,7 @@ impl Case {
     }
 
     fn finished_as(&self, offset: u64) -> Vec<String> {
-        let explanation = self
-            .rig
-            .queue
-            .explain(self.sub, Offset(offset), self.rig.now);
+        let explanation = self.rig.queue.explain(self.sub, Offset(offset), self.rig.now);
         explanation.unwrap().finished_as
     }
 }
@@ -170,12 +156,8 @@ fn subscribe(
     name: &str,
     rules: SubscriptionRules,
 ) -> SubscriptionId {
-    let create = Record::SubscriptionCreate {
-        topic,
-        name,
-        config: plain(),
-        start: StartPosition::Earliest,
-    };
+    let create =
+        Record::SubscriptionCreate { topic, name, config: plain(), start: StartPosition::Earliest };
     match rig.apply(&create.with_rules(Rules::Subscription(rules)).unwrap()) {
         Outcome::SubscriptionCreated(id) => id,
         other => panic!("{other:?}"),
@@ -192,17 +174,9 @@ fn ledger_of(rig: &Rig, sub: SubscriptionId) -> String {
 }
 
 fn equation(ledger: &millpond_protocol::call::Ledger) -> String {
-    let causes = ledger
-        .finished()
-        .into_iter()
-        .filter(|(_, count)| *count > 0);
-    let causes: String = causes
-        .map(|(name, count)| format!(" + {count} {name}"))
-        .collect();
-    format!(
-        "{} = {} unfinished{causes}",
-        ledger.entered, ledger.unfinished
-    )
+    let causes = ledger.finished().into_iter().filter(|(_, count)| *count > 0);
+    let causes: String = causes.map(|(name, count)| format!(" + {count} {name}")).collect();
+    format!("{} = {} unfinished{causes}", ledger.entered, ledger.unfinished)
 }
 
 #[test]
@@ -212,17 +186,9 @@ fn every_way_to_finish_a_message_has_its_own_count() {
     case.consume(1, None);
     case.publish_dead("aa");
     case.publish("aaa");
-    case.rig.edit(
-        &Collection::Subscription(case.sub),
-        Change::Cancel,
-        &[4, 5, 6],
-    );
+    case.rig.edit(&Collection::Subscription(case.sub), Change::Cancel, &[4, 5, 6]);
     for _ in 0..4 {
-        case.send(Message {
-            key: "a".into(),
-            ttl_ms: 10,
-            ..Message::new("x")
-        });
+        case.send(Message { key: "a".into(), ttl_ms: 10, ..Message::new("x") });
     }
     case.rig.run_for(20);
     case.publish(&"a".repeat(19));
@@ -236,10 +202,7 @@ fn every_way_to_finish_a_message_has_its_own_count() {
         "31 = 1 unfinished + 1 acked + 2 dead_lettered + 3 cancelled + 1 filtered + 4 expired + 5 dropped \
          + 8 purged + 6 skipped"
     );
-    assert_eq!(
-        equation(&case.rig.queue.topic_ledger(case.topic).unwrap()),
-        case.ledger()
-    );
+    assert_eq!(equation(&case.rig.queue.topic_ledger(case.topic).unwrap()), case.ledger());
 }
 
 #[test]
@@ -250,25 +213,16 @@ fn a_redrive_and_a_seek_back_make_messages_enter_again() {
     case.publish("aaaa");
     case.consume(3, None);
     case.redrive(RedriveTarget::Subscription);
-    assert_eq!(
-        case.ledger(),
-        "8 = 3 unfinished + 3 acked + 2 dead_lettered"
-    );
+    assert_eq!(case.ledger(), "8 = 3 unfinished + 3 acked + 2 dead_lettered");
     // It keeps the redriven messages 0 and 1 and the waiting 5, and replays 2 to 4.
     case.seek(1);
-    assert_eq!(
-        case.ledger(),
-        "11 = 6 unfinished + 3 acked + 2 dead_lettered"
-    );
+    assert_eq!(case.ledger(), "11 = 6 unfinished + 3 acked + 2 dead_lettered");
 }
 
 #[test]
 fn a_commit_counts_as_acks_and_a_removed_dead_letter_does_not() {
     let mut case = Case::new();
-    let config = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
+    let config = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
     let topic = case.dead_topic();
     let reader = case.rig.sub_with(topic, "reader", config);
     case.publish_dead("aaaa");
@@ -276,10 +230,7 @@ fn a_commit_counts_as_acks_and_a_removed_dead_letter_does_not() {
         topic,
         source_topic: "t",
         subscription: "s",
-        filter: DeadFilter {
-            offsets: vec![Offset(1)],
-            ..Default::default()
-        },
+        filter: DeadFilter { offsets: vec![Offset(1)], ..Default::default() },
     });
     case.rig.consumer(reader, 2, 0);
     case.rig.apply(&Record::Commit {
@@ -288,10 +239,7 @@ fn a_commit_counts_as_acks_and_a_removed_dead_letter_does_not() {
         next: Offset(3),
     });
     case.redrive(RedriveTarget::Subscription);
-    assert_eq!(
-        ledger_of(&case.rig, reader),
-        "4 = 0 unfinished + 2 acked + 1 purged + 1 skipped"
-    );
+    assert_eq!(ledger_of(&case.rig, reader), "4 = 0 unfinished + 2 acked + 1 purged + 1 skipped");
 }
 
 #[test]

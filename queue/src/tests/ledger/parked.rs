@@ -11,14 +11,8 @@ use crate::tests::dead::hooks::hook_has_run;
 /// Returns the change that names an SQS queue's dead-letter topic, or returns to the default. Below `Level::Causes`, only
 /// SQS can chain dead-letter topics.
 fn link(topic: Option<&str>) -> QueueChange {
-    let link = topic.map(|topic| DeadLetterLink {
-        topic: topic.into(),
-        max_deliveries: 100,
-    });
-    QueueChange {
-        dead_letter: Some(link),
-        ..QueueChange::default()
-    }
+    let link = topic.map(|topic| DeadLetterLink { topic: topic.into(), max_deliveries: 100 });
+    QueueChange { dead_letter: Some(link), ..QueueChange::default() }
 }
 
 impl Case {
@@ -43,10 +37,7 @@ impl Case {
     }
 
     fn relink(&mut self, topic: Option<&str>) {
-        let update = SqsQueueRecord::Update {
-            subscription: self.sub,
-            change: link(topic),
-        };
+        let update = SqsQueueRecord::Update { subscription: self.sub, change: link(topic) };
         self.rig.apply(&Record::Labelled(Box::new(update)));
         let linked = self.rig.view(self.sub).dead_letter;
         assert_eq!(linked, topic.unwrap_or_default());
@@ -65,11 +56,9 @@ fn with_returned(level: Level) -> Case {
 
 #[test]
 fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
-    for (level, is_retained, place) in [
-        (Level::Causes, false, 0),
-        (Level::Tasks, false, 1),
-        (Level::Tasks, true, 0),
-    ] {
+    for (level, is_retained, place) in
+        [(Level::Causes, false, 0), (Level::Tasks, false, 1), (Level::Tasks, true, 0)]
+    {
         let mut case = Case::with(level, SubscriptionRules::new());
         case.set_history(HOUR_MS);
         case.start_parking();
@@ -81,10 +70,7 @@ fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
         let (subscription, all) = (case.sub, Collection::Subscription(case.sub));
         case.rig.edit(&all, Change::RunAgain, &[0]);
         case.consume(1, Some(reject()));
-        assert_eq!(
-            case.rig.edit(&all, Change::RunAgain, &[place]),
-            [EditResult::Dead]
-        );
+        assert_eq!(case.rig.edit(&all, Change::RunAgain, &[place]), [EditResult::Dead]);
         case.rig.apply(&Record::SubscriptionDelete { subscription });
         case.pass(3 * HOUR_MS);
         assert_eq!(case.rig.queue.unclaimed_count(case.topic), 1);
@@ -95,12 +81,7 @@ fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
 fn a_hook_that_keeps_a_returned_message_as_its_copy_counts_a_success() {
     let mut case = with_returned(Level::Outages);
     let counted = |case: &Case| {
-        let counters = case
-            .rig
-            .queue
-            .activity(case.sub, case.rig.now)
-            .unwrap()
-            .counters;
+        let counters = case.rig.queue.activity(case.sub, case.rig.now).unwrap().counters;
         (counters.acked, counters.dead)
     };
     let (acked, dead) = counted(&case);
@@ -154,12 +135,8 @@ fn a_message_that_is_parked_during_a_purge_in_steps_is_purged() {
         let mut case = with_returned(level);
         let begin = Record::Bulk(BulkRecord::Begin(BulkOperation::Purge(case.topic)));
         assert!(matches!(case.rig.apply(&begin), Outcome::Continues(_)));
-        let kill = Change::DeadLetter {
-            operator: "ann".into(),
-        };
-        let results = case
-            .rig
-            .edit(&Collection::Subscription(case.sub), kill, &[0]);
+        let kill = Change::DeadLetter { operator: "ann".into() };
+        let results = case.rig.edit(&Collection::Subscription(case.sub), kill, &[0]);
         assert_eq!(results, [EditResult::Changed]);
         case.settle_down();
         assert!(!case.rig.queue.has_bulk_operations());

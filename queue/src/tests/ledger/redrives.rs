@@ -21,17 +21,11 @@ fn a_dead_letter_without_room_stays_dead() {
             case.limit(4, on_limit);
             let offsets: Vec<_> = (0..8).map(Offset).collect();
             for sample in [&offsets[..], &offsets[..2]] {
-                let room = case
-                    .rig
-                    .queue
-                    .redrive_room(case.dead_topic(), sample, target);
+                let room = case.rig.queue.redrive_room(case.dead_topic(), sample, target);
                 assert_eq!(room, Some(3));
             }
             let redrive = case.redrive(target);
-            assert_eq!(
-                (redrive.done, redrive.total, redrive.finished),
-                (3, 8, true)
-            );
+            assert_eq!((redrive.done, redrive.total, redrive.finished), (3, 8, true));
             assert_eq!(case.backlog_and_dead(), (4, 5), "{on_limit:?} {target:?}");
             case.consume(4, None);
             assert_eq!(case.redrive(target).done, 4);
@@ -65,10 +59,7 @@ fn a_message_that_another_subscription_still_needs_takes_no_more_room() {
 #[test]
 fn a_message_that_is_redriven_below_the_ack_floor_counts_towards_the_limit() {
     let expected = [
-        (
-            OnLimit::Drop,
-            "7 = 3 unfinished + 3 dead_lettered + 1 dropped",
-        ),
+        (OnLimit::Drop, "7 = 3 unfinished + 3 dead_lettered + 1 dropped"),
         (OnLimit::DeadLetter, "7 = 3 unfinished + 4 dead_lettered"),
         (OnLimit::RefusePublish, "6 = 3 unfinished + 3 dead_lettered"),
     ];
@@ -178,10 +169,7 @@ fn the_preview_of_a_topic_update_counts_redriven_messages() {
         on_limit: Some(OnLimit::Drop),
         ..Default::default()
     };
-    let ttl = TopicPatch {
-        ttl_ms: Some(Some(1_000)),
-        ..Default::default()
-    };
+    let ttl = TopicPatch { ttl_ms: Some(Some(1_000)), ..Default::default() };
     for (patch, dropped, dead) in [(limit, 2, 0), (ttl, 0, 3)] {
         let mut case = Case::new();
         case.publish_dead("aaa");

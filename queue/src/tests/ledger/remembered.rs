@@ -83,10 +83,8 @@ fn a_history_keeps_a_finished_message_for_its_time_and_outside_the_topic() {
 
 #[test]
 fn a_retention_counts_from_the_finish_of_a_late_or_redriven_message() {
-    for (level, stories) in [
-        (Level::Accounting, ["not_retained"; 2]),
-        (Level::Causes, [ACKED; 2]),
-    ] {
+    for (level, stories) in [(Level::Accounting, ["not_retained"; 2]), (Level::Causes, [ACKED; 2])]
+    {
         let mut case = Case::with(level, SubscriptionRules::new());
         case.retain(case.topic);
         case.publish_dead("a");
@@ -217,10 +215,7 @@ fn a_history_that_replaces_a_retention_keeps_what_was_remembered() {
     case.pass(HOUR_MS / 2);
     case.consume(1, None);
     let (topic, retention_ms) = (case.topic, Some(0));
-    let patch = TopicPatch {
-        retention_ms,
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { retention_ms, ..TopicPatch::default() };
     let rules = Rules::Topic(TopicRules::new().history_ms(HOUR_MS));
     let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
     assert_eq!(case.rig.apply(&update.unwrap()), Outcome::Done);
@@ -346,11 +341,7 @@ fn a_message_keeps_its_own_attempts_for_as_long_as_it_can_run_again() {
     for (level, expected) in [(Level::Causes, 16), (Level::Tasks, 3)] {
         let mut case = Case::with(level, SubscriptionRules::new());
         case.set_history(HOUR_MS);
-        case.send(Message {
-            max_attempts: 3,
-            ttl_ms: 1_000,
-            ..Message::new("x")
-        });
+        case.send(Message { max_attempts: 3, ttl_ms: 1_000, ..Message::new("x") });
         case.consume(1, None);
         case.pass(2_000);
         let run_again = |case: &mut Case| {

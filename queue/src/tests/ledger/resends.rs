@@ -17,11 +17,7 @@ impl Case {
             self.rig.apply(&address);
         }
         self.publish("a");
-        let resent = EditRecord::Resent {
-            topic,
-            letter,
-            target,
-        };
+        let resent = EditRecord::Resent { topic, letter, target };
         assert!(matches!(self.rig.apply(&resent.into()), Outcome::Resent(_)));
     }
 }

@@ -30,17 +30,11 @@ fn a_seek_leaves_running_waiting_and_cancelled_messages_as_they_are() {
         case.consume(1, None);
         case.rig.grant(1, 1);
         assert_eq!(case.rig.offsets(), [3]);
-        let (own, later) = (
-            Collection::Subscription(case.sub),
-            case.rig.now.plus_ms(60_000),
-        );
+        let (own, later) = (Collection::Subscription(case.sub), case.rig.now.plus_ms(60_000));
         case.rig.edit(&own, Change::Cancel, &[4]);
         case.rig.edit(&own, Change::Reschedule(later), &[5]);
         case.seek(1);
-        (
-            case.deliverable(),
-            case.rig.ack(case.sub, 1, 3, 1) == settled(1),
-        )
+        (case.deliverable(), case.rig.ack(case.sub, 1, 3, 1) == settled(1))
     });
     assert_eq!(results, [(vec![1, 2, 3, 4, 5], false), (vec![2], true)]);
 }
@@ -62,10 +56,7 @@ fn a_seek_back_keeps_a_redriven_message_and_its_age() {
     for target in [0, 1] {
         let delivered = BOTH.map(|level| {
             let mut case = retaining(level, SubscriptionRules::new().drop_expired(true));
-            case.send(Message {
-                ttl_ms: 1_000,
-                ..Message::new("x")
-            });
+            case.send(Message { ttl_ms: 1_000, ..Message::new("x") });
             case.consume(1, Some(reject()));
             case.publish("a");
             case.consume(1, None);
@@ -90,10 +81,7 @@ fn a_seek_forward_skips_a_redriven_message_where_it_returned() {
             subscription: case.sub,
             to: StartPosition::At(Offset(target)),
         };
-        assert_eq!(
-            case.rig.queue.impact(&seek, case.rig.now).dropped,
-            4 - left.len() as u64
-        );
+        assert_eq!(case.rig.queue.impact(&seek, case.rig.now).dropped, 4 - left.len() as u64);
         case.seek(target);
         assert_eq!(case.deliverable(), left);
     }

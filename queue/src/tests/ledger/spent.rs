@@ -12,10 +12,7 @@ impl Case {
     fn behind_reminder(level: Level, history_ms: u64) -> Self {
         let mut case = Self::with(level, SubscriptionRules::new());
         case.set_history(history_ms);
-        case.send(Message {
-            delay_ms: 30 * 24 * HOUR_MS,
-            ..Message::new("reminder")
-        });
+        case.send(Message { delay_ms: 30 * 24 * HOUR_MS, ..Message::new("reminder") });
         case.publish("a");
         case
     }
@@ -45,10 +42,7 @@ impl Case {
         let (mut search, began) = (SpentSearch::default(), self.rig.now);
         while !search.is_done {
             for (topic, ranges) in self.rig.queue.search_spent(&mut search, began) {
-                let record = Record::LetGo {
-                    topic,
-                    ranges: ranges.clone(),
-                };
+                let record = Record::LetGo { topic, ranges: ranges.clone() };
                 self.rig.apply(&record);
                 assert!(!self.rig.queue.awaits_reclaim(topic, &ranges, began));
             }
@@ -95,10 +89,7 @@ fn the_error_that_has_opened_a_breaker_goes_once_that_has_closed() {
     let has_error_after_pass = |case: &mut Case| {
         let ranges = ranges.clone();
         case.rig.apply(&Record::LetGo { topic, ranges });
-        case.rig.queue.subscriptions[&case.sub]
-            .flow
-            .opened_by
-            .is_some()
+        case.rig.queue.subscriptions[&case.sub].flow.opened_by.is_some()
     };
     case.publish("a");
     case.fail("timeout");
@@ -208,11 +199,7 @@ fn a_copy_that_has_died_outlasts_its_history_and_can_be_redriven() {
     let topic = case.dead_topic();
     case.rig.apply(&Record::TopicPurge { topic });
     case.settle_down();
-    assert!(
-        case.rig
-            .queue
-            .is_reclaimed(case.topic, Offset(1), Offset(3))
-    );
+    assert!(case.rig.queue.is_reclaimed(case.topic, Offset(1), Offset(3)));
 }
 
 #[test]
@@ -222,11 +209,7 @@ fn one_pass_reclaims_a_copy_and_its_body_in_a_topic_without_a_history() {
     case.redrive(RedriveTarget::Topic);
     case.consume(1, None);
     case.search_spent();
-    assert!(
-        case.rig
-            .queue
-            .is_reclaimed(case.topic, Offset(1), Offset(3))
-    );
+    assert!(case.rig.queue.is_reclaimed(case.topic, Offset(1), Offset(3)));
 }
 
 #[test]
@@ -246,12 +229,7 @@ fn a_pass_erases_what_an_ended_bulk_action_has_looked_for() {
     case.rig.apply(&EditRecord::StartBulkAction(plan).into());
     case.rig.apply(&Record::TopicDelete { topic: case.topic });
     case.search_spent();
-    let erased = Selection::all()
-        .search("(erased)")
-        .error_contains("(erased)");
+    let erased = Selection::all().search("(erased)").error_contains("(erased)");
     let status = case.rig.queue.bulk_action_status(1).unwrap();
-    assert_eq!(
-        status.selection,
-        erased.filter(filter(&["millpond-task=mail"]))
-    );
+    assert_eq!(status.selection, erased.filter(filter(&["millpond-task=mail"])));
 }

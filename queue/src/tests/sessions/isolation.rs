@@ -9,10 +9,7 @@ fn several_started_messages_become_suspects_and_are_isolated() {
     rig.report_started(1, 2);
     rig.queue.detach(SessionId(1), rig.now);
     rig.run_for(10_100);
-    assert_eq!(
-        retry(&rig, sub, 0).failures + retry(&rig, sub, 1).failures,
-        0
-    );
+    assert_eq!(retry(&rig, sub, 0).failures + retry(&rig, sub, 1).failures, 0);
     rig.consumer(sub, 2, 100);
     assert_eq!(rig.offsets(), [0], "isolated");
     rig.ack(sub, 2, 0, 2);
@@ -20,11 +17,7 @@ fn several_started_messages_become_suspects_and_are_isolated() {
     rig.report_started(2, 2);
     rig.queue.detach(SessionId(2), rig.now);
     rig.run_for(10_100);
-    assert_eq!(
-        retry(&rig, sub, 1).failures,
-        1,
-        "the one that kills its consumer is charged"
-    );
+    assert_eq!(retry(&rig, sub, 1).failures, 1, "the one that kills its consumer is charged");
     rig.consumer(sub, 3, 100);
     assert_eq!(rig.offsets(), [2, 3]);
 }
@@ -59,11 +52,7 @@ fn a_suspect_waits_until_a_busy_session_is_empty() {
     assert_eq!(rig.offsets(), [2, 3]);
     rig.run_for(6_000);
     rig.grant(2, 10);
-    assert_eq!(
-        rig.offsets(),
-        [] as [u64; 0],
-        "the session is drained first"
-    );
+    assert_eq!(rig.offsets(), [] as [u64; 0], "the session is drained first");
     rig.ack(sub, 2, 2, 1);
     assert_eq!(rig.offsets(), [] as [u64; 0]);
     rig.ack(sub, 2, 3, 1);
@@ -91,9 +80,7 @@ fn draining_moves_on_from_a_session_that_never_empties() {
     let mut held = vec![lease(3, 1), lease(4, 1)];
     for step in 0.. {
         assert!(step < 50, "eight minutes");
-        rig.queue
-            .extend(SessionId(2), lease(2, 1), rig.now)
-            .unwrap();
+        rig.queue.extend(SessionId(2), lease(2, 1), rig.now).unwrap();
         rig.queue.renew(SessionId(3), rig.now);
         if !held.is_empty() {
             let done = held.remove(0);
@@ -186,10 +173,7 @@ fn a_suspect_goes_to_no_stuck_consumer_while_another_takes_messages() {
 fn the_last_attempt_after_a_lost_session_is_isolated() {
     let mut rig = Rig::at(Level::Accounting);
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts: 2,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 2, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 3);
     rig.consumer(sub, 1, 1);

@@ -17,11 +17,7 @@ fn retry(
     sub: SubscriptionId,
     offset: u64,
 ) -> crate::state::subscription::redelivery::Retry {
-    rig.queue.subscriptions[&sub]
-        .retries
-        .get(offset)
-        .unwrap()
-        .into_owned()
+    rig.queue.subscriptions[&sub].retries.get(offset).unwrap().into_owned()
 }
 
 fn last_failure(
@@ -51,10 +47,7 @@ fn a_clean_close_releases_at_once_and_charges_nothing() {
     rig.consumer(sub, 2, 10);
     let got = rig.run();
     assert_eq!(got.len(), 3);
-    assert!(
-        got.iter()
-            .all(|got| (got.session, got.attempt, got.delivery) == (2, 1, 2))
-    );
+    assert!(got.iter().all(|got| (got.session, got.attempt, got.delivery) == (2, 1, 2)));
     assert_eq!(retry(&rig, sub, 0).deliveries, 1, "only the new one");
     assert_eq!(code(&rig.end(1)), Some(ErrorCode::SessionEnded));
 }
@@ -65,11 +58,7 @@ fn a_broken_connection_has_ten_seconds_to_come_back() {
     let sub = deliver(&mut rig, 2);
     rig.queue.detach(SessionId(1), rig.now);
     rig.run_for(9_900);
-    assert_eq!(
-        rig.queue.attach(SessionId(1), 0, rig.now),
-        None,
-        "not without its token"
-    );
+    assert_eq!(rig.queue.attach(SessionId(1), 0, rig.now), None, "not without its token");
     let attached = rig.queue.attach(SessionId(1), 101, rig.now).unwrap();
     assert_eq!(attached.leases, [lease(0, 1), lease(1, 1)]);
     rig.run_for(9_900);
@@ -101,11 +90,7 @@ fn a_broker_stall_does_not_count_against_a_session() {
 fn a_broker_stall_does_not_count_against_a_handler() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        processing_timeout_ms: 5_000,
-        max_attempts: 1,
-        ..plain()
-    };
+    let config = SubscriptionConfig { processing_timeout_ms: 5_000, max_attempts: 1, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 1);
     rig.consumer(sub, 1, 1);
@@ -145,17 +130,9 @@ fn a_handler_started_before_a_stall_still_times_out() {
         rig.run_for(20_000);
         rig.queue.renew(SessionId(1), rig.now);
     }
-    assert_eq!(
-        rig.view(sub).in_flight,
-        1,
-        "the unstarted one exceeded hold_max"
-    );
+    assert_eq!(rig.view(sub).in_flight, 1, "the unstarted one exceeded hold_max");
     rig.run_for(20_100);
-    assert_eq!(
-        retry(&rig, sub, 0).failures,
-        1,
-        "after 300 s, excluding the stall"
-    );
+    assert_eq!(retry(&rig, sub, 0).failures, 1, "after 300 s, excluding the stall");
 }
 
 #[test]
@@ -173,10 +150,7 @@ fn a_consumer_that_holds_messages_and_does_not_renew_loses_them() {
         leases: vec![lease(0, 1), lease(1, 1)],
         reason: LostReason::LeaseExpired,
     };
-    let ended = Effect::SessionEnded {
-        session: SessionId(1),
-        code: ErrorCode::SessionEnded,
-    };
+    let ended = Effect::SessionEnded { session: SessionId(1), code: ErrorCode::SessionEnded };
     assert_eq!(rig.take_effects(), [lost, ended]);
     assert_eq!(retry(&rig, sub, 0).failures, 0, "nothing was started");
 }
@@ -186,14 +160,8 @@ fn a_shorter_lease_applies_only_from_the_next_attachment() {
     let mut rig = Rig::new();
     let sub = deliver(&mut rig, 1);
     rig.report_started(1, 1);
-    let patch = SubscriptionPatch {
-        lease_ms: Some(5_000),
-        ..Default::default()
-    };
-    rig.apply(&Record::SubscriptionUpdate {
-        subscription: sub,
-        patch,
-    });
+    let patch = SubscriptionPatch { lease_ms: Some(5_000), ..Default::default() };
+    rig.apply(&Record::SubscriptionUpdate { subscription: sub, patch });
     for _ in 0..6 {
         // A third of the lease duration that the session was opened with.
         rig.run_for(10_000);
@@ -202,11 +170,7 @@ fn a_shorter_lease_applies_only_from_the_next_attachment() {
     assert_eq!(rig.view(sub).in_flight, 1);
     rig.queue.attach(SessionId(1), 101, rig.now).unwrap();
     rig.run_for(5_100);
-    assert_eq!(
-        rig.view(sub).in_flight,
-        0,
-        "the new attachment uses the shorter lease"
-    );
+    assert_eq!(rig.view(sub).in_flight, 0, "the new attachment uses the shorter lease");
 }
 
 #[test]
@@ -220,11 +184,7 @@ fn a_consumer_that_holds_nothing_need_not_renew() {
     rig.grant(1, 1);
     assert_eq!(rig.offsets(), [1]);
     rig.run_for(29_000);
-    assert_eq!(
-        rig.view(sub).in_flight,
-        1,
-        "its deadline starts with the delivery"
-    );
+    assert_eq!(rig.view(sub).in_flight, 1, "its deadline starts with the delivery");
 }
 
 #[test]
@@ -240,17 +200,9 @@ fn a_broker_restart_charges_nothing() {
     assert_eq!(rig.view(sub).in_flight, 4);
     rig.run_for(200);
     let got: Vec<_> = (0..3).map(|offset| retry(&rig, sub, offset)).collect();
-    assert!(
-        got.iter()
-            .all(|retry| (retry.failures, retry.releases) == (0, 1)),
-        "{got:?}"
-    );
+    assert!(got.iter().all(|retry| (retry.failures, retry.releases) == (0, 1)), "{got:?}");
     assert!(got.iter().all(|retry| !retry.suspect));
-    assert_eq!(
-        rig.view(sub).in_flight,
-        4,
-        "they went to the other consumer"
-    );
+    assert_eq!(rig.view(sub).in_flight, 4, "they went to the other consumer");
 }
 
 #[test]
@@ -268,10 +220,7 @@ fn a_session_that_comes_back_after_a_restart_keeps_its_leases() {
 fn the_processing_clock_starts_when_the_handler_does() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        processing_timeout_ms: 5_000,
-        ..plain()
-    };
+    let config = SubscriptionConfig { processing_timeout_ms: 5_000, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 2);
     rig.consumer(sub, 1, 2);
@@ -298,13 +247,9 @@ fn the_processing_clock_starts_when_the_handler_does() {
 fn many_simultaneous_timeouts_are_split_across_records() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        processing_timeout_ms: 5_000,
-        ..plain()
-    };
-    let subs: Vec<_> = (0..12)
-        .map(|nth| rig.sub_with(topic, &format!("s{nth}"), config.clone()))
-        .collect();
+    let config = SubscriptionConfig { processing_timeout_ms: 5_000, ..plain() };
+    let subs: Vec<_> =
+        (0..12).map(|nth| rig.sub_with(topic, &format!("s{nth}"), config.clone())).collect();
     rig.publish(topic, 3_000);
     for (nth, sub) in (1..).zip(&subs) {
         rig.consumer(*sub, nth, 3_000);
@@ -329,10 +274,7 @@ fn many_simultaneous_timeouts_are_split_across_records() {
             rig.apply(record);
         }
     }
-    assert!(
-        is_more && items.iter().all(|&items| items == 1_024),
-        "{items:?}"
-    );
+    assert!(is_more && items.iter().all(|&items| items == 1_024), "{items:?}");
     assert!((1..12).contains(&items.len()), "{items:?}");
     rig.run_for(5_200);
     for sub in subs {
@@ -345,10 +287,7 @@ fn many_simultaneous_timeouts_are_split_across_records() {
 fn extend_restarts_the_processing_clock() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        processing_timeout_ms: 5_000,
-        ..plain()
-    };
+    let config = SubscriptionConfig { processing_timeout_ms: 5_000, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 1);
     rig.consumer(sub, 1, 1);
@@ -386,20 +325,14 @@ fn a_message_unstarted_after_hold_max_is_released_without_a_charge() {
         reason: LostReason::HoldMax,
     };
     assert_eq!(rig.take_effects(), [lost]);
-    assert_eq!(
-        (retry(&rig, sub, 1).failures, retry(&rig, sub, 1).deliveries),
-        (0, 0)
-    );
+    assert_eq!((retry(&rig, sub, 1).failures, retry(&rig, sub, 1).deliveries), (0, 0));
 }
 
 #[test]
 fn hold_max_runs_separately_for_each_delivery() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        hold_max_ms: 5_000,
-        ..plain()
-    };
+    let config = SubscriptionConfig { hold_max_ms: 5_000, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.consumer(sub, 1, 2);
     for wait in [1_000, 4_000] {
@@ -421,20 +354,14 @@ fn a_message_past_hold_max_goes_to_the_next_consumer() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     // Short enough to pass before a recall would move the message.
-    let config = SubscriptionConfig {
-        hold_max_ms: 1_000,
-        ..plain()
-    };
+    let config = SubscriptionConfig { hold_max_ms: 1_000, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 1);
     rig.consumer(sub, 1, 10);
     assert_eq!(rig.run().len(), 1);
     rig.consumer(sub, 2, 10);
     for lookups in 0..4 {
-        assert!(
-            rig.dispatch().is_empty(),
-            "dispatch {lookups}: nothing is ready"
-        );
+        assert!(rig.dispatch().is_empty(), "dispatch {lookups}: nothing is ready");
     }
     let got = rig.run_for(1_100);
     assert_eq!(got.len(), 1);
@@ -463,10 +390,7 @@ fn a_stuck_consumer_gets_one_message_at_a_time_until_it_starts_one() {
 fn a_slow_consumer_does_not_push_unstarted_messages_to_max_deliveries() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_deliveries: 8,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_deliveries: 8, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 30);
     rig.consumer(sub, 1, 1_000);
@@ -483,9 +407,7 @@ fn a_slow_consumer_does_not_push_unstarted_messages_to_max_deliveries() {
             let got = rig.run_for(20_000);
             let got = got.iter().map(|(_, got)| lease(got.offset, got.delivery));
             buffer.extend((received..).zip(got));
-            received = buffer
-                .last()
-                .map_or(received, |(at, _)| received.max(at + 1));
+            received = buffer.last().map_or(received, |(at, _)| received.max(at + 1));
             for effect in rig.take_effects() {
                 if let Effect::LeasesLost { leases, .. } = effect {
                     buffer.retain(|(_, held)| !leases.contains(held));
@@ -522,11 +444,7 @@ fn a_message_may_be_started_before_its_lease_is_applied() {
     for proposal in proposals {
         rig.enact(&proposal, &mut Vec::new());
     }
-    let begun = rig.queue.subscriptions[&sub]
-        .leases
-        .get(0)
-        .unwrap()
-        .started_at;
+    let begun = rig.queue.subscriptions[&sub].leases.get(0).unwrap().started_at;
     assert!(begun.is_some());
 }
 
@@ -546,11 +464,7 @@ fn a_lease_that_comes_after_the_end_of_its_session_is_void() {
     }
     assert_eq!(rig.view(sub).in_flight, 1);
     rig.grant(2, 5);
-    assert_eq!(
-        rig.offsets().len(),
-        1,
-        "the refused lease is proposed again"
-    );
+    assert_eq!(rig.offsets().len(), 1, "the refused lease is proposed again");
     assert_eq!(rig.view(sub).in_flight, 2);
 }
 
@@ -564,10 +478,7 @@ fn a_lease_record_skips_only_the_message_that_finished_before_it() {
     let proposals = rig.dispatch();
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun {
-            offset: Offset(1),
-            count: 1,
-        }],
+        ranges: vec![crate::internal::OffsetRun { offset: Offset(1), count: 1 }],
     });
     for proposal in proposals {
         rig.enact(&proposal, &mut Vec::new());
@@ -588,19 +499,13 @@ fn a_start_report_for_another_sessions_lease_is_ignored() {
     let sub = deliver(&mut rig, 2);
     rig.sub(TopicId(1), "keeps");
     rig.acks(sub, 1, &[(0, 1, 2)]);
-    rig.apply(&Record::SubscriptionSeek {
-        subscription: sub,
-        to: StartPosition::Earliest,
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::Earliest });
     rig.publish(rig.queue.topic_id("t").unwrap(), 5);
     rig.consumer(sub, 2, 10);
     assert_eq!(rig.run().len(), 7);
     rig.report_started(1, 2);
     let run = *rig.queue.subscriptions[&sub].leases.get(0).unwrap();
-    assert_eq!(
-        (run.session, run.end, run.started_at),
-        (SessionId(2), 7, None)
-    );
+    assert_eq!((run.session, run.end, run.started_at), (SessionId(2), 7, None));
     for _ in 0..4 {
         rig.run_for(25_000);
         rig.queue.renew(SessionId(2), rig.now);
@@ -638,9 +543,7 @@ fn extending_a_lease_drops_its_old_clocks_and_leaves_other_leases_alone() {
     let mut most = 0;
     for _ in 0..700 {
         rig.wait(500);
-        rig.queue
-            .extend(SessionId(1), lease(0, 1), rig.now)
-            .unwrap();
+        rig.queue.extend(SessionId(1), lease(0, 1), rig.now).unwrap();
         rig.run();
         most = most.max(rig.queue.sessions[&SessionId(1)].live.clocks.len());
     }

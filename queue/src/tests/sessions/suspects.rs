@@ -10,14 +10,8 @@ fn a_lost_session_charges_its_only_started_message() {
     rig.queue.detach(SessionId(1), rig.now);
     rig.run_for(10_100);
     assert_eq!(retry(&rig, sub, 0).failures, 1);
-    assert_eq!(
-        last_failure(&rig, sub, 0).kind,
-        crate::internal::FailureKind::SessionLost
-    );
-    assert_eq!(
-        (retry(&rig, sub, 1).failures, retry(&rig, sub, 1).releases),
-        (0, 1)
-    );
+    assert_eq!(last_failure(&rig, sub, 0).kind, crate::internal::FailureKind::SessionLost);
+    assert_eq!((retry(&rig, sub, 1).failures, retry(&rig, sub, 1).releases), (0, 1));
 }
 
 #[test]
@@ -54,12 +48,8 @@ fn suspects_need_two_losses_and_run_one_at_a_time_beside_other_messages() {
     rig.ack(sub, 3, 0, 3);
     assert_eq!(rig.offsets(), [1]);
     crash(&mut rig, 3, 4);
-    let blame = [1, 2, 3].map(|offset| {
-        (
-            retry(&rig, sub, offset).failures,
-            retry(&rig, sub, offset).suspect,
-        )
-    });
+    let blame = [1, 2, 3]
+        .map(|offset| (retry(&rig, sub, offset).failures, retry(&rig, sub, offset).suspect));
     assert_eq!(blame, [(1, true), (0, false), (0, false)]);
 }
 
@@ -67,14 +57,7 @@ fn suspects_need_two_losses_and_run_one_at_a_time_beside_other_messages() {
 fn a_suspect_is_charged_even_if_its_session_ends_in_steps() {
     let (mut rig, many) = (Rig::large(), crate::limits::LEASE_ENDINGS_MAX + 10);
     let topic = rig.topic("t");
-    let sub = rig.sub_with(
-        topic,
-        "s",
-        SubscriptionConfig {
-            max_in_flight: 10_000,
-            ..plain()
-        },
-    );
+    let sub = rig.sub_with(topic, "s", SubscriptionConfig { max_in_flight: 10_000, ..plain() });
     rig.publish_messages(
         topic,
         &vec![Message::new("x").delay(std::time::Duration::from_secs(35)); 5],
@@ -89,8 +72,5 @@ fn a_suspect_is_charged_even_if_its_session_ends_in_steps() {
     rig.consumer(sub, 3, many);
     assert_eq!(rig.run().len() as u64, many);
     crash(&mut rig, 3, many);
-    assert_eq!(
-        [4, 5, 6, 7].map(|offset| retry(&rig, sub, offset).failures),
-        [0, 1, 0, 0]
-    );
+    assert_eq!([4, 5, 6, 7].map(|offset| retry(&rig, sub, offset).failures), [0, 1, 0, 0]);
 }

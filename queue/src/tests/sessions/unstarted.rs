@@ -7,12 +7,7 @@ use super::*;
 /// Returns a subscription with `count` messages that allows three deliveries.
 fn backlog(rig: &mut Rig, count: u64, hold_max_ms: u64) -> SubscriptionId {
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts: 3,
-        max_deliveries: 3,
-        hold_max_ms,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 3, max_deliveries: 3, hold_max_ms, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, count);
     sub
@@ -23,9 +18,7 @@ fn backlog(rig: &mut Rig, count: u64, hold_max_ms: u64) -> SubscriptionId {
 fn live(rig: &mut Rig, sub: SubscriptionId, session: u64, crashes: impl Fn(usize, u64) -> bool) {
     rig.consumer(sub, session, 1_000);
     let (mut received, mut done) = (rig.run(), 0);
-    while let Some(&Got {
-        offset, delivery, ..
-    }) = received.get(done)
+    while let Some(&Got { offset, delivery, .. }) = received.get(done)
         && !crashes(done, offset)
     {
         done += 1;

@@ -51,10 +51,7 @@ fn the_slices_cover_every_chunk_and_every_row_once() {
         |id: u64| !(crate::table::is_page(id) || crate::table::is_descriptor(id) || id >> 60 == 2);
     let chunks = queue.chunks().into_iter().filter(|(id, _)| is_whole(*id));
     assert!(rows > 256, "{rows}");
-    assert_eq!(
-        pass(queue, 1).len(),
-        rows + index.sum::<usize>() + chunks.count()
-    );
+    assert_eq!(pass(queue, 1).len(), rows + index.sum::<usize>() + chunks.count());
 }
 
 #[test]
@@ -77,28 +74,21 @@ fn a_slice_reads_few_pages_and_its_hash_does_not_depend_on_where_the_rows_are() 
 fn one_other_value_in_one_row_changes_exactly_its_slice() {
     let slices = |odd_ms: u64| {
         let mut rig = Rig::large();
-        waits(&mut rig, 4 * PAGE, |offset| {
-            60_000 + odd_ms * u64::from(offset == 800)
-        });
+        waits(&mut rig, 4 * PAGE, |offset| 60_000 + odd_ms * u64::from(offset == 800));
         pass(&rig.queue, 1)
     };
     let (usual, odd) = (slices(0), slices(1));
     let differing = Vec::from_iter(odd.iter().filter(|slice| !usual.contains(slice)));
-    assert_eq!(
-        differing.len(),
-        2,
-        "the retry and its due time: {differing:?}"
-    );
+    assert_eq!(differing.len(), 2, "the retry and its due time: {differing:?}");
 }
 
 /// Members of different releases compare their digests, so a change needs a new feature level.
 #[test]
 fn the_hashes_the_slices_and_the_record_never_change() {
     // The first slice has the level.
-    for (level, first) in [
-        (Level::Causes, 15_558_748_797_542_311_956),
-        (Level::Tasks, 7_451_738_363_599_584_682),
-    ] {
+    for (level, first) in
+        [(Level::Causes, 15_558_748_797_542_311_956), (Level::Tasks, 7_451_738_363_599_584_682)]
+    {
         let (rig, _) = busy_at(level, 16);
         let hashes = Vec::from_iter(pass(&rig.queue, 256).into_iter().map(|(hash, _)| hash));
         let golden = [

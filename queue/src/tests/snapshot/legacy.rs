@@ -6,23 +6,13 @@ use super::*;
 fn retries_of_all_kinds() -> (Rig, SubscriptionId) {
     let mut rig = Rig::at(Level::First);
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts: 50,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 50, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 5);
     rig.consumer(sub, 1, 100);
-    let soon = Settlement::Nack {
-        delay_ms: Some(1_000),
-        code: 5,
-        reason: String::new(),
-    };
+    let soon = Settlement::Nack { delay_ms: Some(1_000), code: 5, reason: String::new() };
     for _ in 0..13 {
-        for Got {
-            offset, delivery, ..
-        } in rig.run()
-        {
+        for Got { offset, delivery, .. } in rig.run() {
             match (offset, delivery) {
                 (0, _) | (1, 1) | (3, 1..=2) => rig.settle(sub, 1, offset, delivery, soon.clone()),
                 (2, 1) => rig.settle(sub, 1, offset, delivery, release()),
@@ -70,10 +60,7 @@ fn check_migration(mut chunks: BTreeMap<u64, Bytes>, want: &Queue) {
 fn retries_of_every_format_migrate_unchanged() {
     let (rig, sub) = retries_of_all_kinds();
     let chunk = chunk_id(8, sub.0);
-    let (list, deltas) = (
-        include_str!("retries_format_1.txt"),
-        include_str!("retries.txt"),
-    );
+    let (list, deltas) = (include_str!("retries_format_1.txt"), include_str!("retries.txt"));
     for (format, hex) in [(1, list), (2, deltas), (3, deltas)] {
         let restore = |chunks: &BTreeMap<_, _>| {
             Queue::restore(Options::default(), chunks.clone().into_iter()).map(drop)
@@ -101,36 +88,21 @@ fn delays_overrides_dead_letters_and_aliases_migrate_unchanged() {
     let (offset, count) = (Offset(0), 2);
     let ranges = vec![crate::internal::OffsetRun { offset, count }];
     rig.apply(&Record::Damaged { topic, ranges });
-    let filter = millpond_protocol::control::DeadFilter {
-        limit: Some(1),
-        ..Default::default()
-    };
+    let filter = millpond_protocol::control::DeadFilter { limit: Some(1), ..Default::default() };
     crate::tests::dead::redrive(&mut rig, filter, None, RedriveTarget::Topic);
     rig.run();
 
     let dead = rig.queue.dead_topic("t", "s").unwrap();
     let state = &rig.queue.topics[&topic];
     let overrides = state.overrides_of(2);
-    let row = (
-        2_u64,
-        overrides,
-        overrides.expires_at,
-        true,
-        state.delays.get(2),
-    );
+    let row = (2_u64, overrides, overrides.expires_at, true, state.delays.get(2));
     let letter = (1_u64, rig.queue.dead_letter_at(dead, Offset(1)).unwrap());
     let alias = (3_u64, (topic, Offset(0)));
     let none: &[u8] = &[];
     let old = [
         (chunk_id(3, topic.0), postcard::to_allocvec(&vec![row])),
-        (
-            chunk_id(4, topic.0),
-            postcard::to_allocvec(&(none, vec![alias])),
-        ),
-        (
-            chunk_id(4, dead.0),
-            postcard::to_allocvec(&(vec![letter], none)),
-        ),
+        (chunk_id(4, topic.0), postcard::to_allocvec(&(none, vec![alias]))),
+        (chunk_id(4, dead.0), postcard::to_allocvec(&(vec![letter], none))),
     ];
     let mut chunks = without_tables(&rig.queue, 3);
     chunks.extend(old.map(|(id, bytes)| (id, bytes.unwrap().into())));

@@ -29,19 +29,9 @@ fn a_small_change_is_a_small_delta() {
     let whole = rig.queue.snapshot();
     rig.nack(sub, 1, 10_000, 1);
     let delta = rig.queue.snapshot();
-    let bytes = |delta: &SnapshotDelta| {
-        delta
-            .dirty
-            .iter()
-            .map(|(_, chunk)| chunk.len())
-            .sum::<usize>()
-    };
-    assert!(
-        bytes(&delta) * 2 < bytes(&whole),
-        "{} of {}",
-        bytes(&delta),
-        bytes(&whole)
-    );
+    let bytes =
+        |delta: &SnapshotDelta| delta.dirty.iter().map(|(_, chunk)| chunk.len()).sum::<usize>();
+    assert!(bytes(&delta) * 2 < bytes(&whole), "{} of {}", bytes(&delta), bytes(&whole));
     assert!(delta.dirty.len() <= 12, "{}", delta.dirty.len());
     rig.log.clear();
     rig.queue = queue_at(Options::default(), Level::NEWEST);
@@ -95,11 +85,7 @@ fn step(rig: &mut Rig, subs: [SubscriptionId; 2], case: u8, a: u64, b: u64) {
     let sub = subs[(a % 2) as usize];
     let session = 1 + a % 3;
     let leased = |rig: &Rig| {
-        let runs: Vec<_> = rig.queue.subscriptions[&sub]
-            .leases
-            .iter()
-            .copied()
-            .collect();
+        let runs: Vec<_> = rig.queue.subscriptions[&sub].leases.iter().copied().collect();
         runs.get((b % 5) as usize).copied()
     };
     match case {
@@ -256,10 +242,7 @@ fn old_messages_of_a_slow_topic_share_rows_and_their_age_is_known_to_a_thousandt
     for (offset, at) in came {
         let serialized = index.published_by(offset).unwrap();
         let late_max = ROW_MS.max(rig.now.ms_since(serialized) / 1_000);
-        assert!(
-            at <= serialized && serialized.ms_since(at) <= late_max,
-            "{offset}"
-        );
+        assert!(at <= serialized && serialized.ms_since(at) <= late_max, "{offset}");
     }
 }
 
@@ -391,17 +374,12 @@ fn start(rig: &mut Rig) {
 }
 
 fn later(delay_ms: u64) -> Settlement {
-    Settlement::Nack {
-        delay_ms: Some(delay_ms),
-        code: 1,
-        reason: String::new(),
-    }
+    Settlement::Nack { delay_ms: Some(delay_ms), code: 1, reason: String::new() }
 }
 
 fn retries_of(queue: &Queue, sub: SubscriptionId) -> Vec<(u64, Retry)> {
     let all = queue.subscriptions[&sub].retries.iter();
-    all.map(|(offset, retry)| (offset, retry.into_owned()))
-        .collect()
+    all.map(|(offset, retry)| (offset, retry.into_owned())).collect()
 }
 
 #[test]
@@ -478,17 +456,8 @@ fn one_waiting_then_finished(count: u64) -> (Rig, TopicId, SubscriptionId) {
 /// Skips `messages_max` offsets, as after lost log entries.
 fn skip_offsets(rig: &mut Rig, messages_max: u64) {
     let (from, to) = (LogIndex(1), LogIndex(1));
-    rig.queue.skip_lost_entries(&crate::internal::Loss {
-        from,
-        to,
-        appended: None,
-        messages_max,
-    });
-    rig.apply(&Record::Skip {
-        from,
-        to,
-        messages_max,
-    });
+    rig.queue.skip_lost_entries(&crate::internal::Loss { from, to, appended: None, messages_max });
+    rig.apply(&Record::Skip { from, to, messages_max });
 }
 
 #[test]
@@ -521,10 +490,8 @@ fn the_end_of_a_long_wait_changes_few_chunks() {
             0 => rig.ack(sub, 1, 0, 1),
             1 => rig.apply(&Record::SubscriptionDelete { subscription: sub }),
             2 => rig.apply(&Record::TopicPurge { topic }),
-            _ => rig.apply(&Record::SubscriptionSeek {
-                subscription: sub,
-                to: StartPosition::Latest,
-            }),
+            _ => rig
+                .apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::Latest }),
         };
         let marked = rig.queue.dirty.take();
         assert!(marked.len() < 1_000, "{case}: {}", marked.len());

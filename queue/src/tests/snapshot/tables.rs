@@ -27,21 +27,15 @@ impl Disk {
     pub fn restore(&self) -> Queue {
         let mut chunks = self.0.lock().unwrap().clone();
         chunks.retain(|id, _| !crate::internal::is_page(*id));
-        Queue::restore_lazily(
-            Options::default(),
-            chunks.into_iter(),
-            Box::new(self.clone()),
-        )
-        .unwrap()
+        Queue::restore_lazily(Options::default(), chunks.into_iter(), Box::new(self.clone()))
+            .unwrap()
     }
 }
 
 #[test]
 fn a_restore_reads_no_page_and_gives_the_same_views() {
     let mut rig = Rig::large();
-    let sub = waits(&mut rig, 10 * PAGE, |offset| {
-        1_000 + offset * 7_919 % 3_600_000
-    });
+    let sub = waits(&mut rig, 10 * PAGE, |offset| 1_000 + offset * 7_919 % 3_600_000);
     let disk = Disk::default();
     disk.write(&mut rig.queue);
     let restored = disk.restore();
@@ -72,12 +66,7 @@ fn an_unreadable_page_is_reported_and_applying_records_still_ends() {
         Record::TopicDelete { topic },
     ];
     for (nth, record) in (1..).zip(records) {
-        queue.apply(
-            Default::default(),
-            rig.now.plus_ms(nth * 2_000),
-            &record,
-            &mut Vec::new(),
-        );
+        queue.apply(Default::default(), rig.now.plus_ms(nth * 2_000), &record, &mut Vec::new());
     }
     assert_eq!(queue.table_fault(), Some("unreadable"));
 }
@@ -85,10 +74,7 @@ fn an_unreadable_page_is_reported_and_applying_records_still_ends() {
 /// Returns a subscription with one ready message and a consumer, in a queue whose tables are full.
 fn with_full_tables(config: SubscriptionConfig) -> (Rig, SubscriptionId) {
     let mut rig = Rig::large();
-    rig.queue = Queue::new(Options {
-        retry_bytes_max: 0,
-        ..Options::default()
-    });
+    rig.queue = Queue::new(Options { retry_bytes_max: 0, ..Options::default() });
     let (other, topic) = (rig.topic("other"), rig.topic("t"));
     let sub = rig.sub_with(topic, "s", config);
     let mut delayed = Message::new("m");
@@ -108,22 +94,13 @@ fn first_deliveries_wait_while_unwritten_pages_fill_their_memory() {
     assert!(rig.queue.wants_snapshot());
     assert!(rig.view(sub).stalled.unwrap().contains("snapshot"));
     Disk::default().write(&mut rig.queue);
-    assert_eq!(
-        (rig.run().len(), rig.queue.table_usage().memory_bytes),
-        (1, 0)
-    );
+    assert_eq!((rig.run().len(), rig.queue.table_usage().memory_bytes), (1, 0));
 }
 
 #[test]
 fn first_deliveries_go_on_after_a_failed_snapshot() {
     let (mut rig, _) = with_full_tables(plain());
-    let ids: Vec<_> = rig
-        .queue
-        .snapshot()
-        .dirty
-        .iter()
-        .map(|(id, _)| *id)
-        .collect();
+    let ids: Vec<_> = rig.queue.snapshot().dirty.iter().map(|(id, _)| *id).collect();
     rig.queue.snapshot_lost(&ids);
     assert!(rig.queue.are_tables_full());
     assert_eq!(rig.run().len(), 1);
@@ -132,10 +109,7 @@ fn first_deliveries_go_on_after_a_failed_snapshot() {
 #[test]
 fn expiry_waits_while_the_tables_are_full() {
     let max_age_ms = Some(2_000);
-    let (mut rig, sub) = with_full_tables(SubscriptionConfig {
-        max_age_ms,
-        ..plain()
-    });
+    let (mut rig, sub) = with_full_tables(SubscriptionConfig { max_age_ms, ..plain() });
     rig.run_for(5_000);
     assert_eq!(rig.view(sub).dead, 0);
     Disk::default().write(&mut rig.queue);
@@ -201,10 +175,7 @@ fn a_snapshot_with_a_missing_surplus_or_invalid_page_is_refused() {
     let mut rig = Rig::new();
     waits(&mut rig, PAGE, |_| 1_000);
     let chunks = BTreeMap::from_iter(rig.queue.chunks());
-    let page = *chunks
-        .keys()
-        .find(|id| crate::internal::is_page(**id))
-        .unwrap();
+    let page = *chunks.keys().find(|id| crate::internal::is_page(**id)).unwrap();
     for case in 0..3 {
         let mut chunks = chunks.clone();
         match case {
@@ -213,10 +184,7 @@ fn a_snapshot_with_a_missing_surplus_or_invalid_page_is_refused() {
             _ => chunks.insert(page, chunks[&page].slice(1..)),
         };
         let restored = Queue::restore(Options::default(), chunks.into_iter());
-        assert_eq!(
-            restored.map(drop),
-            Err(RestoreError::Contradiction("a table is invalid"))
-        );
+        assert_eq!(restored.map(drop), Err(RestoreError::Contradiction("a table is invalid")));
     }
 }
 
@@ -224,27 +192,14 @@ fn a_snapshot_with_a_missing_surplus_or_invalid_page_is_refused() {
 fn each_attempts_error_is_kept_and_cut_at_a_character() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let config = SubscriptionConfig {
-        max_attempts: 3,
-        ..plain()
-    };
+    let config = SubscriptionConfig { max_attempts: 3, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 1);
     rig.consumer(sub, 1, 10);
     for (delivery, reason) in (1..).zip(["refused".to_owned(), String::new(), "€".repeat(100)]) {
         assert_eq!(rig.offsets(), [0]);
         let (delay_ms, code) = (Some(0), delivery);
-        rig.settle(
-            sub,
-            1,
-            0,
-            delivery,
-            Settlement::Nack {
-                delay_ms,
-                code,
-                reason,
-            },
-        );
+        rig.settle(sub, 1, 0, delivery, Settlement::Nack { delay_ms, code, reason });
         rig.wait(100);
     }
     let dead = rig.queue.dead_topic("t", "s").unwrap();
@@ -279,10 +234,7 @@ fn restored_retries_are_delivered_on_time_and_in_order() {
 #[test]
 fn expired_retries_do_not_hide_restored_ones() {
     let mut rig = Rig::new();
-    let config = TopicConfig {
-        ttl_ms: Some(10_000),
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { ttl_ms: Some(10_000), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.publish(topic, PAGE);

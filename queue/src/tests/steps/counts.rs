@@ -16,10 +16,9 @@ impl Rig {
     fn survey_in_steps(&mut self, record: &Record<'_>) -> Survey {
         let (mut survey, mut steps) = (self.queue.survey(record).unwrap(), Vec::new());
         while !survey.is_complete() {
-            steps.push(self.work_of(|rig| {
-                rig.queue
-                    .continue_survey(&mut survey, STEP_ROWS_MAX, rig.now)
-            }));
+            steps.push(
+                self.work_of(|rig| rig.queue.continue_survey(&mut survey, STEP_ROWS_MAX, rig.now)),
+            );
         }
         assert_spread(&steps);
         survey
@@ -40,10 +39,7 @@ impl Rig {
 /// Returns a subscription whose `MANY` messages are all dead, and its dead-letter topic.
 fn with_dead_letters(retention_ms: u64) -> (Rig, SubscriptionId, TopicId) {
     let mut rig = Rig::large();
-    let config = TopicConfig {
-        retention_ms,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
     rig.publish(topic, MANY);
@@ -58,10 +54,7 @@ fn redrive(topic: TopicId, reason: Option<DeadReason>) -> Record<'static> {
         topic,
         source_topic: "t",
         subscription: "s",
-        filter: DeadFilter {
-            reason,
-            ..DeadFilter::default()
-        },
+        filter: DeadFilter { reason, ..DeadFilter::default() },
         rate_per_s: None,
         target: RedriveTarget::Subscription,
     }
@@ -79,10 +72,7 @@ fn counts_over_many_dead_letters_take_bounded_steps() {
         topic,
         source_topic: "t",
         subscription: "s",
-        filter: DeadFilter {
-            reason,
-            ..DeadFilter::default()
-        },
+        filter: DeadFilter { reason, ..DeadFilter::default() },
     });
     assert_eq!(purge.removed, MANY);
 
@@ -102,23 +92,15 @@ fn counts_over_many_dead_letters_take_bounded_steps() {
 fn counts_of_a_shorter_lifetime_over_many_retries_and_delays_take_bounded_steps() {
     let (mut rig, topic, subscription) = with_retries(Rig::large(), MANY);
     rig.publish_like(topic, MANY, |message| message.delay_ms = HOUR);
-    let patch = SubscriptionPatch {
-        max_age_ms: Some(Some(HOUR / 2)),
-        ..SubscriptionPatch::default()
-    };
-    let update = Record::SubscriptionUpdate {
-        subscription,
-        patch,
-    };
+    let patch =
+        SubscriptionPatch { max_age_ms: Some(Some(HOUR / 2)), ..SubscriptionPatch::default() };
+    let update = Record::SubscriptionUpdate { subscription, patch };
     assert_eq!(rig.count_in_steps(&update).expire_before_due, MANY);
 
     rig.wait(2_000);
     rig.publish_like(topic, MANY, |message| message.ttl_ms = HOUR);
     rig.wait(2_000);
-    let patch = TopicPatch {
-        ttl_ms: Some(Some(1_000)),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { ttl_ms: Some(Some(1_000)), ..TopicPatch::default() };
     let impact = rig.count_in_steps(&Record::TopicUpdate { topic, patch });
     assert_eq!(impact.dead_lettered, 2 * MANY);
 }
@@ -168,10 +150,7 @@ fn the_check_for_orphans_reads_few_of_many_dead_letters() {
 fn a_replay_and_a_seek_to_a_time_keep_many_delayed_messages_in_bounded_steps() {
     for is_replay in [true, false] {
         let mut rig = Rig::large();
-        let config = TopicConfig {
-            retention_ms: 100 * HOUR,
-            ..TopicConfig::default()
-        };
+        let config = TopicConfig { retention_ms: 100 * HOUR, ..TopicConfig::default() };
         let topic = rig.topic_with("t", config);
         let subscription = rig.sub(topic, "s");
         // Before the time, after it, and in the future.
@@ -179,19 +158,11 @@ fn a_replay_and_a_seek_to_a_time_keep_many_delayed_messages_in_bounded_steps() {
             rig.publish_like(topic, count, |message| message.delay_ms = delay_ms);
         }
         rig.run_for(2 * HOUR);
-        let keep = if is_replay {
-            Keep::All
-        } else {
-            Keep::DueFrom(rig.now)
-        };
+        let keep = if is_replay { Keep::All } else { Keep::DueFrom(rig.now) };
         let to = StartPosition::At(Offset(rig.publish(topic, 1)));
         rig.run_for(2 * HOUR);
 
-        let record = Record::SubscriptionRewind {
-            subscription,
-            to,
-            keep,
-        };
+        let record = Record::SubscriptionRewind { subscription, to, keep };
         let skipped = if is_replay { 0 } else { 3 };
         if !is_replay {
             let impact = rig.count_in_steps(&record);
@@ -201,10 +172,7 @@ fn a_replay_and_a_seek_to_a_time_keep_many_delayed_messages_in_bounded_steps() {
         let begin = rig.queue.plan_bulk(&record).unwrap();
         rig.apply(&begin);
         let (rounds, _) = rig.rounds();
-        assert!(
-            rounds.iter().all(|work| *work <= 16 * STEP_ROWS_MAX as u64),
-            "{rounds:?}"
-        );
+        assert!(rounds.iter().all(|work| *work <= 16 * STEP_ROWS_MAX as u64), "{rounds:?}");
         assert_complete(&rig, &record, Some(MANY + 4 - skipped));
         assert_eq!(rig.view(subscription).scheduled, MANY);
     }

@@ -8,15 +8,9 @@ use super::*;
 fn with_expired(level: Level, ttl_ms: Option<u64>) -> (Rig, TopicId, SubscriptionId) {
     let mut rig = Rig::at(level);
     rig.is_large = true;
-    let config = TopicConfig {
-        ttl_ms,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { ttl_ms, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
-    let config = SubscriptionConfig {
-        mode: SubscriptionMode::Stream,
-        ..plain()
-    };
+    let config = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
     let stream = rig.sub_with(topic, "stream", config);
     rig.publish_like(topic, MANY, |message| message.ttl_ms = 1_000);
     rig.wait(5_000);
@@ -42,11 +36,9 @@ fn a_new_subscription_finds_the_expired_messages_in_steps_even_after_a_restart()
 
 #[test]
 fn a_stream_seek_reads_few_of_many_settings_at_once() {
-    for (level, rows) in [
-        (Level::First, MANY),
-        (Level::Accounting, STEP_ROWS_MAX as u64),
-        (Level::Causes, 0),
-    ] {
+    for (level, rows) in
+        [(Level::First, MANY), (Level::Accounting, STEP_ROWS_MAX as u64), (Level::Causes, 0)]
+    {
         let (mut rig, topic, subscription) = with_expired(level, None);
         let to = StartPosition::Earliest;
         rig.apply(&Record::SubscriptionSeek { subscription, to });
@@ -70,15 +62,10 @@ fn deleting_the_last_subscription_reclaims_the_expired_messages_in_steps() {
 #[test]
 fn the_expiry_of_a_message_that_held_up_many_rows_trims_them_in_steps() {
     let mut rig = Rig::large();
-    let config = TopicConfig {
-        ttl_ms: Some(2_000),
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { ttl_ms: Some(2_000), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     rig.publish_like(topic, 1, |message| message.ttl_ms = 10_000);
-    rig.publish_like(topic, MANY, |message| {
-        (message.delay_ms, message.ttl_ms) = (60_000, 120_000)
-    });
+    rig.publish_like(topic, MANY, |message| (message.delay_ms, message.ttl_ms) = (60_000, 120_000));
     rig.publish_like(topic, 1, |message| message.ttl_ms = 1_000_000);
     rig.wait(5_000);
     rig.rounds();

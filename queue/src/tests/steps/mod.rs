@@ -28,11 +28,7 @@ impl Rig {
     /// Runs rounds of one `dispatch` call each until there is nothing to do. Returns their work, and the deliveries.
     fn rounds(&mut self) -> (Vec<u64>, Vec<Got>) {
         let (mut rounds, mut got) = (Vec::new(), Vec::new());
-        while self
-            .queue
-            .next_wakeup(self.now)
-            .is_some_and(|at| at <= self.now)
-        {
+        while self.queue.next_wakeup(self.now).is_some_and(|at| at <= self.now) {
             rounds.push(self.work_of(|rig| {
                 let mut proposals = Vec::new();
                 rig.queue.dispatch(rig.now, 100_000, &mut proposals);
@@ -63,10 +59,7 @@ impl Rig {
 #[track_caller]
 fn assert_spread(rounds: &[u64]) {
     let (max, total) = (rounds.iter().max().unwrap(), rounds.iter().sum::<u64>());
-    assert!(
-        *max <= 16 * STEP_ROWS_MAX as u64 && 3 * max < total,
-        "{rounds:?}"
-    );
+    assert!(*max <= 16 * STEP_ROWS_MAX as u64 && 3 * max < total, "{rounds:?}");
 }
 
 /// Asserts that the operation of `record` has ended and left no pin. `ready` is the number of ready messages of
@@ -114,10 +107,7 @@ fn seeks_purges_and_deletions_among_many_retries_take_bounded_steps() {
 #[test]
 fn a_seek_back_over_many_redriven_messages_takes_bounded_steps() {
     let mut rig = Rig::large();
-    let config = TopicConfig {
-        retention_ms: 3_600_000,
-        ..TopicConfig::default()
-    };
+    let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let subscription = rig.sub(topic, "s");
     rig.publish(topic, MANY);
@@ -127,18 +117,13 @@ fn a_seek_back_over_many_redriven_messages_takes_bounded_steps() {
         topic: rig.queue.dead_topic("t", "s").unwrap(),
         source_topic: "t",
         subscription: "s",
-        filter: DeadFilter {
-            limit: Some(MANY - 100),
-            ..DeadFilter::default()
-        },
+        filter: DeadFilter { limit: Some(MANY - 100), ..DeadFilter::default() },
         rate_per_s: None,
         target: RedriveTarget::Subscription,
     });
     assert_spread(&rig.rounds().0);
     let to = StartPosition::Earliest;
-    let begin = rig
-        .queue
-        .plan_bulk(&Record::SubscriptionSeek { subscription, to });
+    let begin = rig.queue.plan_bulk(&Record::SubscriptionSeek { subscription, to });
     rig.apply(&begin.unwrap());
     assert_spread(&rig.rounds().0);
     let view = rig.view(subscription);
@@ -150,10 +135,7 @@ fn a_seek_back_over_many_redriven_messages_takes_bounded_steps() {
 fn deliveries_after_a_seek_do_not_walk_through_the_retries_that_it_has_kept() {
     let (mut rig, topic, subscription) = with_retries(Rig::large(), MANY);
     rig.ack(subscription, 1, 1, 1);
-    rig.apply(&Record::SubscriptionSeek {
-        subscription,
-        to: StartPosition::Earliest,
-    });
+    rig.apply(&Record::SubscriptionSeek { subscription, to: StartPosition::Earliest });
     rig.publish(topic, 1);
     rig.grant(1, 9);
     assert!(rig.work_of(|rig| assert_eq!(rig.offsets(), [1, MANY])) < 100);
@@ -162,10 +144,7 @@ fn deliveries_after_a_seek_do_not_walk_through_the_retries_that_it_has_kept() {
 
 #[test]
 fn a_seek_in_steps_delivers_nothing_until_it_ends_even_after_a_restart() {
-    let mut rig = Rig::with(Options {
-        retry_bytes_max: 0,
-        ..Options::default()
-    });
+    let mut rig = Rig::with(Options { retry_bytes_max: 0, ..Options::default() });
     let topic = rig.topic("t");
     let subscription = rig.sub(topic, "s");
     rig.publish(topic, 30);
@@ -278,9 +257,7 @@ fn very_many_messages_with_settings_are_reclaimed_in_steps() {
         rig.consumer(sub, 1, 0);
         rig.lease(sub, 1, 0, MANY as u32 + 1);
         rig.acks(sub, 1, &[(1, 1, MANY as u32)]);
-        let ranges = rig
-            .queue
-            .unneeded_between(topic, Offset(0), Offset(MANY + 1), 1);
+        let ranges = rig.queue.unneeded_between(topic, Offset(0), Offset(MANY + 1), 1);
         rig.apply(&Record::LetGo { topic, ranges });
         assert_eq!(rig.queue.topics[&topic].reclaimed.len(), rows);
         rig.rounds();
@@ -296,10 +273,7 @@ fn one_dispatch_ends_after_a_bounded_amount_of_work() {
     rig.grant(1, MANY);
     let (rounds, got) = rig.rounds();
     assert!(got.len() >= 10_000, "{}", got.len());
-    assert!(
-        rounds.iter().all(|work| *work <= 5 * DISPATCH_WORK_MAX),
-        "{rounds:?}"
-    );
+    assert!(rounds.iter().all(|work| *work <= 5 * DISPATCH_WORK_MAX), "{rounds:?}");
 }
 
 #[test]
@@ -307,11 +281,7 @@ fn the_bytes_of_the_records_are_fixed_for_ever() {
     let (topic, sub) = (TopicId(3), SubscriptionId(5));
     let (id, low, high) = (Timestamp(7), Offset(8), Offset(9));
     let begin = BulkRecord::Begin;
-    let range = |offset| LeaseRange {
-        offset,
-        count: 2,
-        delivery: Delivery(1),
-    };
+    let range = |offset| LeaseRange { offset, count: 2, delivery: Delivery(1) };
     let leases = EndedLeases {
         session: SessionId(6),
         is_clean: false,
@@ -325,16 +295,10 @@ fn the_bytes_of_the_records_are_fixed_for_ever() {
         filter: DeadFilter::default(),
         rate_per_s: Some(7),
         target: RedriveTarget::Topic,
-        counts: LetterCounts {
-            matching: 9,
-            redrivable: 8,
-        },
+        counts: LetterCounts { matching: 9, redrivable: 8 },
     };
     let records: [(_, &[u8]); 11] = [
-        (
-            begin(BulkOperation::Seek(sub, StartPosition::At(low))),
-            &[0, 0, 5, 2, 8],
-        ),
+        (begin(BulkOperation::Seek(sub, StartPosition::At(low))), &[0, 0, 5, 2, 8]),
         (begin(BulkOperation::Purge(topic)), &[0, 1, 3]),
         (begin(BulkOperation::DeleteTopic(topic)), &[0, 2, 3]),
         (begin(BulkOperation::DeleteSubscription(sub)), &[0, 3, 5]),
@@ -343,14 +307,8 @@ fn the_bytes_of_the_records_are_fixed_for_ever() {
         (BulkRecord::EndDelays { topic }, &[2, 3]),
         (BulkRecord::Trim { topic }, &[3, 3]),
         (BulkRecord::RestoreExpirations { topic }, &[4, 3]),
-        (
-            BulkRecord::EndLeases(Box::new(leases)),
-            &[5, 6, 0, 1, 8, 2, 1, 1, 9, 2, 1],
-        ),
-        (
-            BulkRecord::Redrive(Box::new(redrive)),
-            &[6, 3, 1, b't', 1, b's', 0, 0, 0, 1, 7, 1, 9, 8],
-        ),
+        (BulkRecord::EndLeases(Box::new(leases)), &[5, 6, 0, 1, 8, 2, 1, 1, 9, 2, 1]),
+        (BulkRecord::Redrive(Box::new(redrive)), &[6, 3, 1, b't', 1, b's', 0, 0, 0, 1, 7, 1, 9, 8]),
     ];
     for (record, bytes) in records {
         assert_eq!(Record::decode(45, bytes), Ok(Record::Bulk(record)));

@@ -96,9 +96,7 @@ fn a_lease_that_is_applied_between_the_steps_is_listed_once() {
     let mut proposals = rig.dispatch();
     assert!(!proposals.is_empty());
     let (_, leases) = resume(&mut rig, |rig| {
-        proposals
-            .drain(..)
-            .for_each(|it| rig.enact(&it, &mut Vec::new()));
+        proposals.drain(..).for_each(|it| rig.enact(&it, &mut Vec::new()));
     });
     assert!(leases.iter().map(|it| it.offset.0).eq(0..MANY + 10));
 }

@@ -84,8 +84,5 @@ fn at_the_first_level_a_session_ends_in_one_record() {
     assert!(!rig.queue.close_in_steps(SessionId(1), rig.now));
     lose_session(&mut rig);
     let proposals = rig.dispatch();
-    assert!(matches!(
-        proposals[..],
-        [Proposal::Log(Record::SessionEnd { .. })]
-    ));
+    assert!(matches!(proposals[..], [Proposal::Log(Record::SessionEnd { .. })]));
 }

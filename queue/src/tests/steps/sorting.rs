@@ -52,10 +52,7 @@ fn with_dead_letters(level: Level) -> (Rig, SubscriptionId) {
 /// Turns priorities on while all but a few of the dead letters have been redriven. Also returns the work of that.
 fn with_new_lanes(level: Level) -> (Rig, SubscriptionId, u64) {
     let (mut rig, sub) = with_dead_letters(level);
-    rig.redrive_matching(DeadFilter {
-        limit: Some(LETTERS - 9),
-        ..DeadFilter::default()
-    });
+    rig.redrive_matching(DeadFilter { limit: Some(LETTERS - 9), ..DeadFilter::default() });
     let rules = SubscriptionRules::new().priorities(true);
     let work = rig.work_of(|rig| assert_eq!(rig.set_rules(sub, rules), Outcome::Done));
     (rig, sub, work)
@@ -82,10 +79,7 @@ fn new_lanes_list_few_of_very_many_redriven_messages_and_deliver_all() {
 /// Returns a subscription with priorities, whose `LETTERS - 9` redriven messages are unsorted and past their TTL.
 fn with_overdue_unsorted() -> (Rig, SubscriptionId) {
     let (mut rig, sub, _) = with_new_lanes(Level::NEWEST);
-    let patch = TopicPatch {
-        ttl_ms: Some(Some(1_000)),
-        ..TopicPatch::default()
-    };
+    let patch = TopicPatch { ttl_ms: Some(Some(1_000)), ..TopicPatch::default() };
     let topic = TopicId(1);
     rig.apply(&Record::TopicUpdate { topic, patch });
     rig.wait(1_000);
@@ -136,11 +130,7 @@ fn a_stream_passes_very_many_unseen_dead_letters_without_visiting_each() {
             start: StartPosition::Earliest,
         };
         let rules = SubscriptionRules::new().filter(Filter::new(["@key=a"]).unwrap());
-        rig.apply(
-            &create
-                .with_rules(crate::internal::Rules::Subscription(rules))
-                .unwrap(),
-        );
+        rig.apply(&create.with_rules(crate::internal::Rules::Subscription(rules)).unwrap());
         while rig.sort_once() {}
         let unseen = |rig: &Rig| rig.queue.topics[&dead].dead_letters.unseen.len();
         assert_eq!(unseen(&rig), LETTERS);
@@ -148,11 +138,7 @@ fn a_stream_passes_very_many_unseen_dead_letters_without_visiting_each() {
         let (session, next) = (SessionId(2), Offset(LETTERS - 7));
         let to = StartPosition::At(next);
         let record = match is_commit {
-            true => Record::Commit {
-                subscription,
-                session,
-                next,
-            },
+            true => Record::Commit { subscription, session, next },
             false => Record::SubscriptionSeek { subscription, to },
         };
         let work = rig.work_of(|rig| drop(rig.apply(&record)));

@@ -14,11 +14,7 @@ fn a_paused_task_keeps_its_jobs_and_holds_up_no_other() {
         assert_eq!(sorted(shop.drain()), [3, 5]);
         assert_eq!((shop.counts("a"), shop.runnable()), ([4, 0, 0, 0, 0], 0));
         assert_eq!(shop.problems("a"), ["paused"]);
-        assert!(
-            shop.rig
-                .reasons(shop.sub, 0)
-                .contains(&"task_paused".to_owned())
-        );
+        assert!(shop.rig.reasons(shop.sub, 0).contains(&"task_paused".to_owned()));
         shop.pause("a", false);
         assert!(shop.runnable() >= 3);
         assert_eq!(sorted(shop.drain()), [0, 1, 2, 4]);
@@ -42,10 +38,7 @@ fn jobs_of_an_ordered_key_that_return_out_of_order_during_a_pause_run_after_it()
         retention_ms: Some(3_600_000),
         ..Default::default()
     };
-    shop.rig.apply(&Record::TopicUpdate {
-        topic: shop.topic,
-        patch,
-    });
+    shop.rig.apply(&Record::TopicUpdate { topic: shop.topic, patch });
     shop.send("a:k a:k");
     assert_eq!(shop.drain(), [0, 1]);
     shop.pause("a", true);
@@ -89,10 +82,9 @@ fn a_job_of_a_held_task_that_fails_again_goes_behind_the_other_retries() {
 
 #[test]
 fn the_jobs_of_a_resumed_task_fill_a_take_up_to_the_limit_of_their_key() {
-    for (rules, word, count) in [
-        (rules().max_in_flight_per_key(10), "a:k ", 10),
-        (rules().order_by_key(true), "a ", 16),
-    ] {
+    for (rules, word, count) in
+        [(rules().max_in_flight_per_key(10), "a:k ", 10), (rules().order_by_key(true), "a ", 16)]
+    {
         let mut shop = Shop::with(rules, &["a"]);
         shop.pause("a", true);
         shop.send(&word.repeat(20));
@@ -183,8 +175,7 @@ fn controls_outlast_deployments_seeks_purges_and_new_rules() {
     assert_eq!((shop.take(1).len(), shop.counts("a")[0]), (0, 2));
     shop.update(SubscriptionPatch::default(), rules().fair(false));
     let (subscription, to) = (shop.sub, StartPosition::Latest);
-    shop.rig
-        .apply(&Record::SubscriptionSeek { subscription, to });
+    shop.rig.apply(&Record::SubscriptionSeek { subscription, to });
     shop.send("a");
     shop.rig.apply(&Record::TopicPurge { topic: shop.topic });
     shop.send("a");

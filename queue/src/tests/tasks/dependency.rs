@@ -27,11 +27,7 @@ pub(super) struct Results {
 pub(super) fn shop_at(level: Level, rules: SubscriptionRules, max_attempts: u32) -> Shop {
     let mut shop = Shop::on(large_rig(level), rules);
     let policy = attempts(max_attempts).breaker_codes(vec![DOWN]);
-    shop.register(
-        "w",
-        SLOTS as u32,
-        &[("call", policy), ("mail", attempts(1))],
-    );
+    shop.register("w", SLOTS as u32, &[("call", policy), ("mail", attempts(1))]);
     shop
 }
 
@@ -50,11 +46,7 @@ impl Shop {
             }
             let taken = self.take(SLOTS as u32);
             // An idle worker skips to the next second.
-            let step = if taken.is_empty() {
-                1_000 - at % 1_000
-            } else {
-                TICK_MS
-            };
+            let step = if taken.is_empty() { 1_000 - at % 1_000 } else { TICK_MS };
             self.rig.wait(step);
             at += step;
             for offset in taken {
@@ -81,17 +73,11 @@ pub(super) fn nothing(_: u64) -> String {
 }
 
 pub(super) fn down(outages: impl IntoIterator<Item = Range<u64>>) -> Dependency {
-    Dependency {
-        outages: outages.into_iter().collect(),
-        ..Dependency::default()
-    }
+    Dependency { outages: outages.into_iter().collect(), ..Dependency::default() }
 }
 
 pub(super) fn with_bad(bad: impl IntoIterator<Item = u64>) -> Dependency {
-    Dependency {
-        bad: bad.into_iter().collect(),
-        ..Dependency::default()
-    }
+    Dependency { bad: bad.into_iter().collect(), ..Dependency::default() }
 }
 
 pub(super) fn large_rig(level: Level) -> Rig {

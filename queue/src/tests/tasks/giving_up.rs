@@ -6,11 +6,7 @@ use super::*;
 use crate::internal::Collection;
 
 fn give_up(shop: &mut Shop, offset: u64) -> Result<(), millpond_protocol::WireError> {
-    let (queue, now, jobs) = (
-        &shop.rig.queue,
-        shop.rig.now,
-        Collection::Subscription(shop.sub),
-    );
+    let (queue, now, jobs) = (&shop.rig.queue, shop.rig.now, Collection::Subscription(shop.sub));
     let change = queue.resolve_change(&jobs, &Edit::dead_letter_running(), "ops", now)?;
     let record = queue.edit_record(jobs, change, &[Offset(offset)], now)?;
     shop.rig.apply(&record);
@@ -19,16 +15,9 @@ fn give_up(shop: &mut Shop, offset: u64) -> Result<(), millpond_protocol::WireEr
 
 #[test]
 fn a_running_job_dies_at_once_and_keeps_its_place_until_its_handler_stops() {
-    for (layout, failures) in layouts()
-        .into_iter()
-        .flat_map(|it| [(it.clone(), 0), (it, 1)])
-    {
+    for (layout, failures) in layouts().into_iter().flat_map(|it| [(it.clone(), 0), (it, 1)]) {
         let mut shop = Shop::new(layout);
-        shop.register(
-            "w",
-            16,
-            &[("a", attempts(3).breaker_codes(vec![DOWN]).max_in_flight(1))],
-        );
+        shop.register("w", 16, &[("a", attempts(3).breaker_codes(vec![DOWN]).max_in_flight(1))]);
         shop.send("a:1");
         for _ in 0..failures {
             assert_eq!(shop.take(1), [0]);
@@ -42,25 +31,14 @@ fn a_running_job_dies_at_once_and_keeps_its_place_until_its_handler_stops() {
         give_up(&mut shop, 0).unwrap();
         assert_eq!(shop.counts("a"), [0, 0, 0, 0, 1]);
         assert_eq!(shop.problems("a"), ["new_dead_letters"]);
-        let story = shop
-            .rig
-            .queue
-            .explain(shop.sub, Offset(0), shop.rig.now)
-            .unwrap();
+        let story = shop.rig.queue.explain(shop.sub, Offset(0), shop.rig.now).unwrap();
         assert_eq!(story.outage_failures.map_or(0, |it| it.count), failures);
 
         shop.send("a:1");
         shop.redrive();
         assert_eq!(shop.take(9), NONE);
-        let stopped = Action::Nack {
-            delay_ms: None,
-            code: DOWN,
-            reason: String::new(),
-        };
-        let late = shop
-            .rig
-            .queue
-            .settle_taken_record(shop.sub, [(lease, stopped)]);
+        let stopped = Action::Nack { delay_ms: None, code: DOWN, reason: String::new() };
+        let late = shop.rig.queue.settle_taken_record(shop.sub, [(lease, stopped)]);
         shop.rig.apply(&late);
         assert_eq!(sorted(shop.drain()), [0, 1]);
     }

@@ -15,10 +15,7 @@ impl Shop {
     }
 
     fn offers(&self) -> u64 {
-        self.rig.queue.subscriptions[&self.sub]
-            .dispatch
-            .offers
-            .get()
+        self.rig.queue.subscriptions[&self.sub].dispatch.offers.get()
     }
 }
 

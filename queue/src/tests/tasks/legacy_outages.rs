@@ -15,15 +15,9 @@ fn a_backlog_gets_only_probes_during_an_outage() {
         shop.publish((0..300).map(|key| job(&format!("call:{key}"))).collect());
         let results = shop.work(&down(Some(0..u64::MAX)), 60_000, nothing);
         assert!((15..40).contains(&results.calls), "{} calls", results.calls);
-        assert_eq!(
-            (shop.problems("call"), shop.runnable()),
-            (vec!["outage"], 1)
-        );
+        assert_eq!((shop.problems("call"), shop.runnable()), (vec!["outage"], 1));
         let results = shop.work(&down(None), 12_000, nothing);
-        assert_eq!(
-            (results.done_at.len(), shop.problems("call").len()),
-            (300, 0)
-        );
+        assert_eq!((results.done_at.len(), shop.problems("call").len()), (300, 0));
     }
 }
 
@@ -129,17 +123,9 @@ fn generated_bad_jobs_leave_the_others_half_of_the_workers_rate() {
         let mut shop = shop(rules(), 2);
         shop.send(&"call ".repeat(JOBS as usize));
         let results = shop.work(&dependency, 300_000, |_| "call".to_owned());
-        let backlog_ms = results
-            .done_at
-            .range(..JOBS)
-            .map(|(_, at)| *at)
-            .max()
-            .unwrap();
+        let backlog_ms = results.done_at.range(..JOBS).map(|(_, at)| *at).max().unwrap();
         let ideal_ms = JOBS / SLOTS as u64 * TICK_MS;
-        assert!(
-            backlog_ms <= 2 * ideal_ms,
-            "seed {seed}: {backlog_ms} ms, ideally {ideal_ms}"
-        );
+        assert!(backlog_ms <= 2 * ideal_ms, "seed {seed}: {backlog_ms} ms, ideally {ideal_ms}");
         assert_eq!(results.dead, dependency.bad, "seed {seed}");
     }
 }

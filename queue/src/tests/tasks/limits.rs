@@ -30,10 +30,7 @@ impl Shop {
     }
 
     fn stop(&mut self, lease: LeaseName) {
-        let record = self
-            .rig
-            .queue
-            .settle_taken_record(self.sub, [(lease, Action::Ack)]);
+        let record = self.rig.queue.settle_taken_record(self.sub, [(lease, Action::Ack)]);
         self.rig.apply(&record);
     }
 }
@@ -44,10 +41,7 @@ fn limited_shops() -> [Shop; 3] {
         [rules(), rules().max_in_flight_per_key(1), rules()].map(|it| Shop::with(it, &["a"]));
     all[0].control("a", |it| it.max_in_flight = Some(1));
     all[2].update(
-        SubscriptionPatch {
-            max_in_flight: Some(1),
-            ..SubscriptionPatch::default()
-        },
+        SubscriptionPatch { max_in_flight: Some(1), ..SubscriptionPatch::default() },
         rules(),
     );
     all
@@ -56,13 +50,7 @@ fn limited_shops() -> [Shop; 3] {
 #[test]
 fn a_running_job_counts_while_it_is_unsorted() {
     for mut shop in limited_shops() {
-        shop.publish(vec![
-            Message {
-                delay_ms: 1_000,
-                ..job("a:k")
-            },
-            job("a:k"),
-        ]);
+        shop.publish(vec![Message { delay_ms: 1_000, ..job("a:k") }, job("a:k")]);
         assert_eq!(shop.take(2), [1]);
         shop.rig.wait(2_000);
         shop.begin_sorting();
@@ -128,15 +116,11 @@ fn a_cancelled_job_does_not_run_beside_its_retry() {
             retention_ms: Some(3_600_000),
             ..Default::default()
         };
-        shop.rig.apply(&Record::TopicUpdate {
-            topic: shop.topic,
-            patch,
-        });
+        shop.rig.apply(&Record::TopicUpdate { topic: shop.topic, patch });
         shop.send("a a");
         assert_eq!(shop.take(1), [0]);
         let lease = shop.cancel(0);
-        shop.rig
-            .edit(&Collection::Subscription(shop.sub), Change::RunAgain, &[0]);
+        shop.rig.edit(&Collection::Subscription(shop.sub), Change::RunAgain, &[0]);
         shop.sort();
         assert_eq!(shop.take(2), [1]);
         assert_eq!(shop.rig.reasons(shop.sub, 0)[0], "stopping");
@@ -150,10 +134,7 @@ fn an_unsorted_job_does_not_stand_for_a_send_that_wants_more_attempts() {
     let mut shop = Shop::new(rules());
     shop.register("w", 16, &[("a", attempts(1))]);
     shop.send("a");
-    let update = |max_attempts| Message {
-        max_attempts,
-        ..job("a").with_coalesce_key("k")
-    };
+    let update = |max_attempts| Message { max_attempts, ..job("a").with_coalesce_key("k") };
     shop.rig.append_keyed(shop.topic, &[update(0)]);
     shop.begin_sorting();
     shop.rig.append_keyed(shop.topic, &[update(5)]);
@@ -219,8 +200,7 @@ fn the_demand_has_one_job_of_a_coalesce_key_and_none_while_that_runs() {
             ..job(&format!("a:{nth}")).with_coalesce_key("k")
         };
         for message in (0..5).map(update) {
-            shop.rig
-                .append_keyed(shop.topic, std::slice::from_ref(&message));
+            shop.rig.append_keyed(shop.topic, std::slice::from_ref(&message));
             shop.published.push(message);
         }
         shop.sort();

@@ -8,10 +8,7 @@ impl Shop {
     fn lost_workers(&self) -> Vec<String> {
         let mut call = ListWorkers::default();
         call.lost = true;
-        let found = self
-            .rig
-            .queue
-            .task_workers(self.sub, &call, 0, self.rig.now);
+        let found = self.rig.queue.task_workers(self.sub, &call, 0, self.rig.now);
         found.unwrap().1.map(|worker| worker.name).collect()
     }
 }

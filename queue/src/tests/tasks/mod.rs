@@ -72,14 +72,7 @@ impl Shop {
         let Outcome::SubscriptionCreated(sub) = rig.apply(&record) else {
             panic!("the subscription was refused");
         };
-        Self {
-            rig,
-            topic,
-            sub,
-            published: Vec::new(),
-            worker: "",
-            takes: 0,
-        }
+        Self { rig, topic, sub, published: Vec::new(), worker: "", takes: 0 }
     }
 
     /// Starts a worker, which makes the later takes.
@@ -90,18 +83,11 @@ impl Shop {
             slots: Some(slots),
             ..Registration::default()
         };
-        let policies = tasks
-            .iter()
-            .map(|(name, it)| (name.to_string(), it.clone()));
-        let statement = Statement {
-            default_attempts: Some(16),
-            policies: policies.collect(),
-        };
+        let policies = tasks.iter().map(|(name, it)| (name.to_string(), it.clone()));
+        let statement = Statement { default_attempts: Some(16), policies: policies.collect() };
         self.rig.wait(1);
         let (queue, now) = (&mut self.rig.queue, self.rig.now);
-        queue
-            .register_worker(self.sub, registration, statement, now)
-            .unwrap();
+        queue.register_worker(self.sub, registration, statement, now).unwrap();
         self.heartbeat(id);
     }
 
@@ -161,11 +147,7 @@ impl Shop {
             worker: Some(self.worker.into()),
             except: except.iter().map(ToString::to_string).collect(),
         };
-        let part = TakePart {
-            subscription: self.sub,
-            taker,
-            running: 0,
-        };
+        let part = TakePart { subscription: self.sub, taker, running: 0 };
         let take = WorkerTake {
             count,
             suspects: 1,
@@ -181,9 +163,7 @@ impl Shop {
         self.rig.run();
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for (id, taken) in self.rig.taken.drain(..) {
-            all.entry(id)
-                .or_default()
-                .extend(taken.iter().map(|it| it.lease.offset.0));
+            all.entry(id).or_default().extend(taken.iter().map(|it| it.lease.offset.0));
         }
         all
     }
@@ -205,14 +185,7 @@ impl Shop {
 
     fn fail(&mut self, offset: u64, code: u32) {
         let (delay_ms, reason) = (None, "Refused: no".to_owned());
-        self.settle(
-            offset,
-            Action::Nack {
-                delay_ms,
-                code,
-                reason,
-            },
-        );
+        self.settle(offset, Action::Nack { delay_ms, code, reason });
     }
 
     /// Acknowledges the jobs of takes of one until there are none, and returns them.
@@ -227,10 +200,7 @@ impl Shop {
         loop {
             assert_eq!(self.take(1), [offset]);
             self.fail(offset, 0);
-            let explained = self
-                .rig
-                .queue
-                .explain(self.sub, Offset(offset), self.rig.now);
+            let explained = self.rig.queue.explain(self.sub, Offset(offset), self.rig.now);
             let Some(due) = explained.unwrap().due else {
                 return waits;
             };
@@ -254,10 +224,7 @@ impl Shop {
 
     fn update(&mut self, patch: SubscriptionPatch, rules: SubscriptionRules) {
         let subscription = self.sub;
-        let record = Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        };
+        let record = Record::SubscriptionUpdate { subscription, patch };
         let record = record.with_rules(Rules::Subscription(rules)).unwrap();
         assert_eq!(self.rig.apply(&record), Outcome::Done);
         self.sort();
@@ -283,8 +250,7 @@ impl Shop {
 
     fn status(&self, task: &str) -> TaskStatus {
         let mut all = self.statuses().into_iter();
-        all.find(|it| it.task.as_deref().unwrap_or_default() == task)
-            .unwrap()
+        all.find(|it| it.task.as_deref().unwrap_or_default() == task).unwrap()
     }
 
     /// Returns a task's ready, running, delayed, retrying and dead jobs.
@@ -299,9 +265,7 @@ impl Shop {
     }
 
     fn runnable(&self) -> u64 {
-        self.rig
-            .queue
-            .runnable(&self.rig.view(self.sub), self.rig.now)
+        self.rig.queue.runnable(&self.rig.view(self.sub), self.rig.now)
     }
 }
 
@@ -310,11 +274,7 @@ fn job(word: &str) -> Message {
     let (task, key, priority) = (parts.next(), parts.next(), parts.next());
     let headers = [("millpond-task", task), ("mp-priority", priority)].into_iter();
     let headers = headers.filter_map(|(name, value)| Some((name.into(), value?.into())));
-    Message {
-        key: key.unwrap_or_default().into(),
-        headers: headers.collect(),
-        ..Message::new("x")
-    }
+    Message { key: key.unwrap_or_default().into(), headers: headers.collect(), ..Message::new("x") }
 }
 
 fn rules() -> SubscriptionRules {
@@ -375,14 +335,8 @@ fn sending_order_holds_where_an_earlier_release_promised_it() {
     let (sent, fair) = ([0, 1, 2, 3, 4], [0, 2, 1, 4, 3]);
     assert_eq!(order(Shop::new(rules()), 16), fair);
     assert_eq!(order(Shop::new(rules()), 1), sent);
-    assert_eq!(
-        order(Shop::new(rules().task_order(TaskOrder::Fair)), 1),
-        fair
-    );
-    assert_eq!(
-        order(Shop::new(rules().task_order(TaskOrder::Sent)), 16),
-        sent
-    );
+    assert_eq!(order(Shop::new(rules().task_order(TaskOrder::Fair)), 1), fair);
+    assert_eq!(order(Shop::new(rules().task_order(TaskOrder::Sent)), 16), sent);
     assert_eq!(order(older(rules()), 16), sent);
     assert_eq!(order(older(rules().task_order(TaskOrder::Fair)), 16), fair);
 }
@@ -400,10 +354,7 @@ fn a_take_passes_over_tasks_unless_the_queue_keeps_sending_order() {
 fn a_delay_that_ends_does_not_hide_the_age_of_a_backlog() {
     for layout in layouts() {
         let mut shop = Shop::with(layout, &["a"]);
-        shop.publish(vec![Message {
-            delay_ms: 50_000,
-            ..job("a")
-        }]);
+        shop.publish(vec![Message { delay_ms: 50_000, ..job("a") }]);
         shop.send("a");
         shop.rig.wait(60_000);
         shop.send("a");
@@ -427,35 +378,18 @@ fn tasks_need_their_feature_level() {
 fn a_send_wins_over_its_task_and_that_over_its_queue() {
     for layout in layouts() {
         let mut shop = Shop::new(layout);
-        let policy = attempts(4)
-            .backoff_initial_ms(10_000)
-            .backoff_max_ms(25_000);
+        let policy = attempts(4).backoff_initial_ms(10_000).backoff_max_ms(25_000);
         shop.register("w", 16, &[("own", policy), ("plain", TaskRules::new())]);
         shop.send("own");
         assert_eq!(shop.waits_until_dead(0), [10_000, 20_000, 25_000]);
         shop.send("plain");
         assert_eq!(shop.waits_until_dead(1).len(), 15);
-        shop.publish(vec![Message {
-            max_attempts: 6,
-            backoff_initial_ms: 60_000,
-            ..job("own")
-        }]);
+        shop.publish(vec![Message { max_attempts: 6, backoff_initial_ms: 60_000, ..job("own") }]);
         assert_eq!(shop.waits_until_dead(2), [60_000; 5]);
         let letters = shop.rig.dead_letters("t", "s");
-        assert!(
-            letters
-                .iter()
-                .all(|(_, it)| it.reason == DeadReason::MaxAttempts)
-        );
-        let limit = |offset| {
-            shop.rig
-                .queue
-                .explain(shop.sub, Offset(offset), shop.rig.now)
-        };
-        assert_eq!(
-            [0, 1, 2].map(|it| limit(it).unwrap().max_attempts),
-            [4, 16, 6]
-        );
+        assert!(letters.iter().all(|(_, it)| it.reason == DeadReason::MaxAttempts));
+        let limit = |offset| shop.rig.queue.explain(shop.sub, Offset(offset), shop.rig.now);
+        assert_eq!([0, 1, 2].map(|it| limit(it).unwrap().max_attempts), [4, 16, 6]);
     }
 }
 
@@ -463,15 +397,9 @@ fn a_send_wins_over_its_task_and_that_over_its_queue() {
 fn an_operators_cap_holds_for_tasks_and_sends() {
     let mut shop = Shop::new(rules());
     shop.register("w", 16, &[("a", attempts(5))]);
-    let cap = SubscriptionPatch {
-        max_attempts: Some(2),
-        ..SubscriptionPatch::default()
-    };
+    let cap = SubscriptionPatch { max_attempts: Some(2), ..SubscriptionPatch::default() };
     shop.update(cap, rules());
-    shop.publish(vec![Message {
-        max_attempts: 9,
-        ..job("a")
-    }]);
+    shop.publish(vec![Message { max_attempts: 9, ..job("a") }]);
     assert_eq!(shop.waits_until_dead(0).len(), 1);
     assert_eq!(shop.status("a").max_attempts, Some(2));
 }
@@ -490,10 +418,7 @@ fn the_most_recently_started_live_worker_decides_the_policy() {
     assert_eq!(limits(&shop), [3, 3]);
 
     // A rollback to workers that do not register leaves the attempts to them.
-    assert_eq!(
-        shop.rig.queue.outdated_policies(shop.sub, shop.rig.now),
-        None
-    );
+    assert_eq!(shop.rig.queue.outdated_policies(shop.sub, shop.rig.now), None);
     shop.rig.wait(30_000);
     let record = shop.rig.queue.outdated_policies(shop.sub, shop.rig.now);
     shop.rig.apply(&record.unwrap());
@@ -508,11 +433,7 @@ fn a_job_goes_only_to_a_worker_that_has_its_task() {
         assert_eq!(shop.take(5), [2]);
         assert_eq!(shop.problems("new"), ["no_handler"]);
         assert_eq!(shop.rig.reasons(shop.sub, 0)[0], "no_handler");
-        assert!(
-            shop.rig
-                .queue
-                .is_unrunnable(shop.sub, Offset(0), shop.rig.now)
-        );
+        assert!(shop.rig.queue.is_unrunnable(shop.sub, Offset(0), shop.rig.now));
         // They are the reason to start a worker that has their task.
         assert_eq!(shop.runnable(), 2);
 
@@ -530,12 +451,7 @@ fn without_any_worker_no_task_is_missing() {
     let mut shop = Shop::with(rules(), &["a"]);
     shop.send("new");
     shop.rig.wait(10_000);
-    assert!(
-        !shop
-            .rig
-            .queue
-            .is_unrunnable(shop.sub, Offset(0), shop.rig.now)
-    );
+    assert!(!shop.rig.queue.is_unrunnable(shop.sub, Offset(0), shop.rig.now));
     assert_eq!((shop.problems("new").len(), shop.runnable()), (0, 1));
 }
 
@@ -559,24 +475,13 @@ fn a_job_that_its_worker_cannot_run_uses_no_rate() {
     for offset in [0, 1] {
         assert_eq!(shop.take(5), [offset]);
         let lease = (shop.lease(offset), "it does not fit".to_owned());
-        let record = shop
-            .rig
-            .queue
-            .unrunnable_record(shop.sub, [lease.clone(), lease].into_iter());
+        let record = shop.rig.queue.unrunnable_record(shop.sub, [lease.clone(), lease].into_iter());
         shop.rig.apply(&record.unwrap());
-        shop.settle(
-            offset,
-            Action::Misfit {
-                delay_ms: Some(30_000),
-            },
-        );
+        shop.settle(offset, Action::Misfit { delay_ms: Some(30_000) });
     }
     assert_eq!(shop.problems("a"), ["no_handler"]);
-    let is_unrunnable = |offset| {
-        shop.rig
-            .queue
-            .is_unrunnable(shop.sub, Offset(offset), shop.rig.now)
-    };
+    let is_unrunnable =
+        |offset| shop.rig.queue.is_unrunnable(shop.sub, Offset(offset), shop.rig.now);
     assert_eq!([0, 2].map(is_unrunnable), [true, false]);
     assert_eq!(shop.drain(), [2]);
 }

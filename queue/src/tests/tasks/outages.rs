@@ -20,10 +20,7 @@ fn an_outage_costs_its_task_no_job_and_the_others_no_time() {
         };
         let results = shop.work(&down(Some(0..600_000)), 700_000, sends);
         assert_eq!((results.dead.len(), results.done_at.len()), (0, 240));
-        let mut mails = results
-            .done_at
-            .iter()
-            .filter(|(offset, _)| *offset % 2 == 1);
+        let mut mails = results.done_at.iter().filter(|(offset, _)| *offset % 2 == 1);
         assert!(mails.all(|(offset, at)| at - offset / 2 * 5_000 <= TICK_MS));
         assert!(results.calls < 120 + 200, "{} calls", results.calls);
         shop.rig.check_replay();
@@ -33,10 +30,7 @@ fn an_outage_costs_its_task_no_job_and_the_others_no_time() {
 #[test]
 fn an_outage_ends_when_only_delayed_jobs_are_left() {
     let mut shop = shop(rules().breaker_max_ms(60_000), 1);
-    shop.publish(vec![Message {
-        delay_ms: 86_400_000,
-        ..job("call")
-    }]);
+    shop.publish(vec![Message { delay_ms: 86_400_000, ..job("call") }]);
     shop.send("call");
     assert_eq!(shop.work(&with_bad([1]), 200_000, nothing).dead, [1]);
     shop.send(&"call ".repeat(10));
@@ -62,17 +56,9 @@ fn the_breaker_rules_of_the_queue_open_for_each_task() {
         shop.send(&"call ".repeat(10));
         let results = shop.work(&down(Some(0..u64::MAX)), 120_000, |_| "mail".to_owned());
         assert_eq!((results.dead.len(), results.done_at.len()), (0, 120));
-        assert_eq!(
-            shop.rig.queue.breaker_status(shop.sub).unwrap().state,
-            "open"
-        );
-        shop.rig.apply(&Record::SubscriptionResume {
-            subscription: shop.sub,
-        });
-        assert_eq!(
-            shop.rig.queue.breaker_status(shop.sub).unwrap().state,
-            "closed"
-        );
+        assert_eq!(shop.rig.queue.breaker_status(shop.sub).unwrap().state, "open");
+        shop.rig.apply(&Record::SubscriptionResume { subscription: shop.sub });
+        assert_eq!(shop.rig.queue.breaker_status(shop.sub).unwrap().state, "closed");
     }
 }
 
@@ -90,14 +76,7 @@ fn generated_outages_kill_no_job() {
         }
         let (mut shop, period) = (shop(rules(), 1), 1_000 * draw(1..10));
         shop.send(&"call ".repeat(draw(1..200) as usize));
-        let sends = |now| {
-            if now % period == 0 && now < at {
-                "call"
-            } else {
-                ""
-            }
-            .to_owned()
-        };
+        let sends = |now| if now % period == 0 && now < at { "call" } else { "" }.to_owned();
         let results = shop.work(&down(outages), at + 120_000, sends);
         assert_eq!(results.dead, NONE, "seed {seed}");
         assert_eq!(results.done_at.len(), shop.published.len(), "seed {seed}");
@@ -124,21 +103,11 @@ impl Shop {
     /// Fails a job with an outage error that asks for a delay.
     fn fail_with_delay(&mut self, offset: u64, delay_ms: u64) {
         let (delay_ms, code, reason) = (Some(delay_ms), DOWN, String::new());
-        self.settle(
-            offset,
-            Action::Nack {
-                delay_ms,
-                code,
-                reason,
-            },
-        );
+        self.settle(offset, Action::Nack { delay_ms, code, reason });
     }
 
     fn wait_of(&self, offset: u64) -> u64 {
-        let explained = self
-            .rig
-            .queue
-            .explain(self.sub, Offset(offset), self.rig.now);
+        let explained = self.rig.queue.explain(self.sub, Offset(offset), self.rig.now);
         explained.unwrap().due.unwrap().ms_since(self.rig.now)
     }
 }
@@ -179,19 +148,10 @@ fn a_resume_or_a_redrive_restarts_the_clock_and_sorting_again_does_not() {
     assert_eq!(dead_after_failure(&mut shop), 0);
     shop.pause("call", false);
     assert_eq!(dead_after_failure(&mut shop), 0);
-    shop.rig.apply(&Record::SubscriptionResume {
-        subscription: shop.sub,
-    });
+    shop.rig.apply(&Record::SubscriptionResume { subscription: shop.sub });
     assert_eq!(dead_after_failure(&mut shop), 0);
     shop.update(SubscriptionPatch::default(), rules().priorities(true));
-    assert_eq!(
-        shop.rig.queue.subscriptions[&shop.sub]
-            .tasks()
-            .unwrap()
-            .failing
-            .len(),
-        1
-    );
+    assert_eq!(shop.rig.queue.subscriptions[&shop.sub].tasks().unwrap().failing.len(), 1);
     assert_eq!(dead_after_failure(&mut shop), 1);
     shop.redrive();
     assert_eq!(dead_after_failure(&mut shop), 0);
@@ -215,9 +175,7 @@ fn any_nack_is_an_outage_error_only_while_its_task_is_held() {
 #[test]
 fn a_free_retry_waits_for_the_first_backoff_or_the_delay_that_it_asked_for() {
     let mut shop = Shop::new(rules());
-    let policy = surviving()
-        .backoff_initial_ms(300_000)
-        .backoff_max_ms(900_000);
+    let policy = surviving().backoff_initial_ms(300_000).backoff_max_ms(900_000);
     shop.register("w", 8, &[("call", policy)]);
     shop.send("call call");
     shop.take(2);
@@ -233,9 +191,8 @@ fn a_free_retry_waits_for_the_first_backoff_or_the_delay_that_it_asked_for() {
 
 #[test]
 fn a_total_outage_gets_few_calls_whatever_the_backlog_and_ends_soon() {
-    for (layout, jobs) in layouts()
-        .into_iter()
-        .flat_map(|it| [4, 20, 400].map(|jobs| (it.clone(), jobs)))
+    for (layout, jobs) in
+        layouts().into_iter().flat_map(|it| [4, 20, 400].map(|jobs| (it.clone(), jobs)))
     {
         let mut shop = shop(layout, 1);
         shop.publish((0..jobs).map(|key| job(&format!("call:{key}"))).collect());
@@ -275,24 +232,14 @@ fn jobs_that_are_known_to_fail_delay_no_new_job() {
 #[test]
 fn failing_tasks_take_turns_in_half_of_each_workers_slots() {
     let names = ["a", "b", "c", "d", "e", "f"];
-    let tasks = Vec::from_iter(
-        names
-            .iter()
-            .chain(&["mail"])
-            .map(|name| (*name, surviving())),
-    );
-    for (layout, slots) in layouts()
-        .into_iter()
-        .flat_map(|it| [1, 8].map(|slots| (it.clone(), slots)))
+    let tasks = Vec::from_iter(names.iter().chain(&["mail"]).map(|name| (*name, surviving())));
+    for (layout, slots) in
+        layouts().into_iter().flat_map(|it| [1, 8].map(|slots| (it.clone(), slots)))
     {
         let mut shop = Shop::on(Rig::large(), layout);
         shop.register("w", slots, &tasks);
         for name in names {
-            shop.publish(
-                (0..6)
-                    .map(|key| job(&format!("{name}:{name}{key}")))
-                    .collect(),
-            );
+            shop.publish((0..6).map(|key| job(&format!("{name}:{name}{key}"))).collect());
         }
         assert_eq!(shop.fail_all(DOWN), 36);
         let (mut probed, mut hanging) = (std::collections::BTreeSet::new(), Vec::new());
@@ -323,12 +270,7 @@ fn the_failures_of_one_fair_key_hold_only_that_key() {
     assert!(calls < 50, "{calls} calls");
     shop.send(&"call:up ".repeat(7));
     let results = shop.work(&with_bad(0..200), 60_000, one_call);
-    assert!(
-        results
-            .done_at
-            .range(200..207)
-            .all(|(_, at)| *at <= 2 * TICK_MS)
-    );
+    assert!(results.done_at.range(200..207).all(|(_, at)| *at <= 2 * TICK_MS));
     assert_eq!(results.done_at.len(), 67);
     assert!(results.calls <= 67 + 13, "{} calls", results.calls);
     assert_eq!(shop.work(&down(None), 70_000, nothing).done_at.len(), 200);
@@ -341,10 +283,7 @@ fn the_codes_of_a_fair_queue_are_outage_errors_of_its_tasks() {
     shop.register("w", 8, &[("call", attempts(1))]);
     shop.send("call");
     shop.fail_all(DOWN);
-    assert_eq!(
-        shop.rig.queue.breaker_status(shop.sub).unwrap().open_keys,
-        Some(1)
-    );
+    assert_eq!(shop.rig.queue.breaker_status(shop.sub).unwrap().open_keys, Some(1));
     assert_eq!(shop.work(&with_bad([0]), 120_000, one_call).dead, NONE);
 }
 
@@ -352,22 +291,12 @@ fn the_codes_of_a_fair_queue_are_outage_errors_of_its_tasks() {
 fn an_upgrade_keeps_a_hold_and_saves_a_job_that_was_judged_bad() {
     let mut shop = shop_at(Level::Tasks, rules(), 5);
     shop.work(&with_bad([0]), 4_000, one_call);
-    assert!(
-        shop.rig
-            .queue
-            .explain(shop.sub, Offset(0), shop.rig.now)
-            .unwrap()
-            .failures
-            > 0
-    );
+    assert!(shop.rig.queue.explain(shop.sub, Offset(0), shop.rig.now).unwrap().failures > 0);
     shop.send(&"call ".repeat(50));
     shop.work(&down(Some(0..u64::MAX)), 30_000, nothing);
     let since = shop.status("call").outage.unwrap().since;
     shop.rig.apply(&Record::Level(Level::Outages.number()));
-    assert_eq!(
-        (shop.take(8), shop.status("call").outage.unwrap().since),
-        (vec![], since)
-    );
+    assert_eq!((shop.take(8), shop.status("call").outage.unwrap().since), (vec![], since));
     assert_eq!(shop.work(&with_bad([0]), 200_000, one_call).dead, NONE);
     assert_eq!(shop.rig.queue.subscriptions[&shop.sub].retries.waiting(), 1);
     shop.rig.check_replay();
@@ -409,19 +338,12 @@ fn max_deliveries_ends_no_job_within_its_time() {
 #[test]
 fn tasks_that_fail_in_part_leave_half_of_the_slots_to_others() {
     let mut shop = Shop::new(rules());
-    shop.register(
-        "w",
-        8,
-        &["a", "b", "c", "mail"].map(|name| (name, surviving())),
-    );
+    shop.register("w", 8, &["a", "b", "c", "mail"].map(|name| (name, surviving())));
     shop.send("a b c");
     shop.fail_all(DOWN);
     shop.send(&"a b c ".repeat(4));
     shop.send(&"mail ".repeat(8));
-    assert_eq!(
-        shop.take(8).iter().filter(|offset| **offset >= 15).count(),
-        4
-    );
+    assert_eq!(shop.take(8).iter().filter(|offset| **offset >= 15).count(), 4);
 }
 
 #[test]

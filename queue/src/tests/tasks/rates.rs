@@ -16,9 +16,8 @@ impl Shop {
             Scope::Queue => rules().rate_per_day(per_day).rate_burst(burst),
             Scope::Key => rules().rate_per_key_per_day(per_day).burst_per_key(burst),
             Scope::Task => {
-                return self.control("a", |it| {
-                    (it.rate_per_day, it.burst) = (Some(per_day), Some(burst))
-                });
+                return self
+                    .control("a", |it| (it.rate_per_day, it.burst) = (Some(per_day), Some(burst)));
             }
         };
         assert_eq!(self.rig.set_rules(self.sub, rules), Outcome::Done);
@@ -50,8 +49,7 @@ fn a_changed_rate_keeps_its_tokens_and_gains_none() {
         shop.set_rate(scope, per_day, burst as u32);
         let (mut tokens, mut since) = (burst as f64, shop.rig.now);
         for step in 0..60 {
-            shop.rig
-                .run_for(pick(&[0, 700, 7_000, 130_000, 18_000_000]));
+            shop.rig.run_for(pick(&[0, 700, 7_000, 130_000, 18_000_000]));
             tokens += (shop.rig.now.0 - since.0) as f64 * per_day as f64 / 86_400e6;
             (tokens, since) = (tokens.min(burst as f64), shop.rig.now);
             for _ in 0..pick(&[0, 1, 1, 3]) {
@@ -83,20 +81,15 @@ fn a_changed_rate_keeps_its_tokens_and_gains_none() {
 #[test]
 fn a_job_that_its_worker_cannot_run_returns_the_token_of_its_key() {
     for is_ordered in [false, true] {
-        let mut shop = Shop::with(
-            rules().rate_per_key_per_hour(1).order_by_key(is_ordered),
-            &["a"],
-        );
+        let mut shop =
+            Shop::with(rules().rate_per_key_per_hour(1).order_by_key(is_ordered), &["a"]);
         shop.send("a:1 a:1");
         for _ in 0..3 {
             let [offset] = shop.take(5)[..] else {
                 panic!("the key has one token");
             };
             let lease = (shop.lease(offset), "it does not fit".to_owned());
-            let record = shop
-                .rig
-                .queue
-                .unrunnable_record(shop.sub, [lease].into_iter());
+            let record = shop.rig.queue.unrunnable_record(shop.sub, [lease].into_iter());
             shop.rig.apply(&record.unwrap());
             shop.settle(offset, Action::Release { delay_ms: Some(0) });
             // The second refund is to a bucket that has outlasted a change.

@@ -12,23 +12,14 @@ fn a_backlog_and_its_dead_letters_get_their_tasks_when_a_worker_first_registers(
         let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
         shop.settle(0, Action::Reject { kind, code, reason });
         shop.fail(1, 0);
-        let later = Message {
-            delay_ms: 60_000,
-            ..job("b:4")
-        };
+        let later = Message { delay_ms: 60_000, ..job("b:4") };
         shop.publish(vec![job("b:5"), later, Message::new("nameless")]);
         shop.register("w", 16, &[("a", attempts(1)), ("b", attempts(3))]);
         let counts = |shop: &Shop| ["a", "b", ""].map(|task| shop.counts(task));
-        assert_eq!(
-            counts(&shop),
-            [[0, 0, 0, 0, 1], [1, 1, 1, 1, 0], [1, 0, 0, 0, 0]]
-        );
+        assert_eq!(counts(&shop), [[0, 0, 0, 0, 1], [1, 1, 1, 1, 0], [1, 0, 0, 0, 0]]);
         shop.redrive();
         shop.rig.wait(60_000);
-        assert_eq!(
-            counts(&shop),
-            [[1, 0, 0, 0, 0], [3, 1, 0, 0, 0], [1, 0, 0, 0, 0]]
-        );
+        assert_eq!(counts(&shop), [[1, 0, 0, 0, 0], [3, 1, 0, 0, 0], [1, 0, 0, 0, 0]]);
         shop.ack(2);
         assert_eq!(sorted(shop.drain()), [0, 1, 3, 4, 5]);
     }
@@ -68,10 +59,7 @@ fn a_task_reports_its_times_and_its_failures() {
     shop.take(1);
     shop.rig.wait(700);
     let (_, running) = shop.rig.queue.leased_jobs(shop.sub, Some("b"), 10);
-    assert_eq!(
-        (running.len(), running[0].attempt, running[0].max_attempts),
-        (1, 1, 1)
-    );
+    assert_eq!((running.len(), running[0].attempt, running[0].max_attempts), (1, 1, 1));
     shop.ack(0);
     let recent = shop.status("b").recent;
     let times = [recent.waiting, recent.running].map(|it| it.max_us / 1_000);
@@ -94,10 +82,8 @@ fn a_task_reports_its_times_and_its_failures() {
 #[test]
 fn a_death_without_an_attempt_counts_until_the_next_success() {
     let mut shop = Shop::with(rules(), &["a"]);
-    let patch = SubscriptionPatch {
-        max_age_ms: Some(Some(60_000)),
-        ..SubscriptionPatch::default()
-    };
+    let patch =
+        SubscriptionPatch { max_age_ms: Some(Some(60_000)), ..SubscriptionPatch::default() };
     shop.update(patch, SubscriptionRules::default());
     shop.send("a");
     shop.rig.run_for(120_000);
@@ -146,10 +132,7 @@ fn stray_names_share_a_row_and_crowd_out_no_stated_task() {
     let mut shop = Shop::on(Rig::large(), rules().task_order(TaskOrder::Sent));
     let names = (0..TASKS_OF_JOBS_MAX + 5).map(|number| job(&format!("stray{number}")));
     shop.publish(names.collect());
-    assert_eq!(
-        (shop.statuses().len(), shop.counts("")[0]),
-        (TASKS_OF_JOBS_MAX + 1, 5)
-    );
+    assert_eq!((shop.statuses().len(), shop.counts("")[0]), (TASKS_OF_JOBS_MAX + 1, 5));
     shop.register("w", 16, &[("real", attempts(1)), ("stray0", attempts(1))]);
     shop.send("real");
     assert_eq!(shop.counts("real")[0], 1);
@@ -197,17 +180,12 @@ fn a_worker_whose_tasks_do_not_fit_is_refused_before_anything_is_logged() {
 /// States 1,000 tasks in each of several further queues, and returns how many of those had room.
 fn state_in_other_queues(shop: &mut Shop, queues: usize) -> usize {
     let names = (0..1_000).map(|number| (format!("task{number}"), attempts(1)));
-    let statement = Statement {
-        default_attempts: None,
-        policies: names.collect(),
-    };
+    let statement = Statement { default_attempts: None, policies: names.collect() };
     let (rig, topic) = (&mut shop.rig, shop.topic);
     let has_room = |number: &usize| {
         let id = rig.sub(topic, &format!("other{number}"));
         let worker = Registration::default();
-        let registered = rig
-            .queue
-            .register_worker(id, worker, statement.clone(), rig.now);
+        let registered = rig.queue.register_worker(id, worker, statement.clone(), rig.now);
         let record = rig.queue.stated_policies(id, rig.now);
         registered.is_ok() && rig.apply(&Record::Tasks(record.unwrap().into())) == Outcome::Done
     };

@@ -14,12 +14,8 @@ use crate::policy::mix;
 use crate::tests::snapshot::tables::Disk;
 
 const MINUTE_MS: u64 = 60_000;
-const STATES: [PendingState; 4] = [
-    PendingState::Ready,
-    PendingState::Leased,
-    PendingState::Delayed,
-    PendingState::Retrying,
-];
+const STATES: [PendingState; 4] =
+    [PendingState::Ready, PendingState::Leased, PendingState::Delayed, PendingState::Retrying];
 
 /// A list of a queue's messages.
 #[derive(Copy, Clone, Debug)]
@@ -38,13 +34,8 @@ type Listed = (u64, u64);
 
 fn lists() -> impl Iterator<Item = List> {
     let outcomes = [Acked, Cancelled, Skipped];
-    let others = [
-        List::Unfinished(None),
-        List::Delayed,
-        List::Dead,
-        List::Finished(None),
-        List::Stored,
-    ];
+    let others =
+        [List::Unfinished(None), List::Delayed, List::Dead, List::Finished(None), List::Stored];
     (others.into_iter())
         .chain(STATES.map(|state| List::Unfinished(Some(state))))
         .chain(outcomes.map(|outcome| List::Finished(Some(outcome))))
@@ -53,10 +44,7 @@ fn lists() -> impl Iterator<Item = List> {
 
 impl Shop {
     fn keep_history(&mut self, history_ms: u64, retention_ms: u64) {
-        let patch = TopicPatch {
-            retention_ms: Some(retention_ms),
-            ..TopicPatch::default()
-        };
+        let patch = TopicPatch { retention_ms: Some(retention_ms), ..TopicPatch::default() };
         let rules = Rules::Topic(TopicRules::new().history_ms(history_ms));
         let topic = self.topic;
         let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
@@ -87,12 +75,8 @@ impl Shop {
             List::Finished(outcome) => {
                 let mut next = Some(Offset(u64::MAX));
                 while let Some(before) = next {
-                    let window = FinishedWindow {
-                        outcome,
-                        before,
-                        messages_max: 3,
-                        bytes_max: 1 << 20,
-                    };
+                    let window =
+                        FinishedWindow { outcome, before, messages_max: 3, bytes_max: 1 << 20 };
                     let task = tasks.as_ref().map(|tasks| &tasks[0]);
                     let (page, unread) = queue.finished_jobs(self.sub, window, task, ..).unwrap();
                     for listed in page.messages.iter().map(|it| with_body(it.offset)) {
@@ -120,10 +104,7 @@ impl Shop {
                     }
                     next = slice.next;
                 }
-                assert_eq!(
-                    self.count_finished(queue, outcome, task),
-                    found.len() as u64
-                );
+                assert_eq!(self.count_finished(queue, outcome, task), found.len() as u64);
                 return found;
             }
             List::Stored => {
@@ -142,12 +123,7 @@ impl Shop {
             }
         };
         let offsets = queue.offsets_of(&collection);
-        let mut search = Search {
-            collection,
-            selection,
-            change: None,
-            offsets,
-        };
+        let mut search = Search { collection, selection, change: None, offsets };
         while !search.offsets.is_empty() {
             let slice = queue.select(&search, 3, self.rig.now);
             found.extend(slice.candidates.iter().map(|it| (it.offset.0, it.body.1.0)));
@@ -192,10 +168,8 @@ impl Shop {
                 let is_own = |it: &Listed| self.names_in(*it).contains(task.as_bytes());
                 let mut found = self.candidates(queue, list, Some(task));
                 assert!(found.iter().all(|it| all.contains(it)), "{list:?} {task}");
-                others += found
-                    .iter()
-                    .filter(|it| !is_own(it) && self.names_in(**it).len() == 1)
-                    .count();
+                others +=
+                    found.iter().filter(|it| !is_own(it) && self.names_in(**it).len() == 1).count();
                 found.retain(is_own);
                 let scanned = Vec::from_iter(all.iter().copied().filter(is_own));
                 assert_eq!(found, scanned, "{list:?} {task}");
@@ -217,19 +191,11 @@ impl Shop {
                 let all = self.candidates(&self.rig.queue, List::Unfinished(Some(state)), None);
                 let is_own = |it: &&Listed| {
                     let headers = &self.published[it.1 as usize].headers;
-                    headers
-                        .iter()
-                        .rfind(|it| it.0 == "millpond-task")
-                        .unwrap()
-                        .1
-                        == task
+                    headers.iter().rfind(|it| it.0 == "millpond-task").unwrap().1 == task
                 };
                 all.iter().filter(is_own).count() as u64
             });
-            assert_eq!(
-                [count.ready, count.leased, count.delayed, count.retrying],
-                listed
-            );
+            assert_eq!([count.ready, count.leased, count.delayed, count.retrying], listed);
             assert_eq!(self.counts(task)[..4], listed);
         }
         kept.is_some()
@@ -244,9 +210,7 @@ impl Shop {
     }
 
     fn send_one(&mut self, message: Message) {
-        let offset = self
-            .rig
-            .publish_messages(self.topic, std::slice::from_ref(&message));
+        let offset = self.rig.publish_messages(self.topic, std::slice::from_ref(&message));
         // A message that was redriven to the topic has an offset, but no body of its own.
         self.published.resize(offset as usize, Message::default());
         self.published.push(message);
@@ -264,15 +228,10 @@ impl Shop {
     }
 
     fn act_at_random(&mut self, draw: &mut impl FnMut(u64) -> u64) {
-        let (own, next) = (
-            Collection::Subscription(self.sub),
-            self.published.len() as u64,
-        );
+        let (own, next) = (Collection::Subscription(self.sub), self.published.len() as u64);
         let (recent, now) = (next.saturating_sub(1 + draw(20)), self.rig.now);
         let dead = self.candidates(&self.rig.queue, List::Dead, None);
-        let dead = dead
-            .get(draw(dead.len().max(1) as u64) as usize)
-            .map_or(0, |it| it.0);
+        let dead = dead.get(draw(dead.len().max(1) as u64) as usize).map_or(0, |it| it.0);
         match draw(40) {
             0..12 => {
                 let name = ["a", "b"][draw(2) as usize];
@@ -294,20 +253,8 @@ impl Shop {
                     match draw(8) {
                         0..3 => self.ack(offset),
                         3 => self.fail(offset, [0, DOWN][draw(2) as usize]),
-                        4 | 5 => self.settle(
-                            offset,
-                            Action::Reject {
-                                kind,
-                                code: 0,
-                                reason,
-                            },
-                        ),
-                        6 => self.settle(
-                            offset,
-                            Action::Release {
-                                delay_ms: Some(MINUTE_MS),
-                            },
-                        ),
+                        4 | 5 => self.settle(offset, Action::Reject { kind, code: 0, reason }),
+                        6 => self.settle(offset, Action::Release { delay_ms: Some(MINUTE_MS) }),
                         _ => {}
                     }
                 }
@@ -321,32 +268,20 @@ impl Shop {
                 Change::Redrive(RedriveTarget::Subscription),
                 dead,
             ),
-            30 => self.try_edit(
-                self.dead_letters(),
-                Change::Redrive(RedriveTarget::Topic),
-                dead,
-            ),
+            30 => self.try_edit(self.dead_letters(), Change::Redrive(RedriveTarget::Topic), dead),
             31 => self.try_edit(self.dead_letters(), Change::Purge, dead),
             32 => {
                 let (subscription, to) = (self.sub, StartPosition::At(Offset(recent)));
-                self.rig
-                    .apply(&Record::SubscriptionSeek { subscription, to });
+                self.rig.apply(&Record::SubscriptionSeek { subscription, to });
             }
             33 if draw(4) == 0 => _ = self.rig.apply(&Record::TopicPurge { topic: self.topic }),
             34 => {
                 let (subscription, offsets) = (self.sub, vec![Offset(recent)]);
-                self.rig.apply(&Record::EraseFinished {
-                    subscription,
-                    offsets,
-                    before: now,
-                });
+                self.rig.apply(&Record::EraseFinished { subscription, offsets, before: now });
             }
             35 if !self.rig.queue.subscriptions[&self.sub].is_ordered() => {
                 let (subscription, patch) = (self.sub, SubscriptionPatch::default());
-                let update = Record::SubscriptionUpdate {
-                    subscription,
-                    patch,
-                };
+                let update = Record::SubscriptionUpdate { subscription, patch };
                 let rules = Rules::Subscription(rules().priorities(draw(2) == 0));
                 self.rig.apply(&update.with_rules(rules).unwrap());
             }
@@ -362,12 +297,7 @@ impl Shop {
     }
 
     fn index_rows(&self) -> u64 {
-        let of_topics = self
-            .rig
-            .queue
-            .topics
-            .values()
-            .flat_map(|topic| topic.tables());
+        let of_topics = self.rig.queue.topics.values().flat_map(|topic| topic.tables());
         let mut rows = 0;
         for blocks in of_topics.filter(|table| table.id().1 == 30) {
             blocks.visit_rows(0, &mut |_, _| {
@@ -387,19 +317,11 @@ fn selections_equal_a_plain_scan_through_random_changes_a_snapshot_and_an_upgrad
         let mut draws = (0..).map(|nth| mix(mix(seed) + nth));
         let mut draw = |end: u64| draws.next().unwrap() % end;
         let is_upgraded = seed % 2 == 1;
-        let level = if is_upgraded {
-            Level::Tasks
-        } else {
-            Level::NEWEST
-        };
+        let level = if is_upgraded { Level::Tasks } else { Level::NEWEST };
         let mut shop = Shop::on(Rig::at(level), layout);
         shop.keep_history(10 * MINUTE_MS, seed % 3 * 2 * MINUTE_MS);
         let policy = attempts(2).breaker_codes(vec![DOWN]);
-        shop.register(
-            "w",
-            16,
-            &["a", "b", "rare"].map(|name| (name, policy.clone())),
-        );
+        shop.register("w", 16, &["a", "b", "rare"].map(|name| (name, policy.clone())));
         for step in 0..240 {
             if is_upgraded && step == 120 {
                 shop.rig.apply(&Record::Level(Level::Outages.number()));
@@ -436,12 +358,7 @@ fn an_upgrade_indexes_earlier_jobs_in_steps_and_recounts_the_postponed_ones() {
     shop.send(&"a b ".repeat(10));
     for (nth, offset) in shop.take(14).into_iter().enumerate() {
         match nth / 2 % 3 {
-            0 => shop.settle(
-                offset,
-                Action::Release {
-                    delay_ms: Some(MINUTE_MS),
-                },
-            ),
+            0 => shop.settle(offset, Action::Release { delay_ms: Some(MINUTE_MS) }),
             1 => shop.fail(offset, 0),
             _ => shop.ack(offset),
         }
@@ -493,10 +410,7 @@ fn the_work_of_a_selection_does_not_grow_with_the_jobs_of_other_tasks() {
         Vec::from_iter(lists().map(cost))
     };
     for ((list, few), many) in lists().zip(work(10)).zip(work(2_000)) {
-        assert!(
-            few.0 == many.0 && many.1 < few.1 + 100,
-            "{list:?}: {few:?}, then {many:?}"
-        );
+        assert!(few.0 == many.0 && many.1 < few.1 + 100, "{list:?}: {few:?}, then {many:?}");
     }
 }
 
@@ -518,10 +432,7 @@ fn a_page_of_a_tasks_history_skips_its_backlog() {
         bytes_max: 1 << 20,
     };
     let task = "a".to_owned();
-    let listed = shop
-        .rig
-        .queue
-        .finished_jobs(shop.sub, window, Some(&task), ..);
+    let listed = shop.rig.queue.finished_jobs(shop.sub, window, Some(&task), ..);
     let (page, _) = listed.unwrap();
     assert_eq!((page.messages.len(), page.next), (1, None));
 }
@@ -556,11 +467,7 @@ fn a_page_or_a_count_of_one_outcome_does_not_read_the_others() {
         // More blocks expire at once than one step drops.
         shop.rig.wait(30 * MINUTE_MS);
         shop.rig.run();
-        assert!(
-            !shop.rig.queue.subscriptions[&shop.sub]
-                .history
-                .has_retained()
-        );
+        assert!(!shop.rig.queue.subscriptions[&shop.sub].history.has_retained());
         rare
     };
     let (few, many) = (work(10), work(1_000));

@@ -25,10 +25,7 @@ fn an_operator_goes_before_the_code_and_the_code_before_the_queue() {
     let mut shop = Shop::new(rules());
     shop.register("w", 1, &[("a", outage_max(72)), ("b", attempts(1))]);
     assert_eq!((hours(&shop, "a"), hours(&shop, "b")), (72, 6));
-    shop.update(
-        SubscriptionPatch::default(),
-        rules().breaker_max_ms(HOUR_MS),
-    );
+    shop.update(SubscriptionPatch::default(), rules().breaker_max_ms(HOUR_MS));
     shop.control("a", |it| it.set_rules(outage_max(96)));
     shop.control("a", |it| it.max_in_flight = Some(2));
     shop.register("new", 1, &[("a", outage_max(48))]);
@@ -56,15 +53,9 @@ fn an_overridden_rate_inherits_no_burst() {
 #[test]
 fn a_setting_of_a_higher_level_is_warned_of_and_applies_after_the_upgrade() {
     let mut shop = Shop::on(Rig::at(Level::Tasks), rules());
-    let policy = outage_max(72)
-        .max_attempts(3)
-        .backoff_max_ms(5_000)
-        .rate_per_day(0);
+    let policy = outage_max(72).max_attempts(3).backoff_max_ms(5_000).rate_per_day(0);
     shop.register("w", 1, &[("a", policy)]);
-    assert_eq!(
-        (hours(&shop, "a"), shop.status("a").max_attempts),
-        (6, Some(3))
-    );
+    assert_eq!((hours(&shop, "a"), shop.status("a").max_attempts), (6, Some(3)));
     assert_eq!(shop.rig.queue.stated_policies(shop.sub, shop.rig.now), None);
     assert!(!shop.rig.queue.has_other_policies(shop.sub, "w"));
     let text = refusal(&shop, outage_max(1));

@@ -6,18 +6,13 @@ use super::*;
 use crate::internal::{Change, Collection, Search};
 
 const MINUTE_MS: u64 = 60_000;
-const RELEASE: Action = Action::Release {
-    delay_ms: Some(MINUTE_MS),
-};
+const RELEASE: Action = Action::Release { delay_ms: Some(MINUTE_MS) };
 
 impl Shop {
     /// Returns the state of the only job, which is not due, once its handle, its listing and its counts agree on it.
     fn agreed_state(&self) -> PendingState {
         let (queue, now) = (&self.rig.queue, self.rig.now);
-        let is_retrying = queue
-            .explain(self.sub, Offset(0), now)
-            .unwrap()
-            .is_retrying();
+        let is_retrying = queue.explain(self.sub, Offset(0), now).unwrap().is_retrying();
         let state = [PendingState::Delayed, PendingState::Retrying][usize::from(is_retrying)];
         let search = Search {
             collection: Collection::Subscription(self.sub),
@@ -39,10 +34,7 @@ impl Shop {
         self.rig.now = self.rig.now.max(explained.unwrap().due.unwrap_or_default());
         self.heartbeat("w");
         assert_eq!(self.take(1), [0]);
-        self.rig
-            .queue
-            .attempt_flags(self.sub, Offset(0))
-            .misfit_wait_ms
+        self.rig.queue.attempt_flags(self.sub, Offset(0)).misfit_wait_ms
     }
 
     fn misfit(&mut self, delay_ms: u64) {
@@ -100,12 +92,7 @@ fn a_released_message_of_a_plain_topic_counts_as_delayed() {
 fn only_its_waits_as_a_misfit_in_a_row_use_up_a_jobs_hour() {
     let mut shop = one_job(Level::Failures);
     assert_eq!(shop.retake(), None);
-    shop.settle(
-        0,
-        Action::Release {
-            delay_ms: Some(120 * MINUTE_MS),
-        },
-    );
+    shop.settle(0, Action::Release { delay_ms: Some(120 * MINUTE_MS) });
     shop.rig.wait(120 * MINUTE_MS);
     shop.register("w", 16, &[("a", TaskRules::new())]);
     assert_eq!(shop.retake(), Some(1_000));

@@ -103,11 +103,9 @@ impl Queue {
         due: Option<Timestamp>,
     ) -> Option<Timestamp> {
         match due {
-            Some(NEVER) => Some(
-                self.groups
-                    .get(self.groups.id_at((sub.topic, Offset(offset))))?
-                    .deadline,
-            ),
+            Some(NEVER) => {
+                Some(self.groups.get(self.groups.id_at((sub.topic, Offset(offset))))?.deadline)
+            }
             other => other,
         }
     }

@@ -28,9 +28,8 @@ impl Queue {
             explanation.progress = progress.map(str::to_owned);
             explanation.duration_ms = Some(now.ms_since(term.taken_at));
         }
-        let acked_at = explanation
-            .finished_at
-            .filter(|_| explanation.outcome == Some(MessageOutcome::Acked));
+        let acked_at =
+            explanation.finished_at.filter(|_| explanation.outcome == Some(MessageOutcome::Acked));
         if let Some(result) = acked_at.and_then(|at| sub.history.reports.result(offset.0, at)) {
             explanation.duration_ms = result.duration_ms;
             match result.value {
@@ -46,19 +45,12 @@ impl Queue {
             (stack.text, stack.failed_at) = (text.into(), failed_at);
             stack
         };
-        explanation.stacks = self
-            .stacks(sub, offset.0)
-            .0
-            .into_iter()
-            .map(stack)
-            .collect();
+        explanation.stacks = self.stacks(sub, offset.0).0.into_iter().map(stack).collect();
     }
 
     fn stacks(&self, sub: &Subscription, offset: u64) -> Stacks {
-        let is_remembered = self
-            .topics
-            .get(&sub.topic)
-            .is_some_and(|topic| topic.remembers(offset));
+        let is_remembered =
+            self.topics.get(&sub.topic).is_some_and(|topic| topic.remembers(offset));
         let mut stacks = match is_remembered || !sub.is_finished(offset) {
             true => sub.history.reports.stacks(offset),
             false => Stacks::default(),

@@ -17,9 +17,9 @@ impl Queue {
         offsets: impl Iterator<Item = Offset>,
     ) -> Vec<(Offset, SavedSize)> {
         match self.subscriptions.get(&id).map(|sub| &sub.saved_values) {
-            Some(saved) if !saved.is_empty() => offsets
-                .filter_map(|offset| Some((offset, saved.size(offset.0)?)))
-                .collect(),
+            Some(saved) if !saved.is_empty() => {
+                offsets.filter_map(|offset| Some((offset, saved.size(offset.0)?))).collect()
+            }
             _ => Vec::new(),
         }
     }

@@ -80,9 +80,7 @@ impl Queue {
     #[must_use]
     pub fn redriven_run(&self, topic: TopicId, from: Offset, limit: u32) -> u64 {
         let offsets = (from.0..u64::MAX).take(limit as usize);
-        offsets
-            .take_while(|&at| self.is_reopened(topic, at))
-            .count() as u64
+        offsets.take_while(|&at| self.is_reopened(topic, at)).count() as u64
     }
 
     pub(super) fn queue_subscription(&self, id: SubscriptionId) -> Option<(&Subscription, &Topic)> {

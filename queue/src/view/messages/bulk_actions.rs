@@ -18,55 +18,29 @@ impl Queue {
     /// # Errors
     /// Fails if there is no such bulk action.
     pub fn bulk_action_status(&self, number: u64) -> Result<BulkActionStatus, WireError> {
-        let legacy = || {
-            Some(
-                self.bulk_actions
-                    .legacy
-                    .get(&number)?
-                    .to_bulk_action()
-                    .status(number),
-            )
-        };
-        let status = self
-            .bulk_actions
-            .all
-            .get(&number)
-            .map(|found| found.status(number));
-        status
-            .or_else(legacy)
-            .ok_or_else(|| unknown_bulk_action(number))
+        let legacy =
+            || Some(self.bulk_actions.legacy.get(&number)?.to_bulk_action().status(number));
+        let status = self.bulk_actions.all.get(&number).map(|found| found.status(number));
+        status.or_else(legacy).ok_or_else(|| unknown_bulk_action(number))
     }
 
     /// Returns the bulk actions that match the filter, oldest first.
     #[must_use]
     pub fn list_bulk_actions(&self, filter: &ListBulkActions) -> Vec<BulkActionStatus> {
         let is_wanted = |(_, BulkAction { plan, .. }): &(&u64, &BulkAction)| {
-            filter
-                .topic
-                .as_ref()
-                .is_none_or(|topic| *topic == plan.topic)
+            filter.topic.as_ref().is_none_or(|topic| *topic == plan.topic)
                 && (filter.subscription.is_none() || filter.subscription == plan.subscription)
         };
         let legacy = Vec::from_iter(
-            self.bulk_actions
-                .legacy
-                .iter()
-                .map(|(key, action)| (key, action.to_bulk_action())),
+            self.bulk_actions.legacy.iter().map(|(key, action)| (key, action.to_bulk_action())),
         );
-        let all = self
-            .bulk_actions
-            .all
-            .iter()
-            .chain(legacy.iter().map(|(key, action)| (*key, action)));
+        let all =
+            self.bulk_actions.all.iter().chain(legacy.iter().map(|(key, action)| (*key, action)));
         // Every SQS queue remembers its own move tasks, which together could be too many for one reply.
         let (ended_moves, others): (Vec<_>, Vec<_>) = all
             .filter(is_wanted)
             .partition(|(_, action)| action.task.is_some() && !action.is_running());
-        let listed = ended_moves
-            .into_iter()
-            .rev()
-            .take(FINISHED_BULK_ACTIONS_MAX)
-            .chain(others);
+        let listed = ended_moves.into_iter().rev().take(FINISHED_BULK_ACTIONS_MAX).chain(others);
         let mut statuses = Vec::from_iter(listed.map(|(key, action)| action.status(*key)));
         statuses.sort_by_key(|status| status.job);
         statuses
@@ -76,21 +50,14 @@ impl Queue {
     #[must_use]
     pub fn redrive_view(&self, number: u64) -> Option<RedriveView> {
         let status = self.bulk_action_status(number).ok()?;
-        status
-            .edit
-            .action
-            .redrive_target()
-            .map(|_| status.redrive_view())
+        status.edit.action.redrive_target().map(|_| status.redrive_view())
     }
 
     /// Returns the redrives that match the filter, oldest first.
     #[must_use]
     pub fn list_redrives(&self, filter: &ListRedrives) -> Vec<RedriveStatus> {
         let (topic, subscription) = (filter.topic.clone(), filter.subscription.clone());
-        let bulk_actions = self.list_bulk_actions(&ListBulkActions {
-            topic,
-            subscription,
-        });
+        let bulk_actions = self.list_bulk_actions(&ListBulkActions { topic, subscription });
         bulk_actions.into_iter().filter_map(as_redrive).collect()
     }
 
@@ -99,25 +66,17 @@ impl Queue {
     pub fn moves(&self, id: SubscriptionId) -> Vec<MoveView> {
         let sub = self.subscriptions.get(&id).into_iter();
         let legacy = sub.flat_map(|sub| &sub.sqs_queue.moves).rev();
-        let tasks = self
-            .bulk_actions
-            .moves(id)
-            .filter_map(|(_, action)| MoveView::of(action));
-        tasks
-            .chain(legacy.map(|task| task.view.clone()))
-            .take(MOVE_TASKS_MAX)
-            .collect()
+        let tasks = self.bulk_actions.moves(id).filter_map(|(_, action)| MoveView::of(action));
+        tasks.chain(legacy.map(|task| task.view.clone())).take(MOVE_TASKS_MAX).collect()
     }
 
     /// Returns whether a bulk action is returning dead letters to this subscription.
     pub(crate) fn is_redriving(&self, topic: &str, subscription: &str) -> bool {
-        self.bulk_actions
-            .running()
-            .any(|(_, BulkAction { plan, pace, .. })| {
-                pace.proposed
-                    && plan.change == Change::Redrive(RedriveTarget::Subscription)
-                    && (&*plan.topic, plan.subscription.as_deref()) == (topic, Some(subscription))
-            })
+        self.bulk_actions.running().any(|(_, BulkAction { plan, pace, .. })| {
+            pace.proposed
+                && plan.change == Change::Redrive(RedriveTarget::Subscription)
+                && (&*plan.topic, plan.subscription.as_deref()) == (topic, Some(subscription))
+        })
     }
 }
 

@@ -49,8 +49,7 @@ impl Queue {
             Some(sub) => sub.dead_topic,
             None => default,
         };
-        self.topic_of_orphans(topic, subscription, default)
-            .or(overrides)
+        self.topic_of_orphans(topic, subscription, default).or(overrides)
     }
 
     /// Returns a topic that holds dead letters of a deleted subscription. Its default dead-letter topic is searched
@@ -80,11 +79,7 @@ impl Queue {
         let linked = linked.filter_map(|id| self.topics.get(&self.subscriptions.get(id)?.topic));
         let mut names: BTreeSet<_> = linked.map(|topic| topic.name.clone()).collect();
         if self.may_have_orphans(dead) {
-            names.extend(
-                dead.dead_letters
-                    .sources()
-                    .map(|(_, source)| source.topic.clone()),
-            );
+            names.extend(dead.dead_letters.sources().map(|(_, source)| source.topic.clone()));
         }
         names
     }
@@ -141,10 +136,7 @@ impl Queue {
         id: SubscriptionId,
         start: StartPosition,
     ) -> Option<Offset> {
-        let sub = self
-            .subscriptions
-            .get(&id)
-            .filter(|_| !self.has_level(Level::Causes))?;
+        let sub = self.subscriptions.get(&id).filter(|_| !self.has_level(Level::Causes))?;
         let topic = self.topics.get(&sub.topic)?;
         let from = match start {
             StartPosition::Earliest => 0,
@@ -174,10 +166,7 @@ impl Queue {
         start: StartPosition,
         now: Timestamp,
     ) -> Option<Offset> {
-        let sub = self
-            .subscriptions
-            .get(&id)
-            .filter(|_| !self.has_level(Level::Causes))?;
+        let sub = self.subscriptions.get(&id).filter(|_| !self.has_level(Level::Causes))?;
         let topic = self.topics.get(&sub.topic)?;
         let oldest = sub.arrivals.first_from(match start {
             StartPosition::Earliest => 0,
@@ -200,10 +189,7 @@ impl Queue {
         from: Offset,
         limit: usize,
     ) -> DeadPage {
-        let mut page = DeadPage {
-            next: from,
-            ..DeadPage::default()
-        };
+        let mut page = DeadPage { next: from, ..DeadPage::default() };
         let Some(dead) = self.topics.get(&dead) else {
             return page;
         };

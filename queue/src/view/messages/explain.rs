@@ -37,9 +37,7 @@ impl Queue {
         explanation.consumer = lease.map(|run| {
             let session = self.sessions.get(&run.session);
             let taker = sub.leases.taker_of(run).unwrap_or(TAKER_NAME);
-            session
-                .map_or(taker, |session| &session.consumer)
-                .to_owned()
+            session.map_or(taker, |session| &session.consumer).to_owned()
         });
         if let Some(retry) = retry {
             explanation.failures = retry.failures;
@@ -72,25 +70,15 @@ impl Queue {
         {
             let text = format!("it waits for its parts: {counts}");
             explanation.reasons.push(reason("parts", text, None));
-        } else if matches!(
-            status.state,
-            Some(MessageState::Ready | MessageState::Scheduled)
-        ) {
+        } else if matches!(status.state, Some(MessageState::Ready | MessageState::Scheduled)) {
             let reasons = &mut explanation.reasons;
-            let wait = status
-                .due
-                .filter(|due| *due > now)
-                .map(|due| due.ms_since(now));
+            let wait = status.due.filter(|due| *due > now).map(|due| due.ms_since(now));
             self.own_reasons(sub, topic, offset.0, wait, now, reasons);
             crate::view::queues::lanes::lane_reasons(self, sub, topic, offset.0, now, reasons);
             crate::view::tasks::task_reasons(sub, topic, offset.0, now, reasons);
             self.shared_reasons(sub, topic, now, reasons);
             if reasons.is_empty() {
-                reasons.push(reason(
-                    "queued",
-                    "it is ready, and waits for its turn",
-                    None,
-                ));
+                reasons.push(reason("queued", "it is ready, and waits for its turn", None));
             }
         }
         Some(explanation)
@@ -141,11 +129,7 @@ impl Queue {
             reasons.push(reason(code, text, run_now));
         }
         if sub.stopping.runs(offset, now) {
-            reasons.push(reason(
-                "stopping",
-                "its cancelled run has yet to stop",
-                None,
-            ));
+            reasons.push(reason("stopping", "its cancelled run has yet to stop", None));
         }
         let key = sub.coalesce_key(offset, topic);
         if let Some(running) = key.and_then(|key| sub.running_sibling(key)) {
@@ -168,20 +152,14 @@ impl Queue {
             let resume = format!("millpond subscription resume {} {}", topic.name, sub.name);
             reasons.push(reason("breaker_open", text, Some(resume)));
         }
-        let held_until = sub
-            .fair_key(offset)
-            .and_then(|key| sub.dispatch.held_keys.get(&key));
+        let held_until = sub.fair_key(offset).and_then(|key| sub.dispatch.held_keys.get(&key));
         if held_until.is_some_and(|until| *until > now) {
             let text =
                 "the endpoint has refused messages of its key, which is therefore being slowed";
             reasons.push(reason("no_credit", text, None));
         }
         if (retry.is_none() || sub.lanes.is_some()) && self.store.holds_deliveries() {
-            reasons.push(reason(
-                "broker",
-                crate::view::queues::subscriptions::TABLES_FULL,
-                None,
-            ));
+            reasons.push(reason("broker", crate::view::queues::subscriptions::TABLES_FULL, None));
         }
         if retry.is_none() && sub.is_at_max_retrying_for(offset) {
             let text = format!(
@@ -205,10 +183,7 @@ impl Queue {
         let names = format!("{} {}", topic.name, sub.name);
         let resume = || Some(format!("millpond subscription resume {names}"));
         let update = |option| update_command(sub, topic, option);
-        let draining = self
-            .scheduler
-            .draining
-            .then_some("the broker is shutting down");
+        let draining = self.scheduler.draining.then_some("the broker is shutting down");
         if let Some(text) = self.scheduler.hold.or(draining) {
             reasons.push(reason("broker", text, Some("millpond status".to_owned())));
         }
@@ -224,10 +199,7 @@ impl Queue {
                 "the circuit breaker is open, so only probes are delivered until they succeed";
             reasons.push(reason("breaker_open", text, resume()));
         }
-        if sub
-            .rate_allowance(now)
-            .is_some_and(|allowance| allowance.count == 0)
-        {
+        if sub.rate_allowance(now).is_some_and(|allowance| allowance.count == 0) {
             reasons.push(reason(
                 "rate",
                 "the subscription is at its rate limit",
@@ -254,11 +226,7 @@ impl Queue {
         });
         if !sub.is_consumed(now) {
             // Only the application's workers can help. `millpond receive` would ack the message unprocessed.
-            reasons.push(reason(
-                "no_consumer",
-                "the subscription has no consumers",
-                None,
-            ));
+            reasons.push(reason("no_consumer", "the subscription has no consumers", None));
         } else if !has_credit
             && sub.dispatch.takers.is_empty()
             && !planted::is(Bug::ExplainIgnoresCredit)

@@ -66,10 +66,8 @@ impl Queue {
         page.no_history = why_not_kept(sub, topic);
         let is_wanted = |outcome| window.outcome.is_none_or(|wanted| wanted == outcome);
         let (lowest, mut end) = (topic.first_remembered(), window.before.0.min(topic.next));
-        let (tasks, outcomes) = (
-            task.map(std::slice::from_ref),
-            window.outcome.as_ref().map(std::slice::from_ref),
-        );
+        let (tasks, outcomes) =
+            (task.map(std::slice::from_ref), window.outcome.as_ref().map(std::slice::from_ref));
         let mut jobs = self.finished_cursor((sub, topic), tasks, outcomes);
         let (mut steps, mut bytes, is_spent) = (0, 0, self.task_slice_limit());
         let mut runs = sub.history.retained.descending(end);
@@ -79,9 +77,7 @@ impl Queue {
             let run = match reads_all {
                 true => runs.next().map(|(run, cause)| (run, Some(cause))),
                 false => jobs.last_below(end).map(|last| {
-                    let run = sub
-                        .is_finished(last)
-                        .then(|| sub.history.retained.up_to(last));
+                    let run = sub.is_finished(last).then(|| sub.history.retained.up_to(last));
                     let run = run.flatten().map(|(run, cause)| (run, Some(cause)));
                     run.unwrap_or_else(|| (backlog_up_to(sub, last), None))
                 }),
@@ -151,11 +147,8 @@ impl Queue {
             (explanation.finished_at, explanation.finished_by) = (Some(last.at), last.by);
             // A dead letter has its own counts, and the log has its failures.
             if explanation.dead_letter.is_none() {
-                (
-                    explanation.failures,
-                    explanation.deliveries,
-                    explanation.redrives,
-                ) = counts(&endings, &attempts);
+                (explanation.failures, explanation.deliveries, explanation.redrives) =
+                    counts(&endings, &attempts);
                 explanation.history = last.history;
                 explanation.outage_failures = outage_failures(&endings, &attempts);
             }
@@ -244,9 +237,7 @@ fn counts(endings: &[Ending], attempts: &Attempts) -> (u32, u32, u32) {
 /// Returns the outage errors that led up to the last ending.
 fn outage_failures(endings: &[Ending], attempts: &Attempts) -> Option<OutageFailures> {
     let (outage, before) = (attempts.outage.as_ref()?, endings.iter().nth_back(1));
-    before
-        .is_none_or(|it| it.at < attempts.at)
-        .then(|| outage.view())
+    before.is_none_or(|it| it.at < attempts.at).then(|| outage.view())
 }
 
 /// Returns why a queue subscription keeps no history, if it keeps none.

@@ -62,10 +62,7 @@ impl Queue {
 
     #[must_use]
     pub fn id_maker(&self) -> IdMaker<'_> {
-        IdMaker {
-            identities: &self.identities,
-            known: None,
-        }
+        IdMaker { identities: &self.identities, known: None }
     }
 
     /// Returns the ID of the message whose body was published at `body`.

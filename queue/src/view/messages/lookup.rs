@@ -99,23 +99,13 @@ impl Queue {
             reclaimed.insert_common(topic.delays.offset_set(), &topic.reclaimed);
             let budget = &mut ScanBudget::default();
             let delayed = count_not_due(&topic.delays, &reclaimed, now, budget).min(waiting);
-            return StateCounts {
-                ready: waiting - delayed,
-                delayed,
-                ..StateCounts::default()
-            };
+            return StateCounts { ready: waiting - delayed, delayed, ..StateCounts::default() };
         };
         let both = (self.subscriptions.get(&id)).zip(self.subscription_view(id, now));
         both.map_or_else(StateCounts::default, |(sub, view)| {
             // The tasks also know the delayed jobs whose entries store no reason yet.
-            let of_tasks = || {
-                Some(
-                    self.kept_task_counts(id, now)?
-                        .iter()
-                        .map(|it| it.retrying)
-                        .sum(),
-                )
-            };
+            let of_tasks =
+                || Some(self.kept_task_counts(id, now)?.iter().map(|it| it.retrying).sum());
             let retrying = of_tasks().unwrap_or_else(|| sub.retries.retrying(now));
             let retrying = retrying.min(view.scheduled);
             StateCounts {

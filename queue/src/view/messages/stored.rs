@@ -183,9 +183,7 @@ impl Queue {
 
     /// Returns the subscriptions that may keep trimmed messages stored.
     fn holders<'a>(&'a self, topic: &'a Topic) -> Vec<&'a Subscription> {
-        self.subscriptions_of(topic)
-            .filter(|sub| held(sub) > 0)
-            .collect()
+        self.subscriptions_of(topic).filter(|sub| held(sub) > 0).collect()
     }
 
     fn stored_message(&self, topic: &Topic, holders: &[&Subscription], at: u64) -> StoredMessage {
@@ -196,11 +194,7 @@ impl Queue {
             Some(letter) => (letter.body, arrived_by.min(letter.dead_at)),
             None => (self.body_of(topic.id, Offset(at)), arrived_by),
         };
-        StoredMessage {
-            offset: Offset(at),
-            body,
-            arrived_by,
-        }
+        StoredMessage { offset: Offset(at), body, arrived_by }
     }
 
     /// Describes the part of a topic below `end`, unless it holds no message.

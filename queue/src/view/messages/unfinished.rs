@@ -42,9 +42,8 @@ impl Queue {
         let Some(topic) = self.topics.get(&id) else {
             return UnfinishedMessage::default();
         };
-        let (awaiting, others): (Vec<_>, Vec<_>) = self
-            .subscriptions_of(topic)
-            .partition(|sub| !sub.is_finished(offset));
+        let (awaiting, others): (Vec<_>, Vec<_>) =
+            self.subscriptions_of(topic).partition(|sub| !sub.is_finished(offset));
         let timings = awaiting.iter().map(|sub| timing(sub, topic, offset));
         let (due, expires_at) = timings.min().unwrap_or_else(|| {
             let expires_at = topic.overrides_of(offset).expires_at;
@@ -105,8 +104,7 @@ fn timing(
     let retry = retry.as_deref();
     let due = retry.map_or_else(|| topic.delays.get(offset), |retry| retry.due());
     // A redrive ends the time to live, and is the only source of a retry's own overrides.
-    let Overrides { expires_at, .. } = retry
-        .and_then(|retry| retry.overrides())
-        .unwrap_or_else(|| topic.overrides_of(offset));
+    let Overrides { expires_at, .. } =
+        retry.and_then(|retry| retry.overrides()).unwrap_or_else(|| topic.overrides_of(offset));
     (due, expires_at)
 }

@@ -45,10 +45,7 @@ impl Queue {
     /// Returns the state of a subscription's circuit breaker, or `None` if it has none.
     #[must_use]
     pub fn breaker_status(&self, id: SubscriptionId) -> Option<BreakerStatus> {
-        let sub = self
-            .subscriptions
-            .get(&id)
-            .filter(|sub| sub.rules.has_breaker())?;
+        let sub = self.subscriptions.get(&id).filter(|sub| sub.rules.has_breaker())?;
         if sub.breaks_by_task() {
             return Some(breakers_of_tasks(sub));
         }
@@ -79,22 +76,14 @@ impl Queue {
     /// lease to settle, or messages are ready and none has granted credit yet. Visits every subscription.
     #[must_use]
     pub fn awaited_consumers(&self, now: Timestamp) -> Option<(String, String)> {
-        let views = self
-            .subscriptions
-            .values()
-            .filter(|sub| sub.is_queue())
-            .filter_map(|sub| {
-                let view = self.subscription_view(sub.id, now)?;
-                let is_attached = |id| {
-                    self.sessions
-                        .get(id)
-                        .is_some_and(|session| session.live.attached)
-                };
-                let lacks_credit = sub.dispatch.sessions_with_credit.is_empty()
-                    && sub.sessions.iter().any(is_attached);
-                (view.in_flight > 0 || (view.ready > 0 && lacks_credit && !sub.paused))
-                    .then_some(view)
-            });
+        let views = self.subscriptions.values().filter(|sub| sub.is_queue()).filter_map(|sub| {
+            let view = self.subscription_view(sub.id, now)?;
+            let is_attached =
+                |id| self.sessions.get(id).is_some_and(|session| session.live.attached);
+            let lacks_credit = sub.dispatch.sessions_with_credit.is_empty()
+                && sub.sessions.iter().any(is_attached);
+            (view.in_flight > 0 || (view.ready > 0 && lacks_credit && !sub.paused)).then_some(view)
+        });
         views.map(|view| (view.topic, view.name)).next()
     }
 }
@@ -108,16 +97,14 @@ fn breakers_of_tasks(sub: &Subscription) -> BreakerStatus {
     status.state = first.map_or("closed", |_| "open").to_owned();
     status.opened_at = first.map(|(outage, _)| outage.since);
     status.next_probe_at = open.iter().map(|(outage, _)| outage.probe_at).min();
-    status.opened_by = first
-        .and_then(|(_, task)| task.last_failure.as_ref())
-        .map(|failure| {
-            let mut attempt = FailedAttempt::default();
-            (attempt.at, attempt.code, attempt.error) =
-                (failure.at, failure.code, failure.error.clone());
-            (attempt.outcome, attempt.consumer) =
-                (failure.kind.as_str().to_owned(), failure.consumer.clone());
-            attempt
-        });
+    status.opened_by = first.and_then(|(_, task)| task.last_failure.as_ref()).map(|failure| {
+        let mut attempt = FailedAttempt::default();
+        (attempt.at, attempt.code, attempt.error) =
+            (failure.at, failure.code, failure.error.clone());
+        (attempt.outcome, attempt.consumer) =
+            (failure.kind.as_str().to_owned(), failure.consumer.clone());
+        attempt
+    });
     status
 }
 

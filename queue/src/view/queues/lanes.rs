@@ -99,21 +99,10 @@ impl Queue {
         now: Timestamp,
     ) -> Option<KeyPage> {
         let sub = self.subscriptions.get(&id)?;
-        let lanes = sub
-            .lanes
-            .as_deref()
-            .filter(|lanes| lanes.layout.uses_keys)?;
+        let lanes = sub.lanes.as_deref().filter(|lanes| lanes.layout.uses_keys)?;
         let next_key = |from: u64| {
-            let blocked = lanes
-                .blockers
-                .first_in((KeyHash(from), 0)..)
-                .map(|(key, _)| key);
-            lanes
-                .keys
-                .first_in(KeyHash(from)..)
-                .into_iter()
-                .chain(blocked)
-                .min()
+            let blocked = lanes.blockers.first_in((KeyHash(from), 0)..).map(|(key, _)| key);
+            lanes.keys.first_in(KeyHash(from)..).into_iter().chain(blocked).min()
         };
         let (mut page, mut unnamed) = (KeyPage::default(), BTreeMap::new());
         let keys = std::iter::successors(next_key(from), |key| next_key(key.0.checked_add(1)?));
@@ -155,9 +144,7 @@ impl Queue {
         let has_holder = is_waiting || row.as_ref().is_some_and(|row| row.holder.is_some());
         let member = next.or(row.as_ref().map(|row| row.newest));
         let dead = || Some(self.dead_letter_of(sub, lanes.blocker(key)?)?.body);
-        let body = member
-            .map(|offset| self.body_of(sub.topic, Offset(offset)))
-            .or_else(dead);
+        let body = member.map(|offset| self.body_of(sub.topic, Offset(offset))).or_else(dead);
         let mut view = KeyView {
             body: body.filter(|_| key != KeyHash::NONE),
             backlog: row.as_ref().map_or(0, |row| row.members),
@@ -223,16 +210,9 @@ pub(in crate::view) fn lane_reasons(
                 None,
             ));
         } else if row.leases > 0 && !lanes.is_free(&row, lane.key) {
-            reasons.push(reason(
-                "behind_key",
-                "another message of its key is leased",
-                None,
-            ));
+            reasons.push(reason("behind_key", "another message of its key is leased", None));
         }
-        if let Some(dead) = lanes
-            .blocker(lane.key)
-            .filter(|_| row.holder != Some(offset))
-        {
+        if let Some(dead) = lanes.blocker(lane.key).filter(|_| row.holder != Some(offset)) {
             let text = format!(
                 "message {dead} is a dead letter, and blocks its key until it is redriven or purged"
             );
@@ -278,15 +258,11 @@ pub(in crate::view) fn lane_reasons(
             let is_open =
                 |id| tasks.row(id).allowance(0, now).count > 0 && !sub.lacks_worker(id, now);
             let mut turns = lanes.turns_from(Turn::default());
-            turns
-                .find(|(_, key)| is_open(TaskId::of_key(*key)))
-                .map(|(turn, _)| turn)
+            turns.find(|(_, key)| is_open(TaskId::of_key(*key))).map(|(turn, _)| turn)
         }
         None => first_servable(sub, lanes),
     };
-    let higher = first
-        .map(Turn::priority)
-        .filter(|priority| *priority > lane.priority);
+    let higher = first.map(Turn::priority).filter(|priority| *priority > lane.priority);
     if let Some(higher) = higher {
         let text = format!(
             "it has priority {}, and messages of priority {higher} are ready",

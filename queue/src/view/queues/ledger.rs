@@ -13,11 +13,7 @@ impl Queue {
     #[must_use]
     pub fn ledger(&self, id: SubscriptionId) -> Option<Ledger> {
         let (sub, topic) = self.subscription_and_topic(id)?;
-        Some(shown(
-            sub.ledger.as_ref()?,
-            sub.backlog(topic.next),
-            topic.next,
-        ))
+        Some(shown(sub.ledger.as_ref()?, sub.backlog(topic.next), topic.next))
     }
 
     /// Returns a topic's ledger, in which a message is unfinished until it is first handled. There is none below
@@ -26,11 +22,7 @@ impl Queue {
     pub fn topic_ledger(&self, id: TopicId) -> Option<Ledger> {
         let topic = self.topics.get(&id)?;
         let ledger = topic.ledger.as_ref()?;
-        Some(shown(
-            &ledger.head.counts,
-            ledger.count_unhandled(0..topic.next),
-            topic.next,
-        ))
+        Some(shown(&ledger.head.counts, ledger.count_unhandled(0..topic.next), topic.next))
     }
 
     /// Returns the number of unhandled messages that no subscription awaits.
@@ -42,9 +34,9 @@ impl Queue {
     /// Returns the number of unclaimed messages that a subscription leaves out if it starts here.
     #[must_use]
     pub fn unclaimed_before(&self, id: TopicId, start: StartPosition) -> u64 {
-        self.topics.get(&id).map_or(0, |topic| {
-            self.unclaimed(topic, 0..topic.start_offset(start)).len()
-        })
+        self.topics
+            .get(&id)
+            .map_or(0, |topic| self.unclaimed(topic, 0..topic.start_offset(start)).len())
     }
 
     /// Returns the number of messages that a subscription's filter has tested since it was set, or 0 if any matched.
@@ -62,9 +54,7 @@ impl Queue {
             return Vec::new();
         };
         // The dead letters that still exist belong to other messages.
-        ledger.dead_lettered = ledger
-            .dead_lettered
-            .saturating_sub(crate::view::backlog::dead(sub));
+        ledger.dead_lettered = ledger.dead_lettered.saturating_sub(crate::view::backlog::dead(sub));
         let causes = ledger.finished().into_iter();
         let causes = causes.filter(|(_, count)| *count > 0);
         causes.map(|(name, _)| name.to_owned()).collect()

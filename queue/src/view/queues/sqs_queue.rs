@@ -36,10 +36,7 @@ impl Queue {
 
     #[must_use]
     pub fn queue_info(&self, id: SubscriptionId, now: Timestamp) -> Option<QueueInfo> {
-        let (sub, view) = (
-            self.subscriptions.get(&id)?,
-            self.subscription_view(id, now)?,
-        );
+        let (sub, view) = (self.subscriptions.get(&id)?, self.subscription_view(id, now)?);
         let backing_off = (sub.retries.waiting() - sub.retries.ready(now)).min(view.scheduled);
         // A take would get these messages, even though the record that ends their leases is not durable yet.
         let overdue: u64 = sub.leases.overdue(now).map(|run| run.end - run.first).sum();
@@ -70,9 +67,8 @@ impl Queue {
         prefix: &'a str,
         after: Option<&'a str>,
     ) -> impl Iterator<Item = &'a str> {
-        let from = after
-            .filter(|after| *after >= prefix)
-            .map_or(Bound::Included(prefix), Bound::Excluded);
+        let from =
+            after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
         let names = self.topic_names.range::<str, _>((from, Bound::Unbounded));
         names
             .take_while(move |(name, _)| name.starts_with(prefix))

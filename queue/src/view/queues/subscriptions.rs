@@ -95,9 +95,7 @@ impl Queue {
             name: sub.name.to_string(),
             id: sub.id,
             config: sub.config.clone(),
-            dead_letter: dead_letter
-                .map(|dead| dead.name.to_string())
-                .unwrap_or_default(),
+            dead_letter: dead_letter.map(|dead| dead.name.to_string()).unwrap_or_default(),
             paused: sub.paused,
             floor: sub.position(),
             backlog,
@@ -181,10 +179,8 @@ impl Queue {
             sub.pause_reason()
         } else if sub.flow.outage.is_some() {
             "its circuit breaker is open, so only probes are delivered"
-        } else if let Some(code) = sub
-            .dispatch
-            .deferred_code
-            .filter(|_| sub.rules.is_push() && sub.retries.waiting() > 0)
+        } else if let Some(code) =
+            sub.dispatch.deferred_code.filter(|_| sub.rules.is_push() && sub.retries.waiting() > 0)
         {
             return Some(format!(
                 "its last push failed with code {code}, and will be repeated without costing an attempt"

@@ -34,11 +34,7 @@ impl Queue {
             created_at: topic.created_at,
             dead_letters: is_dead.then_some(topic.dead_letters.len()),
             // Dead letters are appended as they die, so the first is the oldest.
-            oldest_dead_at: topic
-                .dead_letters
-                .range(..)
-                .next()
-                .map(|(_, letter)| letter.dead_at),
+            oldest_dead_at: topic.dead_letters.range(..).next().map(|(_, letter)| letter.dead_at),
         })
     }
 
@@ -130,11 +126,8 @@ impl Queue {
             return false;
         };
         let backlog_max = backlog_bytes_max / topic.average_bytes();
-        let backlog = topic.next
-            - topic
-                .active_subscriptions
-                .cursor_max
-                .clamp(topic.first, topic.next);
+        let backlog =
+            topic.next - topic.active_subscriptions.cursor_max.clamp(topic.first, topic.next);
         let is_short = !topic.subscriptions.is_empty() && backlog <= backlog_max;
         // A busy worker is usually between two takes.
         let taken_at = topic.active_subscriptions.taken_at;

@@ -15,9 +15,7 @@ impl Queue {
 
     /// Empties the journal. Returns its entries, and the number of those that did not fit.
     pub fn take_journal(&mut self) -> (Vec<JournalEntry>, u64) {
-        let Journal {
-            entries, missed, ..
-        } = &mut self.journal;
+        let Journal { entries, missed, .. } = &mut self.journal;
         (std::mem::take(entries), std::mem::take(missed))
     }
 

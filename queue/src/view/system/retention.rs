@@ -18,11 +18,7 @@ impl Queue {
     /// [`is_live`](Self::is_live).
     #[must_use]
     pub fn first_kept(&self, topic: TopicId) -> Offset {
-        Offset(
-            self.topics
-                .get(&topic)
-                .map_or(u64::MAX, |topic| topic.first),
-        )
+        Offset(self.topics.get(&topic).map_or(u64::MAX, |topic| topic.first))
     }
 
     /// Returns whether this record holds the failure history of a dead letter or retry.

@@ -53,10 +53,7 @@ impl Queue {
 
     /// Returns the next slice of a collection, which begins with `from` set to `None`.
     pub fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice {
-        let mut slice = StatsSlice {
-            is_first: !self.has_collected_stats,
-            ..StatsSlice::default()
-        };
+        let mut slice = StatsSlice { is_first: !self.has_collected_stats, ..StatsSlice::default() };
         self.has_collected_stats |= from.is_none();
         let mut visits = 0;
         for (id, topic) in self.topics.range_mut(from.unwrap_or_default()..) {

@@ -22,10 +22,7 @@ impl Queue {
     /// Returns the API tokens whose names follow `after`, in name order.
     pub fn stored_tokens(&self, after: Option<&str>) -> impl Iterator<Item = (&str, &Token)> {
         let after = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let tokens = self
-            .tokens
-            .by_name
-            .range::<str, _>((after, Bound::Unbounded));
+        let tokens = self.tokens.by_name.range::<str, _>((after, Bound::Unbounded));
         tokens.map(|(name, token)| (name.as_str(), token))
     }
 

@@ -110,9 +110,7 @@ impl Queue {
     #[must_use]
     pub fn kept_task_counts(&self, id: SubscriptionId, now: Timestamp) -> Option<Vec<TaskCount>> {
         let survey = self.task_survey(id, now)?;
-        let TaskSurvey {
-            sub, topic, tasks, ..
-        } = survey;
+        let TaskSurvey { sub, topic, tasks, .. } = survey;
         let is_exact = survey.is_current
             && !tasks.is_legacy
             && !sub.is_held()
@@ -156,19 +154,13 @@ impl Queue {
         let mut read = |stage, due: &mut dyn Iterator<Item = (Timestamp, u64)>| {
             for (at, offset) in (&mut *due).take(CAME_DUE_READ_MAX) {
                 if let Some(member) = lanes.members.get(offset).filter(|it| it.stage() == stage) {
-                    came_due
-                        .entry(member.task())
-                        .or_default()
-                        .push((stage, at, offset));
+                    came_due.entry(member.task()).or_default().push((stage, at, offset));
                 }
             }
             is_current &= due.next().is_none();
         };
         read(Stage::Backoff, &mut sub.unwoken(now));
-        read(
-            Stage::Isolated,
-            &mut sub.retries.isolated().keys(..=(now, u64::MAX)),
-        );
+        read(Stage::Isolated, &mut sub.retries.isolated().keys(..=(now, u64::MAX)));
         read(Stage::Isolated, &mut sub.retries.held().keys(..));
         read(Stage::Delayed, &mut topic.delays.ready(now));
         Some(TaskSurvey {
@@ -223,10 +215,8 @@ impl TaskSurvey<'_> {
         status.oldest_ready_ms = ready_at.map(|at| now.ms_since(at));
         self.describe_settings(id, &mut status);
 
-        status.outage = self
-            .sub
-            .task_outage(id)
-            .filter(|_| !self.sub.has_outlasted_outage(id, now));
+        status.outage =
+            self.sub.task_outage(id).filter(|_| !self.sub.has_outlasted_outage(id, now));
         status.failing_since = task.streak.map(|(since, _)| since);
         status.failures_in_a_row = task.streak.map_or(0, |(_, count)| count);
         (status.last_success_at, status.last_dead_at) = (task.last_success_at, task.last_dead_at);
@@ -250,10 +240,7 @@ impl TaskSurvey<'_> {
 
     fn describe_settings(&self, id: TaskId, status: &mut TaskStatus) {
         let (task, cap) = (self.tasks.row(id), self.sub.config.max_attempts);
-        let mut rules = task
-            .overrides
-            .clone()
-            .or(task.policy.clone().unwrap_or_default());
+        let mut rules = task.overrides.clone().or(task.policy.clone().unwrap_or_default());
         rules.max_attempts = self.tasks.stated_attempts(id).map(|it| it.min(cap));
         (rules.backoff_initial_ms, rules.backoff_max_ms) = rules.backoff_ms().unzip();
         rules.rate_per_day = rules.rate_per_day.filter(|rate| *rate > 0);
@@ -289,10 +276,7 @@ impl TaskSurvey<'_> {
     fn listed_jobs(&self, id: TaskId) -> JobCounts {
         let (mut jobs, came_due) = (self.jobs(id), self.came_due.get(&id).into_iter().flatten());
         let ready = came_due.filter(|(.., offset)| self.tasks.is_postponed(id, *offset));
-        let postponed = self
-            .tasks
-            .postponed_count(id)
-            .saturating_sub(ready.count() as u64);
+        let postponed = self.tasks.postponed_count(id).saturating_sub(ready.count() as u64);
         jobs.retrying = jobs.retrying.saturating_sub(postponed);
         jobs.delayed += postponed;
         jobs
@@ -326,9 +310,7 @@ impl TaskSurvey<'_> {
         } else if is_probed(JobKind::Tried) {
             // At least this many of its failing jobs are ready.
             let failing = self.tasks.outages().failing_jobs(id);
-            failing
-                .saturating_sub(jobs.retrying + jobs.running)
-                .min(jobs.ready)
+            failing.saturating_sub(jobs.retrying + jobs.running).min(jobs.ready)
         } else {
             0
         };
@@ -346,9 +328,7 @@ impl TaskSurvey<'_> {
     fn oldest_ready_at(&self, id: TaskId) -> Option<Timestamp> {
         let row = self.lanes.keys.get(id.key());
         let row = row.filter(|_| self.lanes.layout.is_by_task());
-        let heads = row
-            .iter()
-            .flat_map(|row| row.lines().filter_map(|line| line.first()));
+        let heads = row.iter().flat_map(|row| row.lines().filter_map(|line| line.first()));
         let (aside, all) = (&self.tasks.aside, AsideKey::of_task(id));
         let first_from = |from| aside.first_in(from..).filter(|key| all.contains(key));
         let next = |key: &AsideKey| first_from(key.group().end().next());
@@ -363,11 +343,7 @@ impl TaskSurvey<'_> {
     /// Returns since when tasks have had a ready job, for those jobs that need not be the first in a line of their task.
     fn oldest_in_backlog(&self) -> BTreeMap<TaskId, Timestamp> {
         let (lanes, mut oldest) = (self.lanes, BTreeMap::new());
-        let read_max = if lanes.layout.uses_keys {
-            KEYS_READ_MAX
-        } else {
-            0
-        };
+        let read_max = if lanes.layout.uses_keys { KEYS_READ_MAX } else { 0 };
         let earliest = lanes.members.starting_at(0).take(read_max);
         // Delayed jobs may fill the start of the backlog, but the keys that have a turn begin with a ready one.
         let turns = lanes.turns_from(Default::default()).take(read_max);
@@ -377,10 +353,7 @@ impl TaskSurvey<'_> {
         let undelayed = first_undelayed(self.sub, self.topic, &mut ScanBudget::default());
         let others = heads.chain(undelayed);
         let others = others.filter_map(|offset| Some((offset, lanes.members.get(offset)?)));
-        for (offset, member) in earliest
-            .chain(others)
-            .filter(|(_, it)| it.stage().is_ready())
-        {
+        for (offset, member) in earliest.chain(others).filter(|(_, it)| it.stage().is_ready()) {
             if let Some(at) = self.sub.ready_since(offset, self.topic) {
                 let known = oldest.entry(member.task()).or_insert(at);
                 *known = at.min(*known);

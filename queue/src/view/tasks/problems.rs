@@ -43,10 +43,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id) else {
             return Vec::new();
         };
-        let rows = sub
-            .tasks()
-            .into_iter()
-            .flat_map(|tasks| tasks.rows_by_name());
+        let rows = sub.tasks().into_iter().flat_map(|tasks| tasks.rows_by_name());
         let missing = rows.filter(|(id, task)| task.jobs.ready > 0 && sub.lacks_worker(*id, now));
         Vec::from_iter(missing.take(limit).map(|(_, task)| task.name.clone()))
     }
@@ -55,11 +52,7 @@ impl Queue {
 impl Subscription {
     /// Returns whether registered workers are alive, and nothing shows that any worker has this task.
     pub(in crate::view) fn lacks_worker(&self, id: TaskId, now: Timestamp) -> bool {
-        let Some(task) = self
-            .tasks()
-            .filter(|_| id != TaskId::OTHER)
-            .map(|it| it.row(id))
-        else {
+        let Some(task) = self.tasks().filter(|_| id != TaskId::OTHER).map(|it| it.row(id)) else {
             return false;
         };
         // A session gets every task. A library's worker that does not register shows its tasks only by running them.
@@ -75,11 +68,7 @@ impl Subscription {
     /// Returns the recent report about a job's task, if the job waits as a misfit.
     pub(super) fn misfit(&self, offset: u64, now: Timestamp) -> Option<&Unrunnable> {
         let task = self.task_id(offset).unwrap_or_default();
-        let report = self
-            .dispatch
-            .unrunnable
-            .get(&task)
-            .filter(|it| it.until > now)?;
+        let report = self.dispatch.unrunnable.get(&task).filter(|it| it.until > now)?;
         self.retries.get(offset)?.may_be_misfit().then_some(report)
     }
 }
@@ -114,8 +103,7 @@ impl TaskSurvey<'_> {
         for at in 0..all.len() {
             // A problem that has a cause is not posted, so it cannot stand for another.
             let is_root = |kind: &TaskProblemKind| {
-                all.iter()
-                    .any(|it| it.kind == *kind && it.caused_by.is_none())
+                all.iter().any(|it| it.kind == *kind && it.caused_by.is_none())
             };
             let cause = causes(all[at].kind).iter().copied().find(is_root);
             all[at].caused_by = cause.or(all[at].caused_by);
@@ -193,9 +181,7 @@ fn failing(task: &Task, status: &TaskStatus, now: Timestamp) -> Option<TaskProbl
         return Some(with_error(of(summary, since), status));
     }
     // A nightly job that has died must still show in the morning, even if it never ran.
-    let died_at = task
-        .last_dead_at
-        .filter(|at| status.dead > 0 && !is_recent(*at, now))?;
+    let died_at = task.last_dead_at.filter(|at| status.dead > 0 && !is_recent(*at, now))?;
     let summary = "has had no success since a job died".to_owned();
     let mut found = match task.streak.filter(|(since, _)| *since <= died_at) {
         Some((since, _)) => with_error(of(summary, since), status),
@@ -207,9 +193,7 @@ fn failing(task: &Task, status: &TaskStatus, now: Timestamp) -> Option<TaskProbl
 }
 
 fn new_dead_letters(status: &TaskStatus, now: Timestamp) -> Option<TaskProblem> {
-    status
-        .last_dead_at
-        .filter(|at| status.dead > 0 && is_recent(*at, now))?;
+    status.last_dead_at.filter(|at| status.dead > 0 && is_recent(*at, now))?;
     let letters = counted(status.dead, "dead letter");
     let summary = format!("has {letters}, the last from within the hour");
     Some(problem(TaskProblemKind::NewDeadLetters, summary, None))

@@ -31,18 +31,11 @@ pub(in crate::view) fn task_reasons(
         })
     };
     if sub.lacks_worker(id, now) {
-        let text = format!(
-            "its task {:?} waits for a worker that can run it",
-            task.name
-        );
+        let text = format!("its task {:?} waits for a worker that can run it", task.name);
         reasons.push(reason("no_handler", text, None));
     }
     if task.paused_at.is_some() {
-        reasons.push(reason(
-            "task_paused",
-            "its task is paused",
-            command("resume", ""),
-        ));
+        reasons.push(reason("task_paused", "its task is paused", command("resume", "")));
     }
     let (kind, rules) = (sub.job_kind(offset), BreakerRules::of(&sub.rules));
     let is_probed = sub.is_probed((id, sub.fair_key(offset)), kind);
@@ -54,10 +47,7 @@ pub(in crate::view) fn task_reasons(
         );
         reasons.push(reason("task_outage", text, command("resume", "")));
     }
-    if task
-        .bucket()
-        .is_some_and(|it| it.tokens(task.full_at_ns, now) == 0)
-    {
+    if task.bucket().is_some_and(|it| it.tokens(task.full_at_ns, now) == 0) {
         let text = "its task is at its rate limit";
         reasons.push(reason("task_rate", text, command("limit", " --rate RATE")));
     }

@@ -30,9 +30,8 @@ impl Queue {
             true => workers.lost(now),
             false => workers.alive(now).collect(),
         };
-        let wanted = registered
-            .into_iter()
-            .filter(|worker| task.is_none_or(|task| worker.has_task(task)));
+        let wanted =
+            registered.into_iter().filter(|worker| task.is_none_or(|task| worker.has_task(task)));
         let mut all = Vec::from_iter(
             wanted.map(|it| (it.registration.name.as_str(), Some(it.seen_at), Some(it))),
         );

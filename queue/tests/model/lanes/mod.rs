@@ -132,9 +132,7 @@ fn check(kinds: impl Strategy<Value = u8>, expected: &[Case]) {
     });
     result.unwrap_or_else(|failure| panic!("{failure}"));
     let all = EVERYWHERE.iter().chain(expected);
-    let missing: Vec<_> = all
-        .filter(|case| !reached.borrow().contains(case))
-        .collect();
+    let missing: Vec<_> = all.filter(|case| !reached.borrow().contains(case)).collect();
     assert!(missing.is_empty(), "never reached: {missing:?}");
 }
 

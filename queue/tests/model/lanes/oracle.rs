@@ -30,13 +30,9 @@ type Condition = fn(Label) -> bool;
 
 /// The conditions that the tests use, each with the oracle's own reading of it.
 pub const FILTERS: [(&str, Condition); 4] = [
-    ("region=eu,us", |label| {
-        matches!(label.region, Some("eu" | "us"))
-    }),
+    ("region=eu,us", |label| matches!(label.region, Some("eu" | "us"))),
     ("region!=eu", |label| label.region != Some("eu")),
-    ("@key^=a", |label| {
-        label.key.is_some_and(|key| key.starts_with('a'))
-    }),
+    ("@key^=a", |label| label.key.is_some_and(|key| key.starts_with('a'))),
     ("region", |label| label.region.is_some()),
 ];
 
@@ -128,10 +124,7 @@ impl Sub {
     }
 
     pub fn priority(&self, message: &Message) -> u8 {
-        let priority = message
-            .label
-            .priority
-            .filter(|_| self.rules.priorities == Some(true));
+        let priority = message.label.priority.filter(|_| self.rules.priorities == Some(true));
         priority.unwrap_or(4)
     }
 
@@ -144,16 +137,12 @@ impl Sub {
     }
 
     pub fn of_key(&self, key: Key) -> impl Iterator<Item = (u64, &Message)> {
-        (0..)
-            .zip(&self.messages)
-            .filter(move |(_, message)| self.key(message) == key)
+        (0..).zip(&self.messages).filter(move |(_, message)| self.key(message) == key)
     }
 
     /// Returns the possible numbers of a key's leases that the lanes know of.
     pub fn leases(&self, key: Key) -> RangeInclusive<u64> {
-        let leased = self
-            .of_key(key)
-            .filter(|(_, message)| message.state == State::Leased);
+        let leased = self.of_key(key).filter(|(_, message)| message.state == State::Leased);
         let (sorted, all) = leased.fold((0, 0), |(sorted, all), (_, message)| {
             (sorted + u64::from(message.is_sorted), all + 1)
         });
@@ -163,9 +152,7 @@ impl Sub {
     /// Returns the unfinished offsets of an ordered key that have a place in its order.
     fn line(&self, key: Key) -> impl Iterator<Item = u64> {
         let has_place = |message: &Message| message.is_unfinished() && !message.died_unsorted;
-        self.of_key(key)
-            .filter(move |(_, message)| has_place(message))
-            .map(|(offset, _)| offset)
+        self.of_key(key).filter(move |(_, message)| has_place(message)).map(|(offset, _)| offset)
     }
 
     pub fn next_in_order(&self, key: Key) -> Option<u64> {
@@ -175,9 +162,7 @@ impl Sub {
     /// Returns the number of dead letters that block a key.
     pub fn blockers(&self, key: Key) -> u64 {
         let blocks = self.orders(key) && self.rules.block_key_on_dead == Some(true);
-        let dead = self
-            .of_key(key)
-            .filter(|(_, message)| blocks && message.state == State::Dead);
+        let dead = self.of_key(key).filter(|(_, message)| blocks && message.state == State::Dead);
         dead.filter(|(_, message)| !message.died_unsorted).count() as u64
     }
 
@@ -186,10 +171,8 @@ impl Sub {
         let message = &self.messages[offset as usize];
         let key = self.key(message);
         let is_next = || {
-            let (has_holder, is_idle) = (
-                self.holders.contains_key(&key),
-                *self.leases(key).end() == 0,
-            );
+            let (has_holder, is_idle) =
+                (self.holders.contains_key(&key), *self.leases(key).end() == 0);
             self.next_in_order(key) == Some(offset)
                 && (is_idle || has_holder && self.may_holder_pass)
                 && (has_holder || self.blockers(key) == 0)
@@ -276,12 +259,7 @@ impl Sub {
                     false => self.start_over(),
                 }
             }
-            Record::Lanes(lanes)
-                if **lanes
-                    == (LaneRecord::Wake {
-                        subscription: self.id,
-                    }) =>
-            {
+            Record::Lanes(lanes) if **lanes == (LaneRecord::Wake { subscription: self.id }) => {
                 self.woken_at = Some(now)
             }
             _ => {}
@@ -295,19 +273,11 @@ impl Sub {
                 let (before, filtered) = (self.messages[offset as usize], self.filtered);
                 self.observe_message(core, record, is_sort, offset, reached);
                 self.end_holding(offset);
-                self.follow_replay(
-                    offset,
-                    before,
-                    is_sort && self.filtered == filtered,
-                    reached,
-                );
+                self.follow_replay(offset, before, is_sort && self.filtered == filtered, reached);
             }
         }
         let filtered = core.subscription_counters(self.id).unwrap().filtered;
-        assert_eq!(
-            filtered, self.filtered,
-            "I21: the count of filtered messages after {record:?}"
-        );
+        assert_eq!(filtered, self.filtered, "I21: the count of filtered messages after {record:?}");
         if is_sort && unsorted_before > 0 && self.unsorted() == unsorted_before {
             reached.insert(Case::StaleSortIgnored);
         }
@@ -349,19 +319,12 @@ impl Sub {
         let had_lease =
             before.state == State::Leased || before.was_handed_out && before.due.is_some();
         if had_lease && after.state == State::Waiting && after.due.is_none() {
-            assert!(
-                before.is_overtaken,
-                "I22: {offset} is replayed without a seek: {self:?}"
-            );
+            assert!(before.is_overtaken, "I22: {offset} is replayed without a seek: {self:?}");
             reached.insert(Case::ReplayedAfterAck);
             self.messages[offset as usize].state = State::Finished;
             self.end_holding(offset);
-            self.messages[offset as usize] = Message {
-                is_overtaken: false,
-                was_handed_out: false,
-                has_passed: true,
-                ..after
-            };
+            self.messages[offset as usize] =
+                Message { is_overtaken: false, was_handed_out: false, has_passed: true, ..after };
         }
         let is_passed = |it: Message| it.is_sorted && !it.is_behind_replay;
         let has_entered = match after.is_unfinished() {
@@ -375,25 +338,16 @@ impl Sub {
             && has_entered
         {
             let key = self.key(&after);
-            let is_leased_later = self
-                .of_key(key)
-                .any(|(at, it)| at > offset && it.state == State::Leased);
-            if is_leased_later
-                || self
-                    .holders
-                    .get(&key)
-                    .is_some_and(|holder| *holder > offset)
-            {
+            let is_leased_later =
+                self.of_key(key).any(|(at, it)| at > offset && it.state == State::Leased);
+            if is_leased_later || self.holders.get(&key).is_some_and(|holder| *holder > offset) {
                 self.holders.remove(&key);
             }
         }
     }
 
     fn unsorted(&self) -> usize {
-        self.messages
-            .iter()
-            .filter(|message| message.is_unfinished() && !message.is_sorted)
-            .count()
+        self.messages.iter().filter(|message| message.is_unfinished() && !message.is_sorted).count()
     }
 
     /// Takes over changed rules. Every message is unsorted again if they need other lanes.
@@ -414,9 +368,7 @@ impl Sub {
         let filter = self.filter();
         // An update does not change the filter of a message that has arrived, except by removing all filtering.
         if is_new || filter.is_none() {
-            self.messages
-                .iter_mut()
-                .for_each(|message| message.filter = filter);
+            self.messages.iter_mut().for_each(|message| message.filter = filter);
         }
     }
 
@@ -437,10 +389,7 @@ impl Sub {
         let replaced = BTreeSet::from_iter(waiting.map(|message| message.filter));
         let mut has_replayed = false;
         for (offset, message) in (0..).zip(&mut self.messages).skip(target as usize) {
-            let state = core
-                .message_status(self.id, Offset(offset), now)
-                .unwrap()
-                .state;
+            let state = core.message_status(self.id, Offset(offset), now).unwrap().state;
             if message.is_unfinished() {
                 message.second_filter = filter;
                 // It keeps its lane, but waits until the sorter has reached it again.
@@ -509,10 +458,7 @@ impl Sub {
                 );
                 reached.insert(Case::BatchOfOneKey);
             } else if self.orders(key) {
-                assert!(
-                    self.is_free(offset),
-                    "I22: {offset} is leased out of order: {self:?}"
-                );
+                assert!(self.is_free(offset), "I22: {offset} is leased out of order: {self:?}");
                 let is_in_turn = |at| at >= offset || self.messages[at as usize].was_handed_out;
                 assert!(
                     self.line(key).all(is_in_turn),
@@ -537,8 +483,7 @@ impl Sub {
             "I24: {offset} is leased beyond its key's limit: {self:?}"
         );
         self.leases_granted += 1;
-        self.served
-            .insert((key, self.priority(&message)), self.leases_granted);
+        self.served.insert((key, self.priority(&message)), self.leases_granted);
         let message = &mut self.messages[offset as usize];
         (message.state, message.was_handed_out) = (State::Leased, true);
         message.is_overtaken = false;
@@ -567,11 +512,7 @@ impl Sub {
             assert!(is_restored, "I22: {record:?} has leased {offset}: {self:?}");
             self.note_lease(offset);
         }
-        let mut message = Message {
-            state,
-            due: status.due,
-            ..self.messages[offset as usize]
-        };
+        let mut message = Message { state, due: status.due, ..self.messages[offset as usize] };
         message.is_behind_replay &=
             state == State::Leased || reasons(core, self.id, offset, now).contains("unsorted");
         if before.state == State::Dead {
@@ -673,21 +614,13 @@ fn layout(rules: &SubscriptionRules) -> Option<(bool, bool)> {
 /// Returns the codes of the reasons why a message waits.
 pub fn reasons(core: &Queue, id: SubscriptionId, offset: u64, now: Timestamp) -> BTreeSet<String> {
     let explanation = core.explain(id, Offset(offset), now).unwrap();
-    explanation
-        .reasons
-        .into_iter()
-        .map(|reason| reason.code)
-        .collect()
+    explanation.reasons.into_iter().map(|reason| reason.code).collect()
 }
 
 /// Returns the subscription, the holder and the leases that a record asks for.
 pub fn leases_in(record: &Record<'_>) -> Option<(SubscriptionId, SessionId, Vec<LeaseName>)> {
     let (id, holder, ranges) = match record {
-        Record::Lease {
-            subscription,
-            session,
-            ranges,
-        } => (*subscription, *session, ranges),
+        Record::Lease { subscription, session, ranges } => (*subscription, *session, ranges),
         Record::Take(take) => (take.subscription, take.kind.holder(), &take.ranges),
         _ => return None,
     };

@@ -66,10 +66,7 @@ impl Act {
     /// Returns whether the oracle, which knows only the newest rules, is right about this step at the first level too.
     fn is_same_at_every_level(self) -> bool {
         use Act::*;
-        !matches!(
-            self,
-            Edit | DeadLetters | LaneRules | FlowRules | Seek | Subscription | Topic
-        )
+        !matches!(self, Edit | DeadLetters | LaneRules | FlowRules | Seek | Subscription | Topic)
     }
 }
 
@@ -78,11 +75,7 @@ type Lease = (SubscriptionId, SessionId, LeaseName);
 impl World {
     pub fn step(&mut self, Step(act, a, b, c): Step) {
         // The first subscription gets most of the steps.
-        let id = pick(
-            &Vec::from_iter(self.subs.keys().copied()),
-            a.saturating_sub(128),
-        )
-        .unwrap();
+        let id = pick(&Vec::from_iter(self.subs.keys().copied()), a.saturating_sub(128)).unwrap();
         if !act.is_same_at_every_level() {
             self.raise_level();
         }
@@ -93,11 +86,7 @@ impl World {
             Act::Credit => {
                 let session = pick(&Vec::from_iter(self.sessions.keys().copied()), a);
                 let session = session.unwrap_or_else(|| self.open_session(id));
-                self.grant(
-                    session,
-                    [1, 1, 2, 3, 20][usize::from(b % 5)],
-                    u64::from(c % 4),
-                );
+                self.grant(session, [1, 1, 2, 3, 20][usize::from(b % 5)], u64::from(c % 4));
             }
             Act::Settle => {
                 let current = self.current_leases();
@@ -109,9 +98,9 @@ impl World {
                     self.turn();
                 }
             }
-            Act::Late => pick(&self.leases, a)
-                .into_iter()
-                .for_each(|lease| self.settle(lease, b, c)),
+            Act::Late => {
+                pick(&self.leases, a).into_iter().for_each(|lease| self.settle(lease, b, c))
+            }
             Act::Take => self.take(id, b, c),
             Act::Sort => self.step_sorter(a, b),
             Act::Advance => {
@@ -122,9 +111,7 @@ impl World {
             }
             Act::Wake => {
                 self.apply_pending(usize::MAX);
-                self.now = self
-                    .now
-                    .max(self.core.next_wakeup(self.now).unwrap_or_default());
+                self.now = self.now.max(self.core.next_wakeup(self.now).unwrap_or_default());
                 self.turn();
             }
             Act::Dispatch => self.dispatch([1, 8, 1_000][usize::from(b % 3)]),
@@ -135,25 +122,15 @@ impl World {
             Act::LaneRules => self.set_rules(id, lane_rules(b, c)),
             Act::FlowRules => self.set_rules(id, flow_rules(b, c)),
             Act::Seek => {
-                let to = if c < 128 {
-                    StartPosition::Earliest
-                } else {
-                    position(b)
-                };
-                self.commit(&Record::SubscriptionSeek {
-                    subscription: id,
-                    to,
-                });
+                let to = if c < 128 { StartPosition::Earliest } else { position(b) };
+                self.commit(&Record::SubscriptionSeek { subscription: id, to });
             }
             Act::Subscription => self.step_subscription(id, a, b, c),
             Act::Topic => self.step_topic(id, a, b, c),
             Act::Damaged => {
                 let (offset, count) = (self.offset_in(id, b), 1 + u32::from(c % 2));
                 let ranges = vec![OffsetRun { offset, count }];
-                self.commit(&Record::Damaged {
-                    topic: self.topic,
-                    ranges,
-                });
+                self.commit(&Record::Damaged { topic: self.topic, ranges });
             }
             Act::Snapshot => {
                 self.begin_snapshot();
@@ -171,9 +148,7 @@ impl World {
     /// Creates a subscription and gives it a consumer, unless the queue refuses the rules.
     pub fn subscribe(&mut self, topic: TopicId, name: &'static str, kind: u8, shape: u8) {
         let rules = match kind < ORDERED_KINDS {
-            true => SubscriptionRules::new()
-                .order_by_key(true)
-                .block_key_on_dead(kind % 2 == 1),
+            true => SubscriptionRules::new().order_by_key(true).block_key_on_dead(kind % 2 == 1),
             false => SubscriptionRules::new()
                 .priorities(kind & 1 != 0)
                 .fair(kind & 2 != 0)
@@ -195,10 +170,7 @@ impl World {
 
     pub fn set_rules(&mut self, subscription: SubscriptionId, rules: SubscriptionRules) {
         let patch = SubscriptionPatch::default();
-        let update = Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        };
+        let update = Record::SubscriptionUpdate { subscription, patch };
         self.commit(&update.with_rules(Rules::Subscription(rules)).unwrap());
     }
 
@@ -216,24 +188,15 @@ impl World {
                 is_corrupt: mix % 23 == 22,
             };
             // Half of the messages have neither a delay nor a limit of their own.
-            let mut message = if a < 128 {
-                message(84, 0, 6)
-            } else {
-                message(b, c, i)
-            };
+            let mut message = if a < 128 { message(84, 0, 6) } else { message(b, c, i) };
             message.key = label.key.unwrap_or_default().into();
-            let priority = label
-                .priority
-                .map(|level| ("mp-priority", level.to_string()));
+            let priority = label.priority.map(|level| ("mp-priority", level.to_string()));
             let region = label.region.map(|region| ("region", region.to_owned()));
             let headers = priority.into_iter().chain(region);
-            message.headers = headers
-                .map(|(name, value)| (name.into(), value.into()))
-                .collect();
+            message.headers = headers.map(|(name, value)| (name.into(), value.into())).collect();
             let start = bytes.len();
             message.encode(Sequence(i + 1), &mut bytes);
-            self.bodies
-                .insert(Offset(base + i), (label, bytes[start..].to_vec().into()));
+            self.bodies.insert(Offset(base + i), (label, bytes[start..].to_vec().into()));
         }
         let publish = PublishRecord::without_producer(self.topic, count.into(), &bytes);
         let admitted = self.core.admit_append(publish);
@@ -264,8 +227,7 @@ impl World {
             step.push((!label.is_corrupt).then_some(&view));
         }
         let records = Vec::from_iter(step.finish());
-        self.reached
-            .extend((records.len() > 1).then_some(Case::SharedSort));
+        self.reached.extend((records.len() > 1).then_some(Case::SharedSort));
         self.sorts.extend(records.iter().cloned());
         Some(records)
     }
@@ -291,43 +253,26 @@ impl World {
 
     /// Settles a lease in the way that `choice` selects. 0 finishes the message.
     pub fn settle(&mut self, (subscription, session, lease): Lease, choice: u8, c: u8) {
-        let verdict = settlement(
-            [0, 0, 0, 1, 1, 3, 4, 4, 5, 6][usize::from(choice % 10)],
-            0,
-            c,
-        );
+        let verdict = settlement([0, 0, 0, 1, 1, 3, 4, 4, 5, 6][usize::from(choice % 10)], 0, c);
         let taken = match (LeaseKind::of(session), verdict) {
             (None, verdict) => {
                 return self.settle_in_session((subscription, session, lease), verdict);
             }
             (Some(LeaseKind::Visibility), None) => Settlement::Delete,
             (Some(_), Some(Verdict::Release { delay_ms: None })) => Settlement::GiveBack,
-            (Some(LeaseKind::Visibility), _) => Settlement::Hide {
-                ms: [0, 0, 100, 5_000][usize::from(c % 4)],
-            },
+            (Some(LeaseKind::Visibility), _) => {
+                Settlement::Hide { ms: [0, 0, 100, 5_000][usize::from(c % 4)] }
+            }
             (_, None) => Settlement::Ack,
-            (
-                _,
-                Some(Verdict::Nack {
-                    delay_ms,
-                    code,
-                    reason,
-                }),
-            ) => Settlement::Nack {
-                delay_ms,
-                code,
-                reason,
-            },
+            (_, Some(Verdict::Nack { delay_ms, code, reason })) => {
+                Settlement::Nack { delay_ms, code, reason }
+            }
             (_, Some(Verdict::Reject { kind, code, reason })) => {
                 Settlement::Reject { kind, code, reason }
             }
-            _ => Settlement::Release {
-                delay_ms: Some(100),
-            },
+            _ => Settlement::Release { delay_ms: Some(100) },
         };
-        let record = self
-            .core
-            .settle_taken_record(subscription, [(lease, taken)]);
+        let record = self.core.settle_taken_record(subscription, [(lease, taken)]);
         self.commit(&record);
     }
 
@@ -338,11 +283,7 @@ impl World {
         acked.truncate(1 + usize::from(b % 3));
         for &(id, session, LeaseName { offset, delivery }) in &acked {
             let run = 1;
-            let ack = AckRun {
-                offset,
-                delivery,
-                run,
-            };
+            let ack = AckRun { offset, delivery, run };
             self.grant(session, 1 + u64::from(c % 3), 0);
             self.core.expect_acks(id, session, &[ack]);
         }
@@ -359,11 +300,7 @@ impl World {
         verdict: Option<Verdict>,
     ) {
         let (LeaseName { offset, delivery }, run) = (lease, 1);
-        let acks = Vec::from_iter(verdict.is_none().then_some(AckRun {
-            offset,
-            delivery,
-            run,
-        }));
+        let acks = Vec::from_iter(verdict.is_none().then_some(AckRun { offset, delivery, run }));
         let mut items = Vec::from_iter(verdict.map(|outcome| SettleEntry {
             lease,
             outcome,
@@ -371,12 +308,7 @@ impl World {
             history: Vec::new(),
         }));
         self.core.enrich(session, &mut items);
-        self.commit(&Record::Settle {
-            subscription,
-            session,
-            acks,
-            items,
-        });
+        self.commit(&Record::Settle { subscription, session, acks, items });
     }
 
     fn take(&mut self, id: SubscriptionId, b: u8, c: u8) {
@@ -386,9 +318,7 @@ impl World {
             bytes: u64::MAX,
             kind: [LeaseKind::Native, LeaseKind::Visibility][usize::from(b % 2)],
             lease_ms: [1_000, 50, 30_000][usize::from(c % 3)],
-            until: self
-                .now
-                .plus_ms([0, 0, 100, 20_000][usize::from(c / 3 % 4)]),
+            until: self.now.plus_ms([0, 0, 100, 20_000][usize::from(c / 3 % 4)]),
         };
         self.core.add_taker(id, taker, self.now).unwrap();
         if c < 192 {
@@ -411,16 +341,9 @@ impl World {
 
     /// Returns an unfinished offset of a subscription, if it has one.
     fn offset_in(&self, id: SubscriptionId, choice: u8) -> Offset {
-        let unfinished = (0..)
-            .zip(&self.subs[&id].messages)
-            .filter(|(_, message)| message.is_unfinished());
-        Offset(
-            pick(
-                &Vec::from_iter(unfinished.map(|(offset, _)| offset)),
-                choice,
-            )
-            .unwrap_or(0),
-        )
+        let unfinished =
+            (0..).zip(&self.subs[&id].messages).filter(|(_, message)| message.is_unfinished());
+        Offset(pick(&Vec::from_iter(unfinished.map(|(offset, _)| offset)), choice).unwrap_or(0))
     }
 
     fn edit(&mut self, id: SubscriptionId, b: u8, c: u8) {
@@ -445,9 +368,7 @@ impl World {
             Change::RunAgain => Offset(u64::from(c) % (1 + self.subs[&id].messages.len() as u64)),
             _ => self.offset_in(id, c),
         }];
-        let record = self
-            .core
-            .edit_record(collection, change, &offsets, self.now);
+        let record = self.core.edit_record(collection, change, &offsets, self.now);
         self.commit(&record.unwrap());
     }
 
@@ -456,17 +377,11 @@ impl World {
         let Some(topic) = self.core.dead_topic(source_topic, subscription) else {
             return;
         };
-        let page = self
-            .core
-            .dead_letters(topic, source_topic, subscription, Offset(0), 100);
+        let page = self.core.dead_letters(topic, source_topic, subscription, Offset(0), 100);
         let Some((letter, _)) = pick(&page.letters, c) else {
             return;
         };
-        let target = if b % 8 == 7 {
-            RedriveTarget::Topic
-        } else {
-            RedriveTarget::Subscription
-        };
+        let target = if b % 8 == 7 { RedriveTarget::Topic } else { RedriveTarget::Subscription };
         let change = match b % 8 {
             0 => {
                 let (filter, rate_per_s) = (DeadFilter::default(), (c < 64).then_some(1));
@@ -482,14 +397,7 @@ impl World {
             1 => {
                 let (letter, topic) = ((topic, letter), self.topic);
                 if self.publish(1, [b, c, b]) {
-                    self.commit(
-                        &EditRecord::Resent {
-                            topic,
-                            letter,
-                            target,
-                        }
-                        .into(),
-                    );
+                    self.commit(&EditRecord::Resent { topic, letter, target }.into());
                 }
                 return;
             }
@@ -501,9 +409,7 @@ impl World {
             source_topic: source_topic.to_owned(),
             subscription: subscription.to_owned(),
         };
-        let record = self
-            .core
-            .edit_record(collection, change, &[letter], self.now);
+        let record = self.core.edit_record(collection, change, &[letter], self.now);
         self.commit(&record.unwrap());
     }
 
@@ -542,10 +448,7 @@ impl World {
                     max_age_ms: Some([None, Some(2_000), Some(20_000)][usize::from(c % 3)]),
                     ..SubscriptionPatch::default()
                 };
-                Record::SubscriptionUpdate {
-                    subscription,
-                    patch,
-                }
+                Record::SubscriptionUpdate { subscription, patch }
             }
         };
         self.commit(&record);
@@ -584,11 +487,7 @@ fn lane_rules(b: u8, c: u8) -> SubscriptionRules {
         0 => none.fair(c % 2 == 1),
         1 => none.priorities(c % 2 == 1),
         2 => none.max_in_flight_per_key(u32::from(c % 3)),
-        3 => none
-            .fair(false)
-            .priorities(false)
-            .max_in_flight_per_key(0)
-            .filter(filter(c)),
+        3 => none.fair(false).priorities(false).max_in_flight_per_key(0).filter(filter(c)),
         _ => none.filter(filter(c)),
     }
 }

@@ -10,14 +10,8 @@ use super::Case;
 use super::oracle::{Key, State, Sub, reasons};
 
 /// The reasons that come from the lanes, which the oracle must not take on trust, and the one that is none.
-const LANE_REASONS: [&str; 6] = [
-    "unsorted",
-    "behind_key",
-    "key_dead",
-    "key_limit",
-    "lower_priority",
-    "queued",
-];
+const LANE_REASONS: [&str; 6] =
+    ["unsorted", "behind_key", "key_dead", "key_limit", "lower_priority", "queued"];
 
 impl Sub {
     /// Checks the messages that one call of `dispatch` has proposed, in their order. `pending` has those of all
@@ -58,10 +52,7 @@ impl Sub {
             // A key that an ack is about to free must come after all that are free, or have been proposed.
             if self.orders(lane.0) && *self.leases(lane.0).end() > 0 && !self.is_free(offset) {
                 let waiting = rivals.iter().find(|at| !pending.contains(at));
-                assert_eq!(
-                    waiting, None,
-                    "I24: {offset} of {proposed:?} passes it: {self:?}"
-                );
+                assert_eq!(waiting, None, "I24: {offset} of {proposed:?} passes it: {self:?}");
                 reached.insert(Case::SuccessorProposed);
                 continue;
             }
@@ -90,11 +81,7 @@ impl Sub {
             [chosen, other].map(|message| (self.key(message), self.priority(message)));
         if lane == other_lane {
             let is_overtaken = rival < offset && chosen.due.is_none() && other.due.is_none();
-            return if is_overtaken {
-                Err("is older and in the same lane")
-            } else {
-                Ok(None)
-            };
+            return if is_overtaken { Err("is older and in the same lane") } else { Ok(None) };
         }
         // Where the number of leases is uncertain, assume what favours the choice.
         let given = |key| given.get(&key).copied().unwrap_or(0);
@@ -118,9 +105,8 @@ impl Sub {
 
     /// Checks that something holds back every waiting message, when dispatch has nothing more to propose.
     pub fn check_idle(&self, core: &Queue, now: Timestamp, reached: &mut BTreeSet<Case>) {
-        let waiting = (0..)
-            .zip(&self.messages)
-            .filter(|(_, message)| message.state == State::Waiting);
+        let waiting =
+            (0..).zip(&self.messages).filter(|(_, message)| message.state == State::Waiting);
         let waiting = waiting.filter(|(_, message)| !message.is_behind_replay);
         for (offset, message) in waiting.filter(|(_, message)| message.is_sorted || !self.sorts()) {
             let reasons = reasons(core, self.id, offset, now);
@@ -128,10 +114,7 @@ impl Sub {
                 !reasons.contains("expired"),
                 "I23: {offset} has expired, but stays in its lane: {self:?}"
             );
-            if reasons
-                .iter()
-                .any(|code| !LANE_REASONS.contains(&code.as_str()))
-            {
+            if reasons.iter().any(|code| !LANE_REASONS.contains(&code.as_str())) {
                 continue;
             }
             let key = self.key(message);

@@ -11,15 +11,12 @@ use super::oracle::{Label, State, Sub, reasons};
 impl Sub {
     /// Checks the reasons that the lanes give for each waiting message.
     pub fn check_explanations(&self, core: &Queue, now: Timestamp) {
-        let waiting = (0..)
-            .zip(&self.messages)
-            .filter(|(_, message)| message.state == State::Waiting);
+        let waiting =
+            (0..).zip(&self.messages).filter(|(_, message)| message.state == State::Waiting);
         for (offset, message) in waiting {
             let (key, reasons) = (self.key(message), reasons(core, self.id, offset, now));
-            let (leases, is_sorted) = (
-                self.leases(key),
-                message.is_sorted && !message.is_behind_replay,
-            );
+            let (leases, is_sorted) =
+                (self.leases(key), message.is_sorted && !message.is_behind_replay);
             let is_holder = self.holders.get(&key) == Some(&offset);
             let awaits_lease = *leases.end() > 0 && !(is_holder && self.may_holder_pass);
             let is_behind = self.next_in_order(key) != Some(offset) || awaits_lease;
@@ -30,10 +27,7 @@ impl Sub {
             for (code, is_true) in [
                 ("unsorted", self.sorts() && !is_sorted),
                 ("behind_key", is_sorted && self.orders(key) && is_behind),
-                (
-                    "key_dead",
-                    is_sorted && self.blockers(key) > 0 && !is_holder,
-                ),
+                ("key_dead", is_sorted && self.blockers(key) > 0 && !is_holder),
                 ("key_limit", is_sorted && is_at_limit),
             ] {
                 assert_eq!(
@@ -54,10 +48,7 @@ impl Sub {
     ) {
         let status = core.lane_status(self.id);
         assert_eq!(status.is_some(), self.sorts());
-        let unfinished = self
-            .messages
-            .iter()
-            .filter(|message| message.is_unfinished());
+        let unfinished = self.messages.iter().filter(|message| message.is_unfinished());
         let Some(status) = status.filter(|_| {
             unfinished.clone().all(|message| {
                 message.is_sorted && (self.takes_turns() || !message.is_behind_replay)
@@ -74,21 +65,14 @@ impl Sub {
             return;
         }
 
-        let keys: BTreeSet<_> = self
-            .messages
-            .iter()
-            .map(|message| self.key(message))
-            .collect();
+        let keys: BTreeSet<_> = self.messages.iter().map(|message| self.key(message)).collect();
         let expected = keys.into_iter().map(|key| {
-            let backlog = self
-                .of_key(key)
-                .filter(|(_, message)| message.is_unfinished())
-                .count() as u64;
+            let backlog =
+                self.of_key(key).filter(|(_, message)| message.is_unfinished()).count() as u64;
             (key, (backlog, *self.leases(key).end(), self.blockers(key)))
         });
-        let expected: BTreeMap<_, _> = expected
-            .filter(|(_, counts)| *counts != (0, 0, 0))
-            .collect();
+        let expected: BTreeMap<_, _> =
+            expected.filter(|(_, counts)| *counts != (0, 0, 0)).collect();
         let (mut listed, mut from) = (BTreeMap::new(), Some(0));
         while let Some(page) = from.and_then(|from| core.keys(self.id, from, false, 2, now)) {
             for view in page.keys {
@@ -98,14 +82,8 @@ impl Sub {
                 );
                 let key = view.body.and_then(|(_, body)| bodies.get(&body)?.0.key);
                 let holder = self.holders.get(&key).map(|offset| Offset(*offset));
-                assert!(
-                    holder.is_none() || view.holder == holder,
-                    "{view:?} {self:?}"
-                );
-                listed.insert(
-                    key,
-                    (view.backlog, u64::from(view.leases), view.dead_letters),
-                );
+                assert!(holder.is_none() || view.holder == holder, "{view:?} {self:?}");
+                listed.insert(key, (view.backlog, u64::from(view.leases), view.dead_letters));
             }
             from = page.next;
         }

@@ -117,8 +117,7 @@ impl World {
             self.sessions.remove(session);
         }
         let core = &self.core;
-        self.subs
-            .retain(|id, _| core.subscription_rules(*id).is_some());
+        self.subs.retain(|id, _| core.subscription_rules(*id).is_some());
         for sub in self.subs.values_mut() {
             sub.learn_labels(core, &self.bodies);
             sub.observe(core, record, &mut self.reached);
@@ -163,8 +162,7 @@ impl World {
                 session.received += leases.len() as u64;
                 self.core.sent(holder, leases.len() as u64, 0);
             }
-            self.leases
-                .extend(leases.into_iter().map(|lease| (id, holder, lease)));
+            self.leases.extend(leases.into_iter().map(|lease| (id, holder, lease)));
         }
         self.pending.push_back(record);
     }
@@ -207,12 +205,7 @@ impl World {
     }
 
     pub fn close_session(&mut self, session: SessionId) {
-        self.commit(&Record::SessionEnd {
-            session,
-            clean: true,
-            begun: Vec::new(),
-            story: None,
-        });
+        self.commit(&Record::SessionEnd { session, clean: true, begun: Vec::new(), story: None });
     }
 
     pub fn resume_session(&mut self, id: SessionId) {
@@ -227,13 +220,9 @@ impl World {
             return;
         };
         session.started = session.received.min(session.started + started);
-        let credit = Credit {
-            max_messages: session.received + more,
-            max_bytes: u64::MAX,
-        };
+        let credit = Credit { max_messages: session.received + more, max_bytes: u64::MAX };
         let begun = session.started;
-        self.core
-            .credit(id, ConsumerCredit { credit, begun }, self.now);
+        self.core.credit(id, ConsumerCredit { credit, begun }, self.now);
     }
 
     /// Starts a snapshot. It is serialized a few rows at a time while further records are applied.
@@ -263,10 +252,7 @@ impl World {
             let record = Record::decode(*kind, bytes).unwrap();
             restored.apply(place_of(number), *at, &record, &mut Vec::new());
         }
-        assert!(
-            restored.chunks() == self.core.chunks(),
-            "a restart changes the state"
-        );
+        assert!(restored.chunks() == self.core.chunks(), "a restart changes the state");
         (self.core, self.serializing) = (restored, None);
         for (id, sub) in &mut self.subs {
             sub.filtered = self.core.subscription_counters(*id).unwrap().filtered;
@@ -313,9 +299,7 @@ impl World {
             }
             if self.log.len() == records {
                 let wakeup = self.core.next_wakeup(self.now);
-                self.now = self
-                    .now
-                    .max(wakeup.expect("I23: unfinished work needs a wakeup"));
+                self.now = self.now.max(wakeup.expect("I23: unfinished work needs a wakeup"));
             }
         }
         panic!("I23: never finished: {:?}", self.subs);
@@ -340,8 +324,5 @@ fn options() -> Options {
 }
 
 fn place_of(number: usize) -> RecordId {
-    RecordId {
-        index: LogIndex(1 + number as u64),
-        record: 0,
-    }
+    RecordId { index: LogIndex(1 + number as u64), record: 0 }
 }

@@ -18,10 +18,7 @@ use crate::world::{Shutdown, until_ok};
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
     let mut sigterm = signal(SignalKind::terminate())?;
     let (stop, stopping) = watch::channel(false);
     tokio::spawn(async move {
@@ -30,13 +27,7 @@ async fn main() -> anyhow::Result<()> {
     });
     let shutdown = Shutdown(stopping);
     let send_timeout = Duration::from_millis(PLAN.send_timeout_ms);
-    let connect = || {
-        Box::pin(
-            Client::builder()
-                .send_timeout(send_timeout)
-                .connect_from_env(),
-        )
-    };
+    let connect = || Box::pin(Client::builder().send_timeout(send_timeout).connect_from_env());
     let Some(client) = shutdown.or(until_ok(connect)).await else {
         return Ok(());
     };

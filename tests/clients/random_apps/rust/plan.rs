@@ -47,38 +47,16 @@ pub struct TaskPlan {
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Op {
-    Effect {
-        name: String,
-    },
-    Call {
-        name: String,
-    },
-    Block {
-        ms: u64,
-    },
-    Step {
-        name: String,
-        body: Vec<Op>,
-    },
-    Parallel {
-        body: Vec<Op>,
-    },
-    Loop {
-        name: String,
-        count: u32,
-        body: Vec<Op>,
-    },
+    Effect { name: String },
+    Call { name: String },
+    Block { ms: u64 },
+    Step { name: String, body: Vec<Op> },
+    Parallel { body: Vec<Op> },
+    Loop { name: String, count: u32, body: Vec<Op> },
     Save,
-    Transaction {
-        body: Vec<Op>,
-    },
-    Try {
-        body: Vec<Op>,
-    },
-    If {
-        suffix: String,
-        body: Vec<Op>,
-    },
+    Transaction { body: Vec<Op> },
+    Try { body: Vec<Op> },
+    If { suffix: String, body: Vec<Op> },
     Send(SendOp),
 }
 
@@ -119,15 +97,8 @@ pub struct ProducerPlan {
 #[derive(Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum ProducerKind {
-    Writers {
-        sharing: Sharing,
-        writers: Vec<Vec<Write>>,
-    },
-    Numbered {
-        first: u64,
-        count: u64,
-        batch: u64,
-    },
+    Writers { sharing: Sharing, writers: Vec<Vec<Write>> },
+    Numbered { first: u64, count: u64, batch: u64 },
 }
 
 #[derive(Copy, Clone, PartialEq, Eq, Deserialize)]

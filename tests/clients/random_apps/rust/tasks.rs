@@ -39,10 +39,7 @@ pub async fn run(client: &Client, shutdown: &Shutdown) -> Result<(), Error> {
     let drain_timeout = Duration::from_millis(PLAN.drain_timeout_ms);
     let worker = loop {
         let worker = client.task_worker(all_tasks(client));
-        match shutdown
-            .or(worker.drain_timeout(drain_timeout).start())
-            .await
-        {
+        match shutdown.or(worker.drain_timeout(drain_timeout).start()).await {
             None => return Ok(()),
             Some(Err(error)) if error.is_retriable() => tokio::time::sleep(RETRY).await,
             Some(started) => break started?,
@@ -217,9 +214,7 @@ fn with_options<const Q: usize, const TO: usize, Sender>(
         job = job.delay(Duration::from_millis(ms));
     }
     match op.parts {
-        Some(count) => job
-            .after(parts::<Q>(id, count))
-            .partial(op.partial == Some(true)),
+        Some(count) => job.after(parts::<Q>(id, count)).partial(op.partial == Some(true)),
         None => job,
     }
 }
@@ -235,13 +230,7 @@ async fn handle(
     run: Run,
     plan: &TaskPlan,
 ) -> Result<String, HandlerError> {
-    let scope = Scope {
-        job: &*job,
-        client: &client,
-        run: &run,
-        round: None,
-        transaction: None,
-    };
+    let scope = Scope { job: &*job, client: &client, run: &run, round: None, transaction: None };
     let result = async {
         scope.list_parts().await?;
         scope.all(&plan.body).await
@@ -272,8 +261,7 @@ impl<'a> Scope<'a> {
             // Reading a result checks only the task's name.
             results.push(part?.result::<Of<0, PART>>()?);
         }
-        self.run
-            .write(json!({ "kind": "parts", "results": results }));
+        self.run.write(json!({ "kind": "parts", "results": results }));
         Ok(())
     }
 
@@ -298,8 +286,7 @@ impl<'a> Scope<'a> {
                 let name = self.name(name);
                 let work = async { self.all(body).await.map(|()| self.run.name.clone()) };
                 let value = self.job.run_step(&name, work.boxed()).await?;
-                self.run
-                    .write(json!({ "kind": "step", "name": name, "value": value }));
+                self.run.write(json!({ "kind": "step", "name": name, "value": value }));
             }
             Op::Parallel { body } => {
                 let each = Vec::from_iter(body.chunks(1).map(|op| self.all(op)));
@@ -318,12 +305,7 @@ impl<'a> Scope<'a> {
             Op::Transaction { body } => {
                 let effects = Mutex::default();
                 let transaction = Some(&effects);
-                Scope {
-                    transaction,
-                    ..self
-                }
-                .all(body)
-                .await?;
+                Scope { transaction, ..self }.all(body).await?;
                 for name in effects.into_inner().expect("no panic") {
                     self.run.effect(&name);
                 }

@@ -20,11 +20,7 @@ pub async fn run(client: &Client, shutdown: &Shutdown) -> Result<(), JoinError> 
     write(json!({ "kind": "ready" }));
     for plan in &PLAN.topics {
         let (client, shutdown) = (client.clone(), shutdown.clone());
-        let app = Application {
-            plan,
-            client,
-            shutdown,
-        };
+        let app = Application { plan, client, shutdown };
         running.push(tokio::spawn(app.clone().produce()));
         running.push(tokio::spawn(app.consume()));
     }
@@ -43,10 +39,7 @@ impl Application {
     async fn produce(self) {
         let producing = async {
             match self.plan.producer.kind {
-                ProducerKind::Writers {
-                    sharing,
-                    ref writers,
-                } => {
+                ProducerKind::Writers { sharing, ref writers } => {
                     let producer = until_ok(|| self.producer().open()).await;
                     let mut each = Vec::new();
                     for (writer, ops) in writers.iter().enumerate() {
@@ -54,11 +47,7 @@ impl Application {
                     }
                     join_all(each).await;
                 }
-                ProducerKind::Numbered {
-                    first,
-                    count,
-                    batch,
-                } => {
+                ProducerKind::Numbered { first, count, batch } => {
                     let mut next = 0;
                     while let Err(error) = self.import(first, &mut next, count, batch).await {
                         eprintln!("importing again from {next}: {error}");
@@ -118,11 +107,8 @@ impl Application {
             let mut receipts = Vec::new();
             for nth in *next..count.min(*next + batch) {
                 let message = Message::new(nth.to_string());
-                receipts.push(
-                    producer
-                        .enqueue_with_sequence(message, Sequence(first + nth))
-                        .await?,
-                );
+                receipts
+                    .push(producer.enqueue_with_sequence(message, Sequence(first + nth)).await?);
             }
             for receipt in receipts {
                 receipt.await?;
@@ -160,10 +146,7 @@ impl Application {
         let (topic, shutdown) = (self.plan.topic.as_str(), &self.shutdown);
         let subscribe = self.client.subscribe(topic, "run");
         match self.plan.consumer {
-            ConsumerPlan::Worker {
-                concurrency,
-                forwards,
-            } => {
+            ConsumerPlan::Worker { concurrency, forwards } => {
                 let drain_timeout = Duration::from_millis(PLAN.drain_timeout_ms);
                 let worker = subscribe.worker().concurrency(concurrency);
                 let handler = move |job: Job| async move {
@@ -182,10 +165,7 @@ impl Application {
                 queue.close().await;
                 ended.unwrap_or(Ok(()))
             }
-            ConsumerPlan::Stream {
-                prefetch,
-                commit_every,
-            } => {
+            ConsumerPlan::Stream { prefetch, commit_every } => {
                 let mut stream = subscribe.prefetch(prefetch).open_stream().await?;
                 let ended = shutdown.or(self.follow(&mut stream, commit_every)).await;
                 stream.close().await;

@@ -59,12 +59,7 @@ impl Run {
         static RUNS: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", PLAN.worker, RUNS.fetch_add(1, Ordering::Relaxed));
         let result = None;
-        let run = Self {
-            app,
-            id,
-            name,
-            result,
-        };
+        let run = Self { app, id, name, result };
         run.write(json!({ "kind": "start", "task": task, "job": job, "attempt": attempt }));
         run
     }

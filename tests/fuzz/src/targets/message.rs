@@ -55,11 +55,7 @@ fn again(view: &MessageView<'_>) -> BytesMut {
         max_attempts: view.max_attempts(),
         backoff_initial_ms: view.backoff_initial_ms(),
     };
-    assert_eq!(
-        message.check(),
-        Ok(()),
-        "a message that verifies must be valid to send"
-    );
+    assert_eq!(message.check(), Ok(()), "a message that verifies must be valid to send");
     let mut out = BytesMut::new();
     message.encode(view.sequence(), &mut out);
     out

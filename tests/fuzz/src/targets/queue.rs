@@ -42,13 +42,8 @@ impl World {
             sequence: 0,
         };
         world.apply(&Record::Start { recovery_epoch: 1 });
-        world.apply(&Record::Level(
-            millpond_queue::internal::Level::NEWEST.number(),
-        ));
-        world.apply(&Record::TopicCreate {
-            name: "t",
-            config: TopicConfig::default(),
-        });
+        world.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        world.apply(&Record::TopicCreate { name: "t", config: TopicConfig::default() });
         world.apply(&Record::SubscriptionCreate {
             topic: TopicId(1),
             name: "s",
@@ -61,10 +56,7 @@ impl World {
             resume: None,
         });
         world.apply(&Record::SessionOpen {
-            subscription: world
-                .queue
-                .subscription_id(TopicId(1), "s")
-                .expect("constructed above"),
+            subscription: world.queue.subscription_id(TopicId(1), "s").expect("constructed above"),
             session: SessionId(1),
             token: 9,
             consumer_name: "c",
@@ -75,10 +67,7 @@ impl World {
     fn apply(&mut self, record: &Record<'_>) {
         self.now = self.now.next();
         self.index += 1;
-        let place = RecordId {
-            index: LogIndex(self.index),
-            record: 0,
-        };
+        let place = RecordId { index: LogIndex(self.index), record: 0 };
         self.queue.apply(place, self.now, record, &mut Vec::new());
     }
 
@@ -89,13 +78,9 @@ impl World {
             2 => self.publish(input),
             3 => {
                 let id = SessionId(input.u8().into());
-                let credit = Credit {
-                    max_messages: input.u8().into(),
-                    max_bytes: u64::MAX,
-                };
+                let credit = Credit { max_messages: input.u8().into(), max_bytes: u64::MAX };
                 let begun = input.u8().into();
-                self.queue
-                    .credit(id, ConsumerCredit { credit, begun }, self.now);
+                self.queue.credit(id, ConsumerCredit { credit, begun }, self.now);
             }
             4 => {
                 let id = SessionId(input.u8().into());

@@ -9,9 +9,7 @@ use millpond_wal::snapshot::{self, Snapshot};
 
 pub fn check(input: &[u8]) {
     let mut input = Input(input);
-    let original = files()
-        .iter()
-        .find(|file| file.name.starts_with("snapshot-"));
+    let original = files().iter().find(|file| file.name.starts_with("snapshot-"));
     let original = original.expect("the store has this file");
     let number = snapshot::number_of(&original.name).expect("it has a snapshot's name");
     let repaired = input.u8() % 2 == 1;

@@ -26,9 +26,7 @@ pub fn check(input: &[u8]) {
     let sample = &input[..input.len().min(64)];
     let body = "MessageBody=".to_owned() + &sample.iter().map(escape).collect::<String>();
     let parsed = query::parse(b"", body.as_bytes()).ok();
-    let decoded = parsed
-        .as_ref()
-        .and_then(|fields| fields["MessageBody"].as_str());
+    let decoded = parsed.as_ref().and_then(|fields| fields["MessageBody"].as_str());
     assert_eq!(decoded, str::from_utf8(sample).ok());
 }
 

@@ -12,12 +12,7 @@ pub fn check(input: &[u8]) {
         let at = line.iter().position(|&byte| byte == b':')?;
         Some((str::from_utf8(&line[..at]).ok()?, &line[at + 1..]))
     });
-    let mut head = RequestHead {
-        method: "POST",
-        path,
-        query,
-        headers: headers.collect(),
-    };
+    let mut head = RequestHead { method: "POST", path, query, headers: headers.collect() };
     let Ok(Some(signature)) = Signature::parse(&head) else {
         return;
     };
@@ -31,10 +26,7 @@ pub fn check(input: &[u8]) {
         if let Some(at) = head.headers.iter().position(|header| header.0 == name) {
             let original = std::mem::replace(&mut head.headers[at].1, b"\0");
             let is_changed = original.trim_ascii() != b"\0";
-            assert_eq!(
-                signature.canonical_request(&head, "hash") != canonical,
-                is_changed
-            );
+            assert_eq!(signature.canonical_request(&head, "hash") != canonical, is_changed);
             head.headers[at].1 = original;
         }
     }

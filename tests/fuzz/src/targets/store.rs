@@ -51,8 +51,7 @@ pub fn check(input: &[u8]) {
             None => log.append_durable(group).map(|appended| appended.index),
         };
         appended.expect("a healthy log is writable");
-        log.write_commit_marker()
-            .expect("a healthy log is writable");
+        log.write_commit_marker().expect("a healthy log is writable");
     } else {
         drop(log);
         let _ = salvage_accept_loss(&storage, &options());

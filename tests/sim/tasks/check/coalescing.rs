@@ -22,12 +22,7 @@ impl Checker {
         self.counts.replaced += 1;
         let (old, new) = (&self.jobs[no], &self.jobs[by]);
         let text = || format!("job {no} was replaced by job {by}: {old:?} by {new:?}");
-        require!(
-            Tried,
-            are_siblings(old.options, new.options) && !old.is_requested,
-            "{}",
-            text()
-        );
+        require!(Tried, are_siblings(old.options, new.options) && !old.is_requested, "{}", text());
         require!(SendOrder, new.original >= old.original, "{}", text());
         // Excuse: newer success.
         if new.succeeded_at == Some(self.now) {
@@ -58,11 +53,7 @@ impl Checker {
             !self.jobs[no].is_outdated,
             "job {no} was retried after a later send had succeeded"
         );
-        for job in self
-            .jobs
-            .iter_mut()
-            .filter(|job| are_siblings(job.options, options))
-        {
+        for job in self.jobs.iter_mut().filter(|job| are_siblings(job.options, options)) {
             job.owed.retain(|due| *due > self.now);
         }
         Ok(())

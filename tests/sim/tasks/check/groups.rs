@@ -117,11 +117,7 @@ impl Groups {
         let (old, new) = (Place::Job(from), Place::Job(to));
         self.repay(old);
         if let Some(part) = self.parts.remove(&old) {
-            let places = self
-                .all
-                .get_mut(&part.follow_up)
-                .into_iter()
-                .flat_map(|it| &mut it.parts);
+            let places = self.all.get_mut(&part.follow_up).into_iter().flat_map(|it| &mut it.parts);
             places.filter(|it| **it == old).for_each(|it| *it = new);
             self.parts.insert(new, part);
         }
@@ -263,14 +259,9 @@ impl Checker {
                 self.counts.parts_joined += u64::from(role.joins);
                 group.parts.push(place);
                 group.keys.extend(role.part_key);
-                groups.parts.insert(
-                    place,
-                    Part {
-                        follow_up,
-                        facts: PartFacts::NEW,
-                        is_left_out: false,
-                    },
-                );
+                groups
+                    .parts
+                    .insert(place, Part { follow_up, facts: PartFacts::NEW, is_left_out: false });
             }
             if let Some((job, wait)) = place.job().zip(role.wait) {
                 self.counts.groups_nested += u64::from(follow_up.is_some());

@@ -65,8 +65,7 @@ impl Task {
     }
 
     fn max_in_flight(&self) -> Option<u32> {
-        self.max_in_flight_override
-            .or_else(|| self.policy?.max_in_flight)
+        self.max_in_flight_override.or_else(|| self.policy?.max_in_flight)
     }
 }
 
@@ -78,17 +77,9 @@ impl Checker {
     pub(super) fn start_within_limits(&mut self, no: JobNo) -> Checked {
         let options = self.jobs[no].options;
         let task = &mut self.tasks[options.task];
-        require!(
-            Pause,
-            !task.is_paused,
-            "job {no} started while its task is paused"
-        );
+        require!(Pause, !task.is_paused, "job {no} started while its task is paused");
         task.fill(self.now);
-        require!(
-            Rate,
-            task.tokens >= TOKEN,
-            "job {no} started beyond the rate of {task:?}"
-        );
+        require!(Rate, task.tokens >= TOKEN, "job {no} started beyond the rate of {task:?}");
         task.tokens -= TOKEN;
 
         let of_task = task.max_in_flight();
@@ -99,9 +90,7 @@ impl Checker {
             .or(self.rules.max_in_flight_per_key)
             .filter(|_| options.key.is_some());
         self.check_room(no, "job", Some(1), |other, _| other == no)?;
-        self.check_room(no, "task", of_task, |_, job| {
-            job.options.task == options.task
-        })?;
+        self.check_room(no, "task", of_task, |_, job| job.options.task == options.task)?;
         self.check_room(no, "key", of_key, |_, job| job.options.key == options.key)?;
         self.check_room(no, "queue", Some(self.config.max_in_flight), |_, _| true)?;
 
@@ -127,9 +116,7 @@ impl Checker {
                 || self.rules.is_fair()
                 || self.rules.priorities == Some(true));
         let task = &self.tasks[PLAIN_TASK];
-        let is_idle = self
-            .running()
-            .all(|(_, job, _)| job.options.task != PLAIN_TASK);
+        let is_idle = self.running().all(|(_, job, _)| job.options.task != PLAIN_TASK);
         let has_turn = is_fair
             && is_sorted
             && !self.is_reconfigured
@@ -179,8 +166,7 @@ impl Checker {
     }
 
     fn is_running(&self, task: TaskNo) -> bool {
-        self.running()
-            .any(|(_, job, run)| job.options.task == task && !run.is_cancelled)
+        self.running().any(|(_, job, run)| job.options.task == task && !run.is_cancelled)
     }
 }
 

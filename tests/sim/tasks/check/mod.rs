@@ -145,21 +145,15 @@ pub struct Run {
 
 impl Checker {
     pub fn new(plan: &TasksPlan) -> Self {
-        Self {
-            config: plan.config.clone(),
-            ..Self::default()
-        }
+        Self { config: plan.config.clone(), ..Self::default() }
     }
 
     /// Checks the events of one record.
     pub fn check(&mut self, at: u64, events: Vec<Event>) -> Checked {
         self.now = at;
         // Excuse: lost lease.
-        self.runs
-            .retain(|_, run| !run.is_cancelled || run.until > at);
-        events
-            .into_iter()
-            .try_for_each(|event| self.observe(event))?;
+        self.runs.retain(|_, run| !run.is_cancelled || run.until > at);
+        events.into_iter().try_for_each(|event| self.observe(event))?;
         self.check_groups()?;
         self.check_deaths_are_prompt()
     }
@@ -175,9 +169,7 @@ impl Checker {
         );
         match event {
             Event::Restarted => {
-                self.runs
-                    .values_mut()
-                    .for_each(|run| run.spans_restart = true);
+                self.runs.values_mut().for_each(|run| run.spans_restart = true);
             }
             Event::Upgraded(level) => (self.is_upgraded, self.has_level_6) = (true, level >= 6),
             Event::Committed { is_sorted } => {
@@ -219,29 +211,16 @@ impl Checker {
                 self.counts.members_copied += u64::from(is_member);
                 self.groups.copied(from, to, self.now);
             }
-            Event::PartsEdited {
-                follow_up,
-                is_cancel,
-                is_accepted,
-            } => {
+            Event::PartsEdited { follow_up, is_cancel, is_accepted } => {
                 self.groups.edited(follow_up, is_cancel, is_accepted);
             }
             Event::Reset => self.groups.reset(),
             Event::Counted(job, counts, listed) => self.groups.counted(job, counts, &listed)?,
             Event::Forgotten { follow_up, is_kept } => self.forgotten(follow_up, is_kept)?,
-            Event::Saved {
-                lease,
-                value,
-                is_accepted,
-            } => self.check_save(lease, value, is_accepted)?,
-            Event::Started {
-                lease,
-                attempt,
-                due,
-                worker,
-                until,
-                values,
-            } => {
+            Event::Saved { lease, value, is_accepted } => {
+                self.check_save(lease, value, is_accepted)?
+            }
+            Event::Started { lease, attempt, due, worker, until, values } => {
                 self.started(job_of(lease), attempt)?;
                 self.skip_untried_time(job_of(lease), due);
                 self.start_with_values(job_of(lease), &values)?;
@@ -289,18 +268,12 @@ impl Checker {
                 self.saved.remove(&job);
                 self.finish(job)?;
             }
-            Event::Removed {
-                job,
-                outcome,
-                is_asked,
-            } => {
+            Event::Removed { job, outcome, is_asked } => {
                 self.removed(job, outcome, is_asked)?;
             }
-            Event::Returned {
-                job,
-                is_asked,
-                is_redrive,
-            } => self.returned(job, is_asked, is_redrive)?,
+            Event::Returned { job, is_asked, is_redrive } => {
+                self.returned(job, is_asked, is_redrive)?
+            }
         }
         Ok(())
     }
@@ -308,27 +281,17 @@ impl Checker {
     fn sent(&mut self, job: JobNo, options: SendOptions) -> Checked {
         let due = self.now + options.delay_ms * 1_000;
         if job == self.jobs.len() {
-            self.jobs.push(Job {
-                options,
-                original: job,
-                ..Job::default()
-            });
+            self.jobs.push(Job { options, original: job, ..Job::default() });
             self.jobs[job].attempts.due = due;
         } else {
             self.check_repeat(job, options)?;
         }
-        self.jobs[job]
-            .owed
-            .extend(options.coalesce_key.map(|_| due));
+        self.jobs[job].owed.extend(options.coalesce_key.map(|_| due));
         Ok(())
     }
 
     fn started(&mut self, job: JobNo, attempt: u32) -> Checked {
-        require!(
-            Tried,
-            !self.jobs[job].is_finished,
-            "job {job} started, although it is finished"
-        );
+        require!(Tried, !self.jobs[job].is_finished, "job {job} started, although it is finished");
         self.counts.runs += 1;
         self.start_after_parts(job)?;
         self.start_within_limits(job)?;
@@ -394,16 +357,13 @@ impl Checker {
         );
         job.is_finished = true;
         self.groups.moved(no);
-        self.runs
-            .retain(|lease, run| job_of(*lease) != no || run.is_cancelled);
+        self.runs.retain(|lease, run| job_of(*lease) != no || run.is_cancelled);
         Ok(())
     }
 
     /// Returns each run with its job.
     fn running(&self) -> impl Iterator<Item = (JobNo, &Job, &Run)> {
-        self.runs
-            .iter()
-            .map(|(lease, run)| (job_of(*lease), &self.jobs[job_of(*lease)], run))
+        self.runs.iter().map(|(lease, run)| (job_of(*lease), &self.jobs[job_of(*lease)], run))
     }
 }
 

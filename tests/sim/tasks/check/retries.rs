@@ -43,12 +43,7 @@ impl Checker {
             attempt == job.used + 1,
             "job {no} started attempt {attempt} after {job:?}"
         );
-        require!(
-            Backoff,
-            self.now >= job.due,
-            "job {no} started {} µs early",
-            job.due - self.now
-        );
+        require!(Backoff, self.now >= job.due, "job {no} started {} µs early", job.due - self.now);
         (job.has_started, job.deliveries) = (true, job.deliveries + 1);
         job.started_at = self.now;
         Ok(())
@@ -108,10 +103,7 @@ impl Checker {
 
     /// Checks that a failure is free exactly if the rule for outages says so.
     fn check_cost(&mut self, no: JobNo, failure: Failure) -> Checked {
-        let max_ms = self
-            .policy_of(no)
-            .outage_max_ms
-            .or(self.rules.breaker_max_ms);
+        let max_ms = self.policy_of(no).outage_max_ms.or(self.rules.breaker_max_ms);
         let max_us = max_ms.expect("every queue states its breaker_max") * 1_000;
         let SendOptions { task, key, .. } = self.jobs[no].options;
         let failed_keys = &mut self.tasks[task].failed_keys;
@@ -155,11 +147,7 @@ impl Checker {
     pub(super) fn restart_clocks(&mut self, task: TaskNo) {
         for job in self.jobs.iter_mut().filter(|job| job.options.task == task) {
             let job = &mut job.attempts;
-            job.resumed_at = job
-                .failing_since
-                .take()
-                .or(job.resumed_at)
-                .map(|_| self.now);
+            job.resumed_at = job.failing_since.take().or(job.resumed_at).map(|_| self.now);
         }
     }
 
@@ -171,11 +159,7 @@ impl Checker {
             || is_of_parts
             || (reason == DeadReason::MaxDeliveries
                 && job.attempts.deliveries >= self.config.max_deliveries);
-        require!(
-            Attempts,
-            is_due,
-            "job {no} died of {reason:?} too soon: {job:?}"
-        );
+        require!(Attempts, is_due, "job {no} died of {reason:?} too soon: {job:?}");
         self.counts.deaths += 1;
         Ok(())
     }
@@ -192,13 +176,8 @@ impl Checker {
     }
 
     pub(super) fn attempts_of(&self, options: SendOptions) -> u32 {
-        let of_task = self.tasks[options.task]
-            .policy
-            .map(|policy| policy.attempts);
-        options
-            .attempts
-            .or(of_task)
-            .unwrap_or(self.config.max_attempts)
+        let of_task = self.tasks[options.task].policy.map(|policy| policy.attempts);
+        options.attempts.or(of_task).unwrap_or(self.config.max_attempts)
     }
 
     fn least_wait_us(&self, no: JobNo, failure: Failure) -> u64 {
@@ -224,8 +203,7 @@ impl Checker {
 
     fn policy_of(&self, no: JobNo) -> Policy {
         let task = &self.tasks[self.jobs[no].options.task];
-        task.policy
-            .expect("a worker states its tasks before it takes a job")
+        task.policy.expect("a worker states its tasks before it takes a job")
     }
 }
 

@@ -21,9 +21,7 @@ impl Witness {
             Place::Job(job) => Some((self.ids()?.1, Offset(job as u64))),
             Place::Idle(number) => {
                 let (topic, offset) = self.idle_parts[number]?;
-                let id = self
-                    .queue
-                    .subscription_id(topic, &idle_target().subscription)?;
+                let id = self.queue.subscription_id(topic, &idle_target().subscription)?;
                 Some((id, offset))
             }
         }
@@ -50,14 +48,8 @@ impl Witness {
     }
 
     pub fn state_in(&self, queue: &Queue, place: Place) -> MessageState {
-        let status = |(id, offset)| {
-            queue
-                .message_status(id, offset, queue.last_timestamp())?
-                .state
-        };
-        self.locate(place)
-            .and_then(status)
-            .unwrap_or(MessageState::Gone)
+        let status = |(id, offset)| queue.message_status(id, offset, queue.last_timestamp())?.state;
+        self.locate(place).and_then(status).unwrap_or(MessageState::Gone)
     }
 
     /// Describes a part by its own explanation. `before` stands in for a history that has ended.
@@ -79,12 +71,7 @@ impl Witness {
             None if !before.is_open => before.state,
             _ => PartState::Removed,
         };
-        PartFacts {
-            state,
-            is_open,
-            has_letter,
-            result,
-        }
+        PartFacts { state, is_open, has_letter, result }
     }
 
     /// Returns whether a part is unfinished, and whether it has a dead letter.
@@ -103,10 +90,7 @@ impl Witness {
             self.locate(part).is_some() && outcome.is_none_or(|it| it == MessageOutcome::Skipped)
         };
         let may_be_left = part.job().is_none() && before.is_open && queue.has_bulk_operations();
-        (
-            !is_finished(state) || may_be_left && is_left(),
-            state == MessageState::Dead,
-        )
+        (!is_finished(state) || may_be_left && is_left(), state == MessageState::Dead)
     }
 
     /// Returns all parts of a follow-up with their results, unless its group is forgotten.
@@ -132,10 +116,7 @@ impl Witness {
         let dead = (0..self.jobs.len()).filter(|job| self.jobs[*job].has_letter);
         let dead = dead.filter_map(|job| Some((self.explain(job).dead_letter?.0, job)));
         let dead = BTreeMap::from_iter(dead);
-        letters
-            .iter()
-            .filter_map(|it| dead.get(it).copied())
-            .collect()
+        letters.iter().filter_map(|it| dead.get(it).copied()).collect()
     }
 
     /// Reports the copies that have replaced the dead letters of these jobs. They are the last jobs.
@@ -171,11 +152,7 @@ impl Witness {
         for &follow_up in jobs.iter().filter(|job| self.follow_ups.contains_key(job)) {
             if self.jobs[follow_up].is_finished == is_cancel && is_changed(outcome, follow_up) {
                 let is_accepted = matches!(outcome, Outcome::Edited(_));
-                events.push(Event::PartsEdited {
-                    follow_up,
-                    is_cancel,
-                    is_accepted,
-                });
+                events.push(Event::PartsEdited { follow_up, is_cancel, is_accepted });
             }
         }
     }
@@ -187,22 +164,13 @@ impl Witness {
         outcome: &Outcome,
         events: &mut Vec<Event>,
     ) {
-        let Outcome::Step {
-            result:
-                AckAndPublishResult::Done {
-                    runs,
-                    is_resent: false,
-                },
-            ..
-        } = outcome
+        let Outcome::Step { result: AckAndPublishResult::Done { runs, is_resent: false }, .. } =
+            outcome
         else {
             return;
         };
         let (mut rest, mut stored) = (record.messages, Vec::new());
-        for (run, nth) in runs
-            .iter()
-            .flat_map(|run| (0..run.count).map(move |nth| (run, nth)))
-        {
+        for (run, nth) in runs.iter().flat_map(|run| (0..run.count).map(move |nth| (run, nth))) {
             let (message, others) = MessageView::split(rest).expect("the message is intact");
             let offset = (!run.is_repeat).then(|| Offset(run.offset.0 + u64::from(nth)));
             stored.push((send_of(&message), offset));
@@ -219,9 +187,7 @@ impl Witness {
             };
             let place = if role.is_idle {
                 let topic = record.outputs.iter().map(|it| it.topic);
-                let topic = topic
-                    .filter(|it| Some(*it) != self.ids().map(|ids| ids.0))
-                    .last();
+                let topic = topic.filter(|it| Some(*it) != self.ids().map(|ids| ids.0)).last();
                 self.idle_parts.push(topic.map(|topic| (topic, offset)));
                 Place::Idle(self.idle_parts.len() - 1)
             } else {
@@ -254,10 +220,7 @@ impl Witness {
 
     fn is_listed_as_unfinished(&self, number: usize) -> bool {
         let id = self.idle_parts[number].map(|it| self.queue.message_id(it).to_string());
-        let pages = self
-            .follow_ups
-            .keys()
-            .filter_map(|job| self.list_in(&self.queue, *job));
+        let pages = self.follow_ups.keys().filter_map(|job| self.list_in(&self.queue, *job));
         let mut parts = pages.flat_map(|page| page.parts);
         parts.any(|it| Some(it.id) == id && it.state == PartState::Unfinished)
     }
@@ -309,10 +272,7 @@ impl Witness {
                 // A purged job has an outcome, but is no longer stored.
                 let is_kept = found.state != Some(MessageState::Acked)
                     || found.outcome.is_some_and(|it| it != MessageOutcome::Purged);
-                events.push(Event::Forgotten {
-                    follow_up: job,
-                    is_kept,
-                });
+                events.push(Event::Forgotten { follow_up: job, is_kept });
                 continue;
             };
             if counts != shown {
@@ -326,8 +286,5 @@ impl Witness {
 }
 
 pub(super) fn is_finished(state: MessageState) -> bool {
-    matches!(
-        state,
-        MessageState::Acked | MessageState::Dead | MessageState::Gone
-    )
+    matches!(state, MessageState::Acked | MessageState::Dead | MessageState::Gone)
 }

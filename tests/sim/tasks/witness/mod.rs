@@ -56,10 +56,7 @@ pub struct SeenJob {
 impl Witness {
     pub fn new(store_id: [u8; 16]) -> Self {
         let seed = u128::from_le_bytes(store_id) as u64;
-        let mut queue = Queue::new(Options {
-            seed,
-            ..Options::default()
-        });
+        let mut queue = Queue::new(Options { seed, ..Options::default() });
         queue.set_store_id(&store_id);
         queue.keep_journal(true);
         Self {
@@ -79,10 +76,7 @@ impl Witness {
 
     /// Applies a record, and returns its events.
     pub fn apply(&mut self, place: RecordId, at: Timestamp, record: &Record<'_>) -> Vec<Event> {
-        let may_fail = matches!(
-            record.unnamed(),
-            Record::SettleTaken(_) | Record::TimedOut(_)
-        );
+        let may_fail = matches!(record.unnamed(), Record::SettleTaken(_) | Record::TimedOut(_));
         let held = Vec::from_iter((0..TASKS.len()).filter(|task| may_fail && self.is_held(*task)));
         let asked = self.asked_by(record);
         let copied = self.copied_by(record, asked.as_ref());
@@ -110,10 +104,7 @@ impl Witness {
         }
         if let Some(Asked(Change::RunNow | Change::Reschedule(_), jobs, _)) = &asked {
             events.extend(
-                jobs.iter()
-                    .copied()
-                    .filter(|job| is_changed(&outcome, *job))
-                    .map(Event::Hastened),
+                jobs.iter().copied().filter(|job| is_changed(&outcome, *job)).map(Event::Hastened),
             );
         }
         self.add_jobs(record, &outcome, &mut events);
@@ -149,9 +140,7 @@ impl Witness {
 
     pub fn explain(&self, job: JobNo) -> Explanation {
         let now = self.queue.last_timestamp();
-        let found = self
-            .ids()
-            .and_then(|(_, id)| self.queue.explain(id, Offset(job as u64), now));
+        let found = self.ids().and_then(|(_, id)| self.queue.explain(id, Offset(job as u64), now));
         found.expect("jobs are sent only once their queue exists")
     }
 
@@ -168,14 +157,9 @@ impl Witness {
     }
 
     fn is_held(&self, task: TaskNo) -> bool {
-        let view = TaskView {
-            task: Some(TASKS[task]),
-            ..TaskView::default()
-        };
+        let view = TaskView { task: Some(TASKS[task]), ..TaskView::default() };
         self.ids().is_some_and(|(_, id)| {
-            let found = self
-                .queue
-                .task_statuses(id, &view, self.queue.last_timestamp());
+            let found = self.queue.task_statuses(id, &view, self.queue.last_timestamp());
             found.iter().any(|task| task.outage.is_some())
         })
     }
@@ -185,10 +169,8 @@ impl Witness {
         let Record::WorkerTake(take) = record.unnamed() else {
             return BTreeMap::new();
         };
-        let offsets = take
-            .ranges
-            .iter()
-            .flat_map(|it| (it.offset.0 as JobNo..).take(it.count as usize));
+        let offsets =
+            take.ranges.iter().flat_map(|it| (it.offset.0 as JobNo..).take(it.count as usize));
         let due = |job| Some((job, self.explain(job).due?.0));
         offsets.filter_map(due).collect()
     }
@@ -208,24 +190,17 @@ impl Witness {
                 vec![Event::Upgraded(*level)]
             }
             (Record::WithRules(_), _) => {
-                let rules = self
-                    .ids()
-                    .and_then(|(_, id)| self.queue.subscription_rules(id));
+                let rules = self.ids().and_then(|(_, id)| self.queue.subscription_rules(id));
                 Vec::from_iter(rules.map(|rules| Event::Configured(Box::new(rules.clone()))))
             }
             (Record::Tasks(tasks), _) => {
                 let stated = Policy::logged_by(&tasks.change).into_iter();
                 let control =
                     Control::logged_by(&tasks.change).map(|(task, it)| Event::Controlled(task, it));
-                stated
-                    .map(|(task, it)| Event::Stated(task, it))
-                    .chain(control)
-                    .collect()
+                stated.map(|(task, it)| Event::Stated(task, it)).chain(control).collect()
             }
             (Record::WorkerTake(take), Outcome::Taken(taken)) => {
-                let Record::Named(named) = record else {
-                    panic!("every worker has a name")
-                };
+                let Record::Named(named) = record else { panic!("every worker has a name") };
                 Vec::from_iter(taken.iter().map(|job| {
                     Event::Started {
                         lease: job.lease,
@@ -242,10 +217,9 @@ impl Witness {
             }
             (Record::SettleTaken(settle), _) => {
                 Vec::from_iter(settle.items.iter().map(|item| match item.settlement {
-                    LoggedSettlement::Extend { lease_ms: Some(ms) } => Event::Renewed {
-                        lease: item.lease,
-                        until: now.plus_ms(ms).0,
-                    },
+                    LoggedSettlement::Extend { lease_ms: Some(ms) } => {
+                        Event::Renewed { lease: item.lease, until: now.plus_ms(ms).0 }
+                    }
                     _ => Event::Settled(item.lease),
                 }))
             }
@@ -259,10 +233,7 @@ impl Witness {
     /// Reports the sends and the copies.
     fn add_jobs(&mut self, record: &Record<'_>, outcome: &Outcome, events: &mut Vec<Event>) {
         if let Outcome::Published { rows, .. } | Outcome::Keyed { rows, .. } = outcome {
-            let mut rest = record
-                .as_publish()
-                .expect("a publish has this outcome")
-                .messages;
+            let mut rest = record.as_publish().expect("a publish has this outcome").messages;
             let mut runs = Vec::from_iter(rows.iter().map(|row| (row.offset, row.count)));
             // Only a publish with keys has rows.
             if runs.is_empty() {
@@ -292,11 +263,7 @@ impl Witness {
 
     fn add_job(&mut self, job: JobNo, send: usize) -> Event {
         if job == self.jobs.len() {
-            self.jobs.push(SeenJob {
-                send,
-                is_finished: false,
-                has_letter: false,
-            });
+            self.jobs.push(SeenJob { send, is_finished: false, has_letter: false });
         }
         match *self.stored.entry(send).or_insert(job) {
             original if original != job => Event::Copied { original },
@@ -319,11 +286,7 @@ impl Witness {
             if let JournalEvent::DeadLettered { .. } = entry.kind {
                 // One step can redrive a nested follow-up, and find that it has failed again.
                 if self.jobs[job].is_finished {
-                    events.push(Event::Returned {
-                        job,
-                        is_asked: false,
-                        is_redrive: true,
-                    });
+                    events.push(Event::Returned { job, is_asked: false, is_redrive: true });
                 }
                 if let Some(Change::DeadLetter { .. }) = change_of(asked, job) {
                     events.push(Event::GivenUp(job));
@@ -334,10 +297,7 @@ impl Witness {
                 JournalEvent::Acked { .. } => Event::Succeeded(job),
                 JournalEvent::DeadLettered { reason, .. } => Event::Died(job, reason),
                 JournalEvent::Ended(ended) => {
-                    let lease = LeaseName {
-                        offset,
-                        delivery: ended.delivery,
-                    };
+                    let lease = LeaseName { offset, delivery: ended.delivery };
                     let task = self.sends[self.jobs[job].send].task;
                     let failure = ended.failure.map(|failure| Failure {
                         error: match failure {
@@ -351,9 +311,7 @@ impl Witness {
                         is_task_held: held.contains(&task) || self.is_held(task),
                     });
                     let is_own = has_released_itself(record, lease);
-                    failure.map_or(Event::Released { lease, is_own }, |it| {
-                        Event::Failed(lease, it)
-                    })
+                    failure.map_or(Event::Released { lease, is_own }, |it| Event::Failed(lease, it))
                 }
             });
         }
@@ -363,10 +321,7 @@ impl Witness {
     fn add_late_successes(&mut self, record: &Record<'_>, events: &mut Vec<Event>) {
         let acks = match record {
             Record::SettleTaken(settle) => {
-                let acks = settle
-                    .items
-                    .iter()
-                    .filter(|it| it.settlement == LoggedSettlement::Ack);
+                let acks = settle.items.iter().filter(|it| it.settlement == LoggedSettlement::Ack);
                 Vec::from_iter(acks.map(|it| it.lease))
             }
             Record::Group(group) => Vec::from_iter(group.ack.map(|ack| ack.lease)),
@@ -396,11 +351,8 @@ impl Witness {
             if std::mem::replace(&mut self.jobs[job].is_finished, is_finished) == is_finished {
                 continue;
             }
-            let (found, edit, is_seek) = (
-                self.explain(job),
-                change_of(asked, job),
-                !self.seeks.is_empty(),
-            );
+            let (found, edit, is_seek) =
+                (self.explain(job), change_of(asked, job), !self.seeks.is_empty());
             events.push(match (found.outcome, found.replaced_by) {
                 _ if !is_finished => {
                     let is_redrive = matches!(asked, Some(Asked(Change::Redrive(_), ..))) || edit == Some(&Change::RunAgain);
@@ -430,17 +382,11 @@ impl Witness {
             return None;
         };
         let (collection, change, items) = match &**edit {
-            EditRecord::Edit {
-                collection,
-                change,
-                items,
-            } => (collection.clone(), change.clone(), items),
-            EditRecord::BulkActionStep {
-                bulk_action, items, ..
+            EditRecord::Edit { collection, change, items } => {
+                (collection.clone(), change.clone(), items)
             }
-            | EditRecord::BulkActionStepSkipping {
-                bulk_action, items, ..
-            } => {
+            EditRecord::BulkActionStep { bulk_action, items, .. }
+            | EditRecord::BulkActionStepSkipping { bulk_action, items, .. } => {
                 let search = self.queue.next_step(*bulk_action)?.search;
                 (search.collection, search.change?, items)
             }
@@ -450,11 +396,7 @@ impl Witness {
         let jobs = match collection {
             Collection::DeadLetters { source_topic, .. } => {
                 let own = items.iter().filter(|_| source_topic == target().topic);
-                return Some(Asked(
-                    change,
-                    Vec::new(),
-                    own.map(|it| it.offset.0).collect(),
-                ));
+                return Some(Asked(change, Vec::new(), own.map(|it| it.offset.0).collect()));
             }
             _ if collection != Collection::Subscription(id)
                 && collection != Collection::Delayed(topic) =>
@@ -475,38 +417,24 @@ fn change_of(asked: Option<&Asked>, job: JobNo) -> Option<&Change> {
 /// Returns whether an edit has changed a job that it names. A bulk action's step does not tell, and may have.
 fn is_changed(outcome: &Outcome, job: JobNo) -> bool {
     match outcome {
-        Outcome::Edited(results) => results
-            .iter()
-            .any(|it| it.offset.0 == job as u64 && it.result == EditResult::Changed),
+        Outcome::Edited(results) => {
+            results.iter().any(|it| it.offset.0 == job as u64 && it.result == EditResult::Changed)
+        }
         _ => !matches!(outcome, Outcome::Error(_)),
     }
 }
 
 /// Returns the events of a save. If the save was stale at its admission, its record has no value.
 fn saved(save: &SaveRecord, is_accepted: bool, now: Timestamp) -> Vec<Event> {
-    let value = save
-        .values
-        .first()
-        .map_or_else(SavedValue::default, |logged| {
-            let mut value = SavedValue::new(&logged.name, &logged.json);
-            value.is_step = logged.is_step;
-            value
-        });
+    let value = save.values.first().map_or_else(SavedValue::default, |logged| {
+        let mut value = SavedValue::new(&logged.name, &logged.json);
+        value.is_step = logged.is_step;
+        value
+    });
     let lease = save.lease;
-    let until = save
-        .lease_ms
-        .filter(|_| is_accepted)
-        .map(|ms| now.plus_ms(ms).0);
+    let until = save.lease_ms.filter(|_| is_accepted).map(|ms| now.plus_ms(ms).0);
     let renewed = until.map(|until| Event::Renewed { lease, until });
-    Vec::from_iter(
-        [Event::Saved {
-            lease,
-            value,
-            is_accepted,
-        }]
-        .into_iter()
-        .chain(renewed),
-    )
+    Vec::from_iter([Event::Saved { lease, value, is_accepted }].into_iter().chain(renewed))
 }
 
 /// Returns the number of a message's send.
@@ -520,12 +448,7 @@ fn has_released_itself(record: &Record<'_>, lease: LeaseName) -> bool {
         return false;
     };
     let mut own = settle.items.iter().filter(|item| item.lease == lease);
-    own.any(|item| {
-        matches!(
-            item.settlement,
-            LoggedSettlement::Release { delay_ms: Some(_) }
-        )
-    })
+    own.any(|item| matches!(item.settlement, LoggedSettlement::Release { delay_ms: Some(_) }))
 }
 
 /// Returns the delay that a worker has asked for. The worker repeats it as its reason, which the broker does not change.

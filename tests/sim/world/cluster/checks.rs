@@ -58,10 +58,7 @@ impl World {
             return Ok(entry.clone());
         }
         match shard.log().reader().entry(index) {
-            Ok((term, payload)) => Ok(Entry {
-                id: EntryId { term, index },
-                payload,
-            }),
+            Ok((term, payload)) => Ok(Entry { id: EntryId { term, index }, payload }),
             Err(error) => Err(self.unavailable(&format!("cannot read entry {index}: {error}"))),
         }
     }
@@ -82,11 +79,7 @@ impl World {
             "it has applied an entry that is not committed".to_owned()
         } else {
             let chunks = self.read_state(shard)?;
-            let first = self
-                .cluster
-                .states
-                .entry(index)
-                .or_insert_with(|| chunks.clone());
+            let first = self.cluster.states.entry(index).or_insert_with(|| chunks.clone());
             self.stats.cluster.state_checks += 1;
             if *first == chunks {
                 return Ok(());
@@ -109,10 +102,7 @@ impl World {
     ) -> Result<(), Abort> {
         let last = shard.engine().last_timestamp().0;
         match payload.records().find(|record| record.stamp <= last) {
-            Some(record) => Err(self.violation(Event::TimestampFell {
-                last,
-                at: record.stamp,
-            })),
+            Some(record) => Err(self.violation(Event::TimestampFell { last, at: record.stamp })),
             None => Ok(()),
         }
     }
@@ -141,12 +131,7 @@ impl World {
         shard: &SimShard,
         input: &Input<()>,
     ) -> Result<(), Abort> {
-        let Some(epoch) = self
-            .process()
-            .epoch
-            .as_mut()
-            .filter(|epoch| !epoch.has_admitted)
-        else {
+        let Some(epoch) = self.process().epoch.as_mut().filter(|epoch| !epoch.has_admitted) else {
             return Ok(());
         };
         epoch.has_admitted = match input {
@@ -165,14 +150,8 @@ impl World {
         else {
             return Ok(());
         };
-        let publish = PublishRecord {
-            topic,
-            producer,
-            epoch: producer_epoch,
-            previous,
-            count,
-            messages,
-        };
+        let publish =
+            PublishRecord { topic, producer, epoch: producer_epoch, previous, count, messages };
         let Err(error) = shard.engine().check_publish(&publish) else {
             epoch.has_admitted = true;
             return Ok(());
@@ -182,10 +161,8 @@ impl World {
         if replicated.check_publish(&publish).is_err() {
             return Ok(());
         }
-        let (member, why) = (
-            self.machine.selected,
-            format!("the refusal {error:?} comes from stale state"),
-        );
+        let (member, why) =
+            (self.machine.selected, format!("the refusal {error:?} comes from stale state"));
         Err(self.violation(Event::ResponseWithoutMajority { member, why }))
     }
 
@@ -207,47 +184,36 @@ impl World {
         let is_durable = has_majority(epoch.input_after);
         // An empty take says that no message was ready up to the end of its wait.
         let is_stale_take = |stream| {
-            let until = self
-                .machine
-                .calls
-                .get(stream)
-                .and_then(OpenCall::waits_until);
-            until
-                .zip(epoch.superseded_at)
-                .is_some_and(|(until, at)| at < until)
+            let until = self.machine.calls.get(stream).and_then(OpenCall::waits_until);
+            until.zip(epoch.superseded_at).is_some_and(|(until, at)| at < until)
         };
-        let wrong = self
-            .machine
-            .out
-            .replies
-            .iter()
-            .find_map(|(stream, output)| match output {
-                Output::Deliver(_) | Output::Notice(_) => None,
-                _ if epoch.has_stale_input => Some(format!("{output:?} comes from stale state")),
-                Output::Published { .. }
-                | Output::Settled { .. }
-                | Output::ProducerOpened { .. }
-                    if !is_durable =>
+        let wrong = self.machine.out.replies.iter().find_map(|(stream, output)| match output {
+            Output::Deliver(_) | Output::Notice(_) => None,
+            _ if epoch.has_stale_input => Some(format!("{output:?} comes from stale state")),
+            Output::Published { .. } | Output::Settled { .. } | Output::ProducerOpened { .. }
+                if !is_durable =>
+            {
+                Some(format!("{output:?} is not durable on a majority"))
+            }
+            Output::Done(result) => match **result {
+                // A resent ack-and-publish adds no entry. Its result comes from those that were applied before it.
+                Ok(Done::Step(AckAndPublishResult::Done { is_resent: true, .. }))
+                    if has_majority(epoch.input_after.saturating_sub(1)) =>
                 {
-                    Some(format!("{output:?} is not durable on a majority"))
+                    None
                 }
-                Output::Done(result) => match **result {
-                    // A resent ack-and-publish adds no entry. Its result comes from those that were applied before it.
-                    Ok(Done::Step(AckAndPublishResult::Done {
-                        is_resent: true, ..
-                    })) if has_majority(epoch.input_after.saturating_sub(1)) => None,
-                    Ok(
-                        Done::Appended { .. }
-                        | Done::Settled(_)
-                        | Done::Step(AckAndPublishResult::Done { .. }),
-                    ) if !is_durable => Some(format!("{output:?} is not durable on a majority")),
-                    Ok(Done::Taken(None)) if is_stale_take(stream) => Some(
-                        "the wait of an empty take ended after a later leader's commit".to_owned(),
-                    ),
-                    _ => None,
-                },
+                Ok(
+                    Done::Appended { .. }
+                    | Done::Settled(_)
+                    | Done::Step(AckAndPublishResult::Done { .. }),
+                ) if !is_durable => Some(format!("{output:?} is not durable on a majority")),
+                Ok(Done::Taken(None)) if is_stale_take(stream) => {
+                    Some("the wait of an empty take ended after a later leader's commit".to_owned())
+                }
                 _ => None,
-            });
+            },
+            _ => None,
+        });
         let member = self.machine.selected;
         wrong.map_or(Ok(()), |why| {
             Err(self.violation(Event::ResponseWithoutMajority { member, why }))
@@ -300,9 +266,7 @@ impl World {
             };
             let applied = shard.log().applied();
             if applied.0 < committed {
-                return Some(format!(
-                    "member {no} has applied {applied} of {committed} entries"
-                ));
+                return Some(format!("member {no} has applied {applied} of {committed} entries"));
             }
             let segment = observe::tables(shard, |_| observe::dead_segment(shard))??;
             Some(format!("member {no} has not reclaimed {segment:?}"))
@@ -336,10 +300,8 @@ impl World {
 
 #[test]
 fn a_power_loss_during_the_comparison_of_states_is_no_divergence() {
-    let options = crate::world::Options {
-        topology: crate::plan::Topology::Cluster,
-        ..Default::default()
-    };
+    let options =
+        crate::world::Options { topology: crate::plan::Topology::Cluster, ..Default::default() };
     let worlds = (0..60).map(|seed| World::new(seed, options.clone()));
     // Only a world without memory for its tables has to read them from the disk.
     for mut world in worlds.filter(|world| world.plan.table_bytes == 0) {

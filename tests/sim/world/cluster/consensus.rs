@@ -148,9 +148,7 @@ impl World {
     }
 
     fn reachable_from(&self, from: MachineNo) -> Vec<MachineNo> {
-        self.all_members()
-            .filter(|&to| self.reaches(from, to))
-            .collect()
+        self.all_members().filter(|&to| self.reaches(from, to)).collect()
     }
 }
 
@@ -197,9 +195,7 @@ impl World {
 
     fn schedule_request(&mut self, follower: MachineNo) {
         if follower != self.machine.selected
-            && self
-                .leadership()
-                .is_some_and(|leadership| leadership.scheduled.insert(follower))
+            && self.leadership().is_some_and(|leadership| leadership.scheduled.insert(follower))
         {
             let wait = self.rng.wait(self.plan.delays.network_us);
             self.after(wait, Scheduled::Cluster(Step::Replicate(follower)));
@@ -221,12 +217,7 @@ impl World {
         let mut indexes = (1..=last.min(other.last_index())).rev();
         let common = indexes.find(|&index| own.id_at(index) == other.id_at(index));
         let common = common.unwrap_or(0);
-        if self
-            .machine
-            .shard
-            .as_ref()
-            .is_some_and(|shard| common < purged(shard))
-        {
+        if self.machine.shard.as_ref().is_some_and(|shard| common < purged(shard)) {
             return self.send_copy(follower);
         }
         let end = last.min(common + self.rng.between(1, BATCH_MAX));
@@ -314,9 +305,7 @@ impl World {
             matched += 1;
         }
         let member = &mut self.cluster.members[self.machine.selected];
-        member
-            .forgotten
-            .take_if(|_| member.terms.starts_with(&self.cluster.committed));
+        member.forgotten.take_if(|_| member.terms.starts_with(&self.cluster.committed));
         let process = &mut member.process;
         process.committed = process.committed.max(committed.min(matched));
         if matched > common || process.committed > shard.log().applied().0 {
@@ -345,9 +334,7 @@ impl World {
         member.process.committed = index;
         let newly_committed =
             (self.cluster.committed.len() as u64 + 1..=index).filter_map(|at| member.id_at(at));
-        self.cluster
-            .committed
-            .extend(newly_committed.map(|id| id.term));
+        self.cluster.committed.extend(newly_committed.map(|id| id.term));
         self.stats.cluster.commits_before_own_write += u64::from(index > member.terms.len() as u64);
         self.trace_line(|| format!("commits entry {index}"));
         self.schedule_replication();
@@ -361,20 +348,14 @@ impl World {
     fn reclaim_space(&mut self, no: MachineNo) {
         let requests = self.on_member(no, |world, shard| {
             world.purge(shard)?;
-            let others = world
-                .machine
-                .all
-                .iter()
-                .filter_map(|machine| machine.shard.as_ref());
+            let others = world.machine.all.iter().filter_map(|machine| machine.shard.as_ref());
             let low = others.filter(|other| other.admission().disk_low).count();
             shard.set_majority_disk_low(low >= world.majority());
             Ok(shard.take_reclaim_requests())
         });
         let is_leading =
             |other: MachineNo| self.cluster.members[other].process.leadership.is_some();
-        let leader = self
-            .all_members()
-            .find(|&other| is_leading(other) && self.reaches(no, other));
+        let leader = self.all_members().find(|&other| is_leading(other) && self.reaches(no, other));
         if let Some((requests, leader)) = requests.filter(|all| !all.is_empty()).zip(leader) {
             self.stats.cluster.reclaim_requests += requests.len() as u64;
             self.on_member(leader, |world, shard| {

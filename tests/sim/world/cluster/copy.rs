@@ -37,10 +37,7 @@ pub(super) struct Staged {
 impl World {
     /// Exports the selected leader's log, unless a copy is already on its way to that member.
     pub(super) fn send_copy(&mut self, to: MachineNo) {
-        if !self
-            .leadership()
-            .is_some_and(|leadership| leadership.copying.insert(to))
-        {
+        if !self.leadership().is_some_and(|leadership| leadership.copying.insert(to)) {
             return;
         }
         self.on_member(self.machine.selected, |world, shard| {
@@ -55,37 +52,22 @@ impl World {
     pub(super) fn export(&mut self, shard: &SimShard, to: MachineNo) -> Result<Transfer, Abort> {
         let exported = shard.log().export().and_then(|export| {
             let export = export.ok_or(io::Error::other("it has no snapshot"))?;
-            let membership = shard
-                .member_state()
-                .and_then(|state| state.membership_at(export.index));
-            let (last, membership) = self
-                .member()
-                .id_at(export.index.0)
-                .zip(membership.cloned())
-                .ok_or(io::Error::other(
-                    "its snapshot has no entry or no membership",
-                ))?;
+            let membership =
+                shard.member_state().and_then(|state| state.membership_at(export.index));
+            let (last, membership) =
+                self.member()
+                    .id_at(export.index.0)
+                    .zip(membership.cloned())
+                    .ok_or(io::Error::other("its snapshot has no entry or no membership"))?;
             let term = self.member().term;
-            Ok(Transfer {
-                to,
-                term,
-                export,
-                last,
-                membership,
-            })
+            Ok(Transfer { to, term, export, last, membership })
         });
         exported.map_err(|error| self.unavailable(&format!("cannot export its log: {error}")))
     }
 
     /// Reads the files on the selected leader, and stages them on the receiver.
     pub(super) fn receive_copy(&mut self, transfer: Transfer) {
-        let Transfer {
-            to,
-            term,
-            export,
-            last,
-            membership,
-        } = transfer;
+        let Transfer { to, term, export, last, membership } = transfer;
         let (from, is_same_term) = (self.machine.selected, self.member().term == term);
         let Some(leadership) = self.leadership().filter(|_| is_same_term) else {
             return;
@@ -111,13 +93,7 @@ impl World {
             let disk = world.machine.disk.clone();
             let before = disk.failures();
             match stage(&disk, &export.description, &files) {
-                Ok(import) => {
-                    world.process().staged = Some(Staged {
-                        import,
-                        last,
-                        membership,
-                    })
-                }
+                Ok(import) => world.process().staged = Some(Staged { import, last, membership }),
                 Err(error) if disk.failures().failed_calls == before.failed_calls => {
                     return Err(world.unavailable(&format!("refuses a copy of the log: {error}")));
                 }
@@ -136,11 +112,7 @@ impl World {
         let Some(staged) = self.process().staged.take_if(|_| !shard.has_running_jobs()) else {
             return Ok(());
         };
-        let Staged {
-            import,
-            last,
-            membership,
-        } = staged;
+        let Staged { import, last, membership } = staged;
         self.trace_line(|| format!("installs a copy up to {last:?}"));
         self.expect_either_log(last);
         self.stats.cluster.installs_over_data += u64::from(!self.member().terms.is_empty());
@@ -158,10 +130,7 @@ impl World {
     pub(super) fn expect_either_log(&mut self, last: EntryId) {
         let copied = &self.cluster.committed[..last.index.0 as usize];
         let terms = &mut self.cluster.members[self.machine.selected].terms;
-        let shared = terms
-            .iter()
-            .zip(copied)
-            .take_while(|(own, other)| own == other);
+        let shared = terms.iter().zip(copied).take_while(|(own, other)| own == other);
         terms.truncate(shared.count());
     }
 }

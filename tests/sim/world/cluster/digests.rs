@@ -51,7 +51,5 @@ fn pass(queue: &Queue) -> impl Iterator<Item = Digest> {
         let cost_max = SMALL_COST_MAX;
         queue.digest(&DigestRecord { from, cost_max })
     };
-    std::iter::successors(Some(digest(DigestPosition::START)), move |last| {
-        last.next.map(digest)
-    })
+    std::iter::successors(Some(digest(DigestPosition::START)), move |last| last.next.map(digest))
 }

@@ -59,11 +59,7 @@ impl World {
         let Some(leadership) = self.leadership() else {
             return;
         };
-        if leadership
-            .blank
-            .take_if(|blank| *blank <= shard.log().applied().0)
-            .is_some()
-        {
+        if leadership.blank.take_if(|blank| *blank <= shard.log().applied().0).is_some() {
             self.begin_epoch(shard);
         } else if leadership.blank.is_none() {
             if self.rng.percent(20) {
@@ -79,17 +75,10 @@ impl World {
     fn begin_epoch(&mut self, shard: &mut SimShard) {
         let (term, is_inherited) = (self.member().term, self.process().clock.is_some());
         shard.lead(term);
-        self.record(Event::LeaderClock {
-            at: shard.now().0,
-            real_us: self.now,
-            is_inherited,
-        });
+        self.record(Event::LeaderClock { at: shard.now().0, real_us: self.now, is_inherited });
         self.cluster.epochs += 1;
-        self.process().epoch = Some(Epoch {
-            number: self.cluster.epochs,
-            term,
-            ..Epoch::default()
-        });
+        self.process().epoch =
+            Some(Epoch { number: self.cluster.epochs, term, ..Epoch::default() });
     }
 
     /// Returns an entry that names all members as voters.
@@ -171,12 +160,7 @@ impl World {
         }
         self.trace_line(|| "the leader epoch ends".to_owned());
         let no = self.machine.selected;
-        if self
-            .cluster
-            .newest_serving
-            .take_if(|newest| *newest == no)
-            .is_some()
-        {
+        if self.cluster.newest_serving.take_if(|newest| *newest == no).is_some() {
             self.record(Event::Stopped);
         }
         if let Some(leadership) = self.leadership() {
@@ -196,8 +180,7 @@ impl World {
 
     /// Returns whether a later leader than that of the selected member's epoch has committed an entry.
     pub(super) fn is_superseded(&self) -> bool {
-        self.epoch()
-            .is_some_and(|epoch| self.cluster.committed.last() > Some(&epoch.term))
+        self.epoch().is_some_and(|epoch| self.cluster.committed.last() > Some(&epoch.term))
     }
 
     pub(in crate::world) fn is_serving(&self, shard: &SimShard) -> bool {

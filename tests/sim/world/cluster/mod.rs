@@ -171,13 +171,10 @@ impl World {
         drop(shard);
         self.stop();
         self.record(Event::Founded);
-        self.cluster.members.push(Member {
-            terms: self.cluster.committed.clone(),
-            ..Member::default()
-        });
-        let ClusterPlan {
-            members, skew_us, ..
-        } = *self.cluster_plan();
+        self.cluster
+            .members
+            .push(Member { terms: self.cluster.committed.clone(), ..Member::default() });
+        let ClusterPlan { members, skew_us, .. } = *self.cluster_plan();
         for no in 1..members {
             let wall_us = WALL_US + self.now + self.rng.below(2 * skew_us) - skew_us;
             let machine = Machine::new(self.rng.next(), wall_us);

@@ -23,9 +23,8 @@ impl World {
         let donor = self.rng.below(self.cluster.members.len() as u64) as usize;
         // With two members that do not campaign, there might be no leader to bring them up to date.
         let members = &self.cluster.members;
-        let are_all_whole = members
-            .iter()
-            .all(|member| member.forgotten.is_none() && !member.terms.is_empty());
+        let are_all_whole =
+            members.iter().all(|member| member.forgotten.is_none() && !member.terms.is_empty());
         if donor == no || !are_all_whole || self.machine.shard.is_none() {
             return;
         }
@@ -73,10 +72,7 @@ impl World {
         let term = self.member().term;
         let is_applied = |shard: &mut SimShard| shard.log().applied() == shard.log().durable();
         let is_follower = self.machine.selected != leader;
-        let Some(mut shard) = self
-            .machine
-            .shard
-            .take_if(|shard| is_follower && is_applied(shard))
+        let Some(mut shard) = self.machine.shard.take_if(|shard| is_follower && is_applied(shard))
         else {
             self.machine.selected = leader;
             return;
@@ -86,14 +82,8 @@ impl World {
             return;
         };
         // Leave an entry that was never committed. A pending power loss may prevent that.
-        let id = EntryId {
-            term,
-            index: shard.log().durable().next(),
-        };
-        let _ = shard.append_entry(&Entry {
-            id,
-            payload: Payload::blank(),
-        });
+        let id = EntryId { term, index: shard.log().durable().next() };
+        let _ = shard.append_entry(&Entry { id, payload: Payload::blank() });
         drop(shard);
         match self.found_on_survivor() {
             Ok(shard) if self.read_state(&shard).is_ok_and(|state| state == chunks) => {
@@ -108,15 +98,10 @@ impl World {
 
     /// Repeats the recovery until it completes, and returns the shard after one more crash.
     fn found_on_survivor(&mut self) -> Result<SimShard, Box<dyn Error>> {
-        let state = MemberState {
-            cluster: ClusterId(2),
-            ..new_member_state(self.cluster.members.len())
-        };
-        let (disk, clock, options) = (
-            self.machine.disk.clone(),
-            self.machine.clock.clone(),
-            self.plan.log.clone(),
-        );
+        let state =
+            MemberState { cluster: ClusterId(2), ..new_member_state(self.cluster.members.len()) };
+        let (disk, clock, options) =
+            (self.machine.disk.clone(), self.machine.clock.clone(), self.plan.log.clone());
         let open = || {
             Shard::open(disk.clone(), clock.clone(), None, options.clone()).map(|(shard, _)| shard)
         };

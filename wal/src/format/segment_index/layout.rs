@@ -18,11 +18,7 @@ pub(super) struct BlockWriter {
 
 impl BlockWriter {
     pub fn new(uuid: [u8; 16]) -> BlockWriter {
-        BlockWriter {
-            uuid,
-            bytes: Vec::new(),
-            number: 0,
-        }
+        BlockWriter { uuid, bytes: Vec::new(), number: 0 }
     }
 
     pub fn items<T: Item>(&mut self, items: impl Iterator<Item = T>) {
@@ -165,10 +161,7 @@ impl From<&RecordLocation> for RawRecordLocation {
 impl From<RawRecordLocation> for RecordLocation {
     fn from(raw: RawRecordLocation) -> RecordLocation {
         RecordLocation {
-            id: RecordId {
-                index: LogIndex(raw.index.get()),
-                record: raw.record.get(),
-            },
+            id: RecordId { index: LogIndex(raw.index.get()), record: raw.record.get() },
             crc: raw.crc.get(),
             position: raw.position.get(),
             body_bytes: raw.body_bytes.get(),
@@ -246,10 +239,7 @@ impl From<RawRow> for Row {
             base: raw.base.get(),
             count: raw.count.get(),
             skip: raw.skip.get(),
-            place: RecordId {
-                index: LogIndex(raw.index.get()),
-                record: raw.record.get(),
-            },
+            place: RecordId { index: LogIndex(raw.index.get()), record: raw.record.get() },
             stamp: raw.stamp.get(),
         }
     }

@@ -147,18 +147,14 @@ impl OpenIndex {
     }
 
     pub fn location(&self, index: LogIndex) -> Option<EntryLocation> {
-        let at = self
-            .locations
-            .binary_search_by_key(&index, |location| location.index)
-            .ok()?;
+        let at = self.locations.binary_search_by_key(&index, |location| location.index).ok()?;
         Some(self.locations[at])
     }
 
     /// Returns the topic's first row whose timestamp is at least `stamp`.
     pub fn find_timestamp(&self, topic: u32, stamp: u64) -> Option<Row> {
         let rows = self.topics.get(&topic)?;
-        rows.get(rows.partition_point(|row| row.stamp < stamp))
-            .copied()
+        rows.get(rows.partition_point(|row| row.stamp < stamp)).copied()
     }
 
     pub fn spans(&self) -> Vec<TopicSpan> {
@@ -226,18 +222,11 @@ pub(crate) struct SealedIndex<'a, R> {
 
 impl<'a, R: FnMut(u64, &mut [u8; BLOCK_BYTES]) -> io::Result<()>> SealedIndex<'a, R> {
     pub fn new(footer: &'a Footer, read: R) -> SealedIndex<'a, R> {
-        SealedIndex {
-            footer,
-            read,
-            block: [0; BLOCK_BYTES],
-            cached_block: None,
-        }
+        SealedIndex { footer, read, block: [0; BLOCK_BYTES], cached_block: None }
     }
 
     pub fn spans(&mut self) -> Result<Vec<TopicSpan>, IndexError> {
-        (0..self.footer.topics)
-            .map(|nth| Ok(self.item::<RawSpan>(nth)?.into()))
-            .collect()
+        (0..self.footer.topics).map(|nth| Ok(self.item::<RawSpan>(nth)?.into())).collect()
     }
 
     pub fn location(&mut self, index: LogIndex) -> Result<Option<EntryLocation>, IndexError> {
@@ -377,9 +366,7 @@ impl<'a, R: FnMut(u64, &mut [u8; BLOCK_BYTES]) -> io::Result<()>> SealedIndex<'a
 /// Counts the invalid blocks in one copy of an index.
 pub(crate) fn bad_blocks(copy: &[u8], uuid: [u8; 16]) -> u64 {
     let blocks = copy.chunks(BLOCK_BYTES).enumerate();
-    blocks
-        .filter(|(number, block)| !block_is_good(block, *number as u64, uuid))
-        .count() as u64
+    blocks.filter(|(number, block)| !block_is_good(block, *number as u64, uuid)).count() as u64
 }
 
 /// Returns whether a seal of the segment `uuid`, possibly an interrupted one, wrote this block.
@@ -409,16 +396,9 @@ mod tests {
         let mut open_index = OpenIndex::default();
         for nth in 0..rows_per_topic {
             let index = LogIndex(nth + 1);
-            open_index.locations.push(EntryLocation {
-                index,
-                block: nth as u32 + 1,
-                blocks: 1,
-            });
+            open_index.locations.push(EntryLocation { index, block: nth as u32 + 1, blocks: 1 });
             for topic in [3, 8] {
-                let place = RecordId {
-                    index,
-                    record: topic,
-                };
+                let place = RecordId { index, record: topic };
                 // Each row has three messages, followed by a gap of one offset.
                 open_index.add(Row {
                     topic,
@@ -458,8 +438,7 @@ mod tests {
 
     fn find(open_index: &OpenIndex, topic: u32, offset: u64) -> Option<Row> {
         let rows = &open_index.topics[&topic];
-        rows.get(rows.partition_point(|row| row.end() <= offset))
-            .copied()
+        rows.get(rows.partition_point(|row| row.end() <= offset)).copied()
     }
 
     fn reader(file: &[u8]) -> impl FnMut(u64, &mut [u8; BLOCK_BYTES]) -> io::Result<()> {
@@ -492,10 +471,7 @@ mod tests {
         }
         assert_eq!(segment_index.location(LogIndex(701)).unwrap(), None);
         let at = segment_index.row_at_timestamp(&spans[0], 400).unwrap();
-        assert_eq!(
-            Some(segment_index.nth_row(at).unwrap()),
-            open_index.find_timestamp(3, 400)
-        );
+        assert_eq!(Some(segment_index.nth_row(at).unwrap()), open_index.find_timestamp(3, 400));
     }
 
     #[test]
@@ -535,9 +511,8 @@ mod tests {
             file[at + 77] ^= 4;
         }
         let mut segment_index = SealedIndex::new(&footer, reader(&file));
-        let rows: Vec<Row> = (0..footer.rows)
-            .map(|nth| segment_index.nth_row(nth).unwrap())
-            .collect();
+        let rows: Vec<Row> =
+            (0..footer.rows).map(|nth| segment_index.nth_row(nth).unwrap()).collect();
         assert!(rows.iter().eq(open_index.topics.values().flatten()));
     }
 

@@ -97,10 +97,9 @@ impl DirStorage {
             .map_err(fail)?;
         if let Err(e) = rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             return Err(match e {
-                rustix::io::Errno::WOULDBLOCK => DataDirError::Held {
-                    path: path.to_owned(),
-                    pid: read_pid(&lock),
-                },
+                rustix::io::Errno::WOULDBLOCK => {
+                    DataDirError::Held { path: path.to_owned(), pid: read_pid(&lock) }
+                }
                 e => fail(e.into()),
             });
         }
@@ -415,10 +414,7 @@ impl DataDirError {
 /// Creates the directory and makes its name durable. Otherwise a power loss could drop it with all the synced files
 /// inside. An existing directory may come from a process that was killed before it synced the name.
 fn create_dir(path: &Path) -> io::Result<()> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(DIR_MODE)
-        .create(path)?;
+    DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)?;
     // Files are created only after the name is durable, so a directory with files needs no sync.
     if path.read_dir()?.next().is_some() {
         return Ok(());

@@ -12,12 +12,7 @@ fn temp_storage(mapping: Mapping) -> (tempfile::TempDir, DirStorage) {
 /// Returns the same storage, as if its file system did not support direct I/O.
 fn without_direct(storage: DirStorage) -> DirStorage {
     let dir = Arc::into_inner(storage.dir).unwrap();
-    DirStorage {
-        dir: Arc::new(LockedDir {
-            durable: DurablePath::WriteThenSync,
-            ..dir
-        }),
-    }
+    DirStorage { dir: Arc::new(LockedDir { durable: DurablePath::WriteThenSync, ..dir }) }
 }
 
 fn pattern(bytes: usize) -> Vec<u8> {
@@ -44,10 +39,7 @@ fn writes_come_back(storage: &DirStorage) {
     read_exact_at(&file, 8192, &mut read).unwrap();
     assert_eq!(read, pattern(600_000));
     let mut uncached = vec![0; 599_000];
-    assert_eq!(
-        file.read_uncached_at(8192 + 1000, &mut uncached).unwrap(),
-        599_000
-    );
+    assert_eq!(file.read_uncached_at(8192 + 1000, &mut uncached).unwrap(), 599_000);
     assert_eq!(uncached, pattern(600_000)[1000..]);
     let reader = storage.open_read("segment-1.log").unwrap();
     let mut head = [0; 4107];
@@ -90,10 +82,7 @@ fn reads_are_short_only_at_the_end_of_the_file() {
         let mut buf = vec![0; 6000];
         assert_eq!(file.read_at(offset, &mut buf).unwrap(), expected);
         let mut uncached = vec![0; 6000];
-        assert_eq!(
-            file.read_uncached_at(offset, &mut uncached).unwrap(),
-            expected
-        );
+        assert_eq!(file.read_uncached_at(offset, &mut uncached).unwrap(), expected);
         assert_eq!(buf, uncached);
     }
 }
@@ -103,9 +92,7 @@ fn unaligned_durable_writes_are_refused() {
     let (_dir, storage) = temp_storage(Mapping::On);
     let file = storage.create("a").unwrap();
     for (offset, bytes) in [(1, 4096), (512, 4096), (0, 4095)] {
-        let e = file
-            .write_durable_at(offset, &pattern(bytes))
-            .expect_err("refused");
+        let e = file.write_durable_at(offset, &pattern(bytes)).expect_err("refused");
         assert_eq!(e.kind(), io::ErrorKind::InvalidInput);
     }
     assert_eq!(file.len().unwrap(), 0);
@@ -139,10 +126,7 @@ fn a_locked_directory_reports_the_pid_of_its_holder() {
     assert!(
         matches!(&held, DataDirError::Held { pid: Some(pid), .. } if *pid == std::process::id())
     );
-    assert!(
-        held.to_string()
-            .contains(&format!("(pid {})", std::process::id()))
-    );
+    assert!(held.to_string().contains(&format!("(pid {})", std::process::id())));
 
     drop(storage);
     assert!(DirStorage::open(&path, Mapping::On).is_err());

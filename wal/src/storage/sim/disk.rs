@@ -46,18 +46,9 @@ enum Power {
 
 #[derive(Clone, Debug)]
 enum NameChange {
-    Create {
-        name: String,
-        inode: InodeId,
-    },
-    Rename {
-        from: String,
-        to: String,
-        inode: InodeId,
-    },
-    Remove {
-        name: String,
-    },
+    Create { name: String, inode: InodeId },
+    Rename { from: String, to: String, inode: InodeId },
+    Remove { name: String },
 }
 
 /// The outcome that the simulation has chosen for a call.
@@ -148,10 +139,7 @@ impl Disk {
         let inode = InodeId(self.next_inode);
         self.next_inode += 1;
         self.inodes.insert(inode, Inode::default());
-        self.change(NameChange::Create {
-            name: name.to_owned(),
-            inode,
-        });
+        self.change(NameChange::Create { name: name.to_owned(), inode });
         Ok(inode)
     }
 
@@ -181,19 +169,13 @@ impl Disk {
 
     pub(super) fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         let inode = self.find(from)?;
-        self.change(NameChange::Rename {
-            from: from.to_owned(),
-            to: to.to_owned(),
-            inode,
-        });
+        self.change(NameChange::Rename { from: from.to_owned(), to: to.to_owned(), inode });
         Ok(())
     }
 
     pub(super) fn remove(&mut self, name: &str) -> io::Result<()> {
         self.find(name)?;
-        self.change(NameChange::Remove {
-            name: name.to_owned(),
-        });
+        self.change(NameChange::Remove { name: name.to_owned() });
         Ok(())
     }
 
@@ -312,11 +294,7 @@ impl Disk {
     }
 
     fn forget_unreachable(&mut self) {
-        let changed = |id: &InodeId| {
-            self.changes
-                .iter()
-                .any(|change| change.inode() == Some(*id))
-        };
+        let changed = |id: &InodeId| self.changes.iter().any(|change| change.inode() == Some(*id));
         let named = |id: &InodeId| {
             let names = self.names.values().chain(self.durable_names.values());
             names.into_iter().any(|named| named == id)

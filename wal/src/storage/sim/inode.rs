@@ -96,17 +96,10 @@ impl Inode {
             };
             let mut disk = Pages::default();
             for sector in bits(u8::MAX) {
-                let newest = if dirty & (1 << sector) == 0 {
-                    &self.durable
-                } else {
-                    &self.cached
-                };
+                let newest = if dirty & (1 << sector) == 0 { &self.durable } else { &self.cached };
                 disk.copy_sector(newest, slice.page, sector);
             }
-            disk.read(
-                offset + slice.done as u64,
-                &mut buf[slice.done..slice.done + slice.bytes],
-            );
+            disk.read(offset + slice.done as u64, &mut buf[slice.done..slice.done + slice.bytes]);
         }
         bytes
     }
@@ -174,10 +167,8 @@ impl Inode {
                 }
             }
         }
-        let (low, high) = (
-            self.durable_len.min(self.cached_len),
-            self.durable_len.max(self.cached_len),
-        );
+        let (low, high) =
+            (self.durable_len.min(self.cached_len), self.durable_len.max(self.cached_len));
         self.durable_len = match rng.below(3) {
             0 => self.durable_len,
             1 => self.cached_len,
@@ -227,9 +218,7 @@ impl Inode {
         let fresh = |page: &u64| {
             *page >= reserved_pages && self.cached.pages_from(*page).next() != Some(*page)
         };
-        let pages = page_slices(offset, bytes)
-            .map(|slice| slice.page)
-            .filter(fresh);
+        let pages = page_slices(offset, bytes).map(|slice| slice.page).filter(fresh);
         pages.count() as u64 * PAGE_BYTES as u64
     }
 
@@ -238,10 +227,7 @@ impl Inode {
             // Stale but valid bytes are the hardest case: an old entry at the expected position.
             Some(donor) => self.durable.copy_sector(&donor.durable, page, sector),
             None => {
-                let noise = rng
-                    .next()
-                    .to_le_bytes()
-                    .repeat(crate::storage::SECTOR_BYTES / 8);
+                let noise = rng.next().to_le_bytes().repeat(crate::storage::SECTOR_BYTES / 8);
                 let at = page * PAGE_BYTES as u64 + u64::from(sector) * noise.len() as u64;
                 self.durable.write(at, &noise);
             }

@@ -54,10 +54,7 @@ pub enum Call {
 
 impl Call {
     fn modifies_disk(self) -> bool {
-        !matches!(
-            self,
-            Call::Open | Call::OpenRead | Call::List | Call::Read | Call::ReadUncached
-        )
+        !matches!(self, Call::Open | Call::OpenRead | Call::List | Call::Read | Call::ReadUncached)
     }
 
     fn is_write(self) -> bool {
@@ -96,9 +93,7 @@ pub struct SimStorage {
 
 impl SimStorage {
     pub fn new(seed: u64) -> SimStorage {
-        SimStorage {
-            disk: Arc::new(Mutex::new(Disk::new(seed))),
-        }
+        SimStorage { disk: Arc::new(Mutex::new(Disk::new(seed))) }
     }
 
     /// Cuts the power and restores it. The seed decides which unsynced data survives. Open files become invalid, and
@@ -176,12 +171,7 @@ impl SimStorage {
 
     fn handle(&self, disk: &mut Disk, inode: InodeId, mode: OpenMode) -> SimFile {
         disk.opened(inode);
-        SimFile {
-            storage: self.clone(),
-            inode,
-            boot: disk.boot(),
-            mode,
-        }
+        SimFile { storage: self.clone(), inode, boot: disk.boot(), mode }
     }
 
     fn open_existing(&self, name: &str, call: Call, mode: OpenMode) -> io::Result<SimFile> {

@@ -26,10 +26,7 @@ pub fn choose(readings: &[ClockReading]) -> Option<Choice> {
     let (time, is_certain) = match readings {
         [] | [_] => return None,
         // Two cannot outvote each other. Elapsed time is better evidence than a wall clock after a reboot.
-        [a, b] => (
-            a.kept.xor(b.kept).unwrap_or(median),
-            agree(estimate(a), estimate(b)),
-        ),
+        [a, b] => (a.kept.xor(b.kept).unwrap_or(median), agree(estimate(a), estimate(b))),
         // The median ignores one wrong clock. It is also held back by a member that has not rebooted, and by whose wall
         // clock too no more time has passed. That member may have been paused, so the result is not certain.
         _ => {
@@ -77,18 +74,11 @@ mod tests {
     }
 
     fn rebooted(wall: u64) -> ClockReading {
-        ClockReading {
-            wall: day(wall),
-            kept: None,
-            is_confirmed: false,
-        }
+        ClockReading { wall: day(wall), kept: None, is_confirmed: false }
     }
 
     fn running(kept: u64, wall: u64) -> ClockReading {
-        ClockReading {
-            kept: Some(day(kept)),
-            ..rebooted(wall)
-        }
+        ClockReading { kept: Some(day(kept)), ..rebooted(wall) }
     }
 
     /// Asserts the choice, in every rotation of the readings.
@@ -97,10 +87,7 @@ mod tests {
         let mut readings = readings.to_vec();
         for _ in 0..readings.len() {
             let choice = choose(&readings).unwrap();
-            assert_eq!(
-                (choice.time, choice.is_certain),
-                (day(expected), is_certain)
-            );
+            assert_eq!((choice.time, choice.is_certain), (day(expected), is_certain));
             readings.rotate_left(1);
         }
     }
@@ -133,16 +120,8 @@ mod tests {
 
     #[test]
     fn a_member_that_saw_no_time_pass_holds_the_others_back_until_its_wall_clock_moves() {
-        assert_chooses(
-            &[rebooted(130), rebooted(130), running(100, 100)],
-            100,
-            false,
-        );
-        assert_chooses(
-            &[rebooted(130), rebooted(130), running(100, 130)],
-            130,
-            true,
-        );
+        assert_chooses(&[rebooted(130), rebooted(130), running(100, 100)], 100, false);
+        assert_chooses(&[rebooted(130), rebooted(130), running(100, 130)], 130, true);
     }
 
     #[test]

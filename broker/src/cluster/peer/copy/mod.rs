@@ -87,10 +87,9 @@ pub async fn next_reply(recv: &mut RecvStream) -> io::Result<Reply> {
 /// space says nothing about that.
 pub fn room_after(reply: &Reply, copy_bytes: u64) -> Option<u64> {
     match *reply {
-        Reply::Copying(CopyStep::NoSpace {
-            needed_bytes,
-            free_bytes,
-        }) if free_bytes < needed_bytes => {
+        Reply::Copying(CopyStep::NoSpace { needed_bytes, free_bytes })
+            if free_bytes < needed_bytes =>
+        {
             Some(copy_bytes.saturating_sub(needed_bytes - free_bytes))
         }
         _ => None,

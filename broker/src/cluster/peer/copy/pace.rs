@@ -23,10 +23,7 @@ pub struct Rate {
 
 impl Rate {
     pub fn new(bytes_per_second: u64) -> Self {
-        Self {
-            bytes_per_second,
-            free_at: Mutex::new(Instant::now()),
-        }
+        Self { bytes_per_second, free_at: Mutex::new(Instant::now()) }
     }
 
     /// Waits until `bytes` may be sent.

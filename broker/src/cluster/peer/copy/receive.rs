@@ -70,11 +70,7 @@ struct Inflow<'a> {
 
 impl Receiver {
     pub fn new(storage: DirStorage, state: watch::Sender<Option<CopyState>>) -> Self {
-        Self {
-            staging: Staging(storage),
-            state,
-            in_use: Arc::default(),
-        }
+        Self { staging: Staging(storage), state, in_use: Arc::default() }
     }
 
     /// Compares an offer with the staged files, and changes none of them.
@@ -86,9 +82,7 @@ impl Receiver {
         let import = spawn_blocking(move || Import::resume(storage, &description)).await??;
         let names = import.file_names();
         if names.len() != header.file_bytes.len() || import.index() != header.last.index {
-            return Err(io::Error::other(
-                "the copy's description does not match its header",
-            ));
+            return Err(io::Error::other("the copy's description does not match its header"));
         }
         let file = |(number, name): (usize, String)| File {
             name,
@@ -100,10 +94,7 @@ impl Receiver {
         let noted = activity.clone();
         let survey = spawn_blocking(move || {
             let stale = staged::survey(&staging, &mut files, &noted)?;
-            let copy = Received {
-                import: Some(import),
-                _in_use: in_use,
-            };
+            let copy = Received { import: Some(import), _in_use: in_use };
             Ok(Plan { files, stale, copy })
         });
         let send = offer.is_resumable().then_some(send);
@@ -118,11 +109,7 @@ impl Receiver {
         source: &str,
     ) -> Result<Received, ReceiveError> {
         let is_resumable = plan.files.iter().any(|file| file.fingerprint.is_some());
-        let mut inflow = Inflow {
-            recv,
-            send: is_resumable.then_some(send),
-            received: 0,
-        };
+        let mut inflow = Inflow { recv, send: is_resumable.then_some(send), received: 0 };
         let transferred = self.transfer(&mut plan, &mut inflow, source).await;
         let needed_bytes = plan.needed_bytes();
         let verified = match transferred {
@@ -280,18 +267,12 @@ impl Receiver {
             Ok(Ok(space)) => space.free_bytes,
             _ => 0,
         };
-        let state = CopyState::NoSpace {
-            needed_bytes,
-            free_bytes,
-        };
+        let state = CopyState::NoSpace { needed_bytes, free_bytes };
         let before = self.state.send_replace(Some(state));
         if !matches!(before, Some(CopyState::NoSpace { .. })) {
             tracing::error!("this member {state}");
         }
-        ReceiveError::NoSpace {
-            needed_bytes,
-            free_bytes,
-        }
+        ReceiveError::NoSpace { needed_bytes, free_bytes }
     }
 }
 

@@ -28,10 +28,7 @@ pub struct Source<'a> {
 
 impl<'a> Source<'a> {
     pub fn new(export: Export<DirStorage>, rate: &'a Rate) -> Self {
-        Self {
-            export: Arc::new(export),
-            rate,
-        }
+        Self { export: Arc::new(export), rate }
     }
 
     /// Adds the files' fingerprints to their header.
@@ -43,10 +40,7 @@ impl<'a> Source<'a> {
                 .map(|(file, bytes)| staged::fingerprint(file, *bytes))
                 .collect::<io::Result<Vec<_>>>()
         });
-        Ok(CopyOffer {
-            header,
-            fingerprints: fingerprints.await??,
-        })
+        Ok(CopyOffer { header, fingerprints: fingerprints.await?? })
     }
 
     /// Returns the size of the files.
@@ -74,19 +68,14 @@ impl<'a> Source<'a> {
         let lengths: Vec<_> = self.export.files.iter().map(|&(_, bytes)| bytes).collect();
         let is_within = starts.iter().zip(&lengths).all(|(start, end)| start <= end);
         if starts.len() != lengths.len() || !is_within {
-            return Err(io::Error::other(
-                "the receiver wants bytes that the copy does not have",
-            ));
+            return Err(io::Error::other("the receiver wants bytes that the copy does not have"));
         }
         let (kept_bytes, total_bytes): (u64, u64) = (starts.iter().sum(), lengths.iter().sum());
         let window = watch::Sender::new(Window::default());
         let mut reading = pin!(async {
             let mut received_bytes = kept_bytes;
             loop {
-                report(CopyState::Receiving {
-                    received_bytes,
-                    total_bytes,
-                });
+                report(CopyState::Receiving { received_bytes, total_bytes });
                 if received_bytes >= total_bytes {
                     return io::Result::Ok(None);
                 }

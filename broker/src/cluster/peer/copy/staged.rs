@@ -120,12 +120,7 @@ impl Part {
             }
             opened => opened?,
         };
-        Ok(Self {
-            staging,
-            handle,
-            written: file.held,
-            file,
-        })
+        Ok(Self { staging, handle, written: file.held, file })
     }
 
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {

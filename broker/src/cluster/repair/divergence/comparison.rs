@@ -64,10 +64,7 @@ impl Comparison {
         for slice in &own.recent {
             let (agreed, others) = (view.agreed_hash(slice), view.differing(slice));
             diverged.extend(
-                agreed
-                    .iter()
-                    .flat_map(|&hash| view.contradicting(slice, hash))
-                    .map(|peer| peer.id),
+                agreed.iter().flat_map(|&hash| view.contradicting(slice, hash)).map(|peer| peer.id),
             );
             let majority = match agreed {
                 Some(hash) if hash == slice.hash => Majority::Own,
@@ -115,17 +112,12 @@ impl View {
             !self.voters.is_empty()
                 && sets.all(|set| set.iter().filter(agrees).count() > set.len() / 2)
         };
-        hashes
-            .iter()
-            .map(|&(_, hash)| hash)
-            .find(|&hash| has_majority(hash))
+        hashes.iter().map(|&(_, hash)| hash).find(|&hash| has_majority(hash))
     }
 
     /// Returns whether this member is the only one of a set of voters that is not among the `diverged`.
     fn is_last_voter(&self, diverged: &BTreeSet<MemberId>) -> bool {
-        self.voters
-            .iter()
-            .any(|set| set.difference(diverged).eq([&self.id]))
+        self.voters.iter().any(|set| set.difference(diverged).eq([&self.id]))
     }
 
     /// Returns the addresses of the members that had another state in a slice.
@@ -156,10 +148,7 @@ mod tests {
             is_first: entry % 2 == 1,
             is_last: entry % 2 != 1,
         };
-        Digests {
-            recent: (1..).zip(hashes).map(slice).collect(),
-            ..Digests::default()
-        }
+        Digests { recent: (1..).zip(hashes).map(slice).collect(), ..Digests::default() }
     }
 
     /// Returns the view of member 0, whose peers are members 1, 2 and so on.
@@ -199,16 +188,9 @@ mod tests {
         assert_eq!(judge(&[&[0, 1, 2]], &[&[], &[]]), agrees);
         assert_eq!(judge(&[&[0, 1, 2]], &[&[8], &[9]]), disputed);
         assert_eq!(judge(&[&[0, 1, 2]], &[&[8], &[]]), disputed);
-        assert_eq!(
-            judge(&[&[0, 1]], &[&[8], &[8]]),
-            disputed,
-            "learners have no say"
-        );
+        assert_eq!(judge(&[&[0, 1]], &[&[8], &[8]]), disputed, "learners have no say");
         assert_eq!(judge(&[&[0, 1, 2, 3, 4]], &[&[8], &[8], &[7]]), disputed);
-        assert_eq!(
-            judge(&[&[0, 1, 2], &[0, 1, 3]], &[&[8], &[8], &[7]]),
-            disputed
-        );
+        assert_eq!(judge(&[&[0, 1, 2], &[0, 1, 3]], &[&[8], &[8], &[7]]), disputed);
         assert_eq!(judge(&[], &[&[8]]), disputed);
     }
 
@@ -238,10 +220,7 @@ mod tests {
         for peer in &mut view.peers {
             peer.digests.recent[0].at = Timestamp(99);
         }
-        assert_eq!(
-            settled(&mut Comparison::default(), &[7], &view),
-            Agreement::default()
-        );
+        assert_eq!(settled(&mut Comparison::default(), &[7], &view), Agreement::default());
     }
 
     #[test]
@@ -251,10 +230,7 @@ mod tests {
             comparison.update(&digests(&[7]), &view(voters, &[&[8], &[]]));
         }
         let found = settled(&mut comparison, &[7], &view(voters, &[&[8], &[7]]));
-        assert_eq!(
-            (found.dispute, found.matches, found.mismatches),
-            (None, 1, 1)
-        );
+        assert_eq!((found.dispute, found.matches, found.mismatches), (None, 1, 1));
     }
 
     #[test]
@@ -263,9 +239,7 @@ mod tests {
         let (own, odd) = ([7; 6], [8, 7, 7, 7, 7, 7]);
         let disputes = [1, 2, 3, 4].map(|slices| {
             let view = view(&[&[0, 1, 2]], &[&odd[..slices], &[]]);
-            settled(&mut comparison, &own[..slices], &view)
-                .dispute
-                .is_some()
+            settled(&mut comparison, &own[..slices], &view).dispute.is_some()
         });
         assert_eq!(disputes, [true, true, true, false]);
     }

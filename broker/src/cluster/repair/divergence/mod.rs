@@ -69,11 +69,7 @@ pub async fn run(node: Arc<Node>) {
             && is_due(&mut logged_at, LOG_INTERVAL)
         {
             let members = others.join(", ");
-            tracing::error!(
-                entry,
-                members,
-                "other members have another state than this one"
-            );
+            tracing::error!(entry, members, "other members have another state than this one");
         }
         let found = comparison.agreement.diverged_at;
         if let Some(entry) = found {

@@ -58,9 +58,7 @@ pub fn faster_successor(leader: &Leader, others: &[Voter]) -> Option<(MemberId, 
     }
     let candidates = others.iter().filter(|it| it.may_lead && it.lag == 0);
     let expected = |voter: &Voter| Some((voter.id, expected_commit(voter, leader, others)?));
-    let best = candidates
-        .filter_map(expected)
-        .min_by_key(|&(_, time)| time);
+    let best = candidates.filter_map(expected).min_by_key(|&(_, time)| time);
     best.filter(|&(_, time)| is_far_worse(leader.commit, time))
 }
 
@@ -86,12 +84,10 @@ pub fn is_outpaced(voter: &Voter, others: &[Voter]) -> bool {
 fn expected_commit(candidate: &Voter, leader: &Leader, others: &[Voter]) -> Option<Duration> {
     let followers = others.iter().filter(|voter| voter.id != candidate.id);
     // Whatever slows the leader may slow it as a follower too.
-    let stores = followers
-        .map(|voter| (voter.id, voter.store))
-        .chain([(leader.id, Some(leader.commit))]);
-    let mut replies: Vec<_> = stores
-        .filter_map(|(id, store)| Some(store? + *candidate.round_trips.get(&id)?))
-        .collect();
+    let stores =
+        followers.map(|voter| (voter.id, voter.store)).chain([(leader.id, Some(leader.commit))]);
+    let mut replies: Vec<_> =
+        stores.filter_map(|(id, store)| Some(store? + *candidate.round_trips.get(&id)?)).collect();
     replies.sort_unstable();
     let needed = others.len().div_ceil(2);
     Some(own_share(candidate)?.max(*replies.get(needed - 1)?))
@@ -129,12 +125,7 @@ mod tests {
     }
 
     fn leader(commit_ms: u32) -> Leader {
-        Leader {
-            id: MemberId(0),
-            commit: commit_ms * MS,
-            write: MS,
-            inherited: None,
-        }
+        Leader { id: MemberId(0), commit: commit_ms * MS, write: MS, inherited: None }
     }
 
     fn successor(leader: Leader, others: &[Voter]) -> Option<u64> {

@@ -119,12 +119,7 @@ impl Latencies {
 
     /// Returns the measurements of this leader after a stall of this `length`, of which its own disk is not the cause.
     pub fn stalled_leader(&self, id: MemberId, length: Duration) -> Leader {
-        Leader {
-            id,
-            commit: length,
-            write: Duration::ZERO,
-            inherited: self.0.lock().inherited,
-        }
+        Leader { id, commit: length, write: Duration::ZERO, inherited: self.0.lock().inherited }
     }
 
     pub fn choose(&self, mut leader: Leader, others: &[Voter]) -> Option<Faster> {
@@ -137,11 +132,7 @@ impl Latencies {
         drop(state);
         tracing::trace!(?leader, ?others, "looking for a faster leader");
         let (successor, expected) = choice::faster_successor(&leader, others)?;
-        Some(Faster {
-            successor,
-            commit: leader.commit,
-            expected,
-        })
+        Some(Faster { successor, commit: leader.commit, expected })
     }
 
     pub fn recent_handover(&self) -> Option<SlowHandover> {

@@ -32,19 +32,11 @@ pub(crate) async fn run(mut request: ApiRequest) -> Handled {
         AckAndPublishResult::Done { runs, is_resent } => {
             let results = encoded.outputs.results(&runs).ok_or_else(outcome_unknown)?;
             let results = encoded.tops.iter().map(|index| results[*index]);
-            let messages = results.map(|(offset, duplicate)| PublishedOutput {
-                offset: offset.0,
-                duplicate,
-            });
-            ok(&AckedAndPublished {
-                messages: messages.collect(),
-                resent: is_resent,
-            })
+            let messages =
+                results.map(|(offset, duplicate)| PublishedOutput { offset: offset.0, duplicate });
+            ok(&AckedAndPublished { messages: messages.collect(), resent: is_resent })
         }
-        AckAndPublishResult::LeaseLost {
-            state,
-            may_be_forgotten,
-        } => {
+        AckAndPublishResult::LeaseLost { state, may_be_forgotten } => {
             let earlier = match may_be_forgotten {
                 true => "; if you have sent it before, the earlier request may have succeeded",
                 false => "",
@@ -66,8 +58,5 @@ fn read(request: &mut ApiRequest) -> Result<(AckLease, Flattened), Refusal> {
     let mut reader = TreeReader::default();
     let output = |(index, item)| reader.read(Fields::of(item, Source::Item(index))?, 0);
     let outputs: Result<Vec<_>, WireError> = messages.into_iter().enumerate().map(output).collect();
-    Ok((
-        AckLease::Receipt(receipt, consume::result_report(given.result)),
-        Flattened::new(outputs?),
-    ))
+    Ok((AckLease::Receipt(receipt, consume::result_report(given.result)), Flattened::new(outputs?)))
 }

@@ -25,12 +25,7 @@ pub(super) const RESULT_BYTES_MAX: usize = 256;
 pub(super) const SUCCESS_BYTES: usize = 24;
 
 pub(crate) async fn take(mut request: ApiRequest) -> Handled {
-    let given::Take {
-        count,
-        wait_ms,
-        lease_ms,
-        consumer,
-    } = request.read()?;
+    let given::Take { count, wait_ms, lease_ms, consumer } = request.read()?;
     let (topic, subscription) = request.names();
     let take = Take {
         topic,
@@ -51,21 +46,10 @@ pub(crate) async fn take(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn settle(mut request: ApiRequest) -> Handled {
-    let Settlements {
-        consumer,
-        settlements,
-        reports,
-        saves,
-        malformed,
-    } = offload::convert(request.body.len(), || read_settlements(&mut request)).await?;
-    let error_bytes: usize = malformed
-        .iter()
-        .flatten()
-        .map(|error| 2 * error.message.len())
-        .sum();
-    request
-        .reserve_response(malformed.len() * RESULT_BYTES_MAX + error_bytes)
-        .await?;
+    let Settlements { consumer, settlements, reports, saves, malformed } =
+        offload::convert(request.body.len(), || read_settlements(&mut request)).await?;
+    let error_bytes: usize = malformed.iter().flatten().map(|error| 2 * error.message.len()).sum();
+    request.reserve_response(malformed.len() * RESULT_BYTES_MAX + error_bytes).await?;
     // The settlements stay in the shard's inbox if the client leaves, so a task keeps the request and its permits.
     let settling = request.context.tasks.clone().spawn(async move {
         if !saves.is_empty() {
@@ -146,10 +130,9 @@ pub(super) fn read_settlement(
     let item = given::Settlement::read(fields)?;
     let report = match item.outcome {
         Outcome::Ack => result_report(ResultFields::read(fields)?),
-        Outcome::Nack(_) | Outcome::Reject(_) => StackField::read(fields)?
-            .stack
-            .filter(|it| !it.is_empty())
-            .map(Report::Stack),
+        Outcome::Nack(_) | Outcome::Reject(_) => {
+            StackField::read(fields)?.stack.filter(|it| !it.is_empty()).map(Report::Stack)
+        }
         Outcome::Extend(_) => ProgressField::read(fields)?.progress.map(Report::Progress),
         Outcome::Release(_) | Outcome::GiveBack => None,
     };
@@ -158,10 +141,7 @@ pub(super) fn read_settlement(
 }
 
 pub(super) fn result_report(given: ResultFields) -> Option<Report> {
-    given
-        .result
-        .map(Report::Result)
-        .or(given.result_error.map(Report::ResultError))
+    given.result.map(Report::Result).or(given.result_error.map(Report::ResultError))
 }
 
 pub(super) fn settlement(outcome: Outcome) -> Settlement {
@@ -186,35 +166,21 @@ pub(super) fn settlement(outcome: Outcome) -> Settlement {
 pub(super) fn result(result: Result<(), NotSettled>) -> SettlementResult {
     let (code, text, state) = match result {
         Ok(()) => {
-            return SettlementResult {
-                settled: true,
-                state: None,
-                error: None,
-            };
+            return SettlementResult { settled: true, state: None, error: None };
         }
-        Err(NotSettled::InvalidReceipt) => (
-            ErrorCode::Malformed,
-            "this is not a receipt of this subscription",
-            None,
-        ),
-        Err(NotSettled::LeaseLost(state)) => (
-            ErrorCode::LeaseLost,
-            "the lease had already ended",
-            Some(state),
-        ),
-        Err(NotSettled::TooLong) => (
-            ErrorCode::LimitReached,
-            "a lease cannot last more than 12h from the take",
-            None,
-        ),
+        Err(NotSettled::InvalidReceipt) => {
+            (ErrorCode::Malformed, "this is not a receipt of this subscription", None)
+        }
+        Err(NotSettled::LeaseLost(state)) => {
+            (ErrorCode::LeaseLost, "the lease had already ended", Some(state))
+        }
+        Err(NotSettled::TooLong) => {
+            (ErrorCode::LimitReached, "a lease cannot last more than 12h from the take", None)
+        }
     };
     failure(WireError::new(code, text), state)
 }
 
 pub(super) fn failure(error: WireError, state: Option<MessageState>) -> SettlementResult {
-    SettlementResult {
-        settled: false,
-        state: Some(state.map(Word)),
-        error: Some(error.into()),
-    }
+    SettlementResult { settled: false, state: Some(state.map(Word)), error: Some(error.into()) }
 }

@@ -36,22 +36,13 @@ type Batch = Result<(String, Vec<Message>), WireError>;
 
 pub(crate) async fn single(mut request: ApiRequest) -> Handled {
     let query::Publish { options, header } = request.query()?;
-    let mut message = with_options(
-        options,
-        Vec::new(),
-        request.idempotency_key.take(),
-        &request.url,
-    )?;
+    let mut message =
+        with_options(options, Vec::new(), request.idempotency_key.take(), &request.url)?;
     for header in header.unwrap_or_default() {
         let Some((name, value)) = header.split_once('=') else {
-            return Err(request
-                .url
-                .invalid("header", "must have the form NAME=VALUE")
-                .into());
+            return Err(request.url.invalid("header", "must have the form NAME=VALUE").into());
         };
-        message
-            .headers
-            .push((name.to_owned(), value.to_owned().into()));
+        message.headers.push((name.to_owned(), value.to_owned().into()));
     }
     message = coalesced(message, &request.query()?, &request.url)?;
     message.payload = request.body;
@@ -75,13 +66,9 @@ pub(crate) async fn batch(mut request: ApiRequest) -> Handled {
         return Err(Refusal::malformed("the batch has no messages"));
     }
     // The added keys exist twice: in the messages, and in their encoding.
-    let key_bytes = request
-        .idempotency_key
-        .as_ref()
-        .map_or(0, |key| 2 * (key.len() + KEY_OVERHEAD_BYTES));
-    request
-        .reserve_response(messages.len() * (STORED_BYTES_MAX + key_bytes))
-        .await?;
+    let key_bytes =
+        request.idempotency_key.as_ref().map_or(0, |key| 2 * (key.len() + KEY_OVERHEAD_BYTES));
+    request.reserve_response(messages.len() * (STORED_BYTES_MAX + key_bytes)).await?;
     let query::PublishBatch { unique } = request.query()?;
     if let Some(key) = claimed_key(None, request.idempotency_key.take(), unique, &request.url)? {
         for (index, message) in (0..).zip(&mut messages) {
@@ -125,11 +112,7 @@ pub(crate) async fn batches(mut request: ApiRequest) -> Handled {
     request.reserve_response(overhead_bytes + bytes).await?;
     add_trace(&mut request, messages.into_iter(), MESSAGE_BYTES_MAX);
     // All are submitted before any is awaited, so that they can share a commit.
-    let running = Vec::from_iter(
-        batches
-            .into_iter()
-            .map(|batch| publish_batch(&request, batch)),
-    );
+    let running = Vec::from_iter(batches.into_iter().map(|batch| publish_batch(&request, batch)));
     let results = join_all(running).await;
     ok_direct(&direct::batches(&results), bytes)
 }
@@ -158,14 +141,8 @@ fn read_batches(request: &mut ApiRequest) -> Result<Vec<Batch>, Refusal> {
     let batches = Vec::from_iter(batches.into_iter().map(|it| read_batch(it?)));
     // A topic's second batch could overtake its first, or be stored without it.
     let mut seen = HashSet::with_capacity(batches.len());
-    if let Some((topic, _)) = batches
-        .iter()
-        .flatten()
-        .find(|(topic, _)| !seen.insert(topic))
-    {
-        return Err(Refusal::malformed(format!(
-            "the topic {topic:?} is listed twice"
-        )));
+    if let Some((topic, _)) = batches.iter().flatten().find(|(topic, _)| !seen.insert(topic)) {
+        return Err(Refusal::malformed(format!("the topic {topic:?} is listed twice")));
     }
     Ok(batches)
 }
@@ -205,11 +182,7 @@ pub(super) fn add_trace<'a>(
 
 /// Checks a message of a batch. `fields` are those it was read from, and name the item in an error.
 pub(super) fn message(given: internal::NewMessage, fields: &Fields) -> Result<Message, WireError> {
-    let NewMessage {
-        options,
-        payload,
-        headers,
-    } = given.message;
+    let NewMessage { options, payload, headers } = given.message;
     let mut message = with_options(options, headers.unwrap_or_default(), None, fields)?;
     let problem = "is missing; give it, or give \"payload_base64\"";
     message.payload = payload.ok_or_else(|| fields.invalid("payload", problem))?;
@@ -280,10 +253,10 @@ fn claimed_key(
     fields: &Fields,
 ) -> Result<Option<Bytes>, WireError> {
     match (key, header_key) {
-        (Some(_), Some(_)) => Err(fields.invalid(
-            "idempotency_key",
-            "cannot be combined with the Idempotency-Key header",
-        )),
+        (Some(_), Some(_)) => {
+            Err(fields
+                .invalid("idempotency_key", "cannot be combined with the Idempotency-Key header"))
+        }
         (Some(key), None) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) => Err(fields
             .invalid(
                 "idempotency_key",

@@ -42,10 +42,7 @@ pub(super) async fn settle(
     let response = service::exchange(&request.context, &request.caller, all).await?;
     // On this route, a path that names nothing fails the whole request.
     let is_of_path = |it: &WireError| {
-        matches!(
-            it.code,
-            ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription
-        )
+        matches!(it.code, ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription)
     };
     let results = response.settled.into_iter().map(|result| match result {
         Err(error) if is_of_path(&error) => Err(error),

@@ -53,9 +53,7 @@ pub(crate) async fn settle(mut request: ApiRequest) -> Handled {
     if let Some(sequence) = cancel {
         service::cancel(&request.context, &request.caller, sequence);
     }
-    request
-        .reserve_response(settle.settlements.len() * consume::RESULT_BYTES_MAX)
-        .await?;
+    request.reserve_response(settle.settlements.len() * consume::RESULT_BYTES_MAX).await?;
     settle.memory = request.permits.take_body();
     let response = service::exchange(&request.context, &request.caller, settle).await?;
     consume::respond_settled(&results(response.settled))
@@ -82,10 +80,7 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
             );
             return Err(WireError::new(ErrorCode::TooLarge, text));
         }
-        let choice = TaskChoice {
-            worker: worker.clone(),
-            except: except.into_iter().collect(),
-        };
+        let choice = TaskChoice { worker: worker.clone(), except: except.into_iter().collect() };
         Ok(Want {
             choice: Some(choice)
                 .filter(|it| take.sequence.is_some() || *it != TaskChoice::default()),
@@ -97,13 +92,8 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
     let wants = take.subscriptions.enumerate().map(want);
     let wants = wants.collect::<Result<Vec<_>, WireError>>()?;
     let mut seen = HashSet::with_capacity(wants.len());
-    if let Some(Target {
-        topic,
-        subscription,
-    }) = wants
-        .iter()
-        .map(|want| &want.target)
-        .find(|it| !seen.insert(*it))
+    if let Some(Target { topic, subscription }) =
+        wants.iter().map(|want| &want.target).find(|it| !seen.insert(*it))
     {
         let text = format!("the subscription {subscription:?} of topic {topic:?} is listed twice");
         return Err(Refusal::malformed(text));
@@ -116,10 +106,7 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
         handler_reports,
         saves,
         wants,
-        budget: Some(Budget {
-            count: take.count,
-            suspects: take.suspects,
-        }),
+        budget: Some(Budget { count: take.count, suspects: take.suspects }),
         sequence: sequence(take.worker, take.sequence, take.received)?,
         is_crowded: request.permits.is_crowded(),
         memory: request.permits.take_body(),
@@ -137,10 +124,7 @@ fn read_settle(request: &mut ApiRequest) -> Result<(service::Request, Option<Seq
         saves,
         ..Default::default()
     };
-    Ok((
-        settle,
-        sequence(given.worker, given.cancel, given.received)?,
-    ))
+    Ok((settle, sequence(given.worker, given.cancel, given.received)?))
 }
 
 fn sequence(
@@ -150,11 +134,7 @@ fn sequence(
 ) -> Result<Option<Sequence>, Refusal> {
     match (worker, number) {
         (_, None) => Ok(None),
-        (Some(worker), Some(number)) => Ok(Some(Sequence {
-            worker,
-            number,
-            received,
-        })),
+        (Some(worker), Some(number)) => Ok(Some(Sequence { worker, number, received })),
         (None, Some(_)) => Err(Refusal::malformed(
             "the field \"worker\" is missing; the number of a take needs it",
         )),

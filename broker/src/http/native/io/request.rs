@@ -81,9 +81,7 @@ impl ApiRequest {
             } else {
                 continue;
             };
-            return Err(Fields::new(values, Source::Url)
-                .invalid(&parameter, problem)
-                .into());
+            return Err(Fields::new(values, Source::Url).invalid(&parameter, problem).into());
         }
         let mut request = Self {
             context: received.context,
@@ -109,12 +107,10 @@ impl ApiRequest {
     }
 
     pub(crate) fn object_with(&mut self, verbatim: Verbatim) -> Result<Fields, Refusal> {
-        Ok(
-            match body::parse(std::mem::take(&mut self.body), verbatim)? {
-                Some(value) => Fields::of_unread(value, Source::Body)?,
-                None => Fields::new(Map::new(), Source::Body),
-            },
-        )
+        Ok(match body::parse(std::mem::take(&mut self.body), verbatim)? {
+            Some(value) => Fields::of_unread(value, Source::Body)?,
+            None => Fields::new(Map::new(), Source::Body),
+        })
     }
 
     /// Takes the body as a request of this type, and refuses unknown fields.
@@ -143,9 +139,7 @@ impl ApiRequest {
     ) -> Result<impl ExactSizeIterator<Item = Result<T, WireError>> + use<T>, Refusal> {
         let value = body::parse(std::mem::take(&mut self.body), verbatim)?;
         let Some(items) = value.and_then(Unread::into_items) else {
-            return Err(Refusal::malformed(
-                "the body must be a JSON array of objects",
-            ));
+            return Err(Refusal::malformed("the body must be a JSON array of objects"));
         };
         if items.len() > BATCH_MAX as usize {
             let count = items.len();
@@ -173,10 +167,7 @@ impl ApiRequest {
     /// Returns the subscription, for a command.
     pub(crate) fn target(&self) -> Target {
         let (topic, subscription) = self.names();
-        Target {
-            topic,
-            subscription,
-        }
+        Target { topic, subscription }
     }
 
     /// Runs a command, and keeps the memory of its reply for the response in place of that of any earlier reply.
@@ -189,15 +180,12 @@ impl ApiRequest {
 
     /// Reserves memory for a response of up to `bytes`.
     pub(crate) async fn reserve_response(&self, bytes: usize) -> Result<(), WireError> {
-        self.permits
-            .reserve_response(&self.context.memory, &self.caller.share, bytes)
-            .await
+        self.permits.reserve_response(&self.context.memory, &self.caller.share, bytes).await
     }
 
     /// Reserves `bytes` more for optional work. Returns false if they are not free now.
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
-        self.permits
-            .try_reserve(&self.context.memory, &self.caller.share, bytes)
+        self.permits.try_reserve(&self.context.memory, &self.caller.share, bytes)
     }
 
     /// Runs a command, or only previews it if the URL asks for that. A preview has no reply.
@@ -206,10 +194,7 @@ impl ApiRequest {
         command: C,
     ) -> Result<(Option<C::Reply>, Effects), Refusal> {
         if self.query::<query::Preview>()?.preview {
-            return Ok((
-                None,
-                admin::preview(&self.context, &self.caller, command).await?,
-            ));
+            return Ok((None, admin::preview(&self.context, &self.caller, command).await?));
         }
         let reply = self.run(command).await?;
         Ok((Some(reply.value), reply.effects))

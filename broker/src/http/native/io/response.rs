@@ -38,14 +38,8 @@ impl Reply {
         // A browser must neither guess that a payload is HTML, nor keep one or a token in its cache.
         let common = [
             (CONTENT_TYPE, HeaderValue::from_static(self.content_type)),
-            (
-                X_CONTENT_TYPE_OPTIONS,
-                const { HeaderValue::from_static("nosniff") },
-            ),
-            (
-                CACHE_CONTROL,
-                const { HeaderValue::from_static("no-store") },
-            ),
+            (X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") }),
+            (CACHE_CONTROL, const { HeaderValue::from_static("no-store") }),
         ];
         for (name, value) in common.into_iter().chain(self.header) {
             headers.insert(name, value);
@@ -64,8 +58,7 @@ pub(crate) fn ok(body: &impl Serialize) -> Handled {
 pub(crate) fn ok_direct(body: &impl Serialize, expected_bytes: usize) -> Handled {
     let mut text = Text(SmallVec::with_capacity(expected_bytes));
     let mut serializer = serde_json::Serializer::with_formatter(&mut text, VerbatimJson);
-    body.serialize(&mut serializer)
-        .expect("a response has only string keys");
+    body.serialize(&mut serializer).expect("a response has only string keys");
     text.0.push(b'\n');
     let bytes = match text.0.spilled() {
         true => text.0.into_vec(),
@@ -105,40 +98,22 @@ impl Formatter for VerbatimJson {
 
 /// Responds with JSON that is already text.
 pub(crate) fn ok_text(json: String) -> Handled {
-    Ok(respond_with(
-        StatusCode::OK,
-        "application/json",
-        (json + "\n").into(),
-    ))
+    Ok(respond_with(StatusCode::OK, "application/json", (json + "\n").into()))
 }
 
 /// Responds to a take that ends without messages.
 pub(in crate::http) fn nothing_taken() -> Response<Bytes> {
     let reply = respond(
         StatusCode::OK,
-        &Taken {
-            messages: Vec::new(),
-            lease_ms: None,
-            processing_timeout_ms: None,
-        },
+        &Taken { messages: Vec::new(), lease_ms: None, processing_timeout_ms: None },
     );
     reply.into_response(HeaderMap::new())
 }
 
 /// Responds to a `PUT` with `object`, and says whether the request has created it.
 pub(crate) fn created(object: impl Serialize, is_new: bool) -> Handled {
-    let status = if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    Ok(respond(
-        status,
-        &Created {
-            object,
-            created: is_new,
-        },
-    ))
+    let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
+    Ok(respond(status, &Created { object, created: is_new }))
 }
 
 /// Responds to a `PUT` of a topic or subscription that exists. It succeeds only if creating it with `change` gives the same
@@ -167,13 +142,8 @@ pub(crate) fn page(items: impl Iterator<Item: Serialize>, next: Option<String>) 
 
 /// Responds with one page of JSON lines. `next` is as for [`page`].
 pub(crate) fn lines(items: impl Iterator<Item: Serialize>, next: Option<String>) -> Handled {
-    let body: String = items
-        .map(|item| json::value(&item).to_string() + "\n")
-        .collect();
-    with_next(
-        respond_with(StatusCode::OK, "application/x-ndjson", body.into()),
-        next,
-    )
+    let body: String = items.map(|item| json::value(&item).to_string() + "\n").collect();
+    with_next(respond_with(StatusCode::OK, "application/x-ndjson", body.into()), next)
 }
 
 fn with_next(reply: Reply, next: Option<String>) -> Handled {
@@ -214,10 +184,5 @@ fn respond_json(status: StatusCode, body: &Value) -> Reply {
 
 fn respond_with(status: StatusCode, content_type: &'static str, mut bytes: Vec<u8>) -> Reply {
     bytes.shrink_to_fit();
-    Reply {
-        status,
-        content_type,
-        header: None,
-        body: bytes.into(),
-    }
+    Reply { status, content_type, header: None, body: bytes.into() }
 }

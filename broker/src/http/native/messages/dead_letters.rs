@@ -41,13 +41,7 @@ pub(crate) async fn export(mut request: ApiRequest) -> Handled {
 pub(crate) async fn show(mut request: ApiRequest) -> Handled {
     let (topic, subscription) = request.names();
     let from = Offset(request.path_number("offset")?);
-    let call = FindDeadLetters {
-        topic,
-        subscription,
-        selection: Selection::all(),
-        from,
-        limit: 1,
-    };
+    let call = FindDeadLetters { topic, subscription, selection: Selection::all(), from, limit: 1 };
     let found = request.run(FindDeadLettersWithIds::from(call)).await?;
     let respond = || {
         let letter = letters(&found).find(|one| one.common.offset == from.0);
@@ -63,12 +57,7 @@ pub(crate) async fn groups(mut request: ApiRequest) -> Handled {
     let (topic, subscription) = request.names();
     let from = Offset(request.query::<query::Start>()?.from);
     let selection = selection_in_url(&mut request)?;
-    let of = GroupDeadLetters {
-        topic,
-        subscription,
-        selection,
-        from,
-    };
+    let of = GroupDeadLetters { topic, subscription, selection, from };
     let counted = match request.query::<query::Groups>()?.by.unwrap_or_default() {
         query::Grouping::Text => request.run(of).await?,
         query::Grouping::Shape => request.run(GroupDeadLetterShapes { of }).await?,
@@ -77,12 +66,7 @@ pub(crate) async fn groups(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn resend(mut request: ApiRequest) -> Handled {
-    let Resend {
-        payload,
-        key,
-        headers,
-        target,
-    } = request.read_with_payloads(1)?;
+    let Resend { payload, key, headers, target } = request.read_with_payloads(1)?;
     let mut replacement = Replacement::new();
     (replacement.key, replacement.headers, replacement.payload) = (key, headers, payload);
     let (topic, subscription) = request.names();
@@ -96,9 +80,7 @@ pub(crate) async fn resend(mut request: ApiRequest) -> Handled {
             target: target.unwrap_or_default(),
         })
         .await?;
-    ok(&Resent {
-        offset: resent.offset.0,
-    })
+    ok(&Resent { offset: resent.offset.0 })
 }
 
 fn selection_in_url(request: &mut ApiRequest) -> Result<Selection, Refusal> {
@@ -122,26 +104,15 @@ async fn find(
             conditions[name] = rfc3339(time).into();
         }
     }
-    let call = FindDeadLetters {
-        topic,
-        subscription,
-        selection,
-        from,
-        limit,
-    };
+    let call = FindDeadLetters { topic, subscription, selection, from, limit };
     let page = request.run(FindDeadLettersWithIds::from(call)).await?;
     let next = page.found.next.map(|next| {
         let mut query = form_urlencoded::Serializer::new(format!("from={next}"));
         for (name, value) in conditions.as_object().into_iter().flatten() {
-            for value in value
-                .as_array()
-                .map_or(std::slice::from_ref(value), Vec::as_slice)
-            {
+            for value in value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice) {
                 query.append_pair(
                     name,
-                    &value
-                        .as_str()
-                        .map_or_else(|| value.to_string(), str::to_owned),
+                    &value.as_str().map_or_else(|| value.to_string(), str::to_owned),
                 );
             }
         }
@@ -152,13 +123,11 @@ async fn find(
 
 fn letters(page: &DeadLettersWithIds) -> impl Iterator<Item = DeadLetter<'_>> {
     let with_ids = page.found.letters.iter().zip(&page.ids);
-    with_ids
-        .zip(&page.outage_failures)
-        .map(|((details, id), outage)| {
-            let mut letter = DeadLetter::new(details, id, outage.as_ref());
-            letter.common.content.limit_escapes();
-            letter
-        })
+    with_ids.zip(&page.outage_failures).map(|((details, id), outage)| {
+        let mut letter = DeadLetter::new(details, id, outage.as_ref());
+        letter.common.content.limit_escapes();
+        letter
+    })
 }
 
 fn message_bytes(page: &DeadLettersWithIds) -> usize {
@@ -173,18 +142,11 @@ pub(crate) async fn redrive(mut request: ApiRequest) -> Handled {
     given.period.narrow(&mut bulk_action.selection);
     let warnings = bulk_action.selection.filter.warnings();
     let started = request.run(command::Redrive { bulk_action }).await?;
-    ok(&Redrive::from(
-        BulkAction::from(&*started).with_warnings(warnings),
-    ))
+    ok(&Redrive::from(BulkAction::from(&*started).with_warnings(warnings)))
 }
 
 pub(crate) async fn purge(mut request: ApiRequest) -> Handled {
-    let DeadLetterFilter {
-        offsets,
-        selection,
-        period,
-        limit,
-    } = request.read()?;
+    let DeadLetterFilter { offsets, selection, period, limit } = request.read()?;
     let mut selection = Selection::try_from(selection)?;
     selection.offsets = named_offsets(offsets)?;
     period.narrow(&mut selection);
@@ -192,12 +154,8 @@ pub(crate) async fn purge(mut request: ApiRequest) -> Handled {
     let change: Change<DeadLetterPurgeCounts> = match selection.to_dead_filter(limit) {
         Some(filter) => request.change(PurgeDeadLetters { at, filter }).await?,
         None => {
-            let mut bulk_action = BulkEdit::new(
-                &at.topic,
-                Some(&at.subscription),
-                EditAction::Purge,
-                selection,
-            );
+            let mut bulk_action =
+                BulkEdit::new(&at.topic, Some(&at.subscription), EditAction::Purge, selection);
             bulk_action.limit = limit;
             purge_matches(&mut request, bulk_action).await?
         }
@@ -217,10 +175,7 @@ async fn purge_matches(
     }
     let (mut next, limit) = (Some(Offset(0)), bulk_action.limit.unwrap_or(u64::MAX));
     while let Some(from) = next.filter(|_| impact.removed < limit) {
-        let count = CountMatches {
-            job: bulk_action.clone(),
-            from,
-        };
+        let count = CountMatches { job: bulk_action.clone(), from };
         let part = request.run(count).await?;
         (impact.removed, next) = (limit.min(impact.removed + part.matched), part.next);
     }
@@ -228,16 +183,8 @@ async fn purge_matches(
 }
 
 pub(crate) async fn list_redrives(mut request: ApiRequest) -> Handled {
-    let query::Jobs {
-        topic,
-        subscription,
-    } = request.query()?;
-    let list = request
-        .run(ListRedrives {
-            topic,
-            subscription,
-        })
-        .await?;
+    let query::Jobs { topic, subscription } = request.query()?;
+    let list = request.run(ListRedrives { topic, subscription }).await?;
     page(list.jobs.iter().map(ListedRedrive::from), None)
 }
 

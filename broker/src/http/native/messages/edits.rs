@@ -32,9 +32,7 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
     let bytes = found.messages.iter().map(|one| one.message.len()).sum();
     let respond = || {
         let mut messages: Vec<_> = found.messages.iter().map(ListedMessage::from).collect();
-        messages
-            .iter_mut()
-            .for_each(|one| one.common.content.limit_escapes());
+        messages.iter_mut().for_each(|one| one.common.content.limit_escapes());
         let next = found.next.map(|offset| offset.0);
         ok(&MessagePage { messages, next })
     };
@@ -42,11 +40,7 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn edit(mut request: ApiRequest) -> Handled {
-    let MessageEdit {
-        action,
-        offsets,
-        arguments,
-    } = request.read()?;
+    let MessageEdit { action, offsets, arguments } = request.read()?;
     let query::Preview { preview } = request.query()?;
     let call = EditMessages {
         topic: request.topic.clone(),
@@ -77,31 +71,19 @@ pub(crate) async fn start_on_dead_letters(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn list_bulk_actions(mut request: ApiRequest) -> Handled {
-    let query::Jobs {
-        topic,
-        subscription,
-    } = request.query()?;
-    let list = request
-        .run(ListBulkActions {
-            topic,
-            subscription,
-        })
-        .await?;
+    let query::Jobs { topic, subscription } = request.query()?;
+    let list = request.run(ListBulkActions { topic, subscription }).await?;
     page(list.jobs.iter().map(BulkAction::from), None)
 }
 
 pub(crate) async fn show_bulk_action(mut request: ApiRequest) -> Handled {
     let bulk_action = request.path_number("job")?;
-    ok(&BulkAction::from(
-        &*request.run(ShowBulkAction { job: bulk_action }).await?,
-    ))
+    ok(&BulkAction::from(&*request.run(ShowBulkAction { job: bulk_action }).await?))
 }
 
 pub(crate) async fn cancel_bulk_action(mut request: ApiRequest) -> Handled {
     let bulk_action = request.path_number("job")?;
-    ok(&BulkAction::from(
-        &*request.run(CancelBulkAction { job: bulk_action }).await?,
-    ))
+    ok(&BulkAction::from(&*request.run(CancelBulkAction { job: bulk_action }).await?))
 }
 
 /// Returns the bulk action that a request describes.
@@ -112,10 +94,7 @@ pub(super) fn bulk_action_of(
     options: JobOptions,
     rate_per_day: Option<u64>,
 ) -> Result<BulkEdit, Refusal> {
-    let (edit, selection) = (
-        options.arguments.edit(action),
-        options.selection.try_into()?,
-    );
+    let (edit, selection) = (options.arguments.edit(action), options.selection.try_into()?);
     let mut bulk_action = BulkEdit::new(&request.topic, subscription(request), edit, selection);
     (bulk_action.limit, bulk_action.selection.offsets) = (options.limit, named_offsets(offsets)?);
     if let Some(rate) = rate_per_day {
@@ -138,16 +117,8 @@ async fn start_bulk_action(mut request: ApiRequest, bulk_action: BulkEdit) -> Ha
     warnings.extend(due_warning(&bulk_action.edit));
     let from = Offset(request.query::<query::Start>()?.from);
     if request.query::<query::Preview>()?.preview {
-        let count = request
-            .run(CountMatches {
-                job: bulk_action,
-                from,
-            })
-            .await?;
-        return ok(&JobStart::Preview(JobPreview {
-            warnings,
-            ..JobPreview::from(&*count)
-        }));
+        let count = request.run(CountMatches { job: bulk_action, from }).await?;
+        return ok(&JobStart::Preview(JobPreview { warnings, ..JobPreview::from(&*count) }));
     }
     if from != Offset(0) {
         let problem = "only continues a preview; a bulk action covers all offsets";

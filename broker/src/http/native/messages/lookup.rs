@@ -41,11 +41,7 @@ pub(crate) async fn states(mut request: ApiRequest) -> Handled {
         }
     }
     // A malformed item ends the wait, as any other refusal does.
-    let wait_ms = if outcomes.is_empty() {
-        given.wait_ms
-    } else {
-        0
-    };
+    let wait_ms = if outcomes.is_empty() { given.wait_ms } else { 0 };
     let asked = lookup::Request {
         lookups,
         wait: (given.wait_ms > 0).then_some(Duration::from_millis(wait_ms)),
@@ -83,10 +79,7 @@ fn room_of(request: &ApiRequest) -> Room {
 }
 
 fn result_text((index, outcome): (usize, Outcome)) -> String {
-    let mut result = LookupResult {
-        index,
-        ..LookupResult::default()
-    };
+    let mut result = LookupResult { index, ..LookupResult::default() };
     let mut explanation = None;
     match &outcome {
         Outcome::Found(found) => {
@@ -129,9 +122,5 @@ fn lookup_of(query: SoughtMessage) -> Result<Lookup, Refusal> {
     };
     let topic = query.topic.map(|it| checked_name(&it, name::check_topic));
     let subscription = (query.subscription).map(|it| checked_name(&it, name::check_subscription));
-    Ok(Lookup {
-        name,
-        topic: topic.transpose()?,
-        subscription: subscription.transpose()?,
-    })
+    Ok(Lookup { name, topic: topic.transpose()?, subscription: subscription.transpose()? })
 }

@@ -59,15 +59,9 @@ pub(crate) async fn update(mut request: ApiRequest) -> Handled {
     let mut fields = request.object()?;
     let (at, change) = (request.target(), fields.change()?);
     fields.finish()?;
-    let (updated, effects) = request
-        .run_or_preview(UpdateSubscription { at, change })
-        .await?;
+    let (updated, effects) = request.run_or_preview(UpdateSubscription { at, change }).await?;
     let subscription = updated.as_ref().map(|one| Subscription::from(&one.view));
-    ok(&Update::new(
-        subscription,
-        &effects.impact,
-        effects.warnings,
-    ))
+    ok(&Update::new(subscription, &effects.impact, effects.warnings))
 }
 
 pub(crate) async fn delete(mut request: ApiRequest) -> Handled {
@@ -106,13 +100,7 @@ pub(crate) async fn seek(mut request: ApiRequest) -> Handled {
 pub(crate) async fn ready(mut request: ApiRequest) -> Handled {
     let (topic, subscription) = request.names();
     let from = Offset(request.query::<query::Start>()?.from);
-    let list = request
-        .run(ListReady {
-            topic,
-            subscription,
-            from,
-        })
-        .await?;
+    let list = request.run(ListReady { topic, subscription, from }).await?;
     let next = list.next.map(|next| format!("from={next}"));
     page(list.messages.iter().map(ReadyMessage::from), next)
 }
@@ -133,26 +121,14 @@ pub(crate) async fn keys(mut request: ApiRequest) -> Handled {
 pub(crate) async fn message(mut request: ApiRequest) -> Handled {
     let (topic, subscription) = request.names();
     let offset = Offset(request.path_number("offset")?);
-    let status = request
-        .run(ShowMessage {
-            topic,
-            subscription,
-            offset,
-        })
-        .await?;
+    let status = request.run(ShowMessage { topic, subscription, offset }).await?;
     ok(&MessageStatus::new(offset, &status))
 }
 
 pub(crate) async fn explain(mut request: ApiRequest) -> Handled {
     let (topic, subscription) = request.names();
     let offset = Offset(request.path_number("offset")?);
-    let explanation = request
-        .run(Explain {
-            topic,
-            subscription,
-            offset,
-        })
-        .await?;
+    let explanation = request.run(Explain { topic, subscription, offset }).await?;
     let text = FullExplanation::text(&explanation);
     drop(explanation);
     request.reserve_response(text.len()).await?;
@@ -166,9 +142,8 @@ fn details(shown: &command::SubscriptionDetails) -> SubscriptionDetails<'_> {
         shown.ledger.as_ref(),
     );
     let of_filter = shown.rules.filter.iter().flat_map(Filter::warnings);
-    details.warnings = of_filter
-        .chain(stored_warning(&shown.view.config, Spelling::Keys))
-        .collect();
+    details.warnings =
+        of_filter.chain(stored_warning(&shown.view.config, Spelling::Keys)).collect();
     details
 }
 

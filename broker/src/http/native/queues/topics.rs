@@ -28,11 +28,7 @@ pub(crate) async fn show(request: ApiRequest) -> Handled {
     let name = request.topic.clone();
     let topic = request.run(ShowTopic { name }).await?;
     let details = TopicDetails::new(&topic.view, &topic.rules);
-    ok(&TopicReport::new(
-        details,
-        topic.unclaimed,
-        topic.ledger.as_ref(),
-    ))
+    ok(&TopicReport::new(details, topic.unclaimed, topic.ledger.as_ref()))
 }
 
 pub(crate) async fn create(mut request: ApiRequest) -> Handled {
@@ -77,14 +73,8 @@ pub(crate) async fn peek(mut request: ApiRequest) -> Handled {
     let bytes = peeked.items.iter().map(|one| one.message.len()).sum();
     let respond = || {
         let mut messages: Vec<_> = peeked.items.iter().map(PeekedMessage::from).collect();
-        messages
-            .iter_mut()
-            .for_each(|one| one.content.limit_escapes());
-        ok(&PeekedPage {
-            messages,
-            next: peeked.next.0,
-            more: peeked.more,
-        })
+        messages.iter_mut().for_each(|one| one.content.limit_escapes());
+        ok(&PeekedPage { messages, next: peeked.next.0, more: peeked.more })
     };
     offload::convert(bytes, respond).await
 }

@@ -15,11 +15,7 @@ use crate::service::monitoring::overview::{self, Overview};
 pub(crate) async fn status(request: ApiRequest) -> Handled {
     let space = (*request.run(ShowLogSpace {}).await?).clone();
     let mut reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
-    let Overview {
-        status,
-        rows,
-        topic_problems,
-    } = &mut reply.value;
+    let Overview { status, rows, topic_problems } = &mut reply.value;
     let problems = problems::list(rows, topic_problems);
     status.subscriptions = rows.drain(..).map(|row| row.view).collect();
     ok(&StatusWithSpace::new(status, Some(&space), Some(&problems)))
@@ -37,19 +33,13 @@ pub(crate) async fn invite(request: ApiRequest) -> Handled {
 pub(crate) async fn transfer(mut request: ApiRequest) -> Handled {
     let Transfer { to } = request.read()?;
     let successor = request.run(TransferLeader { to }).await?;
-    ok(&Handover {
-        member: Member::from(&*successor),
-    })
+    ok(&Handover { member: Member::from(&*successor) })
 }
 
 pub(crate) async fn upgrade(request: ApiRequest) -> Handled {
     let previous_level = request.run(ShowCluster {}).await?.level;
     let level = request.run(UpgradeCluster {}).await?.level;
-    ok(&Upgraded {
-        done: true,
-        level,
-        previous_level,
-    })
+    ok(&Upgraded { done: true, level, previous_level })
 }
 
 pub(crate) async fn remove(mut request: ApiRequest) -> Handled {

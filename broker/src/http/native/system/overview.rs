@@ -31,18 +31,10 @@ struct Window {
 }
 
 pub(crate) async fn show(mut request: ApiRequest) -> Handled {
-    let query::Overview {
-        window,
-        with_dead,
-        sort,
-    } = request.query()?;
+    let query::Overview { window, with_dead, sort } = request.query()?;
     let (window, sort) = (Window::new(window), sort.unwrap_or_default());
     let reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
-    let Overview {
-        status,
-        rows,
-        topic_problems,
-    } = &reply.value;
+    let Overview { status, rows, topic_problems } = &reply.value;
     let topic_problems = problems::list(&[], topic_problems);
 
     let mut attention: Vec<_> = rows.iter().filter(|row| !row.problems.is_empty()).collect();
@@ -65,10 +57,7 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn topics(mut request: ApiRequest) -> Handled {
-    let query::TopicOverview {
-        window,
-        dead_letter_topics,
-    } = request.query()?;
+    let query::TopicOverview { window, dead_letter_topics } = request.query()?;
     let window = Window::new(window);
     let reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
     let mut sums = BTreeMap::<&str, (u64, u64)>::new();
@@ -84,16 +73,9 @@ pub(crate) async fn topics(mut request: ApiRequest) -> Handled {
     let count = matches.len();
     let topics = window.of(matches).map(|view| {
         let (backlog, dead) = sums.get(view.name.as_str()).copied().unwrap_or_default();
-        TopicRow {
-            topic: view.into(),
-            backlog,
-            dead,
-        }
+        TopicRow { topic: view.into(), backlog, dead }
     });
-    ok(&TopicOverview {
-        matches: count,
-        topics: topics.collect(),
-    })
+    ok(&TopicOverview { matches: count, topics: topics.collect() })
 }
 
 pub(crate) async fn activity(request: ApiRequest) -> Handled {
@@ -110,27 +92,13 @@ pub(crate) async fn activity(request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn stats(mut request: ApiRequest) -> Handled {
-    let query::Stats {
-        topic,
-        subscription,
-        span,
-    } = request.query()?;
-    let call = ShowStats {
-        topic,
-        subscription,
-        span: span.unwrap_or(StatsSpan::Hour),
-    };
+    let query::Stats { topic, subscription, span } = request.query()?;
+    let call = ShowStats { topic, subscription, span: span.unwrap_or(StatsSpan::Hour) };
     ok(&internal::Stats::from(&*request.run(call).await?))
 }
 
 impl Window {
-    fn new(
-        query::Window {
-            search,
-            skip,
-            limit,
-        }: query::Window,
-    ) -> Self {
+    fn new(query::Window { search, skip, limit }: query::Window) -> Self {
         Self {
             search: search.unwrap_or_default().to_ascii_lowercase(),
             skip: skip as usize,
@@ -163,9 +131,7 @@ fn totals(topics: &[TopicView], rows: &[Row]) -> Totals {
     Totals {
         topics: ordinary().count(),
         subscriptions: rows.len(),
-        published: ordinary()
-            .map(|topic| topic.next.0)
-            .fold(0, u64::saturating_add),
+        published: ordinary().map(|topic| topic.next.0).fold(0, u64::saturating_add),
         backlog: sum(|row| row.view.backlog),
         ready: sum(|row| row.view.ready),
         in_flight: sum(|row| row.view.in_flight),
@@ -251,20 +217,15 @@ fn task_problem(problem: &Problem) -> Option<internal::ProblemOfTask<'_>> {
 
 /// Lists the tasks without a handler, each with the reason of the worker that released its job if there is one.
 fn waiting_tasks<'a>(waits: &'a Waits, problems: &'a [Problem]) -> Vec<internal::WaitingTask<'a>> {
-    let missing = problems
-        .iter()
-        .filter(|problem| problem.code == Code::Task(TaskProblemKind::NoHandler));
+    let missing =
+        problems.iter().filter(|problem| problem.code == Code::Task(TaskProblemKind::NoHandler));
     let waiting = missing.filter_map(|problem| {
         let task = problem.subject.task.as_deref()?;
         let (reason, since) = match waits.get(task) {
             Some(wait) => (&wait.reason, Time(wait.since)),
             None => (&problem.text, Time(problem.since?)),
         };
-        Some(internal::WaitingTask {
-            task,
-            reason,
-            since,
-        })
+        Some(internal::WaitingTask { task, reason, since })
     });
     waiting.take(TASKS_LISTED_MAX).collect()
 }

@@ -33,11 +33,7 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
         if let Some(token) = list.tokens.iter().find(|token| token.name == name) {
             return ok(&Token::from(token));
         }
-        let Some(last) = list
-            .tokens
-            .last()
-            .filter(|last| list.more && last.name < name)
-        else {
+        let Some(last) = list.tokens.last().filter(|last| list.more && last.name < name) else {
             let text = "there is no token of this name";
             return Err(WireError::new(ErrorCode::UnknownToken, text).into());
         };
@@ -47,17 +43,8 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
 
 pub(crate) async fn create(mut request: ApiRequest) -> Handled {
     let name = request.url.text("token")?.unwrap_or_default();
-    let given::NewToken {
-        allow,
-        expires_in_ms,
-        publish_rate_per_s,
-    } = request.read()?;
-    let create = NewToken {
-        name: name.clone(),
-        allow,
-        expires_in_ms,
-        publish_rate_per_s,
-    };
+    let given::NewToken { allow, expires_in_ms, publish_rate_per_s } = request.read()?;
+    let create = NewToken { name: name.clone(), allow, expires_in_ms, publish_rate_per_s };
     let token = request.run(create).await?;
     created(SecretToken::new(&name, &token), true)
 }
@@ -78,9 +65,7 @@ pub(crate) async fn whoami(request: ApiRequest) -> Handled {
     let limits = caller.limits().cloned().unwrap_or_default();
     // The newest level also promises rules of the queue, which a cluster applies only once its upgrade is finished.
     let is_upgraded = context.cluster.members().is_none() || {
-        let level = context
-            .shard
-            .inspect(|shard| shard.engine().has_level(Level::Failures));
+        let level = context.shard.inspect(|shard| shard.engine().has_level(Level::Failures));
         level.await.unwrap_or(false)
     };
     ok(&Caller {

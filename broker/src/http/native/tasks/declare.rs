@@ -34,15 +34,8 @@ pub(crate) async fn run(mut request: ApiRequest) -> Handled {
         RegisterWorker::read_all(Fields::of(worker, Source::Body)?)
     };
     let mut worker = body.worker.map(read).transpose()?;
-    let queues = worker
-        .as_mut()
-        .map(|it| std::mem::take(&mut it.subscriptions));
-    let lists = [
-        body.topics,
-        body.subscriptions,
-        body.schedules,
-        queues.unwrap_or_default(),
-    ];
+    let queues = worker.as_mut().map(|it| std::mem::take(&mut it.subscriptions));
+    let lists = [body.topics, body.subscriptions, body.schedules, queues.unwrap_or_default()];
     let (declaration, digest) = match body.digest {
         Some(digest) => (recall(&request, &digest, &lists)?, Some(digest)),
         None => remember(&request, lists)?,
@@ -75,18 +68,13 @@ fn remember(
 ) -> Result<(Arc<Declaration>, Option<String>), Refusal> {
     let text = serde_json::to_vec(&lists).expect("a JSON value has only string keys");
     let digest = URL_SAFE_NO_PAD.encode(digest(&SHA256, &text));
-    let (digests, key) = (
-        &request.context.digests,
-        (request.caller.token.clone(), digest.clone()),
-    );
+    let (digests, key) = (&request.context.digests, (request.caller.token.clone(), digest.clone()));
     if let Some(known) = digests.get(&key) {
         return Ok((known, Some(digest)));
     }
     let [objects @ .., queues] = lists;
-    let declaration = Arc::new(Declaration {
-        wishes: read_wishes(objects)?,
-        queues: read_queues(queues),
-    });
+    let declaration =
+        Arc::new(Declaration { wishes: read_wishes(objects)?, queues: read_queues(queues) });
     let is_remembered = digests.insert(key, declaration.clone(), text.len());
     Ok((declaration, is_remembered.then_some(digest)))
 }
@@ -95,10 +83,8 @@ fn read_wishes([topics, subscriptions, schedules]: [Vec<Value>; 3]) -> Result<Wi
     let lists: [(_, Namer); 3] = [
         (topics, |fields| Ok(Name::Topic(topic(fields)?))),
         (subscriptions, |fields| {
-            let (topic, name) = (
-                topic(fields)?,
-                named(fields, "subscription", name::check_subscription)?,
-            );
+            let (topic, name) =
+                (topic(fields)?, named(fields, "subscription", name::check_subscription)?);
             Ok(Name::Subscription { topic, name })
         }),
         (schedules, |fields| {
@@ -154,8 +140,5 @@ fn named(
     check: fn(&str) -> Result<(), NameError>,
 ) -> Result<String, WireError> {
     let text = fields.text(field)?;
-    checked_name(
-        &text.ok_or_else(|| fields.invalid(field, "is missing"))?,
-        check,
-    )
+    checked_name(&text.ok_or_else(|| fields.invalid(field, "is missing"))?, check)
 }

@@ -21,9 +21,7 @@ pub(crate) async fn register(mut request: ApiRequest) -> Handled {
     let bytes = request.body.len();
     let read = || {
         let mut given: json::RegisterWorker = request.read()?;
-        let items = std::mem::take(&mut given.subscriptions)
-            .into_iter()
-            .enumerate();
+        let items = std::mem::take(&mut given.subscriptions).into_iter().enumerate();
         let queues =
             Vec::from_iter(items.map(|item| read_queue(item, given.stopping, given.declares)));
         Ok::<_, Refusal>((read_worker(given, &request.caller), queues))
@@ -53,10 +51,7 @@ pub(crate) async fn register(mut request: ApiRequest) -> Handled {
 pub(super) fn read_worker(given: json::RegisterWorker, caller: &Caller) -> Registration {
     Registration {
         id: registration::scoped_id(caller, &given.worker),
-        name: given
-            .consumer
-            .or(caller.token.clone())
-            .unwrap_or(given.worker),
+        name: given.consumer.or(caller.token.clone()).unwrap_or(given.worker),
         version: given.version,
         library: given.library,
         uptime_ms: given.uptime_ms,
@@ -83,11 +78,7 @@ pub(super) fn read_queue(
         },
     };
     let target = worker::target(&given.name)?;
-    Ok(WorkerQueue {
-        target,
-        presence,
-        declares,
-    })
+    Ok(WorkerQueue { target, presence, declares })
 }
 
 fn read_tasks(items: Vec<Value>) -> Result<BTreeMap<String, TaskRules>, WireError> {
@@ -95,10 +86,7 @@ fn read_tasks(items: Vec<Value>) -> Result<BTreeMap<String, TaskRules>, WireErro
     for (index, item) in items.into_iter().enumerate() {
         let name = item["task"].as_str().unwrap_or_default().to_owned();
         let invalid = |text: &str| {
-            WireError::new(
-                ErrorCode::InvalidPolicy,
-                format!("the task {name:?}: {text}"),
-            )
+            WireError::new(ErrorCode::InvalidPolicy, format!("the task {name:?}: {text}"))
         };
         let given = json::StatedTask::read_all(Fields::of(item, Source::Item(index))?);
         let given = given.map_err(|error| match error.code {

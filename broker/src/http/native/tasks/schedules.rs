@@ -25,9 +25,7 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
 
 pub(crate) async fn show(mut request: ApiRequest) -> Handled {
     let schedule = target(&mut request)?;
-    ok(&Schedule::from(
-        &*request.run(ShowSchedule { schedule }).await?,
-    ))
+    ok(&Schedule::from(&*request.run(ShowSchedule { schedule }).await?))
 }
 
 /// Creates a schedule. A repeat succeeds if the schedule has exactly these settings.
@@ -69,9 +67,7 @@ pub(crate) async fn resume(request: ApiRequest) -> Handled {
 
 pub(crate) async fn run_now(mut request: ApiRequest) -> Handled {
     let schedule = target(&mut request)?;
-    ok(&Schedule::from(
-        &*request.run(RunSchedule { schedule }).await?,
-    ))
+    ok(&Schedule::from(&*request.run(RunSchedule { schedule }).await?))
 }
 
 pub(crate) async fn delete(mut request: ApiRequest) -> Handled {

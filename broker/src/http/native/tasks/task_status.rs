@@ -17,10 +17,7 @@ const TASK_BYTES: usize = 1_024;
 const POINT_BYTES: usize = 256;
 
 pub(crate) async fn list(mut request: ApiRequest) -> Handled {
-    let (scope, window) = (
-        request.query::<TaskScope>()?,
-        request.query::<TaskWindow>()?,
-    );
+    let (scope, window) = (request.query::<TaskScope>()?, request.query::<TaskWindow>()?);
     let (options, mut call) = (request.query::<TaskOptions>()?, ListTasks::default());
     (call.topic, call.subscription, call.task) = (scope.topic, scope.subscription, scope.task);
     (call.span, call.with_points) = (options.span, options.points);
@@ -32,10 +29,7 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn workers(mut request: ApiRequest) -> Handled {
-    let (scope, window) = (
-        request.query::<TaskScope>()?,
-        request.query::<TaskWindow>()?,
-    );
+    let (scope, window) = (request.query::<TaskScope>()?, request.query::<TaskWindow>()?);
     let mut call = ListWorkers::default();
     (call.topic, call.subscription, call.task) = (scope.topic, scope.subscription, scope.task);
     (call.skip, call.limit) = (window.skip, window.limit);

@@ -29,26 +29,16 @@ impl Call<'_> {
         known.extend(numbers.map(|(name, number)| (name, Some(number.to_string()))));
         let is_fifo = is_fifo(&queue, info.is_ordered);
         known.extend(settings::report(&labels, is_fifo));
-        if let Some(name) = wanted
-            .iter()
-            .find(|name| known.iter().all(|entry| entry.0 != *name))
-        {
+        if let Some(name) = wanted.iter().find(|name| known.iter().all(|entry| entry.0 != *name)) {
             return Err(settings::unknown_attribute(name));
         }
-        let is_wanted = |name| {
-            wanted
-                .iter()
-                .any(|wanted| wanted == name || wanted == "All")
-        };
+        let is_wanted = |name| wanted.iter().any(|wanted| wanted == name || wanted == "All");
         let selected = known
             .into_iter()
             .filter_map(|(name, value)| Some((name, value.filter(|_| is_wanted(name))?)));
-        out.map(
-            Repeated("Attributes", "Attribute"),
-            "Name",
-            selected,
-            |out, value| out.string(&value),
-        );
+        out.map(Repeated("Attributes", "Attribute"), "Name", selected, |out, value| {
+            out.string(&value)
+        });
         Ok(())
     }
 
@@ -79,19 +69,12 @@ impl Call<'_> {
             topic: policy.target.clone(),
             max_deliveries: policy.max_receives,
         };
-        let labels = settings
-            .labels
-            .iter()
-            .map(|(label, value)| ((*label).to_owned(), value.clone()));
+        let labels =
+            settings.labels.iter().map(|(label, value)| ((*label).to_owned(), value.clone()));
         Ok(QueueChange {
             labels: labels.collect(),
-            max_age_ms: settings
-                .retention_s
-                .map(|seconds| u64::from(seconds) * 1_000),
-            dead_letter: settings
-                .redrive
-                .as_ref()
-                .map(|policy| policy.as_ref().map(link)),
+            max_age_ms: settings.retention_s.map(|seconds| u64::from(seconds) * 1_000),
+            dead_letter: settings.redrive.as_ref().map(|policy| policy.as_ref().map(link)),
             is_setting: true,
         })
     }
@@ -113,14 +96,9 @@ impl Call<'_> {
                 policy.refusal("Dead-letter queue must be same type of queue as the source.")
             );
         }
-        let allowed = target
-            .labels
-            .get(REDRIVE_ALLOW_POLICY)
-            .map(|text| RedriveAllowPolicy::parse(text));
-        match allowed
-            .transpose()?
-            .is_none_or(|allowed| allowed.allows(queue))
-        {
+        let allowed =
+            target.labels.get(REDRIVE_ALLOW_POLICY).map(|text| RedriveAllowPolicy::parse(text));
+        match allowed.transpose()?.is_none_or(|allowed| allowed.allows(queue)) {
             true => Ok(()),
             false => Err(policy.refusal(
                 "The RedriveAllowPolicy of the dead letter target does not allow this queue.",

@@ -43,11 +43,9 @@ impl Call<'_> {
     /// Writes the first page of `names`.
     fn write_page(&self, field: &'static str, page: &Page, names: &[String], out: &mut Writer) {
         let size = page.size.unwrap_or(PAGE_MAX) as usize;
-        out.list(
-            Repeated(field, "QueueUrl"),
-            names.iter().take(size),
-            |out, name| out.string(&self.url(name)),
-        );
+        out.list(Repeated(field, "QueueUrl"), names.iter().take(size), |out, name| {
+            out.string(&self.url(name))
+        });
         if page.size.is_some() && names.len() > size {
             out.text("NextToken", &to_token(&names[size - 1]));
         }

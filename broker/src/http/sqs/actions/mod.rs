@@ -98,9 +98,7 @@ impl Call<'_> {
         };
         if action.starts_with("List") || action == "GetQueueAttributes" {
             let (memory, share) = (&self.context.memory, &self.caller.share);
-            self.permits
-                .reserve_response(memory, share, LISTING_BYTES)
-                .await?;
+            self.permits.reserve_response(memory, share, LISTING_BYTES).await?;
         }
         running.await
     }
@@ -156,10 +154,7 @@ impl Call<'_> {
 
     /// Sets or removes labels that are not settings, so the time of the last change stays as it is.
     async fn update_labels(&self, queue: &str, labels: Vec<(String, Option<String>)>) -> Outcome {
-        let change = QueueChange {
-            labels,
-            ..QueueChange::default()
-        };
+        let change = QueueChange { labels, ..QueueChange::default() };
         self.update(queue, change).await
     }
 
@@ -171,10 +166,7 @@ impl Call<'_> {
 
 /// Returns the topic and the subscription that make up a queue.
 fn target(queue: &str) -> Target {
-    Target {
-        topic: queue.to_owned(),
-        subscription: SUBSCRIPTION.to_owned(),
-    }
+    Target { topic: queue.to_owned(), subscription: SUBSCRIPTION.to_owned() }
 }
 
 impl Parameters {
@@ -182,9 +174,7 @@ impl Parameters {
         let decoded = match self {
             // Serde would also fill a struct from a list, by position.
             Self::Json(body) if !body.trim_ascii_start().starts_with(b"{") => {
-                return Err(SqsError::invalid(
-                    "The body of the request must be a JSON object.",
-                ));
+                return Err(SqsError::invalid("The body of the request must be a JSON object."));
             }
             Self::Json(body) => serde_json::from_slice(&body),
             Self::Query(fields) => serde_json::from_value(Value::Object(fields)),
@@ -212,9 +202,6 @@ pub fn audit_name(action: &str) -> &'static str {
 
 /// Returns the error for an action that SQS does not have.
 pub fn unknown(action: &str) -> SqsError {
-    let text = format!(
-        "The action {} is not valid for this endpoint.",
-        excerpt(action)
-    );
+    let text = format!("The action {} is not valid for this endpoint.", excerpt(action));
     SqsError::new(Kind::InvalidAction, text)
 }

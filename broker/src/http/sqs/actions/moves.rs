@@ -29,9 +29,7 @@ impl Call<'_> {
     ) -> Outcome {
         let source = queue_in("SourceArn", &required("SourceArn", input.source_arn)?)?;
         let destination = input.destination_arn.filter(|arn| !arn.is_empty());
-        let destination = destination
-            .map(|arn| queue_in("DestinationArn", &arn))
-            .transpose()?;
+        let destination = destination.map(|arn| queue_in("DestinationArn", &arn)).transpose()?;
         let rate = input.max_number_of_messages_per_second;
         let rate_per_s = in_range("MaxNumberOfMessagesPerSecond", rate, 1..=RATE_PER_S_MAX)?;
         let info = self.describe(&source).await.map_err(missing("SourceArn"))?;
@@ -41,21 +39,14 @@ impl Call<'_> {
             ));
         }
         if let Some(destination) = &destination {
-            let other = self
-                .describe(destination)
-                .await
-                .map_err(missing("DestinationArn"))?;
+            let other = self.describe(destination).await.map_err(missing("DestinationArn"))?;
             if is_fifo(destination, other.is_ordered) != is_fifo(&source, info.is_ordered) {
                 return Err(SqsError::invalid(
                     "The destination must be the same type of queue as the source.",
                 ));
             }
         }
-        let start = StartMove {
-            at: target(&source),
-            destination,
-            rate_per_s,
-        };
+        let start = StartMove { at: target(&source), destination, rate_per_s };
         let started = self.administer(start).await;
         let started = started.map_err(|error| match error.code {
             ErrorCode::AlreadyExists => SqsError::invalid(
@@ -125,10 +116,7 @@ impl Call<'_> {
         };
         out.text("Status", status);
         out.text("SourceArn", &self.arn(source));
-        out.optional_text(
-            "DestinationArn",
-            view.destination.as_ref().map(|queue| self.arn(queue)),
-        );
+        out.optional_text("DestinationArn", view.destination.as_ref().map(|queue| self.arn(queue)));
         if let Some(rate_per_s) = view.rate_per_s {
             out.number("MaxNumberOfMessagesPerSecond", rate_per_s.into());
         }

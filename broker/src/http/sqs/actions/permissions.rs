@@ -53,9 +53,7 @@ impl Call<'_> {
         let queue = self.queue(input.queue_url)?;
         let label = required("Label", input.label)?;
         let remove = |statements: &mut Vec<Value>| {
-            let found = statements
-                .iter()
-                .position(|statement| statement["Sid"] == label);
+            let found = statements.iter().position(|statement| statement["Sid"] == label);
             statements
                 .remove(found.ok_or_else(|| {
                     SqsError::invalid_value("Label", &label, "can't find label.")
@@ -73,9 +71,7 @@ impl Call<'_> {
     ) -> Outcome {
         let _editing = self.begin_label_edit().await?;
         let labels = self.describe(queue).await?.labels;
-        let stored = labels
-            .get(POLICY)
-            .and_then(|text| serde_json::from_str(text).ok());
+        let stored = labels.get(POLICY).and_then(|text| serde_json::from_str(text).ok());
         let mut policy = stored.unwrap_or_else(|| {
             let id = format!("{}/SQSDefaultPolicy", self.arn(queue));
             Map::from_iter([
@@ -92,25 +88,14 @@ impl Call<'_> {
             policy.insert("Statement".to_owned(), statements.into());
             Value::Object(policy).to_string()
         });
-        if text
-            .as_ref()
-            .is_some_and(|text| text.len() > VALUE_BYTES_MAX)
-        {
+        if text.as_ref().is_some_and(|text| text.len() > VALUE_BYTES_MAX) {
             return Err(SqsError::new(
                 Kind::OverLimit,
                 format!("The policy would exceed {VALUE_BYTES_MAX} bytes."),
             ));
         }
         let labels = vec![(POLICY.to_owned(), text)];
-        self.update(
-            queue,
-            QueueChange {
-                labels,
-                is_setting: true,
-                ..QueueChange::default()
-            },
-        )
-        .await
+        self.update(queue, QueueChange { labels, is_setting: true, ..QueueChange::default() }).await
     }
 }
 
@@ -119,26 +104,14 @@ fn actions(names: Vec<String>) -> Result<Value, SqsError> {
         return Err(SqsError::missing("Actions"));
     }
     if names.len() > ACTIONS_MAX {
-        let text = format!(
-            "{} Actions were found, maximum allowed is {ACTIONS_MAX}.",
-            names.len()
-        );
+        let text = format!("{} Actions were found, maximum allowed is {ACTIONS_MAX}.", names.len());
         return Err(SqsError::new(Kind::OverLimit, text));
     }
-    if let Some(name) = names
-        .iter()
-        .find(|name| !SHARED_ACTIONS.contains(&name.as_str()))
-    {
+    if let Some(name) = names.iter().find(|name| !SHARED_ACTIONS.contains(&name.as_str())) {
         let reason = "Only the queue owner is allowed to invoke this action.";
-        return Err(SqsError::invalid_value(
-            "ActionName",
-            &format!("SQS:{name}"),
-            reason,
-        ));
+        return Err(SqsError::invalid_value("ActionName", &format!("SQS:{name}"), reason));
     }
-    Ok(one_or_list(
-        names.iter().map(|name| format!("SQS:{name}")).collect(),
-    ))
+    Ok(one_or_list(names.iter().map(|name| format!("SQS:{name}")).collect()))
 }
 
 fn principals(accounts: Vec<String>) -> Result<Value, SqsError> {
@@ -150,19 +123,10 @@ fn principals(accounts: Vec<String>) -> Result<Value, SqsError> {
             "Unable to verify.",
         ));
     }
-    Ok(one_or_list(
-        accounts
-            .iter()
-            .map(|id| format!("arn:aws:iam::{id}:root"))
-            .collect(),
-    ))
+    Ok(one_or_list(accounts.iter().map(|id| format!("arn:aws:iam::{id}:root")).collect()))
 }
 
 /// Returns a single item without a list around it, as policies do.
 fn one_or_list(mut items: Vec<String>) -> Value {
-    if items.len() == 1 {
-        items.remove(0).into()
-    } else {
-        items.into()
-    }
+    if items.len() == 1 { items.remove(0).into() } else { items.into() }
 }

@@ -24,9 +24,7 @@ impl Call<'_> {
     /// Many libraries call this at startup to learn a queue's URL. That changes nothing, so any scope allows it.
     pub(super) async fn create_queue(&self, input: CreateQueue, out: &mut Writer) -> Outcome {
         let is_fifo = asks_for_fifo(&input);
-        let queue = input
-            .queue_name
-            .ok_or_else(|| SqsError::missing("QueueName"))?;
+        let queue = input.queue_name.ok_or_else(|| SqsError::missing("QueueName"))?;
         if is_fifo {
             fifo::check_name(&queue)?;
         } else if !is_identifier(&queue) {
@@ -41,15 +39,10 @@ impl Call<'_> {
                 settings.check_against(&Labels::new())?;
                 let mut change = self.change_for(&queue, is_fifo, &settings).await?;
                 change.labels.extend(tags);
-                change
-                    .max_age_ms
-                    .get_or_insert(u64::from(RETENTION.default) * 1_000);
+                change.max_age_ms.get_or_insert(u64::from(RETENTION.default) * 1_000);
                 let rules = is_fifo.then(fifo::rules).unwrap_or_default();
                 let at = target(&queue);
-                match self
-                    .administer(command::CreateQueue { at, change, rules })
-                    .await
-                {
+                match self.administer(command::CreateQueue { at, change, rules }).await {
                     // Another request has created it meanwhile.
                     Err(error) if error.code == ErrorCode::AlreadyExists => {
                         Some(self.describe_in_force(&queue).await?)
@@ -62,9 +55,7 @@ impl Call<'_> {
         let difference = existing.and_then(|(info, in_force)| {
             match fifo::is_fifo(&queue, info.is_ordered) == is_fifo {
                 // An operator's native change must not keep the application that made the queue from starting.
-                true => settings
-                    .difference(&info.labels)
-                    .and(settings.difference(&in_force)),
+                true => settings.difference(&info.labels).and(settings.difference(&in_force)),
                 false => Some(FIFO_QUEUE),
             }
         });
@@ -90,10 +81,7 @@ impl Call<'_> {
         let queue = self.queue(input.queue_url)?;
         let info = self.describe(&queue).await?;
         let now_ms = Timestamp::now().as_millisecond();
-        let last_ms = info
-            .labels
-            .get(PURGED_AT)
-            .and_then(|text| text.parse().ok());
+        let last_ms = info.labels.get(PURGED_AT).and_then(|text| text.parse().ok());
         if last_ms.is_some_and(|last_ms| now_ms.abs_diff(last_ms) < PURGE_INTERVAL_MS) {
             let text =
                 format!("Only one PurgeQueue operation on {queue} is allowed every 60 seconds.");
@@ -111,8 +99,7 @@ impl Call<'_> {
     pub(super) async fn delete_queue(&self, input: QueueOnly) -> Outcome {
         let queue = self.queue(input.queue_url)?;
         // The topic may outlive the queue, and its IDs would make a new queue drop messages.
-        self.forget_deduplication(&queue, &self.describe(&queue).await?)
-            .await?;
+        self.forget_deduplication(&queue, &self.describe(&queue).await?).await?;
         let at = target(&queue);
         Ok(self.administer(DeleteQueue { at }).await?)
     }

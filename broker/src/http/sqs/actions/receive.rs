@@ -22,11 +22,8 @@ use crate::service::admin::queues::QueueSettings;
 use crate::service::consuming::take::{self, LeaseKind, Take, TakenMessage};
 
 /// Marks a body that is the base64 of a native payload. It is returned even if the client did not ask for it.
-const BASE64_MARKER: Attribute<'static> = Attribute {
-    name: "millpond.encoding",
-    data_type: "String",
-    value: Content::Text("base64"),
-};
+const BASE64_MARKER: Attribute<'static> =
+    Attribute { name: "millpond.encoding", data_type: "String", value: Content::Text("base64") };
 
 /// The maximum size of a [`Selection`], which a long poll keeps without a permit.
 const SELECTION_BYTES_MAX: usize = 8 << 10;
@@ -40,23 +37,13 @@ struct Selection {
 impl Call<'_> {
     pub(super) async fn receive(&self, input: ReceiveMessage, out: &mut Writer) -> Outcome {
         let queue = self.queue(input.queue_url)?;
-        let count = in_range(
-            "MaxNumberOfMessages",
-            input.max_number_of_messages,
-            1..=BATCH_MAX as u32,
-        )?;
+        let count =
+            in_range("MaxNumberOfMessages", input.max_number_of_messages, 1..=BATCH_MAX as u32)?;
         let wait_s = in_range("WaitTimeSeconds", input.wait_time_seconds, WAIT.range)?;
-        let visibility_s = in_range(
-            "VisibilityTimeout",
-            input.visibility_timeout,
-            VISIBILITY.range,
-        )?;
+        let visibility_s =
+            in_range("VisibilityTimeout", input.visibility_timeout, VISIBILITY.range)?;
         let mut system = input.attribute_names.all("AttributeNames")?;
-        system.extend(
-            input
-                .message_system_attribute_names
-                .all("MessageSystemAttributeNames")?,
-        );
+        system.extend(input.message_system_attribute_names.all("MessageSystemAttributeNames")?);
         let selection = Selection {
             system,
             custom: input.message_attribute_names.all("MessageAttributeNames")?,
@@ -88,10 +75,8 @@ impl Call<'_> {
             taken => taken?,
         };
         self.permits.keep(taken.memory);
-        let views = taken
-            .messages
-            .iter()
-            .map(|taken| Ok((taken, MessageView::split(&taken.message)?.0)));
+        let views =
+            taken.messages.iter().map(|taken| Ok((taken, MessageView::split(&taken.message)?.0)));
         let views: Vec<_> = views
             .collect::<Result<_, millpond_protocol::message::MessageError>>()
             .map_err(|error| {
@@ -101,13 +86,9 @@ impl Call<'_> {
                 )
             })?;
         if !views.is_empty() {
-            out.list(
-                Repeated("Messages", "Message"),
-                views,
-                |out, (taken, view)| {
-                    out.object(|out| self.write_message(taken, &view, &selection, is_fifo, out));
-                },
-            );
+            out.list(Repeated("Messages", "Message"), views, |out, (taken, view)| {
+                out.object(|out| self.write_message(taken, &view, &selection, is_fifo, out));
+            });
         }
         Ok(())
     }
@@ -124,24 +105,16 @@ impl Call<'_> {
             .headers()
             .flatten()
             .filter(|(name, _)| {
-                ![
-                    IDEMPOTENCY_KEY_HEADER,
-                    COALESCE_KEY_HEADER,
-                    DEBOUNCE_MAX_HEADER,
-                ]
-                .contains(name)
+                ![IDEMPOTENCY_KEY_HEADER, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER].contains(name)
             })
             .filter_map(|(name, value)| Attribute::from_header(name, value));
         let attributes = attributes.filter(|attribute| selection.has_custom(attribute.name));
-        let mut attributes: BTreeMap<_, _> = attributes
-            .map(|attribute| (attribute.name, attribute))
-            .collect();
-        let body = as_sqs_text(view.payload())
-            .map(Cow::Borrowed)
-            .unwrap_or_else(|| {
-                attributes.insert(BASE64_MARKER.name, BASE64_MARKER);
-                STANDARD.encode(view.payload()).into()
-            });
+        let mut attributes: BTreeMap<_, _> =
+            attributes.map(|attribute| (attribute.name, attribute)).collect();
+        let body = as_sqs_text(view.payload()).map(Cow::Borrowed).unwrap_or_else(|| {
+            attributes.insert(BASE64_MARKER.name, BASE64_MARKER);
+            STANDARD.encode(view.payload()).into()
+        });
         out.text("MessageId", &taken.id.to_string());
         out.text("ReceiptHandle", &taken.receipt);
         out.text("MD5OfBody", &message::md5_of_body(&body));
@@ -149,17 +122,12 @@ impl Call<'_> {
         if !selection.system.is_empty() {
             let system = self.system_attributes(taken, view).into_iter();
             let of_fifo = is_fifo.then(|| fifo_attributes(taken, view));
-            let system = system
-                .chain(of_fifo.into_iter().flatten())
-                .filter_map(|(name, value)| {
-                    Some((name, value.filter(|_| selection.has_system(name))?))
-                });
-            out.map(
-                Repeated("Attributes", "Attribute"),
-                "Name",
-                system,
-                |out, value| out.string(&value),
-            );
+            let system = system.chain(of_fifo.into_iter().flatten()).filter_map(|(name, value)| {
+                Some((name, value.filter(|_| selection.has_system(name))?))
+            });
+            out.map(Repeated("Attributes", "Attribute"), "Name", system, |out, value| {
+                out.string(&value)
+            });
         }
         out.optional_text(
             "MD5OfMessageAttributes",
@@ -187,16 +155,10 @@ impl Call<'_> {
         view: &MessageView<'_>,
     ) -> [(&'static str, Option<String>); 7] {
         let text = |bytes| as_sqs_text(bytes).map(str::to_owned);
-        let trace = view
-            .headers()
-            .flatten()
-            .find(|header| header.0 == TRACE_HEADER);
+        let trace = view.headers().flatten().find(|header| header.0 == TRACE_HEADER);
         [
             ("SenderId", Some(self.account.to_owned())),
-            (
-                "SentTimestamp",
-                Some((taken.published_at.0 / 1_000).to_string()),
-            ),
+            ("SentTimestamp", Some((taken.published_at.0 / 1_000).to_string())),
             ("ApproximateReceiveCount", Some(taken.receives.to_string())),
             (
                 "ApproximateFirstReceiveTimestamp",
@@ -204,10 +166,7 @@ impl Call<'_> {
             ),
             ("MessageGroupId", text(view.key())),
             (TRACE_ATTRIBUTE, trace.and_then(|header| text(header.1))),
-            (
-                "DeadLetterQueueSourceArn",
-                taken.source.as_ref().map(|source| self.arn(&source.0)),
-            ),
+            ("DeadLetterQueueSourceArn", taken.source.as_ref().map(|source| self.arn(&source.0))),
         ]
     }
 }
@@ -216,10 +175,7 @@ impl Call<'_> {
 /// messages, because some workers exit on an error. Messages that it may have leased return after their timeout.
 fn is_interruption(error: &WireError) -> bool {
     use ErrorCode as Code;
-    matches!(
-        error.code,
-        Code::Ambiguous | Code::Recovering | Code::Draining
-    )
+    matches!(error.code, Code::Ambiguous | Code::Recovering | Code::Draining)
 }
 
 fn fifo_attributes(
@@ -229,30 +185,21 @@ fn fifo_attributes(
     let id = match taken.source {
         // As in SQS, a dead letter has its message ID as its deduplication ID.
         Some(_) => Some(taken.id.to_string()),
-        None => fifo::deduplication_id(view)
-            .and_then(as_sqs_text)
-            .map(str::to_owned),
+        None => fifo::deduplication_id(view).and_then(as_sqs_text).map(str::to_owned),
     };
-    [
-        ("MessageDeduplicationId", id),
-        ("SequenceNumber", Some(fifo::sequence_number(taken.offset))),
-    ]
+    [("MessageDeduplicationId", id), ("SequenceNumber", Some(fifo::sequence_number(taken.offset)))]
 }
 
 impl Selection {
     fn has_system(&self, name: &str) -> bool {
-        self.system
-            .iter()
-            .any(|wanted| wanted == name || matches!(wanted.as_str(), "All" | ".*"))
+        self.system.iter().any(|wanted| wanted == name || matches!(wanted.as_str(), "All" | ".*"))
     }
 
     /// As in SQS, `bar.*` selects every name that starts with `bar`, even without a dot after it.
     fn has_custom(&self, name: &str) -> bool {
-        self.custom
-            .iter()
-            .any(|wanted| match wanted.strip_suffix(".*") {
-                Some(prefix) => name.starts_with(prefix),
-                None => wanted == name || matches!(wanted.as_str(), "All" | "*"),
-            })
+        self.custom.iter().any(|wanted| match wanted.strip_suffix(".*") {
+            Some(prefix) => name.starts_with(prefix),
+            None => wanted == name || matches!(wanted.as_str(), "All" | "*"),
+        })
     }
 }

@@ -64,9 +64,7 @@ impl Call<'_> {
             );
             return Err(SqsError::new(Kind::BatchTooLong, text));
         }
-        entries
-            .iter()
-            .try_for_each(|entry| queue.check_required(entry))?;
+        entries.iter().try_for_each(|entry| queue.check_required(entry))?;
         let mut messages = Vec::with_capacity(entries.len());
         let results = entries.into_iter().map(|entry| {
             let (message, digests) = prepare(entry, &queue, self.trace)?;
@@ -109,9 +107,7 @@ impl Call<'_> {
         queue: &Destination,
         messages: &[Message],
     ) -> Result<Published, SqsError> {
-        let Self {
-            context, caller, ..
-        } = self;
+        let Self { context, caller, .. } = self;
         let has_group = messages.iter().any(|message| !message.key.is_empty());
         if has_group && !queue.is_fifo && !queue.labels.contains_key(HAS_GROUPS) {
             let change = QueueChange {
@@ -125,14 +121,8 @@ impl Call<'_> {
                 result => result?,
             }
         }
-        Ok(publish::publish(
-            context,
-            caller,
-            queue.name.clone(),
-            messages,
-            self.permits.if_any(),
-        )
-        .await?)
+        Ok(publish::publish(context, caller, queue.name.clone(), messages, self.permits.if_any())
+            .await?)
     }
 }
 
@@ -148,10 +138,7 @@ impl Destination {
     fn write_ids(&self, published: &Published, index: usize, out: &mut Writer) {
         out.text("MessageId", &published.id(index).to_string());
         if self.is_fifo {
-            out.text(
-                "SequenceNumber",
-                &fifo::sequence_number(published.messages[index].offset),
-            );
+            out.text("SequenceNumber", &fifo::sequence_number(published.messages[index].offset));
         }
     }
 }
@@ -160,10 +147,7 @@ impl Digests {
     fn write(&self, out: &mut Writer) {
         out.text("MD5OfMessageBody", &self.body);
         out.optional_text("MD5OfMessageAttributes", self.attributes.as_ref());
-        out.optional_text(
-            "MD5OfMessageSystemAttributes",
-            self.system_attributes.as_ref(),
-        );
+        out.optional_text("MD5OfMessageSystemAttributes", self.system_attributes.as_ref());
     }
 }
 
@@ -202,11 +186,7 @@ fn prepare(
     };
     if let Some(id) = &input.message_deduplication_id {
         if !queue.is_fifo {
-            return Err(SqsError::invalid_value(
-                "MessageDeduplicationId",
-                id,
-                WRONG_QUEUE_TYPE,
-            ));
+            return Err(SqsError::invalid_value("MessageDeduplicationId", id, WRONG_QUEUE_TYPE));
         }
         check_id("MessageDeduplicationId", id)?;
     }
@@ -215,12 +195,9 @@ fn prepare(
     }
     let mut headers = message::to_headers(input.message_attributes)?;
     let trace = message::trace_header(input.message_system_attributes)?;
-    let attributes = headers
-        .iter()
-        .filter_map(|(name, value)| Attribute::from_header(name, value));
-    let system_attribute = trace
-        .as_ref()
-        .and_then(|value| Attribute::from_header(TRACE_ATTRIBUTE, value));
+    let attributes = headers.iter().filter_map(|(name, value)| Attribute::from_header(name, value));
+    let system_attribute =
+        trace.as_ref().and_then(|value| Attribute::from_header(TRACE_ATTRIBUTE, value));
     let digests = Digests {
         body: message::md5_of_body(&body),
         attributes: md5_of_attributes(attributes),

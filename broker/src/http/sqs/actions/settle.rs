@@ -20,21 +20,13 @@ struct Entry {
 impl Call<'_> {
     pub(super) async fn delete_message(&self, mut input: SettleMessage) -> Outcome {
         let queue = self.queue(input.queue_url.take())?;
-        self.settle(&queue, vec![Entry::delete(input)])
-            .await?
-            .into_iter()
-            .collect()
+        self.settle(&queue, vec![Entry::delete(input)]).await?.into_iter().collect()
     }
 
     pub(super) async fn change_visibility(&self, mut input: SettleMessage) -> Outcome {
         let queue = self.queue(input.queue_url.take())?;
-        input
-            .visibility_timeout
-            .ok_or_else(|| SqsError::missing("VisibilityTimeout"))?;
-        self.settle(&queue, vec![Entry::hide(input)])
-            .await?
-            .into_iter()
-            .collect()
+        input.visibility_timeout.ok_or_else(|| SqsError::missing("VisibilityTimeout"))?;
+        self.settle(&queue, vec![Entry::hide(input)]).await?.into_iter().collect()
     }
 
     pub(super) async fn delete_message_batch(
@@ -51,10 +43,7 @@ impl Call<'_> {
         input: Batch<SettleMessage>,
         out: &mut Writer,
     ) -> Outcome {
-        let names = (
-            "ChangeMessageVisibilityBatch",
-            "ChangeMessageVisibilityBatchResultEntry",
-        );
+        let names = ("ChangeMessageVisibilityBatch", "ChangeMessageVisibilityBatchResultEntry");
         self.settle_batch(names, input, Entry::hide, out).await
     }
 
@@ -67,9 +56,7 @@ impl Call<'_> {
     ) -> Outcome {
         let queue = self.queue(input.queue_url)?;
         let (ids, entries) = batch::split(action, input.entries, |entry| entry.id.take())?;
-        let results = self
-            .settle(&queue, entries.into_iter().map(to_entry).collect())
-            .await?;
+        let results = self.settle(&queue, entries.into_iter().map(to_entry).collect()).await?;
         batch::write(out, result_entry, &ids, &results, |(), _| {});
         Ok(())
     }
@@ -83,10 +70,7 @@ impl Call<'_> {
         let valid: Vec<_> = entries.iter().flatten().map(Entry::to_settlement).collect();
         let mut outcomes = match valid.is_empty() {
             // A missing queue or scope still fails the whole request.
-            true => self
-                .settings(Action::Consume, queue)
-                .await
-                .map(|_| Vec::new())?,
+            true => self.settings(Action::Consume, queue).await.map(|_| Vec::new())?,
             false => {
                 take::settle(
                     self.context,
@@ -103,9 +87,8 @@ impl Call<'_> {
         .into_iter();
         let results = entries.into_iter().map(|entry| {
             let entry = entry?;
-            let outcome = outcomes
-                .next()
-                .expect("the service returns an outcome for each settlement");
+            let outcome =
+                outcomes.next().expect("the service returns an outcome for each settlement");
             outcome.map_err(|reason| entry.refusal(&reason))
         });
         Ok(results.collect())
@@ -114,33 +97,18 @@ impl Call<'_> {
 
 impl Entry {
     fn delete(input: SettleMessage) -> Result<Self, SqsError> {
-        Ok(Self {
-            receipt: required("ReceiptHandle", input.receipt_handle)?,
-            hide_s: None,
-        })
+        Ok(Self { receipt: required("ReceiptHandle", input.receipt_handle)?, hide_s: None })
     }
 
     /// In a batch the timeout is optional, and some SDKs leave it out if it is zero.
     fn hide(input: SettleMessage) -> Result<Self, SqsError> {
-        let seconds = in_range(
-            "VisibilityTimeout",
-            input.visibility_timeout,
-            VISIBILITY.range,
-        )?;
-        Ok(Self {
-            hide_s: seconds.or(Some(0)),
-            ..Self::delete(input)?
-        })
+        let seconds = in_range("VisibilityTimeout", input.visibility_timeout, VISIBILITY.range)?;
+        Ok(Self { hide_s: seconds.or(Some(0)), ..Self::delete(input)? })
     }
 
     fn to_settlement(&self) -> (String, Settlement) {
-        let hide = |seconds| Settlement::Hide {
-            ms: u64::from(seconds) * 1_000,
-        };
-        (
-            self.receipt.clone(),
-            self.hide_s.map_or(Settlement::Delete, hide),
-        )
+        let hide = |seconds| Settlement::Hide { ms: u64::from(seconds) * 1_000 };
+        (self.receipt.clone(), self.hide_s.map_or(Settlement::Delete, hide))
     }
 
     fn refusal(&self, reason: &NotSettled) -> SqsError {

@@ -60,13 +60,10 @@ pub(super) fn to_labels(
         }
         labels.insert(label_of(&key)?, Some(value));
     }
-    let kept = existing
-        .keys()
-        .filter(|label| label.starts_with(PREFIX) && !labels.contains_key(*label));
+    let kept =
+        existing.keys().filter(|label| label.starts_with(PREFIX) && !labels.contains_key(*label));
     if kept.count() + tags.0.count > TAGS_MAX {
-        return Err(SqsError::invalid(format!(
-            "Too many tags added for queue {queue}."
-        )));
+        return Err(SqsError::invalid(format!("Too many tags added for queue {queue}.")));
     }
     Ok(labels.into_iter().collect())
 }
@@ -76,9 +73,9 @@ fn label_of(key: &str) -> Result<String, SqsError> {
         return Err(invalid_key());
     }
     match first_invalid(key) {
-        Some(_) => Err(SqsError::invalid(
-            "A tag key contains a character that XML does not allow.",
-        )),
+        Some(_) => {
+            Err(SqsError::invalid("A tag key contains a character that XML does not allow."))
+        }
         None => Ok(format!("{PREFIX}{key}")),
     }
 }

@@ -65,8 +65,7 @@ impl Peer {
     fn send_frame(&mut self, length: u64) -> u32 {
         let (mut missing, mut trips) = (length - self.send(length), 1);
         while missing > 0 {
-            self.window
-                .on_partial_frame(&self.link, length, missing, self.now);
+            self.window.on_partial_frame(&self.link, length, missing, self.now);
             missing -= self.send(missing);
             trips += 1;
         }

@@ -133,10 +133,7 @@ impl MemoryBudget {
     /// Returns `share` with the limit of `topic` added, for publishing to that topic.
     #[must_use]
     pub fn topic(&self, share: &Share, topic: TopicId) -> Share {
-        Share {
-            topic: Some(self.0.topics.limiter(&topic)),
-            ..share.clone()
-        }
+        Share { topic: Some(self.0.topics.limiter(&topic)), ..share.clone() }
     }
 
     /// Reserves memory for a connection that has not authenticated yet. Returns `None` if that would use the part of
@@ -181,18 +178,13 @@ impl MemoryBudget {
 
     /// Returns both window pools with their names in metrics.
     pub(crate) fn window_pools(&self) -> [(&'static str, &WindowPool); 2] {
-        [
-            ("quic_receive", &self.0.receive),
-            ("quic_send", &self.0.send),
-        ]
+        [("quic_receive", &self.0.receive), ("quic_send", &self.0.send)]
     }
 
     /// Returns a warning for each window pool that is exhausted.
     pub(crate) fn window_warnings(&self) -> impl Iterator<Item = String> {
-        let pools = [
-            (&self.0.receive, "receive", "producers"),
-            (&self.0.send, "send", "consumers"),
-        ];
+        let pools =
+            [(&self.0.receive, "receive", "producers"), (&self.0.send, "send", "consumers")];
         let exhausted = pools.into_iter().filter(|(pool, ..)| pool.is_exhausted());
         exhausted.map(|(_, direction, clients)| {
             format!(
@@ -242,9 +234,7 @@ impl MemoryBudget {
     pub fn try_acquire_optional(&self, bytes: u64, class: Class, share: &Share) -> Option<Permit> {
         let permit = self.try_acquire(bytes, class, share)?;
         let mut shared = share.token.iter().chain([&self.0.global]);
-        shared
-            .all(|limiter| limiter.has_headroom())
-            .then_some(permit)
+        shared.all(|limiter| limiter.has_headroom()).then_some(permit)
     }
 
     /// Waits for a permit, first come, first served. Dropping the future releases everything it has taken.
@@ -261,11 +251,7 @@ impl MemoryBudget {
             return Ok(permit);
         }
         // 1. Refuse a request that could never be granted, since it would block its lane forever.
-        let limits = self
-            .limiters(share)
-            .into_iter()
-            .flatten()
-            .map(|limiter| limiter.large_bytes);
+        let limits = self.limiters(share).into_iter().flatten().map(|limiter| limiter.large_bytes);
         let limit = limits.fold(u64::from(u32::MAX), u64::min);
         let too_large = ReserveError::TooLarge { bytes, limit };
         let amount = u32::try_from(bytes).map_err(|_| too_large)?;
@@ -342,22 +328,12 @@ impl MemoryBudget {
     /// Returns the limits of `share` in acquisition order. Narrow limits come first, so a request that waits on its own
     /// limit holds nothing of the global one.
     fn limiters<'a>(&'a self, share: &'a Share) -> [Option<&'a Arc<Limiter>>; 4] {
-        [
-            Some(&share.connection),
-            share.token.as_ref(),
-            share.topic.as_ref(),
-            Some(&self.0.global),
-        ]
+        [Some(&share.connection), share.token.as_ref(), share.topic.as_ref(), Some(&self.0.global)]
     }
 
     fn permit(&self, bytes: u32, class: Class, permits: Permits) -> Permit {
         self.0.used[class as usize].fetch_add(u64::from(bytes), Ordering::Relaxed);
-        Permit {
-            budget: self.0.clone(),
-            class,
-            bytes,
-            permits,
-        }
+        Permit { budget: self.0.clone(), class, bytes, permits }
     }
 }
 

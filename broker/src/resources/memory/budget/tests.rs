@@ -102,10 +102,7 @@ fn optional_permits_leave_enough_for_a_large_frame() {
         let more = || budget.try_acquire_optional(2 << 20, Class::Outbound, &share);
         held.extend(std::iter::from_fn(more));
     }
-    assert!(
-        try_mib(&budget, 10, &of_token()).is_some(),
-        "half of its lane"
-    );
+    assert!(try_mib(&budget, 10, &of_token()).is_some(), "half of its lane");
 }
 
 #[test]
@@ -215,10 +212,7 @@ async fn a_request_above_the_limit_is_refused_immediately() {
     assert!(limit >= FRAME_BYTES_MAX as u64);
     for bytes in [limit + 1, u64::MAX] {
         let refused = budget.acquire(bytes, Class::Inbound, &share).await;
-        assert_eq!(
-            refused.unwrap_err(),
-            ReserveError::TooLarge { bytes, limit }
-        );
+        assert_eq!(refused.unwrap_err(), ReserveError::TooLarge { bytes, limit });
     }
 }
 
@@ -232,11 +226,7 @@ async fn the_number_of_waiters_is_limited() {
     let wire = WireError::from(refused.unwrap_err());
     assert_eq!(wire.code, ErrorCode::Memory);
     assert!(wire.retry_after_ms.is_some());
-    assert_eq!(
-        budget.waiting(),
-        WAITING_MAX,
-        "the refused request is no longer counted"
-    );
+    assert_eq!(budget.waiting(), WAITING_MAX, "the refused request is no longer counted");
 }
 
 #[test]
@@ -265,24 +255,14 @@ fn neither_one_token_nor_unauthenticated_clients_can_exhaust_the_session_pool() 
     let [greedy, other] = ["a", "b"].map(|name| budget.connection(Some(name)));
     let more = || budget.reserve_session(BYTES, &greedy).ok();
     let held: Vec<_> = std::iter::from_fn(more).collect();
-    assert_eq!(
-        budget.reserve_session(BYTES, &greedy).unwrap_err(),
-        ErrorCode::Quota
-    );
+    assert_eq!(budget.reserve_session(BYTES, &greedy).unwrap_err(), ErrorCode::Quota);
     let unauthenticated: Vec<_> =
         std::iter::from_fn(|| budget.reserve_unauthenticated(BYTES)).collect();
     assert!(!unauthenticated.is_empty(), "other clients can connect");
-    let authenticated: Vec<_> = (0..unauthenticated.len())
-        .map(|_| budget.reserve_session(BYTES, &other))
-        .collect();
-    assert!(
-        authenticated.iter().all(Result::is_ok),
-        "other clients can authenticate"
-    );
-    assert_eq!(
-        budget.reserve_session(BYTES, &other).unwrap_err(),
-        ErrorCode::Memory
-    );
+    let authenticated: Vec<_> =
+        (0..unauthenticated.len()).map(|_| budget.reserve_session(BYTES, &other)).collect();
+    assert!(authenticated.iter().all(Result::is_ok), "other clients can authenticate");
+    assert_eq!(budget.reserve_session(BYTES, &other).unwrap_err(), ErrorCode::Memory);
     drop((held, authenticated, unauthenticated));
     assert_eq!(budget.reserved_by_pool()[0], ("sessions", 0));
 }

@@ -72,12 +72,7 @@ mod tests {
     use super::*;
 
     fn file_in(data: &tempfile::TempDir) -> RotatingFile {
-        RotatingFile {
-            directory: data.path().join("audit"),
-            name: "a",
-            bytes_max: 6,
-            old_files: 2,
-        }
+        RotatingFile { directory: data.path().join("audit"), name: "a", bytes_max: 6, old_files: 2 }
     }
 
     #[test]

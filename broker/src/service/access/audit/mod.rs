@@ -179,11 +179,7 @@ impl AuditLog {
         std::thread::Builder::new()
             .name("millpond-audit".to_owned())
             .spawn(move || writer.run(&receiver))?;
-        Ok(Self(Arc::new(Shared {
-            messages,
-            time,
-            dropped,
-        })))
+        Ok(Self(Arc::new(Shared { messages, time, dropped })))
     }
 
     /// Waits until the queued entries, and the number of any dropped ones, are written.
@@ -204,9 +200,7 @@ impl AuditLog {
 
     fn queue(&self, mut entry: Entry) {
         entry.time = now();
-        let Shared {
-            messages, dropped, ..
-        } = &*self.0;
+        let Shared { messages, dropped, .. } = &*self.0;
         let is_crowded = entry.is_repeatable() && messages.len() >= QUEUE_MAX / 2;
         if is_crowded || messages.try_send(Message::Write(entry.into())).is_err() {
             dropped.inc();
@@ -299,10 +293,7 @@ mod tests {
         std::fs::write(&directory, "in the way").unwrap();
         let dropped = Counter::default();
         let log = AuditLog::start(data.path(), RoundTime::default(), dropped.clone()).unwrap();
-        let entry = |action| Entry {
-            action,
-            ..Entry::default()
-        };
+        let entry = |action| Entry { action, ..Entry::default() };
         log.queue(entry("topic.create"));
         log.queue(entry("topic.purge"));
         log.flush().await;

@@ -66,9 +66,7 @@ impl Caller {
             return Ok(());
         }
         let topic = topic.map_or("*", displayed);
-        Err(self.forbidden(&format!(
-            "lacks the scope {action}:{topic}; use a token that has it"
-        )))
+        Err(self.forbidden(&format!("lacks the scope {action}:{topic}; use a token that has it")))
     }
 
     /// Checks that the token is still valid and may see the settings and counts of `topic` and its subscriptions. Any
@@ -79,9 +77,7 @@ impl Caller {
             return Ok(());
         }
         let topic = displayed(topic);
-        Err(self.forbidden(&format!(
-            "has no scope for topic {topic:?}; use a token that has one"
-        )))
+        Err(self.forbidden(&format!("has no scope for topic {topic:?}; use a token that has one")))
     }
 
     /// Returns whether listings show `topic` to this caller. `None` asks whether they show every topic.
@@ -209,10 +205,7 @@ pub fn next_bearer(
     let live = live_token(context, presented)?;
     last.take_if(|it| it.live.as_ref().map(Arc::as_ptr) != live.as_ref().map(Arc::as_ptr));
     let caller = last.get_or_insert_with(|| {
-        Arc::new(Caller {
-            address: Some(address),
-            ..Caller::new(context, live)
-        })
+        Arc::new(Caller { address: Some(address), ..Caller::new(context, live) })
     });
     caller.check_valid().map(|()| Arc::clone(caller))
 }

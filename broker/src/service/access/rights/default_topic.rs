@@ -21,10 +21,7 @@ pub async fn authorize_default_link(
     link: DefaultLink,
 ) -> Result<(), WireError> {
     let default = default_dead_letter(topic, subscription);
-    if caller
-        .limits()
-        .is_none_or(|limits| limits.allows(Action::Admin, Some(&default)))
-    {
+    if caller.limits().is_none_or(|limits| limits.allows(Action::Admin, Some(&default))) {
         return Ok(());
     }
     // With a dot in the name, the response would tell whether another topic's subscription has a dead-letter topic.
@@ -54,9 +51,7 @@ fn links_foreign_topic(
     let Some(dead) = queue.topic_id(&default) else {
         return false;
     };
-    let id = queue
-        .topic_id(topic)
-        .and_then(|topic| queue.subscription_id(topic, subscription));
+    let id = queue.topic_id(topic).and_then(|topic| queue.subscription_id(topic, subscription));
     let current = id.and_then(|id| queue.subscription_view(id, now));
     let is_linked_anew = match (link, current) {
         (DefaultLink::IfNew, current) => current.is_none(),
@@ -64,10 +59,5 @@ fn links_foreign_topic(
         (DefaultLink::Always, Some(current)) => current.dead_letter != default,
         (_, None) => false,
     };
-    is_linked_anew
-        && !queue
-            .dead_letter_sources(dead)
-            .iter()
-            .map(|name| &**name)
-            .eq([topic])
+    is_linked_anew && !queue.dead_letter_sources(dead).iter().map(|name| &**name).eq([topic])
 }

@@ -137,10 +137,7 @@ pub(in crate::service) async fn check_parts(
     let Some(limits) = limits.filter(|it| !it.allows(Action::Admin, None)).cloned() else {
         return Ok(());
     };
-    let (topic, subscription) = (
-        named.topic.to_owned(),
-        named.subscription.map(str::to_owned),
-    );
+    let (topic, subscription) = (named.topic.to_owned(), named.subscription.map(str::to_owned));
     // The shard refuses a longer list.
     let offsets = Vec::from_iter(named.offsets.iter().copied().take(EDIT_OFFSETS_MAX));
     let edit = named.edit.clone();
@@ -150,13 +147,9 @@ pub(in crate::service) async fn check_parts(
         // The command itself reports what cannot be resolved.
         let collection = edited_by(queue, &topic, subscription.as_deref(), &edit).ok()?;
         let change = queue.resolve_change(&collection, &edit, "", now).ok()?;
-        queue
-            .check_reach(&collection, &change, &offsets, &limits)
-            .err()
+        queue.check_reach(&collection, &change, &offsets, &limits).err()
     });
-    checked
-        .await?
-        .map_or(Ok(()), |error| Err(caller.denial(error).into()))
+    checked.await?.map_or(Ok(()), |error| Err(caller.denial(error).into()))
 }
 
 /// Adds the topic to a command that names only a schedule. The rights are checked for that topic, and the shard refuses
@@ -173,9 +166,7 @@ pub(in crate::service) async fn pin_schedule(
         Kind::Query(Query::ShowSchedule(show)) => &mut show.schedule,
         _ => return Ok(()),
     };
-    let is_limited = caller
-        .limits()
-        .is_some_and(|limits| !limits.allows(Action::Admin, None));
+    let is_limited = caller.limits().is_some_and(|limits| !limits.allows(Action::Admin, None));
     if is_limited && schedule.topic.is_none() {
         let name = schedule.name.clone();
         let found = context
@@ -210,9 +201,7 @@ async fn foreign_source(
     let (limits, topic) = (limits.clone(), topic.to_owned());
     let found = context.shard.inspect(move |shard| {
         let queue = shard.engine();
-        let mut sources = queue
-            .dead_letter_sources(queue.topic_id(&topic)?)
-            .into_iter();
+        let mut sources = queue.dead_letter_sources(queue.topic_id(&topic)?).into_iter();
         let foreign = sources.find(|source| !limits.allows(Action::Admin, Some(source)));
         foreign.map(|source| source.to_string())
     });
@@ -245,11 +234,7 @@ async fn dead_letter_topic(
     let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
     let found = context.shard.inspect(move |shard| {
         let queue = shard.engine();
-        Some(
-            queue
-                .topic_view(queue.dead_topic(&topic, &subscription)?)?
-                .name,
-        )
+        Some(queue.topic_view(queue.dead_topic(&topic, &subscription)?)?.name)
     });
     Ok(found.await?)
 }
@@ -268,9 +253,8 @@ async fn topic_of_session(
     context: &Context,
     session: SessionId,
 ) -> Result<Option<String>, ServiceError> {
-    let found = context
-        .shard
-        .inspect(move |shard| Some(shard.engine().consumed_by(session)?.0.to_owned()));
+    let found =
+        context.shard.inspect(move |shard| Some(shard.engine().consumed_by(session)?.0.to_owned()));
     Ok(found.await?)
 }
 

@@ -228,12 +228,9 @@ async fn try_everything(context: &Context, caller: &Caller, expected: impl Fn(Al
     let mut all = Vec::new();
     // A dry run needs the same rights.
     for is_preview in [true, false] {
-        let requests = requests()
-            .into_iter()
-            .map(|(it, allowed)| (WireRequest::of_request(it), allowed));
-        let calls = calls()
-            .into_iter()
-            .map(|(it, allowed)| (WireRequest::of_call(it), allowed));
+        let requests =
+            requests().into_iter().map(|(it, allowed)| (WireRequest::of_request(it), allowed));
+        let calls = calls().into_iter().map(|(it, allowed)| (WireRequest::of_call(it), allowed));
         for (mut request, allowed) in requests.chain(calls).chain(numbered_calls()) {
             if is_preview {
                 request.command.is_preview = true;
@@ -247,28 +244,19 @@ async fn try_everything(context: &Context, caller: &Caller, expected: impl Fn(Al
         let result = run(context, caller, request).await;
         let is_denied = result.as_ref().is_err_and(is_forbidden);
         let scopes = caller.limits().map(|limits| &limits.allow);
-        assert_eq!(
-            is_denied,
-            !expected(allowed),
-            "{text} with {scopes:?}: {result:?}"
-        );
+        assert_eq!(is_denied, !expected(allowed), "{text} with {scopes:?}: {result:?}");
     }
 }
 
 #[tokio::test]
 async fn every_request_is_allowed_by_exactly_the_documented_scopes() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (
-        embedded.broker().context(),
-        embedded.client().await.unwrap(),
-    );
+    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
     for action in ["publish", "consume", "read", "admin"] {
         for (number, topics) in ["t", "t*", "t.*", "u", "*"].into_iter().enumerate() {
             let scope = format!("{action}:{topics}").parse().unwrap();
             let options = millpond_client::TokenOptions::new().allow(scope);
-            let created = client
-                .new_token_with(&format!("{action}{number}"), options)
-                .await;
+            let created = client.new_token_with(&format!("{action}{number}"), options).await;
             let caller = bearer(context, Some(&created.unwrap().token)).unwrap();
             try_everything(context, &caller, |allowed| allowed.includes(action, topics)).await;
         }
@@ -282,19 +270,13 @@ async fn every_request_is_allowed_by_exactly_the_documented_scopes() {
 #[tokio::test]
 async fn a_token_and_its_key_pair_work_from_creation_to_revocation_and_share_one_rate() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (
-        embedded.broker().context(),
-        embedded.client().await.unwrap(),
-    );
+    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
     let options = millpond_client::TokenOptions::new().publish_rate(1);
     let created = client.new_token_with("app", options).await.unwrap();
     let pair = created.sqs.unwrap();
     let find = || crate::service::access::auth::sqs_key(context, &pair.access_key_id);
     let (signed, secret) = find().unwrap();
-    assert_eq!(
-        (signed.token.as_deref(), secret),
-        (Some("app"), pair.secret_access_key.clone())
-    );
+    assert_eq!((signed.token.as_deref(), secret), (Some("app"), pair.secret_access_key.clone()));
 
     let caller = bearer(context, Some(&created.token)).unwrap();
     caller.charge_publish(100).unwrap();
@@ -315,10 +297,7 @@ async fn a_token_and_its_key_pair_work_from_creation_to_revocation_and_share_one
 async fn an_action_is_audited_even_if_its_client_leaves_before_the_response() {
     let embedded = EmbeddedBroker::start().await.unwrap();
     let context = embedded.broker().context();
-    let (caller, registration) = (
-        Caller::anonymous(context),
-        context.register().await.unwrap(),
-    );
+    let (caller, registration) = (Caller::anonymous(context), context.register().await.unwrap());
     let session = AdminSession::new(context, &caller, registration.id);
     let request = WireRequest::of_request(Request::TopicPurge { name: t() });
     let slot = session.admit(&request).await;
@@ -334,10 +313,7 @@ async fn an_action_is_audited_even_if_its_client_leaves_before_the_response() {
 
 fn queue(topic: &str) -> Target {
     let (topic, subscription) = (topic.to_owned(), s());
-    Target {
-        topic,
-        subscription,
-    }
+    Target { topic, subscription }
 }
 
 async fn create_queue(
@@ -347,61 +323,34 @@ async fn create_queue(
     change: QueueChange,
 ) -> Result<(), WireError> {
     let (at, rules) = (queue(name), any());
-    admin::run(context, caller, CreateQueue { at, change, rules })
-        .await
-        .map(drop)
+    admin::run(context, caller, CreateQueue { at, change, rules }).await.map(drop)
 }
 
 #[tokio::test]
 async fn an_sqs_queue_is_no_way_around_the_scopes_of_another_topic() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (
-        embedded.broker().context(),
-        embedded.client().await.unwrap(),
-    );
+    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
     let operator = Caller::anonymous(context);
-    create_queue(context, &operator, "dead", any())
-        .await
-        .unwrap();
-    let link = DeadLetterLink {
-        topic: "dead".to_owned(),
-        max_deliveries: 1,
-    };
+    create_queue(context, &operator, "dead", any()).await.unwrap();
+    let link = DeadLetterLink { topic: "dead".to_owned(), max_deliveries: 1 };
     let change = QueueChange {
         labels: vec![("unenforced:Policy".to_owned(), Some(s()))],
         dead_letter: Some(Some(link)),
         ..any()
     };
-    create_queue(context, &operator, "secret", change)
-        .await
-        .unwrap();
+    create_queue(context, &operator, "secret", change).await.unwrap();
     let options = millpond_client::TokenOptions::new().allow("admin:dead".parse().unwrap());
-    let token = client
-        .new_token_with("narrow", options)
-        .await
-        .unwrap()
-        .token;
+    let token = client.new_token_with("narrow", options).await.unwrap().token;
     let caller = bearer(context, Some(&token)).unwrap();
     for destination in [None, Some("secret".to_owned())] {
-        let start = StartMove {
-            at: queue("dead"),
-            destination,
-            rate_per_s: None,
-        };
+        let start = StartMove { at: queue("dead"), destination, rate_per_s: None };
         let moved = admin::run(context, &caller, start).await.map(drop);
         assert!(moved.as_ref().is_err_and(is_forbidden), "{moved:?}");
     }
     for (caller, is_shown) in [(&operator, true), (&caller, false)] {
-        let status = admin::run(context, caller, ShowStatus {})
-            .await
-            .unwrap()
-            .value;
+        let status = admin::run(context, caller, ShowStatus {}).await.unwrap().value;
         assert!(status.ready, "{status:?}");
-        assert_eq!(
-            status.remarks.concat().contains("secret"),
-            is_shown,
-            "{status:?}"
-        );
+        assert_eq!(status.remarks.concat().contains("secret"), is_shown, "{status:?}");
     }
     embedded.shutdown().await.unwrap();
 }
@@ -409,58 +358,26 @@ async fn an_sqs_queue_is_no_way_around_the_scopes_of_another_topic() {
 #[tokio::test]
 async fn an_sqs_queue_does_not_take_a_foreign_topic_as_its_default() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (
-        embedded.broker().context(),
-        embedded.client().await.unwrap(),
-    );
+    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
     let options = millpond_client::TokenOptions::new().allow("admin:t".parse().unwrap());
-    let token = client
-        .new_token_with("narrow", options)
-        .await
-        .unwrap()
-        .token;
+    let token = client.new_token_with("narrow", options).await.unwrap().token;
     let caller = bearer(context, Some(&token)).unwrap();
     let operator = Caller::anonymous(context);
-    create_queue(context, &operator, "dead", any())
-        .await
-        .unwrap();
+    create_queue(context, &operator, "dead", any()).await.unwrap();
     client.create_topic("t.s.dead", any()).await.unwrap();
     let created = create_queue(context, &caller, "t", any()).await;
     assert!(created.as_ref().is_err_and(is_forbidden), "{created:?}");
 
     // This removes the unused default.
-    let linking = |link| QueueChange {
-        dead_letter: Some(link),
-        ..any()
-    };
-    let link = DeadLetterLink {
-        topic: "dead".to_owned(),
-        max_deliveries: 1,
-    };
-    create_queue(context, &operator, "t", linking(Some(link)))
-        .await
-        .unwrap();
+    let linking = |link| QueueChange { dead_letter: Some(link), ..any() };
+    let link = DeadLetterLink { topic: "dead".to_owned(), max_deliveries: 1 };
+    create_queue(context, &operator, "t", linking(Some(link))).await.unwrap();
     client.create_topic("t.s.dead", any()).await.unwrap();
-    admin::run(
-        context,
-        &caller,
-        UpdateQueue {
-            at: queue("t"),
-            change: any(),
-        },
-    )
-    .await
-    .unwrap();
-    let unlinked = admin::run(
-        context,
-        &caller,
-        UpdateQueue {
-            at: queue("t"),
-            change: linking(None),
-        },
-    )
-    .await
-    .map(drop);
+    admin::run(context, &caller, UpdateQueue { at: queue("t"), change: any() }).await.unwrap();
+    let unlinked =
+        admin::run(context, &caller, UpdateQueue { at: queue("t"), change: linking(None) })
+            .await
+            .map(drop);
     assert!(unlinked.as_ref().is_err_and(is_forbidden), "{unlinked:?}");
     embedded.shutdown().await.unwrap();
 }

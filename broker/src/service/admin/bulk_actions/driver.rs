@@ -45,10 +45,8 @@ pub async fn drive_bulk_actions(context: Arc<Context>) {
 async fn drive(context: &Context) -> Result<Infallible, WireError> {
     let mut warnings = Warnings::default();
     loop {
-        let waiting: Vec<_> = query(context, |queue, _| {
-            Ok(queue.bulk_actions_to_read().collect())
-        })
-        .await?;
+        let waiting: Vec<_> =
+            query(context, |queue, _| Ok(queue.bulk_actions_to_read().collect())).await?;
         if waiting.is_empty() {
             let ask = Ask::new(context).await?;
             ask.operate(Operation::AwaitBulkAction).await?;
@@ -74,10 +72,7 @@ async fn step(context: &Context, ask: &Ask<'_>, bulk_action: u64) -> Result<(), 
     };
     let end = Offset(step.search.offsets.end);
     let share = context.memory.connection(None);
-    let permit = context
-        .memory
-        .acquire(FRAME_BYTES_MAX as u64, Class::Outbound, &share)
-        .await?;
+    let permit = context.memory.acquire(FRAME_BYTES_MAX as u64, Class::Outbound, &share).await?;
     let (mut offsets, mut excluded) = (Vec::new(), Vec::new());
     let mut scan = Scan::new(context, step.search, step.offsets_max).lasting(STEP_SCAN_TIME);
     while offsets.len() + excluded.len() < step.offsets_max
@@ -90,14 +85,5 @@ async fn step(context: &Context, ask: &Ask<'_>, bulk_action: u64) -> Result<(), 
     }
     let next = scan.remainder().unwrap_or(end);
     drop((scan, permit));
-    run_own(
-        ask,
-        StepBulkAction {
-            bulk_action,
-            offsets,
-            excluded,
-            next,
-        },
-    )
-    .await
+    run_own(ask, StepBulkAction { bulk_action, offsets, excluded, next }).await
 }

@@ -30,13 +30,7 @@ impl Handler for CountMatches {
         let limit = self.job.limit.unwrap_or(u64::MAX);
         let search = query(context, move |queue, now| {
             let plan = plan_bulk_action(queue, self.job, "", now)?;
-            search_from(
-                queue,
-                plan.collection,
-                plan.selection,
-                Some(plan.change),
-                self.from,
-            )
+            search_from(queue, plan.collection, plan.selection, Some(plan.change), self.from)
         });
         let search = search.await?;
         let redrive = match (&search.collection, &search.change) {

@@ -42,9 +42,7 @@ pub(super) async fn describe(
     let bodies = Vec::from_iter(batch.iter().map(|(_, found)| found.body));
     let mut rising = Vec::new();
     for nth in (0..batch.len()).rev() {
-        let run = reader
-            .read(bodies[nth], bodies[..nth].iter().rev().copied())
-            .await?;
+        let run = reader.read(bodies[nth], bodies[..nth].iter().rev().copied()).await?;
         let found = run.map(|run| {
             let mut found = FoundMessage::default();
             // Copied, so that the page does not keep whole records in memory.

@@ -148,18 +148,10 @@ impl<'a> Search<'a> {
             && MessageView::split(&run.messages).is_ok_and(|(view, _)| self.query.matches(&view))
         {
             let time = run.stamp;
-            let at = Position {
-                time,
-                topic,
-                offset,
-            };
-            self.matches.extend((at <= self.from).then_some((
-                at,
-                Match {
-                    body: place,
-                    bytes: run.messages.len(),
-                },
-            )));
+            let at = Position { time, topic, offset };
+            self.matches.extend(
+                (at <= self.from).then_some((at, Match { body: place, bytes: run.messages.len() })),
+            );
         }
         Ok(())
     }
@@ -202,10 +194,7 @@ impl<'a> Search<'a> {
                 None => {}
             }
         }
-        let rest = Rest {
-            count: part.count,
-            previous_slice: 0,
-        };
+        let rest = Rest { count: part.count, previous_slice: 0 };
         self.topics.insert(top, rest);
         Ok(())
     }
@@ -243,10 +232,7 @@ impl<'a> Search<'a> {
 
     /// Returns the highest position that is neither reported nor ruled out.
     fn top(&self) -> Option<Position> {
-        let (topic, found) = (
-            self.topics.keys().next_back(),
-            self.matches.keys().next_back(),
-        );
+        let (topic, found) = (self.topics.keys().next_back(), self.matches.keys().next_back());
         topic.max(found).copied()
     }
 
@@ -266,10 +252,7 @@ impl<'a> Search<'a> {
                 None => queue.stored_slice(top.topic, top.offset, listed_max),
             })
         });
-        let StoredSlice {
-            mut messages,
-            mut rest,
-        } = slice.await?;
+        let StoredSlice { mut messages, mut rest } = slice.await?;
         let cache = self.context.bodies.cache();
         let bodies = messages.iter().map(|message| message.body);
         let mut may_match = cache.keys().may_match(bodies, wanted);
@@ -360,18 +343,11 @@ impl<'a> Search<'a> {
 }
 
 impl Position {
-    const TOP: Self = Self {
-        time: Timestamp(u64::MAX),
-        topic: TopicId(u32::MAX),
-        offset: Offset(u64::MAX),
-    };
+    const TOP: Self =
+        Self { time: Timestamp(u64::MAX), topic: TopicId(u32::MAX), offset: Offset(u64::MAX) };
 
     fn of(part: &Unsearched) -> Self {
-        Self {
-            time: part.arrived_by,
-            topic: part.topic,
-            offset: part.last,
-        }
+        Self { time: part.arrived_by, topic: part.topic, offset: part.last }
     }
 }
 

@@ -158,10 +158,7 @@ pub(crate) async fn look_up_many(
     let serving = context.cluster.admit().await;
     let serving = serving.ok_or_else(|| Cluster::not_leader(None))?;
     let join = |(name, sequence): (String, u64)| {
-        context
-            .looks
-            .series
-            .join(scoped_id(caller, &name), sequence)
+        context.looks.series.join(scoped_id(caller, &name), sequence)
     };
     let member = request.series.take().map(join);
     let superseded = member.as_ref().map(|it| it.superseded.clone());
@@ -288,12 +285,8 @@ fn reserve_wait<'a>(
         let names = lookup.topic.iter().chain(&lookup.subscription).chain(key);
         AWAITED_BYTES + names.map(String::len).sum::<usize>()
     });
-    let memory = context
-        .memory
-        .reserve_session(bytes.sum::<usize>() as u64, &caller.share);
-    let memory = memory
-        .ok()
-        .filter(|_| !context.memory.is_crowded(&caller.share));
+    let memory = context.memory.reserve_session(bytes.sum::<usize>() as u64, &caller.share);
+    let memory = memory.ok().filter(|_| !context.memory.is_crowded(&caller.share));
     context.looks.waits.try_acquire().ok().zip(memory)
 }
 

@@ -22,21 +22,14 @@ impl Series {
     /// Ends the earlier request of this name, which is the new one itself if a later one has overtaken it.
     pub fn join(&self, name: String, sequence: u64) -> Member<'_> {
         let (mut latest, superseded) = (self.0.lock(), CancellationToken::new());
-        if latest
-            .get(&name)
-            .is_some_and(|(other, _)| *other > sequence)
-        {
+        if latest.get(&name).is_some_and(|(other, _)| *other > sequence) {
             superseded.cancel();
         } else if let Some((_, earlier)) =
             latest.insert(name.clone(), (sequence, superseded.clone()))
         {
             earlier.cancel();
         }
-        Member {
-            series: self,
-            name,
-            superseded,
-        }
+        Member { series: self, name, superseded }
     }
 }
 

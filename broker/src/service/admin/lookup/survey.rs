@@ -80,12 +80,7 @@ impl Survey {
 
     fn end(&mut self, item: Item, ending: Ending) {
         let reports = ending.iter().flatten().flat_map(|found| {
-            let Explanation {
-                result,
-                result_error,
-                progress,
-                ..
-            } = &found.explanation.explanation;
+            let Explanation { result, result_error, progress, .. } = &found.explanation.explanation;
             [result, result_error, progress]
         });
         let is_dead = matches!(&ending, Ok(Some(found)) if found.explanation.explanation.state == Some(MessageState::Dead));
@@ -121,9 +116,7 @@ impl Survey {
         let name = queue.name_of_topic(topic).unwrap_or_default();
         if self.caller.authorize(Action::Read, Some(name)).is_err() {
             // The caller has not named the topic, and must not learn its name.
-            return Err(self
-                .caller
-                .forbidden("may not read the topic of this message"));
+            return Err(self.caller.forbidden("may not read the topic of this message"));
         }
         let wanted = lookup.subscription.as_deref();
         let subscription = choose_subscription(queue, (topic, name), wanted)?;
@@ -140,9 +133,7 @@ impl Survey {
         {
             // Its key may pass to a newer message as soon as it is finished.
             lookup.name = MessageName::Id(id);
-            return Ok(Sighting::Awaited(
-                waiters.watch_finish(queue, topic, offset),
-            ));
+            return Ok(Sighting::Awaited(waiters.watch_finish(queue, topic, offset)));
         }
         let mut draft = match subscription {
             Some(subscription) => {
@@ -208,9 +199,7 @@ fn is_unfinished(
 ) -> bool {
     use MessageState::{Leased, Ready, Scheduled};
     let state = match subscription.and_then(|name| queue.subscription_id(topic, name)) {
-        Some(id) => queue
-            .message_status(id, offset, now)
-            .and_then(|it| it.state),
+        Some(id) => queue.message_status(id, offset, now).and_then(|it| it.state),
         None => queue.explain_unsubscribed(topic, offset, now).state,
     };
     matches!(state, Some(Ready | Leased | Scheduled))

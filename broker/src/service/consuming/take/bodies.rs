@@ -45,13 +45,8 @@ pub(in crate::service) async fn read(
     leased: &Leased,
     earlier_bytes: usize,
 ) -> Result<Taken, WireError> {
-    let mut reader = Reader {
-        context,
-        caller,
-        ahead: Vec::new(),
-        permits: Vec::new(),
-        spare_bytes: 0,
-    };
+    let mut reader =
+        Reader { context, caller, ahead: Vec::new(), permits: Vec::new(), spare_bytes: 0 };
     let places: Vec<Place> = places(leased).collect();
     let mut failures = FailureReader::new(&context.bodies);
     let (mut taken, mut total) = (Taken::default(), earlier_bytes);
@@ -64,9 +59,7 @@ pub(in crate::service) async fn read(
         let ((topic, _), (id, identity)) = (places[index], leased.ids[index]);
         let letter = reference.as_ref().and_then(|body| body.letter.as_ref());
         let group = leased.groups.get(&offset);
-        let size = saved
-            .next_if(|(of, _)| *of == offset)
-            .map(|(_, size)| *size);
+        let size = saved.next_if(|(of, _)| *of == offset).map(|(_, size)| *size);
         let saved_bytes = size.map_or(0, response_bytes);
         let extra_bytes =
             letter.map_or(0, |_| EXTRA_BYTES_MAX) + group.map_or(0, |_| GROUP_BYTES) + saved_bytes;
@@ -77,10 +70,7 @@ pub(in crate::service) async fn read(
             Err(Unread::Body(BodyError::Damaged { .. })) => {
                 let (topic, first, next) = (leased.topic, offset, offset.next());
                 // If the shard has stopped, the next reader reports the corruption.
-                let _ = context
-                    .shard
-                    .input(Input::Damaged { topic, first, next })
-                    .await;
+                let _ = context.shard.input(Input::Damaged { topic, first, next }).await;
                 continue;
             }
             Err(Unread::Body(BodyError::Gone(_))) => continue,
@@ -147,13 +137,10 @@ pub(in crate::service) async fn read(
 
 /// Returns where the body of each leased message is stored.
 pub(in crate::service) fn places(leased: &Leased) -> impl Iterator<Item = Place> {
-    leased
-        .messages
-        .iter()
-        .map(|(message, reference)| match reference {
-            Some(body) => (body.topic, body.offset),
-            None => (leased.topic, message.lease.offset),
-        })
+    leased.messages.iter().map(|(message, reference)| match reference {
+        Some(body) => (body.topic, body.offset),
+        None => (leased.topic, message.lease.offset),
+    })
 }
 
 enum Unread {
@@ -206,13 +193,9 @@ impl Reader<'_> {
             }
             self.ahead.clear();
             self.permits.clear();
-            let permit = self
-                .context
-                .memory
-                .acquire(needed, Class::Outbound, &self.caller.share)
-                .await;
-            self.permits
-                .push(permit.map_err(|error| Unread::Memory(error.into()))?);
+            let permit =
+                self.context.memory.acquire(needed, Class::Outbound, &self.caller.share).await;
+            self.permits.push(permit.map_err(|error| Unread::Memory(error.into()))?);
             self.spare_bytes = needed;
         }
     }
@@ -271,21 +254,14 @@ impl Reader<'_> {
     fn buffered(&self, topic: TopicId, offset: Offset) -> Option<Run> {
         let holds =
             |(of, run): &&(TopicId, Run)| *of == topic && (run.base..run.end()).contains(&offset);
-        self.ahead
-            .iter()
-            .find(holds)
-            .map(|(_, run)| run.part(offset, 1, 0))
+        self.ahead.iter().find(holds).map(|(_, run)| run.part(offset, 1, 0))
     }
 }
 
 /// Joins the places that follow each other.
 fn consecutive(places: &[Place]) -> impl Iterator<Item = Span> {
     let chunks = places.chunk_by(|&(topic, offset), &next| next == (topic, offset.next()));
-    chunks.map(|chunk| Span {
-        topic: chunk[0].0,
-        offset: chunk[0].1,
-        count: chunk.len() as u32,
-    })
+    chunks.map(|chunk| Span { topic: chunk[0].0, offset: chunk[0].1, count: chunk.len() as u32 })
 }
 
 /// Returns the memory for a message of `bytes`, but no more than one request can ever be granted.

@@ -170,10 +170,7 @@ impl TakenMessage {
 
 /// Like [`exchange`], for a take from one subscription.
 pub async fn take(context: &Arc<Context>, caller: &Caller, take: Take) -> Result<Taken, WireError> {
-    let target = Target {
-        topic: take.topic,
-        subscription: take.subscription,
-    };
+    let target = Target { topic: take.topic, subscription: take.subscription };
     let options = TakeOptions {
         count: take.count,
         bytes: TAKE_BYTES_MAX as u64,
@@ -183,12 +180,7 @@ pub async fn take(context: &Arc<Context>, caller: &Caller, take: Take) -> Result
     };
     let request = Request {
         consumer: take.consumer,
-        wants: vec![Want {
-            target,
-            options,
-            running: 0,
-            choice: None,
-        }],
+        wants: vec![Want { target, options, running: 0, choice: None }],
         is_crowded: take.is_crowded,
         ..Request::default()
     };
@@ -207,9 +199,7 @@ pub async fn exchange(
     let mut forbidden = Vec::new();
     request.wants.retain(|Want { target, .. }| {
         let allowed = caller.authorize(Action::Consume, Some(&target.topic));
-        allowed
-            .map_err(|error| forbidden.push((target.clone(), Err(error))))
-            .is_ok()
+        allowed.map_err(|error| forbidden.push((target.clone(), Err(error)))).is_ok()
     });
     // A take with settlements does not wait, because the worker needs their results at once.
     let would_wait = forbidden.is_empty()
@@ -219,28 +209,20 @@ pub async fn exchange(
         // The connection's own memory covers one subscription.
         let others = request.wants.iter().skip(1);
         let choices = request.wants.iter().flat_map(|want| &want.choice);
-        let excepted = choices
-            .flat_map(|choice| &choice.except)
-            .map(|name| NAME_BYTES + name.len());
+        let excepted =
+            choices.flat_map(|choice| &choice.except).map(|name| NAME_BYTES + name.len());
         let bytes = others
             .map(|Want { target, .. }| WANT_BYTES + target.topic.len() + target.subscription.len());
-        context
-            .memory
-            .reserve_session(bytes.chain(excepted).sum::<usize>() as u64, &caller.share)
+        context.memory.reserve_session(bytes.chain(excepted).sum::<usize>() as u64, &caller.share)
     });
     let room = room.and_then(Result::ok);
     match room {
         Some(_) => request.memory.clear(),
-        None => request
-            .wants
-            .iter_mut()
-            .for_each(|want| want.options.wait_ms = 0),
+        None => request.wants.iter_mut().for_each(|want| want.options.wait_ms = 0),
     }
     let reports = request.reports.clone();
     let (reply, response) = oneshot::channel();
-    context
-        .tasks
-        .spawn(run(Arc::clone(context), caller.clone(), request, reply));
+    context.tasks.spawn(run(Arc::clone(context), caller.clone(), request, reply));
     let mut response = tokio::select! {
         result = response => result.map_err(|_| outcome_unknown())??,
         error = caller.revoked() => return Err(error),
@@ -262,14 +244,9 @@ pub async fn exchange(
 
 /// Ends a worker's takes up to this one, and gives back the messages that it will never see.
 pub fn cancel(context: &Arc<Context>, caller: &Caller, sequence: Sequence) {
-    let (lost, own) = (
-        context.workers.cancel(caller, sequence),
-        Arc::clone(context),
-    );
+    let (lost, own) = (context.workers.cancel(caller, sequence), Arc::clone(context));
     if !lost.is_empty() {
-        context
-            .tasks
-            .spawn(async move { give_back_all(&own, lost).await });
+        context.tasks.spawn(async move { give_back_all(&own, lost).await });
     }
 }
 
@@ -338,13 +315,7 @@ async fn lease(
     let saved = match request.saves.is_empty() {
         true => Default::default(),
         false => {
-            Box::pin(saved_values::store(
-                context,
-                caller,
-                (&ask, &receipts),
-                &mut request,
-            ))
-            .await
+            Box::pin(saved_values::store(context, caller, (&ask, &receipts), &mut request)).await
         }
     };
     let (mut settlements, places) =
@@ -372,12 +343,8 @@ async fn lease(
             None => reply.closed().await,
         }
     });
-    let Exchanged {
-        settled,
-        dead,
-        taken,
-        is_unregistered,
-    } = wait_for_leases(context, &ask, exchange, cancelled).await?;
+    let Exchanged { settled, dead, taken, is_unregistered } =
+        wait_for_leases(context, &ask, exchange, cancelled).await?;
     let response = Response {
         settled: settlements::in_order(places, &settled, &dead),
         taken: Vec::new(),
@@ -393,10 +360,7 @@ pub(in crate::service) async fn wait_for_leases(
     exchange: Exchange,
     cancelled: impl Future,
 ) -> Result<Exchanged, WireError> {
-    let wait_ms = exchange
-        .wants
-        .first()
-        .map_or(0, |want| want.options.wait_ms);
+    let wait_ms = exchange.wants.first().map_or(0, |want| want.options.wait_ms);
     let mut result = pin!(ask.exchange(exchange));
     let mut draining = context.draining.clone();
     // A client's timeouts are real, so its wait must end even while a manual clock stands still.
@@ -410,9 +374,7 @@ pub(in crate::service) async fn wait_for_leases(
         () = real_wait, if is_timed_here => {}
         _ = draining.wait_for(|is_draining| *is_draining) => {}
     }
-    let cancel = context
-        .shard
-        .input(Input::CancelTake { stream: ask.stream });
+    let cancel = context.shard.input(Input::CancelTake { stream: ask.stream });
     // If the shard has stopped, the take's own result says so.
     tokio::join!(result, cancel).0
 }
@@ -454,10 +416,7 @@ fn split_leases(
         };
         // The messages are in the order of their leases.
         let taken = taken.get(index).and_then(|(_, taken)| taken.as_ref().ok());
-        let mut messages = taken
-            .into_iter()
-            .flat_map(|taken| &taken.messages)
-            .peekable();
+        let mut messages = taken.into_iter().flat_map(|taken| &taken.messages).peekable();
         let names = leased.messages.iter().map(|(message, _)| message.lease);
         let mut with = Vec::from_iter(names);
         let is_unread =
@@ -489,13 +448,9 @@ pub(in crate::service) async fn give_back(
     subscription: SubscriptionId,
     leases: Vec<LeaseName>,
 ) {
-    let items = leases
-        .into_iter()
-        .map(|lease| (subscription, lease, Settlement::GiveBack));
+    let items = leases.into_iter().map(|lease| (subscription, lease, Settlement::GiveBack));
     if let Ok(ask) = Ask::new(context).await {
-        let _ = ask
-            .operate(Operation::Settle(target, items.collect()))
-            .await;
+        let _ = ask.operate(Operation::Settle(target, items.collect())).await;
     }
 }
 

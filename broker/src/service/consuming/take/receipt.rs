@@ -86,12 +86,7 @@ pub fn encode(
     lease: LeaseName,
     identity: Identity,
 ) -> ReceiptText {
-    let receipt = Receipt {
-        subscription,
-        lease,
-        identity,
-        issuer: issuer(serving),
-    };
+    let receipt = Receipt { subscription, lease, identity, issuer: issuer(serving) };
     let (bytes, length) = receipt.bytes(&serving.store_id);
     ReceiptText::of(&bytes[..length])
 }
@@ -124,10 +119,7 @@ impl Unchecked {
             // Boxed, so that thousands of waiting takes do not each reserve space for it.
             false => Box::pin(identities_of(context, self.earlier)).await?,
         };
-        Ok(Receipts {
-            serving: self.serving,
-            identities,
-        })
+        Ok(Receipts { serving: self.serving, identities })
     }
 }
 
@@ -156,20 +148,13 @@ impl Receipt {
         let length = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
         let mut fields = &bytes[1..];
         let subscription = SubscriptionId(fields.get_u32());
-        let lease = LeaseName {
-            offset: Offset(fields.get_u64()),
-            delivery: Delivery(fields.get_u32()),
-        };
+        let lease =
+            LeaseName { offset: Offset(fields.get_u64()), delivery: Delivery(fields.get_u32()) };
         let (identity, issuer) = match length {
             VERSION_1_BYTES => (Identity::of(store_id), NO_ISSUER),
             _ => (Identity(fields.get_u32()), Identity(fields.get_u32())),
         };
-        let receipt = Self {
-            subscription,
-            lease,
-            identity,
-            issuer,
-        };
+        let receipt = Self { subscription, lease, identity, issuer };
         let (expected, expected_length) = receipt.bytes(store_id);
         (bytes[..length] == expected[..expected_length]).then_some(receipt)
     }
@@ -205,18 +190,10 @@ mod tests {
     use super::*;
 
     const STORE: [u8; 16] = [1; 16];
-    const LEASE: LeaseName = LeaseName {
-        offset: Offset(7),
-        delivery: Delivery(2),
-    };
+    const LEASE: LeaseName = LeaseName { offset: Offset(7), delivery: Delivery(2) };
 
     fn serving(identity: Option<Identity>) -> Serving {
-        Serving {
-            store_id: STORE,
-            identity,
-            recovery_epoch: 1,
-            began: std::time::Instant::now(),
-        }
+        Serving { store_id: STORE, identity, recovery_epoch: 1, began: std::time::Instant::now() }
     }
 
     #[test]

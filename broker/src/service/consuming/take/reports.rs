@@ -53,9 +53,7 @@ pub async fn wait_for_memory(context: &Context, bytes: usize) {
         return;
     }
     for _ in 0..WAITS_MAX {
-        let are_full = context
-            .shard
-            .inspect(|shard| shard.engine().are_tables_full());
+        let are_full = context.shard.inspect(|shard| shard.engine().are_tables_full());
         if !Box::pin(are_full).await.unwrap_or(false) {
             return;
         }
@@ -77,9 +75,7 @@ pub fn limited(report: Report) -> Report {
         // Some languages put the cause first, and others last.
         Report::Stack(text) if bytes > STACK_BYTES_MAX => {
             let half = (STACK_BYTES_MAX - OMISSION.len()) / 2;
-            let tail = (bytes - half..)
-                .find_map(|at| text.get(at..))
-                .unwrap_or_default();
+            let tail = (bytes - half..).find_map(|at| text.get(at..)).unwrap_or_default();
             Report::Stack(format!("{}{OMISSION}{tail}", prefix(&text, half)))
         }
         report => report,

@@ -47,10 +47,7 @@ pub(super) fn response_bytes(size: SavedSize) -> usize {
 pub async fn load(context: &Context, taken: &mut Taken) -> Result<(), WireError> {
     let leases = Vec::from_iter(taken.messages.iter().filter_map(|job| {
         let (offset, delivery) = (job.offset, job.delivery);
-        Some((
-            job.saved.as_ref()?.subscription,
-            LeaseName { offset, delivery },
-        ))
+        Some((job.saved.as_ref()?.subscription, LeaseName { offset, delivery }))
     }));
     if leases.is_empty() {
         return Ok(());
@@ -89,9 +86,7 @@ pub async fn read(
     });
     let size = measuring.await.map_err(|_| stopped())??;
     let bytes = bodies::cost(size.map_or(0, |(_, size)| response_bytes(size)));
-    let reserving = context
-        .memory
-        .acquire(bytes, Class::Outbound, &caller.share);
+    let reserving = context.memory.acquire(bytes, Class::Outbound, &caller.share);
     let permit = reserving.await?;
     let reading = (context.shard).inspect_slice(move |it| it.engine().saved_values(id, lease));
     let values = reading.await.map_err(|_| stopped())?;
@@ -113,10 +108,7 @@ pub async fn save(
         let text = format!("value {index} of the save is not JSON");
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
-    let target = Arc::new(Target {
-        topic: call.topic,
-        subscription: call.subscription,
-    });
+    let target = Arc::new(Target { topic: call.topic, subscription: call.subscription });
     let extend = Settlement::Extend { lease_ms: None };
     let request = Request {
         settlements: vec![Ok((target, call.receipt, extend))],

@@ -50,14 +50,10 @@ pub async fn settle(
     let ask = Ask::new(context).await?;
     let receipts = Receipts::of(ask.serving, settlements.iter().map(|item| item.0.as_str()));
     let receipts = receipts.check(context).await?;
-    let items = settlements
-        .into_iter()
-        .map(|(text, settlement)| decode(&receipts, &text, settlement));
+    let items =
+        settlements.into_iter().map(|(text, settlement)| decode(&receipts, &text, settlement));
     let items = items.collect::<Result<_, WireError>>()?;
-    let target = Target {
-        topic: topic.to_owned(),
-        subscription: subscription.to_owned(),
-    };
+    let target = Target { topic: topic.to_owned(), subscription: subscription.to_owned() };
     let by = requester(caller, consumer);
     if !reports.is_empty() {
         let exchange = Exchange {
@@ -68,12 +64,7 @@ pub async fn settle(
             wants: Vec::new(),
             budget: None,
         };
-        return ask
-            .exchange(exchange)
-            .await?
-            .settled
-            .pop()
-            .ok_or_else(outcome_unknown)?;
+        return ask.exchange(exchange).await?.settled.pop().ok_or_else(outcome_unknown)?;
     }
     match ask.operate(Operation::SettleAs(by, target, items)).await? {
         Done::Settled(results) => Ok(results),
@@ -92,28 +83,21 @@ pub(super) fn group(
     let (mut groups, mut indexes) = (Vec::<(Target, Items)>::new(), HashMap::new());
     // Most requests have one subscription.
     let count = items.len();
-    let positions = items
-        .into_iter()
-        .enumerate()
-        .map(|(nth, item)| -> Position {
-            if let Some(result) = done.remove(&nth) {
-                return Err(result);
-            }
-            let (target, text, settlement) = item.map_err(Err)?;
-            caller
-                .authorize(Action::Consume, Some(&target.topic))
-                .map_err(Err)?;
-            let item = decode(receipts, &text, settlement).map_err(Err)?;
-            let index = *indexes
-                .entry(target)
-                .or_insert_with_key(|target: &Arc<Target>| {
-                    let capacity = if groups.is_empty() { count } else { 0 };
-                    groups.push((Target::clone(target), Vec::with_capacity(capacity)));
-                    groups.len() - 1
-                });
-            groups[index].1.push(item);
-            Ok((index, groups[index].1.len() - 1))
+    let positions = items.into_iter().enumerate().map(|(nth, item)| -> Position {
+        if let Some(result) = done.remove(&nth) {
+            return Err(result);
+        }
+        let (target, text, settlement) = item.map_err(Err)?;
+        caller.authorize(Action::Consume, Some(&target.topic)).map_err(Err)?;
+        let item = decode(receipts, &text, settlement).map_err(Err)?;
+        let index = *indexes.entry(target).or_insert_with_key(|target: &Arc<Target>| {
+            let capacity = if groups.is_empty() { count } else { 0 };
+            groups.push((Target::clone(target), Vec::with_capacity(capacity)));
+            groups.len() - 1
         });
+        groups[index].1.push(item);
+        Ok((index, groups[index].1.len() - 1))
+    });
     let positions = positions.collect();
     (groups, positions)
 }
@@ -131,9 +115,7 @@ pub(super) fn unrunnable(
             if let Settlement::Release { delay_ms } = *settlement {
                 *settlement = Settlement::Misfit { delay_ms };
             }
-            all.entry(id)
-                .or_default()
-                .push((lease, report.reason().to_owned()));
+            all.entry(id).or_default().push((lease, report.reason().to_owned()));
         }
     }
     all
@@ -162,16 +144,11 @@ fn decode(
     settlement: Settlement,
 ) -> Result<(SubscriptionId, LeaseName, Settlement), WireError> {
     // No subscription has the default id, so the shard reports such a receipt as invalid.
-    let (id, lease) = receipts
-        .lease(text)
-        .unwrap_or((SubscriptionId::default(), NO_LEASE));
+    let (id, lease) = receipts.lease(text).unwrap_or((SubscriptionId::default(), NO_LEASE));
     Ok((id, lease, checked(settlement)?))
 }
 
-const NO_LEASE: LeaseName = LeaseName {
-    offset: Offset(0),
-    delivery: Delivery(0),
-};
+const NO_LEASE: LeaseName = LeaseName { offset: Offset(0), delivery: Delivery(0) };
 
 /// Checks a settlement's delay, and shortens its reason to the limit.
 fn checked(mut settlement: Settlement) -> Result<Settlement, WireError> {
@@ -179,9 +156,7 @@ fn checked(mut settlement: Settlement) -> Result<Settlement, WireError> {
         *reason = cut_reason(std::mem::take(reason));
     }
     match settlement {
-        Settlement::Nack {
-            delay_ms: Some(ms), ..
-        }
+        Settlement::Nack { delay_ms: Some(ms), .. }
         | Settlement::Release { delay_ms: Some(ms) }
             if ms > DELAY_MS_MAX =>
         {

@@ -65,18 +65,9 @@ impl Workers {
         caller: &Caller,
         sequence: Option<Sequence>,
     ) -> (Turn<'_>, Vec<Leases>) {
-        let mut turn = Turn {
-            workers: self,
-            name: None,
-            is_repeat: false,
-            cancel: CancellationToken::new(),
-        };
-        let Some(Sequence {
-            worker,
-            number,
-            received,
-        }) = sequence
-        else {
+        let mut turn =
+            Turn { workers: self, name: None, is_repeat: false, cancel: CancellationToken::new() };
+        let Some(Sequence { worker, number, received }) = sequence else {
             return (turn, Vec::new());
         };
         let key = (caller.token.clone(), worker);
@@ -102,16 +93,11 @@ impl Workers {
     /// Ends the takes up to this one, even if they have yet to arrive. Returns the leases that the worker has missed.
     pub(super) fn cancel(&self, caller: &Caller, sequence: Sequence) -> Vec<Leases> {
         let key = (caller.token.clone(), sequence.worker);
-        self.change(key, |entry| {
-            entry.end_up_to(sequence.number, sequence.received)
-        })
+        self.change(key, |entry| entry.end_up_to(sequence.number, sequence.received))
     }
 
     fn change<T>(&self, key: Key, change: impl FnOnce(&mut Entry) -> T) -> T {
-        let Table {
-            entries,
-            added_bytes,
-        } = &mut *self.0.lock();
+        let Table { entries, added_bytes } = &mut *self.0.lock();
         if *added_bytes > IDLE_BYTES_MAX {
             entries.retain(|_, entry| entry.cancel.is_some());
             *added_bytes = 0;

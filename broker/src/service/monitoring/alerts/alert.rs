@@ -63,12 +63,7 @@ impl Check {
             alert.key.is_own = true;
         }
         alerts.extend(trouble.shared.iter().map(Alert::of_finding));
-        alerts.extend(
-            trouble
-                .queues
-                .iter()
-                .map(|it| Alert::of_problem(it, errors)),
-        );
+        alerts.extend(trouble.queues.iter().map(|it| Alert::of_problem(it, errors)));
         alerts.retain(|alert| !NEVER_POSTED.contains(&alert.key.code.as_str()));
         Self {
             alerts,
@@ -112,19 +107,12 @@ impl Alert {
             code: code.name(),
             topic: Some(subject.topic.clone()),
             subscription: subject.subscription.clone(),
-            task: subject
-                .task
-                .clone()
-                .filter(|_| matches!(code, Code::Task(_))),
+            task: subject.task.clone().filter(|_| matches!(code, Code::Task(_))),
             schedule: subject.schedule.clone(),
             ..AlertKey::default()
         };
         let listed = problem.listed(errors);
-        let mut alert = Self::new(
-            key(problem.code),
-            &listed.text,
-            &remedy(&listed, inert_word),
-        );
+        let mut alert = Self::new(key(problem.code), &listed.text, &remedy(&listed, inert_word));
         alert.cause = problem.caused_by.map(key);
         alert.is_routine |= problem.is_young;
         alert.size = match problem.code.in_subscription() {

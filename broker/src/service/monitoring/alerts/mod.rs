@@ -231,11 +231,7 @@ impl Alerts {
                 })
             }
         };
-        Sender {
-            name: self.config.name.as_ref().unwrap_or(&self.host).clone(),
-            member,
-            console,
-        }
+        Sender { name: self.config.name.as_ref().unwrap_or(&self.host).clone(), member, console }
     }
 }
 

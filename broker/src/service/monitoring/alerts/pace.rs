@@ -24,12 +24,7 @@ pub(super) struct Pace {
 
 impl Pace {
     pub fn new(delay: Duration, now: Instant) -> Self {
-        Self {
-            delay,
-            next_at: now,
-            rested_at: now,
-            backoff: GAP_MIN,
-        }
+        Self { delay, next_at: now, rested_at: now, backoff: GAP_MIN }
     }
 
     pub fn succeeded(&mut self, now: Instant) {

@@ -67,11 +67,7 @@ impl Receivers {
         }
         let tls = Roots::new(Some(trusted)).into_tls().with_no_client_auth();
         let client = outbound::client(tls, Route::Environment);
-        let receiver = |url| Receiver {
-            client: client.clone(),
-            url,
-            asks_in_ms: false,
-        };
+        let receiver = |url| Receiver { client: client.clone(), url, asks_in_ms: false };
         let webhook = webhook.map(|mut url| {
             let format = Format::choose(config.format, &url);
             // Otherwise Discord reports success even for a message that it has not saved.
@@ -83,10 +79,7 @@ impl Receivers {
             receiver.asks_in_ms = format == Format::Discord && is_old;
             (receiver, format)
         });
-        Ok(Self {
-            webhook,
-            heartbeat: heartbeat.map(receiver),
-        })
+        Ok(Self { webhook, heartbeat: heartbeat.map(receiver) })
     }
 }
 
@@ -133,10 +126,7 @@ impl Receiver {
             true => value.to_str().ok()?.parse().ok().map(Duration::from_millis),
             false => retry_after::parse(value.as_bytes(), SystemTime::now()),
         });
-        Err(SendError {
-            retry_after: asked.unwrap_or_default(),
-            ..SendError::of_status(status)
-        })
+        Err(SendError { retry_after: asked.unwrap_or_default(), ..SendError::of_status(status) })
     }
 
     fn describe(&self, error: &RequestError) -> SendError {
@@ -144,10 +134,7 @@ impl Receiver {
             // The library's text would name the host.
             let text = "the receiver's certificate is not trusted, has expired or is for another name; \
                         for a private CA, set `alerts.ca`";
-            return SendError {
-                is_retriable: false,
-                ..SendError::new(text.to_owned())
-            };
+            return SendError { is_retriable: false, ..SendError::new(text.to_owned()) };
         }
         let text = error.to_string();
         let host = self.url.host_str().filter(|host| host.contains('.'));
@@ -157,11 +144,7 @@ impl Receiver {
 
 impl SendError {
     fn new(text: String) -> Self {
-        Self {
-            text,
-            is_retriable: true,
-            retry_after: Duration::ZERO,
-        }
+        Self { text, is_retriable: true, retry_after: Duration::ZERO }
     }
 
     fn of_status(status: StatusCode) -> Self {

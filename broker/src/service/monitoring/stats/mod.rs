@@ -81,9 +81,7 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
     let (mut rows, mut from, mut is_first) = (Vec::new(), None, false);
     let mut histograms = BTreeMap::new();
     loop {
-        let slice = context
-            .shard
-            .inspect(move |shard| shard.collect_stats(from, end));
+        let slice = context.shard.inspect(move |shard| shard.collect_stats(from, end));
         let mut slice = slice.await?;
         let room = context.stats.rows_max - rows.len();
         rows.extend(slice.rows.into_iter().take(room));
@@ -96,11 +94,7 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
     if !is_first {
         context.health.symptoms().streaks.lock().update(&rows, end);
         let rows = rows.into_iter().map(|(source, figures)| {
-            (
-                source,
-                figures,
-                histograms.remove(&source).unwrap_or_default(),
-            )
+            (source, figures, histograms.remove(&source).unwrap_or_default())
         });
         let rows = rows.collect();
         let interval = Interval { start, end, rows };

@@ -35,12 +35,7 @@ pub(super) struct Series {
 
 impl Series {
     pub fn new(period_ms: u64, step_ms: u64, rows_max: usize) -> Self {
-        Self {
-            period_ms,
-            step_ms,
-            rows_max,
-            intervals: VecDeque::new(),
-        }
+        Self { period_ms, step_ms, rows_max, intervals: VecDeque::new() }
     }
 
     /// Adds an interval that follows all others, and forgets those that have left the period.
@@ -86,10 +81,7 @@ impl Series {
         let all = &mut self.intervals;
         let shortest = (1..all.len()).min_by_key(|at| {
             let (earlier, later) = (&all[at - 1], &all[*at]);
-            (
-                earlier.end != later.start,
-                later.end.ms_since(earlier.start),
-            )
+            (earlier.end != later.start, later.end.ms_since(earlier.start))
         });
         if let Some(at) = shortest
             && let Some(later) = all.remove(at)
@@ -134,13 +126,7 @@ mod tests {
         for number in 1..=collections {
             let mut figures = Figures::default();
             (figures.acked, figures.backlog) = (1, number);
-            let row = |id| {
-                (
-                    (TopicId(1), Some(SubscriptionId(id))),
-                    figures,
-                    Histograms::default(),
-                )
-            };
+            let row = |id| ((TopicId(1), Some(SubscriptionId(id))), figures, Histograms::default());
             series.push(Interval {
                 start: Timestamp(0).plus_ms((number - 1) * 2_000),
                 end: Timestamp(0).plus_ms(number * 2_000),
@@ -156,9 +142,7 @@ mod tests {
         let points = series.points(|source| source.1 == Some(SubscriptionId(0)));
         let seconds = |point: &StatsPoint| point.end.ms_since(point.start) / 1_000;
         let points = points.iter();
-        points
-            .map(|it| (seconds(it), it.figures.acked, it.figures.backlog))
-            .collect()
+        points.map(|it| (seconds(it), it.figures.acked, it.figures.backlog)).collect()
     }
 
     #[test]

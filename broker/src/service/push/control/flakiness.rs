@@ -27,9 +27,7 @@ pub(super) struct Flakiness {
 
 impl Flakiness {
     pub fn accepted(&mut self) {
-        self.proof = self
-            .proof
-            .and_then(|(at, left)| Some((at, left.checked_sub(1)?)));
+        self.proof = self.proof.and_then(|(at, left)| Some((at, left.checked_sub(1)?)));
     }
 
     /// Notes the success of a message that had failed this many times.

@@ -347,11 +347,9 @@ impl Controller {
         }
         let took = now - ticket.started;
         let answered = self.answered - ticket.answered_before;
-        self.window
-            .accepted(ticket, answered, took, self.limits.timeout);
+        self.window.accepted(ticket, answered, took, self.limits.timeout);
         let (limits, floor) = (self.limits, self.window.natural_interval());
-        self.parties_mut(ticket)
-            .for_each(|party| party.accepted(ticket, &limits, floor, now));
+        self.parties_mut(ticket).for_each(|party| party.accepted(ticket, &limits, floor, now));
         let Some(earlier) = earlier else {
             return;
         };
@@ -384,10 +382,7 @@ impl Controller {
         if is_news {
             // A tenant's Retry-After speaks only for that tenant.
             let retry_after = report.retry_after.filter(|_| tenant.is_none());
-            let report = Report {
-                retry_after,
-                ..*report
-            };
+            let report = Report { retry_after, ..*report };
             self.endpoint.failed(&report, suspect, situation);
         } else if report.signal != Signal::Refused {
             let pace = &mut self.endpoint.tentative;
@@ -572,9 +567,7 @@ impl Controller {
             let quietest = quietest.map(|(key, _)| *key);
             self.tenants.retain(|key, _| Some(*key) != quietest);
         }
-        self.tenants
-            .entry(tenant)
-            .or_insert_with(|| Party::new(now))
+        self.tenants.entry(tenant).or_insert_with(|| Party::new(now))
     }
 
     fn parties(&self, ticket: &Ticket) -> impl Iterator<Item = &Party> {

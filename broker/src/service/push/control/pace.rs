@@ -185,11 +185,7 @@ impl Pace {
     }
 
     fn shorten(&mut self, interval: Duration, floor: Duration) {
-        self.interval = if interval < floor {
-            Duration::ZERO
-        } else {
-            interval
-        };
+        self.interval = if interval < floor { Duration::ZERO } else { interval };
         if self.interval < self.trial.0 {
             self.trial = (self.interval, 0);
         }

@@ -134,8 +134,7 @@ impl Party {
                 && (self.is_crowded()
                     || (signal == Signal::Unavailable && self.tentative.is_slowed()));
             let patience = self.patience(now);
-            self.tentative
-                .failed(started, (is_overload, patience), floor, now);
+            self.tentative.failed(started, (is_overload, patience), floor, now);
         } else if !is_first && is_overtaken && self.asked.is_starved(now) {
             // A limiter would have let something through, so these may be bad messages with nothing between them.
             self.asked.relax(floor);
@@ -190,11 +189,7 @@ impl Party {
 
     pub fn false_alarms(&self, now: Instant) -> u32 {
         let (count, at) = self.false_alarms;
-        if now < at + FALSE_ALARM_MEMORY {
-            count
-        } else {
-            0
-        }
+        if now < at + FALSE_ALARM_MEMORY { count } else { 0 }
     }
 
     fn patience(&self, now: Instant) -> u32 {

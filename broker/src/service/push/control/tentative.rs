@@ -185,9 +185,7 @@ impl TentativePace {
         let interval = self.pace.interval();
         let is_due = self.failed >= self.check_every || interval >= self.checked_interval * 2;
         let is_harmless = now < self.slowed_at + UNCHECKED_MAX
-            && self
-                .first_gap
-                .is_some_and(|gap| interval < gap * HARMLESS_GAPS);
+            && self.first_gap.is_some_and(|gap| interval < gap * HARMLESS_GAPS);
         if is_due && !is_harmless && self.succeeded >= BASELINE_SUCCESSES {
             let succeeded = f64::from(self.succeeded);
             let share = succeeded / (succeeded + f64::from(self.failed));

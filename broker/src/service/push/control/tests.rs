@@ -42,11 +42,7 @@ struct Outcome {
 
 impl Scenario {
     fn backlog(messages: usize) -> Self {
-        Self {
-            limits: LIMITS,
-            published: vec![0.0; messages],
-            tenants: None,
-        }
+        Self { limits: LIMITS, published: vec![0.0; messages], tenants: None }
     }
 
     /// Pushes until every message is accepted or dead. Retries go first, and an outage stops all requests for 5 s.
@@ -66,38 +62,25 @@ impl Scenario {
         let mut running: BTreeMap<(Instant, u64), (Ticket, Reply)> = BTreeMap::new();
         loop {
             let turn = |line: usize, due: Instant| {
-                let own = self
-                    .tenants
-                    .and_then(|_| controller.tenant_turn(line as u64, 0, now));
-                due.max(own.unwrap_or(now))
-                    .max(controller.next_start())
-                    .max(open_until)
+                let own = self.tenants.and_then(|_| controller.tenant_turn(line as u64, 0, now));
+                due.max(own.unwrap_or(now)).max(controller.next_start()).max(open_until)
             };
             let heads = (0..lines.len()).flat_map(|line| [(line, 0), (line, 1)]);
             let heads = heads.filter_map(|(line, kind)| {
                 let (due, offset) = *lines[line][kind].first()?;
                 Some((turn(line, due), kind, offset, line))
             });
-            let next = heads
-                .min()
-                .filter(|_| running.len() < controller.concurrency());
+            let next = heads.min().filter(|_| running.len() < controller.concurrency());
             let end = running.keys().next().map(|(end, _)| *end);
             if let Some((at, kind, offset, line)) =
                 next.filter(|next| end.is_none_or(|end| next.0 < end))
             {
                 // Timers have a resolution of a millisecond.
-                let late = if at > now {
-                    random(outcome.requests as u64) * 0.001
-                } else {
-                    0.0
-                };
+                let late = if at > now { random(outcome.requests as u64) * 0.001 } else { 0.0 };
                 now = at + seconds(late + 0.000_01);
                 lines[line][kind].pop_first();
                 let ticket = controller.start(offset, tenant_of(offset), running.len(), now);
-                let mut reply = receiver(Call {
-                    at: (now - zero).as_secs_f64(),
-                    offset,
-                });
+                let mut reply = receiver(Call { at: (now - zero).as_secs_f64(), offset });
                 if seconds(reply.1) > self.limits.timeout {
                     reply = (TimedOut, self.limits.timeout.as_secs_f64(), None);
                 }
@@ -124,18 +107,16 @@ impl Scenario {
                     outcome.accepted_at.insert(offset, elapsed);
                     continue;
                 }
-                decision @ (Decision::Settle | Decision::Postpone(_)) => match outcome
-                    .charged
-                    .entry(offset)
-                    .and_modify(|count| *count += 1)
-                    .or_insert(1)
-                {
-                    &mut ATTEMPTS => continue,
-                    _ => match decision {
-                        Decision::Postpone(wait) => wait,
-                        _ => seconds(1.0),
-                    },
-                },
+                decision @ (Decision::Settle | Decision::Postpone(_)) => {
+                    match outcome.charged.entry(offset).and_modify(|count| *count += 1).or_insert(1)
+                    {
+                        &mut ATTEMPTS => continue,
+                        _ => match decision {
+                            Decision::Postpone(wait) => wait,
+                            _ => seconds(1.0),
+                        },
+                    }
+                }
                 Decision::Defer(wait) => wait.max(retry_after.unwrap_or_default()),
                 Decision::Outage => {
                     outcome.outage_at.get_or_insert(elapsed);
@@ -151,10 +132,7 @@ impl Scenario {
 impl Outcome {
     /// Returns when the last of these messages was accepted.
     fn end_of(&self, is_counted: impl Fn(u64) -> bool) -> f64 {
-        let counted = self
-            .accepted_at
-            .iter()
-            .filter(|(offset, _)| is_counted(**offset));
+        let counted = self.accepted_at.iter().filter(|(offset, _)| is_counted(**offset));
         counted.map(|(_, at)| *at).fold(0.0, f64::max)
     }
 
@@ -197,14 +175,7 @@ fn flaky(share: f64, signal: Signal) -> impl FnMut(Call) -> Reply {
     let mut count = 0;
     move |_| {
         count += 1;
-        after(
-            0.02,
-            if random(count << 20) < share {
-                signal
-            } else {
-                Accepted
-            },
-        )
+        after(0.02, if random(count << 20) < share { signal } else { Accepted })
     }
 }
 
@@ -242,10 +213,7 @@ fn rare_failures_of_any_kind_leave_the_rate_as_it_is() {
     for signal in [Broken, Unavailable, Refused, TimedOut, Unreachable] {
         let outcome = scenario.run(flaky(0.02, signal));
         let share = outcome.rate() / healthy;
-        assert!(
-            share >= 0.9 && outcome.outage_at.is_none(),
-            "{signal:?}: {share}"
-        );
+        assert!(share >= 0.9 && outcome.outage_at.is_none(), "{signal:?}: {share}");
         assert_eq!(outcome.accepted_at.len(), 20_000);
     }
 }
@@ -254,12 +222,7 @@ fn rare_failures_of_any_kind_leave_the_rate_as_it_is() {
 fn frequent_failures_that_do_not_depend_on_the_pace_do_not_stop_it() {
     let scenario = Scenario::backlog(20_000);
     let healthy = scenario.run(flaky(0.0, Broken)).rate();
-    for (share, signal) in [
-        (0.1, Broken),
-        (0.33, Broken),
-        (0.1, Unavailable),
-        (0.2, Refused),
-    ] {
+    for (share, signal) in [(0.1, Broken), (0.33, Broken), (0.1, Unavailable), (0.2, Refused)] {
         let kept = scenario.run(flaky(share, signal)).rate() / healthy;
         assert!(kept >= 0.25, "{share} of {signal:?}: {kept}");
     }
@@ -279,9 +242,7 @@ fn the_pace_settles_just_below_a_rate_limit() {
         ] {
             let receiver = limiter(rate, burst, latency, after(round_trip, signal));
             let messages = 1_000.max(rate as usize * 20);
-            Scenario::backlog(messages)
-                .run(receiver)
-                .assert_fills(rate, requests_max(signal));
+            Scenario::backlog(messages).run(receiver).assert_fills(rate, requests_max(signal));
         }
     }
 }
@@ -313,31 +274,22 @@ fn a_short_backlog_does_not_flood_a_limiter_however_busy_its_machine_is() {
 fn a_limiter_that_sends_retry_after_is_rarely_provoked() {
     for burst in [0.0, 50.0] {
         let receiver = limiter(50.0, burst, 0.002, (Refused, 0.001, Some(1.0)));
-        Scenario::backlog(10_000)
-            .run(receiver)
-            .assert_fills(50.0, 1.2);
+        Scenario::backlog(10_000).run(receiver).assert_fills(50.0, 1.2);
     }
 }
 
 #[test]
 fn a_quota_for_each_period_is_used_up() {
-    for (quota, period, says_when) in [
-        (10, 0.5, false),
-        (100, 1.0, false),
-        (100, 60.0, false),
-        (100, 60.0, true),
-    ] {
+    for (quota, period, says_when) in
+        [(10, 0.5, false), (100, 1.0, false), (100, 60.0, false), (100, 60.0, true)]
+    {
         let mut used = BTreeMap::new();
         let outcome = Scenario::backlog(3_000).run(|call| {
             let count = used.entry((call.at / period) as u64).or_insert(0);
             *count += 1;
             match *count <= quota {
                 true => after(0.002, Accepted),
-                false => (
-                    Refused,
-                    0.001,
-                    says_when.then_some(period - call.at % period),
-                ),
+                false => (Refused, 0.001, says_when.then_some(period - call.at % period)),
             }
         });
         outcome.assert_fills(f64::from(quota) / period, 2.5);
@@ -368,11 +320,7 @@ fn the_pace_recovers_when_a_limit_is_lifted() {
         false => after(0.02, Accepted),
     });
     // The backlog takes 12 s without a limit.
-    assert!(
-        outcome.end_of(|_| true) < 85.0,
-        "{}",
-        outcome.end_of(|_| true)
-    );
+    assert!(outcome.end_of(|_| true) < 85.0, "{}", outcome.end_of(|_| true));
 }
 
 #[test]
@@ -428,9 +376,7 @@ fn an_outage_that_returns_after_one_success_costs_no_attempts() {
 
 #[test]
 fn bad_messages_become_dead_letters_and_delay_no_others() {
-    let healthy = Scenario::backlog(5_000)
-        .run(flaky(0.0, Broken))
-        .end_of(|_| true);
+    let healthy = Scenario::backlog(5_000).run(flaky(0.0, Broken)).end_of(|_| true);
     for (failure, every) in [
         (after(0.02, Broken), 5_000),
         (after(0.02, Broken), 100),
@@ -442,49 +388,23 @@ fn bad_messages_become_dead_letters_and_delay_no_others() {
             true => failure,
             false => after(0.02, Accepted),
         });
-        let dead = (0..5_000)
-            .filter(|offset| is_bad(*offset))
-            .map(|offset| (offset, ATTEMPTS));
-        assert_eq!(
-            (&outcome.charged, outcome.outage_at),
-            (&dead.collect(), None)
-        );
+        let dead = (0..5_000).filter(|offset| is_bad(*offset)).map(|offset| (offset, ATTEMPTS));
+        assert_eq!((&outcome.charged, outcome.outage_at), (&dead.collect(), None));
         assert!(outcome.end_of(|_| true) < 1.1 * healthy, "{failure:?}");
-        assert!(
-            outcome.requests <= 5_000 + 5 * outcome.charged.len(),
-            "{failure:?}"
-        );
+        assert!(outcome.requests <= 5_000 + 5 * outcome.charged.len(), "{failure:?}");
     }
 }
 
 #[test]
 fn a_bad_message_on_a_quiet_subscription_is_no_outage() {
-    for failure in [
-        after(0.02, Broken),
-        after(0.02, Unavailable),
-        after(60.0, Accepted),
-    ] {
+    for failure in [after(0.02, Broken), after(0.02, Unavailable), after(60.0, Accepted)] {
         let published = Vec::from_iter((0..10).map(|nth| f64::from(nth) * 100.0));
-        let scenario = Scenario {
-            published,
-            ..Scenario::backlog(0)
-        };
-        let outcome = scenario.run(|call| {
-            if call.offset == 0 {
-                failure
-            } else {
-                after(0.02, Accepted)
-            }
-        });
-        assert_eq!(
-            (&outcome.charged, outcome.outage_at),
-            (&[(0, ATTEMPTS)].into(), None)
-        );
+        let scenario = Scenario { published, ..Scenario::backlog(0) };
+        let outcome =
+            scenario.run(|call| if call.offset == 0 { failure } else { after(0.02, Accepted) });
+        assert_eq!((&outcome.charged, outcome.outage_at), (&[(0, ATTEMPTS)].into(), None));
         for (offset, at) in outcome.accepted_at {
-            assert!(
-                at < scenario.published[offset as usize] + 0.1,
-                "{failure:?}"
-            );
+            assert!(at < scenario.published[offset as usize] + 0.1, "{failure:?}");
         }
     }
 }
@@ -576,12 +496,7 @@ fn an_outage_costs_no_attempts_and_the_rate_returns_after_it() {
             false => after(0.02, Accepted),
         });
         assert!(outcome.charged.is_empty(), "{failure:?}");
-        assert!(
-            outcome
-                .outage_at
-                .is_some_and(|at| (6.0..62.0).contains(&at)),
-            "{failure:?}"
-        );
+        assert!(outcome.outage_at.is_some_and(|at| (6.0..62.0).contains(&at)), "{failure:?}");
         assert!(outcome.end_of(|_| true) < 645.0, "{failure:?}");
     }
 }
@@ -593,11 +508,7 @@ fn a_short_gap_is_no_outage() {
         false => after(0.02, Accepted),
     });
     assert_eq!((outcome.charged.len(), outcome.outage_at), (0, None));
-    assert!(
-        outcome.end_of(|_| true) < 12.0,
-        "{}",
-        outcome.end_of(|_| true)
-    );
+    assert!(outcome.end_of(|_| true) < 12.0, "{}", outcome.end_of(|_| true));
 }
 
 #[test]
@@ -616,25 +527,15 @@ fn failures_that_no_message_causes_cost_attempts_only_when_patience_ends() {
 
 #[test]
 fn a_limit_on_one_tenant_slows_only_that_tenant() {
-    let scenario = Scenario {
-        tenants: Some(4),
-        ..Scenario::backlog(4_000)
-    };
+    let scenario = Scenario { tenants: Some(4), ..Scenario::backlog(4_000) };
     let healthy = scenario.run(flaky(0.0, Broken)).end_of(|_| true);
-    for refusal in [
-        after(0.001, Refused),
-        after(0.001, Unavailable),
-        (Refused, 0.001, Some(1.0)),
-    ] {
+    for refusal in [after(0.001, Refused), after(0.001, Unavailable), (Refused, 0.001, Some(1.0))] {
         let mut limited = limiter(5.0, 5.0, 0.02, refusal);
         let outcome = scenario.run(|call| match call.offset % 4 {
             0 => limited(call),
             _ => after(0.02, Accepted),
         });
-        assert!(
-            outcome.end_of(|offset| offset % 4 > 0) < healthy,
-            "{refusal:?}"
-        );
+        assert!(outcome.end_of(|offset| offset % 4 > 0) < healthy, "{refusal:?}");
         outcome.assert_fills(4.0 * 5.0, 1.2);
     }
 }
@@ -642,10 +543,7 @@ fn a_limit_on_one_tenant_slows_only_that_tenant() {
 #[test]
 fn a_limit_on_all_tenants_together_slows_them_all() {
     for tenants in [3, 50] {
-        let scenario = Scenario {
-            tenants: Some(tenants),
-            ..Scenario::backlog(1_500)
-        };
+        let scenario = Scenario { tenants: Some(tenants), ..Scenario::backlog(1_500) };
         let outcome = scenario.run(limiter(50.0, 10.0, 0.002, after(0.001, Refused)));
         outcome.assert_fills(50.0, 2.5);
     }

@@ -109,9 +109,7 @@ impl Window {
     /// Returns the highest concurrency at which queueing takes at most half of `time`. Bad messages
     /// that hang cannot lower the limit below it.
     fn harmless(&self, time: Duration) -> usize {
-        let count = self
-            .service
-            .map_or(0.0, |it| (time / 2).div_duration_f64(it));
+        let count = self.service.map_or(0.0, |it| (time / 2).div_duration_f64(it));
         self.concurrency.min(count as usize)
     }
 

@@ -131,9 +131,7 @@ fn check_task(receiver: &Receiver) -> Result<(), String> {
         + receiver.heals_at_s.unwrap_or(0.0)
         + DETECTION_S
         + receiver.slowest_s();
-    let run = run::<Task>(receiver, deadline_s.min(TAIL_S), |run| {
-        run.accepted.len() == healthy
-    });
+    let run = run::<Task>(receiver, deadline_s.min(TAIL_S), |run| run.accepted.len() == healthy);
     if (run.accepted.len() as f64) < healthy as f64 * COUNTED {
         eprintln!(
             "seed {seed} is late: {} of {healthy} healthy jobs in {:.0} s",
@@ -142,11 +140,7 @@ fn check_task(receiver: &Receiver) -> Result<(), String> {
         );
     }
     let has_own_error = matches!(receiver.bad, Some((_, Fault::Late(500))));
-    match run
-        .dead
-        .iter()
-        .find(|at| !(has_own_error && receiver.is_bad(**at)))
-    {
+    match run.dead.iter().find(|at| !(has_own_error && receiver.is_bad(**at))) {
         Some(offset) => Err(format!("seed {seed}: job {offset} died\n{receiver:?}")),
         None if run.calls.is_empty() => Err(format!("seed {seed}: no job ran")),
         None => Ok(()),
@@ -157,15 +151,10 @@ fn timeline(receiver: &Receiver, run: &Run, end_s: f64) -> String {
     let step_s = end_s / TIMELINE_ROWS;
     let row_of = |call: &Call| (call.at / step_s).floor().min(TIMELINE_ROWS);
     let mut text = "  from s  accepted  failed healthy  failed bad  probes  offsets\n".to_owned();
-    for calls in run
-        .calls
-        .chunk_by(|one, other| row_of(one) == row_of(other))
-    {
+    for calls in run.calls.chunk_by(|one, other| row_of(one) == row_of(other)) {
         let count = |test: &dyn Fn(&Call) -> bool| calls.iter().filter(|call| test(call)).count();
-        let (accepted, bad) = (
-            count(&|it| !it.has_failed),
-            count(&|it| receiver.is_bad(it.offset)),
-        );
+        let (accepted, bad) =
+            (count(&|it| !it.has_failed), count(&|it| receiver.is_bad(it.offset)));
         let offsets = || calls.iter().map(|call| call.offset);
         let _ = writeln!(
             text,
@@ -213,36 +202,19 @@ fn limiters_dead_servers_and_crowds_of_bad_jobs_kill_no_job() {
 fn a_batch_of_bad_messages_or_a_dead_server_stops_no_others() {
     let batch = |length| {
         let (first, period) = (50, u64::MAX);
-        let bad = Bad {
-            first,
-            length,
-            period,
-        };
-        Receiver {
-            bad: Some((bad, Fault::Late(502))),
-            ..Receiver::healthy(length + 400, 0.2)
-        }
+        let bad = Bad { first, length, period };
+        Receiver { bad: Some((bad, Fault::Late(502))), ..Receiver::healthy(length + 400, 0.2) }
     };
-    let servers = Servers {
-        all: 2,
-        dead: 1,
-        take_turns: true,
-    };
+    let servers = Servers { all: 2, dead: 1, take_turns: true };
     let half_dead = Receiver {
         dead: Some((servers, Fault::Prompt(502))),
         max_attempts: 1,
         ..Receiver::healthy(1_000, 0.2)
     };
     let (first, length, period) = (2, 1, 5);
-    let bad = Bad {
-        first,
-        length,
-        period,
-    };
-    let scattered = Receiver {
-        bad: Some((bad, Fault::Prompt(502))),
-        ..Receiver::healthy(1_000, 0.2)
-    };
+    let bad = Bad { first, length, period };
+    let scattered =
+        Receiver { bad: Some((bad, Fault::Prompt(502))), ..Receiver::healthy(1_000, 0.2) };
     let receivers = [batch(20), batch(600), half_dead, scattered];
     let both = |it| [check_push(it), check_task(it)];
     check_all(receivers.iter().flat_map(both));
@@ -256,10 +228,7 @@ fn unlucky_messages_do_not_wait_behind_a_batch_of_bad_ones() {
 #[test]
 fn a_slow_limiter_gets_no_flood_of_retries() {
     let receiver = Receiver {
-        capacity: Capacity::Concurrency {
-            max: 2,
-            status: 503,
-        },
+        capacity: Capacity::Concurrency { max: 2, status: 503 },
         max_attempts: 1,
         ..Receiver::healthy(100, 4.0)
     };
@@ -270,29 +239,17 @@ fn a_slow_limiter_gets_no_flood_of_retries() {
 
 #[test]
 fn no_healthy_message_dies_before_slow_retries_have_succeeded() {
-    check_all(
-        [17, 119]
-            .into_iter()
-            .map(|seed| check_push(&Receiver::generate(seed))),
-    );
+    check_all([17, 119].into_iter().map(|seed| check_push(&Receiver::generate(seed))));
 }
 
 #[test]
 fn an_outage_kills_no_message_that_has_failed_before_it() {
-    check_all(
-        [21, 31]
-            .into_iter()
-            .map(|seed| check_push(&Receiver::generate(seed))),
-    );
+    check_all([21, 31].into_iter().map(|seed| check_push(&Receiver::generate(seed))));
 }
 
 #[test]
 fn hanging_messages_leave_the_others_half_of_the_receiver() {
-    check_all(
-        [25, 26]
-            .into_iter()
-            .map(|seed| check_push(&Receiver::generate(seed))),
-    );
+    check_all([25, 26].into_iter().map(|seed| check_push(&Receiver::generate(seed))));
 }
 
 #[test]

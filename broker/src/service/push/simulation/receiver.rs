@@ -128,11 +128,7 @@ impl Receiver {
             let (burst, status) = (dice.pick(&[1.0, 20.0]), dice.pick(&[429, 503]));
             let max = dice.pick(&[2, 8]);
             it.capacity = dice.pick(&[
-                Capacity::Rate {
-                    per_s,
-                    burst,
-                    status,
-                },
+                Capacity::Rate { per_s, burst, status },
                 Capacity::Concurrency { max, status },
                 Capacity::Workers(max),
             ]);
@@ -144,32 +140,14 @@ impl Receiver {
                 length,
                 period: length * dice.pick(&[2, 5, 20, 100]),
             };
-            let faults = [
-                Prompt(502),
-                Late(502),
-                Prompt(503),
-                Late(504),
-                Late(500),
-                Hang,
-            ];
+            let faults = [Prompt(502), Late(502), Prompt(503), Late(504), Late(500), Hang];
             it.bad = Some((bad, dice.pick(&faults)));
         }
-        let faults = [
-            Prompt(502),
-            Prompt(503),
-            Prompt(522),
-            Late(502),
-            Unreachable,
-            Hang,
-        ];
+        let faults = [Prompt(502), Prompt(503), Prompt(522), Late(502), Unreachable, Hang];
         if dice.below(3) == 0 {
             let (dead, all) = dice.pick(&[(1, 2), (1, 2), (1, 3), (1, 10), (1, 50), (2, 3)]);
             let take_turns = dice.below(2) == 0;
-            let servers = Servers {
-                all,
-                dead,
-                take_turns,
-            };
+            let servers = Servers { all, dead, take_turns };
             it.dead = Some((servers, dice.pick(&faults)));
         }
         let (mut at, span_s) = (0.0, it.deadline_s(1.0, 0.0, 1.0));
@@ -185,23 +163,12 @@ impl Receiver {
     pub fn generate_for_task(seed: u64) -> Self {
         let it = Self::generate(seed);
         let may_heal = it.bad.is_some_and(|(_, fault)| fault != Fault::Late(500));
-        let heals_at_s = Dice {
-            seed,
-            rolls: 1 << 15,
-        }
-        .pick(&[None, None, Some(25.0), Some(600.0)]);
-        Self {
-            heals_at_s: heals_at_s.filter(|_| may_heal),
-            ..it
-        }
+        let heals_at_s = Dice { seed, rolls: 1 << 15 }.pick(&[None, None, Some(25.0), Some(600.0)]);
+        Self { heals_at_s: heals_at_s.filter(|_| may_heal), ..it }
     }
 
     pub fn start(&self) -> Running<'_> {
-        Running {
-            receiver: self,
-            requests: 0,
-            busy_until: Vec::new(),
-        }
+        Running { receiver: self, requests: 0, busy_until: Vec::new() }
     }
 
     pub fn is_bad(&self, offset: u64) -> bool {
@@ -281,10 +248,7 @@ impl Running<'_> {
     pub fn call(&mut self, offset: u64, at: f64) -> (f64, Option<Fault>) {
         let receiver = self.receiver;
         self.requests += 1;
-        let mut dice = Dice {
-            seed: receiver.seed,
-            rolls: self.requests << 16,
-        };
+        let mut dice = Dice { seed: receiver.seed, rolls: self.requests << 16 };
         let outage = receiver.outages.iter().find(|(time, _)| time.contains(&at));
         let dead = receiver.dead.filter(|(servers, _)| {
             let server = match servers.take_turns {
@@ -294,14 +258,8 @@ impl Running<'_> {
             server < servers.dead
         });
         let has_healed = receiver.heals_at_s.is_some_and(|end| at >= end);
-        let bad = receiver
-            .bad
-            .filter(|_| receiver.is_hit(offset) && !has_healed);
-        let faults = [
-            outage.map(|it| it.1),
-            dead.map(|it| it.1),
-            bad.map(|it| it.1),
-        ];
+        let bad = receiver.bad.filter(|_| receiver.is_hit(offset) && !has_healed);
+        let faults = [outage.map(|it| it.1), dead.map(|it| it.1), bad.map(|it| it.1)];
         let latency_s = receiver.latency_s * (0.8 + dice.below(400) as f64 / 1_000.0);
         let fault = faults.into_iter().flatten().next();
         match fault.map_or_else(|| self.admit(at, latency_s), Err) {
@@ -318,11 +276,7 @@ impl Running<'_> {
         busy.sort_by(|one, other| other.total_cmp(one));
         match self.receiver.capacity {
             Capacity::Unlimited => {}
-            Capacity::Rate {
-                per_s,
-                burst,
-                status,
-            } => {
+            Capacity::Rate { per_s, burst, status } => {
                 let empty_at = busy.first().copied().unwrap_or(at);
                 if empty_at - at > burst / per_s {
                     return Err(Fault::Prompt(status));

@@ -83,19 +83,15 @@ impl Sender for Push {
     }
 
     fn finish(&mut self, message: &TakenMessage, fault: Option<Fault>, now: f64) -> Settlement {
-        let response = |status| Reply::Response {
-            status,
-            retry_after: None,
-            reason: String::new(),
-        };
+        let response =
+            |status| Reply::Response { status, retry_after: None, reason: String::new() };
         let reply = match fault {
             None => response(200),
             Some(Fault::Prompt(status) | Fault::Late(status)) => response(status),
             Some(Fault::Hang) => Reply::TimedOut(Duration::from_secs_f64(TIMEOUT_S)),
-            Some(Fault::Unreachable) => Reply::Failed(Failure {
-                kind: FailureKind::Connect,
-                text: String::new(),
-            }),
+            Some(Fault::Unreachable) => {
+                Reply::Failed(Failure { kind: FailureKind::Connect, text: String::new() })
+            }
         };
         let verdict = classify_reply(reply, &[], |asked| {
             let backoff_ms = backoff_wait_ms(&Default::default(), message.attempt, 0);
@@ -140,10 +136,6 @@ impl Sender for Task {
             Some(Fault::Prompt(500) | Fault::Late(500)) => 1,
             Some(_) => OUTAGE_CODE,
         };
-        Settlement::Nack {
-            delay_ms: None,
-            code,
-            reason: String::new(),
-        }
+        Settlement::Nack { delay_ms: None, code, reason: String::new() }
     }
 }

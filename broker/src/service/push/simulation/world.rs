@@ -73,15 +73,10 @@ impl World {
 
     /// Makes the subscription a queue of tasks, in which every message has this policy.
     pub fn state_task(&mut self, policy: TaskPolicy) {
-        let change = TaskChange::State {
-            default_attempts: None,
-            policies: vec![(TASK.to_owned(), policy)],
-        };
+        let change =
+            TaskChange::State { default_attempts: None, policies: vec![(TASK.to_owned(), policy)] };
         let subscription = self.sub;
-        let record = TaskRecord {
-            subscription,
-            change,
-        };
+        let record = TaskRecord { subscription, change };
         assert_eq!(self.apply(&Record::Tasks(record.into())), Outcome::Done);
     }
 
@@ -141,10 +136,7 @@ impl World {
 
     pub fn settle(&mut self, lease: LeaseName, settlement: Settlement) {
         // Only a push subscription gives this name a meaning.
-        let by = Requester {
-            consumer: Some(PUSH_CONSUMER.to_owned()),
-            token: None,
-        };
+        let by = Requester { consumer: Some(PUSH_CONSUMER.to_owned()), token: None };
         let items = vec![(lease, settlement)];
         let record = self.queue.named_settlements(self.sub, by, items, self.now);
         self.apply(&record);
@@ -176,10 +168,7 @@ impl World {
         let Some(topic) = self.queue.topic_id("t.s.dead") else {
             return Vec::new();
         };
-        let letter = |at| {
-            self.queue
-                .dead_letter_at(topic, millpond_protocol::Offset(at))
-        };
+        let letter = |at| self.queue.dead_letter_at(topic, millpond_protocol::Offset(at));
         let letters = (0..).map_while(letter);
         letters.map(|letter| letter.source_offset.0).collect()
     }
@@ -188,19 +177,14 @@ impl World {
         let key = self.key_of(offset).map(|key| key.to_string());
         Message {
             key: key.unwrap_or_default().into(),
-            headers: [("millpond-task".into(), TASK.into())]
-                .into_iter()
-                .collect(),
+            headers: [("millpond-task".into(), TASK.into())].into_iter().collect(),
             ..Message::new("x")
         }
     }
 
     fn apply(&mut self, record: &Record<'_>) -> Outcome {
         (self.now, self.records) = (self.now.next(), self.records + 1);
-        let id = RecordId {
-            index: LogIndex(self.records),
-            record: 0,
-        };
+        let id = RecordId { index: LogIndex(self.records), record: 0 };
         self.queue.apply(id, self.now, record, &mut Vec::new())
     }
 }

@@ -180,10 +180,7 @@ impl JobSession {
             context: Arc::clone(context),
             caller: caller.clone(),
             name,
-            target: Arc::new(Target {
-                topic: open.topic,
-                subscription: open.subscription,
-            }),
+            target: Arc::new(Target { topic: open.topic, subscription: open.subscription }),
             subscription: opened.subscription,
             consumer: open.consumer_name,
             worker: scoped_id(caller, &open.worker).into(),
@@ -279,10 +276,12 @@ impl JobSession {
         let mut response = take::exchange(&self.context, &self.caller, request).await?;
         let taken = response.taken.pop().map(|(_, taken)| taken);
         let taken = taken.transpose()?.unwrap_or_default();
-        let leases = Vec::from_iter(taken.messages.iter().map(|message| LeaseName {
-            offset: message.offset,
-            delivery: message.delivery,
-        }));
+        let leases = Vec::from_iter(
+            taken
+                .messages
+                .iter()
+                .map(|message| LeaseName { offset: message.offset, delivery: message.delivery }),
+        );
         // A queue gives a worker that it does not know the jobs of any task.
         let jobs = self.open_jobs().ok().filter(|_| !response.is_unregistered);
         let Some(mut jobs) = jobs else {
@@ -353,10 +352,7 @@ impl JobSession {
     /// Ends the session, whose client has not come back. Its leases run out, as those of any lost worker do.
     pub fn forget(&self) {
         self.end();
-        let (mut all, key) = (
-            self.context.job_sessions.0.lock(),
-            key(&self.caller, self.name),
-        );
+        let (mut all, key) = (self.context.job_sessions.0.lock(), key(&self.caller, self.name));
         if all.get(&key).is_some_and(|it| std::ptr::eq(&**it, self)) {
             all.remove(&key);
         }

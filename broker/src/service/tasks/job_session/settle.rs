@@ -108,20 +108,9 @@ impl JobSession {
             let receipt = receipt.unwrap_or_default();
             let stack = item.stack.filter(|it| !it.is_empty()).map(Report::Stack);
             let (settlement, report) = match item.outcome {
-                None => (
-                    Settlement::Ack,
-                    result_report(item.result, item.result_error),
-                ),
-                Some(Outcome::Nack {
-                    delay_ms,
-                    code,
-                    reason,
-                }) => {
-                    let nack = Settlement::Nack {
-                        delay_ms,
-                        code,
-                        reason,
-                    };
+                None => (Settlement::Ack, result_report(item.result, item.result_error)),
+                Some(Outcome::Nack { delay_ms, code, reason }) => {
+                    let nack = Settlement::Nack { delay_ms, code, reason };
                     (nack, stack)
                 }
                 Some(Outcome::Reject { kind, code, reason }) => {

@@ -101,10 +101,7 @@ pub fn observe(queue: &Queue, name: &Name, now: Timestamp) -> Option<Observed> {
             let rules = queue.subscription_rules(id)?.clone();
             let settings = SubscriptionSettings { config, rules };
             let settings = values::with_implicit_dead_letter(settings, topic, name);
-            (
-                DeclaredObject::Subscription(id),
-                Current::Subscription(Box::new(settings)),
-            )
+            (DeclaredObject::Subscription(id), Current::Subscription(Box::new(settings)))
         }
         Name::Schedule { topic, name } => {
             let (name, topic) = (name.clone(), Some(topic.clone()));
@@ -121,12 +118,7 @@ pub fn observe(queue: &Queue, name: &Name, now: Timestamp) -> Option<Observed> {
     let settings = declared.settings.iter();
     let ownerless = settings.filter(|(_, setting)| !setting.owners.iter().any(exists));
     let ownerless = ownerless.map(|(name, _)| name.clone()).collect();
-    Some(Observed {
-        object,
-        current,
-        declared,
-        ownerless,
-    })
+    Some(Observed { object, current, declared, ownerless })
 }
 
 /// Returns a row `schedules.NAME` for each schedule of a topic that code declares.
@@ -148,25 +140,19 @@ pub(super) fn report(queue: &Queue, name: &Name, now: Timestamp) -> Vec<call::De
     let Some(observed) = observed.filter(|it| !it.declared.settings.is_empty()) else {
         return Vec::new();
     };
-    let current = observed
-        .current
-        .values(|name| observed.declared.settings.contains_key(name));
-    let rows = observed
-        .declared
-        .settings
-        .into_iter()
-        .filter_map(|(name, setting)| {
-            let (stated, current) = (setting.stated?, current.get(&name)?);
-            let mut row = call::DeclaredSetting::default();
-            row.state = match (*current == stated, *current == setting.expected) {
-                (true, _) => "in_force",
-                (false, true) => "refused",
-                (false, false) => "overridden",
-            }
-            .to_owned();
-            (row.value, row.name) = (values::shown(&stated), name);
-            Some(row)
-        });
+    let current = observed.current.values(|name| observed.declared.settings.contains_key(name));
+    let rows = observed.declared.settings.into_iter().filter_map(|(name, setting)| {
+        let (stated, current) = (setting.stated?, current.get(&name)?);
+        let mut row = call::DeclaredSetting::default();
+        row.state = match (*current == stated, *current == setting.expected) {
+            (true, _) => "in_force",
+            (false, true) => "refused",
+            (false, false) => "overridden",
+        }
+        .to_owned();
+        (row.value, row.name) = (values::shown(&stated), name);
+        Some(row)
+    });
     rows.collect()
 }
 
@@ -179,20 +165,13 @@ pub(in crate::shard) fn has_refused_settings(
 ) -> bool {
     let topic = queue.topic_id(&at.topic).map(DeclaredObject::Topic);
     let objects = topic.into_iter().chain([DeclaredObject::Subscription(id)]);
-    let mut settings = objects
-        .filter_map(|it| queue.declared(&it))
-        .flat_map(|it| &it.settings);
+    let mut settings = objects.filter_map(|it| queue.declared(&it)).flat_map(|it| &it.settings);
     settings.any(|(name, setting)| {
         // Ignore qualifiers, such as `burst`. One may be unapplied only because an operator has
         // overridden the setting that it qualifies, and that blocks nothing else.
-        setting
-            .stated
-            .as_ref()
-            .is_some_and(|it| *it != setting.expected)
+        setting.stated.as_ref().is_some_and(|it| *it != setting.expected)
             && !related::is_qualifier(name)
-            && setting
-                .owners
-                .contains(&format!("{}/{}", at.topic, at.subscription))
+            && setting.owners.contains(&format!("{}/{}", at.topic, at.subscription))
     })
 }
 
@@ -229,21 +208,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 let text = "another request has changed it meanwhile";
                 return Err(WireError::new(ErrorCode::Busy, text));
             }
-            let record = DeclaredRecord {
-                object: object.clone(),
-                declared: part.declared.clone(),
-            };
+            let record = DeclaredRecord { object: object.clone(), declared: part.declared.clone() };
             self.queue.check_declared(&record)?;
             before.push(Record::Declared(Box::new(record)));
         }
         // Update the topic last, so that its new limits take effect under the new settings of its
         // subscriptions.
-        for update in declare
-            .parts
-            .iter()
-            .rev()
-            .filter_map(|it| it.update.as_ref())
-        {
+        for update in declare.parts.iter().rev().filter_map(|it| it.update.as_ref()) {
             before.push(self.plan(update, operator)?.record);
         }
         // This step changes the states of workers, so it comes after everything that can fail.
@@ -258,10 +229,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let last = before.pop();
         let last =
             last.ok_or_else(|| WireError::new(ErrorCode::Malformed, "nothing is declared"))?;
-        Ok(Plan {
-            before,
-            ..Plan::done(last)
-        })
+        Ok(Plan { before, ..Plan::done(last) })
     }
 
     /// Records the state of a worker's declaration for a queue. Returns true if the declaration is

@@ -66,10 +66,7 @@ mod tests {
     fn every_name_is_a_setting_and_a_qualifier_is_related_to_what_it_qualifies() {
         for name in LIMITS.iter().chain(LIFETIMES) {
             let of_topic = TopicSettings::setting(name).is_some();
-            assert!(
-                of_topic || SubscriptionSettings::setting(name).is_some(),
-                "{name}"
-            );
+            assert!(of_topic || SubscriptionSettings::setting(name).is_some(), "{name}");
         }
         for (name, qualified) in QUALIFIERS {
             assert!(qualified.iter().all(|it| are_related(name, it)), "{name}");

@@ -97,9 +97,7 @@ fn name_of<S>(row: &Setting<S>) -> &'static str {
 pub fn stated<S: Settings>(change: &Change<S>, settings: &S) -> Values {
     let defaults = S::default();
     let is_given = |name: &str| change.edits().any(|(row, _)| name_of(row) == name);
-    let differing = S::TABLE
-        .iter()
-        .filter(|row| row.value(settings) != row.value(&defaults));
+    let differing = S::TABLE.iter().filter(|row| row.value(settings) != row.value(&defaults));
     let moved = Vec::from_iter(differing.map(name_of).filter(|name| !is_given(name)));
     let mut values = of_rows(settings, |name| is_given(name) || moved.contains(&name));
     // A switch that is off has the same text as one that is absent, so drop the values whose text
@@ -122,9 +120,7 @@ fn of_rows<S: Settings>(settings: &S, is_chosen: impl Fn(&str) -> bool) -> Value
         flags.extend(written.map(|written| (row.flag(), written)));
     }
     let texts = all.into_iter();
-    texts
-        .map(|(name, flags)| (name.to_owned(), Json::from(flags).to_string()))
-        .collect()
+    texts.map(|(name, flags)| (name.to_owned(), Json::from(flags).to_string())).collect()
 }
 
 /// Returns the written form that removes a setting, or `None` for a part of a backoff that is not in use.
@@ -176,10 +172,7 @@ pub fn of_schedule(settings: &ScheduleSettings) -> Values {
     let overlap = settings.overlap.unwrap_or(Overlap::Allow).as_str();
     let all = [
         (TIMING, timing),
-        (
-            MESSAGE,
-            json!({MESSAGE: format!("{:016x}", xxh3_64(&message))}),
-        ),
+        (MESSAGE, json!({MESSAGE: format!("{:016x}", xxh3_64(&message))})),
         ("missed", json!({"missed": missed})),
         ("overlap", json!({"overlap": overlap})),
         (PAUSED, json!({PAUSED: settings.paused == Some(true)})),
@@ -214,9 +207,7 @@ pub fn schedule_change(
 pub fn shown(value: &str) -> String {
     let flags = flags(value);
     let is_alone = flags.len() == 1
-        && flags
-            .keys()
-            .all(|flag| !flag.starts_with("backoff") && flag != "every");
+        && flags.keys().all(|flag| !flag.starts_with("backoff") && flag != "every");
     let parts = flags.iter().map(|(flag, written)| {
         let text = Some(text(flag, written)).filter(|text| !text.is_empty());
         let text = text.unwrap_or_else(|| "none".to_owned());

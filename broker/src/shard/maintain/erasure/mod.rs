@@ -311,10 +311,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "the log is kept so that a step of the clock can be undone",
                 "wait until the finding clock_stepped has ended",
             ),
-            Some(Obstacle::Space) => (
-                "the disk has no room to rewrite them",
-                "free or add disk space",
-            ),
+            Some(Obstacle::Space) => {
+                ("the disk has no room to rewrite them", "free or add disk space")
+            }
             Some(Obstacle::Members) => (
                 "this member waits for the leader, or keeps its log for another member",
                 "see `millpond cluster status`",
@@ -362,16 +361,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // Otherwise it would begin later, while the test's time stands still and nothing may
         // change.
         let is_replaced = |pass: &Pass| is_manual && now >= pass.began.plus_ms(erasure.period_ms());
-        if erasure
-            .pass
-            .as_ref()
-            .map_or(now >= erasure.due, is_replaced)
-        {
-            erasure.pass = Some(Pass {
-                began: now,
-                stage: Stage::Marking(Marking::default()),
-                skipped: None,
-            });
+        if erasure.pass.as_ref().map_or(now >= erasure.due, is_replaced) {
+            erasure.pass =
+                Some(Pass { began: now, stage: Stage::Marking(Marking::default()), skipped: None });
         } else if clock_us < erasure.next_us {
             return Ok(());
         }

@@ -81,11 +81,7 @@ impl Eraser for Blanker {
 
 impl Segments {
     pub fn up_to(upto: LogIndex) -> Self {
-        Self {
-            from: LogIndex::NONE.next(),
-            upto,
-            work: None,
-        }
+        Self { from: LogIndex::NONE.next(), upto, work: None }
     }
 
     /// Records the result of packing a segment, and returns whether this stage had requested it. A failure is retried.
@@ -161,13 +157,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut packing = self.prepare_packing(std::slice::from_ref(segment), None, bytes_max)?;
         packing.erase_with(blanker.clone(), rows_max);
         out.jobs.push(crate::shard::Job::Clean(packing.into()));
-        segments.work = Some(Work {
-            file,
-            last: segment.last,
-            blanker,
-            outcome: None,
-            gone: BTreeSet::new(),
-        });
+        segments.work =
+            Some(Work { file, last: segment.last, blanker, outcome: None, gone: BTreeSet::new() });
         Ok(Step::After(POLL_US))
     }
 
@@ -180,8 +171,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let from = found.len().saturating_sub(FAILURES_PER_STEP);
         let had_any = !found.is_empty();
         let failures = found.drain(from..);
-        work.gone
-            .extend(failures.filter(|(id, offset)| self.queue.is_gone(*id, *offset)));
+        work.gone.extend(failures.filter(|(id, offset)| self.queue.is_gone(*id, *offset)));
         had_any
     }
 }

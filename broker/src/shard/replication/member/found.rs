@@ -28,11 +28,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             voters: vec![[state.id].into()],
             members: [(state.id, state.addresses.clone())].into(),
         };
-        state.vote = Some(Vote {
-            term: term + 1,
-            candidate: state.id,
-            is_elected: false,
-        });
+        state.vote = Some(Vote { term: term + 1, candidate: state.id, is_elected: false });
         (state.purged, state.memberships) = (Some(last), vec![(last, membership)]);
         self.replica = Some(Box::new(Replica::new(state)));
         // Drop any record that maintenance has added meanwhile. A member logs nothing on its own.
@@ -78,10 +74,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let group = std::mem::replace(&mut self.group, self.log.new_group());
         self.step_down();
         let index = self.log.durable().next();
-        let entry = Entry {
-            id: EntryId { term, index },
-            payload: Payload::from_group(group),
-        };
+        let entry = Entry { id: EntryId { term, index }, payload: Payload::from_group(group) };
         if !self.append_entry(&entry)? {
             return Err(LogError::DiskFull.into());
         }
@@ -109,14 +102,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let id = EntryId { term, index };
             self.apply_committed(&Entry { id, payload }, &mut Outbox::default())?;
         }
-        let (last, purged) = (
-            self.log.durable(),
-            self.member_state().map(MemberState::purged_index),
-        );
-        Ok((Some(last) > purged)
-            .then(|| read(last))
-            .transpose()?
-            .map(|(term, _)| term))
+        let (last, purged) =
+            (self.log.durable(), self.member_state().map(MemberState::purged_index));
+        Ok((Some(last) > purged).then(|| read(last)).transpose()?.map(|(term, _)| term))
     }
 
     /// Takes a snapshot at the last entry, running the work items on this thread.
@@ -149,11 +137,10 @@ pub fn create_member_log<S: Storage>(
 ) -> Result<(), OpenShardError> {
     let mut log = Log::open(storage, options)?.log;
     assert_eq!(log.durable(), LogIndex::NONE, "only an empty log may join");
-    log.replay(|_, _| Ok::<(), std::convert::Infallible>(()))
-        .map_err(|error| match error {
-            ReplayError::Log(error) => OpenShardError::Replay(error),
-            ReplayError::Start(error) => OpenShardError::Log(error),
-            ReplayError::Apply(never) => match never {},
-        })?;
+    log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).map_err(|error| match error {
+        ReplayError::Log(error) => OpenShardError::Replay(error),
+        ReplayError::Start(error) => OpenShardError::Log(error),
+        ReplayError::Apply(never) => match never {},
+    })?;
     Ok(log.save_replica(LogIndex::NONE, super::encode(state))?)
 }

@@ -124,20 +124,14 @@ impl MemberState {
         (self.purged, self.memberships) = (Some(last), vec![membership]);
         self.corruption = None;
         if self.vote.map_or(0, |vote| vote.term) < last.term {
-            self.vote = Some(Vote {
-                term: last.term,
-                candidate: self.id,
-                is_elected: false,
-            });
+            self.vote = Some(Vote { term: last.term, candidate: self.id, is_elected: false });
         }
     }
 
     /// Advances `purged`, and forgets the memberships that were replaced before it.
     pub(in crate::shard) fn purge(&mut self, upto: EntryId) {
         self.purged = Some(upto);
-        let older = self
-            .memberships
-            .partition_point(|(id, _)| id.index <= upto.index);
+        let older = self.memberships.partition_point(|(id, _)| id.index <= upto.index);
         self.memberships.drain(..older.saturating_sub(1));
     }
 
@@ -216,23 +210,14 @@ mod tests {
     }
 
     fn state() -> MemberState {
-        let addresses = Addresses {
-            client: "c".into(),
-            peer: "p".into(),
-        };
+        let addresses = Addresses { client: "c".into(), peer: "p".into() };
         let membership = Membership {
             voters: vec![[MemberId(4)].into()],
             members: [(MemberId(4), addresses.clone())].into(),
         };
         MemberState {
-            vote: Some(Vote {
-                term: 5,
-                candidate: MemberId(6),
-                is_elected: true,
-            }),
-            memberships: [10, 20, 30]
-                .map(|index| (at(index), membership.clone()))
-                .into(),
+            vote: Some(Vote { term: 5, candidate: MemberId(6), is_elected: true }),
+            memberships: [10, 20, 30].map(|index| (at(index), membership.clone())).into(),
             ..MemberState::new(ClusterId(3), MemberId(4), addresses)
         }
     }
@@ -245,11 +230,7 @@ mod tests {
             state.vote
         };
         assert_eq!([4, 5].map(vote_after), [state().vote; 2]);
-        let lost = Vote {
-            term: 6,
-            candidate: state().id,
-            is_elected: false,
-        };
+        let lost = Vote { term: 6, candidate: state().id, is_elected: false };
         assert_eq!(vote_after(6), Some(lost));
     }
 
@@ -258,10 +239,7 @@ mod tests {
         let mut state = state();
         state.purge(at(29));
         let in_force = |index| state.membership_at(LogIndex(index)).map(|(id, _)| *id);
-        assert_eq!(
-            [19, 29, 30].map(in_force),
-            [None, Some(at(20)), Some(at(30))]
-        );
+        assert_eq!([19, 29, 30].map(in_force), [None, Some(at(20)), Some(at(30))]);
     }
 
     #[test]

@@ -131,13 +131,8 @@ impl CronCalendar {
     fn rest_of_day(&self, slot: Instant, until: Instant) -> Option<(u64, Instant)> {
         let offset = self.zone.to_offset(slot);
         let local = offset.to_datetime(slot);
-        self.cron
-            .is_time_matching(&Local(local))
-            .ok()?
-            .then_some(())?;
-        let change = self
-            .next_change(slot)
-            .and_then(|at| at.checked_sub(SECOND).ok());
+        self.cron.is_time_matching(&Local(local)).ok()?.then_some(())?;
+        let change = self.next_change(slot).and_then(|at| at.checked_sub(SECOND).ok());
         let end = offset.to_datetime(change.map_or(until, |change| change.min(until)));
         let end = end.min(local.end_of_day());
         let up_to = |minute: i8| (2_u64 << minute) - 1;
@@ -151,10 +146,7 @@ impl CronCalendar {
                 minutes &= up_to(end.minute());
             }
             count += u64::from(minutes.count_ones());
-            last = minutes
-                .checked_ilog2()
-                .map(|minute| (hour, minute as i8))
-                .or(last);
+            last = minutes.checked_ilog2().map(|minute| (hour, minute as i8)).or(last);
         }
         let (hour, minute) = last?;
         let last = offset.to_timestamp(local.date().at(hour, minute, 0, 0));
@@ -173,9 +165,7 @@ impl CronCalendar {
 fn parse(expression: &str) -> Result<Cron, String> {
     let invalid = |reason: &str| format!("the cron expression {expression:?} is invalid: {reason}");
     if !expression.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-        return Err(invalid(
-            "it may contain only plain spaces and printable ASCII",
-        ));
+        return Err(invalid("it may contain only plain spaces and printable ASCII"));
     }
     let upper = expression.trim_start().to_ascii_uppercase();
     if upper.starts_with("CRON_TZ=") || upper.starts_with("TZ=") {
@@ -241,9 +231,7 @@ impl CronDateTime for Local {
 
     fn civil_weekday(&self) -> Weekday {
         use Weekday::{Friday, Monday, Saturday, Sunday, Thursday, Tuesday, Wednesday};
-        let week = [
-            Sunday, Monday, Tuesday, Wednesday, Thursday, Friday, Saturday,
-        ];
+        let week = [Sunday, Monday, Tuesday, Wednesday, Thursday, Friday, Saturday];
         week[self.0.weekday().to_sunday_zero_offset() as usize]
     }
 
@@ -253,9 +241,7 @@ impl CronDateTime for Local {
         let [hour, minute, second] =
             [civil.hour(), civil.minute(), civil.second()].map(|part| part as i8);
         let local = DateTime::new(year, month, day, hour, minute, second, 0);
-        Ok(Resolution::Single(Self(
-            local.map_err(|_| CronError::InvalidDate)?,
-        )))
+        Ok(Resolution::Single(Self(local.map_err(|_| CronError::InvalidDate)?)))
     }
 
     fn checked_add_seconds(&self, seconds: i64) -> Option<Self> {

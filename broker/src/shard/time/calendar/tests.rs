@@ -19,18 +19,9 @@ fn slots<const N: usize>(expression: &str, zone: &str, after: &str) -> [String; 
 fn a_skipped_time_fires_once_at_the_end_of_the_gap() {
     let of = |expression| slots(expression, "America/New_York", "2026-03-08T00:30-05");
     assert_eq!(of("30 2 * * *"), ["03-08 03:00-04:00", "03-09 02:30-04:00"]);
-    assert_eq!(
-        of("*/20 2 * * *"),
-        ["03-08 03:00-04:00", "03-09 02:00-04:00"]
-    );
-    assert_eq!(
-        of("0 2,3 * * *"),
-        ["03-08 03:00-04:00", "03-09 02:00-04:00"]
-    );
-    assert_eq!(
-        of("0 */2 * * *"),
-        ["03-08 03:00-04:00", "03-08 04:00-04:00"]
-    );
+    assert_eq!(of("*/20 2 * * *"), ["03-08 03:00-04:00", "03-09 02:00-04:00"]);
+    assert_eq!(of("0 2,3 * * *"), ["03-08 03:00-04:00", "03-09 02:00-04:00"]);
+    assert_eq!(of("0 */2 * * *"), ["03-08 03:00-04:00", "03-08 04:00-04:00"]);
 }
 
 #[test]
@@ -54,14 +45,8 @@ fn a_repeated_time_fires_once() {
 #[test]
 fn an_hour_field_of_a_star_follows_elapsed_time() {
     let of = |after| slots("30 * * * *", "America/New_York", after);
-    assert_eq!(
-        of("2026-11-01T01:00-04"),
-        ["11-01 01:30-04:00", "11-01 01:30-05:00"]
-    );
-    assert_eq!(
-        of("2026-03-08T01:00-05"),
-        ["03-08 01:30-05:00", "03-08 03:30-04:00"]
-    );
+    assert_eq!(of("2026-11-01T01:00-04"), ["11-01 01:30-04:00", "11-01 01:30-05:00"]);
+    assert_eq!(of("2026-03-08T01:00-05"), ["03-08 01:30-05:00", "03-08 03:30-04:00"]);
 }
 
 #[test]
@@ -77,11 +62,7 @@ fn the_usual_extensions_are_understood() {
         ("0 0 13 * FRI", "02-06 00:00+00:00"),
         ("0 0 29 2 *", "02-29 00:00+00:00"),
     ] {
-        assert_eq!(
-            slots(expression, "utc", "2026-02-01T00:00Z"),
-            [expected],
-            "{expression}"
-        );
+        assert_eq!(slots(expression, "utc", "2026-02-01T00:00Z"), [expected], "{expression}");
     }
 }
 
@@ -91,10 +72,7 @@ fn a_slot_is_found_from_a_microsecond_before_it_but_not_from_itself() {
     let slot = at("2026-02-01T09:00Z");
     assert_eq!(calendar.next_after(Timestamp(slot.0 - 1)), Some(slot));
     assert_eq!(calendar.next_after(slot), Some(at("2026-02-02T09:00Z")));
-    assert_eq!(
-        calendar.count(Timestamp(slot.0 - 9), Timestamp(slot.0 - 1)),
-        (0, None)
-    );
+    assert_eq!(calendar.count(Timestamp(slot.0 - 9), Timestamp(slot.0 - 1)), (0, None));
     assert_eq!(CronCalendar::format(slot), "2026-02-01T09:00:00Z");
 }
 
@@ -103,11 +81,7 @@ fn invalid_expressions_and_zones_are_refused_with_the_cause() {
     for (expression, zone, cause) in [
         ("", "UTC", "not 0"),
         ("0 0 9 * * *", "UTC", "not 6"),
-        (
-            "61 * * * *",
-            "UTC",
-            "no minute 61 of the hour; write 0 to 59",
-        ),
+        ("61 * * * *", "UTC", "no minute 61 of the hour; write 0 to 59"),
         ("0 9-24 * * *", "UTC", "write 0 to 23"),
         ("0 0 0 * *", "UTC", "write 1 to 31"),
         ("*/0 * * * *", "UTC", "is invalid"),
@@ -171,10 +145,7 @@ fn watched(calendar: &CronCalendar, after: Instant, minutes: i64) -> Vec<Timesta
         }
     };
     let instants = (1..=minutes).map(|nth| after + SignedDuration::from_mins(nth));
-    instants
-        .filter(|now| is_slot(*now))
-        .filter_map(timestamp)
-        .collect()
+    instants.filter(|now| is_slot(*now)).filter_map(timestamp).collect()
 }
 
 #[test]
@@ -187,16 +158,9 @@ fn searching_and_counting_agree_with_watching_the_clock_around_every_kind_of_cha
         "Australia/Lord_Howe",
         "Antarctica/Troll",
     ];
-    let expressions = [
-        "*/7 * * * *",
-        "0,30 * * * SUN",
-        "*/10 0-3,23 * * *",
-        "15,45 23,0,2 * * SAT",
-    ];
-    for (zone, expression) in zones
-        .iter()
-        .flat_map(|zone| expressions.map(|one| (zone, one)))
-    {
+    let expressions =
+        ["*/7 * * * *", "0,30 * * * SUN", "*/10 0-3,23 * * *", "15,45 23,0,2 * * SAT"];
+    for (zone, expression) in zones.iter().flat_map(|zone| expressions.map(|one| (zone, one))) {
         let calendar = CronCalendar::new(expression, zone).unwrap();
         let year = "2026-01-01T00:00Z".parse().unwrap();
         for change in calendar.zone.following(year).take(2) {
@@ -204,17 +168,11 @@ fn searching_and_counting_agree_with_watching_the_clock_around_every_kind_of_cha
             let expected = watched(&calendar, start, 54 * 60);
             assert!(!expected.is_empty());
             let start = timestamp(start).unwrap();
-            let times = (0..54 * 60)
-                .step_by(41)
-                .map(|minutes| start.plus_ms(minutes * 60_000));
+            let times = (0..54 * 60).step_by(41).map(|minutes| start.plus_ms(minutes * 60_000));
             for now in times.chain(expected.iter().copied()) {
                 let passed = expected.partition_point(|slot| *slot <= now);
                 let counted = (passed as u64, expected[..passed].last().copied());
-                assert_eq!(
-                    calendar.count(start, now),
-                    counted,
-                    "{expression} {zone} {now:?}"
-                );
+                assert_eq!(calendar.count(start, now), counted, "{expression} {zone} {now:?}");
                 if let Some(next) = expected.get(passed) {
                     assert_eq!(calendar.next_after(now), Some(*next), "{expression} {zone}");
                 }
@@ -227,8 +185,5 @@ fn searching_and_counting_agree_with_watching_the_clock_around_every_kind_of_cha
 fn a_year_of_minutes_is_counted_exactly() {
     let calendar = CronCalendar::new("* * * * *", "Europe/Berlin").unwrap();
     let end = at("2027-01-01T00:00Z");
-    assert_eq!(
-        calendar.count(at("2026-01-01T00:00Z"), end),
-        (365 * 1_440, Some(end))
-    );
+    assert_eq!(calendar.count(at("2026-01-01T00:00Z"), end), (365 * 1_440, Some(end)));
 }

@@ -33,16 +33,11 @@ pub struct Copier {
 impl Copier {
     /// Reads the limits that the running broker has for the topic.
     pub async fn new(client: &Client, old: &PurgedTopic, now: Timestamp) -> Result<Self, Error> {
-        let clock = BrokerClock {
-            start: now,
-            started: Instant::now(),
-        };
+        let clock = BrokerClock { start: now, started: Instant::now() };
         let topic = client.topic(&old.view.name).await?;
         let subscriptions = client.subscriptions(&topic.name).await?;
-        let max_ages: Option<Vec<u64>> = subscriptions
-            .iter()
-            .map(|it| it.config.max_age_ms)
-            .collect();
+        let max_ages: Option<Vec<u64>> =
+            subscriptions.iter().map(|it| it.config.max_age_ms).collect();
         Ok(Self {
             clock,
             has_claims: topic.id == old.view.id,
@@ -60,11 +55,7 @@ impl Copier {
         message.delay_ms = state.due.map_or(0, until).min(LONG_DELAY_MS_MAX);
         message.ttl_ms = ttl_ms.unwrap_or(0);
         let limits = [ttl_ms.or(self.topic_ttl_ms), self.max_age_ms];
-        if limits
-            .into_iter()
-            .flatten()
-            .any(|ms| ms <= message.delay_ms)
-        {
+        if limits.into_iter().flatten().any(|ms| ms <= message.delay_ms) {
             return None;
         }
         // A debounced copy would replace a newer job. Its delay has what is left of the debounce.

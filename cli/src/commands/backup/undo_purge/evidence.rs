@@ -66,11 +66,7 @@ impl Evidence {
             beyond_backups: 0,
             has_later_purge: false,
             fates: Vec::new(),
-            unnamed: if old.has_purge {
-                Fate::Purged
-            } else {
-                Fate::Unknown
-            },
+            unnamed: if old.has_purge { Fate::Purged } else { Fate::Unknown },
         };
         if !evidence.is_same_topic {
             return Ok(evidence);
@@ -94,14 +90,8 @@ impl Evidence {
             return Ok(evidence);
         }
 
-        let mut own = Tally {
-            purged: 0,
-            unknown: jobs,
-        };
-        let mut others = Tally {
-            purged: 0,
-            unknown: later.end - later.start,
-        };
+        let mut own = Tally { purged: 0, unknown: jobs };
+        let mut others = Tally { purged: 0, unknown: later.end - later.start };
         let subscriptions = client.subscriptions(name).await?;
         let mut queues = subscriptions.iter();
         let queue = queues.find(|it| it.config.mode == SubscriptionMode::Queue);
@@ -130,9 +120,7 @@ impl Evidence {
     }
 
     fn fate(&self, index: u64) -> Fate {
-        let named = usize::try_from(index)
-            .ok()
-            .and_then(|at| self.fates.get(at));
+        let named = usize::try_from(index).ok().and_then(|at| self.fates.get(at));
         match named {
             None | Some(Fate::Unknown) => self.unnamed,
             Some(fate) => *fate,
@@ -154,9 +142,7 @@ fn settle(purged: u64, own: Tally, later: Tally) -> (Fate, u64) {
 
 fn offsets(old: &PurgedTopic) -> impl Iterator<Item = Result<Offset, Failure>> {
     let after = |from: Offset| old.next(from).map_err(Failure::from).transpose();
-    std::iter::successors(after(Offset(0)), move |last| {
-        after(last.as_ref().ok()?.next())
-    })
+    std::iter::successors(after(Offset(0)), move |last| after(last.as_ref().ok()?.next()))
 }
 
 /// Asks the broker about each of `total` offsets, and passes the answers to `keep` in order.

@@ -111,10 +111,7 @@ async fn undo(args: &UndoPurgeArgs, client: &Client, global: &GlobalArgs) -> Res
     }
     let copier = Copier::new(client, &purged, status.now).await?;
     let evidence = Box::pin(Evidence::gather(client, &purged, format)).await?;
-    let producer_id = format!(
-        "millpond-undo-purge-{}-{}",
-        purged.view.id.0, purged.generation
-    );
+    let producer_id = format!("millpond-undo-purge-{}-{}", purged.view.id.0, purged.generation);
     let mut producers = Box::pin(open_producers(client, &args.topic, &producer_id)).await?;
     let end = purged.end_at_moment.filter(|_| args.at.is_some());
     let mut undo = Undo {
@@ -180,9 +177,7 @@ impl Undo<'_> {
                 report.not_purged += 1;
             } else if self.purged.is_waiting_follow_up(offset) && offset < self.end {
                 report.waiting_follow_ups += 1;
-                note_id(&mut report.waiting_follow_up_ids, || {
-                    self.purged.id_of(offset)
-                });
+                note_id(&mut report.waiting_follow_up_ids, || self.purged.id_of(offset));
             } else if offset < self.starts[usize::from(has_state)] {
                 report.already_returned += 1;
             } else if offset >= self.end {
@@ -253,15 +248,11 @@ impl Undo<'_> {
         }
         if let count @ 1.. = self.purged.unclaimed() {
             let messages = counted(count, "message");
-            remarks.push(format!(
-                "leaving out {messages} that no subscription awaited"
-            ));
+            remarks.push(format!("leaving out {messages} that no subscription awaited"));
         }
         if report.started_over > 0 {
             let jobs = counted(report.started_over, "job");
-            remarks.push(format!(
-                "{jobs} will start over, without saved values or a group"
-            ));
+            remarks.push(format!("{jobs} will start over, without saved values or a group"));
         }
         if self.evidence.has_later_purge {
             let time = timestamp::rfc3339(self.purged.time);
@@ -279,9 +270,7 @@ impl Undo<'_> {
         report: &mut Report,
     ) -> Result<(), Failure> {
         let mut receipts = Receipts::new(self.starts);
-        let sent = self
-            .send_all(producers, &mut receipts, report.returned)
-            .await;
+        let sent = self.send_all(producers, &mut receipts, report.returned).await;
         // The jobs that were counted and not sent have expired meanwhile.
         report.expired += (report.returned).saturating_sub(receipts.stored + receipts.merged);
         (report.returned, report.merged) = (receipts.stored, receipts.merged);
@@ -341,9 +330,7 @@ impl Undo<'_> {
                 let is_same = std::mem::replace(&mut last, kind) == kind;
                 (receipts.wait_until(if is_same { RECEIPTS_MAX - 1 } else { 0 })).await?;
                 let sequence = Sequence(offset.0 + 1);
-                let receipt = producers[kind]
-                    .enqueue_with_sequence(message, sequence)
-                    .await?;
+                let receipt = producers[kind].enqueue_with_sequence(message, sequence).await?;
                 receipts.pending.push_back((kind, offset, receipt));
                 sent += 1;
                 step(&meter, sent, total).await;
@@ -366,12 +353,7 @@ struct Receipts {
 
 impl Receipts {
     const fn new(starts: [Offset; 2]) -> Self {
-        Self {
-            pending: VecDeque::new(),
-            ends: starts,
-            stored: 0,
-            merged: 0,
-        }
+        Self { pending: VecDeque::new(), ends: starts, stored: 0, merged: 0 }
     }
 
     /// Waits until at most `count` are pending.

@@ -59,10 +59,9 @@ fn named(ids: &[String], count: u64) -> String {
     let shown = &ids[..ids.len().min(IDS_NAMED_MAX)];
     match count - shown.len() as u64 {
         0 => shown.join(", "),
-        more => format!(
-            "{} and {more} more; --output json lists up to {IDS_MAX}",
-            shown.join(", ")
-        ),
+        more => {
+            format!("{} and {more} more; --output json lists up to {IDS_MAX}", shown.join(", "))
+        }
     }
 }
 
@@ -152,22 +151,10 @@ impl Report {
         let tasks = self.tasks.iter();
         let tasks = tasks.map(|(task, count)| (*count, format!("of task {task}")));
         let others = [
-            (
-                self.expired,
-                "left out, because they expire before they can run",
-            ),
-            (
-                self.merged,
-                "left out, because a job with the same key stands for them",
-            ),
-            (
-                self.already_returned,
-                "left out, because an earlier run returned them",
-            ),
-            (
-                self.not_purged,
-                "left out, because they finished before the purge",
-            ),
+            (self.expired, "left out, because they expire before they can run"),
+            (self.merged, "left out, because a job with the same key stands for them"),
+            (self.already_returned, "left out, because an earlier run returned them"),
+            (self.not_purged, "left out, because they finished before the purge"),
         ];
         let others = others.map(|(count, label)| (count, label.to_owned()));
         for (count, label) in tasks.chain(others).filter(|(count, _)| *count > 0) {

@@ -57,10 +57,8 @@ pub struct Slot {
 impl Directory {
     /// Opens or creates the directory at `path`, or creates a temporary one.
     pub fn open(path: Option<&Path>, port: Option<u16>) -> Result<Self, Failure> {
-        let failed = |error| Failure::System {
-            what: "cannot create the cluster's directory",
-            error,
-        };
+        let failed =
+            |error| Failure::System { what: "cannot create the cluster's directory", error };
         let (path, temporary) = match path {
             // The printed paths must work from any other directory.
             Some(path) => (std::path::absolute(path).map_err(failed)?, None),
@@ -172,9 +170,8 @@ impl Slot {
     pub fn is_member(&self) -> bool {
         let log = self.data.join(LOG_FOLDER);
         log.is_dir()
-            && DirStorage::open(&log, Mapping::Off).map_or(true, |storage| {
-                millpond_wal::is_replica(&storage).unwrap_or(false)
-            })
+            && DirStorage::open(&log, Mapping::Off)
+                .map_or(true, |storage| millpond_wal::is_replica(&storage).unwrap_or(false))
     }
 
     /// Returns the last line of the broker's log, which is its error if it has failed.

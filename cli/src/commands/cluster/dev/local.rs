@@ -37,13 +37,7 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Prepares a cluster whose brokers read the configuration file `config`. Starts nothing.
     pub fn new(directory: Directory, config: Option<PathBuf>, global: &GlobalArgs) -> Self {
-        Self {
-            brokers: Vec::new(),
-            directory,
-            global: global.clone(),
-            config,
-            first_token: None,
-        }
+        Self { brokers: Vec::new(), directory, global: global.clone(), config, first_token: None }
     }
 
     /// Like [`new`](Self::new), but writes the configuration file into a temporary directory first.

@@ -34,10 +34,8 @@ impl BrokerProcess {
         config: Option<&Path>,
         join_token: Option<&str>,
     ) -> Result<Self, Failure> {
-        let process = spawn(&slot, config, join_token).map_err(|error| Failure::System {
-            what: "cannot start a broker",
-            error,
-        })?;
+        let process = spawn(&slot, config, join_token)
+            .map_err(|error| Failure::System { what: "cannot start a broker", error })?;
         let mut broker = Self { slot, process };
         if broker.process.first_line().await.is_some() {
             return Ok(broker);
@@ -79,9 +77,7 @@ pub fn command_line(slot: &Slot, config: Option<&Path>) -> String {
     let config = config.map(|file| std::path::absolute(file).unwrap_or_else(|_| file.to_owned()));
     let words = serve_arguments(slot, config.as_deref()).into_iter();
     let words: Vec<_> = words.map(text::shell_word).collect();
-    let unset: Vec<_> = ignored_variables()
-        .map(|name| format!("-u {name}"))
-        .collect();
+    let unset: Vec<_> = ignored_variables().map(|name| format!("-u {name}")).collect();
     match unset.is_empty() {
         true => format!("millpond {}", words.join(" ")),
         false => format!("env {} millpond {}", unset.join(" "), words.join(" ")),
@@ -92,9 +88,7 @@ pub fn command_line(slot: &Slot, config: Option<&Path>) -> String {
 /// backup location and alerts, so no member gets them. The data directory is left out, because it stands for `--data`.
 pub fn ignored_variables() -> impl Iterator<Item = &'static str> {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    variable_names()
-        .filter(|name| *name != "MILLPOND_BROKER_DATA")
-        .filter(is_set)
+    variable_names().filter(|name| *name != "MILLPOND_BROKER_DATA").filter(is_set)
 }
 
 fn spawn(slot: &Slot, config: Option<&Path>, join_token: Option<&str>) -> io::Result<Process> {

@@ -35,9 +35,7 @@ pub async fn open(
     let dead_letters = default_dead_letter(TOPIC, SUBSCRIPTION);
     client.create_topic(&dead_letters, limited(0)).await?;
     let config = SubscriptionConfig::default();
-    client
-        .create_subscription(TOPIC, SUBSCRIPTION, config, StartAt::Earliest)
-        .await?;
+    client.create_subscription(TOPIC, SUBSCRIPTION, config, StartAt::Earliest).await?;
 
     let shop = Arc::new(Shop::default());
     let worker = Worker::new(api, token, Arc::clone(&shop));
@@ -50,12 +48,7 @@ pub async fn open(
             drop(producer.enqueue(task.job(number)).await?);
         }
         let pause = Duration::from_millis(task.every_ms);
-        let sender = publish(
-            producer.clone(),
-            move |number| task.job(number),
-            BACKLOG,
-            pause,
-        );
+        let sender = publish(producer.clone(), move |number| task.job(number), BACKLOG, pause);
         workload.spawn(format!("sender of {}", task.name), sender);
     }
     producer.flush().await?;

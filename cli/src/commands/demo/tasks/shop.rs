@@ -102,8 +102,7 @@ impl TakenJob {
         let outcome = match self.task().map(|task| task.name) {
             Some(CHARGE) if *is_bank_down => failure(OUTAGE, "ConnectionError: the bank is down"),
             Some(CHARGE) => {
-                shop.attempts_spent
-                    .fetch_add(self.attempt - 1, Ordering::Relaxed);
+                shop.attempts_spent.fetch_add(self.attempt - 1, Ordering::Relaxed);
                 Outcome::Ack
             }
             Some(CALL_WEBHOOK) if number % 17 == 5 && self.attempt < 3 => {

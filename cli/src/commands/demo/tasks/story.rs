@@ -44,19 +44,12 @@ impl Story {
             let seconds = started.elapsed().as_secs();
             if format == Format::Human {
                 // The demo goes on without a reader.
-                drop(output::line(format!(
-                    "{:>2}:{:02}  {text}",
-                    seconds / 60,
-                    seconds % 60
-                )));
+                drop(output::line(format!("{:>2}:{:02}  {text}", seconds / 60, seconds % 60)));
             }
         };
         let mut pause = outage.min(FIRST_PAUSE_MAX);
         loop {
-            say(&format!(
-                "The bank will go down in {}.",
-                format_ms(pause.as_millis() as u64)
-            ));
+            say(&format!("The bank will go down in {}.", format_ms(pause.as_millis() as u64)));
             sleep(pause).await;
             self.play_outage(outage, say).await?;
             pause = outage;
@@ -92,10 +85,7 @@ impl Story {
         say(&format!(
             "`charge` has caught up: {} succeeded, with {} spent and {}.\n",
             counted(after.acked.saturating_sub(before.acked), "job"),
-            counted(
-                self.shop.attempts_spent.swap(0, Ordering::Relaxed),
-                "attempt"
-            ),
+            counted(self.shop.attempts_spent.swap(0, Ordering::Relaxed), "attempt"),
             counted(after.dead.saturating_sub(before.dead), "dead letter"),
         ));
         Ok(())

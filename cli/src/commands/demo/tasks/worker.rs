@@ -51,13 +51,7 @@ impl Worker {
             .timeout(REQUEST_TIMEOUT)
             .build()
             .expect("the settings are valid, and reqwest uses the same rustls");
-        Self {
-            http,
-            api: api.to_owned(),
-            token: token.to_owned(),
-            shop,
-            started: Instant::now(),
-        }
+        Self { http, api: api.to_owned(), token: token.to_owned(), shop, started: Instant::now() }
     }
 
     /// Runs jobs until the broker refuses a request for good.
@@ -101,8 +95,7 @@ impl Worker {
             for job in response.subscriptions.pop().unwrap_or_default().messages {
                 let run_ms = job.task().map_or(0, |task| task.run_ms);
                 sleep(Duration::from_millis(run_ms)).await;
-                job.finish(&self.shop, |outcome| self.settle(&job, outcome))
-                    .await?;
+                job.finish(&self.shop, |outcome| self.settle(&job, outcome)).await?;
             }
         }
     }
@@ -127,10 +120,7 @@ impl Worker {
                 }
             }
         }
-        let text = format!(
-            "{}/v1/{route} has failed {TRIES_MAX} times in a row",
-            self.api
-        );
+        let text = format!("{}/v1/{route} has failed {TRIES_MAX} times in a row", self.api);
         Err(Error::Connect(text))
     }
 

@@ -91,18 +91,12 @@ impl<'a> From<&'a MemberView> for Member<'a> {
 
 impl<'a> From<&'a call::Invitation> for Invitation<'a> {
     fn from(invitation: &'a call::Invitation) -> Self {
-        Self {
-            token: &invitation.token,
-            valid_ms: invitation.valid_ms,
-        }
+        Self { token: &invitation.token, valid_ms: invitation.valid_ms }
     }
 }
 
 impl<'a> From<&'a MemberView> for RemovedMember<'a> {
     fn from(member: &'a MemberView) -> Self {
-        Self {
-            done: true,
-            member: member.into(),
-        }
+        Self { done: true, member: member.into() }
     }
 }

@@ -154,14 +154,8 @@ impl<'a> From<&'a StatusView> for Broker<'a> {
                 appended: view.appended,
                 durable: view.durable,
             },
-            memory: MemoryUsage {
-                used: view.memory_used,
-                budget: view.memory_budget,
-            },
-            disk: DiskUsage {
-                free: view.disk_free,
-                total: view.disk_total,
-            },
+            memory: MemoryUsage { used: view.memory_used, budget: view.memory_budget },
+            disk: DiskUsage { free: view.disk_free, total: view.disk_total },
         }
     }
 }

@@ -118,12 +118,12 @@ impl<'a> StatusWithSpace<'a> {
                 appended: space.appended_bytes,
                 compacted: space.compacted_bytes,
                 history: space.history_bytes,
-                largest_histories: Vec::from_iter(space.largest_histories.iter().map(|size| {
-                    HistorySize {
-                        topic: size.topic.clone(),
-                        bytes: size.bytes,
-                    }
-                })),
+                largest_histories: Vec::from_iter(
+                    space
+                        .largest_histories
+                        .iter()
+                        .map(|size| HistorySize { topic: size.topic.clone(), bytes: size.bytes }),
+                ),
             }),
         }
     }

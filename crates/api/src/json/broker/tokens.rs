@@ -109,9 +109,6 @@ impl<'a> SecretToken<'a> {
 
 impl<'a> From<&'a call::SqsKeyPair> for SqsKeyPair<'a> {
     fn from(pair: &'a call::SqsKeyPair) -> Self {
-        Self {
-            access_key_id: &pair.access_key_id,
-            secret_access_key: &pair.secret_access_key,
-        }
+        Self { access_key_id: &pair.access_key_id, secret_access_key: &pair.secret_access_key }
     }
 }

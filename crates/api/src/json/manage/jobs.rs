@@ -114,10 +114,7 @@ impl<'a> From<&'a JobStatus> for Job<'a> {
 
 impl<'a> From<&'a RedriveJob> for ListedRedrive<'a> {
     fn from(job: &'a RedriveJob) -> Self {
-        Self {
-            common: job.into(),
-            rate_per_day: job.rate_per_day,
-        }
+        Self { common: job.into(), rate_per_day: job.rate_per_day }
     }
 }
 

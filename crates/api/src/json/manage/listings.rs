@@ -137,10 +137,7 @@ pub struct FinishedPurged {
 impl<'a> Identity<'a> {
     /// An older broker reports no IDs, for which the command line prints null.
     fn new(id: &'a str, message: &'a [u8]) -> Self {
-        Self {
-            id: Some(id).filter(|id| !id.is_empty()),
-            task: task_of(message),
-        }
+        Self { id: Some(id).filter(|id| !id.is_empty()), task: task_of(message) }
     }
 }
 

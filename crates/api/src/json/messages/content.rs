@@ -75,11 +75,7 @@ impl<'a> Content<'a> {
             |&(name, _): &(&'a str, _)| !names.insert(name) || name.ends_with("_base64");
         let header = |&(name, bytes): &(&'a str, &'a [u8])| {
             let (value, value_base64) = text_or_base64(bytes);
-            Header {
-                name,
-                value,
-                value_base64,
-            }
+            Header { name, value, value_base64 }
         };
         let header_list = match headers.iter().any(is_ambiguous) {
             true => headers.iter().map(header).collect(),
@@ -99,11 +95,9 @@ impl<'a> Content<'a> {
     #[must_use]
     pub fn decode(message: &'a [u8]) -> Self {
         match MessageView::split(message) {
-            Ok((view, _)) => Self::new(
-                view.key(),
-                view.headers().flatten().collect(),
-                view.payload(),
-            ),
+            Ok((view, _)) => {
+                Self::new(view.key(), view.headers().flatten().collect(), view.payload())
+            }
             Err(_) => Self {
                 key: MessageKey::new(&[]),
                 headers: None,
@@ -187,11 +181,7 @@ mod tests {
 
     #[test]
     fn ambiguous_headers_are_also_listed() {
-        let sent = value(&Content::new(
-            b"",
-            vec![("a", b"1"), (SEND_ID_HEADER, b"2")],
-            b"",
-        ));
+        let sent = value(&Content::new(b"", vec![("a", b"1"), (SEND_ID_HEADER, b"2")], b""));
         assert_eq!(sent["headers"], json!({"a": "1"}));
         let repeated = value(&Content::new(b"", vec![("a", b"1"), ("a", b"2")], b""));
         assert_eq!(repeated["headers"], json!({"a": "2"}));

@@ -190,11 +190,7 @@ pub struct Explanation<'a> {
 
 /// A failed attempt.
 #[derive(Serialize)]
-#[cfg_attr(
-    feature = "openapi",
-    derive(schemars::JsonSchema),
-    schemars(rename = "Attempt")
-)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Attempt"))]
 pub(crate) struct AttemptWithCause<'a> {
     at: Time,
     duration_ms: u64,
@@ -258,10 +254,7 @@ impl<'a> From<&'a control::PeekedMessage> for PeekedMessage<'a> {
 
 impl From<&call::ReadyMessage> for ReadyMessage {
     fn from(message: &call::ReadyMessage) -> Self {
-        Self {
-            offset: message.offset.0,
-            attempt: message.attempt,
-        }
+        Self { offset: message.offset.0, attempt: message.attempt }
     }
 }
 
@@ -286,11 +279,7 @@ impl<'a> From<&'a call::Explanation> for Explanation<'a> {
             outcome: explanation.outcome.map(Word),
             finished_at: explanation.finished_at.map(Time),
             finished_by: explanation.finished_by.as_deref(),
-            earlier: explanation
-                .earlier
-                .iter()
-                .map(EarlierOutcome::from)
-                .collect(),
+            earlier: explanation.earlier.iter().map(EarlierOutcome::from).collect(),
             no_history: explanation.no_history.as_ref().map(NoHistory::from),
             failures: explanation.failures,
             max_attempts: explanation.max_attempts,
@@ -321,10 +310,6 @@ impl<'a> From<&'a FailedAttempt> for Attempt<'a> {
 
 impl<'a> From<&'a call::WaitReason> for WaitReason<'a> {
     fn from(reason: &'a call::WaitReason) -> Self {
-        Self {
-            code: &reason.code,
-            text: &reason.text,
-            command: reason.command.as_deref(),
-        }
+        Self { code: &reason.code, text: &reason.text, command: reason.command.as_deref() }
     }
 }

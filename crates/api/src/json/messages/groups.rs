@@ -116,10 +116,6 @@ impl From<&call::PartCounts> for PartCounts {
 
 impl<'a> From<&'a call::PartOf> for PartOf<'a> {
     fn from(follow_up: &'a call::PartOf) -> Self {
-        Self {
-            id: &follow_up.id,
-            topic: &follow_up.topic,
-            subscription: &follow_up.subscription,
-        }
+        Self { id: &follow_up.id, topic: &follow_up.topic, subscription: &follow_up.subscription }
     }
 }

@@ -69,11 +69,7 @@ impl<'a> From<&'a call::EarlierOutcome> for EarlierOutcome<'a> {
 
 impl<'a> From<&'a call::WaitReason> for NoHistory<'a> {
     fn from(reason: &'a call::WaitReason) -> Self {
-        Self {
-            code: &reason.code,
-            text: &reason.text,
-            command: reason.command.as_deref(),
-        }
+        Self { code: &reason.code, text: &reason.text, command: reason.command.as_deref() }
     }
 }
 

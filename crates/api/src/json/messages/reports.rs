@@ -12,11 +12,7 @@ use crate::json::{Explanation, Time, value};
 
 /// A message's failures, and its outcome or why it is waiting. Result, progress, saved values and stacks need the `read` right.
 #[derive(Serialize)]
-#[cfg_attr(
-    feature = "openapi",
-    derive(schemars::JsonSchema),
-    schemars(rename = "Explanation")
-)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Explanation"))]
 pub struct FullExplanation<'a> {
     #[serde(flatten)]
     pub explanation: Explanation<'a>,
@@ -88,10 +84,7 @@ impl FullExplanation<'_> {
         // Within a string these quotes would be escaped, so only the field itself matches. The later field goes first,
         // because the inserted text may contain anything.
         text = insert_saved_values(text, &explanation.saved);
-        for (name, json) in [
-            ("result", &explanation.result),
-            ("progress", &explanation.progress),
-        ] {
+        for (name, json) in [("result", &explanation.result), ("progress", &explanation.progress)] {
             text = insert_json(text, name, json.as_deref());
         }
         text
@@ -104,9 +97,5 @@ pub(super) fn insert_json(text: String, name: &str, json: Option<&str>) -> Strin
         return text;
     };
     let json = json.replace(['\n', '\r'], " ");
-    text.replacen(
-        &format!("\"{name}\":null"),
-        &format!("\"{name}\":{json}"),
-        1,
-    )
+    text.replacen(&format!("\"{name}\":null"), &format!("\"{name}\":{json}"), 1)
 }

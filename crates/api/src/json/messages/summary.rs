@@ -177,10 +177,7 @@ impl<'a> From<&'a Explanation> for MessageSummary<'a> {
         let is_waiting = matches!(state, SummaryState::Delayed | SummaryState::Retrying);
         Self {
             state: Word(state),
-            finished: matches!(
-                explanation.state,
-                Some(MessageState::Acked | MessageState::Dead)
-            ),
+            finished: matches!(explanation.state, Some(MessageState::Acked | MessageState::Dead)),
             failures: explanation.failures,
             outage_failures: explanation.outage_failures.as_ref().map(Into::into),
             parts: explanation.parts.as_ref().map(Into::into),

@@ -45,9 +45,7 @@ impl<'a> Object<'a> {
             keywords: json!({}),
         };
         T::describe(&mut object);
-        object
-            .properties
-            .retain(|(name, _)| !omitted.contains(&name.as_str()));
+        object.properties.retain(|(name, _)| !omitted.contains(&name.as_str()));
         object
     }
 
@@ -92,12 +90,8 @@ impl<'a> Object<'a> {
             true => (name, one),
             false => (name, nullable(one)),
         };
-        schema["properties"] = self
-            .properties
-            .into_iter()
-            .map(property)
-            .collect::<Map<_, _>>()
-            .into();
+        schema["properties"] =
+            self.properties.into_iter().map(property).collect::<Map<_, _>>().into();
         schema
     }
 }

@@ -219,11 +219,7 @@ impl Fields {
     /// Takes `name`, a duration with a unit, or `name_ms`, a number of milliseconds.
     pub fn ms(&mut self, name: &str, max_ms: u64) -> Result<Option<u64>, WireError> {
         // A message has five durations, and usually gives none. This is cheaper than building their names.
-        if !self
-            .values
-            .names()
-            .any(|it| it.starts_with(name.as_bytes()))
-        {
+        if !self.values.names().any(|it| it.starts_with(name.as_bytes())) {
             return Ok(None);
         }
         let ms_name = [name, "_ms"].concat();
@@ -287,11 +283,7 @@ mod tests {
 
     #[test]
     fn a_duration_has_a_unit_or_is_named_in_milliseconds() {
-        let wait = |value| {
-            fields(value)
-                .ms("wait", 60_000)
-                .map_err(|error| error.message)
-        };
+        let wait = |value| fields(value).ms("wait", 60_000).map_err(|error| error.message);
         assert_eq!(wait(json!({"wait": "1.5s"})), Ok(Some(1_500)));
         assert_eq!(wait(json!({"wait_ms": 20.0})), Ok(Some(20)));
         assert_eq!(wait(json!({"wait": 0})), Ok(Some(0)));
@@ -337,13 +329,8 @@ mod tests {
             "payload": "x", "key": 42, "idempotency_key": 7, "priority": "9", "delay_ms": "20",
             "header_list": [{"name": "paid", "value": true}],
         }));
-        let NewMessage {
-            options, headers, ..
-        } = message.unwrap();
-        assert_eq!(
-            (options.key, options.idempotency_key),
-            (Some("42".into()), Some("7".into()))
-        );
+        let NewMessage { options, headers, .. } = message.unwrap();
+        assert_eq!((options.key, options.idempotency_key), (Some("42".into()), Some("7".into())));
         assert_eq!((options.priority, options.delay_ms), (Some(9), Some(20)));
         assert_eq!(headers, Some(vec![("paid".into(), "true".into())]));
         assert!(read(json!({"payload": "x", "key": 1.5})).is_err());

@@ -284,9 +284,7 @@ impl<T> Kind for InPlace<T> {
 }
 
 fn required_objects(fields: &mut Fields, name: &str, max: u32) -> Result<UnreadItems, WireError> {
-    let value = fields
-        .take_unread(name)
-        .unwrap_or(Unread::Tree(Value::Null));
+    let value = fields.take_unread(name).unwrap_or(Unread::Tree(Value::Null));
     objects(value, max).map_err(|problem| fields.invalid(name, problem))
 }
 

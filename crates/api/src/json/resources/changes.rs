@@ -104,41 +104,25 @@ impl Done {
 }
 
 impl Deleted {
-    pub const EXISTED: Self = Self {
-        done: true,
-        existed: true,
-    };
-    pub const MISSING: Self = Self {
-        done: true,
-        existed: false,
-    };
+    pub const EXISTED: Self = Self { done: true, existed: true };
+    pub const MISSING: Self = Self { done: true, existed: false };
 }
 
 impl<C: for<'a> From<&'a Impact>> Change<C> {
     #[must_use]
     pub fn done(impact: &Impact) -> Self {
-        Self {
-            done: true,
-            ..Self::preview(impact)
-        }
+        Self { done: true, ..Self::preview(impact) }
     }
 
     #[must_use]
     pub fn preview(impact: &Impact) -> Self {
-        Self {
-            done: false,
-            exact: !impact.depends_on_filter,
-            counts: impact.into(),
-        }
+        Self { done: false, exact: !impact.depends_on_filter, counts: impact.into() }
     }
 }
 
 impl<C> From<Change<C>> for Deletion<C> {
     fn from(change: Change<C>) -> Self {
-        Self {
-            change,
-            existed: true,
-        }
+        Self { change, existed: true }
     }
 }
 
@@ -150,17 +134,11 @@ impl<T> Update<T> {
             let text = "the topic is at or over its limit, so publishes are refused until consumers catch up";
             warnings.push(text.to_owned());
         }
-        let outcome = UpdateOutcome {
-            exact: !impact.depends_on_filter,
-            counts: impact.into(),
-            warnings,
-        };
+        let outcome =
+            UpdateOutcome { exact: !impact.depends_on_filter, counts: impact.into(), warnings };
         match object {
             Some(object) => Self::Done(Updated { object, outcome }),
-            None => Self::Preview(UpdatePreview {
-                done: false,
-                outcome,
-            }),
+            None => Self::Preview(UpdatePreview { done: false, outcome }),
         }
     }
 }
@@ -264,19 +242,13 @@ pub struct DeadLetterPurgeCounts {
 
 impl From<&Impact> for TopicPurgeCounts {
     fn from(impact: &Impact) -> Self {
-        Self {
-            removed: impact.removed,
-            dropped: impact.dropped,
-        }
+        Self { removed: impact.removed, dropped: impact.dropped }
     }
 }
 
 impl From<&Impact> for TopicDeletionCounts {
     fn from(impact: &Impact) -> Self {
-        Self {
-            purge: impact.into(),
-            dead_letters_left: impact.dead_letters_left,
-        }
+        Self { purge: impact.into(), dead_letters_left: impact.dead_letters_left }
     }
 }
 
@@ -327,9 +299,7 @@ impl From<&Impact> for ReplayCounts {
 
 impl From<&Impact> for DeadLetterPurgeCounts {
     fn from(impact: &Impact) -> Self {
-        Self {
-            purged: impact.removed,
-        }
+        Self { purged: impact.removed }
     }
 }
 

@@ -92,12 +92,7 @@ impl<'a> SubscriptionReport<'a> {
         };
         let declared = declared.iter().map(convert).collect();
         let demand = runnable.map(|count| count + details.subscription.in_flight);
-        Self {
-            details,
-            declared,
-            runnable,
-            demand,
-        }
+        Self { details, declared, runnable, demand }
     }
 }
 

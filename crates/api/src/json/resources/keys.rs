@@ -18,10 +18,7 @@ pub struct KeyWithRate<'a> {
 
 impl<'a> From<&'a KeyStatus> for KeyWithRate<'a> {
     fn from(status: &'a KeyStatus) -> Self {
-        Self {
-            key: status.into(),
-            rate_limited_until: status.rate_limited_until.map(Time),
-        }
+        Self { key: status.into(), rate_limited_until: status.rate_limited_until.map(Time) }
     }
 }
 

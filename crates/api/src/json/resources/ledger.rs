@@ -8,11 +8,7 @@ use crate::json::{Ledger, value};
 
 /// The messages of a subscription, counted by how they finished. `entered` is the sum of the other counts.
 #[derive(Serialize)]
-#[cfg_attr(
-    feature = "openapi",
-    derive(schemars::JsonSchema),
-    schemars(rename = "Ledger")
-)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Ledger"))]
 pub struct FullLedger {
     #[serde(flatten)]
     common: Ledger,
@@ -32,10 +28,7 @@ impl FullLedger {
 
 impl From<&call::Ledger> for FullLedger {
     fn from(ledger: &call::Ledger) -> Self {
-        Self {
-            common: ledger.into(),
-            replaced: ledger.replaced,
-        }
+        Self { common: ledger.into(), replaced: ledger.replaced }
     }
 }
 

@@ -25,10 +25,8 @@ pub struct PushSecret<'a> {
 
 impl<'a> From<&'a call::PushSecrets> for PushSecrets<'a> {
     fn from(active: &'a call::PushSecrets) -> Self {
-        let secret = |one: &'a call::PushSecret| PushSecret {
-            version: one.version,
-            secret: &one.secret,
-        };
+        let secret =
+            |one: &'a call::PushSecret| PushSecret { version: one.version, secret: &one.secret };
         Self {
             topic: &active.topic,
             subscription: &active.subscription,

@@ -32,10 +32,7 @@ pub struct Subscription<'a> {
     /// Why deliveries are blocked.
     pub stalled: Option<&'a str>,
     pub dead_letter: &'a str,
-    #[cfg_attr(
-        feature = "openapi",
-        schemars(with = "super::stored::Stored<SubscriptionConfig>")
-    )]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::stored::Stored<SubscriptionConfig>"))]
     pub config: &'a SubscriptionConfig,
 }
 
@@ -45,10 +42,7 @@ pub struct Subscription<'a> {
 pub struct SubscriptionDetails<'a> {
     #[serde(flatten)]
     pub subscription: Subscription<'a>,
-    #[cfg_attr(
-        feature = "openapi",
-        schemars(with = "super::stored::Stored<SubscriptionRules>")
-    )]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::stored::Stored<SubscriptionRules>"))]
     pub rules: &'a SubscriptionRules,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Breaker<'a>"))]
@@ -58,10 +52,7 @@ pub struct SubscriptionDetails<'a> {
     pub lanes: Option<Lanes<'a>>,
     /// Null in a cluster at feature level 1. Absent from the response that creates the subscription.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(
-        feature = "openapi",
-        schemars(with = "Option<super::ledger::FullLedger>")
-    )]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<super::ledger::FullLedger>"))]
     pub ledger: Option<Option<Ledger>>,
     /// Present if settings, or conditions of the filter, may not do what they appear to say.
     #[serde(skip_serializing_if = "Vec::is_empty")]

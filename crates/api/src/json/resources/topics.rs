@@ -22,10 +22,7 @@ pub struct Topic<'a> {
     /// Set for a dead-letter topic.
     pub dead_letters: Option<u64>,
     pub created_at: Time,
-    #[cfg_attr(
-        feature = "openapi",
-        schemars(with = "super::stored::Stored<TopicConfig>")
-    )]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::stored::Stored<TopicConfig>"))]
     pub config: &'a TopicConfig,
 }
 
@@ -35,10 +32,7 @@ pub struct Topic<'a> {
 pub struct TopicDetails<'a> {
     #[serde(flatten)]
     pub topic: Topic<'a>,
-    #[cfg_attr(
-        feature = "openapi",
-        schemars(with = "super::stored::Stored<TopicRules>")
-    )]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::stored::Stored<TopicRules>"))]
     pub rules: &'a TopicRules,
     /// Present if settings may not do what they appear to say.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -78,22 +72,14 @@ impl<'a> From<&'a TopicView> for Topic<'a> {
 impl<'a> TopicDetails<'a> {
     #[must_use]
     pub fn new(view: &'a TopicView, rules: &'a TopicRules) -> Self {
-        Self {
-            topic: view.into(),
-            rules,
-            warnings: Vec::new(),
-        }
+        Self { topic: view.into(), rules, warnings: Vec::new() }
     }
 }
 
 impl<'a> TopicReport<'a> {
     #[must_use]
     pub fn new(details: TopicDetails<'a>, unclaimed: u64, ledger: Option<&call::Ledger>) -> Self {
-        Self {
-            details,
-            unclaimed,
-            ledger: ledger.map(FullLedger::from),
-        }
+        Self { details, unclaimed, ledger: ledger.map(FullLedger::from) }
     }
 }
 

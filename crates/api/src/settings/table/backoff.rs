@@ -60,19 +60,13 @@ fn parts(backoff: &Backoff) -> (u64, u32, u64) {
 
 fn exponential(backoff: &Backoff) -> Option<(u64, u32, u64)> {
     match *backoff {
-        Backoff::Exponential {
-            initial_ms,
-            multiplier_milli,
-            max_ms,
-        } => Some((initial_ms, multiplier_milli, max_ms)),
+        Backoff::Exponential { initial_ms, multiplier_milli, max_ms } => {
+            Some((initial_ms, multiplier_milli, max_ms))
+        }
         Backoff::Fixed { .. } | Backoff::List { .. } => None,
     }
 }
 
 const fn from_parts(initial_ms: u64, multiplier_milli: u32, max_ms: u64) -> Backoff {
-    Backoff::Exponential {
-        initial_ms,
-        multiplier_milli,
-        max_ms,
-    }
+    Backoff::Exponential { initial_ms, multiplier_milli, max_ms }
 }

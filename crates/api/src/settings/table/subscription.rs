@@ -102,14 +102,8 @@ pub const OF_SUBSCRIPTION: &[Row] = &[
 ];
 
 const MODE: &[Word] = &[
-    (
-        "queue",
-        "Each message goes to one consumer and is acknowledged individually",
-    ),
-    (
-        "stream",
-        "One consumer reads in order and commits its offset",
-    ),
+    ("queue", "Each message goes to one consumer and is acknowledged individually"),
+    ("stream", "One consumer reads in order and commits its offset"),
 ];
 
 const JITTER: &[Word] = &[
@@ -120,36 +114,24 @@ const JITTER: &[Word] = &[
 
 const ORDER: &[Word; 2] = &[
     ("none", "Messages do not wait for each other"),
-    (
-        "key",
-        "A message waits until the earlier ones with its key are finished",
-    ),
+    ("key", "A message waits until the earlier ones with its key are finished"),
 ];
 
 const TASK_ORDER: &[Word] = &[
-    (
-        "auto",
-        "Fair, unless the queue is older than version 0.4.0 or runs one job at a time",
-    ),
+    ("auto", "Fair, unless the queue is older than version 0.4.0 or runs one job at a time"),
     ("fair", "The task with the fewest running jobs goes next"),
     ("sent", "Jobs start in the order of their sends"),
 ];
 
 const ON_KEY_DEAD: &[Word; 2] = &[
     ("continue", "The key goes on with its next message"),
-    (
-        "block",
-        "The key stops until the dead letter is redriven or purged",
-    ),
+    ("block", "The key stops until the dead letter is redriven or purged"),
 ];
 
 /// Also raises the deliveries if they would cut the attempts short.
 fn set_attempts(settings: &mut SubscriptionSettings, value: Option<Value>) {
     let attempts = value.map_or_else(|| Config::default().max_attempts, Field::from_value);
-    let patch = SubscriptionPatch {
-        max_attempts: Some(attempts),
-        ..SubscriptionPatch::default()
-    };
+    let patch = SubscriptionPatch { max_attempts: Some(attempts), ..SubscriptionPatch::default() };
     let config = &mut settings.config;
     *config = config.patched(&patch.with_room_for_attempts(config));
 }

@@ -32,13 +32,7 @@ pub const OF_TOPIC: &[Row] = &[
 ];
 
 const ON_LIMIT: &[Word] = &[
-    (
-        "refuse-publish",
-        "Refuse new messages until consumers catch up",
-    ),
+    ("refuse-publish", "Refuse new messages until consumers catch up"),
     ("dead-letter", "Dead-letter the oldest unfinished messages"),
-    (
-        "drop",
-        "Drop the oldest messages, whether or not they are finished",
-    ),
+    ("drop", "Drop the oldest messages, whether or not they are finished"),
 ];

@@ -64,9 +64,7 @@ impl Consumed {
 
     pub(super) fn check_jobs_finished(&self, violations: &mut Violations) {
         for seen in self.edits.jobs.values() {
-            violations.check(seen.is_finished, I15, || {
-                format!("a job never finished: {seen:?}")
-            });
+            violations.check(seen.is_finished, I15, || format!("a job never finished: {seen:?}"));
         }
     }
 
@@ -138,17 +136,10 @@ impl SubState {
             EditKind::RunNow => return,
         };
         let message = self.messages.entry(offset).or_default();
-        message.ban = Some(Ban {
-            event: taken,
-            until,
-            survives_seek: until.is_none(),
-        });
+        message.ban = Some(Ban { event: taken, until, survives_seek: until.is_none() });
         // A delivery leaves as its lease enters the log, unless it is throttled. So one that left after the edit
         // arrived comes after the edit, although it precedes the response.
-        let last = message
-            .last
-            .as_ref()
-            .filter(|last| last.event > taken && !self.is_throttled);
+        let last = message.last.as_ref().filter(|last| last.event > taken && !self.is_throttled);
         if let Some(delivery) = last.map(|last| last.delivery) {
             self.check_not_banned(now, delivery, violations);
         }

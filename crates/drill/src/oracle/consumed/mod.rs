@@ -261,22 +261,14 @@ impl Consumed {
                 self.left.insert(*session, now);
             }
             Event::Delivered(delivery) => self.delivered(now, *delivery, violations),
-            Event::HandlerStarted {
-                sub,
-                offset,
-                delivery,
-            } => {
+            Event::HandlerStarted { sub, offset, delivery } => {
                 let message = self.subs[*sub].messages.get_mut(offset);
                 let last = message.and_then(|message| message.last.as_mut());
                 if let Some(last) = last.filter(|last| last.delivery.delivery == *delivery) {
                     last.started = true;
                 }
             }
-            Event::LeasesLost {
-                sub,
-                session,
-                leases,
-            } => {
+            Event::LeasesLost { sub, session, leases } => {
                 for (offset, delivery) in leases {
                     let message = self.subs[*sub].messages.get_mut(offset);
                     let last = message.and_then(|message| message.last.as_mut());
@@ -288,13 +280,7 @@ impl Consumed {
                     }
                 }
             }
-            Event::SettleTaken {
-                id,
-                sub,
-                session,
-                items,
-                at,
-            } => {
+            Event::SettleTaken { id, sub, session, items, at } => {
                 let mut fresh = Vec::new();
                 for (ordinal, item) in items.iter().enumerate() {
                     if self.subs[*sub].record_settlement((*id, ordinal), *session, *item, *at) {
@@ -343,9 +329,7 @@ impl Consumed {
             Event::Committed { id, refused } => {
                 if let Some((sub, next, taken)) = self.committing.remove(id)
                     && !refused
-                    && self.subs[sub]
-                        .last_admin
-                        .is_none_or(|last_admin| last_admin < taken)
+                    && self.subs[sub].last_admin.is_none_or(|last_admin| last_admin < taken)
                 {
                     let sub = &mut self.subs[sub];
                     sub.floor = sub.floor.max(next);
@@ -483,10 +467,7 @@ impl SubState {
             m.was_rejected
                 || m.deliveries >= u64::from(self.rules.max_attempts.min(self.rules.max_deliveries))
         };
-        let finished = self
-            .messages
-            .iter()
-            .filter(|(_, m)| m.ack != Ack::None || may_be_dead(m));
+        let finished = self.messages.iter().filter(|(_, m)| m.ack != Ack::None || may_be_dead(m));
         finished.map(|(offset, _)| *offset).collect()
     }
 
@@ -536,10 +517,7 @@ impl SubState {
             format!("event {now}: acknowledged and delivered again: {new:?}")
         });
         violations.check(new.attempt <= self.rules.max_attempts, I6, || {
-            format!(
-                "event {now}: more than {} attempts: {new:?}",
-                self.rules.max_attempts
-            )
+            format!("event {now}: more than {} attempts: {new:?}", self.rules.max_attempts)
         });
         let was_counted = |last: &LastDelivery| {
             !self.has_breaker && last.settlements.iter().any(|sent| sent.is_confirmed)
@@ -549,10 +527,7 @@ impl SubState {
         // A seek resets the count.
         let is_in_limit = last_admin.is_some() || message.counted < self.rules.max_deliveries;
         violations.check(is_in_limit, I6, || {
-            format!(
-                "event {now}: more than {} deliveries: {new:?}",
-                self.rules.max_deliveries
-            )
+            format!("event {now}: more than {} deliveries: {new:?}", self.rules.max_deliveries)
         });
         let before = message.last.replace(LastDelivery {
             delivery: new,
@@ -582,12 +557,7 @@ impl SubState {
                 || self.has_takes
                 || new.delivery > before.delivery.delivery,
             I6,
-            || {
-                format!(
-                    "event {now}: the lease {:?} was reused: {new:?}",
-                    before.delivery
-                )
-            },
+            || format!("event {now}: the lease {:?} was reused: {new:?}", before.delivery),
         );
         // An admin operation since the previous delivery may have reset counters and revoked leases.
         if last_admin.is_none_or(|last_admin| last_admin < before.event) {
@@ -620,10 +590,7 @@ impl SubState {
         });
         // A confirmed nack adds exactly one attempt. An unconfirmed nack, or a handler that had started, may add one.
         // So may any nack under a circuit breaker. Otherwise the attempt number must not change.
-        let mut nacks = before
-            .settlements
-            .iter()
-            .filter(|sent| sent.nack_delay_us().is_some());
+        let mut nacks = before.settlements.iter().filter(|sent| sent.nack_delay_us().is_some());
         let may_have_failed = before.started || nacks.clone().next().is_some();
         let is_valid = match !self.has_breaker && nacks.clone().any(|sent| sent.is_confirmed) {
             true => attempt == old.attempt + 1,
@@ -644,10 +611,7 @@ impl SubState {
             && let SettleKind::Release { delay_ms: Some(ms) } = sent.how
         {
             violations.check(new.at >= sent.at + ms * 1_000, I5, || {
-                format!(
-                    "event {now}: released at {} for {ms} ms, delivered {new:?}",
-                    sent.at
-                )
+                format!("event {now}: released at {} for {ms} ms, delivered {new:?}", sent.at)
             });
         }
         if attempt != old.attempt + 1 {
@@ -662,9 +626,7 @@ impl SubState {
             // Any of the nacks may have taken effect, or the lease may have ended earlier for another reason. Use the
             // shortest possible wait, counted from the delivery.
             _ => {
-                let least = nacks
-                    .filter_map(|sent| sent.nack_delay_us().flatten())
-                    .min();
+                let least = nacks.filter_map(|sent| sent.nack_delay_us().flatten()).min();
                 let first = before
                     .settlements
                     .iter()
@@ -751,16 +713,12 @@ impl SubState {
             // Repeating an earlier settlement is allowed.
             let is_new = settle.fresh.contains(&ordinal);
             let is_accepted = refused.binary_search(&ordinal).is_err();
-            violations.check(
-                !(is_ending && is_replaced && is_new && is_accepted),
-                I6,
-                || {
-                    format!(
-                        "event {now}: stale {item:?} from session {} was accepted despite {last:?}",
-                        lease.0
-                    )
-                },
-            );
+            violations.check(!(is_ending && is_replaced && is_new && is_accepted), I6, || {
+                format!(
+                    "event {now}: stale {item:?} from session {} was accepted despite {last:?}",
+                    lease.0
+                )
+            });
         }
     }
 
@@ -796,9 +754,7 @@ impl SubState {
     }
 
     fn settled(&mut self, id: u64, settle: &PendingBatch, refused: &[usize]) {
-        let is_clear = self
-            .last_admin
-            .is_none_or(|last_admin| last_admin < settle.event);
+        let is_clear = self.last_admin.is_none_or(|last_admin| last_admin < settle.event);
         for (ordinal, item) in settle.items.iter().enumerate() {
             let Some(message) = self.messages.get_mut(&item.offset) else {
                 continue;
@@ -818,10 +774,7 @@ impl SubState {
                 continue;
             }
             let was_failed = last.settlements.iter().any(|sent| sent.is_failure());
-            let Some(sent) = last
-                .settlements
-                .iter_mut()
-                .find(|sent| sent.settle == (id, ordinal))
+            let Some(sent) = last.settlements.iter_mut().find(|sent| sent.settle == (id, ordinal))
             else {
                 continue;
             };
@@ -854,10 +807,7 @@ impl SubState {
         offsets.sort_unstable();
         for pair in offsets.windows(2) {
             violations.check(pair[0] != pair[1], I6, || {
-                format!(
-                    "offset {} of subscription {no} was dead-lettered twice",
-                    pair[0]
-                )
+                format!("offset {} of subscription {no} was dead-lettered twice", pair[0])
             });
         }
         for letter in &seen.letters {
@@ -947,20 +897,11 @@ impl SubState {
         dead.sort_unstable();
         let start = self.start.unwrap_or(0);
         for offset in published.offsets(topic).filter(|offset| *offset >= start) {
-            let ack = self
-                .messages
-                .get(&offset)
-                .map_or(Ack::None, |message| message.ack);
+            let ack = self.messages.get(&offset).map_or(Ack::None, |message| message.ack);
             let is_dead = dead.binary_search(&offset).is_ok();
-            let has_ttl = || {
-                published
-                    .sent_at(topic, offset)
-                    .is_some_and(|(sent, _)| sent.ttl_ms > 0)
-            };
-            let is_undelivered = self
-                .messages
-                .get(&offset)
-                .is_none_or(|it| it.deliveries == 0);
+            let has_ttl =
+                || published.sent_at(topic, offset).is_some_and(|(sent, _)| sent.ttl_ms > 0);
+            let is_undelivered = self.messages.get(&offset).is_none_or(|it| it.deliveries == 0);
             let is_gone = self.maybe_reclaimed.contains(&offset)
                 || self.may_lack_expired && is_undelivered && has_ttl();
             violations.check(ack != Ack::None || is_dead || is_gone, I6, || {
@@ -985,7 +926,9 @@ impl SubState {
                 (sent, &message.last, message.due_changed)
             {
                 violations.check(last.delivery.at >= taken + sent.delay_ms * 1_000, I5, || {
-                    format!("subscription {no}: {sent:?}, received at {taken}, came too early: {last:?}")
+                    format!(
+                        "subscription {no}: {sent:?}, received at {taken}, came too early: {last:?}"
+                    )
                 });
             }
         }

@@ -158,12 +158,7 @@ impl Consumed {
                 for (index, item) in items.iter().enumerate() {
                     self.subs[*sub].receipt_sent(now, (*id, index), *item, *at);
                 }
-                let batch = ReceiptBatch {
-                    sub: *sub,
-                    items: items.clone(),
-                    at: *at,
-                    event: now,
-                };
+                let batch = ReceiptBatch { sub: *sub, items: items.clone(), at: *at, event: now };
                 self.receipts.insert(*id, batch);
             }
             Event::ReceiptsSettled { id, refused, at } => {
@@ -286,12 +281,7 @@ impl SubState {
         }
         let lease = message.timed.as_mut();
         if let Some(lease) = lease.filter(|lease| lease.delivery.delivery == item.delivery) {
-            lease.uses.push(SentUse {
-                id,
-                how: item.how,
-                at,
-                is_confirmed: false,
-            });
+            lease.uses.push(SentUse { id, how: item.how, at, is_confirmed: false });
         }
     }
 

@@ -119,11 +119,7 @@ impl ListParts {
     /// Returns a call for the first 100 parts, without their results. Set its other fields to change that.
     #[must_use]
     pub fn new(id: impl Into<String>) -> Self {
-        Self {
-            id: id.into(),
-            limit: 100,
-            ..Self::default()
-        }
+        Self { id: id.into(), limit: 100, ..Self::default() }
     }
 }
 
@@ -229,13 +225,8 @@ mod tests {
     #[test]
     fn the_text_of_counts_leaves_out_failures_that_did_not_happen() {
         let text = |dead, removed| {
-            let counts = PartCounts {
-                total: 200,
-                succeeded: 197,
-                dead,
-                removed,
-                ..PartCounts::default()
-            };
+            let counts =
+                PartCounts { total: 200, succeeded: 197, dead, removed, ..PartCounts::default() };
             counts.to_string()
         };
         assert_eq!(text(0, 0), "197 of 200");

@@ -87,11 +87,7 @@ tagged! {
 impl SavedValue {
     /// Creates a value from its name and its JSON text.
     pub fn new(name: impl Into<String>, json: impl Into<String>) -> Self {
-        Self {
-            name: name.into(),
-            json: json.into(),
-            is_step: false,
-        }
+        Self { name: name.into(), json: json.into(), is_step: false }
     }
 
     /// Marks it as the result of a step.

@@ -223,10 +223,7 @@ impl GroupCounter {
     /// Returns a counter that goes by the shapes of errors. The default one goes by their texts.
     #[must_use]
     pub fn by_shape() -> Self {
-        Self {
-            is_by_shape: true,
-            ..Self::default()
-        }
+        Self { is_by_shape: true, ..Self::default() }
     }
 
     /// Adds a group. Groups must be added oldest first.
@@ -271,10 +268,7 @@ mod tests {
     #[test]
     fn parts_that_were_grouped_by_shape_add_up() {
         let mut whole = GroupCounter::by_shape();
-        for errors in [
-            &["order 1", "down 5"][..],
-            &["down 5", "order 1", "order 2"],
-        ] {
+        for errors in [&["order 1", "down 5"][..], &["down 5", "order 1", "order 2"]] {
             let mut part = GroupCounter::by_shape();
             for error in errors {
                 part.add(DeadLetterGroup {
@@ -288,10 +282,7 @@ mod tests {
         let groups = whole.finish();
         let summaries = groups.iter();
         let summaries = summaries.map(|it| (it.count, it.error.as_deref(), it.shape.as_deref()));
-        let expected = [
-            (3, Some("order 1"), Some("order *")),
-            (2, Some("down 5"), None),
-        ];
+        let expected = [(3, Some("order 1"), Some("order *")), (2, Some("down 5"), None)];
         assert_eq!(Vec::from_iter(summaries), expected);
     }
 
@@ -309,13 +300,8 @@ mod tests {
         }
         let groups = counter.finish();
         assert_eq!(groups.len(), CODE_GROUPS_MAX + 1);
-        let summary = |nth: usize| {
-            (
-                groups[nth].code,
-                groups[nth].error.as_deref(),
-                groups[nth].count,
-            )
-        };
+        let summary =
+            |nth: usize| (groups[nth].code, groups[nth].error.as_deref(), groups[nth].count);
         assert_eq!(summary(0), (None, None, 3_900));
         assert_eq!(summary(1), (Some(7), Some("order 7"), 3));
         assert_eq!(summary(CODE_GROUPS_MAX), (Some(1_099), None, 1));

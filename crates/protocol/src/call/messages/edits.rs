@@ -314,28 +314,19 @@ impl Edit {
     /// Returns the edit that cancels messages even if a consumer holds them. It needs feature level 2.
     #[must_use]
     pub fn cancel_running() -> Self {
-        Self {
-            running: true,
-            ..EditAction::Cancel.into()
-        }
+        Self { running: true, ..EditAction::Cancel.into() }
     }
 
     /// Returns the edit that dead-letters messages even if a consumer holds them. It needs feature level 5.
     #[must_use]
     pub fn dead_letter_running() -> Self {
-        Self {
-            running: true,
-            ..EditAction::DeadLetter.into()
-        }
+        Self { running: true, ..EditAction::DeadLetter.into() }
     }
 
     /// Returns the edit that makes messages due at this time.
     #[must_use]
     pub fn reschedule_at(at: Timestamp) -> Self {
-        Self {
-            at: Some(at),
-            ..EditAction::Reschedule.into()
-        }
+        Self { at: Some(at), ..EditAction::Reschedule.into() }
     }
 
     /// Returns the edit that makes messages due after this time.
@@ -350,10 +341,7 @@ impl Edit {
 
 impl From<EditAction> for Edit {
     fn from(action: EditAction) -> Self {
-        Self {
-            action,
-            ..Self::default()
-        }
+        Self { action, ..Self::default() }
     }
 }
 

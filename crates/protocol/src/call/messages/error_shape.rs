@@ -11,9 +11,7 @@ const CUT_SHAPE_BYTES: usize = ERROR_BYTES_COMPARED * 3 / 4;
 /// The characters that join the parts of a word, as in a UUID, a time or an email address.
 const JOINERS: [char; 6] = ['-', '_', '.', ':', '+', '@'];
 /// After these words, a number of up to three digits names a kind of failure, and stays.
-const BEFORE_CODES: [&str; 7] = [
-    "code", "errno", "error", "http", "returned", "signal", "status",
-];
+const BEFORE_CODES: [&str; 7] = ["code", "errno", "error", "http", "returned", "signal", "status"];
 
 /// Returns the shape by which an error is grouped and matched. Only its first 256 bytes count.
 ///
@@ -48,10 +46,7 @@ pub fn error_shape(error: &str) -> String {
 
 fn is_code(previous: &str, word: &str) -> bool {
     let is_short_number = word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
-    is_short_number
-        && BEFORE_CODES
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(previous))
+    is_short_number && BEFORE_CODES.iter().any(|it| it.eq_ignore_ascii_case(previous))
 }
 
 /// Appends a word, with one `*` for each run of parts that vary.
@@ -87,24 +82,12 @@ mod tests {
             ("", ""),
             ("card declined.", "card declined."),
             ("order A-10008: no region", "order A-*: no region"),
-            (
-                "job abcdefab-12ab-face-9c1d-0123456789ab died",
-                "job * died",
-            ),
+            ("job abcdefab-12ab-face-9c1d-0123456789ab died", "job * died"),
             ("no cus_N4x8a for ann.lee@mail.example", "no cus_* for *"),
-            (
-                "at 2026-01-31T09:30:00.5+01:00, after 1.5s",
-                "at *, after *",
-            ),
+            ("at 2026-01-31T09:30:00.5+01:00, after 1.5s", "at *, after *"),
             ("10.0.0.7:443 and [fe80::1]", "* and [*]"),
-            (
-                "db.shop.example:5432: refused",
-                "db.shop.example:*: refused",
-            ),
-            (
-                "GET /users/17/cart: HTTP 404",
-                "GET /users/*/cart: HTTP 404",
-            ),
+            ("db.shop.example:5432: refused", "db.shop.example:*: refused"),
+            ("GET /users/17/cart: HTTP 404", "GET /users/*/cart: HTTP 404"),
             ("exit code: 137, pid 137", "exit code: 137, pid *"),
             ("error 4711 in a dead feed", "error * in a dead feed"),
             ("订单4711失败", "订单*失败"),

@@ -170,10 +170,7 @@ impl Explanation {
     /// Returns the text of its last failure, whether or not that cost an attempt.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
-        let free = self
-            .outage_failures
-            .iter()
-            .map(|it| (it.last_at, &*it.error));
+        let free = self.outage_failures.iter().map(|it| (it.last_at, &*it.error));
         let all = free.chain(self.history.last().map(|it| (it.at, &*it.error)));
         all.max_by_key(|(at, _)| *at).map(|(_, error)| error)
     }

@@ -136,11 +136,7 @@ impl MessageQuery {
     pub fn check(&self) -> Result<(), WireError> {
         let keys = [
             ("key", &self.key, KEY_BYTES_MAX),
-            (
-                "idempotency key",
-                &self.idempotency_key,
-                IDEMPOTENCY_KEY_BYTES_MAX,
-            ),
+            ("idempotency key", &self.idempotency_key, IDEMPOTENCY_KEY_BYTES_MAX),
         ];
         for (name, key, max) in keys {
             let bytes = key.as_ref().map(Bytes::len);

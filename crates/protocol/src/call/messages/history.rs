@@ -78,11 +78,7 @@ impl ListFinishedJobs {
     /// Narrows a listing to one task.
     #[must_use]
     pub fn new(of: ListFinished, task: impl Into<String>) -> Self {
-        Self {
-            of,
-            task: task.into(),
-            ..Self::default()
-        }
+        Self { of, task: task.into(), ..Self::default() }
     }
 }
 

@@ -170,22 +170,14 @@ impl Selection {
     #[doc(hidden)]
     #[must_use]
     pub fn of_dead_filter(filter: &DeadFilter) -> Self {
-        Self {
-            reason: filter.reason,
-            offsets: filter.offsets.clone(),
-            ..Self::all()
-        }
+        Self { reason: filter.reason, offsets: filter.offsets.clone(), ..Self::all() }
     }
 
     /// Returns the selection as a filter of protocol 1, if that can express it.
     #[doc(hidden)]
     #[must_use]
     pub fn to_dead_filter(&self, limit: Option<u64>) -> Option<DeadFilter> {
-        let filter = DeadFilter {
-            offsets: self.offsets.clone(),
-            reason: self.reason,
-            limit,
-        };
+        let filter = DeadFilter { offsets: self.offsets.clone(), reason: self.reason, limit };
         (Self::of_dead_filter(&filter) == *self).then_some(filter)
     }
 
@@ -201,12 +193,7 @@ impl Selection {
             );
             return Err(WireError::new(ErrorCode::TooLarge, text));
         }
-        let texts = [
-            &self.error,
-            &self.error_contains,
-            &self.error_shape,
-            &self.search,
-        ];
+        let texts = [&self.error, &self.error_contains, &self.error_shape, &self.search];
         let longest = texts.into_iter().flatten().map(String::len).max();
         if let Some(bytes) = longest.filter(|bytes| *bytes > SEARCH_TEXT_BYTES_MAX) {
             let text = format!(
@@ -332,20 +319,11 @@ mod tests {
         for (name, value) in [
             ("mp-idempotency-key", "9b1c0e52-7d3a-4716-8f20-5a6be1c9d044"),
             ("mp-idempotency-key", "9b1c0e527d3a47168f205a6be1c9d044"),
-            (
-                "traceparent",
-                "00-9b1c0e527d3a47168f205a6be1c9d044-5a6be1c9d0449b1c-01",
-            ),
+            ("traceparent", "00-9b1c0e527d3a47168f205a6be1c9d044-5a6be1c9d0449b1c-01"),
             ("mp-scheduled-for", "2026-01-31T09:30:00.471000Z"),
         ] {
-            assert!(
-                !finds(name, value, "471") && !finds(name, value, "e"),
-                "{value}"
-            );
-            assert!(
-                finds(name, value, value) && finds("order", value, "471"),
-                "{value}"
-            );
+            assert!(!finds(name, value, "471") && !finds(name, value, "e"), "{value}");
+            assert!(finds(name, value, value) && finds("order", value, "471"), "{value}");
         }
         assert!(finds("mp-idempotency-key", "order-471", "471"));
         assert!(finds("sqs:OrderId:Number", "471", "471"));

@@ -148,9 +148,9 @@ fn escape(bytes: &[u8]) -> Option<(char, usize)> {
 /// Parses `\uXXXX`.
 fn code_unit(bytes: &[u8]) -> Option<u16> {
     let digits = bytes.strip_prefix(b"\\u").filter(|rest| rest.len() == 4)?;
-    digits.iter().try_fold(0, |unit: u16, digit| {
-        Some((unit << 4) | char::from(*digit).to_digit(16)? as u16)
-    })
+    digits
+        .iter()
+        .try_fold(0, |unit: u16, digit| Some((unit << 4) | char::from(*digit).to_digit(16)? as u16))
 }
 
 #[cfg(test)]

@@ -22,11 +22,7 @@ impl Replay {
     /// Returns the replay of a subscription from a position on.
     #[must_use]
     pub fn new(topic: &str, subscription: &str, from: StartAt) -> Self {
-        Self {
-            topic: topic.to_owned(),
-            subscription: subscription.to_owned(),
-            from: Some(from),
-        }
+        Self { topic: topic.to_owned(), subscription: subscription.to_owned(), from: Some(from) }
     }
 }
 
@@ -45,9 +41,6 @@ mod tests {
     #[test]
     fn a_replay_has_stable_bytes() {
         let call = Replay::new("t", "s", StartAt::Offset(Offset(7)));
-        assert_eq!(
-            call.encode(),
-            [3, 1, 2, 1, b't', 2, 2, 1, b's', 3, 4, 1, 2, 2, 7]
-        );
+        assert_eq!(call.encode(), [3, 1, 2, 1, b't', 2, 2, 1, b's', 3, 4, 1, 2, 2, 7]);
     }
 }

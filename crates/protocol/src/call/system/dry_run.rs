@@ -27,19 +27,12 @@ impl DryRun {
     /// Returns the dry run of a request.
     #[must_use]
     pub fn of_request(request: Request) -> Self {
-        Self {
-            request: Some(request),
-            ..Self::default()
-        }
+        Self { request: Some(request), ..Self::default() }
     }
 
     /// Returns the dry run of a call.
     pub fn of_call<M: Method>(call: &M) -> Self {
-        Self {
-            request: None,
-            method: M::NUMBER,
-            fields: call.encode().into(),
-        }
+        Self { request: None, method: M::NUMBER, fields: call.encode().into() }
     }
 }
 

@@ -63,9 +63,7 @@ impl TokenLimits {
         let mut warnings = Vec::new();
         for scope in &self.allow {
             let action = scope.action();
-            let foreign = scope
-                .reached_parents()
-                .filter(|topic| !self.allows(action, Some(topic)));
+            let foreign = scope.reached_parents().filter(|topic| !self.allows(action, Some(topic)));
             warnings.extend(foreign.map(|topic| {
                 format!(
                     "the scope {scope} does not cover the topic {topic}, but reaches its dead letters, in topics named \

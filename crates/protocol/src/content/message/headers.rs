@@ -57,11 +57,7 @@ pub fn numbered_key(key: &[u8], index: u64) -> Vec<u8> {
         return [key, number.as_bytes()].concat();
     }
     let hash = siphasher::sip128::SipHasher13::new().hash(key).as_u128();
-    [
-        &key[..IDEMPOTENCY_KEY_BYTES_MAX / 2],
-        format!("~{hash:032x}{number}").as_bytes(),
-    ]
-    .concat()
+    [&key[..IDEMPOTENCY_KEY_BYTES_MAX / 2], format!("~{hash:032x}{number}").as_bytes()].concat()
 }
 
 /// Returns whether only the broker may set a header with this name.
@@ -177,11 +173,7 @@ mod tests {
             empty().with_priority(1).header(PRIORITY_HEADER, "1"),
         ];
         for message in invalid {
-            assert!(
-                error_of(&message)
-                    .unwrap()
-                    .contains("one digit from 0 to 9")
-            );
+            assert!(error_of(&message).unwrap().contains("one digit from 0 to 9"));
         }
         let other_case = empty().header("MP-Priority", "1");
         assert!(error_of(&other_case).unwrap().contains("is reserved"));
@@ -194,9 +186,7 @@ mod tests {
         let invalid = [
             empty().with_idempotency_key(""),
             empty().with_unique_key([0; 201]),
-            empty()
-                .with_unique_key("a")
-                .header(IDEMPOTENCY_KEY_HEADER, "a"),
+            empty().with_unique_key("a").header(IDEMPOTENCY_KEY_HEADER, "a"),
         ];
         for message in invalid {
             assert!(error_of(&message).unwrap().contains("of 1 to 200 bytes"));
@@ -210,10 +200,7 @@ mod tests {
         let mut bytes = BytesMut::new();
         message.encode(Sequence(1), &mut bytes);
         let key = MessageView::split(&bytes).unwrap().0.idempotency_key();
-        assert_eq!(
-            key.map(|key| (key.bytes, key.is_unique)),
-            Some((&b"2"[..], true))
-        );
+        assert_eq!(key.map(|key| (key.bytes, key.is_unique)), Some((&b"2"[..], true)));
         assert_eq!(message.idempotency_key(), key);
     }
 
@@ -222,10 +209,7 @@ mod tests {
         let key = |last: u8| [vec![b'k'; IDEMPOTENCY_KEY_BYTES_MAX - 1], vec![last]].concat();
         let keys = [(b'a', 1), (b'b', 1), (b'a', 2), (b'a', u64::MAX - 1)];
         let keys = keys.map(|(last, index)| numbered_key(&key(last), index));
-        assert!(
-            keys.iter()
-                .all(|key| key.len() <= IDEMPOTENCY_KEY_BYTES_MAX)
-        );
+        assert!(keys.iter().all(|key| key.len() <= IDEMPOTENCY_KEY_BYTES_MAX));
         assert_eq!(std::collections::BTreeSet::from(keys).len(), 4);
     }
 }

@@ -119,10 +119,7 @@ pub type Message = MessageBuilder;
 impl MessageBuilder {
     /// Creates a message with only a payload.
     pub fn new(payload: impl Into<Bytes>) -> Self {
-        Self {
-            payload: payload.into(),
-            ..Self::default()
-        }
+        Self { payload: payload.into(), ..Self::default() }
     }
 
     /// Returns the number of bytes that [`encode`](Self::encode) writes.
@@ -197,10 +194,7 @@ impl MessageBuilder {
         };
         // Hash the original payload, not the copy in `out`: memory that was just written is slow to read back.
         let key_and_headers = &out[start + fixed_bytes..];
-        let crc = checksum(
-            &fixed,
-            [&fixed[8..fixed_bytes], key_and_headers, &self.payload],
-        );
+        let crc = checksum(&fixed, [&fixed[8..fixed_bytes], key_and_headers, &self.payload]);
         out.put_slice(&self.payload);
         out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     }
@@ -236,10 +230,7 @@ impl<'a> MessageView<'a> {
     /// from the log are.
     #[inline]
     pub fn split(input: &'a [u8]) -> Result<(Self, &'a [u8]), MessageError> {
-        let short = |need| MessageError::Short {
-            have: input.len(),
-            need,
-        };
+        let short = |need| MessageError::Short { have: input.len(), need };
         if input.len() < PLAIN_BYTES {
             return Err(short(PLAIN_BYTES));
         }
@@ -258,11 +249,7 @@ impl<'a> MessageView<'a> {
             }
             _ => (&[0; FIXED_BYTES - PLAIN_BYTES], PLAIN_BYTES),
         };
-        let view = Self {
-            bytes,
-            options,
-            fixed_bytes,
-        };
+        let view = Self { bytes, options, fixed_bytes };
         if length < fixed_bytes + view.key_length() + view.headers_length() {
             return Err(MessageError::Lengths);
         }
@@ -304,11 +291,7 @@ impl<'a> MessageView<'a> {
             check.next(name, value)?;
             found += 1;
         }
-        if found == count {
-            Ok(())
-        } else {
-            Err(MessageError::Lengths)
-        }
+        if found == count { Ok(()) } else { Err(MessageError::Lengths) }
     }
 
     /// Returns the whole encoded message.
@@ -454,11 +437,7 @@ impl<'a> Iterator for Headers<'a> {
     type Item = Result<(&'a str, &'a [u8]), MessageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() {
-            None
-        } else {
-            Some(self.take())
-        }
+        if self.rest.is_empty() { None } else { Some(self.take()) }
     }
 }
 
@@ -517,9 +496,7 @@ mod tests {
     fn a_message_round_trips() {
         let mut message = Message::new("hello");
         message.key = Bytes::from_static(b"k");
-        message
-            .headers
-            .push(("color".into(), Bytes::from_static(b"red")));
+        message.headers.push(("color".into(), Bytes::from_static(b"red")));
         message.delay_ms = 7;
         let out = encoded(&message, 42);
         let (view, rest) = MessageView::split(&out).unwrap();
@@ -538,10 +515,7 @@ mod tests {
         assert_eq!((out.len(), plain.encoded_bytes()), (21, 21));
         let (view, rest) = MessageView::split(&out).unwrap();
         assert_eq!((view.verify(), rest.len()), (Ok(()), 0));
-        assert_eq!(
-            (view.sequence(), view.payload()),
-            (Sequence(42), &b"hello"[..])
-        );
+        assert_eq!((view.sequence(), view.payload()), (Sequence(42), &b"hello"[..]));
         assert_eq!((view.key().len(), view.headers().count()), (0, 0));
 
         let overrides: [fn(&mut Message); 6] = [
@@ -607,19 +581,11 @@ mod tests {
     #[test]
     fn a_reserved_header_is_refused_in_any_case() {
         let mut message = Message::new("x");
-        message
-            .headers
-            .push(("MP-dead-reason".into(), Bytes::new()));
-        assert!(matches!(
-            message.check(),
-            Err(MessageError::ReservedHeader(_))
-        ));
+        message.headers.push(("MP-dead-reason".into(), Bytes::new()));
+        assert!(matches!(message.check(), Err(MessageError::ReservedHeader(_))));
         let out = encoded(&message, 1);
         let (view, _) = MessageView::split(&out).unwrap();
-        assert!(matches!(
-            view.verify(),
-            Err(MessageError::ReservedHeader(_))
-        ));
+        assert!(matches!(view.verify(), Err(MessageError::ReservedHeader(_))));
     }
 
     proptest! {

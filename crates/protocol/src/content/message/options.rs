@@ -82,8 +82,7 @@ impl MessageBuilder {
     /// `duplicate` set.
     #[must_use]
     pub fn with_idempotency_key(self, key: impl AsRef<[u8]>) -> Self {
-        self.without_idempotency_key()
-            .header(IDEMPOTENCY_KEY_HEADER, key)
+        self.without_idempotency_key().header(IDEMPOTENCY_KEY_HEADER, key)
     }
 
     /// Like [`with_idempotency_key`](Self::with_idempotency_key), but the claim ends as soon as every queue subscription
@@ -91,8 +90,7 @@ impl MessageBuilder {
     /// first due.
     #[must_use]
     pub fn with_unique_key(self, key: impl AsRef<[u8]>) -> Self {
-        self.without_idempotency_key()
-            .header(UNIQUE_KEY_HEADER, key)
+        self.without_idempotency_key().header(UNIQUE_KEY_HEADER, key)
     }
 
     /// Removes the idempotency key or unique key, for example from a copy of a message that must be stored again.

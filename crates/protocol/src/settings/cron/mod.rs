@@ -45,8 +45,7 @@ fn expression_warnings(expression: &str) -> Vec<String> {
         fifth_weekday(weekdays),
     ];
     let all = steps.chain(others.into_iter().flatten());
-    all.map(|text| format!("the cron expression {expression:?} {text}"))
-        .collect()
+    all.map(|text| format!("the cron expression {expression:?} {text}")).collect()
 }
 
 /// Explains a number that is outside its field, or a range that runs backwards, in an expression that is invalid.
@@ -68,12 +67,8 @@ pub fn zone_warning(zone: &str) -> Option<String> {
         format!("the time zone {zone} has no daylight saving time; name a place, such as {city}")
     };
     match upper.as_str() {
-        "EST" => Some(fixed(
-            "America/New_York, or America/Panama for UTC-5 all year",
-        )),
-        "MST" => Some(fixed(
-            "America/Denver, or America/Phoenix for UTC-7 all year",
-        )),
+        "EST" => Some(fixed("America/New_York, or America/Panama for UTC-5 all year")),
+        "MST" => Some(fixed("America/Denver, or America/Phoenix for UTC-7 all year")),
         _ => {
             let hours: i8 = upper.strip_prefix("ETC/GMT")?.parse().ok()?;
             (hours != 0).then(|| {
@@ -126,9 +121,7 @@ impl Field {
         let mut numbers = ends.filter_map(|end| end.parse::<u32>().ok());
         let number = numbers.find(|number| !(first..=last).contains(number))?;
         let Self { unit, period, .. } = self;
-        Some(format!(
-            "there is no {unit} {number} of the {period}; write {first} to {last}"
-        ))
+        Some(format!("there is no {unit} {number} of the {period}; write {first} to {last}"))
     }
 
     fn backwards(&self, entry: &str) -> Option<String> {
@@ -158,22 +151,13 @@ impl Field {
                     (low, high) => format!("{}-{}", spell(low), spell(high)),
                 })
                 .collect(),
-            _ => sides
-                .into_iter()
-                .flatten()
-                .step_by(step)
-                .map(spell)
-                .collect(),
+            _ => sides.into_iter().flatten().step_by(step).map(spell).collect(),
         };
         Some(parts.join(","))
     }
 
     fn value(&self, text: &str) -> Option<u32> {
-        let named = || {
-            (self.first..)
-                .zip(self.names)
-                .find(|(_, name)| **name == text)
-        };
+        let named = || (self.first..).zip(self.names).find(|(_, name)| **name == text);
         let number = text.parse::<u8>().ok().map(u32::from);
         number.or_else(|| Some(named()?.0))
     }
@@ -210,9 +194,7 @@ fn either_day(day: &str, weekday: &str) -> Option<String> {
 }
 
 fn short_months(day: &str, month: &str) -> Option<String> {
-    let days = day
-        .split(',')
-        .map(|one| one.trim_end_matches('W').parse::<u32>().ok());
+    let days = day.split(',').map(|one| one.trim_end_matches('W').parse::<u32>().ok());
     let latest = days.flatten().max().filter(|_| !day.contains('L'))?;
     let months = &FIELDS[3];
     let includes = |number: u32, entry: &str| {
@@ -228,17 +210,9 @@ fn short_months(day: &str, month: &str) -> Option<String> {
         Some((start..=end).contains(&number) && (number - start).is_multiple_of(step))
     };
     // An expression for February alone can only mean the leap day.
-    let february = if months.value(month) == Some(2) {
-        29
-    } else {
-        28
-    };
+    let february = if months.value(month) == Some(2) { 29 } else { 28 };
     let mut short = [(2, february), (4, 30), (6, 30), (9, 30), (11, 30)].into_iter();
-    let is_listed = |number| {
-        month
-            .split(',')
-            .any(|entry| includes(number, entry) == Some(true))
-    };
+    let is_listed = |number| month.split(',').any(|entry| includes(number, entry) == Some(true));
     short.any(|(number, length)| length < latest && is_listed(number)).then(|| {
         format!(
             "skips day {latest} in the months that are shorter; write L for the last day of the month, or list only the \
@@ -357,14 +331,7 @@ mod tests {
     fn a_zone_that_is_not_what_its_name_suggests_gets_a_warning() {
         assert!(zone_warning("est").unwrap().contains("America/New_York"));
         assert!(zone_warning("Etc/GMT+2").unwrap().contains("is UTC-2"));
-        for zone in [
-            "UTC",
-            "Etc/GMT",
-            "Etc/GMT+0",
-            "CET",
-            "EST5EDT",
-            "Asia/Tokyo",
-        ] {
+        for zone in ["UTC", "Etc/GMT", "Etc/GMT+0", "CET", "EST5EDT", "Asia/Tokyo"] {
             assert_eq!(zone_warning(zone), None, "{zone}");
         }
     }

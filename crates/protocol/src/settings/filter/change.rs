@@ -45,9 +45,7 @@ impl Filter {
         let tests = self.tests(name).chain(old.tests(name));
         let lists = tests.filter(|test| !matches!(test, Test::Prefix(_)));
         let passes = |filter: &Self, value: &str| {
-            filter
-                .tests(name)
-                .all(|it| it.holds(Some(value.as_bytes())))
+            filter.tests(name).all(|it| it.holds(Some(value.as_bytes())))
         };
         let mut values = lists.flat_map(Test::values).map(String::as_str);
         values.find(|value| passes(old, value) && !passes(self, value))

@@ -63,11 +63,7 @@ pub enum FilterError {
         "the condition {condition:?} is ambiguous: {cause}; to match this text literally, write {literal}"
     )]
     #[non_exhaustive]
-    Ambiguous {
-        condition: String,
-        cause: &'static str,
-        literal: String,
-    },
+    Ambiguous { condition: String, cause: &'static str, literal: String },
     /// No message can meet all of the conditions on this name.
     #[error(
         "the conditions on {0:?} match no message, because all of them must hold; write alternatives in one \
@@ -173,17 +169,13 @@ impl Filter {
     /// Like [`matches`](Self::matches), for a message to which the broker adds the encoded headers `added` on delivery.
     #[must_use]
     pub fn matches_with(&self, message: &MessageView<'_>, added: &[u8]) -> bool {
-        self.0
-            .iter()
-            .all(|condition| condition.holds(message, added))
+        self.0.iter().all(|condition| condition.holds(message, added))
     }
 
     /// Returns whether a condition names one of the headers that the broker adds to a dead letter.
     #[must_use]
     pub fn tests_dead_letter_headers(&self) -> bool {
-        self.0
-            .iter()
-            .any(|condition| condition.name.starts_with("mp-dead-"))
+        self.0.iter().any(|condition| condition.name.starts_with("mp-dead-"))
     }
 }
 
@@ -264,10 +256,7 @@ mod tests {
         let mut bytes = BytesMut::new();
         for nth in 0..130 {
             let header = (format!("h{}", nth % 40), (nth % 3).to_string().into());
-            let message = Message {
-                headers: vec![header],
-                ..Message::new("x")
-            };
+            let message = Message { headers: vec![header], ..Message::new("x") };
             message.encode(Sequence(nth + 1), &mut bytes);
         }
         let first = MessageView::split(&bytes).ok();
@@ -279,11 +268,7 @@ mod tests {
             let words = batch.matches(&filter);
             for nth in 0..192 {
                 let matches = views.get(nth).is_some_and(|view| filter.matches(view));
-                assert_eq!(
-                    words[nth / 64] >> (nth % 64) & 1 == 1,
-                    matches,
-                    "{name} {nth}"
-                );
+                assert_eq!(words[nth / 64] >> (nth % 64) & 1 == 1, matches, "{name} {nth}");
             }
         }
     }
@@ -298,18 +283,13 @@ mod tests {
         ];
         let message = Message {
             key: key.into(),
-            headers: headers
-                .map(|(name, value)| (name.into(), value.into()))
-                .into(),
+            headers: headers.map(|(name, value)| (name.into(), value.into())).into(),
             ..Message::new("x")
         };
         let mut bytes = BytesMut::new();
         message.encode(Sequence(1), &mut bytes);
         let filter = Filter::new(conditions).unwrap();
-        assert_eq!(
-            Filter::decode(&filter.encode(), UnknownTags::Refuse).as_ref(),
-            Ok(&filter)
-        );
+        assert_eq!(Filter::decode(&filter.encode(), UnknownTags::Refuse).as_ref(), Ok(&filter));
         filter.matches(&MessageView::split(&bytes).unwrap().0)
     }
 
@@ -346,9 +326,7 @@ mod tests {
 
     #[test]
     fn slips_and_large_filters_are_refused() {
-        for text in [
-            "", "!", "=a", "a != b", "a!= b", "a==b", "a!==b", "!a=b", "@body^=x",
-        ] {
+        for text in ["", "!", "=a", "a != b", "a!= b", "a==b", "a!==b", "!a=b", "@body^=x"] {
             assert_eq!(Filter::new([text]), Err(FilterError::Syntax(text.into())));
         }
         assert!(Filter::new(["a"; 16]).is_ok());
@@ -463,26 +441,14 @@ mod tests {
 
     #[test]
     fn conditions_that_cannot_hold_together_are_refused() {
-        for pair in [
-            ["a=de", "a=fr"],
-            ["a^=x", "a^=y"],
-            ["a", "!a"],
-            ["a=1", "a!=1"],
-        ] {
-            assert_eq!(
-                Filter::new(pair),
-                Err(FilterError::Contradiction("a".into()))
-            );
+        for pair in [["a=de", "a=fr"], ["a^=x", "a^=y"], ["a", "!a"], ["a=1", "a!=1"]] {
+            assert_eq!(Filter::new(pair), Err(FilterError::Contradiction("a".into())));
             let stored = stored(&pair);
             assert_eq!(Filter::new(stored.unambiguous().conditions()), Ok(stored));
         }
-        for pair in [
-            ["a=1,2", "a=2,3"],
-            ["a^=x", "a!=x"],
-            ["a", "a!="],
-            ["!a", "a!=1"],
-            ["a=1", "b=2"],
-        ] {
+        for pair in
+            [["a=1,2", "a=2,3"], ["a^=x", "a!=x"], ["a", "a!="], ["!a", "a!=1"], ["a=1", "b=2"]]
+        {
             assert!(Filter::new(pair).is_ok(), "{pair:?}");
         }
     }

@@ -52,8 +52,7 @@ fn slips(condition: &Condition) -> impl Iterator<Item = Slip> {
     let in_name = (!condition.has_quoted_name).then(|| in_name(condition));
     let in_values = (!condition.has_quoted_values).then(|| in_values(condition));
     let all = in_name.into_iter().flatten();
-    all.chain(in_values.into_iter().flatten())
-        .filter(|slip| slip.is_possible)
+    all.chain(in_values.into_iter().flatten()).filter(|slip| slip.is_possible)
 }
 
 fn in_name(condition: &Condition) -> [Slip; 4] {
@@ -106,11 +105,7 @@ fn in_values(condition: &Condition) -> [Slip; 9] {
     let is_bracketed = !is_prefix && any(|value| value.starts_with(['[', '(', '{']));
     let has_thousands = is_list && values[1..].iter().any(|value| value == "000");
     [
-        Slip {
-            is_possible: may_be_joined(&text),
-            is_likely: is_joined(&text),
-            cause: JOINED,
-        },
+        Slip { is_possible: may_be_joined(&text), is_likely: is_joined(&text), cause: JOINED },
         Slip {
             is_possible: is_padded || text.contains(is_invisible),
             is_likely: is_padded,
@@ -180,13 +175,9 @@ fn may_be_joined(text: &str) -> bool {
 /// `text/html; charset=utf-8` and `cn=a,ou=b` do not.
 fn is_joined(text: &str) -> bool {
     let words: Vec<_> = text.split_whitespace().collect();
-    let has_keyword = words
-        .windows(3)
-        .any(|three| matches!(three[1], "AND" | "OR"));
+    let has_keyword = words.windows(3).any(|three| matches!(three[1], "AND" | "OR"));
     let mut parts = text.split([' ', '\t', ',']);
-    let starts_plainly = parts
-        .next()
-        .is_some_and(|first| !first.contains(['=', ';']));
+    let starts_plainly = parts.next().is_some_and(|first| !first.contains(['=', ';']));
     let is_comparison = |part: &str| {
         let (name, rest) = part.split_once(['=', '<', '>']).unwrap_or_default();
         name.starts_with(is_letter) && rest.contains(is_letter)

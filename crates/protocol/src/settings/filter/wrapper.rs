@@ -29,9 +29,7 @@ impl Filter {
         let unwrap = |condition: &Condition| {
             let inner = condition.text.strip_prefix(WRAPPER);
             let inner = inner.and_then(Condition::parse);
-            inner
-                .filter(Condition::has_quotes)
-                .unwrap_or_else(|| condition.clone())
+            inner.filter(Condition::has_quotes).unwrap_or_else(|| condition.clone())
         };
         Self(self.0.iter().map(unwrap).collect())
     }

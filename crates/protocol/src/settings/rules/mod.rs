@@ -223,12 +223,7 @@ impl TopicRules {
     pub fn check(&self) -> Result<(), PolicyError> {
         let window_ms = self.idempotency_window_or_default_ms();
         within("idempotency window (ms)", window_ms, 1_000, DELAY_MS_MAX)?;
-        within(
-            "unique max (ms)",
-            self.unique_max_or_default_ms(),
-            1_000,
-            DELAY_MS_MAX,
-        )?;
+        within("unique max (ms)", self.unique_max_or_default_ms(), 1_000, DELAY_MS_MAX)?;
         let history_ms = self.history_ms.unwrap_or(0);
         within("history (ms)", history_ms, 0, HISTORY_MS_MAX)?;
         check_description(self.description.as_deref())
@@ -279,10 +274,7 @@ impl SubscriptionRules {
     #[must_use]
     pub fn has_breaker(&self) -> bool {
         self.breaker_after.is_some_and(|after| after > 0)
-            || self
-                .breaker_codes
-                .as_ref()
-                .is_some_and(|codes| !codes.is_empty())
+            || self.breaker_codes.as_ref().is_some_and(|codes| !codes.is_empty())
     }
 
     /// Returns whether the broker posts the messages to a URL.
@@ -332,12 +324,7 @@ impl SubscriptionRules {
         };
         optional("rate (per hour)", self.rate_per_hour, 1, 3_600_000_000)?;
         optional("burst", self.rate_burst.map(u64::from), 1, 1_000_000)?;
-        optional(
-            "breaker after (messages)",
-            self.breaker_after.map(u64::from),
-            2,
-            1_000,
-        )?;
+        optional("breaker after (messages)", self.breaker_after.map(u64::from), 2, 1_000)?;
         optional("breaker probe (ms)", self.breaker_probe_ms, 100, 3_600_000)?;
         optional("breaker max (ms)", self.breaker_max_ms, 1_000, DELAY_MS_MAX)?;
         optional("max retrying", self.max_retrying, 1, 1_000_000_000_000)?;
@@ -393,12 +380,7 @@ fn per_day(per_hour: Option<u64>, per_day: Option<u64>) -> Option<u64> {
 
 fn check_description(text: Option<&str>) -> Result<(), PolicyError> {
     let bytes = text.map_or(0, str::len) as u64;
-    within(
-        "description (bytes)",
-        bytes,
-        0,
-        DESCRIPTION_BYTES_MAX as u64,
-    )
+    within("description (bytes)", bytes, 0, DESCRIPTION_BYTES_MAX as u64)
 }
 
 fn updated<T: Clone + Default + PartialEq>(current: &Option<T>, change: &Option<T>) -> Option<T> {

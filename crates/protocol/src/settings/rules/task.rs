@@ -99,13 +99,8 @@ impl TaskRules {
     /// Returns the first and the longest wait, if either is set. The other is then 1 s or 10 minutes, as far as that fits.
     #[must_use]
     pub fn backoff_ms(&self) -> Option<(u64, u64)> {
-        let initial_ms = self
-            .backoff_initial_ms
-            .or(self.backoff_max_ms.map(|ms| ms.min(1_000)))?;
-        Some((
-            initial_ms,
-            self.backoff_max_ms.unwrap_or(initial_ms.max(600_000)),
-        ))
+        let initial_ms = self.backoff_initial_ms.or(self.backoff_max_ms.map(|ms| ms.min(1_000)))?;
+        Some((initial_ms, self.backoff_max_ms.unwrap_or(initial_ms.max(600_000))))
     }
 
     /// Checks that every setting is within its range.

@@ -217,11 +217,7 @@ pub enum Outcome {
         reason: String,
     },
     /// Processing failed permanently. The message is dead-lettered at once.
-    Reject {
-        kind: RejectKind,
-        code: u32,
-        reason: String,
-    },
+    Reject { kind: RejectKind, code: u32, reason: String },
     /// Returns the message unprocessed. It is redelivered at once, or after `delay_ms` if set. This counts as a
     /// delivery but not as a failure.
     Release { delay_ms: Option<u64> },
@@ -286,10 +282,7 @@ pub enum MessageState {
 pub enum ConsumerNotice {
     /// These leases have ended. Another consumer may process the messages. In stream mode, `leases` has the first and the last
     /// offset of a range that was purged.
-    LeasesLost {
-        leases: Vec<LeaseName>,
-        reason: LostReason,
-    },
+    LeasesLost { leases: Vec<LeaseName>, reason: LostReason },
     /// In stream mode, this session is now the active consumer and reads from `from`. A repeated notice on the same
     /// stream means that a seek has moved the subscription.
     Active { from: Offset },
@@ -340,10 +333,7 @@ mod tests {
         };
         let bytes = encode(FrameType::Hello, &hello).unwrap();
         assert_eq!(&bytes[HEADER_BYTES..], &[1, 2, 1, 1, b't', 1, b'c']);
-        let request = RequestFrame {
-            id: 3,
-            request: Request::TopicShow { name: "a".into() },
-        };
+        let request = RequestFrame { id: 3, request: Request::TopicShow { name: "a".into() } };
         let bytes = encode(FrameType::Request, &request).unwrap();
         assert_eq!(&bytes[HEADER_BYTES..], &[3, 3, 1, b'a']);
     }
@@ -354,12 +344,7 @@ mod tests {
             encode(kind, value).unwrap()[HEADER_BYTES..].to_vec()
         }
         let handle = ProducerHandle(9);
-        let open = OpenProducer {
-            handle,
-            topic: "t".into(),
-            producer_id: None,
-            resume: None,
-        };
+        let open = OpenProducer { handle, topic: "t".into(), producer_id: None, resume: None };
         let golden = [9, 1, b't', 0, 0];
         assert_eq!(body(FrameType::OpenProducer, &open), golden);
         for (leaving, golden) in [(Leaving::ForGood, [9, 0]), (Leaving::ForNow, [9, 1])] {

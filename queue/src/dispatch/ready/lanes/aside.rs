@@ -57,10 +57,7 @@ impl Dispatcher<'_> {
         let after = |first: &AsideKey| tasks.aside.first_in(first.of_same_kind().end().next()..);
         let mut firsts = Vec::from_iter(std::iter::successors(tasks.aside.first_in(..), after));
         // Priorities come first, and within one the tasks take turns.
-        let last = walk
-            .aside
-            .last
-            .unwrap_or(self.sub.dispatch.lanes.last_aside);
+        let last = walk.aside.last.unwrap_or(self.sub.dispatch.lanes.last_aside);
         firsts.retain(|first| first.rank() < rank_end);
         // Out of turn, the kind that was served last is served again.
         let repeats = |first: &AsideKey| first.of_same_kind().contains(&last) && self.swaps_turn(1);
@@ -92,11 +89,10 @@ impl Dispatcher<'_> {
         // Another consumer may take these jobs once they are aside, and more may be ready behind them.
         state.is_deferred |= !offsets.is_empty();
         if !offsets.is_empty() && !std::mem::replace(&mut state.is_aside_proposed, true) {
-            self.out
-                .push(Proposal::Log(Record::Tasks(Box::new(TaskRecord {
-                    subscription: self.sub.id,
-                    change: TaskChange::SetAside { offsets },
-                }))));
+            self.out.push(Proposal::Log(Record::Tasks(Box::new(TaskRecord {
+                subscription: self.sub.id,
+                change: TaskChange::SetAside { offsets },
+            }))));
         }
     }
 
@@ -111,12 +107,7 @@ impl Dispatcher<'_> {
     ) {
         let (all, end) = (first.of_same_kind(), offsets.len() as u64 + max);
         let stored = self.sub.dispatch.lanes.aside_turns.get(all.start());
-        let turn = *walk
-            .aside
-            .turns
-            .get(all.start())
-            .or(stored)
-            .unwrap_or(all.start());
+        let turn = *walk.aside.turns.get(all.start()).or(stored).unwrap_or(all.start());
         let groups_from = |from: AsideKey| {
             let head = |from| tasks.aside.first_in(from..).filter(|key| all.contains(key));
             std::iter::successors(head(from), move |key| head(key.group().end().next()))
@@ -130,15 +121,11 @@ impl Dispatcher<'_> {
             }
             let scope = (head.task(), self.sub.rules.is_fair().then_some(head.key()));
             let paced = self.paced_room(&mut walk.tasks, scope, head.kind());
-            let wanted = wanted
-                .min(paced)
-                .min(self.room_beside_hidden_runs(head.key(), offsets));
+            let wanted = wanted.min(paced).min(self.room_beside_hidden_runs(head.key(), offsets));
             if wanted == 0 {
                 continue;
             }
-            walk.aside
-                .turns
-                .insert(*all.start(), head.group().end().next());
+            walk.aside.turns.insert(*all.start(), head.group().end().next());
             let from = self.probe_aside(tasks, scope, head).unwrap_or(head);
             let jobs = tasks.aside.range(from..=*head.group().end());
             let jobs = jobs.map(|(_, offset)| *offset);
@@ -161,12 +148,7 @@ impl Dispatcher<'_> {
             JobKind::Untried => lanes.keys.get(head.key())?.newest,
             JobKind::Tried => lanes.progress.next_ticket,
         };
-        let find = |from| {
-            tasks
-                .aside
-                .range(head.at(from)..=*head.group().end())
-                .next()
-        };
+        let find = |from| tasks.aside.range(head.at(from)..=*head.group().end()).next();
         let (probe, offset) = position.search(head.place()..=last, find)?;
         self.may_lease_aside(head, *offset).then_some(probe)
     }

@@ -18,9 +18,7 @@ pub(super) fn next_near(
     passed: &mut Range<u64>,
     draw: u64,
 ) -> Option<u64> {
-    let oldest = cursor
-        .peek(Kind::New, lanes)
-        .filter(|it| *it < passed.start);
+    let oldest = cursor.peek(Kind::New, lanes).filter(|it| *it < passed.start);
     if oldest.is_some() && is_out_of_turn(draw) {
         return cursor.take(Kind::New, lanes);
     }

@@ -241,15 +241,9 @@ impl Dispatcher<'_> {
         let Some(lanes) = self.sub.lanes.as_ref().filter(|_| hidden > 0) else {
             return u64::MAX;
         };
-        let proposed = self
-            .sub
-            .dispatch
-            .overlay
-            .iter()
-            .flat_map(|((first, _), it)| *first..it.end);
-        let given = proposed
-            .chain(share.iter().copied())
-            .filter(|it| self.sub.fair_key(*it) == Some(key));
+        let proposed = self.sub.dispatch.overlay.iter().flat_map(|((first, _), it)| *first..it.end);
+        let given =
+            proposed.chain(share.iter().copied()).filter(|it| self.sub.fair_key(*it) == Some(key));
         let running = hidden + lanes.keys.get(key).map_or(0, |row| row.leases);
         let free = self.sub.key_leases_max().saturating_sub(running) as usize;
         (free - given.take(free).count()) as u64
@@ -323,10 +317,7 @@ impl Dispatcher<'_> {
     fn next_in_lane(&self, cursor: &mut Cursor, lanes: &Lanes, nth: u64) -> Option<u64> {
         // A probe is a message that has not been tried, if there is one.
         let flow = &self.sub.flow;
-        let outage = flow
-            .outage
-            .as_ref()
-            .or(flow.keys.outages.get(&cursor.id.key));
+        let outage = flow.outage.as_ref().or(flow.keys.outages.get(&cursor.id.key));
         // In a queue of tasks, the walk may pass over the message, and would then find it again and again.
         if let Some(probe) = self.push_probe(outage).filter(|_| lanes.tasks.is_none())
             && let has_untried = cursor.peek(Kind::New, lanes).is_some()

@@ -28,10 +28,7 @@ pub(in crate::dispatch::ready) fn maintain_pace(
         && let Some(change) = sub.pace_change()
     {
         let subscription = sub.id;
-        out.push(Proposal::Log(Record::Tasks(Box::new(TaskRecord {
-            subscription,
-            change,
-        }))));
+        out.push(Proposal::Log(Record::Tasks(Box::new(TaskRecord { subscription, change }))));
     }
 }
 
@@ -57,19 +54,11 @@ impl Dispatcher<'_> {
         if !self.sub.is_doubtful(scope, kind) {
             return u64::MAX;
         }
-        let runs = self
-            .sub
-            .dispatch
-            .watch
-            .doubtful
-            .iter()
-            .chain(&pass.doubtful);
+        let runs = self.sub.dispatch.watch.doubtful.iter().chain(&pass.doubtful);
         let probes = self.sub.probe_allowance(scope, kind, runs, self.now);
         pass.wake_at(probes.and_then(|it| it.more_at));
-        let (allowed, slots) = (
-            probes.map_or(u64::MAX, |it| it.count),
-            self.free_doubtful_slots(pass),
-        );
+        let (allowed, slots) =
+            (probes.map_or(u64::MAX, |it| it.count), self.free_doubtful_slots(pass));
         pass.has_declined |= allowed > 0 && slots == 0;
         allowed.min(slots)
     }
@@ -81,13 +70,7 @@ impl Dispatcher<'_> {
         else {
             return u64::MAX;
         };
-        let runs = self
-            .sub
-            .dispatch
-            .watch
-            .doubtful
-            .iter()
-            .chain(&pass.doubtful);
+        let runs = self.sub.dispatch.watch.doubtful.iter().chain(&pass.doubtful);
         let own = runs.filter(|it| it.worker.as_deref() == Some(id));
         doubtful_slots(slots).saturating_sub(own.count()) as u64
     }
@@ -100,11 +83,7 @@ impl Dispatcher<'_> {
         offset: u64,
         kind: JobKind,
     ) {
-        if self
-            .sub
-            .tasks()
-            .is_none_or(|tasks| !tasks.is_restricted(task))
-        {
+        if self.sub.tasks().is_none_or(|tasks| !tasks.is_restricted(task)) {
             return;
         }
         pass.count(task);

@@ -75,15 +75,8 @@ impl Dispatcher<'_> {
                 turn,
                 cursor: None,
                 is_declined: false,
-                detour: self
-                    .sub
-                    .dispatch
-                    .watch
-                    .detour(TaskId::of_key(key))
-                    .map(|it| it..it),
-                is_held: self
-                    .sub
-                    .is_probed((TaskId::of_key(key), None), JobKind::Untried),
+                detour: self.sub.dispatch.watch.detour(TaskId::of_key(key)).map(|it| it..it),
+                is_held: self.sub.is_probed((TaskId::of_key(key), None), JobKind::Untried),
             };
             lanes.turns_from(Turn::default()).map(lane).collect()
         });
@@ -166,21 +159,16 @@ impl Dispatcher<'_> {
         };
         let name = &tasks.row(id).name;
         (!choice.except.contains(name) || self.sub.ignores_excepted_tasks(self.fair_from))
-            && self
-                .worker(taker)
-                .is_none_or(|worker| worker.has_task(name))
+            && self.worker(taker).is_none_or(|worker| worker.has_task(name))
     }
 
     /// Returns whether a suspect's task allows its delivery, and any consumer would take it. Otherwise it would hold up
     /// the suspects behind it.
     pub(in crate::dispatch::ready) fn may_isolate(&self, pass: &mut TaskPass, offset: u64) -> bool {
-        self.sub
-            .tasks()
-            .zip(self.sub.task_id(offset))
-            .is_none_or(|(tasks, id)| {
-                self.allows_job(pass, tasks, (id, offset), JobKind::Tried)
-                    && (!self.sub.sessions.is_empty() || self.is_wanted_by_takers(id))
-            })
+        self.sub.tasks().zip(self.sub.task_id(offset)).is_none_or(|(tasks, id)| {
+            self.allows_job(pass, tasks, (id, offset), JobKind::Tried)
+                && (!self.sub.sessions.is_empty() || self.is_wanted_by_takers(id))
+        })
     }
 
     /// Returns whether a job's task allows its delivery, and the pace of its key in that task too.
@@ -211,20 +199,11 @@ impl Dispatcher<'_> {
 
     /// Ends a pass: arms the timer for the tasks that it found held, and has their jobs set aside if need be.
     pub(in crate::dispatch::ready) fn conclude_tasks(&mut self) {
-        self.sub
-            .dispatch
-            .watch
-            .doubtful
-            .append(&mut self.walk.tasks.doubtful);
+        self.sub.dispatch.watch.doubtful.append(&mut self.walk.tasks.doubtful);
         if let Some(at) = self.walk.tasks.more_at {
             self.timers.arm(Timer::Subscription(self.sub.id), at);
         }
-        if self
-            .sub
-            .lanes
-            .as_ref()
-            .is_some_and(|it| it.layout.sets_aside())
-        {
+        if self.sub.lanes.as_ref().is_some_and(|it| it.layout.sets_aside()) {
             self.conclude_aside();
         }
     }
@@ -251,10 +230,7 @@ impl Dispatcher<'_> {
         let allowance = self.sub.task_allowance(task, kind, given, self.now);
         pass.wake_at(allowance.more_at);
         let free = self.sub.free_places(id, self.now);
-        allowance
-            .count
-            .min(free.saturating_sub(given))
-            .min(self.paced_room(pass, (id, None), kind))
+        allowance.count.min(free.saturating_sub(given)).min(self.paced_room(pass, (id, None), kind))
     }
 
     pub(super) fn choice(&self, taker: Option<u64>) -> Option<&TaskChoice> {
@@ -271,13 +247,8 @@ impl Dispatcher<'_> {
     fn is_fair_to_tasks(&self, tasks: &Tasks) -> bool {
         // After a restart, a worker's slots are unknown until it has registered again.
         let may_have_one_slot = || {
-            let registers = self
-                .choice(self.taker)
-                .is_some_and(|it| it.worker.is_some());
-            registers
-                && self
-                    .worker(self.taker)
-                    .is_none_or(|it| it.registration.slots == Some(1))
+            let registers = self.choice(self.taker).is_some_and(|it| it.worker.is_some());
+            registers && self.worker(self.taker).is_none_or(|it| it.registration.slots == Some(1))
         };
         let is_fair_by_default = || {
             tasks.stored().is_stated
@@ -298,19 +269,14 @@ impl Dispatcher<'_> {
         first: Kind,
     ) -> Option<(usize, Option<Kind>)> {
         let mut best = None;
-        for (index, lane) in open
-            .iter_mut()
-            .enumerate()
-            .filter(|(_, it)| !it.is_declined && !it.is_held)
+        for (index, lane) in
+            open.iter_mut().enumerate().filter(|(_, it)| !it.is_declined && !it.is_held)
         {
             let rank = lane.turn.rank;
             for kind in [Kind::New, Kind::Retry] {
                 let offset = lane.cursor(lanes).and_then(|it| it.peek(kind, lanes));
                 let place = offset.map(|offset| ((rank, kind != first, offset), index, kind));
-                best = best
-                    .into_iter()
-                    .chain(place)
-                    .min_by_key(|(place, ..)| *place);
+                best = best.into_iter().chain(place).min_by_key(|(place, ..)| *place);
             }
         }
         best.map(|(_, index, kind)| (index, Some(kind)))
@@ -357,10 +323,7 @@ impl Dispatcher<'_> {
 fn fairest(open: &[TaskLane], tasks: &Tasks, pass: &TaskPass) -> Option<usize> {
     let favors_healthy = pass.favors_healthy_tasks(tasks);
     let goes_last = |task| favors_healthy && tasks.outages().has_failing_jobs(task);
-    let accepted = open
-        .iter()
-        .enumerate()
-        .filter(|(_, it)| !it.is_declined && !it.is_held);
+    let accepted = open.iter().enumerate().filter(|(_, it)| !it.is_declined && !it.is_held);
     accepted
         .min_by_key(|(_, it)| (it.turn.rank, goes_last(it.task), it.turn))
         .map(|(index, _)| index)
@@ -368,10 +331,6 @@ fn fairest(open: &[TaskLane], tasks: &Tasks, pass: &TaskPass) -> Option<usize> {
 
 /// Returns the lane of a held task that has waited longest.
 fn next_held(open: &[TaskLane]) -> Option<usize> {
-    let held = open
-        .iter()
-        .enumerate()
-        .filter(|(_, it)| it.is_held && !it.is_declined);
-    held.min_by_key(|(_, it)| it.turn.ticket)
-        .map(|(index, _)| index)
+    let held = open.iter().enumerate().filter(|(_, it)| it.is_held && !it.is_declined);
+    held.min_by_key(|(_, it)| it.turn.ticket).map(|(index, _)| index)
 }

@@ -82,9 +82,7 @@ impl Walk {
     ) -> Self {
         let candidates = sub.probe_candidates();
         let may_start = !sub.dispatch.awaits_fewer_retries;
-        let untried = candidates
-            .iter()
-            .find(|(_, is_untried)| *is_untried && may_start);
+        let untried = candidates.iter().find(|(_, is_untried)| *is_untried && may_start);
         let oldest = || candidates.iter().min_by_key(|(turn, _)| turn.ticket);
         let usual = untried.or_else(oldest).map(|(turn, _)| *turn);
         let far = usual.zip(probe).and_then(|(first, probe)| {
@@ -246,11 +244,7 @@ pub(super) enum Kind {
 
 impl Kind {
     pub fn first(is_retry_next: bool) -> Self {
-        if is_retry_next {
-            Self::Retry
-        } else {
-            Self::New
-        }
+        if is_retry_next { Self::Retry } else { Self::New }
     }
 
     pub fn of_job(self) -> JobKind {

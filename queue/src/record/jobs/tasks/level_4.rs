@@ -48,10 +48,7 @@ impl From<&TaskRules> for TaskPolicy {
             max_attempts: rules.max_attempts,
             backoff_ms: rules.backoff_ms(),
             breaker_codes: rules.breaker_codes.clone().unwrap_or_default(),
-            rate: TaskRate {
-                per_day: rules.rate_per_day.unwrap_or(0),
-                burst: rules.burst,
-            },
+            rate: TaskRate { per_day: rules.rate_per_day.unwrap_or(0), burst: rules.burst },
             max_in_flight: rules.max_in_flight.unwrap_or(0),
         }
     }
@@ -71,9 +68,7 @@ impl From<&TaskRules> for TaskLimits {
     fn from(rules: &TaskRules) -> Self {
         let burst = rules.burst;
         Self {
-            rate: rules
-                .rate_per_day
-                .map(|per_day| TaskRate { per_day, burst }),
+            rate: rules.rate_per_day.map(|per_day| TaskRate { per_day, burst }),
             max_in_flight: rules.max_in_flight,
         }
     }

@@ -21,41 +21,22 @@ pub struct TaskRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskChange {
     /// Level 4's form of [`Self::StateRules`].
-    State {
-        default_attempts: Option<u32>,
-        policies: Vec<(String, TaskPolicy)>,
-    },
+    State { default_attempts: Option<u32>, policies: Vec<(String, TaskPolicy)> },
     /// Forgets all stated policies, because the workers have been replaced by ones that apply their own.
     Withdraw,
     /// The form of [`Self::ControlRules`] for the settings of level 4.
-    Control {
-        task: String,
-        resets: bool,
-        paused: Option<bool>,
-        limits: TaskLimits,
-    },
+    Control { task: String, resets: bool, paused: Option<bool>, limits: TaskLimits },
     /// Like [`LaneRecord::Sort`](crate::record::LaneRecord::Sort), with the task of each entry.
-    Sort {
-        generation: Timestamp,
-        messages: Vec<SortedMessage>,
-        tasks: TaskNames,
-    },
+    Sort { generation: Timestamp, messages: Vec<SortedMessage>, tasks: TaskNames },
     /// Gives the tasks of dead letters that were never sorted. The offsets rise, and are all those from `from` on.
-    SortDead {
-        from: Offset,
-        offsets: Vec<Offset>,
-        tasks: TaskNames,
-    },
+    SortDead { from: Offset, offsets: Vec<Offset>, tasks: TaskNames },
     /// Takes ready jobs out of the lanes of their keys, because their tasks are held.
     SetAside { offsets: Vec<Offset> },
     /// Precedes the release of jobs that a worker cannot run, each with the worker's reason. They get their tokens back.
     Unrunnable { leases: Vec<(LeaseName, String)> },
     /// Stores the policies that workers have stated, and leaves those of other tasks. It makes the subscription a queue
     /// of tasks, and needs `Level::Outages`.
-    StateRules {
-        default_attempts: Option<u32>,
-        policies: Vec<(String, StoredRules)>,
-    },
+    StateRules { default_attempts: Option<u32>, policies: Vec<(String, StoredRules)> },
     /// An operator's change, in which `None` leaves a setting as it is. It makes the subscription a queue of tasks, and
     /// needs `Level::Outages`.
     ControlRules {
@@ -66,10 +47,7 @@ pub enum TaskChange {
         overrides: StoredRules,
     },
     /// The leader's conclusions from the outage errors so far. It needs `Level::Outages`.
-    Pace {
-        waits: OutageWaits,
-        holds: Vec<Hold>,
-    },
+    Pace { waits: OutageWaits, holds: Vec<Hold> },
     /// Adds messages to the task index of the queue's topic, or of its dead letters. It needs `Level::Outages`.
     Index(IndexedJobs),
 }

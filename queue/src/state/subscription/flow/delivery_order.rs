@@ -38,10 +38,7 @@ impl DeliveryOrder {
     pub fn deliver(&mut self, offsets: Range<u64>, leases: &Leases) {
         self.remove(offsets.clone());
         self.last_delivered += offsets.end - offsets.start;
-        let run = NumberedRun {
-            end: offsets.end,
-            last_number: self.last_delivered,
-        };
+        let run = NumberedRun { end: offsets.end, last_number: self.last_delivered };
         self.runs.insert(offsets.start, run);
         if self.runs.len() as u64 > 2 * leases.count() + STALE_RUNS_MAX {
             let is_leased = |first, end| leases.between(first, end).next().is_some();

@@ -79,10 +79,7 @@ impl Subscription {
     /// priority with an untried message, or else the lane that has waited longest.
     pub fn key_probe_turn(&self, key: KeyHash, now: Timestamp) -> Option<Turn> {
         let outage = self.flow.keys.outages.get(&key)?;
-        let lanes = self
-            .lanes
-            .as_ref()
-            .filter(|_| self.may_probe(outage, now))?;
+        let lanes = self.lanes.as_ref().filter(|_| self.may_probe(outage, now))?;
         let row = lanes.keys.get(key)?;
         let turns = row.turns();
         let turns = turns.map(|(turn, lane)| (turn, !lane.main.is_empty()));

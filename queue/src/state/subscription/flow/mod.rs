@@ -137,13 +137,7 @@ pub enum WaitGrowth {
 impl Outage {
     pub fn begin(rules: &SubscriptionRules, now: Timestamp) -> Self {
         let wait_ms = rules.breaker_probe_ms.unwrap_or(PROBE_MS_DEFAULT);
-        Self {
-            since: now,
-            probe_at: now.plus_ms(wait_ms),
-            wait_ms,
-            probe: None,
-            successes: 0,
-        }
+        Self { since: now, probe_at: now.plus_ms(wait_ms), wait_ms, probe: None, successes: 0 }
     }
 
     /// Notes a probe. If it ends without a verdict, as when it is released, the next probe still waits.
@@ -175,9 +169,7 @@ impl Outage {
 
     /// Returns whether the outage has lasted so long that failed probes cost attempts again.
     pub fn is_overlong(&self, rules: &SubscriptionRules, now: Timestamp) -> bool {
-        now >= self
-            .since
-            .plus_ms(rules.breaker_max_ms.unwrap_or(BREAKER_MS_DEFAULT))
+        now >= self.since.plus_ms(rules.breaker_max_ms.unwrap_or(BREAKER_MS_DEFAULT))
     }
 }
 
@@ -211,10 +203,7 @@ impl Bucket {
     fn new(per_day: u64, burst: Option<u32>) -> Option<Self> {
         let token_ns = DAY_NS.div_ceil(Some(per_day).filter(|rate| *rate > 0)?);
         let burst = burst.map_or(per_day / 86_400, u64::from);
-        Some(Self {
-            token_ns,
-            burst: burst.clamp(1, FILL_NS_MAX / token_ns),
-        })
+        Some(Self { token_ns, burst: burst.clamp(1, FILL_NS_MAX / token_ns) })
     }
 
     /// Returns the time at which the bucket is full again after `count` tokens are taken at `now`.
@@ -233,13 +222,10 @@ impl Bucket {
         if self == before {
             return full_at_ns;
         }
-        let credit_ns = before
-            .empty_at(now)
-            .saturating_sub(full_at_ns.max(nanos(now)));
+        let credit_ns = before.empty_at(now).saturating_sub(full_at_ns.max(nanos(now)));
         let scaled_ns =
             u128::from(credit_ns) * u128::from(self.token_ns) / u128::from(before.token_ns);
-        self.empty_at(now)
-            .saturating_sub(scaled_ns.try_into().unwrap_or(u64::MAX))
+        self.empty_at(now).saturating_sub(scaled_ns.try_into().unwrap_or(u64::MAX))
     }
 
     /// Returns `full_at_ns` for a bucket that is empty at `now`.
@@ -256,9 +242,7 @@ impl Bucket {
     }
 
     pub fn tokens(self, full_at_ns: u64, now: Timestamp) -> u64 {
-        let missing = full_at_ns
-            .saturating_sub(nanos(now))
-            .div_ceil(self.token_ns);
+        let missing = full_at_ns.saturating_sub(nanos(now)).div_ceil(self.token_ns);
         self.burst.saturating_sub(missing)
     }
 
@@ -308,10 +292,7 @@ impl Subscription {
 
     /// Returns how many more messages may be leased once `acks` leases have ended.
     pub fn free_leases_after(&self, acks: u64) -> u64 {
-        let max = self
-            .config
-            .max_in_flight
-            .min(self.flow.ramp.unwrap_or(u32::MAX));
+        let max = self.config.max_in_flight.min(self.flow.ramp.unwrap_or(u32::MAX));
         (u64::from(max) + acks)
             .saturating_sub(self.leases.count() + self.dispatch.count + self.stopping.count())
     }
@@ -353,17 +334,11 @@ impl Subscription {
     pub fn is_at_max_retrying_for(&self, offset: u64) -> bool {
         let merged = self.merged_overtaken();
         let overtaken = merged.map_or(0, |it| it.count_between(offset, it.end().max(offset)));
-        let is_exempt =
-            |Layout {
-                 uses_keys,
-                 has_tasks,
-                 ..
-             }| uses_keys || has_tasks && self.rules.max_retrying.is_none();
+        let is_exempt = |Layout { uses_keys, has_tasks, .. }| {
+            uses_keys || has_tasks && self.rules.max_retrying.is_none()
+        };
         self.retries.waiting().saturating_sub(overtaken) >= self.max_retrying()
-            && !self
-                .lanes
-                .as_ref()
-                .is_some_and(|lanes| is_exempt(lanes.layout))
+            && !self.lanes.as_ref().is_some_and(|lanes| is_exempt(lanes.layout))
     }
 
     pub fn rate_allowance(&self, now: Timestamp) -> Option<Allowance> {

@@ -71,20 +71,16 @@ impl History {
         if level >= Level::Failures {
             if !self.outcomes.has_begun() {
                 let from = self.retained.rows.last_in(..).map_or(0, |last| last + 1);
-                self.outcomes
-                    .begin(from, topic.by_task.unindexed(topic.next).end);
+                self.outcomes.begin(from, topic.by_task.unindexed(topic.next).end);
             }
             // A message that has returned below the first offset may have lost its run, but not yet its place in the index.
             let has_run = || {
-                self.retained
-                    .next(offsets.start)
-                    .is_some_and(|(run, _)| run.start < offsets.end)
+                self.retained.next(offsets.start).is_some_and(|(run, _)| run.start < offsets.end)
             };
             if offsets.start < topic.first || !is_first && has_run() {
                 self.outcomes.remove(offsets.clone(), usize::MAX);
             }
-            self.outcomes
-                .insert(offsets.clone(), ending.cause, &topic.by_task);
+            self.outcomes.insert(offsets.clone(), ending.cause, &topic.by_task);
         }
         match is_first {
             true => self.retained.add_first(offsets, ending),
@@ -139,8 +135,7 @@ impl History {
         self.retained.remove(offsets.clone(), is_needed);
         self.outcomes.remove(offsets.clone(), usize::MAX);
         if is_needed(&offsets) {
-            self.retained
-                .add_first(offsets.clone(), &Ending::tombstone(at));
+            self.retained.add_first(offsets.clone(), &Ending::tombstone(at));
         }
         self.attempts.remove_range(offsets.clone());
         self.reports.drop_history(offsets);
@@ -169,9 +164,7 @@ impl History {
     /// Estimates the size of the rows of finished messages. The stacks of `retrying` messages are not among them. It must
     /// not decide a result of `apply`.
     pub fn finished_bytes(&self, retrying: u64) -> u64 {
-        let Reports {
-            results, stacks, ..
-        } = &self.reports;
+        let Reports { results, stacks, .. } = &self.reports;
         let stack_bytes =
             stacks.bytes() / stacks.len().max(1) * stacks.len().saturating_sub(retrying);
         self.retained.rows.bytes()
@@ -222,10 +215,7 @@ impl History {
     }
 
     pub fn attempts(&self, offset: u64, topic: &Topic) -> Option<Attempts> {
-        let attempts = self
-            .attempts
-            .get(offset)
-            .filter(|_| topic.remembers(offset));
+        let attempts = self.attempts.get(offset).filter(|_| topic.remembers(offset));
         attempts.map(|attempts| attempts.into_owned())
     }
 
@@ -265,10 +255,7 @@ impl Subscription {
             for at in shown.iter().filter(|_| !ending.is_tombstone()) {
                 let own = Some(topic.by_task.label(at))
                     .filter(|it| topic.by_task.has_begun() && *it != ALL);
-                let labels = own
-                    .into_iter()
-                    .chain([ALL])
-                    .filter(|it| is_covered(*it, at));
+                let labels = own.into_iter().chain([ALL]).filter(|it| is_covered(*it, at));
                 expected.extend(labels.map(|label| (label, ending.cause as u8, at)));
             }
         }

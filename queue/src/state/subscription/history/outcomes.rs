@@ -95,10 +95,7 @@ impl Outcomes {
             let slots = Slots::of(number, &offsets);
             let by_label = self.split_by_label(number, slots, tasks);
             for (label, slots) in &by_label {
-                let series = Series {
-                    label: *label,
-                    cause,
-                };
+                let series = Series { label: *label, cause };
                 self.upsert(series.key(number), |row| row.slots.insert_all(*slots));
             }
             self.upsert(Series { label: ALL, cause }.key(number), |row| {
@@ -137,10 +134,7 @@ impl Outcomes {
         if *read != number || slots.iter().any(|slot| label_of(labels, slot).is_none()) {
             (*read, *labels) = (number, tasks.labels_of_block(number));
         }
-        for (slot, label) in slots
-            .iter()
-            .filter_map(|slot| Some((slot, label_of(labels, slot)?)))
-        {
+        for (slot, label) in slots.iter().filter_map(|slot| Some((slot, label_of(labels, slot)?))) {
             let place = by_label.iter().position(|(known, _)| *known == label);
             let place = place.unwrap_or_else(|| {
                 by_label.push((label, Slots::default()));
@@ -214,17 +208,13 @@ impl Outcomes {
         series: Series,
         numbers: Range<u64>,
     ) -> impl Iterator<Item = (u64, Slots)> {
-        let rows = self
-            .rows
-            .range(series.key(numbers.start)..series.key(numbers.end));
+        let rows = self.rows.range(series.key(numbers.start)..series.key(numbers.end));
         rows.map(|(key, row)| (number_of(key), row.slots))
     }
 
     /// Returns the number of the first block from `from` on in which a series has a row.
     pub fn first_block(&self, series: Series, from: u64) -> Option<u64> {
-        self.rows
-            .first_in(series.keys(from..=LAST_BLOCK))
-            .map(number_of)
+        self.rows.first_in(series.keys(from..=LAST_BLOCK)).map(number_of)
     }
 
     /// Returns the number of the last block up to `last` in which a series has a row.
@@ -238,21 +228,14 @@ impl Outcomes {
         self.rows.range(..).map(|(key, row)| {
             let (label, rest) = split(key);
             let offsets = row.slots.offsets(number_of(key)).collect();
-            (
-                Label(label),
-                CAUSES[(rest >> NUMBER_BITS) as usize],
-                offsets,
-            )
+            (Label(label), CAUSES[(rest >> NUMBER_BITS) as usize], offsets)
         })
     }
 }
 
 impl Series {
     fn key(self, number: u64) -> u128 {
-        join(
-            self.label.0,
-            (self.cause as u64) << NUMBER_BITS | number.min(LAST_BLOCK),
-        )
+        join(self.label.0, (self.cause as u64) << NUMBER_BITS | number.min(LAST_BLOCK))
     }
 
     fn keys(self, numbers: RangeInclusive<u64>) -> RangeInclusive<u128> {
@@ -308,21 +291,17 @@ impl Slots {
 
     /// Returns its offsets in rising order, if it belongs to this block.
     pub fn offsets(self, number: u64) -> impl Iterator<Item = u64> {
-        self.iter()
-            .map(move |slot| number * BLOCK_OFFSETS + slot as u64)
+        self.iter().map(move |slot| number * BLOCK_OFFSETS + slot as u64)
     }
 
     fn iter(self) -> impl Iterator<Item = usize> {
-        self.0
-            .into_iter()
-            .enumerate()
-            .flat_map(|(place, mut word)| {
-                std::iter::from_fn(move || {
-                    let bit = (word != 0).then(|| word.trailing_zeros() as usize)?;
-                    word &= word - 1;
-                    Some(64 * place + bit)
-                })
+        self.0.into_iter().enumerate().flat_map(|(place, mut word)| {
+            std::iter::from_fn(move || {
+                let bit = (word != 0).then(|| word.trailing_zeros() as usize)?;
+                word &= word - 1;
+                Some(64 * place + bit)
             })
+        })
     }
 }
 
@@ -368,10 +347,7 @@ impl Row for Ended {
         let count = input.number().filter(|count| *count <= BLOCK_OFFSETS)?;
         let labels = (0..count).map(|_| input.fixed().map(Label));
         let labels = labels.collect::<Option<_>>()?;
-        Some(Self {
-            slots: slots.common(all),
-            labels,
-        })
+        Some(Self { slots: slots.common(all), labels })
     }
 
     fn heap_bytes(&self) -> usize {

@@ -56,8 +56,7 @@ impl Reports {
     }
 
     pub fn set_fatal_stack(&mut self, offset: u64, text: &str, at: Timestamp) {
-        self.fatal_stacks
-            .insert(offset, Stacks(vec![(text.into(), vec![at])]));
+        self.fatal_stacks.insert(offset, Stacks(vec![(text.into(), vec![at])]));
     }
 
     pub fn drop_fatal_stack(&mut self, offset: u64) {
@@ -89,18 +88,12 @@ impl Reports {
     }
 
     pub fn fatal_stack(&self, offset: u64) -> Stacks {
-        self.fatal_stacks
-            .get(offset)
-            .unwrap_or_default()
-            .into_owned()
+        self.fatal_stacks.get(offset).unwrap_or_default().into_owned()
     }
 
     /// Estimates the space of the results, and that of all stacks. It must not decide a result of `apply`.
     pub fn bytes(&self) -> (u64, u64) {
-        (
-            self.results.bytes(),
-            self.stacks.bytes() + self.fatal_stacks.bytes(),
-        )
+        (self.results.bytes(), self.stacks.bytes() + self.fatal_stacks.bytes())
     }
 }
 
@@ -143,11 +136,7 @@ impl Row for JobResult {
             (true, text) => Err(text),
             (false, json) => Ok(json),
         };
-        Some(Self {
-            value,
-            at: Timestamp(input.fixed()?),
-            duration_ms: input.value()?,
-        })
+        Some(Self { value, at: Timestamp(input.fixed()?), duration_ms: input.value()? })
     }
 
     fn heap_bytes(&self) -> usize {
@@ -168,13 +157,9 @@ impl Row for Stacks {
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
-        let count = input
-            .number::<usize>()
-            .filter(|count| *count <= FAILURES_KEPT_MAX)?;
+        let count = input.number::<usize>().filter(|count| *count <= FAILURES_KEPT_MAX)?;
         let texts: Vec<_> = (0..count).map(|_| input.text()).collect::<Option<_>>()?;
-        let stacks = texts
-            .into_iter()
-            .map(|text| Some((text.into(), input.value()?)));
+        let stacks = texts.into_iter().map(|text| Some((text.into(), input.value()?)));
         stacks.collect::<Option<_>>().map(Self)
     }
 

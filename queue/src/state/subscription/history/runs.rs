@@ -85,11 +85,7 @@ impl Runs {
 
     /// Adds an ending to messages that have none. Unless it extends a run, it reads no row.
     pub fn add_first(&mut self, offsets: Range<u64>, ending: &Ending) {
-        let run = Run {
-            count: 0,
-            last: ending.clone(),
-            earlier: Box::default(),
-        };
+        let run = Run { count: 0, last: ending.clone(), earlier: Box::default() };
         self.put_joined(offsets, run);
     }
 
@@ -255,11 +251,7 @@ mod tests {
             for range in ranges {
                 runs.add(range.clone(), &ending);
             }
-            rows.extend(
-                runs.rows
-                    .range(..)
-                    .map(|(key, run)| (key, run.into_owned())),
-            );
+            rows.extend(runs.rows.range(..).map(|(key, run)| (key, run.into_owned())));
         }
         rows
     }

@@ -34,43 +34,27 @@ impl Subscription {
             }
             offset = self.next_unfinished(offset + 1);
         }
-        assert_eq!(
-            sorted,
-            lanes.members.len(),
-            "only sorted messages are members"
-        );
+        assert_eq!(sorted, lanes.members.len(), "only sorted messages are members");
         let mut stragglers = lanes.stragglers.keys(..);
-        assert!(
-            stragglers.all(|at| !self.is_finished(at)),
-            "stragglers are unfinished"
-        );
+        assert!(stragglers.all(|at| !self.is_finished(at)), "stragglers are unfinished");
         assert!(
             lanes.dead.keys(..).all(|at| self.dead.contains(at)),
             "only dead letters are remembered"
         );
         let mut blockers = lanes.blockers.keys(..);
-        assert!(
-            blockers.all(|(_, at)| lanes.dead.contains(at)),
-            "only dead letters block keys"
-        );
+        assert!(blockers.all(|(_, at)| lanes.dead.contains(at)), "only dead letters block keys");
         lanes.check_keys();
         if let Some(tasks) = &lanes.tasks {
             tasks.check(lanes.members.starting_at(0));
             let mut dead = tasks.dead.keys(..);
-            assert!(
-                dead.all(|at| self.dead.contains(at)),
-                "only dead letters are counted"
-            );
+            assert!(dead.all(|at| self.dead.contains(at)), "only dead letters are counted");
         }
         let has_members = |key| lanes.keys.contains(key);
         lanes.rates.check(Bucket::per_key(&self.rules), has_members);
     }
 
     fn check_member(&self, lanes: &Lanes, topic: &Topic, offset: u64) {
-        let member = lanes
-            .members
-            .get(offset)
-            .expect("a sorted message is a member");
+        let member = lanes.members.get(offset).expect("a sorted message is a member");
         let due = self.retries.get(offset).and_then(|retry| retry.due());
         let is_right = match due {
             _ if self.leases.get(offset).is_some() => member.stage() == Stage::Leased,
@@ -102,66 +86,37 @@ impl Lanes {
         let mut by_key = BTreeMap::<KeyHash, Vec<_>>::new();
         let mut by_priority = [0; PRIORITIES];
         for (offset, member) in self.members.starting_at(0) {
-            by_key
-                .entry(member.lane().key)
-                .or_default()
-                .push((offset, member));
+            by_key.entry(member.lane().key).or_default().push((offset, member));
             by_priority[usize::from(member.lane().priority)] += 1;
         }
-        assert_eq!(
-            by_priority, self.progress.members,
-            "members are counted by priority"
-        );
-        assert_eq!(
-            by_key.len() as u64,
-            self.keys.len(),
-            "a key has a row while it has members"
-        );
+        assert_eq!(by_priority, self.progress.members, "members are counted by priority");
+        assert_eq!(by_key.len() as u64, self.keys.len(), "a key has a row while it has members");
         let all_turns = BTreeMap::from_iter(self.turns_from(Turn::default()));
-        assert_eq!(
-            all_turns.len() as u64,
-            self.turn_count(),
-            "turns are counted"
-        );
+        assert_eq!(all_turns.len() as u64, self.turn_count(), "turns are counted");
         let (mut turns, mut tails, mut unordered) = (0, 0, 0);
         for (key, members) in by_key {
             let row = self.keys.get(key).expect("a key with members has a row");
             let is_ordered = self.layout.orders(key);
-            let leased = members
-                .iter()
-                .filter(|(_, member)| member.stage() == Stage::Leased);
-            assert_eq!(
-                (row.members, row.leases),
-                (members.len() as u64, leased.count() as u32)
-            );
-            assert!(
-                row.holder
-                    .is_none_or(|holder| members.iter().any(|(at, _)| *at == holder))
-            );
+            let leased = members.iter().filter(|(_, member)| member.stage() == Stage::Leased);
+            assert_eq!((row.members, row.leases), (members.len() as u64, leased.count() as u32));
+            assert!(row.holder.is_none_or(|holder| members.iter().any(|(at, _)| *at == holder)));
             let mut in_line = 0;
             for (offset, member) in &members {
                 let Some(place) = place(member.stage(), *offset, is_ordered) else {
                     continue;
                 };
-                let lane = row
-                    .lane(member.lane().priority)
-                    .expect("a member's lane exists");
+                let lane = row.lane(member.lane().priority).expect("a member's lane exists");
                 let (main, retries) = member.lane().lines();
                 let (found, position) = match place {
                     Place::Main(at) => (lane.main.starting_at(main, at, &self.tails).next(), at),
-                    Place::Retries(at) => (
-                        lane.retries.starting_at(retries, at, &self.tails).next(),
-                        at,
-                    ),
+                    Place::Retries(at) => {
+                        (lane.retries.starting_at(retries, at, &self.tails).next(), at)
+                    }
                 };
                 assert_eq!(found, Some((position, *offset)), "a member is in its line");
                 in_line += 1;
             }
-            assert_eq!(
-                row.lines().map(Line::len).sum::<u64>(),
-                in_line,
-                "lines hold only members"
-            );
+            assert_eq!(row.lines().map(Line::len).sum::<u64>(), in_line, "lines hold only members");
             tails += row.lines().map(Line::stored_len).sum::<u64>();
             unordered += if is_ordered { 0 } else { in_line };
             let next = row.next_in_order().and_then(|next| self.members.get(next));
@@ -171,9 +126,7 @@ impl Lanes {
             for lane in &row.lanes {
                 let priority = lane.priority;
                 assert!(LaneId { key, priority }.is_valid() && !lane.is_empty());
-                let turn = lane
-                    .ticket
-                    .map(|ticket| Turn::new(priority, row.leases, ticket));
+                let turn = lane.ticket.map(|ticket| Turn::new(priority, row.leases, ticket));
                 let owner = turn.and_then(|turn| all_turns.get(&turn)).copied();
                 assert_eq!(
                     owner,
@@ -185,11 +138,7 @@ impl Lanes {
         }
         assert_eq!(
             (turns, tails, unordered),
-            (
-                self.turn_count(),
-                self.tails.count(),
-                self.progress.unordered_ready
-            ),
+            (self.turn_count(), self.tails.count(), self.progress.unordered_ready),
             "the tables have no other rows"
         );
     }

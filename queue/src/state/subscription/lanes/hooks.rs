@@ -21,9 +21,7 @@ const PROBE_CANDIDATES: usize = 16;
 
 impl Subscription {
     pub fn is_ordered(&self) -> bool {
-        self.lanes
-            .as_ref()
-            .is_some_and(|lanes| lanes.layout.is_ordered)
+        self.lanes.as_ref().is_some_and(|lanes| lanes.layout.is_ordered)
     }
 
     /// Returns whether this message is a dead letter that blocks its key.
@@ -36,9 +34,7 @@ impl Subscription {
 
     pub fn key_leases_max(&self) -> u32 {
         let extra = u32::from(planted::is(Bug::KeyLimitOffByOne));
-        self.rules
-            .max_in_flight_per_key
-            .map_or(u32::MAX, |max| max + extra)
+        self.rules.max_in_flight_per_key.map_or(u32::MAX, |max| max + extra)
     }
 
     /// Returns whether a rule or an outage can hold a key back that has ready messages.
@@ -72,9 +68,7 @@ impl Subscription {
         let turns = (0..PRIORITIES as u8)
             .flat_map(of_rank)
             .filter(|(turn, _)| turn.leases < self.key_leases_max());
-        turns
-            .map(|(turn, key)| (turn, self.has_untried(turn, key)))
-            .collect()
+        turns.map(|(turn, key)| (turn, self.has_untried(turn, key))).collect()
     }
 
     /// Returns whether the lane that has this turn offers a message that was never delivered.
@@ -134,10 +128,7 @@ impl Subscription {
         if planted::is(Bug::RetryLosesItsPlace)
             && let Some(member) = lanes.members.get(offset)
         {
-            let lane = LaneId {
-                key: KeyHash::NONE,
-                ..member.lane()
-            };
+            let lane = LaneId { key: KeyHash::NONE, ..member.lane() };
             lanes.leave(offset, offset + 1);
             lanes.enter(offset, (lane, member.task()), member.stage(), now);
         }
@@ -153,11 +144,8 @@ impl Subscription {
     /// Returns the retries that have come due since the lanes last looked, as (due time, offset).
     pub fn unwoken(&self, now: Timestamp) -> impl Iterator<Item = (Timestamp, u64)> {
         let from = self.lanes.as_ref().map(|lanes| lanes.progress.woken_to);
-        let due = from.map(|from| {
-            self.retries
-                .due()
-                .keys((Excluded(from), Included((now, u64::MAX))))
-        });
+        let due =
+            from.map(|from| self.retries.due().keys((Excluded(from), Included((now, u64::MAX)))));
         due.into_iter().flatten()
     }
 
@@ -168,11 +156,7 @@ impl Subscription {
             return;
         };
         for (at, offset) in due {
-            if lanes
-                .members
-                .get(offset)
-                .is_some_and(|member| member.stage() == Stage::Backoff)
-            {
+            if lanes.members.get(offset).is_some_and(|member| member.stage() == Stage::Backoff) {
                 let stage = lanes.due_stage();
                 lanes.set_stage(offset, stage);
             }
@@ -189,10 +173,7 @@ impl Subscription {
         dirty: &mut Dirty,
     ) -> bool {
         let offset = run.first;
-        let run = LeaseRun {
-            end: offset + 1,
-            ..run
-        };
+        let run = LeaseRun { end: offset + 1, ..run };
         let lanes = self.lanes.as_ref();
         let is_admitted = || self.key_outage_admits(offset, now) && self.task_admits(offset, now);
         let Some(lanes) = lanes.filter(|_| is_admitted()) else {
@@ -227,10 +208,8 @@ impl Subscription {
             }
             lanes.set_stage(offset, Stage::Leased);
             if is_batch {
-                lanes.last_lease = lanes
-                    .members
-                    .get(offset)
-                    .map(|member| (now, member.lane().key, offset));
+                lanes.last_lease =
+                    lanes.members.get(offset).map(|member| (now, member.lane().key, offset));
             }
         }
         true

@@ -60,8 +60,7 @@ pub struct Masked(u64);
 
 impl TailRows {
     pub fn insert(&mut self, line: u64, (position, masked): Entry) {
-        self.table
-            .insert_new(Slot { line, position }, Masked(masked));
+        self.table.insert_new(Slot { line, position }, Masked(masked));
     }
 
     pub fn remove(&mut self, line: u64, position: u64) {

@@ -65,10 +65,7 @@ pub struct Block(VecDeque<Entry>);
 impl Tails {
     pub fn new(blocks: TableId, legacy: TableId, store: &Store) -> Self {
         let table = Table::new(legacy, store);
-        Self {
-            blocks: Table::new(blocks, store),
-            legacy: TailRows { table },
-        }
+        Self { blocks: Table::new(blocks, store), legacy: TailRows { table } }
     }
 
     pub fn clear(&mut self) {
@@ -343,10 +340,7 @@ impl Block {
 impl Slot {
     /// Returns the slots of a line from a position on.
     pub fn starting_at(line: u64, position: u64) -> RangeInclusive<Self> {
-        let last = Self {
-            line,
-            position: u64::MAX,
-        };
+        let last = Self { line, position: u64::MAX };
         Self { line, position }..=last
     }
 }
@@ -377,9 +371,7 @@ impl Row for Block {
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
-        let len = input
-            .number::<usize>()
-            .filter(|len| *len <= 2 * BLOCK_ENTRIES)?;
+        let len = input.number::<usize>().filter(|len| *len <= 2 * BLOCK_ENTRIES)?;
         let (mut entries, mut position) = (VecDeque::with_capacity(len), 0_u64);
         for _ in 0..len {
             position = position.checked_add(input.number()?)?;

@@ -131,9 +131,7 @@ impl Lanes {
             dead: Table::new(table(10), store),
             blockers: Table::new(table(11), store),
             rates: KeyRates::new(Bucket::per_key(rules), table, store),
-            tasks: layout
-                .has_tasks
-                .then(|| Box::new(Tasks::new(id, level, store))),
+            tasks: layout.has_tasks.then(|| Box::new(Tasks::new(id, level, store))),
             last_lease: None,
         }
     }
@@ -168,10 +166,7 @@ impl Lanes {
 
     /// Restores the result of [`Self::figures`] from a snapshot.
     pub fn restore_figures(&mut self, figures: (Progress, [u64; 2])) {
-        (
-            self.progress,
-            [self.members.packed_len, self.turns.packed_len],
-        ) = figures;
+        (self.progress, [self.members.packed_len, self.turns.packed_len]) = figures;
         self.saved = Some(figures);
     }
 
@@ -335,12 +330,10 @@ impl Lanes {
         if !self.layout.orders(key) && key_leases_max == u32::MAX {
             return true;
         }
-        self.keys
-            .get(key)
-            .is_some_and(|row| match self.layout.orders(key) {
-                true => self.is_free(&row, key) && row.next_in_order() == Some(offset),
-                false => row.leases < key_leases_max,
-            })
+        self.keys.get(key).is_some_and(|row| match self.layout.orders(key) {
+            true => self.is_free(&row, key) && row.next_in_order() == Some(offset),
+            false => row.leases < key_leases_max,
+        })
     }
 
     /// Returns whether an ordered key may lease its next message, once that is ready.
@@ -361,10 +354,7 @@ impl Lanes {
         }
         let priority = lane.priority;
         let (line, _) = LaneId { key, priority }.lines();
-        let (_, next) = lane
-            .main
-            .starting_at(line, offset + 1, &self.tails)
-            .next()?;
+        let (_, next) = lane.main.starting_at(line, offset + 1, &self.tails).next()?;
         self.members.get(next)?.stage().is_ready().then_some(next)
     }
 
@@ -379,11 +369,7 @@ impl Lanes {
         if row.holder != Some(offset) {
             return None;
         }
-        let mut line = row
-            .lanes
-            .first()?
-            .main
-            .starting_at(id.lines().0, 0, &self.tails);
+        let mut line = row.lanes.first()?.main.starting_at(id.lines().0, 0, &self.tails);
         let mut acks = 1;
         let (_, next) = line.find(|(_, other)| {
             let is_other_ack = *other != offset && is_acked(*other);
@@ -456,17 +442,7 @@ impl Lanes {
     /// `None` means that it is no member. `members` must already have the change.
     fn update_key(&mut self, offset: u64, id: LaneId, before: Option<Stage>, after: Option<Stage>) {
         let (format, stores_turns) = (self.format, self.stores_turns());
-        let Self {
-            keys,
-            tails,
-            turns,
-            members,
-            blockers,
-            progress,
-            layout,
-            rates,
-            ..
-        } = self;
+        let Self { keys, tails, turns, members, blockers, progress, layout, rates, .. } = self;
         let is_ordered = layout.orders(id.key);
         let mut update = |row: &mut KeyRow| {
             // Step 1: count the message and its lease.
@@ -528,9 +504,7 @@ impl Lanes {
             for lane in &mut row.lanes {
                 let turn = |leases, ticket| Turn::new(lane.priority, leases, ticket);
                 let old = lane.ticket.map(|ticket| turn(leases_before, ticket));
-                let kept = lane
-                    .ticket
-                    .filter(|_| !is_leased || lane.priority != id.priority);
+                let kept = lane.ticket.filter(|_| !is_leased || lane.priority != id.priority);
                 let ticket = (may_serve && !lane.is_empty()).then(|| {
                     progress.next_ticket += u64::from(kept.is_none());
                     kept.unwrap_or(progress.next_ticket)
@@ -538,8 +512,7 @@ impl Lanes {
                 let new = ticket.map(|ticket| turn(row.leases, ticket));
                 if old != new && stores_turns {
                     // Inserting first keeps a table with one turn from dropping its partition each time.
-                    new.into_iter()
-                        .for_each(|new| turns.insert_new(new, id.key, format));
+                    new.into_iter().for_each(|new| turns.insert_new(new, id.key, format));
                     old.map(|old| turns.remove(old));
                 }
                 lane.ticket = ticket;
@@ -598,8 +571,7 @@ fn move_in_lines(
     match to {
         Some(Place::Main(position)) => lane.main.insert(main, (position, offset), tails, format),
         Some(Place::Retries(position)) => {
-            lane.retries
-                .insert(retries, (position, offset), tails, format)
+            lane.retries.insert(retries, (position, offset), tails, format)
         }
         None => {}
     }

@@ -28,11 +28,7 @@ pub struct Block<V> {
 
 impl<K: Key, V: Row + Copy> Packed<K, V> {
     pub fn new(blocks: TableId, legacy: TableId, store: &Store) -> Self {
-        Self {
-            blocks: Table::new(blocks, store),
-            packed_len: 0,
-            legacy: Table::new(legacy, store),
-        }
+        Self { blocks: Table::new(blocks, store), packed_len: 0, legacy: Table::new(legacy, store) }
     }
 
     /// Inserts a key that must not be in the map.

@@ -62,10 +62,7 @@ const ASIDE_RETRY: u64 = 7;
 const TASK_SHIFT: u32 = u64::BITS - TaskId::BITS;
 
 fn lane_of(line: u64) -> LaneId {
-    LaneId {
-        key: KeyHash(line >> 5),
-        priority: (line >> 1 & 0xf) as u8,
-    }
+    LaneId { key: KeyHash(line >> 5), priority: (line >> 1 & 0xf) as u8 }
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -116,10 +113,7 @@ impl KeyRow {
         let found = self.lanes.iter().position(|lane| lane.priority == priority);
         let at = found.unwrap_or_else(|| {
             self.lanes.reserve_exact(1);
-            self.lanes.push(Lane {
-                priority,
-                ..Lane::default()
-            });
+            self.lanes.push(Lane { priority, ..Lane::default() });
             self.lanes.len() - 1
         });
         &mut self.lanes[at]
@@ -174,19 +168,12 @@ pub struct Turn {
 
 impl Turn {
     pub fn new(priority: u8, leases: u32, ticket: u64) -> Self {
-        Self {
-            rank: flip(priority),
-            leases,
-            ticket,
-        }
+        Self { rank: flip(priority), leases, ticket }
     }
 
     /// Returns a turn before all others of this rank.
     pub fn first_of(rank: u8) -> Self {
-        Self {
-            rank,
-            ..Self::default()
-        }
+        Self { rank, ..Self::default() }
     }
 
     pub fn priority(self) -> u8 {
@@ -222,11 +209,7 @@ impl Key for Turn {
 
     fn unpack(packed: u128) -> Self {
         let (high, ticket) = split(packed);
-        Self {
-            rank: (high >> 32) as u8,
-            leases: high as u32,
-            ticket,
-        }
+        Self { rank: (high >> 32) as u8, leases: high as u32, ticket }
     }
 }
 
@@ -282,13 +265,9 @@ impl Row for Member {
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
-        let head = input
-            .number::<u64>()
-            .filter(|head| head >> 3 >> TaskId::BITS == 0)?;
+        let head = input.number::<u64>().filter(|head| head >> 3 >> TaskId::BITS == 0)?;
         let ticket = match head & 7 {
-            DUE | ASIDE_RETRY => input
-                .number::<u64>()
-                .filter(|it| it >> (TASK_SHIFT - 3) == 0)?,
+            DUE | ASIDE_RETRY => input.number::<u64>().filter(|it| it >> (TASK_SHIFT - 3) == 0)?,
             _ => 0,
         };
         let stage = head >> 3 << TASK_SHIFT | ticket << 3 | head & 7;

@@ -30,13 +30,8 @@ const WAS_INTERRUPTED: u8 = 1 << 6;
 const INHERITS_BACKOFF: u8 = 1 << 7;
 
 /// The stored reasons by their numbers, among which that of an entry from before `Level::Failures` is 0.
-const WAITS_BY_NUMBER: [Option<Wait>; 5] = [
-    None,
-    Some(Wait::Backoff),
-    Some(Wait::Outage),
-    Some(Wait::Released),
-    Some(Wait::Postponed),
-];
+const WAITS_BY_NUMBER: [Option<Wait>; 5] =
+    [None, Some(Wait::Backoff), Some(Wait::Outage), Some(Wait::Released), Some(Wait::Postponed)];
 const MISFIT_NUMBER: usize = 5;
 
 impl Row for Retry {
@@ -53,15 +48,8 @@ impl Row for Retry {
             (HAS_RECORD_ID, self.has_record_id),
             (HAS_OVERRIDES, self.overrides().is_some()),
         ];
-        out.push(
-            flags
-                .map(|(flag, is_set)| flag * u8::from(is_set))
-                .iter()
-                .sum(),
-        );
-        let plain = WAITS_BY_NUMBER
-            .iter()
-            .position(|it| *it == self.stored_wait);
+        out.push(flags.map(|(flag, is_set)| flag * u8::from(is_set)).iter().sum());
+        let plain = WAITS_BY_NUMBER.iter().position(|it| *it == self.stored_wait);
         out.push(2 * plain.unwrap_or(MISFIT_NUMBER) as u8 + u8::from(self.settled.is_some()));
         if let Some(kind) = &self.settled {
             out.value(kind);
@@ -69,13 +57,8 @@ impl Row for Retry {
         if let Some(Wait::Misfit { waited_s }) = self.stored_wait {
             out.number(waited_s);
         }
-        for count in [
-            self.failures,
-            self.deliveries,
-            self.releases,
-            self.redrives(),
-            self.delivery,
-        ] {
+        for count in [self.failures, self.deliveries, self.releases, self.redrives(), self.delivery]
+        {
             out.number(count);
         }
         out.number(self.session.0);
@@ -108,8 +91,7 @@ impl Row for Retry {
                 None => out.fixed(time.0),
             }
         }
-        self.history()
-            .for_each(|failure| out.number(failure.duration_ms));
+        self.history().for_each(|failure| out.number(failure.duration_ms));
         OutageFailures::encode_last(self.outage(), out);
     }
 
@@ -122,9 +104,7 @@ impl Row for Retry {
             _ => None,
         };
         let stored_wait = match usize::from(both / 2) {
-            MISFIT_NUMBER => Some(Wait::Misfit {
-                waited_s: input.number()?,
-            }),
+            MISFIT_NUMBER => Some(Wait::Misfit { waited_s: input.number()? }),
             number => *WAITS_BY_NUMBER.get(number)?,
         };
         let (failures, deliveries, releases) = (input.number()?, input.number()?, input.number()?);
@@ -147,17 +127,11 @@ impl Row for Retry {
             inherits_backoff: has(INHERITS_BACKOFF),
             ..Self::redriven(redrives, overrides)
         };
-        for _ in 0..input
-            .number::<usize>()
-            .filter(|count| *count <= EARLIER_MAX)?
-        {
+        for _ in 0..input.number::<usize>().filter(|count| *count <= EARLIER_MAX)? {
             let earlier = input.difference(delivery.into())?.try_into().ok()?;
             retry.remember_lease(earlier, SessionId(input.difference(session)?));
         }
-        for _ in 0..input
-            .number::<usize>()
-            .filter(|count| *count <= HISTORY_MAX)?
-        {
+        for _ in 0..input.number::<usize>().filter(|count| *count <= HISTORY_MAX)? {
             let before = retry.last.as_ref();
             let failure = Failure {
                 kind: input.value()?,
@@ -213,10 +187,7 @@ impl Row for Retry {
 
 impl Retry {
     fn history_mut(&mut self) -> impl Iterator<Item = &mut Failure> {
-        let before = self
-            .overflow
-            .iter_mut()
-            .flat_map(|overflow| &mut overflow.failures);
+        let before = self.overflow.iter_mut().flat_map(|overflow| &mut overflow.failures);
         before.chain(&mut self.last)
     }
 }

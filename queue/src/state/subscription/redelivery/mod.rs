@@ -115,12 +115,7 @@ impl Failure {
 impl Retry {
     /// Creates the entry for a message that has been delivered once.
     pub fn first(session: SessionId, delivery: u32) -> Self {
-        Self {
-            deliveries: 1,
-            delivery,
-            session,
-            ..Self::default()
-        }
+        Self { deliveries: 1, delivery, session, ..Self::default() }
     }
 
     /// Creates the entry for a message that has been redriven `redrives` times.
@@ -128,16 +123,9 @@ impl Retry {
         if overrides == Some(Overrides::default())
             && let Ok(plain_redrives @ 1..) = u8::try_from(redrives)
         {
-            return Self {
-                plain_redrives,
-                ..Self::default()
-            };
+            return Self { plain_redrives, ..Self::default() };
         }
-        let overflow = Overflow {
-            redrives,
-            overrides,
-            ..Overflow::default()
-        };
+        let overflow = Overflow { redrives, overrides, ..Overflow::default() };
         Self {
             overflow: (overflow != Overflow::default()).then(|| Box::new(overflow)),
             ..Self::default()
@@ -243,8 +231,7 @@ impl Retry {
 
     /// Returns its outage errors, unless a failure in its history has followed them.
     pub fn latest_outage(&self) -> Option<&OutageFailures> {
-        self.outage()
-            .filter(|outage| self.history().all(|it| it.at < outage.last_at))
+        self.outage().filter(|outage| self.history().all(|it| it.at < outage.last_at))
     }
 
     /// Returns the code and the text of its last failure, whether or not that cost an attempt.
@@ -329,9 +316,8 @@ fn push_last<T>(list: &mut Vec<T>, item: T, max: usize) {
 pub fn history_with(retry: Option<&Retry>, last: &Failure) -> Vec<HistoryItem> {
     let before = retry.into_iter().flat_map(Retry::history);
     let all = before.chain(std::iter::once(last));
-    let surplus = retry.map_or(0, |retry| {
-        (retry.history().count() + 1).saturating_sub(HISTORY_MAX)
-    });
+    let surplus =
+        retry.map_or(0, |retry| (retry.history().count() + 1).saturating_sub(HISTORY_MAX));
     let item = |failure: &Failure| HistoryItem {
         at: failure.at,
         duration_ms: failure.duration_ms,
@@ -457,9 +443,6 @@ mod tests {
             Retry::redriven(1, Some(Overrides::default())).overrides(),
             Some(Overrides::default())
         );
-        assert_ne!(
-            Retry::redriven(0, Some(Overrides::default())),
-            Retry::default()
-        );
+        assert_ne!(Retry::redriven(0, Some(Overrides::default())), Retry::default());
     }
 }

@@ -307,11 +307,7 @@ impl Retries {
         );
         let (mut waiting, mut lost, mut delayed) = (0, 0, 0);
         for (offset, retry) in self.iter() {
-            assert_eq!(
-                self.lost.contains(offset),
-                retry.lost,
-                "`lost` lists its entries"
-            );
+            assert_eq!(self.lost.contains(offset), retry.lost, "`lost` lists its entries");
             lost += u64::from(retry.lost);
             if let Some(due) = retry.due() {
                 let orders = [&self.due, &self.isolated, &self.held, &self.never].into_iter();

@@ -49,11 +49,7 @@ impl Subscription {
     pub fn task_id(&self, offset: u64) -> Option<TaskId> {
         let lanes = self.lanes.as_ref().filter(|it| it.tasks.is_some())?;
         let unsorted = || Some(TaskId(*self.tasks()?.unsorted.get(offset)? as u16));
-        lanes
-            .members
-            .get(offset)
-            .map(|it| it.task())
-            .or_else(unsorted)
+        lanes.members.get(offset).map(|it| it.task()).or_else(unsorted)
     }
 
     pub fn task(&self, offset: u64) -> Option<&Task> {
@@ -121,8 +117,7 @@ impl Subscription {
 
     /// Returns whether a job's attempts depend on its task, which is not known yet.
     pub fn awaits_task(&self, offset: u64) -> bool {
-        self.tasks()
-            .is_some_and(|it| it.stored().is_stated && !it.is_legacy)
+        self.tasks().is_some_and(|it| it.stored().is_stated && !it.is_legacy)
             && self.task_id(offset).is_none()
             && !TaskBug::UnsortedCoversAttempts.is_injected()
     }
@@ -171,10 +166,9 @@ impl Subscription {
     ) -> Allowance {
         let (own, rules) = (task.allowance(given, now), BreakerRules::of(&self.rules));
         match task.breaker.probe_allowance(kind, rules, now) {
-            Some(probe) if own.count > 0 => Allowance {
-                count: probe.count.saturating_sub(given),
-                ..probe
-            },
+            Some(probe) if own.count > 0 => {
+                Allowance { count: probe.count.saturating_sub(given), ..probe }
+            }
             _ => own,
         }
     }
@@ -182,11 +176,7 @@ impl Subscription {
     /// Returns whether its task allows a lease of this message.
     pub fn task_admits(&self, offset: u64, now: Timestamp) -> bool {
         let task = self.task(offset).filter(|task| task.is_restricted());
-        task.is_none_or(|task| {
-            self.task_allowance(task, self.job_kind(offset), 0, now)
-                .count
-                > 0
-        })
+        task.is_none_or(|task| self.task_allowance(task, self.job_kind(offset), 0, now).count > 0)
     }
 
     /// Notes a new lease of a job that has been ready since `ready_at`, if that is known.
@@ -225,10 +215,7 @@ impl Subscription {
             tasks.stored_mut().failing = 0;
             if tasks.is_legacy {
                 let mark = tasks.marks.get(offset).map(|mark| *mark);
-                tasks
-                    .row_mut(id)
-                    .breaker
-                    .succeed(mark, started_at, rules, now);
+                tasks.row_mut(id).breaker.succeed(mark, started_at, rules, now);
             }
             let task = tasks.row_mut(id);
             (task.last_success_at, task.streak, task.active_at) = (Some(now), None, now);
@@ -239,9 +226,7 @@ impl Subscription {
 
     /// Notes that a handler has released a job with a delay.
     pub fn note_task_release(&mut self, offset: u64, now: Timestamp) {
-        if self
-            .task(offset)
-            .is_some_and(|task| task.released_since.is_none())
+        if self.task(offset).is_some_and(|task| task.released_since.is_none())
             && let Some(task) = self.task_mut(offset)
         {
             task.released_since = Some(now);
@@ -285,7 +270,5 @@ impl LeaseRun {
 }
 
 fn since(start: Option<Timestamp>, now: Timestamp) -> Durations {
-    start.map_or_else(Durations::default, |start| {
-        Durations::between(start, now, 1)
-    })
+    start.map_or_else(Durations::default, |start| Durations::between(start, now, 1))
 }

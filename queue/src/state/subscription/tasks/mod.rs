@@ -125,10 +125,7 @@ impl Tasks {
     pub fn new(id: SubscriptionId, level: Level, store: &Store) -> Self {
         let table = |number| TableId(Owner::Subscription(id), number);
         Self {
-            stored: Stored {
-                rows: vec![Task::default()],
-                ..Stored::default()
-            },
+            stored: Stored { rows: vec![Task::default()], ..Stored::default() },
             ids: BTreeMap::new(),
             stated: 0,
             running: 0,
@@ -149,9 +146,7 @@ impl Tasks {
     pub fn restore(&mut self, stored: Stored) -> bool {
         (self.stored, self.is_changed) = (stored, false);
         self.count_stated();
-        self.running = self
-            .rows()
-            .fold(0, |sum, (_, it)| it.jobs.running.saturating_add(sum));
+        self.running = self.rows().fold(0, |sum, (_, it)| it.jobs.running.saturating_add(sum));
         let named = self.rows().skip(1);
         self.ids = named.map(|(id, task)| (task.name.clone(), id)).collect();
         self.ids.len() + 1 == self.stored.rows.len() && self.ids.len() <= TASKS_OF_QUEUE_MAX
@@ -185,10 +180,8 @@ impl Tasks {
         } else {
             let kept =
                 BTreeSet::from_iter(self.unsorted.range(..).map(|(_, id)| TaskId(*id as u16)));
-            let unused = self
-                .rows()
-                .skip(1)
-                .filter(|(id, it)| it.is_unused(now) && !kept.contains(id));
+            let unused =
+                self.rows().skip(1).filter(|(id, it)| it.is_unused(now) && !kept.contains(id));
             let (id, _) = unused.min_by_key(|(_, it)| (it.policy.is_some(), it.active_at))?;
             let replaced = std::mem::replace(self.row_mut(id), task);
             self.ids.remove(&replaced.name);
@@ -311,8 +304,7 @@ impl Tasks {
     /// Returns the rows by name, starting with the one that has none.
     pub fn rows_by_name(&self) -> impl Iterator<Item = (TaskId, &Task)> {
         let ids = [TaskId::OTHER].into_iter();
-        ids.chain(self.ids.values().copied())
-            .map(|id| (id, self.row(id)))
+        ids.chain(self.ids.values().copied()).map(|id| (id, self.row(id)))
     }
 
     /// Returns whether a task's controls, limits or pace may hold its jobs back.
@@ -358,10 +350,7 @@ impl Tasks {
         let stated = self.rows().filter(|(_, it)| it.policy.is_some());
         assert_eq!(self.stated, stated.count());
         assert_eq!(postponed, self.postponed.len(), "a postponed job waits");
-        assert_eq!(
-            self.running,
-            expected.iter().map(|it| it.jobs.running).sum::<u64>()
-        );
+        assert_eq!(self.running, expected.iter().map(|it| it.jobs.running).sum::<u64>());
         let marked: u64 = expected.iter().map(|task| task.marked).sum();
         assert_eq!((aside, marked), (self.aside.len(), self.marks.len()));
         for ((_, task), expected) in self.rows().zip(expected) {
@@ -373,10 +362,6 @@ impl Tasks {
     /// Ids come from disk, so one without a row must not cause a panic.
     fn index(&self, id: TaskId) -> usize {
         let index = usize::from(id.0);
-        if index < self.stored.rows.len() {
-            index
-        } else {
-            0
-        }
+        if index < self.stored.rows.len() { index } else { 0 }
     }
 }

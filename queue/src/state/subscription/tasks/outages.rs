@@ -57,10 +57,8 @@ impl Outages {
                 self.streaks.remove(&quietest);
             }
         }
-        let streak = self.streaks.entry(scope).or_insert(Streak {
-            since: now,
-            ..Streak::default()
-        });
+        let streak =
+            self.streaks.entry(scope).or_insert(Streak { since: now, ..Streak::default() });
         streak.last_at = now;
         streak
     }
@@ -172,8 +170,7 @@ impl Tasks {
     pub fn note_failing(&mut self, id: TaskId, offset: u64, first_at: Timestamp) {
         if !self.failing.contains(offset) {
             self.failing.insert_new(offset, first_at.0);
-            self.failing_by_age
-                .insert_new(age_key(id, first_at, offset), ());
+            self.failing_by_age.insert_new(age_key(id, first_at, offset), ());
             *self.outages_mut().failing.entry(id).or_default() += 1;
         }
     }
@@ -182,8 +179,7 @@ impl Tasks {
         if let Some(count) = self.outages.failing.get_mut(&id)
             && let Some(first_at) = self.failing.remove(offset)
         {
-            self.failing_by_age
-                .delete(age_key(id, Timestamp(first_at), offset));
+            self.failing_by_age.delete(age_key(id, Timestamp(first_at), offset));
             *count = count.saturating_sub(1);
             if *count == 0 {
                 self.outages.failing.remove(&id);
@@ -213,12 +209,7 @@ impl Tasks {
         before: Timestamp,
     ) -> impl Iterator<Item = (Timestamp, u64)> {
         let keys = self.failing_by_age.keys(age_keys(id, before));
-        keys.map(|key| {
-            (
-                Timestamp((key >> OFFSET_BITS) as u64),
-                key as u64 & OFFSET_MAX,
-            )
-        })
+        keys.map(|key| (Timestamp((key >> OFFSET_BITS) as u64), key as u64 & OFFSET_MAX))
     }
 
     /// Panics unless the indexes of the failing jobs agree with each other and with the tasks of the members.
@@ -226,10 +217,7 @@ impl Tasks {
         let mut counts = BTreeMap::<_, u64>::new();
         for (offset, first_at) in self.failing.range(..) {
             let id = tasks[&offset];
-            assert!(
-                self.failing_by_age
-                    .contains(age_key(id, Timestamp(*first_at), offset))
-            );
+            assert!(self.failing_by_age.contains(age_key(id, Timestamp(*first_at), offset)));
             *counts.entry(id).or_default() += 1;
         }
         assert_eq!(self.failing.len(), self.failing_by_age.len());

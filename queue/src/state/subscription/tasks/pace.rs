@@ -22,11 +22,7 @@ use crate::state::subscription::Subscription;
 use crate::state::subscription::flow::Allowance;
 
 /// A failing job waits half as long as it has been failing, and at most a minute, less a jitter of up to a quarter.
-const WAITS: OutageWaits = OutageWaits {
-    age_percent: 50,
-    max_ms: 60_000,
-    jitter_percent: 25,
-};
+const WAITS: OutageWaits = OutageWaits { age_percent: 50, max_ms: 60_000, jitter_percent: 25 };
 /// With this many first errors in a streak, all jobs start only as probes.
 const FIRST_ERRORS_TO_HOLD: u32 = 5;
 /// With this many errors in a streak, retries start only as probes.
@@ -92,10 +88,7 @@ impl Subscription {
             jobs: it.holds(),
         }));
         let has_news = !holds.is_empty() || outages.waits != Some(WAITS);
-        has_news.then_some(TaskChange::Pace {
-            waits: WAITS,
-            holds,
-        })
+        has_news.then_some(TaskChange::Pace { waits: WAITS, holds })
     }
 
     /// Returns whether a job of this scope and kind is doubtful, which means likely to fail.
@@ -117,10 +110,7 @@ impl Subscription {
         scope: Scope,
         kind: JobKind,
     ) -> impl Iterator<Item = (Scope, &Streak)> {
-        let streaks = self
-            .tasks()
-            .into_iter()
-            .flat_map(move |it| it.outages().streaks_of(scope));
+        let streaks = self.tasks().into_iter().flat_map(move |it| it.outages().streaks_of(scope));
         streaks.filter(move |(scope, it)| {
             it.allows_only_probes(kind) && !self.dispatch.watch.has_lapsed(*scope, it)
         })
@@ -155,9 +145,7 @@ impl Subscription {
                 more_at: Some(due).filter(|due| has_room && *due > now),
             }
         };
-        self.probed_streaks(scope, kind)
-            .map(allowance)
-            .min_by_key(|it| it.count)
+        self.probed_streaks(scope, kind).map(allowance).min_by_key(|it| it.count)
     }
 
     pub fn has_task_outage(&self, id: TaskId) -> bool {
@@ -173,24 +161,15 @@ impl Subscription {
         (outage.since, outage.probe_at) = match tasks.row(id).breaker.outage() {
             Some(legacy) => (legacy.since, legacy.probe_at),
             None => {
-                let streak = tasks
-                    .outages()
-                    .streaks
-                    .get(&(id, None))
-                    .filter(|it| it.is_outage())?;
-                (
-                    streak.since,
-                    streak
-                        .last_at
-                        .plus_ms(streak.gap_ms(BreakerRules::of(&self.rules))),
-                )
+                let streak =
+                    tasks.outages().streaks.get(&(id, None)).filter(|it| it.is_outage())?;
+                (streak.since, streak.last_at.plus_ms(streak.gap_ms(BreakerRules::of(&self.rules))))
             }
         };
         let first = tasks.failing_since(id, Timestamp(u64::MAX));
         let first_at = first.map_or(outage.since, |(_, at)| at);
-        outage.free_until = first_at
-            .max(tasks.outages().resumed_at(id))
-            .plus_ms(self.outage_max_ms(id));
+        outage.free_until =
+            first_at.max(tasks.outages().resumed_at(id)).plus_ms(self.outage_max_ms(id));
         Some(outage)
     }
 }

@@ -81,11 +81,7 @@ impl JobCounts {
 
 impl Task {
     pub(super) fn named(name: &str, now: Timestamp) -> Self {
-        Self {
-            name: name.to_owned(),
-            active_at: now,
-            ..Self::default()
-        }
+        Self { name: name.to_owned(), active_at: now, ..Self::default() }
     }
 
     pub(super) fn note_stage(&mut self, offset: u64, before: Option<Stage>, after: Option<Stage>) {
@@ -107,8 +103,7 @@ impl Task {
     }
 
     pub(super) fn forget_members(&mut self) {
-        self.paused_at
-            .take_if(|_| TaskBug::ReorderEndsPause.is_injected());
+        self.paused_at.take_if(|_| TaskBug::ReorderEndsPause.is_injected());
         (self.jobs, self.marked) = (JobCounts::default(), 0);
         self.breaker.end_probe(|_| true);
     }
@@ -153,10 +148,7 @@ impl Task {
             None => self.free_leases().saturating_sub(given),
         };
         let Some(bucket) = self.bucket().filter(|_| free > 0) else {
-            return Allowance {
-                count: free,
-                more_at: None,
-            };
+            return Allowance { count: free, more_at: None };
         };
         let full_at_ns = bucket.take(self.full_at_ns, given, now);
         let count = bucket.tokens(full_at_ns, now).min(free);

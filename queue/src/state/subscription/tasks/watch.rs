@@ -128,10 +128,7 @@ impl Subscription {
         {
             return;
         }
-        if self
-            .oldest_untried_beside(offset)
-            .is_some_and(|it| it < offset)
-        {
+        if self.oldest_untried_beside(offset).is_some_and(|it| it < offset) {
             let is_taken = detour.is_some_and(|it| it.is_taken);
             let detours = &mut self.dispatch.watch.detours;
             detours.insert(task, Detour { offset, is_taken });
@@ -149,9 +146,7 @@ impl Subscription {
 
     /// Returns whether a task's jobs have run for long since the last failure of its streak, although none has ended yet.
     pub fn has_outlasted_outage(&self, id: TaskId, now: Timestamp) -> bool {
-        let streak = self
-            .tasks()
-            .and_then(|it| it.outages().streaks.get(&(id, None)));
+        let streak = self.tasks().and_then(|it| it.outages().streaks.get(&(id, None)));
         streak.is_some_and(|it| {
             self.dispatch.watch.has_lapsed((id, None), it)
                 && now.ms_since(it.last_at) >= WORKING_RUN_MS

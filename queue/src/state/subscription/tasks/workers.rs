@@ -108,10 +108,7 @@ impl Workers {
         workers.sort_by_key(|worker| (worker.state, std::cmp::Reverse(worker.started_at)));
         let mut seen = BTreeSet::new();
         workers.retain(|worker| seen.insert(Arc::as_ptr(&worker.statement)));
-        workers
-            .into_iter()
-            .map(|it| (&*it.statement, it.state))
-            .collect()
+        workers.into_iter().map(|it| (&*it.statement, it.state)).collect()
     }
 
     /// Returns the different statements of the live workers, each with the number of its workers. That of the most

@@ -51,12 +51,7 @@ impl Claims {
             false => &[(old | BACKWARD, new)],
         };
         for &(from, offset) in links {
-            let link = Claim {
-                offset,
-                expires_at,
-                is_unique: false,
-                overtime_ms: 0,
-            };
+            let link = Claim { offset, expires_at, is_unique: false, overtime_ms: 0 };
             self.claim(self.link_digest(sub, from), link, u64::MAX);
         }
     }

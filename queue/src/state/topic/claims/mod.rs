@@ -186,10 +186,7 @@ impl Topic {
 impl Sweep {
     /// Returns the schedule of a table in which no row has been seen.
     pub fn idle() -> Self {
-        Self {
-            earliest: Timestamp(u64::MAX),
-            ..Self::default()
-        }
+        Self { earliest: Timestamp(u64::MAX), ..Self::default() }
     }
 
     /// Notes a row that the pass in progress keeps.
@@ -238,7 +235,5 @@ fn time_of_uuid(key: &[u8]) -> Option<u64> {
         return None;
     }
     let mut digits = key[..8].iter().chain(&key[9..13]);
-    digits.try_fold(0, |ms, digit| {
-        Some(ms << 4 | u64::from(char::from(*digit).to_digit(16)?))
-    })
+    digits.try_fold(0, |ms, digit| Some(ms << 4 | u64::from(char::from(*digit).to_digit(16)?)))
 }

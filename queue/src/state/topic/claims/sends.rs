@@ -23,12 +23,8 @@ impl Topic {
         let Some(key) = send_key(message) else {
             return false;
         };
-        let claim = Claim {
-            offset,
-            expires_at: now.plus_ms(SEND_ID_MS),
-            is_unique: false,
-            overtime_ms: 0,
-        };
+        let claim =
+            Claim { offset, expires_at: now.plus_ms(SEND_ID_MS), is_unique: false, overtime_ms: 0 };
         self.claim(&key, claim, u64::MAX);
         true
     }

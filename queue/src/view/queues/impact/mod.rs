@@ -86,27 +86,21 @@ impl Queue {
             Record::TopicUpdate { topic, patch } => {
                 self.topic_update_impact(*topic, patch, &facts, now)
             }
-            Record::SubscriptionUpdate {
-                subscription,
-                patch,
-            } => self.subscription_update_impact(*subscription, (patch, record), &facts, now),
+            Record::SubscriptionUpdate { subscription, patch } => {
+                self.subscription_update_impact(*subscription, (patch, record), &facts, now)
+            }
             Record::SubscriptionSeek { subscription, to } => {
                 self.seek_impact(*subscription, (*to, Keep::Nothing), &facts, now)
             }
-            Record::SubscriptionRewind {
-                subscription,
-                to,
-                keep,
-            } => self.seek_impact(*subscription, (*to, *keep), &facts, now),
+            Record::SubscriptionRewind { subscription, to, keep } => {
+                self.seek_impact(*subscription, (*to, *keep), &facts, now)
+            }
             Record::SubscriptionDelete { subscription } => {
                 self.unsubscribe_impact(*subscription, now)
             }
-            Record::DeadPurge {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-            } => self.dead_purge_impact(*topic, (source_topic, subscription), filter, &facts),
+            Record::DeadPurge { topic, source_topic, subscription, filter } => {
+                self.dead_purge_impact(*topic, (source_topic, subscription), filter, &facts)
+            }
             _ => None,
         };
         impact.unwrap_or_default()
@@ -147,11 +141,7 @@ impl Queue {
             impact.kept = kept.len();
         }
         // Once its last subscription is gone, a topic's TTL removes the dead letters that it had left alone.
-        if let Some(ms) = topic
-            .config
-            .ttl_ms
-            .filter(|_| topic.subscriptions.len() == 1)
-        {
+        if let Some(ms) = topic.config.ttl_ms.filter(|_| topic.subscriptions.len() == 1) {
             let expired = 0..topic.index.older_end(now, ms, topic.next);
             let unclaimed = self.unclaimed(topic, expired);
             // Any other unclaimed message of that age has a longer TTL of its own, and stays.
@@ -268,9 +258,7 @@ impl Queue {
             let mut alive = difference(&facts.own_ttls, &facts.past_own_ttl);
             alive.insert_all(topic.dead_letters.offsets(), 0);
             let unclaimed = self.unclaimed(topic, expired.clone());
-            affected
-                .dropped
-                .insert_difference(&unclaimed, &alive, expired);
+            affected.dropped.insert_difference(&unclaimed, &alive, expired);
         }
         // Finished messages are removed once the retention or the limit no longer keeps them for replay.
         let removed_end = evicted_end.max(kept.min(topic.replay_end(now)));
@@ -284,10 +272,7 @@ impl Queue {
         if self.has_level(Level::Causes)
             && let Some(Eviction { end, returned, .. }) = self.whole_eviction(topic)
         {
-            return Evicted {
-                end,
-                returned: Some(returned),
-            };
+            return Evicted { end, returned: Some(returned) };
         }
         let end = match topic.config.on_limit {
             OnLimit::RefusePublish => 0,
@@ -295,10 +280,7 @@ impl Queue {
                 self.eviction_end(topic, u64::MAX, &facts.returned)
             }
         };
-        Evicted {
-            end,
-            returned: None,
-        }
+        Evicted { end, returned: None }
     }
 
     fn blocks_publishes(&self, topic: &Topic) -> bool {
@@ -349,9 +331,7 @@ impl Affected {
                 offsets,
             );
             evicted.extend(
-                returned
-                    .iter()
-                    .filter_map(|(id, offset)| (*id == sub.id).then_some(*offset)),
+                returned.iter().filter_map(|(id, offset)| (*id == sub.id).then_some(*offset)),
             );
             self.depends_on_filter |=
                 (end > 0 || !returned.is_empty()) && is_untested_below(sub, topic.next);
@@ -426,11 +406,7 @@ impl Lifetime {
     /// Returns whether this lifetime ends for the message at `offset` no later than `due`.
     fn ends_before(self, topic: &Topic, offset: u64, due: Timestamp) -> bool {
         let is_spared = self.spares_own_ttl && topic.overrides_of(offset).expires_at.is_some();
-        !is_spared
-            && topic
-                .index
-                .reaches_age_at(offset, self.ms)
-                .is_some_and(|end| end <= due)
+        !is_spared && topic.index.reaches_age_at(offset, self.ms).is_some_and(|end| end <= due)
     }
 }
 

@@ -50,16 +50,10 @@ impl Queue {
             }
         }
 
-        let mut affected = Affected {
-            dropped: difference(&before, &after),
-            ..Affected::default()
-        };
+        let mut affected = Affected { dropped: difference(&before, &after), ..Affected::default() };
         let replayed = difference(&after, &before);
         let mut scheduled = OffsetSet::default();
-        scheduled.insert_common(
-            &after,
-            &difference(&facts.due_later, sub.arrivals.offsets()),
-        );
+        scheduled.insert_common(&after, &difference(&facts.due_later, sub.arrivals.offsets()));
         let mut expired = expired_on_replay(sub, topic, &replayed, facts, now);
         let (from, drops_expired) = (sub.position(), sub.drops_expired());
         affected.depends_on_filter = sub.rules.filter.is_some() && !replayed.is_empty();
@@ -136,9 +130,7 @@ impl Queue {
                     eviction.end = eviction.end.max(first_replayed);
                 }
             }
-            affected
-                .dropped
-                .insert_all(&self.unclaimed(topic, 0..eviction.end), 0);
+            affected.dropped.insert_all(&self.unclaimed(topic, 0..eviction.end), 0);
         }
         for sub in self.subscriptions_of(topic) {
             affected.evict(sub, topic, &eviction);

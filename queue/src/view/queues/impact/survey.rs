@@ -94,28 +94,19 @@ impl Survey {
         {
             return Some(EditRecord::StartCounted(plan.clone(), self.facts.letters).into());
         }
-        let &Record::Redrive {
-            topic,
-            ref filter,
-            rate_per_s,
-            target,
-            ..
-        } = record
-        else {
+        let &Record::Redrive { topic, ref filter, rate_per_s, target, .. } = record else {
             return None;
         };
         let (source_topic, subscription, _) = self.needs.letters.clone()?;
-        Some(Record::Bulk(BulkRecord::Redrive(Box::new(
-            CountedRedrive {
-                topic,
-                source_topic,
-                subscription,
-                filter: filter.clone(),
-                rate_per_s,
-                target,
-                counts: self.facts.letters,
-            },
-        ))))
+        Some(Record::Bulk(BulkRecord::Redrive(Box::new(CountedRedrive {
+            topic,
+            source_topic,
+            subscription,
+            filter: filter.clone(),
+            rate_per_s,
+            target,
+            counts: self.facts.letters,
+        }))))
     }
 }
 
@@ -136,11 +127,7 @@ impl Queue {
             }
             _ => 0,
         };
-        Some(Survey {
-            needs,
-            left: first..topic.next,
-            facts: Facts::default(),
-        })
+        Some(Survey { needs, left: first..topic.next, facts: Facts::default() })
     }
 
     /// Reads about `rows_max` more rows of a survey.
@@ -169,10 +156,7 @@ impl Queue {
                 needs.lifetime = Lifetime::of_topic(old, &config);
                 needs.own_ttls = needs.lifetime.is_some();
             }
-            Record::SubscriptionUpdate {
-                subscription,
-                patch,
-            } => {
+            Record::SubscriptionUpdate { subscription, patch } => {
                 let sub = self.subscriptions.get(subscription)?;
                 let drops = updated_rules(sub, record).drop_expired == Some(true);
                 (needs.topic, needs.only) = (sub.topic, Some((sub.id, drops)));
@@ -185,19 +169,8 @@ impl Queue {
                 (needs.topic, needs.seek) = (topic.id, record.as_seek());
                 (needs.own_ttls, needs.returned) = (sub.is_queue(), evicts(&topic.config));
             }
-            Record::DeadPurge {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-            }
-            | Record::Redrive {
-                topic,
-                source_topic,
-                subscription,
-                filter,
-                ..
-            } => {
+            Record::DeadPurge { topic, source_topic, subscription, filter }
+            | Record::Redrive { topic, source_topic, subscription, filter, .. } => {
                 let is_purge = matches!(record, Record::DeadPurge { .. });
                 let may_be_handled = !is_purge && !self.topics.get(topic)?.subscriptions.is_empty();
                 let reads_all =
@@ -255,9 +228,7 @@ impl Queue {
                 tables.push(Box::new(topic.delays.ended.keys(start..end)));
                 tables.push(Box::new(topic.coalesced.keys(start..end)));
             }
-            tables.push(Box::new(
-                sub.arrivals.range(start..end).map(|(offset, _)| offset),
-            ));
+            tables.push(Box::new(sub.arrivals.range(start..end).map(|(offset, _)| offset)));
             tables.push(Box::new(sub.dead.keys(start..end)));
         }
         if needs.letters.is_some() {
@@ -299,16 +270,12 @@ impl Queue {
         {
             let seek = Seek::new(topic, to, keep, self.last.max(now));
             let passed = offsets.start..seek.target.clamp(offsets.start, offsets.end);
-            facts
-                .due_later
-                .insert_all(&seek.due_later(sub, topic, passed), 0);
+            facts.due_later.insert_all(&seek.due_later(sub, topic, passed), 0);
             let earlier = sub
                 .arrivals
                 .range(offsets.clone())
                 .filter(|(_, at)| seek.skips_returned(topic, *at));
-            facts
-                .returned_earlier
-                .extend(earlier.map(|(offset, _)| offset));
+            facts.returned_earlier.extend(earlier.map(|(offset, _)| offset));
             facts.dead.extend(sub.dead.keys(offsets.clone()));
         }
         if let Some((source_topic, subscription, selection)) = &needs.letters {

@@ -120,9 +120,7 @@ struct Unlined {
 
 impl KeyCount<'_> {
     fn up_to(mut self, max: u64) -> u64 {
-        let Self {
-            sub, lanes, now, ..
-        } = self;
+        let Self { sub, lanes, now, .. } = self;
         // Step 1: find the keys that may have something to deliver, each with its ready messages that are in no line.
         // The messages without a key may have other limits than the keys, so they are always counted.
         let mut keys = BTreeMap::from([(KeyHash::NONE, Unlined::default())]);
@@ -135,9 +133,8 @@ impl KeyCount<'_> {
             sub.retries.isolated().count(..=(now, u64::MAX))
         });
         let delays = &self.topic.delays;
-        unread += self.note_due(delays.ready(now), Stage::Delayed, &mut keys, || {
-            delays.ready_count(now)
-        });
+        unread +=
+            self.note_due(delays.ready(now), Stage::Delayed, &mut keys, || delays.ready_count(now));
         unread += self.note_aside(&mut keys);
         let mut turns = open_turns(sub, lanes);
         let first = turns.by_ref().take(ROWS_READ_MAX).map(|(_, key)| key);
@@ -151,10 +148,7 @@ impl KeyCount<'_> {
         // Step 2: assume that each key whose row is not read can give as much as its limits allow.
         let key_max = |leases: u32| match lanes.layout.is_ordered {
             true => 1,
-            false => lanes
-                .rates
-                .burst()
-                .min((sub.key_leases_max() - leases).into()),
+            false => lanes.rates.burst().min((sub.key_leases_max() - leases).into()),
         };
         let rested = lanes.rates.rested_count(now);
         let mut total = unread + rested.saturating_sub(ROWS_READ_MAX as u64) * key_max(0);
@@ -208,11 +202,8 @@ impl KeyCount<'_> {
         let (share, mut unread) = (ROWS_READ_MAX.div_ceil(firsts.len().max(1)), 0);
         for first in firsts {
             let last = *AsideKey::of_task(first.task()).end();
-            let next = |it: &AsideKey| {
-                aside
-                    .first_in(it.group().end().next()..)
-                    .filter(|it| *it <= last)
-            };
+            let next =
+                |it: &AsideKey| aside.first_in(it.group().end().next()..).filter(|it| *it <= last);
             let mut groups = std::iter::successors(Some(first), next);
             for group in groups.by_ref().take(share) {
                 keys.entry(group.key()).or_default().aside.push(group);
@@ -231,9 +222,7 @@ impl KeyCount<'_> {
         let allowed = probes.min(lanes.rates.allowance(key, self.now));
         if lanes.layout.orders(key) {
             let is_open = lanes.is_free(row, key) && !sub.stopping.holds(key, self.now);
-            let next = row
-                .next_in_order()
-                .filter(|at| is_open && self.is_ready(*at));
+            let next = row.next_in_order().filter(|at| is_open && self.is_ready(*at));
             // The next jobs of all ordered keys compete for their coalesce keys.
             return self.of_jobs(
                 KeyHash::NONE,
@@ -259,12 +248,7 @@ impl KeyCount<'_> {
             + groups.map(|(all, group)| all.count(group)).sum::<u64>();
         let jobs = unlined.due.iter().copied();
         let jobs = jobs.chain(in_lines.map(|(_, offset)| offset));
-        self.of_jobs(
-            key,
-            jobs.chain(aside.map(|(_, offset)| *offset)),
-            count,
-            room,
-        )
+        self.of_jobs(key, jobs.chain(aside.map(|(_, offset)| *offset)), count, room)
     }
 
     /// Returns how many of a key's `count` ready jobs could start, up to `room`. Jobs that it does not read count too.
@@ -288,10 +272,7 @@ impl KeyCount<'_> {
             {
                 continue;
             }
-            match sub
-                .task_id(offset)
-                .filter(|it| self.places.limit(*it).is_some())
-            {
+            match sub.task_id(offset).filter(|it| self.places.limit(*it).is_some()) {
                 Some(task) => *limited.entry(task).or_default() += 1,
                 None => free += 1,
             }

@@ -20,10 +20,7 @@ pub(super) struct Places {
 
 impl Places {
     pub fn new(limits: BTreeMap<TaskId, u64>) -> Self {
-        Self {
-            limits,
-            ..Self::default()
-        }
+        Self { limits, ..Self::default() }
     }
 
     pub fn limit(&self, task: TaskId) -> Option<u64> {
@@ -54,10 +51,7 @@ impl Places {
         let waiting = self.waiting[key].iter().filter(|(_, count)| **count > 0);
         let tasks = Vec::from_iter(waiting.map(|(task, _)| *task));
         let taken = |task: &TaskId| self.taken.get(task).map_or(0, Vec::len);
-        if let Some(&task) = tasks
-            .iter()
-            .find(|it| self.limit(**it) > Some(taken(it) as u64))
-        {
+        if let Some(&task) = tasks.iter().find(|it| self.limit(**it) > Some(taken(it) as u64)) {
             self.seat(key, task);
             return true;
         }

@@ -37,11 +37,7 @@ fn synced_bytes_survive_every_crash() {
         storage.crash();
         storage.crash();
         let bytes = bytes_of(&storage, "a");
-        assert_eq!(
-            bytes,
-            [block(1), block(2), block(3)].concat(),
-            "seed {seed}"
-        );
+        assert_eq!(bytes, [block(1), block(2), block(3)].concat(), "seed {seed}");
     }
 }
 
@@ -171,10 +167,7 @@ fn names_are_durable_after_a_directory_sync_only() {
         storage.crash();
         let names = storage.list().unwrap();
         // A rename is kept or lost as a whole.
-        assert_ne!(
-            names.contains(&"a".to_owned()),
-            names.contains(&"c".to_owned())
-        );
+        assert_ne!(names.contains(&"a".to_owned()), names.contains(&"c".to_owned()));
         found.insert(names);
 
         let (storage, _file) = with_file(seed, 1);
@@ -208,11 +201,7 @@ fn a_failed_sync_loses_data_that_reads_still_show() {
     for seed in 0..SEEDS {
         let (storage, file) = with_file(seed, 1);
         file.write_at(0, &block(9)).unwrap();
-        storage.plan(Failure {
-            call: Some(Call::Sync),
-            skip: 0,
-            fault: Fault::Io,
-        });
+        storage.plan(Failure { call: Some(Call::Sync), skip: 0, fault: Fault::Io });
         let e = file.sync_data().expect_err("planned");
         assert_eq!(e.raw_os_error(), Some(EIO));
         file.sync_data().expect("nothing is dirty any more");
@@ -232,11 +221,7 @@ fn a_failed_directory_sync_loses_names_that_are_still_listed() {
     for seed in 0..SEEDS {
         let (storage, _file) = with_file(seed, 1);
         storage.create("b").unwrap();
-        storage.plan(Failure {
-            call: Some(Call::SyncDir),
-            skip: 0,
-            fault: Fault::Io,
-        });
+        storage.plan(Failure { call: Some(Call::SyncDir), skip: 0, fault: Fault::Io });
         storage.sync_dir().expect_err("planned");
         assert_eq!(storage.list().unwrap(), ["a", "b"]);
         storage.crash();
@@ -254,11 +239,7 @@ fn a_short_write_leaves_a_prefix() {
     ] {
         for call in [Call::Write, Call::WriteDurable] {
             let (storage, file) = with_file(5, 2);
-            storage.plan(Failure {
-                call: Some(call),
-                skip: 1,
-                fault,
-            });
+            storage.plan(Failure { call: Some(call), skip: 1, fault });
             let write = |fill| match call {
                 Call::Write => file.write_at(0, &[fill; 8192]),
                 _ => file.write_durable_at(0, &[fill; 8192]),
@@ -280,8 +261,7 @@ fn power_fails_in_the_middle_of_the_planned_call() {
         let (storage, file) = with_file(seed, 1);
         storage.crash_after(1);
         file.write_at(4096, &block(2)).unwrap();
-        file.write_durable_at(0, &block(9))
-            .expect_err("the power failed");
+        file.write_durable_at(0, &block(9)).expect_err("the power failed");
         file.sync_data().expect_err("is off");
         storage.list().expect_err("is off");
         storage.restart();
@@ -293,10 +273,7 @@ fn power_fails_in_the_middle_of_the_planned_call() {
             _ => torn += 1,
         }
     }
-    assert!(
-        before > 0 && torn > 0 && after > 0,
-        "{before} {torn} {after}"
-    );
+    assert!(before > 0 && torn > 0 && after > 0, "{before} {torn} {after}");
 }
 
 #[test]
@@ -336,9 +313,7 @@ fn a_full_disk_refuses_only_writes_that_allocate() {
     storage.set_capacity(4 * 4096);
     file.preallocate(4 * 4096).unwrap();
     file.write_durable_at(3 * 4096, &block(4)).unwrap();
-    let e = file
-        .write_durable_at(4 * 4096, &block(5))
-        .expect_err("full");
+    let e = file.write_durable_at(4 * 4096, &block(5)).expect_err("full");
     assert_eq!(e.kind(), io::ErrorKind::StorageFull);
     let other = storage.create("b").unwrap();
     assert!(other.preallocate(1).is_err());

@@ -40,17 +40,9 @@ fn a_crash_leaves_only_contents_that_the_model_allows() {
         model.check(&left, seed);
         choices.insert(left == model.now);
         storage.crash();
-        assert_eq!(
-            bytes_of(&storage, "a"),
-            left,
-            "seed {seed}: nothing is left to lose"
-        );
+        assert_eq!(bytes_of(&storage, "a"), left, "seed {seed}: nothing is left to lose");
     }
-    assert_eq!(
-        choices.len(),
-        2,
-        "some crashes lose something and some nothing"
-    );
+    assert_eq!(choices.len(), 2, "some crashes lose something and some nothing");
 }
 
 /// The contents that one file may have after a crash.
@@ -87,16 +79,12 @@ impl CrashModel {
                 self.wrote(offset, &vec![fill; bytes]);
             }
             4 => {
-                let (offset, bytes) = (
-                    rng.below(4) as usize * 4096,
-                    4096 * (1 + rng.below(2) as usize),
-                );
-                file.write_durable_at(offset as u64, &vec![fill; bytes])
-                    .unwrap();
+                let (offset, bytes) =
+                    (rng.below(4) as usize * 4096, 4096 * (1 + rng.below(2) as usize));
+                file.write_durable_at(offset as u64, &vec![fill; bytes]).unwrap();
                 self.wrote(offset, &vec![fill; bytes]);
                 for sector in offset / 512..(offset + bytes) / 512 {
-                    self.sectors
-                        .insert(sector, BTreeSet::from([self.sector(sector)]));
+                    self.sectors.insert(sector, BTreeSet::from([self.sector(sector)]));
                 }
                 self.len_min = self.len_min.max(offset + bytes);
                 self.unsynced_from = self.unsynced_from.max(offset + bytes);
@@ -134,8 +122,7 @@ impl CrashModel {
     fn synced(&mut self) {
         self.sectors.clear();
         for sector in 0..self.now.len().div_ceil(512) {
-            self.sectors
-                .insert(sector, BTreeSet::from([self.sector(sector)]));
+            self.sectors.insert(sector, BTreeSet::from([self.sector(sector)]));
         }
         self.len_min = self.now.len();
         self.len_max = self.now.len();
@@ -153,10 +140,7 @@ impl CrashModel {
 
     fn check(&self, left: &[u8], seed: u64) {
         let len = left.len();
-        assert!(
-            self.len_min <= len && len <= self.len_max,
-            "seed {seed}: {len} bytes"
-        );
+        assert!(self.len_min <= len && len <= self.len_max, "seed {seed}: {len} bytes");
         for (number, sector) in left.chunks(512).enumerate() {
             if number * 512 >= self.unsynced_from {
                 continue;
@@ -164,9 +148,7 @@ impl CrashModel {
             let allowed = self.sectors.get(&number);
             let is_allowed = match allowed {
                 // A changed length can truncate the last sector.
-                Some(allowed) => allowed
-                    .iter()
-                    .any(|content| content[..sector.len()] == *sector),
+                Some(allowed) => allowed.iter().any(|content| content[..sector.len()] == *sector),
                 None => sector.iter().all(|&b| b == 0),
             };
             assert!(is_allowed, "seed {seed}, sector {number}");
@@ -181,35 +163,13 @@ enum Step {
     Remove(String),
     List,
     SyncDir,
-    Write {
-        name: String,
-        offset: u64,
-        data: Vec<u8>,
-    },
-    WriteDurable {
-        name: String,
-        offset: u64,
-        data: Vec<u8>,
-    },
-    Preallocate {
-        name: String,
-        bytes: u64,
-    },
-    SetLen {
-        name: String,
-        bytes: u64,
-    },
+    Write { name: String, offset: u64, data: Vec<u8> },
+    WriteDurable { name: String, offset: u64, data: Vec<u8> },
+    Preallocate { name: String, bytes: u64 },
+    SetLen { name: String, bytes: u64 },
     Sync(String),
-    Read {
-        name: String,
-        offset: u64,
-        bytes: usize,
-    },
-    ReadUncached {
-        name: String,
-        offset: u64,
-        bytes: usize,
-    },
+    Read { name: String, offset: u64, bytes: usize },
+    ReadUncached { name: String, offset: u64, bytes: usize },
 }
 
 impl std::fmt::Display for Step {
@@ -235,35 +195,17 @@ impl Step {
             3 => Step::Remove(name),
             4 => Step::List,
             5 => Step::SyncDir,
-            6..=8 => Step::Write {
-                name,
-                offset,
-                data: vec![fill; bytes],
-            },
+            6..=8 => Step::Write { name, offset, data: vec![fill; bytes] },
             9 | 10 => Step::WriteDurable {
                 name,
                 offset: offset / 4096 * 4096,
                 data: vec![fill; bytes / 4096 * 4096],
             },
-            11 => Step::Preallocate {
-                name,
-                bytes: offset,
-            },
-            12 => Step::SetLen {
-                name,
-                bytes: offset,
-            },
+            11 => Step::Preallocate { name, bytes: offset },
+            12 => Step::SetLen { name, bytes: offset },
             13 => Step::Sync(name),
-            14 => Step::Read {
-                name,
-                offset,
-                bytes,
-            },
-            _ => Step::ReadUncached {
-                name,
-                offset,
-                bytes,
-            },
+            14 => Step::Read { name, offset, bytes },
+            _ => Step::ReadUncached { name, offset, bytes },
         }
     }
 
@@ -285,21 +227,13 @@ impl Step {
             Step::Preallocate { name, bytes } => storage.open(name)?.preallocate(*bytes)?,
             Step::SetLen { name, bytes } => storage.open(name)?.set_len(*bytes)?,
             Step::Sync(name) => storage.open(name)?.sync_data()?,
-            Step::Read {
-                name,
-                offset,
-                bytes,
-            } => {
+            Step::Read { name, offset, bytes } => {
                 let mut buf = vec![0; *bytes];
                 let read = storage.open_read(name)?.read_at(*offset, &mut buf)?;
                 buf.truncate(read);
                 return Ok(buf);
             }
-            Step::ReadUncached {
-                name,
-                offset,
-                bytes,
-            } => {
+            Step::ReadUncached { name, offset, bytes } => {
                 let mut buf = vec![0; *bytes];
                 let read = storage.open(name)?.read_uncached_at(*offset, &mut buf)?;
                 buf.truncate(read);

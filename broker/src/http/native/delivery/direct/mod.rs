@@ -71,11 +71,7 @@ pub(super) fn batch<'a>(result: Result<&'a Published, &'a Refusal>) -> impl Seri
         Each((0..batch.messages.len()).map(move |index| published(batch, index)))
     };
     let (error, status) = result.err().map(refused).unzip();
-    Batch {
-        error,
-        messages: result.ok().map(each),
-        status,
-    }
+    Batch { error, messages: result.ok().map(each), status }
 }
 
 pub(super) fn batches(results: &[Result<Published, Refusal>]) -> impl Serialize {
@@ -83,9 +79,7 @@ pub(super) fn batches(results: &[Result<Published, Refusal>]) -> impl Serialize 
     struct Batches<B> {
         batches: B,
     }
-    Batches {
-        batches: Each(results.iter().map(|result| batch(result.as_ref()))),
-    }
+    Batches { batches: Each(results.iter().map(|result| batch(result.as_ref()))) }
 }
 
 /// Returns about how large the response with these messages is.
@@ -237,11 +231,7 @@ impl<'a> TakenMessage<'a> {
         let headers = headers.filter(|(name, _)| *name != SEND_ID_HEADER);
         let headers = headers.map(|(name, bytes)| {
             let (value, value_base64) = text_or_base64(bytes, |_| true);
-            Header {
-                name,
-                value,
-                value_base64,
-            }
+            Header { name, value, value_base64 }
         });
         let mut names = SmallVec::<[_; 8]>::from_iter(headers.clone().map(|it| it.name));
         names.sort_unstable();

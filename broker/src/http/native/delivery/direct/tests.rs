@@ -159,14 +159,8 @@ fn takes_have_their_documented_text() {
     for one in [&none, &unusual_messages()] {
         assert_same(&taken(one), &documented_taken(one));
     }
-    let target = Target {
-        topic: "tasks".to_owned(),
-        subscription: "run".to_owned(),
-    };
-    let all = [
-        (target.clone(), Ok(unusual_messages())),
-        (target, Err(error())),
-    ];
+    let target = Target { topic: "tasks".to_owned(), subscription: "run".to_owned() };
+    let all = [(target.clone(), Ok(unusual_messages())), (target, Err(error()))];
     for is_unregistered in [false, true] {
         let subscriptions = all.iter().map(|(target, taken)| {
             let refusal = taken.as_ref().err().cloned().map(Refusal::from);
@@ -183,10 +177,7 @@ fn takes_have_their_documented_text() {
             results: results(),
             unregistered: is_unregistered.then_some(true),
         };
-        assert_same(
-            &worker_taken(&all, &results(), is_unregistered),
-            &documented,
-        );
+        assert_same(&worker_taken(&all, &results(), is_unregistered), &documented);
     }
 }
 
@@ -202,21 +193,14 @@ fn a_follow_up_that_is_also_a_part_has_its_documented_text() {
 
 #[test]
 fn settlements_have_their_documented_text() {
-    let documented = Settled {
-        settled: 3,
-        failed: 2,
-        results: results(),
-    };
+    let documented = Settled { settled: 3, failed: 2, results: results() };
     assert_same(&settled(&results()), &documented);
 }
 
 #[test]
 fn publishes_have_their_documented_text() {
     let (outcomes, at) = ([(8, false), (2, true)], Timestamp(1_700_000_000_000_001));
-    let stored = outcomes.map(|(offset, is_repeat)| Stored {
-        offset: Offset(offset),
-        is_repeat,
-    });
+    let stored = outcomes.map(|(offset, is_repeat)| Stored { offset: Offset(offset), is_repeat });
     let durable = Published::new(stored.into(), at, vec![message_id(8), message_id(2)]);
     let messages = || {
         Vec::from(outcomes.map(|(offset, duplicate)| internal::Published {
@@ -229,23 +213,16 @@ fn publishes_have_their_documented_text() {
         }))
     };
     assert_same(&published(&durable, 1), &messages()[1]);
-    let documented = internal::PublishedBatch {
-        messages: messages(),
-    };
+    let documented = internal::PublishedBatch { messages: messages() };
     assert_same(&batch(Ok(&durable)), &documented);
 
     let refusal = Refusal::from(error());
-    let succeeded = BatchResult {
-        messages: Some(messages()),
-        ..BatchResult::default()
-    };
+    let succeeded = BatchResult { messages: Some(messages()), ..BatchResult::default() };
     let failed = BatchResult {
         messages: None,
         status: Some(refusal.status.as_u16()),
         error: Some(error().into()),
     };
-    let documented = BatchResults {
-        batches: vec![succeeded, failed],
-    };
+    let documented = BatchResults { batches: vec![succeeded, failed] };
     assert_same(&batches(&[Ok(durable), Err(refusal)]), &documented);
 }

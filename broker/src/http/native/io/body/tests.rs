@@ -16,16 +16,8 @@ const MODES: [Verbatim; 8] = [
     Verbatim::ResultAndOutputs,
     Verbatim::Group,
 ];
-const NAMES: &[&str] = &[
-    "payload",
-    "result",
-    "progress",
-    "value",
-    "reason",
-    r"p\u0061yload",
-    "é",
-    "",
-];
+const NAMES: &[&str] =
+    &["payload", "result", "progress", "value", "reason", r"p\u0061yload", "é", ""];
 const SCALARS: &[&str] = &[
     "null",
     "true",
@@ -44,31 +36,20 @@ const SCALARS: &[&str] = &[
 ];
 
 fn texts() -> impl Strategy<Value = String> {
-    select(SCALARS)
-        .prop_map(str::to_owned)
-        .prop_recursive(5, 48, 3, |inner| {
-            let field = (
-                select(NAMES),
-                select(&["", " ", "\r\n\t"][..]),
-                inner.clone(),
-            );
-            let field = field
-                .prop_map(|(name, gap, value)| format!("{gap}\"{name}\"{gap}:{gap}{value}{gap}"));
-            prop_oneof![
-                vec(inner, 0..4).prop_map(|items| format!("[{}]", items.join(", "))),
-                vec(field, 0..4).prop_map(|fields| format!("{{{}}}", fields.join(","))),
-            ]
-        })
+    select(SCALARS).prop_map(str::to_owned).prop_recursive(5, 48, 3, |inner| {
+        let field = (select(NAMES), select(&["", " ", "\r\n\t"][..]), inner.clone());
+        let field =
+            field.prop_map(|(name, gap, value)| format!("{gap}\"{name}\"{gap}:{gap}{value}{gap}"));
+        prop_oneof![
+            vec(inner, 0..4).prop_map(|items| format!("[{}]", items.join(", "))),
+            vec(field, 0..4).prop_map(|fields| format!("{{{}}}", fields.join(","))),
+        ]
+    })
 }
 
 fn in_place(text: &[u8], verbatim: Verbatim) -> Option<Value> {
     let parsed = parse_in_place(text.to_vec(), verbatim);
-    assert!(
-        parsed
-            .as_ref()
-            .err()
-            .is_none_or(|returned| returned == text)
-    );
+    assert!(parsed.as_ref().err().is_none_or(|returned| returned == text));
     parsed.ok().map(Unread::into_value)
 }
 
@@ -157,10 +138,7 @@ fn one_pass_has_the_same_limits_as_the_steps() {
         for text in [deep, wide] {
             let parsed = in_place(text.as_bytes(), Verbatim::Nothing);
             assert_eq!(parsed.is_some(), excess == 0);
-            assert_eq!(
-                parsed,
-                parse_in_steps(text.as_bytes(), Verbatim::Nothing).ok()
-            );
+            assert_eq!(parsed, parse_in_steps(text.as_bytes(), Verbatim::Nothing).ok());
         }
     }
 }

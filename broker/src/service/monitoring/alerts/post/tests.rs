@@ -6,12 +6,7 @@ use crate::health::Trouble;
 use crate::health::problems::{Code, Errors, Problem, Subject};
 use crate::service::monitoring::alerts::alert::Check;
 
-const ALL: [Format; 4] = [
-    Format::Slack,
-    Format::Discord,
-    Format::Mattermost,
-    Format::Json,
-];
+const ALL: [Format; 4] = [Format::Slack, Format::Discord, Format::Mattermost, Format::Json];
 
 fn sender() -> Sender {
     Sender {

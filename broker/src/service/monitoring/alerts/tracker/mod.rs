@@ -97,10 +97,7 @@ enum Phase {
 impl Tracker {
     /// Creates a tracker that owes the receiver the end of these alerts.
     pub fn new(delay: Duration, open: Vec<OpenAlert>) -> Self {
-        let mut tracker = Self {
-            delay,
-            entries: BTreeMap::new(),
-        };
+        let mut tracker = Self { delay, entries: BTreeMap::new() };
         tracker.inherit(open);
         tracker
     }
@@ -109,8 +106,7 @@ impl Tracker {
     pub fn follow(&mut self, mut of_leader: Vec<OpenAlert>) {
         // The leader cannot know of a problem that came and went unannounced while this broker led.
         let is_only_here = |entry: &Entry| entry.phase == Phase::Ended && !entry.is_announced;
-        self.entries
-            .retain(|key, entry| key.is_own || is_only_here(entry));
+        self.entries.retain(|key, entry| key.is_own || is_only_here(entry));
         of_leader.retain(|open| !open.key.is_own);
         self.inherit(of_leader);
     }
@@ -312,8 +308,7 @@ impl Entry {
     }
 
     fn has_grown(&self) -> bool {
-        self.posted_size
-            .is_some_and(|size| self.alert.size / GROWTH >= size)
+        self.posted_size.is_some_and(|size| self.alert.size / GROWTH >= size)
     }
 
     fn has_ended(&self) -> bool {

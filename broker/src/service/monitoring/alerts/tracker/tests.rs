@@ -6,19 +6,12 @@ const DELAY: Duration = Duration::from_secs(30);
 const STEP: Duration = Duration::from_secs(10);
 
 fn alert(code: &str) -> Alert {
-    Alert::of_key(AlertKey {
-        code: code.to_owned(),
-        ..AlertKey::default()
-    })
+    Alert::of_key(AlertKey { code: code.to_owned(), ..AlertKey::default() })
 }
 
 fn update(tracker: &mut Tracker, alerts: Vec<Alert>, is_complete: bool) -> u64 {
-    let check = Check {
-        alerts,
-        is_complete,
-        cut_codes: vec!["cut".to_owned()],
-        undecided: Vec::new(),
-    };
+    let check =
+        Check { alerts, is_complete, cut_codes: vec!["cut".to_owned()], undecided: Vec::new() };
     tracker.update(check, STEP, Timestamp(0))
 }
 
@@ -75,10 +68,7 @@ fn a_problem_that_cannot_be_seen_has_not_ended() {
     let mut tracker = tracker();
     let posted = posts(&mut tracker, "a", &format!("xxx{}", "?".repeat(500)));
     assert_eq!(posted.replace('-', ""), "B");
-    assert_eq!(
-        posts(&mut tracker, "a", &".".repeat(20)).find('E'),
-        Some(17)
-    );
+    assert_eq!(posts(&mut tracker, "a", &".".repeat(20)).find('E'), Some(17));
 }
 
 #[test]
@@ -119,10 +109,7 @@ fn a_successor_repeats_a_problem_that_lasts_and_ends_one_that_is_gone() {
 
 #[test]
 fn each_remedy_of_findings_with_one_key_is_posted_once() {
-    let with = |remedy: &str| Alert {
-        remedy: remedy.to_owned(),
-        ..alert("unclaimed")
-    };
+    let with = |remedy: &str| Alert { remedy: remedy.to_owned(), ..alert("unclaimed") };
     let (mut tracker, mut posted) = (tracker(), Vec::new());
     for _ in 0..20 {
         update(&mut tracker, vec![with("a"), with("b")], true);
@@ -153,10 +140,7 @@ fn run(tracker: &mut Tracker, checks: usize, alerts: &[Alert]) -> Vec<String> {
 }
 
 fn consequence(code: &str, cause: &str) -> Alert {
-    Alert {
-        cause: Some(alert(cause).key),
-        ..alert(code)
-    }
+    Alert { cause: Some(alert(cause).key), ..alert(code) }
 }
 
 #[test]

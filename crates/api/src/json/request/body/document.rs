@@ -243,13 +243,7 @@ impl<'a> Parser<'a> {
         if memmem::find(body, b"\\u").is_some() && replace_broken_characters(body) != text {
             return None;
         }
-        let mut parser = Self {
-            text,
-            at: 0,
-            syntax,
-            values: 0,
-            nodes: Nodes::new(),
-        };
+        let mut parser = Self { text, at: 0, syntax, values: 0, nodes: Nodes::new() };
         parser.value(0)?;
         parser.peek().is_none().then_some(parser.nodes)
     }

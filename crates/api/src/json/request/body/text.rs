@@ -97,17 +97,9 @@ fn value_length(text: &[u8]) -> Option<usize> {
 pub fn replace_broken_characters(text: &[u8]) -> Cow<'_, str> {
     let mut text = String::from_utf8_lossy(text);
     let mut at = 0;
-    while let Some(found) = text
-        .as_bytes()
-        .iter()
-        .skip(at)
-        .position(|byte| *byte == b'\\')
-    {
+    while let Some(found) = text.as_bytes().iter().skip(at).position(|byte| *byte == b'\\') {
         at += found;
-        at += match (
-            escaped_unit(text.as_bytes(), at),
-            escaped_unit(text.as_bytes(), at + 6),
-        ) {
+        at += match (escaped_unit(text.as_bytes(), at), escaped_unit(text.as_bytes(), at + 6)) {
             (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => 12,
             (Some(0xd800..0xe000), _) => {
                 text.to_mut().replace_range(at..at + 6, "\\ufffd");
@@ -154,11 +146,8 @@ mod tests {
 
     #[test]
     fn only_broken_characters_are_replaced() {
-        let text = [
-            br#""\ud83d\ude00 \ud83d \ude00\ud83d\ud83d\ude00 \\ud83d "#,
-            &b"\xc3\""[..],
-        ]
-        .concat();
+        let text =
+            [br#""\ud83d\ude00 \ud83d \ude00\ud83d\ud83d\ude00 \\ud83d "#, &b"\xc3\""[..]].concat();
         let parsed: String = serde_json::from_str(&replace_broken_characters(&text)).unwrap();
         assert_eq!(parsed, "😀 \u{fffd} \u{fffd}\u{fffd}😀 \\ud83d \u{fffd}");
         assert_eq!(replace_broken_characters("\\é\\".as_bytes()), "\\é\\");

@@ -121,10 +121,7 @@ impl ExactSizeIterator for UnreadItems {}
 
 impl From<Map<String, Value>> for UnreadFields {
     fn from(trees: Map<String, Value>) -> Self {
-        Self {
-            trees,
-            ..Self::default()
-        }
+        Self { trees, ..Self::default() }
     }
 }
 
@@ -133,8 +130,7 @@ impl UnreadFields {
         let Some(part) = self.find(name) else {
             return self.trees.remove(name).map(Unread::Tree);
         };
-        self.left
-            .retain(|field| part.name_of(*field) != name.as_bytes());
+        self.left.retain(|field| part.name_of(*field) != name.as_bytes());
         Some(Unread::Part(part))
     }
 
@@ -152,11 +148,7 @@ impl UnreadFields {
     pub(crate) fn is_text(&self, name: &str, test: impl FnOnce(&str) -> bool) -> bool {
         match self.find(name) {
             Some(part) => part.as_str().is_some_and(test),
-            None => self
-                .trees
-                .get(name)
-                .and_then(Value::as_str)
-                .is_some_and(test),
+            None => self.trees.get(name).and_then(Value::as_str).is_some_and(test),
         }
     }
 
@@ -170,10 +162,7 @@ impl UnreadFields {
     /// Returns the names in UTF-8, in any order.
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
         let object = self.object.as_ref();
-        let of_parts = self
-            .left
-            .iter()
-            .filter_map(move |field| Some(object?.name_of(*field)));
+        let of_parts = self.left.iter().filter_map(move |field| Some(object?.name_of(*field)));
         of_parts.chain(self.trees.keys().map(String::as_bytes))
     }
 

@@ -16,17 +16,10 @@ const MESSAGE_ACTIONS: &[EditAction] = &[
     EditAction::DeadLetter,
     EditAction::RunAgain,
 ];
-pub(super) const MESSAGE_JOB_ACTIONS: &[EditAction] = &[
-    EditAction::Cancel,
-    EditAction::Reschedule,
-    EditAction::RunNow,
-    EditAction::DeadLetter,
-];
-pub(super) const DEAD_LETTER_ACTIONS: &[EditAction] = &[
-    EditAction::Redrive,
-    EditAction::RedriveToTopic,
-    EditAction::Purge,
-];
+pub(super) const MESSAGE_JOB_ACTIONS: &[EditAction] =
+    &[EditAction::Cancel, EditAction::Reschedule, EditAction::RunNow, EditAction::DeadLetter];
+pub(super) const DEAD_LETTER_ACTIONS: &[EditAction] =
+    &[EditAction::Redrive, EditAction::RedriveToTopic, EditAction::Purge];
 
 request! {
     /// The conditions that messages must meet.

@@ -57,9 +57,9 @@ impl CoalesceOptions {
         }
         match self.debounce_max_ms {
             None => Ok(message.with_debounce(ms(quiet_ms))),
-            Some(max_ms) if (quiet_ms..=DEBOUNCE_MS_MAX).contains(&max_ms) => Ok(message
-                .with_debounce(ms(quiet_ms))
-                .with_debounce_max(ms(max_ms))),
+            Some(max_ms) if (quiet_ms..=DEBOUNCE_MS_MAX).contains(&max_ms) => {
+                Ok(message.with_debounce(ms(quiet_ms)).with_debounce_max(ms(max_ms)))
+            }
             Some(_) => Err(("debounce_max", "must be from the debounce time to 30d")),
         }
     }

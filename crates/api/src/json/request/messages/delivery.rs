@@ -144,10 +144,6 @@ impl Request for Settlement {
                 ));
             }
         };
-        Ok(Self {
-            receipt,
-            consumer,
-            outcome,
-        })
+        Ok(Self { receipt, consumer, outcome })
     }
 }

@@ -39,8 +39,7 @@ impl Kind for Overrides {
             fields.respell(setting.name, |it| it.is_null().then(|| NONE.into()));
             fields.read(setting.name, |value| {
                 let text = with_text(&value, str::parse::<String>);
-                text.and_then(|text| setting.give(&mut rules, &text))
-                    .map_err(not_valid)
+                text.and_then(|text| setting.give(&mut rules, &text)).map_err(not_valid)
             })?;
         }
         Ok(rules)

@@ -30,12 +30,7 @@ pub struct Changes {
 impl Changes {
     /// Returns the state in which `first` has always been the rule.
     pub fn none(first: Bucket) -> Self {
-        Self {
-            first,
-            last_at: Timestamp(0),
-            count: FIRST_COUNT,
-            unused_mark: 0,
-        }
+        Self { first, last_at: Timestamp(0), count: FIRST_COUNT, unused_mark: 0 }
     }
 
     /// Returns the state after `rule` has been replaced at `now`.
@@ -58,9 +53,7 @@ impl Changes {
     pub fn full_at_ns(self, rule: Bucket, mark: u128) -> u64 {
         let full = mark.max(self.unused_mark) + u128::from(rule.burst()) * TOKEN;
         let missing = full.saturating_sub(self.count);
-        let wait_ns = missing
-            .saturating_mul(rule.token_ns().into())
-            .div_ceil(TOKEN);
+        let wait_ns = missing.saturating_mul(rule.token_ns().into()).div_ceil(TOKEN);
         nanos(self.last_at).saturating_add(wait_ns.try_into().unwrap_or(u64::MAX))
     }
 

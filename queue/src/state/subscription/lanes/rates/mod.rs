@@ -51,10 +51,7 @@ pub struct KeyRates {
 #[derive(Copy, Clone, Debug)]
 pub enum Usage {
     /// It was written before there were any `Changes`.
-    Times {
-        leased_at: Timestamp,
-        full_at_ns: u64,
-    },
+    Times { leased_at: Timestamp, full_at_ns: u64 },
     /// The two halves of its mark. A `u128` would make every row larger by its alignment.
     Mark(u64, u64),
 }
@@ -256,10 +253,7 @@ impl KeyRates {
         );
         let mut expiring = Vec::from_iter(self.expiries.keys(..).map(|(_, key)| KeyHash(key)));
         expiring.sort_unstable();
-        assert!(
-            self.buckets.keys(..).eq(expiring),
-            "each bucket has one expiry"
-        );
+        assert!(self.buckets.keys(..).eq(expiring), "each bucket has one expiry");
         assert!(self.outdated_from.len() <= 1 && self.changes.len() <= 1);
     }
 
@@ -302,10 +296,7 @@ impl KeyRates {
     fn written(&self, rule: Bucket, full_at_ns: u64, now: Timestamp) -> Usage {
         let Some(changes) = self.changes() else {
             let leased_at = now;
-            return Usage::Times {
-                leased_at,
-                full_at_ns,
-            };
+            return Usage::Times { leased_at, full_at_ns };
         };
         let (high, low) = split(changes.mark(rule, full_at_ns));
         Usage::Mark(high, low)
@@ -317,10 +308,7 @@ impl Usage {
     /// another rule, and the debt of a slow rate must not hold up a faster one.
     fn full_at_ns(self, rule: Bucket) -> u64 {
         match self {
-            Self::Times {
-                leased_at,
-                full_at_ns,
-            } => full_at_ns.min(rule.empty_at(leased_at)),
+            Self::Times { leased_at, full_at_ns } => full_at_ns.min(rule.empty_at(leased_at)),
             Self::Mark(..) => 0,
         }
     }
@@ -335,10 +323,7 @@ impl Row for Usage {
 
     fn encode(&self, out: &mut Vec<u8>) {
         match *self {
-            Self::Times {
-                leased_at,
-                full_at_ns,
-            } => {
+            Self::Times { leased_at, full_at_ns } => {
                 out.fixed(leased_at.0);
                 out.number(full_at_ns.wrapping_sub(leased_at.0.wrapping_mul(1_000)));
             }
@@ -357,9 +342,6 @@ impl Row for Usage {
         };
         let debt_ns: u64 = input.number()?;
         let full_at_ns = debt_ns.wrapping_add(leased_at.0.wrapping_mul(1_000));
-        Some(Self::Times {
-            leased_at,
-            full_at_ns,
-        })
+        Some(Self::Times { leased_at, full_at_ns })
     }
 }

@@ -278,26 +278,17 @@ impl Breaker {
             }
         };
         let since = pending.map_or(now, |it| it.since);
-        *mark = Some(Mark {
-            at: now,
-            since,
-            standing,
-            strikes,
-        });
+        *mark = Some(Mark { at: now, since, standing, strikes });
         match (self.charge(is_free, rules, now), class) {
             (Charge::Free { .. }, FailureClass::Suspicious(attempt))
                 if standing == Standing::Excused =>
             {
-                Charge::Free {
-                    wait_ms: self.excused_wait_ms(offset, since, attempt, rules, now),
-                }
+                Charge::Free { wait_ms: self.excused_wait_ms(offset, since, attempt, rules, now) }
             }
             (Charge::Free { .. }, FailureClass::Suspicious(attempt))
                 if attempt.retrying >= CROWD =>
             {
-                Charge::Free {
-                    wait_ms: LAST_CHANCE_WAIT_MS,
-                }
+                Charge::Free { wait_ms: LAST_CHANCE_WAIT_MS }
             }
             (charge, _) => charge,
         }
@@ -394,8 +385,7 @@ impl Breaker {
 
     /// Returns whether a job with this mark has not failed since the last success.
     pub fn is_new_to_streak(&self, mark: Option<Mark>) -> bool {
-        mark.zip(self.streak)
-            .is_none_or(|(mark, streak)| mark.at < streak.since)
+        mark.zip(self.streak).is_none_or(|(mark, streak)| mark.at < streak.since)
     }
 
     /// Returns `None` if jobs of this kind are not held, and otherwise whether one may go as a probe.
@@ -474,17 +464,11 @@ impl Breaker {
             _ => return Charge::Attempt,
         };
         let wait_ms = wait_ms.max(attempt.spacing_ms(attempt.failing, SLOW_RUNNING, now));
-        Charge::Free {
-            wait_ms: wait_ms.clamp(EXCUSED_WAIT_MS, MEMORY_MS),
-        }
+        Charge::Free { wait_ms: wait_ms.clamp(EXCUSED_WAIT_MS, MEMORY_MS) }
     }
 
     fn count(&mut self, all: u32, suspicious: u32, now: Timestamp) -> Streak {
-        let streak = self.streak.get_or_insert(Streak {
-            since: now,
-            suspicious: 0,
-            all: 0,
-        });
+        let streak = self.streak.get_or_insert(Streak { since: now, suspicious: 0, all: 0 });
         streak.all = streak.all.saturating_add(all);
         streak.suspicious = streak.suspicious.saturating_add(suspicious);
         *streak
@@ -560,9 +544,7 @@ impl Breaker {
     fn charge(&self, is_free: bool, rules: BreakerRules, now: Timestamp) -> Charge {
         let is_overlong = |outage: TaskOutage| now >= outage.since.plus_ms(rules.max_ms);
         match is_free && !self.outage.is_some_and(is_overlong) {
-            true => Charge::Free {
-                wait_ms: EXCUSED_WAIT_MS,
-            },
+            true => Charge::Free { wait_ms: EXCUSED_WAIT_MS },
             false => Charge::Attempt,
         }
     }
@@ -581,12 +563,7 @@ impl Row for Mark {
         let since = Timestamp(at.0.checked_sub(input.number()?)?);
         let all = [Standing::Ordinary, Standing::Excused, Standing::Convicted];
         let standing = *all.get(input.number::<usize>()?)?;
-        Some(Self {
-            at,
-            since,
-            standing,
-            strikes: input.number()?,
-        })
+        Some(Self { at, since, standing, strikes: input.number()? })
     }
 }
 

@@ -3,10 +3,7 @@
 use super::*;
 use crate::state::subscription::flow::BREAKER_MS_DEFAULT;
 
-const RULES: BreakerRules = BreakerRules {
-    probe_ms: 5_000,
-    max_ms: BREAKER_MS_DEFAULT,
-};
+const RULES: BreakerRules = BreakerRules { probe_ms: 5_000, max_ms: BREAKER_MS_DEFAULT };
 const JOBS: u64 = 32;
 
 struct Crowd {
@@ -32,8 +29,7 @@ impl Crowd {
     }
 
     fn fail(&mut self, offset: u64, took_ms: u64) -> Charge {
-        self.breaker
-            .note_lease(offset, JobKind::Tried, RULES, self.now);
+        self.breaker.note_lease(offset, JobKind::Tried, RULES, self.now);
         let class = FailureClass::Suspicious(FailedAttempt {
             started_at: self.now,
             is_last: true,
@@ -54,8 +50,7 @@ impl Crowd {
     }
 
     fn lease_untried(&mut self) {
-        self.breaker
-            .note_lease(JOBS, JobKind::Untried, RULES, self.now);
+        self.breaker.note_lease(JOBS, JobKind::Untried, RULES, self.now);
     }
 
     fn wait_after_probe_ms(&mut self, took_ms: u64) -> u64 {

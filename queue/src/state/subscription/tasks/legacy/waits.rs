@@ -34,11 +34,7 @@ impl Breaker {
         rules: BreakerRules,
         now: Timestamp,
     ) -> u64 {
-        let FailedAttempt {
-            started_at,
-            retrying,
-            ..
-        } = attempt;
+        let FailedAttempt { started_at, retrying, .. } = attempt;
         if self.survived.get(now) > 0 {
             // Jobs that a limiter has refused together must return neither together, nor much faster than it admits them.
             let spread_ms = 2 * self.mean_spread_ms(retrying, now);

@@ -44,7 +44,8 @@ impl Connection {
     }
 
     fn send(&mut self, route: &str, body: &str) {
-        let (authorization, length) = (&self.authorization, body.len());
+        let authorization = &self.authorization;
+        let length = body.len();
         self.buffer.clear();
         write!(
             self.buffer,
@@ -153,7 +154,8 @@ fn a_job_costs_the_broker_few_allocations() {
 
     let token = set_up(address);
     let open = || Connection::open(address, Some(&token));
-    let (mut senders, mut worker) = (Vec::from_iter((0..SENDERS).map(|_| open())), open());
+    let mut senders = Vec::from_iter((0..SENDERS).map(|_| open()));
+    let mut worker = open();
     let mut body = String::with_capacity(BUFFER_BYTES);
     let rounds = (0..ROUNDS).map(|round| {
         let before = allocations();

@@ -67,7 +67,8 @@ pub fn file_system(dir: &Path) -> Result<String> {
     let mounts = std::fs::read_to_string("/proc/self/mounts")?;
     let ancestors = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
-        let (point, kind) = (fields.next()?, fields.next()?);
+        let point = fields.next()?;
+        let kind = fields.next()?;
         dir.starts_with(point).then_some((point.len(), kind))
     });
     let kind = ancestors.max_by_key(|&(length, _)| length);

@@ -48,7 +48,8 @@ fn verify(mut rest: &[u8]) -> u64 {
     while !rest.is_empty() {
         let (view, tail) = MessageView::split(rest).expect("it was just encoded");
         view.verify().expect("it was just encoded");
-        (last, rest) = (view.sequence().0, tail);
+        last = view.sequence().0;
+        rest = tail;
     }
     last
 }
@@ -177,7 +178,9 @@ impl Fixture {
             token: 1,
             consumer_name: "c",
         });
-        (fixture.topic, fixture.subscription, fixture.producer) = (topic, subscription, producer);
+        fixture.topic = topic;
+        fixture.subscription = subscription;
+        fixture.producer = producer;
         fixture.report_started(0);
         fixture
     }

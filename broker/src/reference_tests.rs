@@ -25,7 +25,8 @@ fn the_config_reference_lists_every_key_with_its_default() {
     assert_eq!(documented, defaults.keys().collect());
 
     for row in &rows {
-        let (key, default) = (&row[0], &row[1]);
+        let key = &row[0];
+        let default = &row[1];
         let documented = match default.as_str() {
             "unset" => Value::Null,
             _ => values_by_key(&load(key, default).unwrap())[key].clone(),
@@ -40,7 +41,8 @@ fn the_config_reference_lists_every_key_with_its_default() {
 fn the_config_reference_has_the_enforced_ranges() {
     let mut checked = 0;
     for row in rows("config.md", "## Keys", "## Value formats") {
-        let (key, range) = (&row[0], &row[2]);
+        let key = &row[0];
+        let range = &row[2];
         let Some((_, max)) = range.split_once(" to ").filter(|_| !range.starts_with("from")) else {
             continue;
         };
@@ -154,7 +156,8 @@ fn metrics_of_a_busy_broker() -> String {
     samples
         .extend(metrics::of_subscription_counters(subscription, SubscriptionCounters::default()));
     let mut lanes = millpond_protocol::call::LaneCounts::default();
-    (lanes.keys, lanes.priorities) = (Some(1), vec![1]);
+    lanes.keys = Some(1);
+    lanes.priorities = vec![1];
     samples.extend(metrics::of_demand(subscription, 1));
     samples.push(metrics::of_problem(subscription, "paused"));
     samples.push(metrics::of_topic_problem(&Default::default()));

@@ -41,7 +41,8 @@ fn a_single_broker_loses_only_what_the_preview_lists() {
     let record = named_record(&crashed.err).unwrap();
     assert_eq!(record["kind"], "Publish");
     assert_eq!(record["topic"], "notes");
-    let (position, time) = (text(&record["position"]), text(&record["time"]));
+    let position = text(&record["position"]);
+    let time = text(&record["time"]);
     let init = "cluster init --advertise 127.0.0.1:1 --peer-advertise 127.0.0.1:2";
     let advice = format!("`millpond log salvage DIR --cut-at {position} --dry-run`");
     let named = format!("record {position} (Publish, topic notes, {time})");
@@ -188,7 +189,8 @@ fn the_earlier_records_of_the_same_entry_stay_and_an_interrupted_cut_is_repeated
 
 #[test]
 fn a_cut_finishes_a_restore_that_has_crashed() {
-    let (mut original, mut copy) = (Member::new(), Member::new());
+    let mut original = Member::new();
+    let mut copy = Member::new();
     original.launch(original.serve_alone()).unwrap();
     note(&original.server(), 1, "kept");
     note(&original.server(), 2, POISON);
@@ -216,7 +218,8 @@ fn a_member_that_crashes_while_hashing_its_state_serves_without_the_comparison()
     };
     member.spawn(serve(&member));
     member.wait_for_exit();
-    let (log, setting) = (member.log(), "cluster.compare_state = false");
+    let log = member.log();
+    let setting = "cluster.compare_state = false";
     assert_eq!(named_record(&log).unwrap()["kind"], "Digest");
     assert!(log.contains(setting) && !log.contains("--cut-at"), "{log}");
 
@@ -311,7 +314,8 @@ fn append_bad_entry(data: &Path) -> u64 {
     let mut group = log.new_group();
     for (name, stamp) in [("before", now), ("bad", now - 1), ("after", now + 1)] {
         let config = TopicConfig::default();
-        let (record, mut bytes) = (Record::TopicCreate { name, config }, Vec::new());
+        let record = Record::TopicCreate { name, config };
+        let mut bytes = Vec::new();
         record.encode(&mut bytes);
         group.push(stamp, record.kind(), &[&bytes]);
     }

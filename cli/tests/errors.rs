@@ -92,7 +92,8 @@ fn a_token_file_from_windows_works_and_overrides_the_variable() {
 
 #[test]
 fn the_system_roots_are_trusted_on_request_or_without_any_other_ca() {
-    let (broker, stranger) = (Broker::fresh(), Broker::fresh());
+    let broker = Broker::fresh();
+    let stranger = Broker::fresh();
     let status = |roots_of: &Broker, options: &[&str]| {
         let mut command = millpond();
         command.args(["status", "--server", &broker.listen]).args(options);
@@ -178,7 +179,8 @@ fn a_partial_send_is_reported_even_if_standard_output_is_closed() {
 
 #[test]
 fn a_broker_with_another_certificate_is_not_trusted() {
-    let (broker, other) = (Broker::fresh(), Broker::fresh());
+    let broker = Broker::fresh();
+    let other = Broker::fresh();
     let mut command = broker.command("status");
     command.arg("--ca").arg(other.data.join("tls/ca.pem"));
     let run = run(command);

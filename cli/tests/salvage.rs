@@ -88,8 +88,11 @@ fn inspect(dir: TempDir) -> Golden {
     let covered = report["snapshot_index"].as_u64().unwrap();
     let mut command = millpond();
     command.args(["log", "dump", "--output", "json"]).arg(&data);
-    let (mut file, mut position, mut last) = (String::new(), 0, 0);
-    let (mut messages, mut segments) = (Vec::new(), BTreeMap::new());
+    let mut file = String::new();
+    let mut position = 0;
+    let mut last = 0;
+    let mut messages = Vec::new();
+    let mut segments = BTreeMap::new();
     for line in run(command).json_lines() {
         match line["type"].as_str().unwrap() {
             "segment" => file = text(&line["file"]),
@@ -272,7 +275,8 @@ impl Damaged {
 
 /// Returns the readable messages by offset, and the offsets that are reported as corrupt.
 fn everything(broker: &Broker) -> (BTreeMap<u64, String>, Vec<u64>) {
-    let (mut there, mut damaged) = (BTreeMap::new(), Vec::new());
+    let mut there = BTreeMap::new();
+    let mut damaged = Vec::new();
     let run = broker.good(&format!("peek orders --count {PRINTED_MAX} --output json"));
     let mut next = 0;
     for message in run.json_lines() {
@@ -303,11 +307,13 @@ fn peek_from(broker: &Broker, mut from: Offset) -> Vec<PeekedMessage> {
     runtime.enable_all().build().unwrap().block_on(async {
         let builder = Client::builder().ca_file(broker.data.join("tls/ca.pem"));
         let client = builder.connect(&broker.listen).await.unwrap();
-        let (mut messages, mut more) = (Vec::new(), true);
+        let mut messages = Vec::new();
+        let mut more = true;
         while more {
             let page = client.peek("orders", from, PAGE_ROWS_MAX).await.unwrap();
             messages.extend(page.messages);
-            (from, more) = (page.next, page.more);
+            from = page.next;
+            more = page.more;
         }
         client.close().await;
         messages
@@ -462,7 +468,8 @@ fn after_a_crash_verify_admits_the_unchecked_end_and_a_dump_names_the_holes() {
     let items = log("dump --output json", &broker.data).json_lines();
     let entries = Vec::from_iter(items.iter().filter(|item| item["type"] == "entry"));
     let field = |nth: usize, name: &str| entries[nth][name].as_u64().unwrap();
-    let (directory, file) = (broker.data.join("log"), text(&items[0]["file"]));
+    let directory = broker.data.join("log");
+    let file = text(&items[0]["file"]);
     flip(&directory, &file, field(1, "position") + 20);
     cut(&directory, &file, field(3, "position"));
     let expected = [1, 3].map(|nth| (field(nth, "index"), field(nth, "index")));

@@ -48,7 +48,8 @@ fn exit_code_after_closing_output(mut command: Command) -> Option<i32> {
 #[test]
 fn tables_follow_the_terminal_and_give_a_pipe_one_line_per_row() {
     let broker = broker();
-    let (name, payload) = ("billing-".repeat(8) + "x", "p".repeat(150));
+    let name = "billing-".repeat(8) + "x";
+    let payload = "p".repeat(150);
     broker.good(&format!("subscription create orders {name} --max-attempts 1"));
     broker.good(&format!("send orders {payload} two\nlines\x1b[2J"));
     broker.good(&format!("receive orders {name} --count 2 --nack"));

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 fn a_failing_message_is_retried_with_backoff_then_dead_lettered_then_redriven() {
     let broker = Broker::fresh();
     let dir = tempfile::tempdir().unwrap();
-    let (input, tries) = (dir.path().join("input"), dir.path().join("tries"));
+    let input = dir.path().join("input");
+    let tries = dir.path().join("tries");
     fs::write(&input, "good\nbad\nfine\n").unwrap();
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 4 --backoff-initial 100ms --backoff-multiplier 2 --jitter none");

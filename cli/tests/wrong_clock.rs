@@ -15,7 +15,8 @@ const DAY_SECONDS: i64 = 86_400;
 
 #[test]
 fn a_single_broker_goes_back_with_its_due_times_history_keys_and_later_jobs() {
-    let (ahead, mut broker) = (Ahead::new(), Member::new());
+    let ahead = Ahead::new();
+    let mut broker = Member::new();
     broker.launch(broker.serve_alone()).unwrap();
     let server = broker.server();
     prepare(&server);
@@ -51,7 +52,8 @@ fn a_single_broker_goes_back_with_its_due_times_history_keys_and_later_jobs() {
 
 #[test]
 fn a_cluster_goes_back_on_one_member() {
-    let (ahead, mut cluster) = (Ahead::new(), Cluster::start());
+    let ahead = Ahead::new();
+    let mut cluster = Cluster::start();
     prepare(&cluster);
     cluster.wait_until_whole();
     cluster.members.iter_mut().for_each(Member::terminate);

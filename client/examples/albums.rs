@@ -33,7 +33,8 @@ impl Task for Publish {
 }
 
 async fn publish(job: TaskJob<Publish>, _: ()) -> Result<usize, HandlerError> {
-    let (mut parts, mut files) = (job.part_results(None), Vec::new());
+    let mut parts = job.part_results(None);
+    let mut files = Vec::new();
     while let Some(part) = parts.next().await {
         let part = part?;
         if part.is::<Resize>() {
@@ -56,7 +57,8 @@ impl Task for Scan {
 
 async fn scan(job: TaskJob<Scan>, _: ()) -> Result<(), HandlerError> {
     let page = job.args.page;
-    let (photos, is_last) = (page * 10..=page * 10 + 10, page == 2);
+    let photos = page * 10..=page * 10 + 10;
+    let is_last = page == 2;
     for photo in photos {
         let part = NewJob::new(&Resize { photo });
         job.send_on_ack(part.join().part_key(photo.to_string()))?;

@@ -37,7 +37,8 @@ async fn import(client: &Client, id: &str, text: &str) -> Result<(), Error> {
     let producer = client.producer("orders").id(id).open().await?;
     let stored = producer.last_sequence().0;
     for (number, line) in (1..).zip(text.lines()).skip(stored as usize) {
-        let (message, sequence) = (Message::new(line.to_owned()), Sequence(number));
+        let message = Message::new(line.to_owned());
+        let sequence = Sequence(number);
         drop(producer.enqueue_with_sequence(message, sequence).await?);
     }
     producer.flush().await

@@ -97,13 +97,16 @@ struct Row {
 impl Outbox {
     /// `SELECT id, key, payload FROM outbox ORDER BY id LIMIT 500`
     async fn rows(&self) -> anyhow::Result<Vec<(Row, Vec<u8>)>> {
-        let (mut files, mut committed) = (fs::read_dir(&self.directory).await?, Vec::new());
+        let mut files = fs::read_dir(&self.directory).await?;
+        let mut committed = Vec::new();
         while let Some(file) = files.next_entry().await? {
             let name = file.file_name().to_string_lossy().into_owned();
             if !name.ends_with(".new") {
                 let parts = name.split_once('-');
                 let (id, key) = parts.with_context(|| format!("row {name} has no key"))?;
-                let (id, key, file) = (id.parse()?, key.to_owned(), file.path());
+                let id = id.parse()?;
+                let key = key.to_owned();
+                let file = file.path();
                 committed.push(Row { id, key, file });
             }
         }

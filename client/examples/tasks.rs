@@ -143,7 +143,8 @@ pub async fn a_charge_sends_a_receipt() -> anyhow::Result<()> {
 
 pub async fn a_charge_outlasts_an_outage() -> anyhow::Result<()> {
     let broker = EmbeddedBroker::start_with_manual_clock().await?;
-    let (client, bank) = (broker.client().await?, Bank::default());
+    let client = broker.client().await?;
+    let bank = Bank::default();
     let tasks = tasks(bank.clone());
     let job = client.send(&Charge { order: 7 }).await?;
 

@@ -66,7 +66,8 @@ async fn resume_from_an_offset(client: &Client) -> Result<()> {
             .open_stream()
             .await?;
         let message = audit.next().await.context("the stream has ended")??;
-        let (order, offset) = (message.json::<u64>()?, message.offset());
+        let order = message.json::<u64>()?;
+        let offset = message.offset();
         eprintln!("   a reader starts with order {order}, at offset {offset}");
         ensure!(order == expected);
         audit.commit(message.next_offset()).await?;
@@ -102,7 +103,8 @@ async fn redrive(client: &Client, billing: &mut Subscription) -> Result<()> {
     eprintln!("   the topic {} has {} order", dead.dead_letter, dead.dead);
     ensure!(dead.dead == 1);
 
-    let (all, target) = (DeadFilter::default(), RedriveTarget::Subscription);
+    let all = DeadFilter::default();
+    let target = RedriveTarget::Subscription;
     let started = client.redrive("orders", "billing", all, None, target);
     started.await?;
     let order = next(billing).await?;

@@ -56,7 +56,8 @@ async fn charge(order: &Order) -> std::io::Result<()> {
 
 /// Prints every dead letter of the subscription, and returns how many there are.
 pub async fn report_dead_letters(client: &Client) -> anyhow::Result<usize> {
-    let (mut from, mut count) = (Offset(0), 0);
+    let mut from = Offset(0);
+    let mut count = 0;
     loop {
         let page = client.dead_letters("orders", "billing", from, 100).await?;
         for dead in page.decoded() {

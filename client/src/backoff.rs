@@ -43,7 +43,8 @@ pub struct RetryLog<E> {
 impl<E> RetryLog<E> {
     /// Creates the log of a series whose failures are normal for a while, as in a failover.
     pub fn after(quiet: Duration) -> Self {
-        let (due_at, last) = (Instant::now() + quiet, None);
+        let due_at = Instant::now() + quiet;
+        let last = None;
         Self { due_at, last }
     }
 
@@ -52,7 +53,8 @@ impl<E> RetryLog<E> {
         let kind = discriminant(error);
         let is_due = Instant::now() >= self.due_at || self.last.is_some_and(|last| last != kind);
         if is_due {
-            (self.due_at, self.last) = (Instant::now() + WARNING_EVERY, Some(kind));
+            self.due_at = Instant::now() + WARNING_EVERY;
+            self.last = Some(kind);
         }
         is_due
     }

@@ -30,7 +30,8 @@ async fn the_hello_carries_the_token_and_the_name() {
 #[tokio::test]
 async fn a_connection_refused_for_lack_of_memory_gives_advice() {
     let broker = FakeBroker::start();
-    let (builder, url) = (broker.client(), broker.url());
+    let builder = broker.client();
+    let url = broker.url();
     let connecting = tokio::spawn(async move { builder.connect(&url).await });
     let (_connection, _, mut control) = broker.hello().await;
     let refusal = WireError::new(ErrorCode::Memory, "close some connections");
@@ -128,7 +129,8 @@ async fn debug_output_has_names_but_not_the_token() {
 #[tokio::test]
 async fn an_unreachable_broker_is_reported_within_the_timeout() {
     let broker = FakeBroker::start();
-    let (builder, url) = (broker.client(), broker.url());
+    let builder = broker.client();
+    let url = broker.url();
     drop(broker.stop().await);
     let limit = Duration::from_millis(200);
     let error = with_timeout(builder.connect_timeout(limit).connect(&url)).await;
@@ -145,7 +147,8 @@ async fn responses_are_matched_to_requests_in_any_order() {
         let client = client.clone();
         tokio::spawn(async move { client.new_token(name).await })
     };
-    let (first, second) = (start_request("a"), start_request("b"));
+    let first = start_request("a");
+    let second = start_request("b");
     let one = connection.request().await;
     let two = connection.request().await;
     for (id, request) in [two, one] {
@@ -304,7 +307,8 @@ async fn closing_the_client_tells_the_broker() {
 #[tokio::test]
 async fn a_call_to_a_broker_of_version_1_fails_without_being_sent() {
     let broker = FakeBroker::start();
-    let (builder, url) = (broker.client(), broker.url());
+    let builder = broker.client();
+    let url = broker.url();
     let (client, mut connection) = tokio::join!(builder.connect(&url), broker.accept());
     let client = client.unwrap();
     let error = client.redrive_jobs(None, None).await.unwrap_err();

@@ -74,7 +74,8 @@ async fn the_broker_is_told_whether_an_ack_is_awaited() {
     let (client, connection) = broker.connected().await;
     let mut consumer = open(&client, &connection, 10).await;
     consumer.deliveries.deliver(1, 0..2).await;
-    let (first, second) = (consumer.next().await, consumer.next().await);
+    let first = consumer.next().await;
+    let second = consumer.next().await;
     let mut is_awaited = async || {
         let frame = consumer.settlements.read(FrameType::Acks).await;
         decode_acks(&frame.body).unwrap().1
@@ -450,7 +451,8 @@ async fn after_a_crash(broker: &FakeBroker) -> (Consumer, Client, [Delivery; 3],
         ..opened(1, SubscriptionMode::Queue)
     };
     let (_, deliveries, settlements) = connection.consumer(&again).await;
-    (consumer.deliveries, consumer.settlements) = (deliveries, settlements);
+    consumer.deliveries = deliveries;
+    consumer.settlements = settlements;
     let begun = settle(&mut consumer.settlements).await;
     assert_eq!((begun.items.len(), begun.items[0].lease), (1, lease(3, 1)));
     settled(&mut consumer.settlements, 1).await;
@@ -827,7 +829,8 @@ async fn a_consumer_survives_any_number_of_streams_that_end_for_lack_of_memory()
     for _ in 0..9 {
         consumer.deliveries.reset(ErrorCode::Memory);
         let (_, deliveries, settlements) = connection.consumer(&again).await;
-        (consumer.deliveries, consumer.settlements) = (deliveries, settlements);
+        consumer.deliveries = deliveries;
+        consumer.settlements = settlements;
     }
     consumer.deliveries.deliver(1, [7]).await;
     assert_eq!(consumer.next().await.offset(), Offset(7));

@@ -54,9 +54,11 @@ async fn every_flush_that_waits_for_a_failed_message_fails() {
 #[tokio::test]
 async fn a_task_learns_of_its_failure_even_if_another_has_flushed_first() {
     let CutOff { producer, _open } = cut_off().await;
-    let (step, mut tasks) = (Arc::new(Barrier::new(21)), JoinSet::new());
+    let step = Arc::new(Barrier::new(21));
+    let mut tasks = JoinSet::new();
     for nth in 0..20 {
-        let (producer, step) = (Arc::clone(&producer), Arc::clone(&step));
+        let producer = Arc::clone(&producer);
+        let step = Arc::clone(&step);
         tasks.spawn(async move {
             enqueue(&producer).await;
             step.wait().await;
@@ -77,8 +79,10 @@ async fn a_task_learns_of_its_failure_even_if_another_has_flushed_first() {
 #[tokio::test]
 async fn a_thread_learns_of_its_failure_even_if_another_has_flushed_first() {
     let CutOff { producer, _open } = cut_off().await;
-    let (step, runtime) = (Arc::new(Barrier::new(2)), Handle::current());
-    let (shared, own_step) = (Arc::clone(&producer), Arc::clone(&step));
+    let step = Arc::new(Barrier::new(2));
+    let runtime = Handle::current();
+    let shared = Arc::clone(&producer);
+    let own_step = Arc::clone(&step);
     let thread = std::thread::spawn(move || {
         runtime.block_on(async {
             enqueue(&shared).await;
@@ -145,9 +149,11 @@ async fn a_flush_on_a_fenced_producer_fails_for_every_task() {
     stream.ack(1, 0, 1, AckKind::Appended).await;
     assert_eq!(with_timeout(producer.flush()).await, Ok(()));
 
-    let (enqueued, mut tasks) = (Arc::new(Barrier::new(6)), JoinSet::new());
+    let enqueued = Arc::new(Barrier::new(6));
+    let mut tasks = JoinSet::new();
     for _ in 0..5 {
-        let (producer, enqueued) = (Arc::clone(&producer), Arc::clone(&enqueued));
+        let producer = Arc::clone(&producer);
+        let enqueued = Arc::clone(&enqueued);
         tasks.spawn(async move {
             enqueue(&producer).await;
             enqueued.wait().await;

@@ -320,7 +320,8 @@ async fn a_blocked_sender_is_not_starved_by_a_task_that_resends_at_once() {
             last
         })
     };
-    let (busy, waiting) = (sending(397), sending(3));
+    let busy = sending(397);
+    let waiting = sending(3);
     for last in 1..=400 {
         stream.publish().await;
         stream.ack(last, last - 1, 1, AckKind::Appended).await;
@@ -502,7 +503,10 @@ async fn many_senders_share_batches_and_each_gets_its_own_offset() {
     let builder = client.producer("orders").window_messages(32);
     let (producer, mut stream) = open_with(builder, &connection, narrow).await;
     let serving = tokio::spawn(async move {
-        let (mut next, mut last, mut bytes, mut batches) = (0u64, 0u64, 0u64, 0u64);
+        let mut next = 0u64;
+        let mut last = 0u64;
+        let mut bytes = 0u64;
+        let mut batches = 0u64;
         while next < SENDERS * EACH {
             let batch = stream.publish().await;
             assert_eq!(batch.previous, Sequence(last));

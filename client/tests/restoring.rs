@@ -170,8 +170,11 @@ impl Rig {
                 was_asked_to_open: AtomicBool::new(false),
             })
         };
-        let (over_quic, broker, mut quic) = (server(), FakeBroker::start(), JoinSet::new());
-        let (builder, url) = (broker.client(), broker.url());
+        let over_quic = server();
+        let broker = FakeBroker::start();
+        let mut quic = JoinSet::new();
+        let builder = broker.client();
+        let url = broker.url();
         quic.spawn(Arc::clone(&over_quic).serve_quic(broker));
         let over_http = server();
         let listener = Box::new(HttpListener(Arc::clone(&over_http)));

@@ -90,11 +90,14 @@ async fn a_worker_never_runs_more_handlers_than_it_may() {
     const MOST: usize = 2;
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let now = Arc::new(AtomicUsize::new(0));
+    let most = Arc::new(AtomicUsize::new(0));
     let handler = {
-        let (now, most) = (Arc::clone(&now), Arc::clone(&most));
+        let now = Arc::clone(&now);
+        let most = Arc::clone(&most);
         move |_job: Job| {
-            let (now, most) = (Arc::clone(&now), Arc::clone(&most));
+            let now = Arc::clone(&now);
+            let most = Arc::clone(&most);
             async move {
                 most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 for _ in 0..20 {
@@ -292,7 +295,8 @@ async fn a_running_handler_may_finish_while_its_client_is_closed() {
     let go_on = Arc::new(Semaphore::new(0));
     let waits = Arc::clone(&go_on);
     let handler = move |_job: Job| {
-        let (waits, producer) = (Arc::clone(&waits), producer.clone());
+        let waits = Arc::clone(&waits);
+        let producer = producer.clone();
         async move {
             drop(waits.acquire().await);
             producer.send(Message::new("paid")).await.map(drop)
@@ -337,11 +341,14 @@ async fn a_handler_is_cancelled_when_its_closing_client_releases_the_message() {
 async fn a_worker_marks_an_ack_as_awaited_only_when_it_has_no_free_slot() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (begun, go_on) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+    let begun = Arc::new(Semaphore::new(0));
+    let go_on = Arc::new(Semaphore::new(0));
     let handler = {
-        let (begun, go_on) = (Arc::clone(&begun), Arc::clone(&go_on));
+        let begun = Arc::clone(&begun);
+        let go_on = Arc::clone(&go_on);
         move |job: Job| {
-            let (begun, go_on) = (Arc::clone(&begun), Arc::clone(&go_on));
+            let begun = Arc::clone(&begun);
+            let go_on = Arc::clone(&go_on);
             async move {
                 begun.add_permits(1);
                 match job.offset().0 {

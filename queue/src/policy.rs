@@ -98,7 +98,8 @@ pub fn due_after_delay(delay_ms: u64, now: Timestamp) -> Timestamp {
 /// A limit that the broker has supplied makes room for those attempts, as it does for the subscription's. Any other was
 /// chosen on purpose, and holds for every message.
 pub fn max_deliveries(config: &SubscriptionConfig, own_attempts: u16) -> u32 {
-    let (limit, own_attempts) = (config.max_deliveries, u32::from(own_attempts));
+    let limit = config.max_deliveries;
+    let own_attempts = u32::from(own_attempts);
     let is_supplied = limit == SPARE_DELIVERIES
         || (config.max_attempts > SPARE_DELIVERIES
             && limit == config.max_attempts.saturating_add(SPARE_DELIVERIES));

@@ -133,7 +133,8 @@ fn observe(
     let lost_last = torn.is_some_and(|index| index <= oracle.last);
     let state = shard.engine().chunks();
     let nth = usize::from(before.is_some());
-    let (whole, without_last) = (&oracle.whole[nth], &oracle.without_last[nth]);
+    let whole = &oracle.whole[nth];
+    let without_last = &oracle.without_last[nth];
     let verdict = match stopped {
         Some(index) => {
             // Commit markers change no state, so compare with the last normal entry.

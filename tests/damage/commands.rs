@@ -19,7 +19,8 @@ pub fn named(topic: &str, subscription: &str) -> Target {
 }
 
 pub fn new_topic(name: &str) -> CreateTopic {
-    let (name, change) = (name.to_owned(), TopicChange::default());
+    let name = name.to_owned();
+    let change = TopicChange::default();
     CreateTopic { name, change }
 }
 
@@ -40,7 +41,8 @@ pub fn set_rules(topic: &str, rules: SubscriptionRules) -> UpdateSubscription {
 }
 
 pub fn rewind(topic: &str) -> SeekSubscription {
-    let (at, to) = (target(topic), StartAt::Earliest);
+    let at = target(topic);
+    let to = StartAt::Earliest;
     SeekSubscription { at, to }
 }
 

@@ -65,7 +65,8 @@ fn open(storage: &SimStorage) -> (Log<SimStorage>, Vec<RecordId>) {
         ..Options::default()
     };
     let opened = Log::open(storage.clone(), options);
-    let (mut log, mut replayed) = (opened.expect("the log opens").log, Vec::new());
+    let mut log = opened.expect("the log opens").log;
+    let mut replayed = Vec::new();
     let end = log.replay(|step, _| {
         if let Replayed::Entry(entry) = step {
             replayed.extend(entry.records().map(|record| record.place));

@@ -121,7 +121,8 @@ impl Driver {
 
     /// Runs commands that commit as one log entry, and checks that all succeed.
     pub fn run_together(&mut self, commands: Vec<Command>) -> Vec<AnyReply> {
-        let (count, (sender, results)) = (commands.len(), mpsc::channel());
+        let count = commands.len();
+        let (sender, results) = mpsc::channel();
         self.run_after(|shard, out| {
             for command in commands {
                 let sender = sender.clone();
@@ -191,7 +192,8 @@ impl Driver {
 
     /// Opens a consumer with credit for `messages` messages.
     pub fn consumer(&mut self, topic: &str, subscription: &str, messages: u64) -> Consumer {
-        let (stream, settlements) = (self.stream(), self.stream());
+        let stream = self.stream();
+        let settlements = self.stream();
         let open = OpenConsumer {
             topic: topic.to_owned(),
             subscription: subscription.to_owned(),
@@ -265,7 +267,8 @@ impl Driver {
         &mut self,
         feed: impl FnOnce(&mut TestShard, &mut Outbox<Disk>),
     ) -> Vec<(StreamId, Output)> {
-        let (mut outputs, mut first) = (Vec::new(), Outbox::default());
+        let mut outputs = Vec::new();
+        let mut first = Outbox::default();
         feed(&mut self.shard, &mut first);
         loop {
             let mut out = std::mem::take(&mut first);

@@ -165,14 +165,17 @@ pub fn control(
     change: impl FnOnce(&mut ControlTask),
 ) {
     let mut call = ControlTask::default();
-    (call.topic, call.subscription, call.task) = (topic.into(), "q".into(), task.into());
+    call.topic = topic.into();
+    call.subscription = "q".into();
+    call.task = task.into();
     change(&mut call);
     driver.run(call);
 }
 
 pub fn status(driver: &mut Driver, topic: &str, task: &str) -> TaskStatus {
     let view = TaskView { task: Some(task), ..TaskView::default() };
-    let (id, now) = (subscription(driver, topic), driver.shard.now());
+    let id = subscription(driver, topic);
+    let now = driver.shard.now();
     let mut found = driver.shard.engine().task_statuses(id, &view, now);
     found.pop().expect("the task is known")
 }

@@ -73,7 +73,8 @@ fn fill_with_hold(driver: &mut Driver, topic: &str) {
 fn check_hold(driver: &mut Driver, topic: &str) {
     let outage = status(driver, topic, "charge").outage.expect("it has an outage");
     assert_eq!(outage.free_until.ms_since(outage.since), 72 * HOUR_MS);
-    let (id, now) = (subscription(driver, topic), driver.shard.now());
+    let id = subscription(driver, topic);
+    let now = driver.shard.now();
     let job = driver.shard.engine().explain(id, Offset(0), now).expect("the job waits");
     assert!(job.reasons.iter().any(|it| it.code == "task_outage"), "{job:?}");
     let failures = job.outage_failures.expect("it has failed");

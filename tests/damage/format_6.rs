@@ -38,7 +38,8 @@ fn format_6_opens_with_its_leases_labels_tasks_breakers_and_tokens() {
 fn check(store: &Contents) {
     let mut driver = Driver::begin(&Disk::of(store), 30);
     for name in NAMES {
-        let (now, queue) = (driver.shard.now(), driver.shard.engine());
+        let now = driver.shard.now();
+        let queue = driver.shard.engine();
         let id = |topic: &str| queue.subscription_id(queue.topic_id(topic)?, "q");
         let [source, dead] =
             [name, &dead_name(name)].map(|topic| id(topic).expect("the queue exists"));
@@ -52,7 +53,8 @@ fn check(store: &Contents) {
     // The leases end at their deadlines.
     driver.advance(31 * 60_000_000);
     for name in NAMES {
-        let (at, audited_as) = (target(name), "queue.show");
+        let at = target(name);
+        let audited_as = "queue.show";
         let (info, _) = driver.run(DescribeQueue { at, audited_as });
         assert_eq!(info.not_visible, 0);
     }
@@ -119,7 +121,8 @@ pub fn take(driver: &mut Driver, topic: &str, kind: LeaseKind, lease_ms: u64) ->
 }
 
 pub fn operate(driver: &mut Driver, operation: Operation) -> Done {
-    let (stream, operation) = (STREAM, Box::new(operation));
+    let stream = STREAM;
+    let operation = Box::new(operation);
     match driver.run_until_idle(vec![Input::Operation { stream, operation }]).pop() {
         Some((_, Output::Done(result))) => result.expect("the operation succeeds"),
         other => panic!("{other:?}"),

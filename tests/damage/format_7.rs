@@ -68,7 +68,8 @@ pub fn make(level: Level) -> Contents {
 
 /// Leaves a subscription in key order, in which message 1 waits behind the retry of 0, and 2 has been replaced by 3.
 fn fill(driver: &mut Driver, name: &str) {
-    let (topic, rules) = (name.to_owned(), SubscriptionRules::new().order_by_key(true));
+    let topic = name.to_owned();
+    let rules = SubscriptionRules::new().order_by_key(true);
     driver.run(new_topic(name));
     driver.run(new_subscription(target(name), Default::default(), rules));
     append(driver, name, &[keyed("a"), keyed("a"), keyed("b").with_idempotency_key("once")]);
@@ -131,7 +132,8 @@ pub fn take_all(driver: &mut Driver, topic: &str) -> Vec<u64> {
         lease_ms: Some(2 * HOUR_MS),
         kind: LeaseKind::Native,
     };
-    let (stream, operation) = (STREAM, Box::new(Operation::Take(target(topic), options)));
+    let stream = STREAM;
+    let operation = Box::new(Operation::Take(target(topic), options));
     let mut outputs = driver.run_until_idle(vec![Input::Operation { stream, operation }]);
     outputs.extend(driver.advance(10_000));
     let Some((_, Output::Done(result))) = outputs.pop() else {

@@ -126,7 +126,8 @@ fn fill_by_schedule(driver: &mut Driver, topic: &str) {
     };
     driver.run(create);
     for _ in 0..2 {
-        let (name, topic) = (topic.to_owned(), None);
+        let name = topic.to_owned();
+        let topic = None;
         let schedule = ScheduleName { name, topic };
         driver.run(RunSchedule { schedule });
     }

@@ -122,8 +122,10 @@ fn check_reports(driver: &mut Driver, topic: &str) {
 }
 
 fn explain(driver: &mut Driver, topic: &str, offset: u64) -> Explanation {
-    let (id, offset) = (subscription(driver, topic), Offset(offset));
-    let (now, queue) = (driver.shard.now(), driver.shard.engine());
+    let id = subscription(driver, topic);
+    let offset = Offset(offset);
+    let now = driver.shard.now();
+    let queue = driver.shard.engine();
     let mut explanation = queue.explain(id, offset, now).expect("it is known");
     queue.explain_reports(id, offset, now, &mut explanation);
     explanation
@@ -149,7 +151,8 @@ fn fill_with_declarations(driver: &mut Driver, topic: &str) {
         let now = driver.shard.now();
         let seen = observe_declared(driver.shard.engine(), &name, now).expect("it exists");
         let part = DeclaredPart { name, seen, declared, update, worker: None };
-        let (topic, parts) = (topic.to_owned(), vec![part]);
+        let topic = topic.to_owned();
+        let parts = vec![part];
         driver.run(Declare { topic, parts });
     }
 }
@@ -185,7 +188,8 @@ fn declarations(topic: &str) -> [(DeclaredName, Declared); 3] {
         });
         Declared { fingerprints: vec![7, u64::MAX], settings: settings.collect() }
     };
-    let (lease, timing) = (r#"{"lease":"45s"}"#, r#"{"cron":"0 3 * * *","tz":"UTC"}"#);
+    let lease = r#"{"lease":"45s"}"#;
+    let timing = r#"{"cron":"0 3 * * *","tz":"UTC"}"#;
     let of_topic = declared(&[("ttl", None, r#"{"ttl":"none"}"#)]);
     let of_subscription = declared(&[
         ("lease", Some(lease), lease),
@@ -285,7 +289,8 @@ fn drain(driver: &mut Driver, topic: &str) -> Vec<u64> {
     };
     let mut taken = Vec::new();
     loop {
-        let (stream, operation) = (STREAM, Box::new(Operation::Take(target(topic), options)));
+        let stream = STREAM;
+        let operation = Box::new(Operation::Take(target(topic), options));
         let mut outputs = driver.run_until_idle(vec![Input::Operation { stream, operation }]);
         (0..10).for_each(|_| outputs.extend(driver.advance(1_000)));
         let Some((_, Output::Done(result))) = outputs.pop() else {

@@ -113,7 +113,8 @@ fn run(
     stride: usize,
     depth: fn(usize) -> Depth,
 ) -> Tally {
-    let (next, tally) = (AtomicUsize::new(0), Mutex::new(Tally::default()));
+    let next = AtomicUsize::new(0);
+    let tally = Mutex::new(Tally::default());
     let work = || {
         loop {
             let from = next.fetch_add(BATCH, Ordering::Relaxed) * stride;
@@ -126,7 +127,8 @@ fn run(
             let batch = (from..catalogue.count()).step_by(stride).take(BATCH);
             let result: Vec<_> = batch
                 .map(|nth| {
-                    let (mutation, depth) = (catalogue.nth(nth), depth(nth));
+                    let mutation = catalogue.nth(nth);
+                    let depth = depth(nth);
                     let result = check(oracle, &mutation, depth);
                     (mutation, depth, result)
                 })

@@ -42,7 +42,8 @@ fn two_members() -> Membership {
 }
 
 fn append(shard: &mut Member, payload: Payload) -> Entry {
-    let (term, index) = (VOTE.term, shard.log().durable().next());
+    let term = VOTE.term;
+    let index = shard.log().durable().next();
     let id = EntryId { term, index };
     let entry = Entry { id, payload };
     assert!(shard.append_entry(&entry).expect("the entry is written"));
@@ -84,7 +85,8 @@ fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
     let fixture =
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage/stores/format-5-member");
     let scratch = tempfile::tempdir().expect("a directory");
-    let (made, kept) = (scratch.path().join("made"), scratch.path().join("kept"));
+    let made = scratch.path().join("made");
+    let kept = scratch.path().join("kept");
     make(&made);
     if std::env::var_os("MILLPOND_BLESS").is_some() && !fixture.exists() {
         copy_log(&made, &fixture);

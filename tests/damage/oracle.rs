@@ -105,13 +105,17 @@ pub fn is_packed(segment: &[u8]) -> bool {
 
 /// Returns the entries by index, the segments by name, and the confirmed index.
 pub fn inspect(disk: &Disk) -> (BTreeMap<u64, EntryAt>, BTreeMap<String, SegmentAt>, u64) {
-    let (mut entries, mut segments, mut confirmed) = (BTreeMap::new(), BTreeMap::new(), 0);
-    let (mut file, contents) = (String::new(), disk.contents());
+    let mut entries = BTreeMap::new();
+    let mut segments = BTreeMap::new();
+    let mut confirmed = 0;
+    let mut file = String::new();
+    let contents = disk.contents();
     millpond_wal::dump(disk, millpond_wal::LogIndex(0), |dumped| {
         match dumped {
             DumpItem::Segment { file: name, range, .. } => {
                 file = name.to_owned();
-                let (first, last) = (range.first.0, range.last.0);
+                let first = range.first.0;
+                let last = range.last.0;
                 segments.insert(file.clone(), SegmentAt { first, last });
             }
             DumpItem::Entry { header, position, mut records } => {

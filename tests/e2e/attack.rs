@@ -330,7 +330,8 @@ async fn the_broker_stops_reading_requests_while_responses_are_unread() {
         },
     };
     let request = millpond_protocol::frame::encode(FrameType::Request, &request).unwrap();
-    let (mut taken, mut at) = (0, 0);
+    let mut taken = 0;
+    let mut at = 0;
     for _ in 0..3 {
         let mut write = async |at: usize| {
             let writing = raw.control.send.write(&request[at..]);
@@ -339,7 +340,8 @@ async fn the_broker_stops_reading_requests_while_responses_are_unread() {
         while let Ok(written) = write(at).await {
             at += written.unwrap();
             if at == request.len() {
-                (taken, at) = (taken + 1, 0);
+                taken = taken + 1;
+                at = 0;
                 assert!(taken < 40, "the broker read {taken} requests");
             }
         }

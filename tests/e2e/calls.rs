@@ -45,7 +45,8 @@ async fn a_preview_changes_nothing_and_execution_recounts() {
 async fn every_change_of_protocol_1_gets_the_kind_of_response_that_is_documented() {
     let (broker, client) = broker().await;
     publish(&client, &["a", "b"]).await;
-    let (t, s) = (|| "orders".to_owned(), || "billing".to_owned());
+    let t = || "orders".to_owned();
+    let s = || "billing".to_owned();
     let cases = [
         (Request::TopicCreate { name: s(), config: Default::default() }, "Topic("),
         (Request::TopicUpdate { name: t(), patch: Default::default() }, "Topic("),
@@ -143,7 +144,9 @@ async fn max_deliveries_follows_max_attempts_unless_it_was_chosen() {
 
 /// Makes a call, and returns the fields of its reply.
 async fn call<M: Method>(raw: &mut RawConnection, call: M) -> Bytes {
-    let (id, method, fields) = (1, M::NUMBER, call.encode().into());
+    let id = 1;
+    let method = M::NUMBER;
+    let fields = call.encode().into();
     raw.control.control(FrameType::Call, &CallFrame { id, method, fields }).await;
     let reply: ReplyFrame = raw.control.expect(FrameType::Reply).await;
     reply.result.unwrap()
@@ -163,7 +166,8 @@ async fn a_client_that_has_no_quotes_can_read_a_quoted_filter_and_send_it_back()
         client.create_subscription_with("orders", "billing", config, StartAt::Earliest, rules);
     created.await.unwrap();
     let mut raw = Peer::new(&broker).connect_as(&broker, 2).await;
-    let (topic, name) = ("orders".to_owned(), "billing".to_owned());
+    let topic = "orders".to_owned();
+    let name = "billing".to_owned();
 
     let describe = Describe { topic: topic.clone(), subscription: Some(name.clone()) };
     let fields = call(&mut raw, describe).await;

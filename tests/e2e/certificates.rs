@@ -47,7 +47,8 @@ async fn serve(cert: &str, key: &str) -> Result<(EmbeddedBroker, TempDir), Start
     };
     let started = EmbeddedBroker::start_with(|config| {
         config.shutdown_grace_ms = 100;
-        (config.tls.cert, config.tls.key) = (write("cert", cert), write("key", key));
+        config.tls.cert = write("cert", cert);
+        config.tls.key = write("key", key);
     });
     Ok((started.await?, files))
 }

@@ -289,7 +289,8 @@ async fn a_start_time_finds_dead_letters_and_redriven_copies() {
         let delivery = next(&mut consumer).await;
         delivery.reject(Reject::new("no")).await.unwrap();
     }
-    let (dead, config) = ("orders.billing.dead", SubscriptionConfig::default);
+    let dead = "orders.billing.dead";
+    let config = SubscriptionConfig::default;
     client.create_subscription(dead, "watch", config(), StartAt::Earliest).await.unwrap();
     let an_hour_ago = StartAt::Time(Timestamp(wall_us() - 3_600_000_000));
     client.seek(dead, "watch", an_hour_ago).await.unwrap();
@@ -364,7 +365,8 @@ async fn dead_letters_of_any_size_can_be_listed_and_peeked() {
     assert_eq!(lengths, sizes);
     assert!(found.iter().all(|letter| letter.error == reason));
 
-    let (mut peeked, mut from) = (Vec::new(), Offset(0));
+    let mut peeked = Vec::new();
+    let mut from = Offset(0);
     loop {
         let page = client.peek("orders.billing.dead", from, 1_000);
         let page = page.await.unwrap();
@@ -419,7 +421,8 @@ async fn a_peek_skips_purged_offsets_page_by_page() {
     wait_until(&client, |view| view.dead == total).await;
     // A purged run at the start of a page is skipped in one step, so the first letter stays.
     for offsets in [1..751, 751..total - 1] {
-        let (count, offsets) = (offsets.end - offsets.start, offsets.map(Offset).collect());
+        let count = offsets.end - offsets.start;
+        let offsets = offsets.map(Offset).collect();
         let filter = DeadFilter { offsets, ..DeadFilter::default() };
         let purged = client.purge_dead_letters("orders", "billing", filter);
         assert_eq!(purged.await.unwrap(), count);
@@ -439,7 +442,8 @@ async fn a_peek_skips_purged_offsets_page_by_page() {
 async fn purging_dead_letters_of_a_dead_letter_topic_is_refused_with_the_reason() {
     let (broker, client) = broker().await;
     drop(subscribe(&client, "billing", quick_retries(1, 1)).await);
-    let (dead, config) = ("orders.billing.dead", quick_retries(1, 1));
+    let dead = "orders.billing.dead";
+    let config = quick_retries(1, 1);
     let creating = client.create_subscription(dead, "readers", config, StartAt::Earliest);
     creating.await.unwrap();
     let purged = client.purge_dead_letters(dead, "readers", DeadFilter::default());
@@ -499,7 +503,8 @@ async fn the_largest_message_with_the_longest_history_is_delivered_as_a_dead_let
 
 /// Returns every dead letter of `billing`, reading page by page.
 async fn all_pages(client: &Client) -> Vec<DeadLetterView> {
-    let (mut found, mut from) = (Vec::new(), Offset(0));
+    let mut found = Vec::new();
+    let mut from = Offset(0);
     loop {
         let page = client.dead_letters("orders", "billing", from, 1_000);
         let page = page.await.unwrap();

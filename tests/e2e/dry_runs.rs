@@ -83,7 +83,8 @@ async fn a_dry_run_leaves_a_dead_letter_in_place_and_a_job_running() {
     assert_eq!(dead_letters(&client).await.len(), 1);
     assert_eq!(billing(&client).await.backlog, 0);
 
-    let (topic, name) = ("orders".into(), "billing".into());
+    let topic = "orders".into();
+    let name = "billing".into();
     client.request(Request::SubscriptionPause { topic, name }).await.unwrap();
     publish(&client, &["waits"; 600]).await;
     let slow = BulkEdit::new("orders", Some("billing"), EditAction::Cancel, Selection::all());

@@ -42,7 +42,8 @@ pub fn third(values: &str) -> Selection {
 
 /// Returns the offsets of all selected messages of `billing`, read in pages of 100.
 pub async fn listed(client: &Client, selection: &Selection) -> Vec<u64> {
-    let (mut offsets, mut next) = (Vec::new(), Some(Offset(0)));
+    let mut offsets = Vec::new();
+    let mut next = Some(Offset(0));
     while let Some(from) = next {
         let page = client.messages("orders", BILLING, selection, from, 100).await.unwrap();
         offsets.extend(page.messages.iter().map(|message| message.offset.0));
@@ -164,7 +165,8 @@ async fn a_purge_of_protocol_1_runs_in_steps_if_it_is_large_and_still_returns_it
     let (broker, client) = broker().await;
     fill(&client, 10_010).await;
     run(&client, EditAction::DeadLetter, Selection::all()).await;
-    let (topic, subscription) = ("orders".to_owned(), "billing".to_owned());
+    let topic = "orders".to_owned();
+    let subscription = "billing".to_owned();
     let filter = DeadFilter { limit: Some(5), ..DeadFilter::default() };
     let (_, impact) =
         client.execute(Request::DeadPurge { topic, subscription, filter }).await.unwrap();
@@ -214,7 +216,8 @@ async fn a_job_that_searches_takes_short_steps() {
     let payload = "x".repeat(64 << 10);
     publish(&client, &[payload.as_str(); 200]).await;
     let job = BulkEdit::new("orders", BILLING, EditAction::Cancel, Selection::all().search("xxy"));
-    let (started, mut stops) = (Instant::now(), BTreeSet::new());
+    let started = Instant::now();
+    let mut stops = BTreeSet::new();
     let mut status = client.start_job(&job).await.unwrap();
     while status.state == JobState::Running {
         assert!(started.elapsed() < 6 * TIMEOUT, "{status:?}");

@@ -17,7 +17,8 @@ use crate::common::{
 
 /// Sends a message for each of `keys` without waiting, and returns each offset and whether it was a duplicate.
 pub async fn send_keys(client: &Client, keys: impl IntoIterator<Item = u32>) -> Vec<(u64, bool)> {
-    let (producer, mut receipts) = (producer(client).await, Vec::new());
+    let producer = producer(client).await;
+    let mut receipts = Vec::new();
     for key in keys {
         let message = Message::new(format!("{key:<600}")).with_idempotency_key(key.to_string());
         receipts.push(producer.enqueue(message).await.unwrap());
@@ -79,8 +80,8 @@ async fn concurrent_producers_store_each_key_once() {
 async fn a_unique_job_may_be_sent_again_once_it_is_finished_or_by_its_own_ack() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(1, 3)).await;
-    let (producer, job) =
-        (producer(&client).await, Message::new("rebuild").with_unique_key("report"));
+    let producer = producer(&client).await;
+    let job = Message::new("rebuild").with_unique_key("report");
     let is_stored = async || !producer.send(job.clone()).await.unwrap().duplicate;
     assert!(is_stored().await);
     let running = next(&mut consumer).await;
@@ -157,7 +158,8 @@ async fn of_two_consumers_that_got_the_same_message_only_one_publishes() {
     let mut config = quick_retries(1, 100);
     config.processing_timeout_ms = 200;
     let mut consumer = subscribe(&client, "billing", config).await;
-    let (slow, second) = (next(&mut consumer).await, next(&mut consumer).await);
+    let slow = next(&mut consumer).await;
+    let second = next(&mut consumer).await;
     let patch = millpond_client::SubscriptionPatch {
         processing_timeout_ms: Some(60_000),
         ..Default::default()

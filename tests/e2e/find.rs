@@ -75,8 +75,8 @@ async fn the_id_of_a_sent_message_finds_it() {
         assert_eq!(found.map(|it| it.offset), expected, "{query:?}");
     }
     // The client of 0.3.0 computes an ID, which finds the message under its own.
-    let (store_id, topic) =
-        (client.welcome().unwrap().store_id, client.topic("mails").await.unwrap().id);
+    let store_id = client.welcome().unwrap().store_id;
+    let topic = client.topic("mails").await.unwrap().id;
     let computed = millpond_protocol::message_id::MessageId::new(&store_id, topic, Offset(1));
     let found = client.find_message(&all().id(computed.to_string())).await.unwrap();
     assert_eq!(found.unwrap().id, id(1).await.unwrap());
@@ -85,7 +85,8 @@ async fn the_id_of_a_sent_message_finds_it() {
 #[tokio::test]
 async fn pages_of_any_size_give_every_match_once_and_newest_first() {
     let (broker, client) = broker().await;
-    let (topics, mut producers) = (["orders", "payments", "mails"], Vec::new());
+    let topics = ["orders", "payments", "mails"];
+    let mut producers = Vec::new();
     for topic in &topics[1..] {
         client.create_topic(topic, retained()).await.unwrap();
     }
@@ -93,7 +94,8 @@ async fn pages_of_any_size_give_every_match_once_and_newest_first() {
         producers.push(client.producer(topic).open().await.unwrap());
     }
     // Batches of uneven sizes take turns, so that the topics interleave and messages share their timestamps.
-    let (mut sent, mut ends) = (Vec::new(), [0; 3]);
+    let mut sent = Vec::new();
+    let mut ends = [0; 3];
     for round in 0..20 {
         let nth = round * round % 7 % 3;
         for _ in 0..1 + round * 5 % 23 {
@@ -141,7 +143,8 @@ async fn a_match_has_its_state_in_each_subscription_and_a_dead_one_outlasts_the_
     failed.await.unwrap();
     let held = next(&mut audit).await;
     let found = find_all(&client, &query, None, 10).await;
-    let (leased, dead) = (Some(MessageState::Leased), Some(MessageState::Dead));
+    let leased = Some(MessageState::Leased);
+    let dead = Some(MessageState::Dead);
     assert_eq!(places(&found), [("orders".to_owned(), 0)]);
     assert_eq!(states(&found[0]), [("audit", leased), ("billing", dead)]);
     let history = &found[0].subscriptions[1].explanation.history;
@@ -154,7 +157,8 @@ async fn a_match_has_its_state_in_each_subscription_and_a_dead_one_outlasts_the_
     assert_eq!(states(&found[0])[1], ("billing", dead));
 
     // A copy that is redriven to the topic has no body of its own, and is found where it has died again.
-    let (all, to) = (DeadFilter::default(), RedriveTarget::Topic);
+    let all = DeadFilter::default();
+    let to = RedriveTarget::Topic;
     let redriven = client.redrive("orders", "billing", all, None, to).await;
     redriven.unwrap();
     let failed = next(&mut subscription).await.reject(Reject::new("again"));

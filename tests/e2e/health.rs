@@ -73,7 +73,8 @@ async fn every_metric_family_is_present_and_counts() {
     assert!(old.send(Message::new("fenced")).await.is_err());
 
     // Without `Accept`, which a client library always sends, the format is the one that old scripts expect.
-    let (mut stream, mut text) = (TcpStream::connect(http).await.unwrap(), String::new());
+    let mut stream = TcpStream::connect(http).await.unwrap();
+    let mut text = String::new();
     let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
     stream.write_all(request).await.unwrap();
     let read = timeout(TIMEOUT, stream.read_to_string(&mut text));

@@ -149,7 +149,8 @@ async fn keys_are_listed_in_pages_once_fairness_is_switched_on() {
         }
     };
     tokio::time::timeout(TIMEOUT, sorted).await.unwrap();
-    let (mut keys, mut from) = (Vec::new(), Some(0));
+    let mut keys = Vec::new();
+    let mut from = Some(0);
     while let Some(position) = from {
         let page = client.keys("orders", "billing", position, 40).await.unwrap();
         assert!(page.keys.len() <= 40);

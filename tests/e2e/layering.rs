@@ -234,7 +234,8 @@ impl Sources {
 
     /// Returns the modules that `module` imports directly or indirectly.
     fn reachable<'a>(&'a self, module: &'a str) -> BTreeSet<&'a str> {
-        let (mut seen, mut pending) = (BTreeSet::new(), vec![module]);
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![module];
         while let Some(next) = pending.pop() {
             pending.extend(self.imports(next).into_iter().filter(|import| seen.insert(*import)));
         }

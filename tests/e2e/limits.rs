@@ -31,7 +31,8 @@ async fn memory_stays_within_its_budget_whatever_clients_do() {
         return run_broker().await;
     }
     let (mut child, mut output) = spawn_broker();
-    let (url, ca) = (output.next().unwrap(), output.next().unwrap());
+    let url = output.next().unwrap();
+    let ca = output.next().unwrap();
     let pem = std::fs::read(&ca).unwrap();
     let connect = || Client::builder().ca_pem(pem.clone()).connect(&url);
     let client = connect().await.unwrap();

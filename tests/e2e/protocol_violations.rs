@@ -686,7 +686,8 @@ async fn the_broker_stops_reading_publishes_while_acks_are_unread() {
     let taken = client.topic("orders").await.unwrap().next;
     assert!(taken > Offset(16_384) && taken < Offset(all / 2), "{taken}");
     // Once the acks are read, the broker continues.
-    let (mut acked_total, mut writing) = (0, left);
+    let mut acked_total = 0;
+    let mut writing = left;
     while acked_total < all {
         if writing.is_empty() {
             acked_total += u64::from(acked(&mut wire).await.1);

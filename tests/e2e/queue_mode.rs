@@ -42,7 +42,8 @@ async fn a_rejected_message_is_dead_at_once_and_says_why() {
 
     let letters = dead_letters(&client).await;
     assert_eq!(texts(&letters), ["bad", "worse"]);
-    let (bad, worse) = (&letters[0], &letters[1]);
+    let bad = &letters[0];
+    let worse = &letters[1];
     assert_eq!(
         (bad.reason, bad.error_code, bad.error.as_str()),
         (DeadReason::Rejected, 17, "no such customer")
@@ -112,7 +113,8 @@ async fn two_consumers_share_a_subscription_and_nothing_comes_twice() {
     let mut second = other.subscribe("orders", "billing").open().await.unwrap();
     let all: Vec<String> = (0..200).map(|n| format!("m{n}")).collect();
     publish(&client, &all.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    let (mut seen, mut by) = (Vec::new(), [0, 0]);
+    let mut seen = Vec::new();
+    let mut by = [0, 0];
     while seen.len() < all.len() {
         let (delivery, who) = tokio::select! {
             delivery = next(&mut first) => (delivery, 0),

@@ -23,7 +23,8 @@ async fn a_client_whose_source_port_is_black_holed_comes_back_from_another() {
         config.quic.keep_alive_ms = 200;
     })
     .await;
-    let (relays, target) = (Relays::new(0), broker.broker().listen_addr());
+    let relays = Relays::new(0);
+    let target = broker.broker().listen_addr();
     let relay = relays.add(target).unwrap();
     let builder = builder(&broker).request_timeout(TIMEOUT);
     let client = builder.connect(&relay.to_string()).await.unwrap();
@@ -36,7 +37,8 @@ async fn a_client_whose_source_port_is_black_holed_comes_back_from_another() {
 #[tokio::test]
 async fn a_long_idle_timeout_carries_a_connection_through_a_cut() {
     let (broker, _) = broker_with(|config| config.quic.idle_timeout_ms = 60_000).await;
-    let (relays, target) = (Relays::new(0), broker.broker().listen_addr());
+    let relays = Relays::new(0);
+    let target = broker.broker().listen_addr();
     let relay = relays.add(target).unwrap();
     let builder = builder(&broker).request_timeout(Duration::from_secs(60));
     let client = builder.connect(&relay.to_string()).await.unwrap();

@@ -45,7 +45,8 @@ async fn many_consumers_that_never_read_do_not_starve_others_of_memory() {
     let mut good = subscribe(&client, "good", quick_retries(1, 3)).await;
     publish_and_consume(&client, &mut good, 20, 32 << 10).await;
     let peer = Peer::new(&broker).window(4_096);
-    let (mut raws, mut unread) = (Vec::new(), Vec::new());
+    let mut raws = Vec::new();
+    let mut unread = Vec::new();
     // 300 frames of 256 KiB exceed the budget.
     for n in 0..5 {
         let raw = peer.connect(&broker).await;
@@ -69,7 +70,8 @@ async fn a_stalled_frame_loses_its_memory_when_others_are_waiting() {
     let (broker, client) = broker_with(|config| config.memory.budget_bytes = 192 << 20).await;
     let mut good = subscribe(&client, "good", quick_retries(1, 3)).await;
     let peer = Peer::new(&broker);
-    let (mut raws, mut wires) = (Vec::new(), Vec::new());
+    let mut raws = Vec::new();
+    let mut wires = Vec::new();
     // The first frame takes the topic's whole share of memory, and the others queue for it.
     for _ in 0..2 {
         let mut raw = peer.connect(&broker).await;
@@ -93,7 +95,8 @@ async fn a_stalled_frame_loses_its_memory_when_others_are_waiting() {
 async fn a_large_frame_that_comes_slowly_may_keep_its_memory_while_others_wait() {
     let (broker, client) = broker_with(|config| config.memory.budget_bytes = 192 << 20).await;
     let peer = Peer::new(&broker);
-    let (slow, other) = (peer.connect(&broker).await, peer.connect(&broker).await);
+    let slow = peer.connect(&broker).await;
+    let other = peer.connect(&broker).await;
     let (mut slow_wire, _) = slow.producer().await;
     let (mut waits, _) = other.producer().await;
     let frame = publish_frame(0, 1, &[Message::new(vec![7; PAYLOAD_BYTES_MAX])]);

@@ -194,7 +194,8 @@ async fn consume(
             delivery = consumer.next() => delivery.unwrap().unwrap(),
             _ = stopped.wait_for(|&stop| stop) => return,
         };
-        let (text, offset) = (text(&delivery), delivery.offset());
+        let text = text(&delivery);
+        let offset = delivery.offset();
         assert_eq!(delivery.attempt(), 1, "{text} was charged a failure");
         delivery.ack().await.unwrap();
         acked.send((text, offset)).unwrap();

@@ -19,7 +19,8 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
-        let (directory, listen) = (TempDir::new().unwrap(), stable_address());
+        let directory = TempDir::new().unwrap();
+        let listen = stable_address();
         Self { directory, listen }
     }
 
@@ -34,8 +35,10 @@ impl Site {
             sleep(Duration::from_millis(10)).await;
         }
         let started = start_broker(|config| {
-            (config.data, config.listen) = (self.path(name), self.listen);
-            (config.log.segment_bytes, config.log.spare_segments) = (1 << 20, 1);
+            config.data = self.path(name);
+            config.listen = self.listen;
+            config.log.segment_bytes = 1 << 20;
+            config.log.spare_segments = 1;
             config.shutdown_grace_ms = 100;
         });
         started.await.unwrap()
@@ -59,7 +62,8 @@ impl Site {
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap().flatten() {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy(&from, &to);
         } else if let Err(error) = std::fs::copy(from, to) {

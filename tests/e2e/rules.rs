@@ -26,7 +26,8 @@ async fn rules_are_created_updated_and_kept_by_requests_of_protocol_1() {
     assert!(client.topic_details("audit").await.unwrap().rules.is_empty());
 
     publish(&client, &["before"]).await;
-    let (config, start) = (SubscriptionConfig::default(), StartAt::Latest);
+    let config = SubscriptionConfig::default();
+    let start = StartAt::Latest;
     let created = client.create_subscription_with("orders", "s", config, start, described("one"));
     assert_eq!(created.await.unwrap().backlog, 0);
     let updated = client.update_rules("orders", "s", described("two"));
@@ -60,12 +61,14 @@ async fn a_consumer_creates_its_subscription_with_rules_and_leaves_an_existing_o
 async fn consumers_are_notified_when_the_breaker_opens_and_closes() {
     let (broker, client) = broker().await;
     let rules = SubscriptionRules::new().breaker_codes([69]).breaker_probe_ms(3_600_000);
-    let (config, start) = (SubscriptionConfig::default(), StartAt::Earliest);
+    let config = SubscriptionConfig::default();
+    let start = StartAt::Earliest;
     let created = client.create_subscription_with("orders", "s", config, start, rules);
     created.await.unwrap();
     // These consumers grant no credit, so they get only notices.
     let peer = Peer::new(&broker);
-    let (old, new) = (peer.connect(&broker).await, peer.connect_as(&broker, 2).await);
+    let old = peer.connect(&broker).await;
+    let new = peer.connect_as(&broker, 2).await;
     let (mut of_protocol_1, _) = old.consumer("s").await;
     let (mut early, _) = new.consumer("s").await;
 

@@ -39,7 +39,8 @@ async fn median_late_ms(producer: &Producer, consumer: &mut Subscription) -> u64
         producer.send(message).await.unwrap();
     }
     producer.send(Message::new("0")).await.unwrap();
-    let (mut came, mut late_ms) = (Vec::new(), Vec::new());
+    let mut came = Vec::new();
+    let mut late_ms = Vec::new();
     for _ in 0..=delays.len() {
         let delivery = next(consumer).await;
         let now = wall_us();

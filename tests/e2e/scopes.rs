@@ -108,7 +108,8 @@ async fn a_session_secret_does_not_replace_the_scope_of_its_topic() {
     created.await.unwrap();
     let owner = raw(&broker, new_token(&admin, allowing("consume:orders")).await).await;
     let (_deliveries, opened) = owner.consumer("billing").await;
-    let (session, token) = (opened.session, opened.token);
+    let session = opened.session;
+    let token = opened.token;
 
     let other = raw(&broker, new_token(&admin, allowing("consume:mine")).await).await;
     let mut open = OpenConsumer {
@@ -183,7 +184,8 @@ async fn dead_letters_and_their_jobs_stay_within_the_scopes() {
     next(&mut billing).await.nack(Nack::default()).await.unwrap();
     wait_until(&admin, |view| view.dead == 1).await;
     let redrive = async |client: &Client| {
-        let (all, target) = (DeadFilter::default(), RedriveTarget::Subscription);
+        let all = DeadFilter::default();
+        let target = RedriveTarget::Subscription;
         client.redrive("orders", "billing", all, None, target).await
     };
     for client in [&narrow, &stranger] {
@@ -229,7 +231,8 @@ async fn a_token_cannot_escape_its_expiry_or_its_rate_through_another() {
 #[tokio::test]
 async fn an_expired_token_loses_its_connections_and_is_listed_as_expired() {
     let (broker, admin) = broker().await;
-    let (started, lifetime) = (Instant::now(), Duration::from_secs(3));
+    let started = Instant::now();
+    let lifetime = Duration::from_secs(3);
     let token = new_token(&admin, TokenOptions::new().expires_in(lifetime)).await;
     let mut raw = raw(&broker, token.clone()).await;
     let error = raw.control.refusal().await;
@@ -252,7 +255,8 @@ async fn a_publish_rate_is_shared_by_connections_and_neither_loses_nor_reorders(
     let token = new_token(&admin, allowing("publish:orders").publish_rate(200)).await;
     let send_all = async || {
         let client = connect_with(&broker, &token).await.unwrap();
-        let (producer, mut receipts) = (producer(&client).await, Vec::new());
+        let producer = producer(&client).await;
+        let mut receipts = Vec::new();
         for _ in 0..300 {
             receipts.push(producer.enqueue(Message::new("x")).await.unwrap());
         }

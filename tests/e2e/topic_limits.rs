@@ -61,7 +61,8 @@ async fn only_the_unacceptable_messages_of_a_batch_are_refused() {
         for receipt in receipts {
             results.push(rejection(receipt.await));
         }
-        let (large, never_due) = (Some(ErrorCode::TooLarge), Some(ErrorCode::InvalidPolicy));
+        let large = Some(ErrorCode::TooLarge);
+        let never_due = Some(ErrorCode::InvalidPolicy);
         assert_eq!(results, [None, large, None, never_due, None]);
         let topic = client.topic("orders").await.unwrap();
         assert_eq!((topic.first.0, topic.next.0), (0, 3));

@@ -18,14 +18,18 @@ async fn a_worker_runs_as_many_handlers_as_it_may_and_no_more() {
     let (broker, client) = broker().await;
     let texts: Vec<String> = (0..24).map(|n| n.to_string()).collect();
     publish_to_billing(&client, 3, &texts).await;
-    let (running, max) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let running = Arc::new(AtomicUsize::new(0));
+    let max = Arc::new(AtomicUsize::new(0));
     // Handlers wait until four are running, so a worker that ran fewer would never finish.
     let four = Arc::new(Barrier::new(4));
     let (done, mut count) = mpsc::unbounded_channel();
     let handler = {
-        let (running, max) = (Arc::clone(&running), Arc::clone(&max));
+        let running = Arc::clone(&running);
+        let max = Arc::clone(&max);
         move |_job| {
-            let (running, max, four) = (running.clone(), max.clone(), four.clone());
+            let running = running.clone();
+            let max = max.clone();
+            let four = four.clone();
             let done = done.clone();
             async move {
                 max.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
@@ -137,11 +141,14 @@ async fn a_stopped_worker_leaves_new_messages_to_other_consumers() {
     let (broker, client) = broker().await;
     let texts = ["quick", "slow", "later"].map(str::to_owned);
     publish_to_billing(&client, 1, &texts).await;
-    let (begun, go_on) = (Arc::new(Barrier::new(3)), Arc::new(Notify::new()));
+    let begun = Arc::new(Barrier::new(3));
+    let go_on = Arc::new(Notify::new());
     let handler = {
-        let (begun, go_on) = (Arc::clone(&begun), Arc::clone(&go_on));
+        let begun = Arc::clone(&begun);
+        let go_on = Arc::clone(&go_on);
         move |job: millpond_client::Job| {
-            let (begun, go_on) = (Arc::clone(&begun), Arc::clone(&go_on));
+            let begun = Arc::clone(&begun);
+            let go_on = Arc::clone(&go_on);
             async move {
                 begun.wait().await;
                 match &job.payload()[..] {
@@ -204,11 +211,14 @@ async fn a_retry_waits_for_the_timed_out_handler_that_blocks_its_thread() {
 async fn workers_wait_for_a_shared_limit_without_timing_out() {
     let (broker, client) = broker().await;
     with_short_timeout(&client, &["billing", "mail"]).await;
-    let (limit, free) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicUsize::new(0)));
+    let limit = Arc::new(Semaphore::new(0));
+    let free = Arc::new(AtomicUsize::new(0));
     let work = async |name| {
-        let (free, (done, mut ended)) = (free.clone(), mpsc::unbounded_channel());
+        let free = free.clone();
+        let (done, mut ended) = mpsc::unbounded_channel();
         let handler = move |job: Job| {
-            let (free, done) = (free.clone(), done.clone());
+            let free = free.clone();
+            let done = done.clone();
             async move {
                 let found = free.swap(0, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(20)).await;

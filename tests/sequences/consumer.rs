@@ -93,7 +93,8 @@ impl User {
         let mut entries = Vec::new();
         for (lease, outcome) in settlements {
             reports::check_running(self, lease).await?;
-            let (receipt, reason) = (&lease.receipt, self.record_outcome(lease, *outcome)?);
+            let receipt = &lease.receipt;
+            let reason = self.record_outcome(lease, *outcome)?;
             let mut entry = match outcome {
                 Outcome::Ack => json!({"receipt": receipt, "outcome": "ack"}),
                 Outcome::Nack | Outcome::Outage => {
@@ -129,7 +130,8 @@ impl User {
 
     /// Books a settlement, and returns the error text that a failure is to have.
     pub fn record_outcome(&mut self, lease: &Lease, outcome: Outcome) -> Result<String> {
-        let (offset, now_s) = (lease.offset, self.api.now_s);
+        let offset = lease.offset;
+        let now_s = self.api.now_s;
         self.is_stale = true;
         let account = self.account_mut();
         account.held.retain(|held| held.offset != offset);
@@ -140,7 +142,8 @@ impl User {
             _ if lease.is_sqs => account.debt(offset).is_released = true,
             Outcome::Postpone => {
                 let debt = account.debt(offset);
-                (debt.due_s, debt.is_released) = (Some(now_s + RELEASE_DELAY_S), true);
+                debt.due_s = Some(now_s + RELEASE_DELAY_S);
+                debt.is_released = true;
             }
             Outcome::Reject => {
                 account.errors.push((offset, error.clone()));

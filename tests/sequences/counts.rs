@@ -24,7 +24,8 @@ const COLUMNS: [(&str, Cause); 9] = [
 /// Then removes the causes that the ledger rules out.
 pub fn check_exits(before: &Value, ledger: &Value, exits: &mut [Exit]) -> Result<()> {
     check_balance(ledger)?;
-    let (mut total, mut unused) = (0, Vec::new());
+    let mut total = 0;
+    let mut unused = Vec::new();
     for (name, cause) in COLUMNS {
         let grown = count(ledger, name)?.wrapping_sub(before[name].as_u64().unwrap_or(0)) as usize;
         let min = exits.iter().filter(|it| it.is_certain && it.causes == [cause]).count();

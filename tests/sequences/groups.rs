@@ -60,7 +60,8 @@ async fn run(api: Api, seed: u64) -> Result<()> {
         may_start: false,
         has_run: false,
     };
-    let (api, settings) = (&operator.api, json!({"retention": "7d"}));
+    let api = &operator.api;
+    let settings = json!({"retention": "7d"});
     api.change("PUT", &format!("/v1/topics/{topic}"), &settings).await?;
     api.change("PUT", &operator.path, &json!({})).await?;
     let job = |name| json!({"topic": topic, "payload": name});
@@ -109,7 +110,8 @@ impl Operator {
 
     /// The dead letters of a deleted subscription can only go to the topic, so a refusal is allowed.
     async fn redrive(&self, target: &str) -> Result<()> {
-        let (path, request) = (format!("{}/dead/redrive", self.path), json!({"target": target}));
+        let path = format!("{}/dead/redrive", self.path);
+        let request = json!({"target": target});
         match jobs::finish(&self.api, &path, &request).await {
             Err(error) if target != "topic" && error.to_string().contains("was deleted") => Ok(()),
             result => result.map(drop),
@@ -135,7 +137,8 @@ impl Operator {
     /// Lets a second pass, and notes whether the follow-up has parts to wait for.
     async fn observe(&mut self) -> Result<()> {
         self.api.sleep(1).await?;
-        let (mut has_part, mut has_follow_up) = (false, false);
+        let mut has_part = false;
+        let mut has_follow_up = false;
         let page: Value = self.get("/messages").await?;
         for message in page["messages"].as_array().into_iter().flatten() {
             let path = format!("{}/messages/{}/explain", self.path, message["offset"]);

@@ -47,7 +47,8 @@ impl Pool {
         body: &Value,
     ) -> Result<Response> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let (host, length) = (self.address, body.len());
+        let host = self.address;
+        let length = body.len();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
         );
@@ -105,7 +106,8 @@ async fn read_response(stream: &mut TcpStream) -> Result<Response> {
             break (String::from_utf8(bytes[..end].to_vec())?, end + 4);
         }
     };
-    let (mut length, mut next_page) = (None, None);
+    let mut length = None;
+    let mut next_page = None;
     for (name, value) in head.lines().filter_map(|line| line.split_once(": ")) {
         match name {
             "content-length" => length = Some(value.parse::<usize>()?),

@@ -18,18 +18,22 @@ pub struct Job {
 }
 
 pub async fn run(api: &Api, path: &str, request: &Value) -> Result<Job> {
-    let (mut matched, mut skipped, mut next) = (0, 0, Some(0));
+    let mut matched = 0;
+    let mut skipped = 0;
+    let mut next = Some(0);
     while let Some(from) = next {
         let page: Value = api.post(&format!("{path}?preview=true&from={from}"), request).await?;
         matched += count(&page, "matched")?;
         skipped += count(&page, "skipped")?;
         // The room in the topic caps the sum over all pages.
         let beyond = matched.saturating_sub(page["room"].as_u64().unwrap_or(u64::MAX));
-        (matched, skipped) = (matched - beyond, skipped + beyond);
+        matched = matched - beyond;
+        skipped = skipped + beyond;
         next = page["next"].as_u64();
     }
     let job = finish(api, path, request).await?;
-    let (promised, done) = ((matched, skipped), (job.changed, job.skipped));
+    let promised = (matched, skipped);
+    let done = (job.changed, job.skipped);
     ensure!(
         promised == done,
         "a job's preview and result differ: changed and skipped are {promised:?} and {done:?}, for {request}"
@@ -61,7 +65,8 @@ pub async fn cancel_at_once(api: &Api, path: &str, request: &Value) -> Result<Jo
 
 /// Waits for the jobs of a topic, including one whose start was not reported.
 pub async fn await_all(api: &Api, topic: &str) -> Result<()> {
-    let (started, path) = (Instant::now(), format!("/v1/jobs?topic={topic}"));
+    let started = Instant::now();
+    let path = format!("/v1/jobs?topic={topic}");
     while api.get::<Vec<Job>>(&path).await?.iter().any(|job| job.state == "running") {
         ensure!(started.elapsed() < PATIENCE, "a job does not finish: in {topic}");
         sleep(poll_interval(started)).await;

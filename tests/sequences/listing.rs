@@ -84,7 +84,8 @@ impl Listing {
 
     /// Makes the next audit read everything.
     pub fn forget(&mut self) {
-        (self.is_outdated, self.is_dead_known) = (true, false);
+        self.is_outdated = true;
+        self.is_dead_known = false;
     }
 
     pub fn has(&self, offset: u64) -> bool {
@@ -120,7 +121,8 @@ pub async fn read_unfinished(
     path: &str,
     conditions: &str,
 ) -> Result<BTreeMap<u64, Unfinished>> {
-    let (mut messages, mut next) = (BTreeMap::new(), Some(0));
+    let mut messages = BTreeMap::new();
+    let mut next = Some(0);
     while let Some(from) = next {
         let page: Page = api.get(&format!("{path}/messages?from={from}{conditions}")).await?;
         for mut message in page.messages {
@@ -133,7 +135,8 @@ pub async fn read_unfinished(
 }
 
 pub async fn read_dead(api: &Api, path: &str) -> Result<BTreeMap<u64, DeadLetter>> {
-    let (mut letters, mut next) = (BTreeMap::new(), Some(format!("{path}/dead")));
+    let mut letters = BTreeMap::new();
+    let mut next = Some(format!("{path}/dead"));
     while let Some(page) = next {
         let response = api.request("GET", &page, &Value::Null).await?;
         for letter in response.json::<Vec<DeadLetter>>()? {

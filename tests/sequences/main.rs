@@ -123,7 +123,8 @@ async fn run(sequences: Vec<Sequence>) -> (Vec<Verdict>, Vec<Verdict>) {
             sequences.chunks(WORLD_SIZE).map(move |some| runner::run(some, variant))
         });
     let mut worlds = stream::iter(worlds).buffer_unordered(WORLDS_AT_ONCE);
-    let (mut passed, mut failed) = (Vec::new(), Vec::new());
+    let mut passed = Vec::new();
+    let mut failed = Vec::new();
     while let Some(verdicts) = worlds.next().await {
         for verdict in verdicts {
             match verdict.fault {

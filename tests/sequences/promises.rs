@@ -54,7 +54,8 @@ pub async fn check(user: &mut User) -> Result<bool> {
 
 /// Undoes the updates that have shortened lives, lowered the limit or narrowed the filter, and frees the blocked keys.
 async fn restore_settings(user: &mut User) -> Result<()> {
-    let (topic, main) = (user.plan.topic.clone(), user.plan.subscription.clone());
+    let topic = user.plan.topic.clone();
+    let main = user.plan.subscription.clone();
     updates::change_topic(
         user,
         json!({"ttl_ms": topic["ttl_ms"], "max_messages": topic["max_messages"]}),

@@ -177,7 +177,8 @@ impl User {
                     || (is_too_old && !book.accounts.is_empty())
             }
             Write::Resend { letter, target, .. } => {
-                let (account, source) = (self.account(), letter.source_offset);
+                let account = self.account();
+                let source = letter.source_offset;
                 let mut recipients =
                     book.accounts.iter().filter(|it| it.name == account.name || *target == "topic");
                 account.settings["block_key_on_dead"] == true

@@ -151,7 +151,8 @@ pub async fn outlast_orphan(user: &mut User) -> Result<bool> {
     let account = &mut user.book.accounts[0];
     for lease in std::mem::take(&mut account.held) {
         let debt = account.debt(lease.offset);
-        (debt.due_s, debt.failures) = (None, None);
+        debt.due_s = None;
+        debt.failures = None;
     }
     user.sleep(LEASE_S + 1).await.map(|()| true)
 }

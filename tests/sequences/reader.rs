@@ -34,7 +34,8 @@ impl Reader {
             return Ok(None);
         };
         let name = if user.queue.is_some() { "sqs" } else { "reader" };
-        let (path, mut start) = (format!("{}/subscriptions/{name}", user.dead_letter_topic()), 0);
+        let path = format!("{}/subscriptions/{name}", user.dead_letter_topic());
+        let mut start = 0;
         if user.queue.is_none() {
             settings["from"] = from.into();
             let mut created = user.api.request("PUT", &path, &settings).await?;
@@ -84,7 +85,8 @@ pub async fn drain(user: &mut User) -> Result<()> {
         );
     }
     let details: Value = user.api.get(&reader.path).await?;
-    let (ledger, acked) = (&details["ledger"], reader.acked.len());
+    let ledger = &details["ledger"];
+    let acked = reader.acked.len();
     ensure!(
         ledger["acked"] == acked && ledger["unfinished"] == details["backlog"],
         "the ledger of a reader is wrong: it acked {acked}, but {ledger}"

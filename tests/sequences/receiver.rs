@@ -49,7 +49,8 @@ impl Receiver {
     /// Serves a connection until it closes.
     async fn serve(self: Arc<Self>, mut stream: BufReader<TcpStream>) -> Result<()> {
         loop {
-            let (mut headers, mut line) = (BTreeMap::new(), String::new());
+            let mut headers = BTreeMap::new();
+            let mut line = String::new();
             while stream.read_line(&mut line).await? > "\r\n".len() {
                 let header = line.trim_end().split_once(": ");
                 headers.extend(header.map(|(name, value)| (name.to_owned(), value.to_owned())));

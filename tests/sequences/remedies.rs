@@ -74,7 +74,8 @@ pub async fn unblock_keys(user: &mut User) -> Result<bool> {
 
 /// Runs the messages that are not due for more than a day, and returns whether there were any.
 pub async fn end_long_delays(user: &mut User) -> Result<bool> {
-    let (now_s, mut has_ended) = (user.api.now_s, false);
+    let now_s = user.api.now_s;
+    let mut has_ended = false;
     for account in &mut user.book.accounts {
         let listed = account.listing.unfinished.iter();
         let late = listed.filter(|(_, message)| message.due_s > now_s + 86_400);
@@ -88,7 +89,8 @@ pub async fn end_long_delays(user: &mut User) -> Result<bool> {
         for offset in offsets {
             account.reschedule(offset, now_s);
         }
-        (account.listing.is_outdated, has_ended) = (true, true);
+        account.listing.is_outdated = true;
+        has_ended = true;
     }
     if has_ended {
         user.audit().await?;
@@ -175,8 +177,10 @@ async fn follow(user: &mut User, offset: u64, which: Which) -> Result<Vec<String
 
 /// Checks that `explain` blames a job's task only for what is true of it, and names a pause.
 fn check_task_reasons(user: &User, offset: u64, explanation: &Explanation) -> Result<()> {
-    let (account, name) = (user.account(), user.book.task_of(offset));
-    let (tasks, reasons) = (&account.tasks, &explanation.reasons);
+    let account = user.account();
+    let name = user.book.task_of(offset);
+    let tasks = &account.tasks;
+    let reasons = &explanation.reasons;
     let is_paused = tasks.is(name, |task| task.is_paused);
     for reason in reasons {
         let is_possible = match reason.code.as_str() {

@@ -39,7 +39,8 @@ pub async fn run(sequences: &[Sequence], variant: Variant) -> Vec<Verdict> {
             let of_half;
             (of_half, is_broken) = run_world(half, variant).await;
             if is_broken {
-                (verdicts, suspects) = (of_half, half);
+                verdicts = of_half;
+                suspects = half;
                 break;
             }
         }
@@ -50,12 +51,14 @@ pub async fn run(sequences: &[Sequence], variant: Variant) -> Vec<Verdict> {
 /// Returns the verdicts, and whether the broker has failed.
 async fn run_world(sequences: &[Sequence], variant: Variant) -> (Vec<Verdict>, bool) {
     let mut world = World::start(variant).await.unwrap();
-    let (local, mut tasks) = (LocalSet::new(), Vec::new());
+    let local = LocalSet::new();
+    let mut tasks = Vec::new();
     for (nth, sequence) in sequences.iter().cloned().enumerate() {
         let api = world.join();
         let transcript = api.transcript.clone();
         let task = local.spawn_local(async move {
-            let (topic, mut coverage) = (format!("t{nth}"), Coverage::default());
+            let topic = format!("t{nth}");
+            let mut coverage = Coverage::default();
             let result = Box::pin(scenario::run(api, &sequence, &topic, &mut coverage)).await;
             (result, coverage)
         });
@@ -128,8 +131,8 @@ pub async fn report(failed: Vec<Verdict>, shrunk_max: usize) -> String {
     let mut report = String::new();
     for (nth, mut verdicts) in kinds.into_values().enumerate() {
         verdicts.sort_by_key(|verdict| verdict.coverage.operations.len());
-        let (count, seeds) =
-            (verdicts.len(), Vec::from_iter(verdicts.iter().take(8).map(|it| it.sequence.seed)));
+        let count = verdicts.len();
+        let seeds = Vec::from_iter(verdicts.iter().take(8).map(|it| it.sequence.seed));
         let mut verdict = verdicts.swap_remove(0);
         if nth < shrunk_max {
             verdict = shrink(verdict).await;

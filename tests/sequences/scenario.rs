@@ -34,7 +34,8 @@ pub async fn run(
     topic_name: &str,
     coverage: &mut Coverage,
 ) -> Result<()> {
-    let (seed, plan) = (sequence.seed, Plan::new(&sequence.features, sequence.seed));
+    let seed = sequence.seed;
+    let plan = Plan::new(&sequence.features, sequence.seed);
     api.note(format!("{:?}", sequence.features));
     let user = Box::pin(User::set_up(api, Dice::new(seed, "setup"), plan, topic_name)).await;
     let user = &mut user.context("in the setup")?;

@@ -52,7 +52,8 @@ pub fn take_all_pairs(sequences: &mut Vec<Sequence>) -> Vec<Sequence> {
 impl Sequence {
     /// Draws a sequence. Consecutive seeds go through all pairs of features.
     pub fn new(seed: u64) -> Self {
-        let (mut dice, pairs) = (Dice::new(seed, "sequence"), Feature::pairs());
+        let mut dice = Dice::new(seed, "sequence");
+        let pairs = Feature::pairs();
         let mut features = pairs[seed as usize % pairs.len()].to_vec();
         for _ in 0..dice.pick(1..=3) {
             let fits =

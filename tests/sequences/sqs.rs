@@ -124,7 +124,8 @@ impl Queue {
 
     /// Deletes the messages to be acknowledged. SQS knows only one way to fail, which is to make a message visible.
     pub async fn settle(&self, api: &Api, settlements: &[(Lease, Outcome)]) -> Result<()> {
-        let (mut deletes, mut failures) = (Vec::new(), Vec::new());
+        let mut deletes = Vec::new();
+        let mut failures = Vec::new();
         for (lease, outcome) in settlements {
             let mut entry =
                 json!({"Id": format!("m{}", lease.offset), "ReceiptHandle": lease.receipt});

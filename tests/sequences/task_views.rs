@@ -34,7 +34,8 @@ pub async fn check(user: &User, account: &Account) -> Result<()> {
         );
         *listed.entry((task, state)).or_insert(0) += 1;
     }
-    let (rows, mut counted) = (read(user, account).await?, BTreeMap::new());
+    let rows = read(user, account).await?;
+    let mut counted = BTreeMap::new();
     for (task, row) in &rows {
         for (field, state) in COUNTS {
             *counted.entry((task.as_str(), state)).or_insert(0) += count(row, field)?;
@@ -141,7 +142,8 @@ fn has_problem(row: &Value, kind: &str) -> bool {
 }
 
 async fn list(user: &User, account: &Account, route: &str, field: &str) -> Result<Vec<Value>> {
-    let (topic, name) = (&user.topic_name, &account.name);
+    let topic = &user.topic_name;
+    let name = &account.name;
     let path = format!("/v1/{route}?topic={topic}&subscription={name}");
     let mut page: Value = user.api.get(&path).await?;
     Ok(serde_json::from_value(page[field].take())?)

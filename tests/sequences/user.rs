@@ -125,7 +125,8 @@ impl User {
     pub async fn audit(&mut self) -> Result<Effect> {
         self.api.settle_down().await?;
         worker::stop_handlers(self).await?;
-        let (mut listings, mut changed) = (Vec::new(), Vec::new());
+        let mut listings = Vec::new();
+        let mut changed = Vec::new();
         for account in &self.book.accounts {
             let listing = account.listing.read_again(&self.api, &account.path).await?;
             changed.push(listing != account.listing);

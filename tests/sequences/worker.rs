@@ -50,10 +50,12 @@ impl Worker {
 
     /// Returns a worker that has most of the tasks, each with a random policy.
     pub fn random(user: &mut User) -> Self {
-        let (dice, mut tasks) = (&mut user.dice, Vec::new());
+        let dice = &mut user.dice;
+        let mut tasks = Vec::new();
         let missing = dice.pick(0..2 * TASKS.len());
         for (_, name) in TASKS.iter().enumerate().filter(|it| it.0 != missing) {
-            let (mut policy, backoff_ms) = (json!({"task": name}), dice.pick([6_000, 25_000]));
+            let mut policy = json!({"task": name});
+            let backoff_ms = dice.pick([6_000, 25_000]);
             let parts = [
                 (2, json!({"max_attempts": dice.pick([1, 1, 2, 5])})),
                 (2, json!({"backoff_initial_ms": backoff_ms, "backoff_max_ms": backoff_ms})),
@@ -68,7 +70,8 @@ impl Worker {
             }
             tasks.push(policy);
         }
-        let (slots, attempts) = (dice.pick([1, 8, 8]), dice.pick([1, 2, 2, 3]));
+        let slots = dice.pick([1, 8, 8]);
+        let attempts = dice.pick([1, 2, 2, 3]);
         let code = json!({"slots": slots, "max_attempts": attempts, "tasks": tasks});
         Self::new(user, code)
     }
@@ -197,7 +200,8 @@ pub async fn take(user: &mut User, count: usize, except: &[&str]) -> Result<Vec<
     let account = user.account();
     let keeps_order = account.has_key_rules() || account.settings["task_order"] == "sent";
     for lease in &leases {
-        let (offset, task) = (lease.offset, user.book.task_of(lease.offset));
+        let offset = lease.offset;
+        let task = user.book.task_of(lease.offset);
         ensure!(
             worker.has(task) || taken.unregistered,
             "a worker gets a job of a task that it has not stated: {offset} of `{task}`"
@@ -244,7 +248,8 @@ fn now_ms(user: &User) -> u64 {
 
 /// Checks that a take has returned nothing only because nothing that it wanted could run.
 fn check_idle(user: &User, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
-    let (book, account) = (&user.book, user.account());
+    let book = &user.book;
+    let account = user.account();
     let has_rate = account.settings["rate_per_hour"].is_u64();
     if user.is_stale
         || has_rate
@@ -255,7 +260,8 @@ fn check_idle(user: &User, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
         return Ok(());
     }
     for job in account.listing.unfinished.values() {
-        let (offset, task) = (job.offset, book.task_of(job.offset));
+        let offset = job.offset;
+        let task = book.task_of(job.offset);
         ensure!(
             job.state != "ready"
                 || !is_wanted(task)

@@ -79,7 +79,8 @@ struct Wait {
 
 impl World {
     pub async fn start(variant: Variant) -> Result<Self> {
-        let (directory, receiver) = (TempDir::new()?, Receiver::start().await);
+        let directory = TempDir::new()?;
+        let receiver = Receiver::start().await;
         let settings = Settings {
             directory: directory.path().to_owned(),
             api: stable_address(),
@@ -110,7 +111,8 @@ impl World {
 
     /// Drives the clock until every sequence has ended. Fails if the broker crashes or hangs.
     pub async fn run(mut self) -> Result<()> {
-        let (mut now_s, mut waits) = (0, Vec::new());
+        let mut now_s = 0;
+        let mut waits = Vec::new();
         loop {
             while waits.len() < self.sequences {
                 match self.waits.recv().await.flatten() {
@@ -236,7 +238,9 @@ impl Api {
     }
 
     fn record(&self, method: &str, path: &str, body: &Value, response: &Response) {
-        let (now_s, status, reply) = (self.now_s, response.status, response.body.trim_end());
+        let now_s = self.now_s;
+        let status = response.status;
+        let reply = response.body.trim_end();
         let lines = format!("{now_s:>4} s  {method} {path} {body}\n        {status} {reply}");
         self.transcript.lock().unwrap().push(lines);
     }

@@ -207,8 +207,9 @@ impl Consumer {
         cx: &mut ClientContext<'_>,
     ) -> bool {
         let faults = &cx.plan.faults;
-        let (breaks, dies, stalls) =
-            (faults.break_permille, faults.client_crash_permille, faults.stall_permille);
+        let breaks = faults.break_permille;
+        let dies = faults.client_crash_permille;
+        let stalls = faults.stall_permille;
         if cx.roll_fault(breaks) {
             cx.count_fault(|faults| &mut faults.connection_breaks);
             cx.drop_conn(conn);
@@ -249,8 +250,12 @@ impl Consumer {
     }
 
     fn opened(&mut self, conn: ConnId, opened: ConsumerOpened, cx: &mut ClientContext<'_>) {
-        let (session, token) = (opened.session, opened.token);
-        (self.received, self.started, self.reported_started, self.allowed) = (0, 0, 0, 0);
+        let session = opened.session;
+        let token = opened.token;
+        self.received = 0;
+        self.started = 0;
+        self.reported_started = 0;
+        self.allowed = 0;
         self.unreported.clear();
         self.lost.clear();
         if opened.resumed {
@@ -474,7 +479,8 @@ impl Consumer {
     fn commit(&mut self, conn: ConnId, session: SessionId, cx: &mut ClientContext<'_>) {
         let position = &mut self.stream;
         if std::mem::take(&mut position.is_moved) {
-            let (id, next) = (cx.new_id(), Offset(position.committed));
+            let id = cx.new_id();
+            let next = Offset(position.committed);
             cx.send(conn, 1, ToBroker::Commit { id, session, next });
             self.settling.push_back(Vec::new());
         }

@@ -74,7 +74,9 @@ impl World {
     /// Records that the shard is receiving a request of the operator.
     pub(crate) fn record_edit(&mut self, shard: &mut SimShard, stream: StreamId, note: EditNote) {
         self.stats.counts.edits += 1;
-        let (id, at, mut changed_before) = (self.stats.counts.edits, shard.now().0, None);
+        let id = self.stats.counts.edits;
+        let at = shard.now().0;
+        let mut changed_before = None;
         let edit = match &note {
             EditNote::StartJob => None,
             EditNote::Edit(call) => Some(self.edit_of(
@@ -89,7 +91,8 @@ impl World {
                     changed_before = Some(status.changed);
                     for other in &mut self.machine.edits {
                         if matches!(other.note, EditNote::Step { job: of, .. } if of == *job) {
-                            (other.changed_before, changed_before) = (None, None);
+                            other.changed_before = None;
+                            changed_before = None;
                         }
                     }
                     self.edit_of(

@@ -64,7 +64,8 @@ impl World {
             (CallNote::Settle(items), Done::Settled(_))
                 if items.len() == 1 && items[0].how == ReceiptUse::Ack =>
             {
-                let (offset, sub) = (Offset(items[0].offset), observe::ids(queue, &self.plan, 0));
+                let offset = Offset(items[0].offset);
+                let sub = observe::ids(queue, &self.plan, 0);
                 let found = observe::tables(shard, |queue| explain(queue, sub?.1, offset));
                 if let Some(found) = found.flatten()
                     && let Some((at, result)) = found.finished_at.zip(found.result)
@@ -81,9 +82,11 @@ impl World {
 
     /// Looks up a few of the known IDs and results. The window moves from sample to sample without a random draw.
     pub(crate) fn look_up_jobs(&mut self, shard: &SimShard) {
-        let (jobs, counts) = (&mut self.jobs, &mut self.stats.counts);
+        let jobs = &mut self.jobs;
+        let counts = &mut self.stats.counts;
         let start = |len: usize| counts.rounds as usize % len.max(1);
-        let (ids_from, results_from) = (start(jobs.ids.len()), start(jobs.results.len()));
+        let ids_from = start(jobs.ids.len());
+        let results_from = start(jobs.results.len());
         let sub = observe::ids(shard.engine(), &self.plan, 0);
         let fault = observe::tables(shard, |queue| {
             for (place, known) in jobs.ids.iter().skip(ids_from).take(SAMPLE) {
@@ -120,7 +123,8 @@ impl World {
 
 impl KnownJobs {
     fn note_id(&mut self, queue: &Queue, place: (TopicId, Offset), id: MessageId) {
-        let (at, epoch) = (queue.last_timestamp(), queue.recovery_epoch());
+        let at = queue.last_timestamp();
+        let epoch = queue.recovery_epoch();
         let known = *self.ids.entry(place).or_insert(KnownId { id, at, epoch });
         if known.id != id {
             self.fail(format!("{place:?} had the ID {}, and then {id}", known.id));

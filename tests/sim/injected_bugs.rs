@@ -225,7 +225,8 @@ fn cases() -> impl Iterator<Item = Case> {
 impl Case {
     /// Tries the recorded worlds, and then searches for others.
     fn is_caught(&self) -> bool {
-        let (bug, is_blessing) = (self.bug, std::env::var_os("MILLPOND_BLESS").is_some());
+        let bug = self.bug;
+        let is_blessing = std::env::var_os("MILLPOND_BLESS").is_some();
         let count = if is_blessing { SEEDS_RECORDED } else { 1 };
         let recorded = recorded_seeds(bug).into_iter().filter(|seed| self.is_caught_in(*seed));
         let mut seeds = BTreeSet::from_iter(recorded.take(count));
@@ -274,14 +275,16 @@ fn read_seeds() -> String {
 }
 
 fn recorded_seeds(bug: Bug) -> Vec<u64> {
-    let (text, name) = (read_seeds(), format!("{bug:?} "));
+    let text = read_seeds();
+    let name = format!("{bug:?} ");
     let seeds =
         text.lines().filter_map(|line| line.strip_prefix(&name)).flat_map(str::split_whitespace);
     seeds.map(|seed| seed.parse().expect("a seed is a number")).collect()
 }
 
 fn record_seeds(bug: Bug, seeds: &BTreeSet<u64>) {
-    let (text, name) = (read_seeds(), format!("{bug:?} "));
+    let text = read_seeds();
+    let name = format!("{bug:?} ");
     let seeds = Vec::from_iter(seeds.iter().take(SEEDS_RECORDED).map(u64::to_string));
     let new = format!("{name}{}", seeds.join(" "));
     let others = text.lines().filter(|line| !line.starts_with(&name));

@@ -213,7 +213,8 @@ impl World {
         let now = self.now;
         if let Some((_, step)) = self.lanes.sorted.take_if(|(due, _)| *due <= now) {
             self.stats.counts.sort_steps += 1;
-            let (stream, operation) = (OWN_STREAM, Box::new(Operation::Sort(step)));
+            let stream = OWN_STREAM;
+            let operation = Box::new(Operation::Sort(step));
             self.enqueue(Input::Operation { stream, operation }, InputNote::Nothing);
         } else if self.lanes.sorted.is_none() {
             let step = self.read_step(shard);

@@ -194,10 +194,8 @@ fn topology_from_environment() -> Topology {
 fn the_same_seed_gives_the_same_trace() {
     let single = (0..8).map(|seed| (Topology::Single, seed));
     for (topology, seed) in single.chain((0..3).map(|seed| (Topology::Cluster, seed))) {
-        let (once, again) = (
-            trace(topology, seed, Reduction::default()),
-            trace(topology, seed, Reduction::default()),
-        );
+        let once = trace(topology, seed, Reduction::default());
+        let again = trace(topology, seed, Reduction::default());
         assert!(once == again, "two runs of seed {seed} differ");
         assert!(once.0.lines().count() > 20, "the trace of seed {seed} is too short");
     }

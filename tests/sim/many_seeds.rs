@@ -96,7 +96,8 @@ fn run_chosen(
 ) -> Totals {
     let totals = Mutex::new(Totals { topology, ..Totals::default() });
     let next = AtomicU64::new(first);
-    let (start, reported) = (Instant::now(), AtomicU64::new(0));
+    let start = Instant::now();
+    let reported = AtomicU64::new(0);
     let lock = || {
         let locked = totals.lock();
         locked.expect("nothing panics while holding the lock")
@@ -201,7 +202,8 @@ fn many_histories_break_no_invariant() {
     let start = Instant::now();
     let soak = env_number("MILLPOND_SIM_SECONDS").map(Duration::from_secs);
     let totals = run_long(Topology::Single, |totals| {
-        let (counts, elapsed) = (&totals.stats.counts, start.elapsed());
+        let counts = &totals.stats.counts;
+        let elapsed = start.elapsed();
         match soak {
             Some(soak) => elapsed >= soak,
             None => {

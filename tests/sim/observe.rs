@@ -42,7 +42,8 @@ pub fn topic(shard: &SimShard, plan: &Plan, no: TopicNo, from: u64) -> Option<To
 /// Returns an offset whose body has not been reclaimed but cannot be read. Dead letters may need offsets that are below
 /// the topic's first.
 pub fn unreadable_body(shard: &SimShard, plan: &Plan, no: TopicNo) -> Option<u64> {
-    let (queue, reader) = (shard.engine(), shard.log().reader());
+    let queue = shard.engine();
+    let reader = shard.log().reader();
     let id = queue.topic_id(&plan.topics[no].name)?;
     let mut bodies = Bodies::default();
     (0..queue.topic_view(id)?.next.0).find(|&at| {
@@ -53,7 +54,8 @@ pub fn unreadable_body(shard: &SimShard, plan: &Plan, no: TopicNo) -> Option<u64
 
 /// Returns a segment that neither recovery nor any message needs.
 pub fn dead_segment(shard: &SimShard) -> Option<SegmentInfo> {
-    let (queue, log) = (shard.engine(), shard.log());
+    let queue = shard.engine();
+    let log = shard.log();
     let is_dead = |span: &TopicSpan| {
         queue.live_between(TopicId(span.topic), Offset(span.first_offset), Offset(span.end_offset))
             == 0

@@ -155,7 +155,8 @@ impl World {
 
     /// Counts the taken messages in the outbox whose lease shares the commit that made them deliverable.
     pub(crate) fn count_shared_commits(&mut self) {
-        let (out, mut freed_keys) = (&self.machine.out, Vec::new());
+        let out = &self.machine.out;
+        let mut freed_keys = Vec::new();
         for (stream, output) in &out.replies {
             let (Some(call), Output::Done(result)) = (self.machine.calls.get(stream), output)
             else {
@@ -228,7 +229,9 @@ impl World {
         call: OpenCall,
         done: &Done,
     ) -> Option<Event> {
-        let (at, until, counts) = (shard.now().0, call.waits_until(), &mut self.stats.counts);
+        let at = shard.now().0;
+        let until = call.waits_until();
+        let counts = &mut self.stats.counts;
         Some(match (call.note, done) {
             (CallNote::Append(producer, sent), Done::Appended { messages, .. }) => {
                 counts.appended += sent.len() as u64;
@@ -302,7 +305,8 @@ impl World {
     ) -> Event {
         let mut messages = Vec::new();
         for (sent, &Stored { offset, is_repeat }) in sent.iter().zip(results) {
-            let (digest, offset) = (sent.digest, offset.0);
+            let digest = sent.digest;
+            let offset = offset.0;
             self.record(Event::KeyAcked { digest, offset, is_repeat, at });
             self.stats.counts.repeats += u64::from(is_repeat);
             messages.extend((!is_repeat).then(|| ack_of(sent, offset, false)));
@@ -324,7 +328,8 @@ impl World {
 
 /// Reads the bodies of a take. Returns each delivery with its receive count.
 fn read(shard: &SimShard, leased: &Leased, at: u64) -> Vec<(Delivery, u32)> {
-    let (reader, mut bodies) = (shard.log().reader(), Bodies::default());
+    let reader = shard.log().reader();
+    let mut bodies = Bodies::default();
     let messages = leased.messages.iter().map(|(message, body)| {
         let own = (leased.topic, message.lease.offset);
         let (topic, offset) = body.as_ref().map_or(own, |body| (body.topic, body.offset));
@@ -354,7 +359,8 @@ fn lease_of(receipt: &Receipt) -> LeaseName {
 }
 
 fn settlement(how: ReceiptUse) -> Settlement {
-    let (code, reason) = (1, "simulated".to_owned());
+    let code = 1;
+    let reason = "simulated".to_owned();
     match how {
         ReceiptUse::Ack => Settlement::Ack,
         ReceiptUse::Nack { delay_ms } => Settlement::Nack { delay_ms, code, reason },

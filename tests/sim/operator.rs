@@ -69,7 +69,8 @@ impl Operator {
 
     pub fn lost(&mut self, conn: ConnId) {
         if self.conn == Some(conn) {
-            (self.conn, self.is_waiting) = (None, false);
+            self.conn = None;
+            self.is_waiting = false;
         }
     }
 

@@ -208,8 +208,8 @@ impl Plan {
         config.mode = SubscriptionMode::Queue;
         if self.is_sqs_queue {
             // Of these settings, the broker chooses all but the delivery limit.
-            (config.backoff, config.max_attempts) =
-                (Backoff::Fixed { wait_ms: 0 }, u32::from(u16::MAX));
+            config.backoff = Backoff::Fixed { wait_ms: 0 };
+            config.max_attempts = u32::from(u16::MAX);
             config.max_deliveries = rng.between(1, 6) as u32;
         }
     }
@@ -228,7 +228,8 @@ impl Plan {
         // A tight limit shows whether publishes that never committed keep their share of it.
         if rng.percent(15) {
             let config = &mut self.topics[0].config;
-            (config.max_messages, config.on_limit) = (Some(10), OnLimit::RefusePublish);
+            config.max_messages = Some(10);
+            config.on_limit = OnLimit::RefusePublish;
         }
     }
 

@@ -191,7 +191,8 @@ impl Producer {
 
     fn work(&mut self, conn: ConnId, handle: Handle, cx: &mut ClientContext<'_>) {
         let faults = &cx.plan.faults;
-        let (breaks, dies) = (faults.break_permille, faults.client_crash_permille);
+        let breaks = faults.break_permille;
+        let dies = faults.client_crash_permille;
         if cx.roll_fault(dies) {
             cx.count_fault(|faults| &mut faults.producer_crashes);
             self.crash(conn, cx);

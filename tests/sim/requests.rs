@@ -72,8 +72,8 @@ impl ShardInput {
         match self {
             Self::Input(input) => shard.handle_input(*input, out),
             Self::AckWithResult(stream, target, id, lease) => {
-                let (ack, result) =
-                    ((id, lease, Settlement::Ack), Report::Result(result_of(lease)));
+                let ack = (id, lease, Settlement::Ack);
+                let result = Report::Result(result_of(lease));
                 settle_with_report(shard, stream, target, ack, result, out);
             }
             Self::Request(stream, id, request) => request.submit(shard, stream, id, out),

@@ -70,7 +70,8 @@ impl Timekeeper {
         }
         let number = cx.rng.below(2) as usize;
         if cx.is_up && self.waiting.is_none() && !self.schedules[number].is_done() {
-            let (id, request) = (cx.new_id(), self.choose_request(number, cx));
+            let id = cx.new_id();
+            let request = self.choose_request(number, cx);
             self.waiting = Some(number);
             match self.conn {
                 Some(conn) => cx.send(conn, 0, ToBroker::Request { id, request }),
@@ -83,11 +84,14 @@ impl Timekeeper {
 
     fn choose_request(&mut self, number: usize, cx: &mut ClientContext<'_>) -> Box<Request> {
         if std::mem::take(&mut self.lacks_topic) {
-            let (name, change) = (TOPIC.to_owned(), Default::default());
+            let name = TOPIC.to_owned();
+            let change = Default::default();
             return Request::new(CreateTopic { name, change });
         }
-        let (known, (name, every_ms)) = (&self.schedules[number], SCHEDULES[number]);
-        let (schedule, settings) = (target(name), ScheduleSettings::new());
+        let known = &self.schedules[number];
+        let (name, every_ms) = SCHEDULES[number];
+        let schedule = target(name);
+        let settings = ScheduleSettings::new();
         let update =
             |settings| Request::with_reply(UpdateSchedule { schedule: target(name), settings });
         match &known.details {
@@ -149,7 +153,8 @@ impl Timekeeper {
 
     pub fn lost(&mut self, conn: ConnId) {
         if self.conn == Some(conn) {
-            (self.conn, self.waiting) = (None, None);
+            self.conn = None;
+            self.waiting = None;
         }
     }
 
@@ -199,7 +204,8 @@ fn check_schedule(
 
 /// Reads the slots of a schedule's messages from the log. Fails if one was published early, or cannot be read.
 fn fired_slots(shard: &SimShard, name: &str) -> Result<Vec<u64>, String> {
-    let (queue, reader) = (shard.engine(), shard.log().reader());
+    let queue = shard.engine();
+    let reader = shard.log().reader();
     let topic = queue.topic_id(TOPIC).ok_or("its topic is lost")?;
     let mut slots = Vec::new();
     for offset in 0..queue.topic_view(topic).map_or(0, |view| view.next.0) {

@@ -56,8 +56,10 @@ impl Appender {
     }
 
     fn append(&mut self, cx: &mut ClientContext<'_>) {
-        let (id, count) = (cx.new_id(), cx.rng.between(1, 4));
-        let (mut bytes, mut summary) = (BytesMut::new(), Vec::new());
+        let id = cx.new_id();
+        let count = cx.rng.between(1, 4);
+        let mut bytes = BytesMut::new();
+        let mut summary = Vec::new();
         for sequence in 1..=count {
             let mut payload = format!("append {id} ").into_bytes();
             payload.resize(payload.len() + cx.rng.below(self.plan.body_bytes) as usize, b'a');
@@ -230,7 +232,8 @@ impl Taker {
 
     /// Chooses when to act on a message whose lease lasts `lease_ms` from about now.
     fn act_later(&mut self, held: HeldMessage, lease_ms: u64, cx: &mut ClientContext<'_>) {
-        let (lease_us, delays) = (lease_ms * 1_000, &cx.plan.delays);
+        let lease_us = lease_ms * 1_000;
+        let delays = &cx.plan.delays;
         let lag_us = 2 * (delays.network_us + delays.round_us);
         let wait = match cx.rng.below(4) {
             _ if cx.is_draining => 0,
@@ -325,7 +328,9 @@ fn new_ack_and_publish(
     ack: Receipt,
     cx: &mut ClientContext<'_>,
 ) -> Box<SentAckAndPublish> {
-    let (id, mut bytes, mut summary) = (cx.new_id(), BytesMut::new(), Vec::new());
+    let id = cx.new_id();
+    let mut bytes = BytesMut::new();
+    let mut summary = Vec::new();
     for sequence in 1..=*cx.rng.pick(&[1, 1, 2]) {
         let start = bytes.len();
         Message::new(format!("step {id}")).encode(Sequence(sequence), &mut bytes);

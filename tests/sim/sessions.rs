@@ -234,7 +234,8 @@ impl World {
                 self.record_response(pending, &output);
             }
             Output::ConsumerOpened(opened) => {
-                let (session, floor) = (opened.session, opened.position.0);
+                let session = opened.session;
+                let floor = opened.position.0;
                 conn.session = Some(session);
                 let sub = self.sub_of(client);
                 if !opened.resumed {
@@ -254,7 +255,8 @@ impl World {
             }
             Output::Notice(ConsumerNotice::Active { from }) => {
                 let session = conn.session.map_or(0, |session| session.0);
-                let (sub, from) = (self.sub_of(client), from.0);
+                let sub = self.sub_of(client);
+                let from = from.0;
                 self.record(Event::Active { sub, session, from });
             }
             Output::Notice(ConsumerNotice::LeasesLost { leases, .. }) => {

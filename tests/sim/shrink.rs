@@ -34,12 +34,14 @@ pub fn shrink(topology: Topology, seed: u64, failure: &Failure) -> Reduction {
         }
     }
     // Then bisect the length of the fault phase, to within 100 ms.
-    let (mut passes, mut fails) = (0, plan.chaos_us);
+    let mut passes = 0;
+    let mut fails = plan.chaos_us;
     while fails - passes > 100_000 {
         let chaos_us = passes.midpoint(fails);
         let reduction = Reduction { chaos_us: Some(chaos_us), ..smallest.clone() };
         if still_fails(&reduction) {
-            (smallest, fails) = (reduction, chaos_us);
+            smallest = reduction;
+            fails = chaos_us;
         } else {
             passes = chaos_us;
         }

@@ -234,7 +234,8 @@ async fn measure_unpaced(settings: &Settings, sink: &Sink, traffic: Traffic) -> 
 /// Measures latency at a fixed rate, with the same connections and threads as the `end_to_end` workload: a thread keeps
 /// the schedule and a task receives.
 async fn measure_paced(timing: Timing, sink: &Sink, message_bytes: usize) -> Result<Sample> {
-    let (publisher, subscriber) = (sink.connect().await?, sink.connect().await?);
+    let publisher = sink.connect().await?;
+    let subscriber = sink.connect().await?;
     let consumer = subscriber.open_consumer(message_bytes).await?;
     let stream = publisher.open_window(OnDurable(Overwritten), message_bytes, 1).await?;
     let warm_up = pacing::PACE.messages_in(timing.warm_up);

@@ -84,7 +84,8 @@ async fn read_batch(
     bytes_wanted: usize,
 ) -> Result<Option<Vec<Bytes>>> {
     let mut next = receive.read_chunks(chunks).await?;
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     let until = Instant::now() + BATCH_WAIT_MAX;
     while let Some(read) = next.take() {
         bytes += chunks[..read].iter().map(Bytes::len).sum::<usize>();
@@ -149,7 +150,9 @@ impl ScratchFile {
         mut batches: mpsc::Receiver<Vec<Bytes>>,
         durable_bytes: &watch::Sender<u64>,
     ) -> Result<()> {
-        let (mut position, mut end, mut bytes) = (0, FILE_BYTES, 0);
+        let mut position = 0;
+        let mut end = FILE_BYTES;
+        let mut bytes = 0;
         while let Some(first) = batches.blocking_recv() {
             let mut group = self.pool.take(BUFFER_BYTES);
             // Leave space for a header, as a log entry has.

@@ -71,14 +71,16 @@ pub fn server(role: Role, mtu: u16) -> Result<(Endpoint, String)> {
 pub async fn accept(endpoint: &Endpoint, dir: &Path) {
     let durable = watch::Sender::new(0);
     while let Some(incoming) = endpoint.accept().await {
-        let (dir, durable) = (dir.to_owned(), durable.clone());
+        let dir = dir.to_owned();
+        let durable = durable.clone();
         tokio::spawn(async move {
             let Ok(connection) = incoming.await else {
                 return;
             };
             transport::admit(&connection, &QuicConfig::default());
             while let Ok((send, receive)) = connection.accept_bi().await {
-                let (dir, durable) = (dir.clone(), durable.clone());
+                let dir = dir.clone();
+                let durable = durable.clone();
                 // The client notices a failed stream and reports it.
                 tokio::spawn(async move { serve(send, receive, &dir, &durable).await.ok() });
             }
@@ -394,7 +396,8 @@ async fn ack_on_read(
 ) -> Result<()> {
     send.write_all(&READY).await?;
     let mut chunks = vec![Bytes::new(); limits::READ_CHUNKS];
-    let (mut bytes, mut acked) = (0, 0);
+    let mut bytes = 0;
+    let mut acked = 0;
     while let Some(read) = receive.read_chunks(&mut chunks).await? {
         bytes += chunks[..read].iter().map(|c| c.len() as u64).sum::<u64>();
         let complete = bytes / size;

@@ -140,8 +140,8 @@ async fn interleave<L: Load>(
     // Warm up every load first, and give each a paused meter.
     let mut meters = Vec::new();
     for participant in &mut participants {
-        let (warm_up_end, max) =
-            (Instant::now() + timing.warm_up, messages_max(participant.operation_bytes));
+        let warm_up_end = Instant::now() + timing.warm_up;
+        let max = messages_max(participant.operation_bytes);
         participant.load.work(warm_up_end, max, None).await?;
         participant.load.end_turn().await?;
         let mut meter = Meter::start(participant.server)?;
@@ -154,7 +154,8 @@ async fn interleave<L: Load>(
             break;
         }
         for (participant, meter) in participants.iter_mut().zip(&mut meters) {
-            let (load, max) = (&mut participant.load, messages_max(participant.operation_bytes));
+            let load = &mut participant.load;
+            let max = messages_max(participant.operation_bytes);
             load.begin_turn().await?;
             load.work(Instant::now() + participant.turn.lead_in, max, None).await?;
             meter.resume()?;

@@ -24,7 +24,8 @@ struct Step {
 impl Progress {
     pub fn start(label: &'static str, total: u64) -> Self {
         let step = Arc::new(Step { label, total, done: AtomicU64::new(0), began: Instant::now() });
-        let (mut printer, printed) = (JoinSet::new(), step.clone());
+        let mut printer = JoinSet::new();
+        let printed = step.clone();
         printer.spawn(async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
@@ -48,7 +49,8 @@ impl Drop for Progress {
 impl Step {
     fn print(&self) {
         let done = grouped(self.done.load(Ordering::Relaxed));
-        let (total, seconds) = (grouped(self.total), self.began.elapsed().as_secs_f64());
+        let total = grouped(self.total);
+        let seconds = self.began.elapsed().as_secs_f64();
         eprintln!("  {}: {done} of {total} after {seconds:.1} s", self.label);
     }
 }

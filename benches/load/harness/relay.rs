@@ -27,7 +27,8 @@ pub struct Relay {
 impl Relay {
     pub fn start(server: SocketAddr, round_trip: Duration) -> Result<Self> {
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
-        let (front, back) = (bind_udp(loopback)?, bind_udp(loopback)?);
+        let front = bind_udp(loopback)?;
+        let back = bind_udp(loopback)?;
         let address = front.local_addr()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = oneshot::channel();
@@ -63,7 +64,8 @@ impl RelaySocket {
     }
 
     async fn receive(&self, buffer: &mut [u8]) -> io::Result<RecvMeta> {
-        let (mut buffers, mut meta) = ([IoSliceMut::new(buffer)], [RecvMeta::default()]);
+        let mut buffers = [IoSliceMut::new(buffer)];
+        let mut meta = [RecvMeta::default()];
         poll_fn(|context| self.socket.poll_recv(context, &mut buffers, &mut meta)).await?;
         self.peer.get_or_init(|| meta[0].addr);
         Ok(meta[0])
@@ -107,7 +109,8 @@ async fn forward(from: &RelaySocket, to: &RelaySocket, delay: Duration) -> io::R
         tokio::select! {
             received = from.receive(&mut buffer), if queue.len() < QUEUE_MAX => {
                 let RecvMeta { len, stride, .. } = received?;
-                let (due, bytes) = (Instant::now() + delay, buffer[..len].to_vec());
+                let due = Instant::now() + delay;
+                let bytes = buffer[..len].to_vec();
                 queue.push_back(Batch { due, bytes, stride });
             }
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}

@@ -62,7 +62,8 @@ async fn interleave<L: Load>(
         operation_bytes,
         turn: Turn::even(settings.timing),
     };
-    let (mut participants, mut sinks) = (Vec::new(), Vec::new());
+    let mut participants = Vec::new();
+    let mut sinks = Vec::new();
     for baseline in baselines {
         if let Some(write_bytes) = baseline.write_bytes() {
             let syncs = DiskSyncs::prepare(settings.dir(), write_bytes).await?;

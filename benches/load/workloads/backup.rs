@@ -68,7 +68,8 @@ pub async fn backup_and_restore(bench: &Bench<'_>) -> Result<Sample> {
     // The rate without a backup is taken before and after, because the machine's speed drifts.
     let before = publish_to(bench, &client, "before").await?;
     let scratch = tempfile::tempdir_in(bench.settings.dir())?;
-    let (broker, under) = (bench.broker.listen.clone(), scratch.path().to_owned());
+    let broker = bench.broker.listen.clone();
+    let under = scratch.path().to_owned();
     let mut backups = spawn(scratch.path(), &Job::Repeat { broker, under })?;
     let during = publish_to(bench, &client, "during").await?;
     ensure!(backups.try_wait()?.is_none(), "the backup failed during the measurement");
@@ -116,12 +117,14 @@ async fn costs(bench: &Bench<'_>) -> Result<Costs> {
     let path = |name| scratch.path().join(name);
     bench.broker.wait_until_quiet().await?;
     let broker_peak = AnonPeak::watch(bench.broker.pid);
-    let (broker, to) = (bench.broker.listen.clone(), path("backups"));
+    let broker = bench.broker.listen.clone();
+    let to = path("backups");
     let (create, create_mib) = run(scratch.path(), &Job::Create { broker, to }).await?;
     let broker_mib = mib(broker_peak.finish());
 
     // Both read from the page cache, and both end with their files on the disk.
-    let (from, data) = (path("backups"), path("restored"));
+    let from = path("backups");
+    let data = path("restored");
     let (restore, restore_mib) = run(scratch.path(), &Job::Restore { from, data }).await?;
     let began = Instant::now();
     let mut copy = Command::new("sh");

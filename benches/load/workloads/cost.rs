@@ -150,7 +150,8 @@ impl<'a> Run<'a> {
 
     async fn publish_and_consume(&mut self, messages: u64, feature: Option<Feature>) -> Result<()> {
         let rules = feature.map_or_else(SubscriptionRules::new, Feature::rules);
-        let (bench, config) = (self.bench, SubscriptionConfig::default());
+        let bench = self.bench;
+        let config = SubscriptionConfig::default();
         create_subscription(bench, SUBSCRIPTION, 0, config, rules).await?;
         let make = move |nth| feature.map_or_else(|| message(nth), |feature| feature.message(nth));
         let filling = fill_with(bench, TOPIC, messages, make);

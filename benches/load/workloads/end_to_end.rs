@@ -48,7 +48,8 @@ async fn consume(
     server: Option<u32>,
     message_bytes: usize,
 ) -> Result<Sample> {
-    let (warm_up, total) = (PACE.messages_in(timing.warm_up), PACE.messages_in(timing.total()));
+    let warm_up = PACE.messages_in(timing.warm_up);
+    let total = PACE.messages_in(timing.total());
     let mut acks = VecDeque::new();
     let mut meter = None;
     for nth in 0..total {

@@ -42,7 +42,8 @@ pub async fn memory(settings: &Settings) -> Result<Sample> {
     let messages = settings.scale.outage_messages;
     with_broker(settings, messages, async |bench| {
         let peak = AnonPeak::watch(bench.broker.pid);
-        let (config, rules) = (SubscriptionConfig::default(), SubscriptionRules::new());
+        let config = SubscriptionConfig::default();
+        let rules = SubscriptionRules::new();
         create_subscription(bench, SUBSCRIPTION, 0, config, rules).await?;
         retain(bench, DAY_MS).await?;
         fill(bench, messages).await?;

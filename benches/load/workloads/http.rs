@@ -29,7 +29,8 @@ pub async fn publish(bench: &Bench<'_>, count: usize) -> Result<Sample> {
 
 /// Publishes a backlog, then measures taking and acknowledging `count` messages in each pair of requests.
 pub async fn take_and_ack(bench: &Bench<'_>, count: usize) -> Result<Sample> {
-    let (api, timing) = (Api::open(bench).await?, bench.settings.timing);
+    let api = Api::open(bench).await?;
+    let timing = bench.settings.timing;
     let messages_max = timing.bytes_max / MESSAGE_BYTES as u64;
     let mut filling = Requests::publishing(api.clone(), BATCH);
     let end = Instant::now() + 2 * timing.total();
@@ -65,7 +66,8 @@ impl Api {
     async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
         let request = self.client.request(method, format!("{}{path}", self.topic_url));
         let response = request.body(body).send().await?;
-        let (status, body) = (response.status(), response.bytes().await?);
+        let status = response.status();
+        let body = response.bytes().await?;
         ensure!(status.is_success(), "{path}: {status}: {}", body.escape_ascii());
         Ok(body)
     }

@@ -82,7 +82,8 @@ impl Load for Replay {
             None => self.subscribe().await?,
         };
         let messages = self.messages.insert(messages);
-        let (first, last) = (self.next.0, self.end.0.min(self.next.0 + messages_max));
+        let first = self.next.0;
+        let last = self.end.0.min(self.next.0 + messages_max);
         while self.next.0 < last {
             let message = messages.next().await.context("the replay ended early")??;
             self.next = message.next_offset();

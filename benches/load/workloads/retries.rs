@@ -37,8 +37,11 @@ pub async fn storm(bench: &Bench<'_>) -> Result<Sample> {
         .open()
         .await?;
     let mut nacked = vec![None; count as usize];
-    let (mut delivered, mut redelivered) = (0, 0);
-    let (mut early, mut nacks, mut acks) = (0_u64, Vec::new(), Vec::new());
+    let mut delivered = 0;
+    let mut redelivered = 0;
+    let mut early = 0_u64;
+    let mut nacks = Vec::new();
+    let mut acks = Vec::new();
     let mut meter = Meter::start(bench.server())?;
     while redelivered < count {
         let delivery = deliveries.next().await.context("the subscription ended")??;

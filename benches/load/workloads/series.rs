@@ -90,7 +90,8 @@ impl Series {
 
     /// Measures one point against an empty broker.
     pub async fn measure(self, bench: &Bench<'_>, value: u64) -> Result<Sample> {
-        let (number, deep) = (value as usize, WINDOW_DEEP as usize);
+        let number = value as usize;
+        let deep = WINDOW_DEEP as usize;
         match self {
             Self::PublishSize => {
                 publish::pipelined(bench, 1, number, publish::window_deep(number)).await
@@ -160,7 +161,8 @@ async fn subscribe(client: &Client, subscriptions: usize) -> Result<()> {
     let topic = &publish::topic(0);
     stream::iter(0..subscriptions)
         .map(|nth| async move {
-            let (name, config) = (format!("waiting-{nth}"), SubscriptionConfig::default());
+            let name = format!("waiting-{nth}");
+            let config = SubscriptionConfig::default();
             client.create_subscription(topic, &name, config, StartAt::Earliest).await?;
             anyhow::Ok(())
         })

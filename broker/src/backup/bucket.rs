@@ -205,7 +205,8 @@ mod tests {
             let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
             check(&variables(pairs.iter().map(owned)))
         };
-        let (id, secret) = (("AWS_ACCESS_KEY_ID", "id\r"), ("AWS_SECRET_ACCESS_KEY", "s"));
+        let id = ("AWS_ACCESS_KEY_ID", "id\r");
+        let secret = ("AWS_SECRET_ACCESS_KEY", "s");
         assert_eq!(checked(&[id, secret, ("AWS_ENDPOINT_URL", "http://127.0.0.1:9")]), Ok(()));
         assert!(checked(&[]).unwrap_err().contains("no credentials"));
         assert!(checked(&[id, ("AWS_SECRET_ACCESS_KEY", " ")]).is_err());

@@ -148,7 +148,8 @@ impl Repository {
         storage: &S,
         progress: Progress<'_>,
     ) -> Result<Reach, BackupError> {
-        let (done, total) = (Cell::new(0), Cell::new(base.bytes()));
+        let done = Cell::new(0);
+        let total = Cell::new(base.bytes());
         let advance = |bytes: u64| {
             done.set(done.get() + bytes);
             progress(done.get(), total.get());
@@ -236,7 +237,8 @@ impl Repository {
         numbers: &[u64],
         time: Timestamp,
     ) -> Result<usize, BackupError> {
-        let (mut low, mut high) = (0, numbers.len());
+        let mut low = 0;
+        let mut high = numbers.len();
         while low < high {
             let middle = low.midpoint(high);
             match self.backup(numbers[middle]).await?.time <= time {
@@ -277,7 +279,8 @@ impl Repository {
     ) -> Result<(), BackupError> {
         let download = |tile| async move {
             let (position, bytes) = self.read_tile(&part.key, tile).await?;
-            let (file, length) = (file.clone(), bytes.len() as u64);
+            let file = file.clone();
+            let length = bytes.len() as u64;
             let written = spawn_blocking(move || file.write_at(position, &bytes)).await;
             written.map_err(io::Error::other)??;
             advance(length);

@@ -168,7 +168,8 @@ mod tests {
     #[test]
     fn a_compressed_piece_is_known_by_its_name_and_shows_truncation_in_a_listing() {
         let (piece, object) = compressed(4_096);
-        let (name, size) = (piece.name(), object.len() as u64);
+        let name = piece.name();
+        let size = object.len() as u64;
         assert!(size < 100);
         assert_eq!(Piece::parse(&name, size), Some(piece.clone()));
         assert_eq!(piece.unpack("key", object).unwrap(), vec![7; 4_096]);

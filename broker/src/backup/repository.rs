@@ -85,7 +85,8 @@ impl Repository {
     }
 
     pub(super) async fn numbers_after(&self, after: u64) -> Result<Vec<u64>, BackupError> {
-        let (prefix, offset) = (self.path(BACKUPS), self.path(&backup_name(after)));
+        let prefix = self.path(BACKUPS);
+        let offset = self.path(&backup_name(after));
         let number = |object: ObjectMeta| {
             let number = object.location.filename().and_then(|name| name.parse().ok());
             future::ok(number.filter(|&number| object.location == self.path(&backup_name(number))))
@@ -174,7 +175,8 @@ impl Repository {
     /// Writes a backup's object. Returns false if its number is taken.
     pub(super) async fn commit(&self, backup: &Backup) -> Result<bool, BackupError> {
         let name = backup_name(backup.number);
-        let (path, bytes) = (self.path(&name), Bytes::from(backup.encode()));
+        let path = self.path(&name);
+        let bytes = Bytes::from(backup.encode());
         let put = |mode: PutMode| self.store.put_opts(&path, bytes.clone().into(), mode.into());
         let written = match put(PutMode::Create).await {
             // Conditional writes are turned off.
@@ -184,7 +186,8 @@ impl Repository {
         match (written, &self.place) {
             (Ok(_) | Err(object_store::Error::AlreadyExists { .. }), _) => {}
             (Err(error), Location::Directory(root)) if directory::lacks_hard_links(&error) => {
-                let (file, bytes) = (root.join(&name), bytes.clone());
+                let file = root.join(&name);
+                let bytes = bytes.clone();
                 let written = spawn_blocking(move || directory::write_new(&file, &bytes)).await;
                 written.map_err(std::io::Error::other).flatten().map_err(|error| {
                     self.place.unusable(format!(

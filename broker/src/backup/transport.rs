@@ -150,7 +150,8 @@ impl Transport {
         let reading =
             outbound::read_body(&mut response, RESPONSE_BYTES_MAX, || progress.notify_one());
         let mut body = reading.await?;
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         if !status.is_success() {
             let code = error_code(&body);
             if let Some(refusal) = Refusal::of(head, status, &headers, &code) {

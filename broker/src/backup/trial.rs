@@ -108,7 +108,8 @@ impl<'a> Trials<'a> {
             let start = self.intact.get(&part.key).unwrap_or(&part.range.start);
             part.range.end.saturating_sub(*start)
         };
-        let (before, new_bytes) = (self.intact_bytes, parts.iter().map(unread).sum::<u64>());
+        let before = self.intact_bytes;
+        let new_bytes = parts.iter().map(unread).sum::<u64>();
         let advance = |done: u64, total: u64| {
             let share = u128::from(new_bytes) * u128::from(done) / u128::from(total.max(1));
             progress(before + share as u64);

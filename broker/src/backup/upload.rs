@@ -177,7 +177,8 @@ impl<'a, S: Source> Uploader<'a, S> {
         progress: Progress<'_>,
     ) -> Result<Attempt, BackupError> {
         let repository = self.repository;
-        let (capture, fingerprint) = (plan.capture, plan.previous_fingerprint);
+        let capture = plan.capture;
+        let fingerprint = plan.previous_fingerprint;
         let after = previous.map_or(0, |previous| previous.number);
         let mut backup = Backup::new(after + 1, plan);
         let wanted = self.wanted.get().unwrap_or(Wanted {
@@ -216,18 +217,20 @@ impl<'a, S: Source> Uploader<'a, S> {
         let trusted = previous.filter(|_| trust == Trust::PreviousBackup);
         let trusted = trusted.iter().flat_map(|previous| &previous.parts);
         let trusted: BTreeMap<_, _> = trusted.map(|part| (&part.key, part.range.end)).collect();
-        let (done, total) = (Cell::new(0), backup.bytes());
+        let done = Cell::new(0);
+        let total = backup.bytes();
         let advance = |bytes: u64| {
             done.set(done.get() + bytes);
             progress(done.get(), total);
         };
-        let (mut kept_alive_at, may_compress) = (Instant::now(), backup.allows_compression());
+        let mut kept_alive_at = Instant::now();
+        let may_compress = backup.allows_compression();
         for (number, part) in (0..).zip(&backup.parts) {
             // Listing the parts of a large store that has them all can take longer than a capture may be idle.
             if kept_alive_at.elapsed() > KEEP_ALIVE
                 && let Some(range) = split(part.range.clone()).next()
             {
-                self.upload((capture, number), part, range, may_compress).await?;
+                self.upload(capture, number, part, range, may_compress).await?;
                 kept_alive_at = Instant::now();
             }
             let gaps = self.gaps(part, trusted.get(&part.key).copied()).await?;
@@ -235,7 +238,7 @@ impl<'a, S: Source> Uploader<'a, S> {
             let ranges = stream::iter(gaps.into_iter().flat_map(split).map(Ok));
             let advance = &advance;
             let upload = |range| async move {
-                self.upload((capture, number), part, range, may_compress).await.map(advance)
+                self.upload(capture, number, part, range, may_compress).await.map(advance)
             };
             ranges.try_for_each_concurrent(UPLOADS_MAX, upload).await?;
         }
@@ -310,7 +313,8 @@ impl<'a, S: Source> Uploader<'a, S> {
     /// Copies one piece from the source to the store, and returns the size of its range.
     async fn upload(
         &self,
-        (capture, number): (u64, u32),
+        capture: u64,
+        number: u32,
         part: &Part,
         range: Range<u64>,
         may_compress: bool,

@@ -148,7 +148,8 @@ impl Repository {
         verified: &mut Verified,
         progress: Progress<'_>,
     ) -> Result<(), BackupError> {
-        let (mut done, total) = (trials.intact_bytes, survey.bytes());
+        let mut done = trials.intact_bytes;
+        let total = survey.bytes();
         for Needed { part, first, last } in survey.needed.values() {
             let tiles = self.tiles(&part.key, part.range.clone()).await?;
             if trials.intact.get(&part.key) >= Some(&part.range.end) {

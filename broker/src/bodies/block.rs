@@ -110,7 +110,8 @@ fn plan_extent<S: Storage>(
     request: BlockRequest,
 ) -> Option<(Vec<Row>, ExtentRead<S>)> {
     let mut rows = reader.rows(request.topic.0, request.offset.0, ROWS_MAX).ok()?;
-    let (first, last) = (rows.first()?.place.index, rows.last()?.place.index);
+    let first = rows.first()?.place.index;
+    let last = rows.last()?.place.index;
     let bytes = request.size.bytes();
     let entries = reader.plan_extent(first, last, bytes, 2 * bytes)?;
     rows.retain(|row| row.place.index <= entries.last());
@@ -121,7 +122,8 @@ fn plan_extent<S: Storage>(
 
 /// Extracts the messages of `rows` from `offset` on, stopping at the first gap.
 fn runs_of(extent: &Extent, rows: &[Row], offset: Offset) -> Vec<Run> {
-    let (mut runs, mut next) = (Vec::new(), offset);
+    let mut runs = Vec::new();
+    let mut next = offset;
     let mut open: Option<OpenRecord> = None;
     for row in rows {
         // One permit covers the whole extent, so no run pins unaccounted memory.

@@ -126,7 +126,10 @@ impl Cache {
             return None;
         }
         let at = runs.partition_point(|cached| cached.run.end() <= offset);
-        let (mut out, mut next, mut left, mut bytes_left) = (Vec::new(), offset, count, bytes);
+        let mut out = Vec::new();
+        let mut next = offset;
+        let mut left = count;
+        let mut bytes_left = bytes;
         for cached in runs.range(at..) {
             if cached.run.base > next || left == 0 || bytes_left == 0 {
                 break;

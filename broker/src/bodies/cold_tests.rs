@@ -38,7 +38,9 @@ struct ColdFile {
 
 impl ColdStorage {
     fn wrap(&self, name: &str, file: io::Result<SimFile>) -> io::Result<ColdFile> {
-        let (file, name, cache) = (file?, name.to_owned(), self.1.clone());
+        let file = file?;
+        let name = name.to_owned();
+        let cache = self.1.clone();
         Ok(ColdFile { file, name, cache })
     }
 }
@@ -47,7 +49,8 @@ impl ColdFile {
     /// Caches the pages of a range, and returns the number of reads that this takes.
     fn load(&self, range: Range<u64>) -> u64 {
         let (mut cache, page) = (self.cache.lock(), BLOCK_BYTES as u64);
-        let (mut reads, mut is_reading) = (0, false);
+        let mut reads = 0;
+        let mut is_reading = false;
         for nth in (range.start / page..range.end.div_ceil(page)).take(REQUEST_PAGES_MAX) {
             let is_missing = cache.pages.insert((self.name.clone(), nth));
             reads += u64::from(is_missing && !is_reading);
@@ -114,7 +117,9 @@ impl Backlog {
             let index = log.append_durable(group).unwrap().index;
             for (record, &(topic, base)) in (0..).zip(commit) {
                 let place = millpond_wal::RecordId { index, record };
-                let (count, skip, stamp) = (1, 0, 1);
+                let count = 1;
+                let skip = 0;
+                let stamp = 1;
                 log.add_row(Row { topic, base, count, skip, place, stamp });
             }
             log.set_applied(index);
@@ -146,7 +151,8 @@ impl Backlog {
     fn read(&self, topic: u32, mut offsets: Range<u64>, count: u64) {
         while !offsets.is_empty() {
             let count = count.min(offsets.end - offsets.start) as u32;
-            let (reader, first) = (self.log.reader(), Offset(offsets.start));
+            let reader = self.log.reader();
+            let first = Offset(offsets.start);
             for run in read_log(&reader, TopicId(topic), first, count, 256 << 10).unwrap() {
                 assert_eq!(run.messages, message(topic, offsets.next().unwrap()));
             }

@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn a_full_index_keeps_the_newest_messages() {
-        let (capacity, block) = (20 << 10, BLOCK_MESSAGES as u64);
+        let capacity = 20 << 10;
+        let block = BLOCK_MESSAGES as u64;
         let mut index = KeyIndex::new(capacity);
         add(&mut index, 0..5 * block, |_| [1, NO_KEY]);
         // A search reads the forgotten messages, which must not displace newer ones.

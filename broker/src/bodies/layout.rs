@@ -123,7 +123,8 @@ impl Layouts {
         layout.used_at = now;
         let nth = (span.offset.0 - base.0) as u32;
         let marks = &layout.marks[layout.block_of(nth)..];
-        let (first, mut last) = (marks[0], marks[1]);
+        let first = marks[0];
+        let mut last = marks[1];
         for next in &marks[2..] {
             let is_covered = last.messages >= nth.saturating_add(span.count);
             if is_covered || next.boundary.at() - first.boundary.at() > bytes {
@@ -226,7 +227,8 @@ impl Layout {
 /// Divides a run into blocks. Returns `None` if it has fewer messages than it claims.
 fn marks_of(run: &Run) -> Option<Box<[Mark]>> {
     let mut marks = Vec::new();
-    let (mut boundary, mut end) = (Boundary::START, 0);
+    let mut boundary = Boundary::START;
+    let mut end = 0;
     for messages in 0..run.count {
         let (view, _) = MessageView::split(&run.messages[end..]).ok()?;
         let length = view.bytes().len();

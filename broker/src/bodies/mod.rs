@@ -92,14 +92,16 @@ impl Run {
 
 /// Returns how many messages fit within `count` and `bytes`, and their total size. The first may exceed `bytes`.
 fn measure(messages: &[u8], count: u32, bytes: usize) -> (u32, usize) {
-    let (mut taken, mut rest) = (0, messages);
+    let mut taken = 0;
+    let mut rest = messages;
     while taken < count
         && let Ok((_, after)) = MessageView::split(rest)
     {
         if taken > 0 && messages.len() - after.len() > bytes {
             break;
         }
-        (taken, rest) = (taken + 1, after);
+        taken = taken + 1;
+        rest = after;
     }
     (taken, messages.len() - rest.len())
 }
@@ -307,7 +309,10 @@ fn read_rows<S: Storage>(
     let end = offset.0.saturating_add(u64::from(count));
     reader.prefetch_rows(&rows[..rows.partition_point(|row| row.base < end)], bytes);
     let next_indexed = rows.first().map(|row| row.base);
-    let (mut runs, mut next, mut left, mut bytes_left) = (Vec::new(), offset, count, bytes);
+    let mut runs = Vec::new();
+    let mut next = offset;
+    let mut left = count;
+    let mut bytes_left = bytes;
     let mut open: Option<(OpenRecord, BodyPosition)> = None;
     // Read the record of each row, until a gap in the offsets or a limit. An error after the first row only ends the read,
     // and the next read reports it.

@@ -76,7 +76,8 @@ impl Speed {
             if now < self.since + SLOW_AFTER {
                 self.fast_until = now + SLOW_AFTER;
             }
-            (self.bytes, self.since) = (0, now);
+            self.bytes = 0;
+            self.since = now;
         }
     }
 
@@ -246,7 +247,10 @@ impl<S: Storage> ReadAhead<S> {
 
     /// Removes and returns buffered messages from `offset` on, within the limits.
     fn take(&mut self, offset: Offset, count: u32, bytes: usize) -> Vec<Run> {
-        let (mut runs, mut next, mut left, mut bytes_left) = (Vec::new(), offset, count, bytes);
+        let mut runs = Vec::new();
+        let mut next = offset;
+        let mut left = count;
+        let mut bytes_left = bytes;
         while left > 0 && bytes_left > 0 {
             let Some(front) = self.buffered.front_mut().filter(|front| front.base == next) else {
                 break;

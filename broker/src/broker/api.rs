@@ -44,7 +44,8 @@ impl StartingApi {
         let Some((address, is_tls)) = self.address() else {
             return Console::Off;
         };
-        let (scheme, port) = (if is_tls { "https" } else { "http" }, address.port());
+        let scheme = if is_tls { "https" } else { "http" };
+        let port = address.port();
         match &self.config.public_url {
             Some(url) => Console::Url(url.clone()),
             None if address.ip().is_unspecified() => Console::Port { scheme, port },

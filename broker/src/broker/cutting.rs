@@ -87,7 +87,7 @@ pub fn plan_cut(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
         None => {
             let (at, undo) = directory.locate(at)?;
             let name = directory.unused_name(at);
-            directory.read((at, undo.as_ref()), name, &mut |_, _, _, _| Ok(()))
+            directory.read(at, undo.as_ref(), name, &mut |_, _, _, _| Ok(()))
         }
     })
 }
@@ -164,7 +164,8 @@ impl Directory {
     /// Reads the tail, and passes its messages to `sink`.
     fn read(
         &self,
-        (at, undo): (Position, Option<&Undo>),
+        at: Position,
+        undo: Option<&Undo>,
         saved_in: String,
         sink: MessageSink<'_>,
     ) -> io::Result<Cut> {
@@ -199,7 +200,7 @@ impl Directory {
         let mut save = |position, topic: &str, messages: &[u8], follow_ups: &[u32]| {
             files.save(position, topic, messages, follow_ups)
         };
-        let cut = self.read((at, undo.as_ref()), name, &mut save);
+        let cut = self.read(at, undo.as_ref(), name, &mut save);
         let cut = cut.and_then(|cut| {
             create_private_directory(&saved.join(LOG_FOLDER))?;
             for name in files_from(&self.storage, LogIndex(at.entry))? {

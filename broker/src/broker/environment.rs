@@ -45,7 +45,9 @@ pub fn load_settings(
 ) -> Result<Loaded, ConfigError> {
     let named = environment.map(|(name, value)| (name.to_string_lossy().into_owned(), value));
     let own: BTreeMap<_, _> = named.filter(|(name, _)| name.starts_with(PREFIX)).collect();
-    let (mut overrides, mut unknown_variables, mut hash) = (Vec::new(), Vec::new(), None);
+    let mut overrides = Vec::new();
+    let mut unknown_variables = Vec::new();
+    let mut hash = None;
     for (name, value) in &own {
         let text = value.to_string_lossy();
         let text = unquote(&text);
@@ -53,7 +55,8 @@ pub fn load_settings(
             continue;
         }
         if let Some((name, key)) = KEYS.get_key_value(name) {
-            let (name, key) = (name.as_str(), key.as_str());
+            let name = name.as_str();
+            let key = key.as_str();
             overrides.push(variables::read(name, key, setting_text(name, key, value)?)?);
         } else if name == TOKEN_VARIABLE {
             hash = Some(first_token::from_variable(text)?);

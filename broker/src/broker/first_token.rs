@@ -55,7 +55,8 @@ pub(super) fn has_tokens(shard: &Shard<Store, SystemClock>) -> bool {
 
 /// Gives a new single broker the token that its operator has chosen. Any other only warns if it lacks that token.
 pub(super) fn adopt_chosen(
-    (config, cluster): (&Config, &ClusterConfig),
+    config: &Config,
+    cluster: &ClusterConfig,
     shard: &mut Shard<Store, SystemClock>,
     is_new: bool,
 ) -> Result<(), StartError> {
@@ -137,7 +138,8 @@ pub(super) fn adopt(
         return Ok(());
     }
     let is_taken = |name: &str| shard.engine().stored_tokens(None).any(|(taken, _)| taken == name);
-    let (mut free, mut number) = (name.to_owned(), 1);
+    let mut free = name.to_owned();
+    let mut number = 1;
     while is_taken(&free) {
         number += 1;
         free = format!("{name}-{number}");

@@ -51,8 +51,10 @@ pub(super) async fn form(
         return saved.map(|()| Some(socket)).map_err(failed);
     }
 
-    let (own, mut cluster) = (config.clone(), cluster.clone());
-    (cluster.advertise, cluster.peer_advertise) = (Some(addresses.client), Some(addresses.peer));
+    let own = config.clone();
+    let mut cluster = cluster.clone();
+    cluster.advertise = Some(addresses.client);
+    cluster.peer_advertise = Some(addresses.peer);
     let file = config.data.join(FIRST_TOKEN_FILE);
     let found = move || {
         let founded = founding::found(&own, &cluster, log.0, Origin::SingleBroker, Some(&file))?;

@@ -43,7 +43,8 @@ pub(super) fn bind_addresses(
 ) -> io::Result<(UdpSocket, Addresses)> {
     let advertised = cluster.peer_address().map_err(io::Error::other)?;
     let socket = bind_peer(cluster.peer_socket(listen, advertised.as_deref()))?;
-    let (mut config, mut cluster) = (config.clone(), cluster.clone());
+    let mut config = config.clone();
+    let mut cluster = cluster.clone();
     (config.listen, cluster.peer_listen) = (listen, Some(socket.local_addr()?));
     Ok((socket, addresses(&config, &cluster, None)?))
 }

@@ -98,7 +98,9 @@ async fn open(
     level: u32,
 ) -> Result<Result<Opened, OpenShardError>, StartError> {
     let anchor = load_anchor(&config.data).map_err(|e| StartError::io("read", &config.data, e))?;
-    let (storage, options, clock) = (storage.clone(), shard_options(config), clock.clone());
+    let storage = storage.clone();
+    let options = shard_options(config);
+    let clock = clock.clone();
     let opening =
         move || Shard::open_at(storage, clock, anchor.as_deref(), options, table_bytes, level);
     let opened = tokio::task::spawn_blocking(opening).await;

@@ -75,7 +75,8 @@ impl PurgedTopic {
             let reach = reach.await?;
             let mut options = shard_options(&config).log;
             options.spare_segments = 0;
-            let (name, table_bytes) = (topic.to_owned(), config.memory.table_bytes());
+            let name = topic.to_owned();
+            let table_bytes = config.memory.table_bytes();
             let find = move || BeforePurge::find((storage, options), table_bytes, &name, moment);
             let state = spawn_blocking(find).await.map_err(io::Error::other)?;
             let state = state.map_err(|error| BackupError::UnusableLog(error.to_string()))?;
@@ -198,7 +199,8 @@ impl PurgedTopic {
             let split = MessageView::split(&run.messages);
             let (view, _) = split.map_err(|_| BodyError::Gone(offset))?;
             run.messages = run.messages.slice(view.bytes().len()..);
-            (run.base, run.count) = (run.base.next(), run.count - 1);
+            run.base = run.base.next();
+            run.count = run.count - 1;
         }
         Ok(run.messages.clone())
     }

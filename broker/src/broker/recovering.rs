@@ -30,7 +30,8 @@ pub(super) fn leave_history(
 ) -> Result<(), StartError> {
     let data = &config.data;
     let anchor = load_anchor(data).map_err(|e| StartError::io("read", data, e))?;
-    let (clock, options) = (SystemClock::new(), shard_options(config));
+    let clock = SystemClock::new();
+    let options = shard_options(config);
     let (mut shard, _) = Shard::open(storage.clone(), clock, anchor.as_deref(), options)
         .map_err(|e| StartError::shard(data, e))?;
     let leave = move || {

@@ -59,7 +59,8 @@ impl<'a> SavedMessages<'a> {
             if let Some((file, object)) = self.line(topic, &view, unfinished) {
                 append(&self.directory.join(file), &object)?;
             }
-            (messages, self.seen.1) = (rest, self.seen.1 + 1);
+            messages = rest;
+            self.seen.1 = self.seen.1 + 1;
         }
         Ok(())
     }

@@ -132,14 +132,15 @@ impl Broker {
                 None
             }
             None => {
-                first_token::adopt_chosen((&config, &cluster), &mut shard, is_new)?;
+                first_token::adopt_chosen(&config, &cluster, &mut shard, is_new)?;
                 first_token::at_startup(&config, &mut shard).map_err(|e| api.explain(e))?
             }
         };
         first_token::end_first_start(&config.data)?;
         startup_log::authority(&config);
         let sqs_keys = open_sqs_keys(&config.data)?;
-        let (api_address, api_tls) = (api.address(), api.load_tls(&config, wall_us)?);
+        let api_address = api.address();
+        let api_tls = api.load_tls(&config, wall_us)?;
         let bodies = Bodies::new(
             shard.log().reader(),
             as_usize(config.memory.cache_bytes()),

@@ -41,7 +41,8 @@ impl Broker {
     }
 
     async fn drain_and_stop(self) -> Result<Stopped, BrokerError> {
-        let (grace, began) = (self.config.shutdown_grace(), tokio::time::Instant::now());
+        let grace = self.config.shutdown_grace();
+        let began = tokio::time::Instant::now();
         // Only a broker that serves can settle the push requests that are running. Clients notice nothing meanwhile.
         self.pushing.shut_down().await;
         // The two waits must fit into a supervisor's limit together.

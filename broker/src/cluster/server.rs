@@ -90,7 +90,8 @@ async fn serve_connection(
     let mut requests = JoinSet::new();
     while let Ok((send, recv)) = connection.accept_bi().await {
         while requests.try_join_next().is_some() {}
-        let (node, caller) = (node.clone(), caller.clone());
+        let node = node.clone();
+        let caller = caller.clone();
         requests.spawn(async move {
             if let Err(error) = serve_member(&node, &caller, send, recv).await {
                 tracing::debug!(%remote, %error, "a peer's request failed");
@@ -234,11 +235,13 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
 }
 
 async fn append_entries(node: &Node, append: Append, recv: &mut RecvStream) -> io::Result<Reply> {
-    let (context, received_at) = (&node.context, Instant::now());
+    let context = &node.context;
+    let received_at = Instant::now();
     let is_being_repaired = context.forgotten.lock().is_some();
     let lengths: Vec<_> = append.entries.iter().map(|&(_, bytes)| bytes).collect();
     let first = append.previous.map_or(0, |id| id.index.0) + 1;
-    let (term, mut bytes) = (append.vote.term, 0);
+    let term = append.vote.term;
+    let mut bytes = 0;
     let on_progress = |more: usize| {
         bytes += more as u64;
         context.hearing_from(append.vote, Arrival { term, first, bytes });

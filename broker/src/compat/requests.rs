@@ -188,7 +188,8 @@ fn convert_operation(operation: Operation) -> (Command, Respond) {
         let done = move |reply: AnyReply| done(reply.into_value::<C>());
         (command.into_command(), Box::new(move |result| Output::Done(Box::new(result.map(done)))))
     }
-    let (nothing, one_move) = (|()| Done::Nothing, |view| Done::Moves(vec![view]));
+    let nothing = |()| Done::Nothing;
+    let one_move = |view| Done::Moves(vec![view]);
     match operation {
         Operation::CreateQueue(at, change) => with(CreateQueue { at, change, rules: QueueRules::default() }, nothing),
         Operation::CreateQueueWithRules(at, change, rules) => with(CreateQueue { at, change, rules: *rules }, nothing),

@@ -67,7 +67,8 @@ pub fn created_token(name: &str, created: &call::CreatedToken) -> Value {
 }
 
 pub fn dead_letter(letter: &control::DeadLetterView) -> Value {
-    let (letter, errors) = (letter.clone(), Vec::new());
+    let letter = letter.clone();
+    let errors = Vec::new();
     let mut object = dead_letter_details(&call::DeadLetterDetails { letter, errors });
     for attempt in object["history"].as_array_mut().into_iter().flatten() {
         attempt.as_object_mut().map(|fields| fields.remove("error"));

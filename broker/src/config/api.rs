@@ -201,7 +201,8 @@ mod tests {
             ("listen = ':1'\ntls = 'off'", false, true),
             ("listen = '10.0.0.1:1'\ntls = 'proxy'", false, true),
         ] {
-            let (api, mut config) = (parse(text), Config::default());
+            let api = parse(text);
+            let mut config = Config::default();
             api.apply_to(&mut config);
             assert_eq!(api.uses_tls(), uses_tls, "{text}");
             assert_eq!(config.tokens_required(), needs_tokens, "{text}");

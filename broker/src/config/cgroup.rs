@@ -62,7 +62,8 @@ pub(super) fn warning(budget: u64, limit: u64) -> Option<String> {
 /// Reads the limit from the `proc` and cgroup file systems under `root`.
 fn read_limit(root: &Path) -> Option<u64> {
     let read = |path: &str| std::fs::read(root.join(path)).ok();
-    let (memberships, mounts) = (read("proc/self/cgroup")?, read("proc/self/mountinfo")?);
+    let memberships = read("proc/self/cgroup")?;
+    let mounts = read("proc/self/mountinfo")?;
     let memberships = String::from_utf8_lossy(&memberships);
     let mounts = String::from_utf8_lossy(&mounts);
     let limit_in = |mount: Mount<'_>| {

@@ -94,7 +94,8 @@ pub(super) fn deserialize<E: Extension>(
     root: Spanned<DeTable<'_>>,
 ) -> Result<(Config, E), toml::de::Error> {
     let span = root.span();
-    let (mut core, mut extended) = (DeTable::new(), DeTable::new());
+    let mut core = DeTable::new();
+    let mut extended = DeTable::new();
     for (key, value) in root.into_inner() {
         let is_extended = E::KEYS.contains(&key.get_ref().as_ref());
         let table = if is_extended { &mut extended } else { &mut core };

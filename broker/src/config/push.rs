@@ -125,7 +125,8 @@ impl PushConfig {
         self.allow = allowed.iter().map(Allowed::to_string).collect();
         let text = self.allow.join(",");
         if text.len() > SUMMARY_BYTES_MAX {
-            let (count, checksum) = (allowed.len(), crc32fast::hash(text.as_bytes()));
+            let count = allowed.len();
+            let checksum = crc32fast::hash(text.as_bytes());
             self.allow = vec![format!("{count} origins with the checksum {checksum:08x}")];
         }
     }
@@ -171,7 +172,8 @@ fn read_roots(path: &Path) -> Result<Roots, String> {
 }
 
 fn read_headers(path: &Path) -> Result<HeaderMap, String> {
-    let (mut headers, mut bytes) = (HeaderMap::new(), 0);
+    let mut headers = HeaderMap::new();
+    let mut bytes = 0;
     for mut line in headers_file::read(path)? {
         if let Some(problem) = problem_of(&line, &headers) {
             return Err(format!("line {} {problem}", line.number));
@@ -191,7 +193,8 @@ fn read_headers(path: &Path) -> Result<HeaderMap, String> {
 
 /// Finds the mistakes that would otherwise show only as a receiver's 400 or 401, at the cost of attempts.
 fn problem_of(line: &HeaderLine, earlier: &HeaderMap) -> Option<&'static str> {
-    let (name, value) = (line.name.as_str(), line.value.as_bytes());
+    let name = line.name.as_str();
+    let value = line.value.as_bytes();
     let is_quoted = matches!(value, [b'"', .., b'"'] | [b'\'', .., b'\'']);
     if RESERVED.contains(&name) || RESERVED_PREFIXES.iter().any(|of| name.starts_with(of)) {
         Some("has a header that the broker sets itself; remove it")

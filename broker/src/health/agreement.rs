@@ -19,7 +19,8 @@ pub(super) struct Compared {
 impl Health {
     pub(crate) fn set_agreement(&self, digests: Digests, agreement: &Agreement) {
         let compared = &mut self.inner.observed.lock().compared;
-        (compared.digests, compared.agreement) = (digests, agreement.clone());
+        compared.digests = digests;
+        compared.agreement = agreement.clone();
     }
 
     /// Sets the one-way hash of a key that all members should share. `None` means that this broker does not use one.

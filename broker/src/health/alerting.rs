@@ -46,7 +46,8 @@ impl Health {
     /// `inherited` are the alerts from before a restart or a failover that it has not seen itself.
     pub(crate) async fn trouble(&self, inherited: Vec<AlertKey>) -> Trouble {
         let mut trouble = Trouble::default();
-        let (reported, member) = (self.own_report().findings, self.member());
+        let reported = self.own_report().findings;
+        let member = self.member();
         let stall = member.as_ref().and_then(cluster::stall);
         // A follower that merely shares its leader's stall, or lags, leaves that to the leader.
         let is_own = |one: &Finding| {
@@ -119,7 +120,8 @@ impl Health {
     }
 
     fn is_serving(&self) -> bool {
-        let (stage, member) = (*self.inner.stage.borrow(), self.inner.member.get());
+        let stage = *self.inner.stage.borrow();
+        let member = self.inner.member.get();
         stage == Stage::Serving && member.is_none_or(|member| member.borrow().is_serving)
     }
 
@@ -145,7 +147,8 @@ impl Health {
         let problems = problems::by_urgency(&rows, &of_topics);
         trouble.queues = problems.into_iter().cloned().collect();
         trouble.shared.extend(unclaimed);
-        (trouble.cut_codes, trouble.undecided) = (of_topics.cut_codes, inherited);
+        trouble.cut_codes = of_topics.cut_codes;
+        trouble.undecided = inherited;
         Some(())
     }
 }

@@ -113,7 +113,8 @@ impl Backups {
         if let Some((numbers, at)) = &self.lost
             && at.elapsed() < LOSS_REPORTED_FOR
         {
-            let (first, last) = (numbers.start(), numbers.end());
+            let first = numbers.start();
+            let last = numbers.end();
             found.push(Kind::BackupsLost.finding(
                 &format!("backups {first} to {last} have disappeared from `backup.to`, and a new one was written"),
                 "find out what deleted them, or whether a file system was unmounted",

@@ -136,7 +136,8 @@ impl Health {
 
     /// Measures the sync time now.
     pub(crate) async fn probe_disk(&self) {
-        let (metrics, data) = (self.metrics.clone(), self.inner.data.clone());
+        let metrics = self.metrics.clone();
+        let data = self.inner.data.clone();
         // A disk that is full or failing has findings of its own.
         let probing = tokio::task::spawn_blocking(move || metrics.syncs.probe(&data));
         let _ = timeout(PROBE_WAIT, probing).await;
@@ -145,7 +146,8 @@ impl Health {
     /// Returns the reply to `CheckHealth`.
     pub(crate) async fn health_report(&self) -> HealthReport {
         let _ = timeout(SHARD_TIMEOUT, self.ask_shard()).await;
-        let (member, own) = (self.member(), self.own_report());
+        let member = self.member();
+        let own = self.own_report();
         let mut figures = figures(Some(&own));
         figures.address = member.as_ref().map(|member| member.address.clone());
         env!("CARGO_PKG_VERSION").clone_into(&mut figures.version);
@@ -166,7 +168,8 @@ impl Health {
             Kind::UpgradePending.is(one) || Kind::TokenExpiring.is(one) || Kind::PushFailing.is(one)
         };
         let is_relayed = |one: &&Finding| one.severity != Severity::Notice && !is_shared(one);
-        let (mut findings, member) = (self.local_findings(), self.inner.member.get());
+        let mut findings = self.local_findings();
+        let member = self.inner.member.get();
         findings.extend(member.iter().flat_map(|it| cluster::of_clones(&it.borrow())));
         let findings = findings.iter().filter(is_relayed);
         let stall = member.and_then(|member| cluster::stall(&member.borrow()));
@@ -226,7 +229,8 @@ impl Health {
     /// Queries the shard regularly, and measures how long it takes to respond. Returns when it has stopped.
     async fn watch_shard(&self) {
         loop {
-            let (mut asking, started) = (Box::pin(self.ask_shard()), Instant::now());
+            let mut asking = Box::pin(self.ask_shard());
+            let started = Instant::now();
             // The silence is counted in intervals, so that a pause of the whole process is not blamed on the disk.
             let mut counted = Duration::ZERO;
             let asked = loop {
@@ -256,8 +260,10 @@ impl Health {
         let (findings, history_limits, now) = query.await?;
         let tokens = tokens::check(&shard.tokens().all(), now);
         let mut observed = self.inner.observed.lock();
-        (observed.tokens, observed.history_limits) = (tokens, history_limits);
-        (observed.shard, observed.shard_silence) = (findings, Duration::ZERO);
+        observed.tokens = tokens;
+        observed.history_limits = history_limits;
+        observed.shard = findings;
+        observed.shard_silence = Duration::ZERO;
         Ok(())
     }
 }
@@ -270,7 +276,8 @@ fn figures(report: Option<&Report>) -> BrokerFigures {
 }
 
 fn peer_figures(peer: &PeerHealth) -> BrokerFigures {
-    let (contact, report) = (&peer.contact, peer.contact.current());
+    let contact = &peer.contact;
+    let report = peer.contact.current();
     let mut figures = figures(report);
     figures.address = Some(peer.address.clone());
     if let Some(state) = &peer.replication {

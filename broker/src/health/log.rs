@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn a_finding_whose_remedy_changes_is_logged_again_and_has_not_ended() {
-        let (mut log, other) = (FindingLog::default(), Kind::NoLeader.finding("why", "how"));
+        let mut log = FindingLog::default();
+        let other = Kind::NoLeader.finding("why", "how");
         let checks = [finding(), other.clone(), finding()].map(|one| vec![one; 50]);
         let checks = checks.concat().into_iter();
         let lines: Vec<_> = checks.flat_map(|one| log.lines(vec![one])).collect();

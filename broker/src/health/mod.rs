@@ -186,7 +186,8 @@ impl Health {
         shard: ShardHandle<DirStorage>,
         pressure_tx: watch::Sender<Pressure>,
     ) {
-        let (mut level, mut read_at) = (DiskLevel::Normal, Instant::now());
+        let mut level = DiskLevel::Normal;
+        let mut read_at = Instant::now();
         loop {
             let is_blocked = shard.inspect(|shard| shard.is_blocked_on_disk());
             let commits = match tokio::time::timeout(SHARD_TIMEOUT, is_blocked).await {
@@ -200,7 +201,8 @@ impl Health {
                 .unwrap_or(level);
             if found != level {
                 tracing::warn!(from = ?level, to = ?found, "disk space");
-                (level, read_at) = (found, Instant::now());
+                level = found;
+                read_at = Instant::now();
                 let flags = ControlMessage::SetAdmission {
                     disk_low: level >= DiskLevel::Hard,
                     no_leases: level >= DiskLevel::ReserveGone,

@@ -45,7 +45,8 @@ pub(super) fn check(tokens: &TokenMap, now: Timestamp) -> Expiries {
 }
 
 fn judge(tokens: impl Iterator<Item = Facts>, now: Timestamp) -> Expiries {
-    let (mut needed, mut due) = (Vec::new(), Vec::new());
+    let mut needed = Vec::new();
+    let mut due = Vec::new();
     for token in tokens {
         let lifetime_ms = token.expires_at.ms_since(token.created_at);
         let recent_use = token.used_at.filter(|at| now.ms_since(*at) < IN_USE_MS);

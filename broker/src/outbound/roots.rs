@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn a_self_signed_ca_is_accepted_only_if_it_is_trusted_named_and_valid() {
-        let (trusted, other) = (self_signed(), self_signed());
+        let trusted = self_signed();
+        let other = self_signed();
         let roots = Roots::new(Some(vec![trusted.clone()]));
         let is_accepted = |certificate: &CertificateDer<'_>, name: &'static str, year: u64| {
             let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));

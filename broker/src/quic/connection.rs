@@ -207,8 +207,9 @@ async fn welcome(
 ) -> Result<(Peer, Halves), StreamError> {
     let gone = |error: quinn::ConnectionError| StreamError::Gone(error.to_string());
     let (send, recv) = connection.accept_bi().await.map_err(gone)?;
-    let (mut writer, mut reader) = (FrameWriter::new(send), FrameReader::new(recv));
-    match check_hello(context, &connection, (&mut writer, &mut reader)).await {
+    let mut writer = FrameWriter::new(send);
+    let mut reader = FrameReader::new(recv);
+    match check_hello(context, &connection, &mut writer, &mut reader).await {
         Ok((hello, serving, caller, reservation)) => {
             transport::admit(&connection, &context.config.quic);
             let welcome = control_frames::welcome(&hello, serving);
@@ -244,7 +245,8 @@ async fn welcome(
 async fn check_hello(
     context: &Arc<Context>,
     connection: &Connection,
-    (writer, reader): (&mut FrameWriter, &mut FrameReader),
+    writer: &mut FrameWriter,
+    reader: &mut FrameReader,
 ) -> Result<(Hello, Serving, Caller, SessionReservation), StreamError> {
     let frame = reader
         .next_of(&[FrameType::Hello])

@@ -73,11 +73,12 @@ async fn serve(
     drop(first);
     let stream = registration.id;
     let session = opened.session;
-    let (mode, subscription) = (opened.mode, opened.subscription);
+    let mode = opened.mode;
+    let subscription = opened.subscription;
     let result = async {
         Box::pin(write_opened(context, peer, writer, &registration.outputs, opened)).await?;
         let (credit_tx, credit) = watch::channel(Credit::default());
-        let reading = read(context, reader, (session, stream), credit_tx);
+        let reading = read(context, reader, session, stream, credit_tx);
         let mut deliveries = DeliveryWriter {
             context,
             peer,
@@ -131,7 +132,8 @@ async fn write_opened(
 async fn read(
     context: &Context,
     mut reader: FrameReader,
-    (session, stream): (SessionId, StreamId),
+    session: SessionId,
+    stream: StreamId,
     credit_tx: watch::Sender<Credit>,
 ) -> Result<(), StreamError> {
     while let Some(frame) = reader.next_of(&[FrameType::ConsumerCredit]).await? {
@@ -261,7 +263,8 @@ impl DeliveryWriter<'_> {
     async fn send_frame(&mut self) -> Result<(), StreamError> {
         // 1. Size the frame and reserve its memory, which is held until QUIC has taken the frame.
         let bytes = self.credit_bytes_left().min(self.frame_bytes).max(self.next_bytes);
-        let (memory, share) = (&self.context.memory, &self.peer.caller.share);
+        let memory = &self.context.memory;
+        let share = &self.peer.caller.share;
         self.sent_at = Instant::now();
         if memory.has_waiters(share) {
             self.readahead.release();

@@ -57,7 +57,9 @@ pub async fn gather(
 ) -> Result<Gathered, StreamError> {
     let mut builder = DeliverBuilder::default();
     let limit = usize::try_from(max_bytes).unwrap_or(usize::MAX).max(1);
-    let (mut corrupt, mut needed_bytes, mut dropped) = (None, None, Vec::new());
+    let mut corrupt = None;
+    let mut needed_bytes = None;
+    let mut dropped = Vec::new();
     let mut is_full = false;
     let mut reader = DeliveryReader::new(readahead);
     let mut failures = FailureReader::new(&context.bodies);
@@ -94,7 +96,8 @@ pub async fn gather(
             Err(Unreadable::TooLarge { bytes }) => needed_bytes = Some(bytes),
             Err(Unreadable::Gone) => dropped.push(drop_front(&mut run, 1)),
             Err(Unreadable::Io(text)) if builder.head.messages() == 0 => {
-                let (shard, id) = (&context.shard, run.topic);
+                let shard = &context.shard;
+                let id = run.topic;
                 let view = shard.inspect(move |shard| shard.engine().topic_view(id));
                 let topic = view.await.ok().flatten().map(|view| view.name);
                 tracing::warn!(topic, offset = run.offset.0, %text, "a message cannot be read");
@@ -302,7 +305,8 @@ mod tests {
                 pinned: 0,
             }
         };
-        let (large, less) = (body(9_500_000), body(9_000_000));
+        let large = body(9_500_000);
+        let less = body(9_000_000);
         let limit = large.messages.len() + 32;
         let mut builder = DeliverBuilder::default();
         assert_eq!(builder.bytes_left(limit), limit);

@@ -16,7 +16,8 @@ pub fn run_duplex(
     sender: mailbox::Sender<Output>,
     writing: impl Future<Output = Result<(), StreamError>>,
 ) -> impl Future<Output = Result<(), StreamError>> {
-    let (reading, mut writing) = (Box::pin(reading), Box::pin(writing));
+    let reading = Box::pin(reading);
+    let mut writing = Box::pin(writing);
     async move {
         let read = tokio::select! {
             read = reading => read,

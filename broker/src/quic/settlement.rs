@@ -318,11 +318,13 @@ mod tests {
             sender.send(Output::Settled { count: 1, refused });
         }
         let mut settled = Settled::default();
-        let (mut writes, mut reported) = (0, 0);
+        let mut writes = 0;
+        let mut reported = 0;
         while let Some(first) = outputs.try_recv() {
             let (results, end) = coalesce(first, &mut outputs, &mut settled);
             assert!(end.is_none());
-            (writes, reported) = (writes + 1, reported + results as u64);
+            writes = writes + 1;
+            reported = reported + results as u64;
         }
         assert_eq!((settled.upto, reported, writes), (RESULTS, RESULTS, 4));
         let refused = settled.refused.iter().map(|refused| refused.ordinal);

@@ -30,7 +30,9 @@ enum Sender {
 impl<S: Storage, C: Clock> EventLoop<S, C> {
     /// Handles waiting inputs that are cheap and follow no other of their sender, up to half a group's work.
     pub(super) fn overtake(&mut self) {
-        let (mut passed, mut work_left, mut at) = (BTreeSet::new(), GROUP_WORK_MAX / 2, 0);
+        let mut passed = BTreeSet::new();
+        let mut work_left = GROUP_WORK_MAX / 2;
+        let mut at = 0;
         for _ in 0..SEARCHED_MAX {
             if self.shard.is_group_at_size_limit() || work_left == 0 {
                 return;

@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn an_idle_limit_allows_one_second_of_messages_and_then_the_rate() {
         let started = Instant::now();
-        let (limit, now) = (RateLimit::new(10, started), started + ms(60_000));
+        let limit = RateLimit::new(10, started);
+        let now = started + ms(60_000);
         assert_eq!(limit.try_charge(10, now), Ok(()));
         assert_eq!(limit.try_charge(1, now), Err(ms(100)));
         assert_eq!(limit.try_charge(1, now + ms(100)), Ok(()));

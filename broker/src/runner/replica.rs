@@ -251,7 +251,8 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                     self.begin_at(time);
                 }
                 self.shard.lead(term);
-                (self.replica.events, self.replica.is_serving) = (Some(events), false);
+                self.replica.events = Some(events);
+                self.replica.is_serving = false;
             }
             ReplicaRequest::LeadershipConfirmed => self.shard.finish_confirmation(&mut self.out),
             ReplicaRequest::StepDown => self.shard.step_down(),

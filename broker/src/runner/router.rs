@@ -34,14 +34,16 @@ impl<S: Storage> Router<S> {
 
     /// Drains the outbox.
     pub fn flush(&mut self, out: &mut Outbox<S>) {
-        let (mut group_bytes, mut buffer_bytes) = (0, 0);
+        let mut group_bytes = 0;
+        let mut buffer_bytes = 0;
         for commit in out.commits.drain(..) {
             self.metrics.observe_commit(
                 commit.records,
                 commit.bytes,
                 Duration::from_micros(commit.sync_us),
             );
-            (group_bytes, buffer_bytes) = (commit.bytes, commit.buffer_bytes);
+            group_bytes = commit.bytes;
+            buffer_bytes = commit.buffer_bytes;
         }
         // A response to a take may name the new messages, and would then read them from the disk if it came before the
         // cache is filled. Sessions get them only in a later flush, so their responses need not wait.

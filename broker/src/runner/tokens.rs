@@ -161,7 +161,8 @@ impl TokenMirror {
     /// Copies the tokens of `queue`, and returns the names of those that have just expired.
     pub fn copy(&mut self, queue: &Queue, now: Timestamp) -> Vec<String> {
         let old = self.table.all();
-        let (mut new, mut expired) = (TokenMap::new(), Vec::new());
+        let mut new = TokenMap::new();
+        let mut expired = Vec::new();
         self.period = None;
         for (name, token) in queue.stored_tokens(None) {
             let expires_at = token.limits.expires_at;
@@ -213,7 +214,8 @@ mod tests {
 
     #[test]
     fn a_token_that_is_replaced_under_its_name_ends_and_the_others_are_kept() {
-        let (mut queue, mut mirror) = (Queue::new(Options::default()), TokenMirror::default());
+        let mut queue = Queue::new(Options::default());
+        let mut mirror = TokenMirror::default();
         add(&mut queue, "a", 1, None);
         add(&mut queue, "b", 2, None);
         mirror.copy(&queue, Timestamp(10));
@@ -233,7 +235,8 @@ mod tests {
 
     #[test]
     fn a_token_expires_on_time_and_returns_if_the_clock_was_ahead() {
-        let (mut queue, mut mirror) = (Queue::new(Options::default()), TokenMirror::default());
+        let mut queue = Queue::new(Options::default());
+        let mut mirror = TokenMirror::default();
         add(&mut queue, "a", 1, Some(100));
         assert!(mirror.copy(&queue, Timestamp(10)).is_empty());
         assert_eq!(mirror.wait_us(|| Timestamp(40)), 60);

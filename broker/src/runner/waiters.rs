@@ -71,7 +71,8 @@ impl Waiters {
             return None;
         }
         table.next_number += 1;
-        let (entry, (sender, woken)) = ((awaited, table.next_number), oneshot::channel());
+        let entry = (awaited, table.next_number);
+        let (sender, woken) = oneshot::channel();
         table.senders.insert(entry, sender);
         Some(Watch { waiters: self.clone(), entry, woken })
     }

@@ -104,7 +104,8 @@ impl SqsKey {
     fn text(&self, purpose: &[u8], hash: &[u8; 32], length: usize) -> String {
         let bytes = sign(&self.0, &[purpose, hash].concat());
         let digit = |nth: usize| {
-            let (byte, bit) = (nth * 5 / 8, nth * 5 % 8);
+            let byte = nth * 5 / 8;
+            let bit = nth * 5 % 8;
             let window = u16::from_be_bytes([bytes[byte], bytes[byte + 1]]);
             char::from(BASE32[usize::from(window >> (11 - bit) & 31)])
         };

@@ -44,7 +44,8 @@ impl<'a> Ask<'a> {
     }
 
     pub async fn operate(&self, operation: Operation) -> Result<Done, WireError> {
-        let (stream, operation) = (self.stream, Box::new(operation));
+        let stream = self.stream;
+        let operation = Box::new(operation);
         self.send(Input::Operation { stream, operation }).await
     }
 

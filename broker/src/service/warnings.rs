@@ -32,7 +32,8 @@ mod tests {
 
     #[test]
     fn failed_steps_are_reported_at_once_and_then_once_a_minute() {
-        let (mut warnings, start) = (Warnings::default(), Instant::now());
+        let mut warnings = Warnings::default();
+        let start = Instant::now();
         let reported = [0, 1, 59, 60, 61].map(|s| warnings.count(start + Duration::from_secs(s)));
         assert_eq!(reported, [Some(1), None, None, Some(3), None]);
     }

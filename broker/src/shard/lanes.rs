@@ -56,7 +56,8 @@ pub(crate) fn counts(queue: &Queue, id: SubscriptionId) -> Option<LaneCounts> {
     let status = queue.lane_status(id)?;
     let rules = queue.subscription_rules(id)?;
     let mut counts = LaneCounts::default();
-    (counts.unsorted, counts.sorted_to) = (status.unsorted, status.sorted_to);
+    counts.unsorted = status.unsorted;
+    counts.sorted_to = status.sorted_to;
     counts.keys = (rules.is_ordered() || rules.is_fair()).then_some(status.keys);
     if rules.priorities.is_some() {
         counts.priorities = status.priorities.into();

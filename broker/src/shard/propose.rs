@@ -62,7 +62,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.shorten_history();
         let mut proposals = std::mem::take(&mut self.proposals);
         self.more_to_dispatch = self.queue.dispatch(now, DISPATCH_BUDGET, &mut proposals);
-        let (mut lost, work_before) = (Vec::new(), self.group_work.total);
+        let mut lost = Vec::new();
+        let work_before = self.group_work.total;
         for proposal in proposals.drain(..) {
             if let Proposal::Log(Record::SessionEnd { session, begun, .. }) = &proposal
                 && let Some(run) = begun.first()
@@ -196,7 +197,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         refused: &BTreeSet<Offset>,
         out: &mut Outbox<S>,
     ) {
-        let (count, delivery) = (1, run.delivery);
+        let count = 1;
+        let delivery = run.delivery;
         for offset in (run.offset.0..).take(run.count as usize).map(Offset) {
             if refused.contains(&offset) {
                 let lease = LeaseRange { offset, count, delivery };

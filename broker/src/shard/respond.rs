@@ -118,7 +118,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         place: RecordId,
         stamp: Timestamp,
-        (kind, body): (u8, &Bytes),
+        kind: u8,
+        body: &Bytes,
         outcome: &Outcome,
         out: &mut Outbox<S>,
     ) {

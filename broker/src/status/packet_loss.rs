@@ -67,8 +67,11 @@ mod tests {
     /// Returns the estimate after seconds in which 10 packets are sent. A digit is the number of lost ones, and `r` is
     /// a new connection whose handshake lost 8.
     fn percent(seconds: &str) -> Option<u8> {
-        let (mut loss, mut now) = (PacketLoss::default(), Instant::now());
-        let (mut connection, mut sent, mut lost) = (0, 0, 0);
+        let mut loss = PacketLoss::default();
+        let mut now = Instant::now();
+        let mut connection = 0;
+        let mut sent = 0;
+        let mut lost = 0;
         for second in seconds.chars() {
             match second.to_digit(10) {
                 Some(digit) => (sent, lost) = (sent + 10, lost + u64::from(digit)),

@@ -166,7 +166,9 @@ pub async fn of_redrive(client: &Client, view: &RedriveView, mut known: JobStatu
     {
         known = status;
     }
-    (known.job, known.total, known.changed) = (view.job, view.total, view.done);
+    known.job = view.job;
+    known.total = view.total;
+    known.changed = view.done;
     known.state = match (view.finished, view.cancelled) {
         (_, true) => JobState::Cancelled,
         (true, false) => JobState::Finished,
@@ -200,7 +202,8 @@ pub async fn follow(
 
 /// Prints what stopping a bulk action would do. `object` is the JSON form of the bulk action.
 pub fn print_stop(status: &JobStatus, object: Value, format: Format) -> Result<(), Failure> {
-    let (job, done) = (status.job, describe(status.edit.action, status.changed).1);
+    let job = status.job;
+    let done = describe(status.edit.action, status.changed).1;
     let action = match status.state {
         JobState::Running => {
             format!("stop bulk action {job} at {}%: so far, it {done}", status.percent)
@@ -212,7 +215,8 @@ pub fn print_stop(status: &JobStatus, object: Value, format: Format) -> Result<(
 
 /// Prints a bulk action's progress in one line.
 pub fn print(status: &JobStatus, format: Format) -> Result<(), Failure> {
-    let (job, action) = (status.job, status.edit.action);
+    let job = status.job;
+    let action = status.edit.action;
     if format == Format::Json {
         let mut object = json::value(&Job::from(status));
         if action == EditAction::Purge {
@@ -223,7 +227,8 @@ pub fn print(status: &JobStatus, format: Format) -> Result<(), Failure> {
     }
     let done = describe(action, status.changed).1 + &skipped(action, status.skipped);
     let is_redrive = action.redrive_target().is_some();
-    let (changed, total) = (status.changed, status.redrive_view().total);
+    let changed = status.changed;
+    let total = status.redrive_view().total;
     output::line(match status.state {
         JobState::Running if is_redrive && total > 0 => {
             format!("redriving {total} dead letters (bulk action {job}, {changed} done)")

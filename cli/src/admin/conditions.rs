@@ -49,7 +49,8 @@ impl ConditionArgs {
     pub fn selection(self, format: Format) -> Result<Selection, Failure> {
         let mut selection = self.period.add_to(Selection::all(), format)?;
         selection.code = self.code;
-        (selection.error, selection.error_contains) = (self.error, self.error_contains);
+        selection.error = self.error;
+        selection.error_contains = self.error_contains;
         selection.error_shape = self.error_shape;
         self.content.add_to(selection, format)
     }

@@ -33,7 +33,8 @@ impl PeriodArgs {
             )));
         }
         announce(&ends, format);
-        (selection.since, selection.until) = (since, until);
+        selection.since = since;
+        selection.until = until;
         Ok(selection)
     }
 }

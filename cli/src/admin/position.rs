@@ -99,7 +99,8 @@ pub async fn search(
         StartAt::Time(time) => time,
     };
     // Every item below `low` is too early, and none from `high` on is. The probes double until `high` is known.
-    let (mut low, mut high) = (0_u64, u64::MAX);
+    let mut low = 0_u64;
+    let mut high = u64::MAX;
     while low < high {
         let probe = low + low.min((high - low) / 2);
         match first_from(Offset(probe)).await? {

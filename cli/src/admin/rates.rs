@@ -41,7 +41,8 @@ pub async fn fit_file(client: &Client, file: &mut TopicFile, format: Format) {
             [("rate", &mut rules.rate_per_day), ("rate_per_key", &mut rules.rate_per_key_per_day)]
                 .map(|(key, field)| Some((key, field.take_if(|per_day| can_round(*per_day))?)));
         for (key, per_day) in removed.into_iter().flatten() {
-            let (line, text) = (one.line_of(key), warning(per_day));
+            let line = one.line_of(key);
+            let text = warning(per_day);
             output::warn(format, format!("{}:{line}: {text}", file.name));
         }
     }

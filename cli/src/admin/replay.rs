@@ -25,7 +25,8 @@ pub async fn warn_of_known_ids(client: &Client, topic: &str, subscription: &str,
 /// that was removed before the retention was set.
 pub async fn warn_of_removed(
     client: &Client,
-    (topic, subscription): (&str, &str),
+    topic: &str,
+    subscription: &str,
     to: StartAt,
     format: Format,
 ) {
@@ -77,7 +78,8 @@ pub fn finished_in_backlog(
 
 /// Returns the warning for an update that removes the retention of a topic without a history of its own.
 pub fn lost_history(resolved: &Resolved<TopicSettings>) -> Option<String> {
-    let (old, new) = (resolved.current.as_ref()?, &resolved.settings);
+    let old = resolved.current.as_ref()?;
+    let new = &resolved.settings;
     let keeps_history = new.config.retention_ms > 0 || new.rules.history_ms.unwrap_or(0) > 0;
     // The removal of `history` has its own warning.
     let removes_history = old.rules.history_ms.is_some() && new.rules.history_ms.is_none();

@@ -243,7 +243,8 @@ fn a_boolean_setting_is_accepted_in_every_form() {
             let with = |form: &str| {
                 meaning(&format!("{path} {} {names}", form.replace('X', name))).unwrap()
             };
-            let (on, off) = (with("--X"), with("--no-X"));
+            let on = with("--X");
+            let off = with("--no-X");
             assert_ne!(on, off, "{path} --{name}");
             assert!(with("--X=true") == on && with("--X true") == on, "{path} --{name}");
             assert!(with("--X=false") == off && with("--X false") == off, "{path} --{name}");

@@ -77,8 +77,10 @@ pub async fn run(args: &PeekArgs, client: &Client, format: Format) -> Result<(),
 /// until it has seen enough messages.
 async fn start_of_last(client: &Client, topic: &str, count: u64) -> Result<Offset, Failure> {
     let view = client.topic(topic).await?;
-    let (first, mut end) = (view.first.0, view.next.0);
-    let (mut missing, mut window) = (count, count.min(WINDOW_OFFSETS_MAX));
+    let first = view.first.0;
+    let mut end = view.next.0;
+    let mut missing = count;
+    let mut window = count.min(WINDOW_OFFSETS_MAX);
     while missing > 0 {
         if missing >= end.saturating_sub(first) {
             return Ok(view.first);
@@ -89,7 +91,8 @@ async fn start_of_last(client: &Client, topic: &str, count: u64) -> Result<Offse
             return Ok(found[surplus as usize]);
         }
         missing -= found.len() as u64;
-        (end, window) = (start, (2 * window).min(WINDOW_OFFSETS_MAX));
+        end = start;
+        window = (2 * window).min(WINDOW_OFFSETS_MAX);
     }
     Ok(Offset(end))
 }
@@ -134,7 +137,8 @@ impl Reader<'_> {
             let rows = page_rows(self.left);
             let page = self.client.peek(self.topic, self.from, rows).await?;
             self.print(&page.messages)?;
-            (self.from, more) = (page.next, page.more);
+            self.from = page.next;
+            more = page.more;
         }
         if !more && self.format == Format::Human && self.table.is_empty() {
             output::line("no messages")?;
@@ -143,7 +147,9 @@ impl Reader<'_> {
     }
 
     async fn follow(&mut self) -> Result<(), Failure> {
-        let (client, topic, format) = (self.client, self.topic, self.format);
+        let client = self.client;
+        let topic = self.topic;
+        let format = self.format;
         let on_outage = || output::warn(format, polling::OUTAGE);
         let view = async || polling::retry(|| client.topic(topic), on_outage).await;
         let identity = |view: &TopicView| (view.id, view.created_at);
@@ -159,12 +165,14 @@ impl Reader<'_> {
                         format,
                         format!("topic {topic} was recreated; following it from its start"),
                     );
-                    (self.from, watched_from) = (Offset(0), Some(Offset(0)));
+                    self.from = Offset(0);
+                    watched_from = Some(Offset(0));
                 }
                 known = current;
                 continue;
             }
-            let (from, rows) = (self.from, page_rows(self.left));
+            let from = self.from;
+            let rows = page_rows(self.left);
             let page = polling::retry(|| client.peek(topic, from, rows), on_outage).await?;
             self.print(&page.messages)?;
             // Warn only once: on a busy topic, every page would repeat it.

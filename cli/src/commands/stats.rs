@@ -76,7 +76,8 @@ const COLUMNS: [Column; 9] = [
 ];
 
 pub async fn run(args: &StatsArgs, client: &Client, format: Format) -> Result<(), Failure> {
-    let (topic, subscription) = (args.topic.as_deref(), args.subscription.as_deref());
+    let topic = args.topic.as_deref();
+    let subscription = args.subscription.as_deref();
     let stats = client.stats(topic, subscription, args.span.into()).await?;
     if format == Format::Json {
         return output::json(&json::Stats::from(&stats));

@@ -155,7 +155,8 @@ async fn list(client: &Client) -> Result<Vec<TokenDetails>, Error> {
     }
     let tokens = client.tokens().await?.into_iter().map(|view| {
         let mut details = TokenDetails::default();
-        (details.name, details.created_at) = (view.name, view.created_at);
+        details.name = view.name;
+        details.created_at = view.created_at;
         details
     });
     Ok(tokens.collect())

@@ -208,7 +208,9 @@ pub fn table(views: &[TopicView]) -> String {
 }
 
 fn show(topic: &TopicDetails) -> Result<(), Failure> {
-    let (view, rules, unclaimed) = (&topic.view, &topic.rules, topic.unclaimed);
+    let view = &topic.view;
+    let rules = &topic.rules;
+    let unclaimed = topic.unclaimed;
     let config = &view.config;
     let none = || "none".to_owned();
     let mut fields = vec![

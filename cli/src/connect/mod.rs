@@ -111,8 +111,8 @@ async fn connect_within(global: &GlobalArgs, timeout: Duration) -> Result<Client
         Some(urls) if urls.iter().all(http::is_plain) => Trust::System,
         _ => trust(global)?,
     };
-    let (builder, tls_name) =
-        (builder_with(global, &trust, timeout), global.tls_server_name.as_deref());
+    let builder = builder_with(global, &trust, timeout);
+    let tls_name = global.tls_server_name.as_deref();
     let connected = match &urls {
         Some(urls) => Box::pin(http::connect(builder, urls, tls_name, timeout)).await,
         None => builder.connect(&global.server).await,
@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn an_explicit_ca_overrides_the_one_in_the_data_directory() {
-        let (ca, data) = (Path::new("a.pem"), Path::new("d"));
+        let ca = Path::new("a.pem");
+        let data = Path::new("d");
         assert_eq!(ca_path(Some(ca), Some(data)), ca);
         assert_eq!(ca_path(None, Some(data)), Path::new("d/tls/ca.pem"));
         assert_eq!(ca_path(None, None), Path::new("./millpond-data/tls/ca.pem"));

@@ -34,7 +34,8 @@ pub fn subject_json(subject: &Subject) -> Value {
 
 /// Returns the error that follows the message of a panic on `record`.
 pub fn report(record: &LoggedRecord, step: RecordStep, format: Format) -> String {
-    let (named, position) = (describe(record), record.position);
+    let named = describe(record);
+    let position = record.position;
     let message = match step {
         RecordStep::Applying => format!(
             "a bug in Millpond crashed it while applying {named} of the log; if every start ends here, stop the broker \

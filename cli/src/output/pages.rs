@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn pages_form_one_json_array_even_if_some_are_empty() {
         for counts in [&[0][..], &[2], &[0, 1], &[1, 0, 2, 0], &[0, 0]] {
-            let (mut text, mut sum) = (String::new(), 0);
+            let mut text = String::new();
+            let mut sum = 0;
             for &count in counts {
                 text += &elements((0..count).map(|nth| nth.to_string()), sum > 0);
                 sum += count;

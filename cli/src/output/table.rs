@@ -186,7 +186,8 @@ impl Table {
     /// Returns the cells that are not in the row's line as `TITLE: value`. Short values share a
     /// line, and each free text gets its own.
     fn lines_below(&self, cells: &[String], layout: &Layout, available: usize) -> Vec<String> {
-        let (mut values, mut texts) = (Vec::<String>::new(), Vec::new());
+        let mut values = Vec::<String>::new();
+        let mut texts = Vec::new();
         for ((column, cell), width) in self.columns.iter().zip(cells).zip(&layout.widths) {
             if width.is_some() || cell.is_empty() {
                 continue;
@@ -253,7 +254,8 @@ mod tests {
 
     #[test]
     fn a_pipe_gets_each_row_whole_on_one_line() {
-        let (name, error) = ("n".repeat(200), "an error ".repeat(50));
+        let name = "n".repeat(200);
+        let error = "an error ".repeat(50);
         let lines = render(row(&name, &error, "a\nb\x1b[2J\u{2028}c\u{202e}d"), PIPE);
         assert_eq!(lines.len(), 2);
         assert!(lines[1].contains(&name) && lines[1].contains(&error));
@@ -289,7 +291,8 @@ mod tests {
     #[test]
     fn an_id_makes_room_for_free_text_and_stays_whole() {
         let columns = [COLUMNS[1], Column::Id("ID"), COLUMNS[2]];
-        let (id, error) = ("i".repeat(36), "e".repeat(40));
+        let id = "i".repeat(36);
+        let error = "e".repeat(40);
         let row = vec!["7".to_owned(), id.clone(), error.clone()];
         let lines = Table::new(&columns).render([row], Screen::Terminal { columns: 60 });
         assert_eq!(lines[1..], [format!("    7  {error}"), format!("  ID: {id}")]);

@@ -43,7 +43,8 @@ fn give_entries(directory: &OwnedFd, ids: (u32, u32), depth: usize) -> io::Resul
         let text = format!("it has more than {DEPTH_MAX} levels of directories");
         return Err(io::Error::other(text));
     }
-    let (user, group) = (Some(Uid::from_raw(ids.0)), Some(Gid::from_raw(ids.1)));
+    let user = Some(Uid::from_raw(ids.0));
+    let group = Some(Gid::from_raw(ids.1));
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
         let name = entry.file_name();

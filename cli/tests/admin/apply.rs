@@ -193,7 +193,8 @@ fn a_missing_scope_is_found_before_any_change() {
     let token = |name, scope| {
         broker.good(&format!("token new {name} --allow {scope}")).out.trim().to_owned()
     };
-    let (narrow, viewer) = (token("narrow", "admin:a*"), token("viewer", "read:*"));
+    let narrow = token("narrow", "admin:a*");
+    let viewer = token("viewer", "read:*");
     let apply = file(&broker, "[topics.b]");
     let diff = broker.good(&format!("{apply} --dry-run --token {viewer}")).out;
     assert_says(&diff, &["~ topic b"]);

@@ -103,7 +103,8 @@ fn redrives_are_listed_with_their_progress_under_new_and_old_names() {
     assert!(late.contains("bulk action 1 had already ended"), "{late}");
 
     assert_eq!(broker.json("dead-letters jobs orders/work"), jobs);
-    let (old, new) = (broker.good("job list orders/work"), broker.good("bulk list"));
+    let old = broker.good("job list orders/work");
+    let new = broker.good("bulk list");
     assert_eq!((&old.out, &*new.err), (&new.out, ""));
     assert!(old.err.contains("`millpond task list`"), "{old:?}");
     assert_eq!(broker.good("job list -o json").err, "");

@@ -81,7 +81,8 @@ fn the_demo_narrates_an_outage_that_costs_no_attempt() {
     command.args(["demo", "--outage", "2s"]).env("TMPDIR", dir.path());
     let mut running = Running::start(command);
     // A story that is stuck must fail the test, and not hang it.
-    let (pid, (_alive, ended)) = (running.child.id(), mpsc::channel::<()>());
+    let pid = running.child.id();
+    let (_alive, ended) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         if ended.recv_timeout(WAIT_MAX * 6) == Err(mpsc::RecvTimeoutError::Timeout) {
             signal(pid, "INT");

@@ -59,7 +59,8 @@ async fn every_front_end_stores_the_same_topic_settings() {
     for case in &cases {
         for name in case.names("").into_iter().chain(case.names("-updated")) {
             let found = client.topic_details(&name).await.unwrap();
-            let (config, rules) = (found.view.config, found.rules);
+            let config = found.view.config;
+            let rules = found.rules;
             assert_eq!(TopicSettings { config, rules }, case.expected, "{name}");
         }
     }
@@ -312,7 +313,8 @@ impl Rig {
     async fn assert_stored(&self, case: &Case<SubscriptionSettings>) {
         for name in case.names("") {
             let found = self.client.subscription_details("t", &name).await.unwrap();
-            let (config, rules) = (found.view.config, found.rules);
+            let config = found.view.config;
+            let rules = found.rules;
             assert_eq!(SubscriptionSettings { config, rules }, case.expected, "{name}");
         }
     }

@@ -41,7 +41,8 @@ fn the_history_is_shown_and_survives_a_kill_and_a_restore() {
     broker.restart();
     assert_eq!(broker.json(&explain), explained);
 
-    let (store, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let url = format!("file://{}", store.path().display());
     broker.good(&as_ops(&format!("backup create --to {url}")));
     let mut restore = millpond();

@@ -70,7 +70,8 @@ impl Rig {
 #[test]
 fn only_admin_sets_a_url_or_sees_more_than_its_origin() {
     let rig = Rig::new();
-    let (broker, hidden) = (&rig.broker, format!("{}/<hidden>", rig.origin));
+    let broker = &rig.broker;
+    let hidden = format!("{}/<hidden>", rig.origin);
     let [consume, read, admin] = ["consume", "read", "admin"].map(|action| rig.token(action));
     let create = format!("subscription create t s --push {}", rig.url);
     let denied = broker.ends_with(1, &format!("{create} {consume}"));

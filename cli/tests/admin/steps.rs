@@ -10,7 +10,8 @@ fn saved_values_are_shown_as_text_and_as_they_were_written() {
     let (broker, api) = with_queue();
     broker.good("send tasks {} --header millpond-task=import");
     let taken = post(api, "/v1/topics/tasks/subscriptions/run/take", &json!({}));
-    let (id, receipt) = (text(&taken["messages"][0]["id"]), &taken["messages"][0]["receipt"]);
+    let id = text(&taken["messages"][0]["id"]);
+    let receipt = &taken["messages"][0]["receipt"];
     let save = json!([
         {"name": "ocr\u{1b}[2J", "value": "\u{9b}2J\u{202e}text", "step": true},
         {"name": "page", "value": {"result": null, "saved": []}},

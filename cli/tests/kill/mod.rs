@@ -40,7 +40,8 @@ fn a_kill_during_publishing_loses_and_duplicates_nothing() {
     let mut input = send.child.stdin.take().unwrap();
     let mut total = 0;
     for round in 0..rounds() {
-        let (before, after) = (1_000 + 700 * (round % 5), 300);
+        let before = 1_000 + 700 * (round % 5);
+        let after = 300;
         input.write_all(lines(total, total + before).as_bytes()).unwrap();
         broker.wait_for_offset("orders", total);
         broker.kill();
@@ -61,7 +62,8 @@ fn a_kill_during_publishing_loses_and_duplicates_nothing() {
 #[test]
 fn after_kills_during_acking_every_message_is_delivered_and_finished() {
     let total = 500 * (rounds() + 1);
-    let (mut broker, input) = (Broker::fresh(), tempfile::NamedTempFile::new().unwrap());
+    let mut broker = Broker::fresh();
+    let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(input.path(), lines(0, total)).unwrap();
     broker.good("topic create orders");
     broker.good("subscription create orders work");
@@ -80,7 +82,8 @@ fn after_kills_during_acking_every_message_is_delivered_and_finished() {
 #[test]
 fn after_kills_during_dead_lettering_each_message_is_dead_exactly_once() {
     let total = 300 * (rounds() + 1);
-    let (mut broker, input) = (Broker::fresh(), tempfile::NamedTempFile::new().unwrap());
+    let mut broker = Broker::fresh();
+    let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(input.path(), lines(0, total)).unwrap();
     broker.good("topic create orders");
     broker
@@ -128,7 +131,9 @@ type Seen = BTreeMap<u64, Vec<u64>>;
 /// Reads a receiver's output, and kills the broker after each `every` messages. Returns when the receiver exits.
 fn receive_and_kill(command: std::process::Command, broker: &mut Broker, every: u64) -> Seen {
     let mut receiver = Running::start(command);
-    let (mut seen, mut printed, mut kills) = (Seen::new(), 0, 0);
+    let mut seen = Seen::new();
+    let mut printed = 0;
+    let mut kills = 0;
     while let Some(line) = receiver.line() {
         let message: Value = serde_json::from_str(&line).unwrap();
         let attempts = seen.entry(message["offset"].as_u64().unwrap()).or_default();

@@ -13,7 +13,8 @@ use crate::kill::{lines, rounds};
 #[test]
 fn resending_a_file_after_sender_and_broker_were_killed_stores_it_once() {
     let total = 4_000 * (rounds() + 1);
-    let (mut broker, input) = (Broker::fresh(), tempfile::NamedTempFile::new().unwrap());
+    let mut broker = Broker::fresh();
+    let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(input.path(), lines(0, total)).unwrap();
     broker.good("topic create orders");
     let path = input.path().display();
@@ -25,7 +26,8 @@ fn resending_a_file_after_sender_and_broker_were_killed_stores_it_once() {
         command.stdin(Stdio::piped());
         let mut sender = Running::start(command);
         let mut pipe = sender.child.stdin.take().unwrap();
-        let (alive, dead) = (4_000 * round + 2_500, 4_000 * round + 4_000);
+        let alive = 4_000 * round + 2_500;
+        let dead = 4_000 * round + 4_000;
         pipe.write_all(lines(0, alive).as_bytes()).unwrap();
         broker.wait_for_offset("orders", 4_000 * round + 500 * (round % 5));
         broker.kill();
@@ -46,7 +48,8 @@ fn resending_a_file_after_sender_and_broker_were_killed_stores_it_once() {
 #[test]
 fn a_broker_crash_costs_running_commands_no_attempt() {
     let total = 60 * (rounds() + 1);
-    let (mut broker, input) = (Broker::fresh(), tempfile::NamedTempFile::new().unwrap());
+    let mut broker = Broker::fresh();
+    let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(input.path(), lines(0, total)).unwrap();
     broker.good("topic create orders");
     broker.good("subscription create orders work");
@@ -57,7 +60,8 @@ fn a_broker_crash_costs_running_commands_no_attempt() {
     command.args(["--exec", script, "--count", &total.to_string()]);
     let mut receiver = Running::start(command);
     let mut runs = BTreeMap::<u64, u64>::new();
-    let (mut started, mut kills) = (0, 0);
+    let mut started = 0;
+    let mut kills = 0;
     while let Some(line) = receiver.line() {
         let (offset, attempt) = line.split_once(' ').unwrap();
         assert_eq!(attempt, "1", "offset {offset} lost an attempt to a broker crash");
@@ -82,7 +86,8 @@ fn a_broker_crash_costs_running_commands_no_attempt() {
 #[test]
 fn a_redrive_resumes_after_a_kill_without_loss_or_duplicates() {
     let total = 200 * (rounds() + 1);
-    let (mut broker, input) = (Broker::fresh(), tempfile::NamedTempFile::new().unwrap());
+    let mut broker = Broker::fresh();
+    let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(input.path(), lines(0, total)).unwrap();
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 1");
@@ -91,7 +96,9 @@ fn a_redrive_resumes_after_a_kill_without_loss_or_duplicates() {
     assert_eq!(broker.wait_for_empty("orders", "work")["dead"], json!(total));
     let redrive = "dead-letters redrive orders work --all --rate 100 --wait --output json";
     let mut waiting = Running::start(broker.command(redrive));
-    let (mut kills, mut dead, mut half_way) = (0, total, 0);
+    let mut kills = 0;
+    let mut dead = total;
+    let mut half_way = 0;
     while kills < rounds() && dead > 0 {
         dead = wait_for_dead_below(&broker, total, dead);
         broker.kill();
@@ -118,17 +125,21 @@ fn a_redrive_resumes_after_a_kill_without_loss_or_duplicates() {
 /// Waits until there are fewer than `below` dead letters. Asserts that every message is either dead or in the backlog,
 /// never both.
 fn wait_for_dead_below(broker: &Broker, total: u64, below: u64) -> u64 {
-    let (mut least, mut deadline) = (u64::MAX, Instant::now() + WAIT_MAX);
+    let mut least = u64::MAX;
+    let mut deadline = Instant::now() + WAIT_MAX;
     loop {
         let view = broker.json("subscription show orders work");
-        let (dead, backlog) = (view["dead"].as_u64(), view["backlog"].as_u64());
-        let (dead, backlog) = (dead.unwrap(), backlog.unwrap());
+        let dead = view["dead"].as_u64();
+        let backlog = view["backlog"].as_u64();
+        let dead = dead.unwrap();
+        let backlog = backlog.unwrap();
         assert_eq!(dead + backlog, total, "{view}");
         if dead < below {
             return dead;
         }
         if dead < least {
-            (least, deadline) = (dead, Instant::now() + WAIT_MAX);
+            least = dead;
+            deadline = Instant::now() + WAIT_MAX;
         }
         assert!(Instant::now() < deadline, "the redrive has stalled: {view}");
     }
@@ -137,13 +148,17 @@ fn wait_for_dead_below(broker: &Broker, total: u64, below: u64) -> u64 {
 #[test]
 fn after_a_kill_a_stream_skips_nothing_and_rewinds_only_to_its_commit() {
     let total = 300 * (rounds() + 1);
-    let (mut broker, input) = (Broker::fresh(), tempfile::NamedTempFile::new().unwrap());
+    let mut broker = Broker::fresh();
+    let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(input.path(), lines(0, total)).unwrap();
     broker.good("topic create orders");
     broker.good("subscription create orders audit --mode stream");
     broker.good(&format!("send orders --file {}", input.path().display()));
     let mut receiver = Running::start(broker.command("receive orders audit --output json"));
-    let (mut next, mut back, mut printed, mut kills) = (0, 0, 0, 0);
+    let mut next = 0;
+    let mut back = 0;
+    let mut printed = 0;
+    let mut kills = 0;
     while next < total {
         let line = receiver.line().expect("the receiver runs until it is terminated");
         let message: Value = serde_json::from_str(&line).unwrap();
@@ -171,7 +186,8 @@ fn after_a_kill_a_stream_skips_nothing_and_rewinds_only_to_its_commit() {
 fn delayed_messages_are_never_early_across_kills() {
     const DELAY: Duration = Duration::from_secs(4);
     let total = 100;
-    let (mut broker, input) = (Broker::fresh(), tempfile::NamedTempFile::new().unwrap());
+    let mut broker = Broker::fresh();
+    let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(input.path(), lines(0, total)).unwrap();
     broker.good("topic create orders");
     broker.good("subscription create orders work");

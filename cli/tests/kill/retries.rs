@@ -49,7 +49,8 @@ async fn fail_and_kill(broker: &mut Broker) -> Tracker {
     let url = format!("millpond://{}", broker.listen);
     let client = client.connect(&url).await.unwrap();
     let mut subscription = client.subscribe("orders", "work").open().await.unwrap();
-    let (mut tracker, mut deliveries) = (Tracker::default(), 0);
+    let mut tracker = Tracker::default();
+    let mut deliveries = 0;
     let mut nacking = FuturesUnordered::new();
     while tracker.kills < rounds() || deliveries % KILL_EVERY != 0 {
         let delivery = tokio::select! {

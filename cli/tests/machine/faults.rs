@@ -156,7 +156,8 @@ impl Trial {
         let triggered = was_killed || strace.was_injected(call);
         self.disk.cut_and_remount();
         let how = (ended.code, ended.signal);
-        let (faults, took) = (&strace.injected, began.elapsed());
+        let faults = &strace.injected;
+        let took = began.elapsed();
         report(&format!("{faults:?}: triggered {triggered}, {how:?}, {took:.1?}"));
         if !triggered {
             report(&format!("stderr: {}", ended.stderr));

@@ -194,7 +194,8 @@ fn wait_for_spares(disk: &SmallDisk) {
 
 /// Fills the disk until the broker has released its reserve and freed what it can, and that space is used up too.
 fn fill_up(disk: &SmallDisk, world: &World) {
-    let (deadline, mut changed_at) = (Instant::now() + TIMEOUT, Instant::now());
+    let deadline = Instant::now() + TIMEOUT;
+    let mut changed_at = Instant::now();
     while changed_at.elapsed() < FREEING_PAUSE_MAX {
         assert!(Instant::now() < deadline, "ready on a full disk");
         if world.get("/ready").0 == 200 || disk.free_bytes() > 0 {
@@ -220,7 +221,8 @@ async fn open(client: &Client) -> Result<Subscription, Error> {
 /// Finishes half of the backlog, failing every fifth message twice. Returns the number of dead letters.
 async fn finish_half(client: &Client) -> u64 {
     let mut subscription = open(client).await.expect("a consumer");
-    let (mut done, mut died) = (0, 0);
+    let mut done = 0;
+    let mut died = 0;
     while done < BACKLOG / 2 {
         let next = timeout(TIMEOUT, subscription.next()).await;
         let delivery = next.expect("a delivery in time").expect("open").expect("a delivery");

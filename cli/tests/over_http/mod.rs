@@ -66,7 +66,8 @@ fn commands_give_the_same_results_as_over_quic() {
         "topic show missing",
         "send missing a",
     ] {
-        let (ours, theirs) = (over(&url, line), broker.run(line));
+        let ours = over(&url, line);
+        let theirs = broker.run(line);
         assert_eq!((ours.code, ours.out, ours.err), (theirs.code, theirs.out, theirs.err));
     }
     let backups = format!("file://{}", broker.data.with_file_name("backups").display());
@@ -86,7 +87,8 @@ fn a_token_has_the_same_scopes_rate_and_audit_over_tls() {
     let url = format!("https://{api}");
     let ca = format!("--data {}", broker.data.display());
     let token = |arguments| text(&broker.json(&format!("token new {arguments}"))["token"]);
-    let (shop, ops) = (token("shop --allow publish:orders --publish-rate 2"), token("ops"));
+    let shop = token("shop --allow publish:orders --publish-rate 2");
+    let ops = token("ops");
     let with =
         |code, token: &str, line| ends_with(code, &url, &format!("{line} {ca} --token {token}"));
     with(0, &ops, "topic create other --tls-server-name queue.test");
@@ -159,7 +161,8 @@ fn after_a_lost_response_a_query_is_repeated_but_a_change_is_not() {
     let losses =
         [Vec::new(), response("503 Unavailable", "<html>"), response("504 Timeout", of_follower)];
     for (number, loss) in losses.into_iter().enumerate() {
-        let (api, mut is_first) = (api.clone(), false);
+        let api = api.clone();
+        let mut is_first = false;
         // Loses the response to the first request of each command. A repeated creation would fail with 1.
         let url = proxy::start(move |kind, body| {
             let passed = pass(&api, body);
@@ -175,7 +178,8 @@ fn after_a_lost_response_a_query_is_repeated_but_a_change_is_not() {
 fn send_stores_each_message_once_and_in_order_through_a_failing_proxy() {
     let (broker, api) = start("");
     let (late_response, received) = mpsc::channel();
-    let (mut batches, mut delayed) = (0, Vec::new());
+    let mut batches = 0;
+    let mut delayed = Vec::new();
     let url = proxy::start(move |kind, body| {
         if kind != FrameType::Publish {
             return pass(&api, body);

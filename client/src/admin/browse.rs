@@ -24,7 +24,8 @@ impl Client {
         subscription: &str,
         from: Offset,
     ) -> Result<ReadyList, Error> {
-        let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+        let topic = topic.to_owned();
+        let subscription = subscription.to_owned();
         self.call(&ListReady { topic, subscription, from }).await
     }
 
@@ -57,7 +58,8 @@ impl Client {
         subscription: &str,
         offset: Offset,
     ) -> Result<Explanation, Error> {
-        let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+        let topic = topic.to_owned();
+        let subscription = subscription.to_owned();
         self.call(&Explain { topic, subscription, offset }).await
     }
 
@@ -74,7 +76,8 @@ impl Client {
         before: Option<Offset>,
         limit: u32,
     ) -> Result<FinishedPage, Error> {
-        let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+        let topic = topic.to_owned();
+        let subscription = subscription.to_owned();
         self.call(&ListFinished { topic, subscription, outcome, before, limit }).await
     }
 
@@ -136,7 +139,8 @@ impl Client {
         subscription: &str,
         offset: Offset,
     ) -> Result<MessageStatus, Error> {
-        let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+        let topic = topic.to_owned();
+        let subscription = subscription.to_owned();
         self.call(&ShowMessage { topic, subscription, offset }).await
     }
 }

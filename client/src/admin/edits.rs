@@ -64,7 +64,8 @@ impl Client {
         limit: u32,
     ) -> Result<MessagePage, Error> {
         selection.check().map_err(Error::Rejected)?;
-        let (topic, subscription) = (topic.to_owned(), subscription.map(str::to_owned));
+        let topic = topic.to_owned();
+        let subscription = subscription.map(str::to_owned);
         let selection = selection.clone();
         self.call(&ListMessages { topic, subscription, selection, from, limit }).await
     }
@@ -144,9 +145,11 @@ impl Client {
         mut progress: impl FnMut(&MatchCount),
     ) -> Result<MatchCount, Error> {
         job.selection.check().map_err(Error::Rejected)?;
-        let (mut sum, limit) = (MatchCount::default(), job.limit.unwrap_or(u64::MAX));
+        let mut sum = MatchCount::default();
+        let limit = job.limit.unwrap_or(u64::MAX);
         loop {
-            let (job, from) = (job.clone(), sum.next.unwrap_or_default());
+            let job = job.clone();
+            let from = sum.next.unwrap_or_default();
             let part = self.call(&CountMatches { job, from }).await?;
             sum.room = sum.room.or(part.room.map(|room| sum.matched + room));
             let matched = sum.matched + part.matched;
@@ -170,7 +173,8 @@ impl Client {
         topic: Option<&str>,
         subscription: Option<&str>,
     ) -> Result<Vec<BulkActionStatus>, Error> {
-        let (topic, subscription) = (topic.map(str::to_owned), subscription.map(str::to_owned));
+        let topic = topic.map(str::to_owned);
+        let subscription = subscription.map(str::to_owned);
         Ok(self.call(&ListJobs { topic, subscription }).await?.jobs)
     }
 
@@ -217,8 +221,9 @@ impl Client {
         limit: u32,
     ) -> Result<DeadLetterMatches, Error> {
         selection.check().map_err(Error::Rejected)?;
-        let (topic, subscription, selection) =
-            (topic.to_owned(), subscription.to_owned(), selection.clone());
+        let topic = topic.to_owned();
+        let subscription = subscription.to_owned();
+        let selection = selection.clone();
         let call = FindDeadLettersWithIds::from(FindDeadLetters {
             topic,
             subscription,
@@ -230,7 +235,8 @@ impl Client {
             Err(Error::Version(_)) => (self.call(&call.of).await?, Vec::new(), Vec::new()),
             page => page.map(|page| (page.found, page.ids, page.outage_failures))?,
         };
-        let (letters, next) = (found.letters, found.next);
+        let letters = found.letters;
+        let next = found.next;
         Ok(DeadLetterMatches { letters, ids, outage_failures, next })
     }
 
@@ -246,7 +252,8 @@ impl Client {
         selection: &Selection,
         progress: impl FnMut(u64),
     ) -> Result<Vec<DeadLetterGroup>, Error> {
-        let (names, counter) = ((topic, subscription), GroupCounter::default());
+        let names = (topic, subscription);
+        let counter = GroupCounter::default();
         self.count_groups(names, selection, counter, |call| call, progress).await
     }
 
@@ -262,7 +269,8 @@ impl Client {
         selection: &Selection,
         progress: impl FnMut(u64),
     ) -> Result<Vec<DeadLetterGroup>, Error> {
-        let (names, counter) = ((topic, subscription), GroupCounter::by_shape());
+        let names = (topic, subscription);
+        let counter = GroupCounter::by_shape();
         let method = |of| GroupDeadLetterShapes { of };
         self.count_groups(names, selection, counter, method, progress).await
     }
@@ -320,7 +328,8 @@ impl Client {
                 MessageError::HeadersTooLong { bytes, count: headers.len() }.to_string(),
             ));
         }
-        let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+        let topic = topic.to_owned();
+        let subscription = subscription.to_owned();
         let call = ResendDeadLetter { topic, subscription, offset, replacement, target };
         Ok(self.call(&call).await?.offset)
     }

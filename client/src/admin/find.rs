@@ -42,7 +42,8 @@ impl Client {
         limit: u32,
     ) -> Result<FoundPage, Error> {
         query.check().map_err(Error::Rejected)?;
-        let (query, from) = (query.clone(), from.map(str::to_owned));
+        let query = query.clone();
+        let from = from.map(str::to_owned);
         self.call(&FindMessages { query, from, limit }).await
     }
 
@@ -73,7 +74,8 @@ impl Client {
         preferred: &str,
     ) -> Result<MessageLocation, Error> {
         let mut call = LocateMessage::default();
-        (call.id, call.preferred) = (id.to_owned(), preferred.to_owned());
+        call.id = id.to_owned();
+        call.preferred = preferred.to_owned();
         self.call(&call).await
     }
 

@@ -77,7 +77,8 @@ impl ClientBuilder {
 
 async fn probe(dialer: &Dialer, address: Address) -> Probe {
     let limit = dialer.connect_timeout();
-    let (target, contact) = (Target::new(address, limit), Contact::default());
+    let target = Target::new(address, limit);
+    let contact = Contact::default();
     let dialled = Box::pin(dialer.dial(&target, limit, &contact)).await;
     let closed = dialled.map(|(link, _)| link.connection.close(0u32.into(), b""));
     Probe {

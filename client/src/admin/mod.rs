@@ -180,7 +180,8 @@ impl Client {
 
     /// Returns a subscription's settings and current state.
     pub async fn subscription(&self, topic: &str, name: &str) -> Result<SubscriptionView, Error> {
-        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let topic = topic.to_owned();
+        let name = name.to_owned();
         expect_response!(self, Request::SubscriptionShow { topic, name }, Response::Subscription(view) => view)
     }
 
@@ -198,7 +199,8 @@ impl Client {
 
     /// Stops deliveries from a subscription. Pausing does not count as a failed attempt for any message.
     pub async fn pause_subscription(&self, topic: &str, name: &str) -> Result<(), Error> {
-        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let topic = topic.to_owned();
+        let name = name.to_owned();
         expect_response!(
             self, Request::SubscriptionPause { topic, name },
             Response::Done | Response::Subscription(_) => ()
@@ -207,7 +209,8 @@ impl Client {
 
     /// Resumes deliveries from a paused subscription.
     pub async fn resume_subscription(&self, topic: &str, name: &str) -> Result<(), Error> {
-        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let topic = topic.to_owned();
+        let name = name.to_owned();
         expect_response!(
             self, Request::SubscriptionResume { topic, name },
             Response::Done | Response::Subscription(_) => ()
@@ -217,7 +220,8 @@ impl Client {
     /// Moves a subscription: skips the messages before the target, and replays the acknowledged ones from there on. A seek
     /// to a time keeps the messages that became due since, or are not due yet. [`replay`](Self::replay) skips nothing.
     pub async fn seek(&self, topic: &str, name: &str, to: StartAt) -> Result<(), Error> {
-        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let topic = topic.to_owned();
+        let name = name.to_owned();
         expect_response!(
             self, Request::SubscriptionSeek { topic, name, to },
             Response::Done | Response::Subscription(_) => ()
@@ -226,7 +230,8 @@ impl Client {
 
     /// Deletes a subscription. Its dead letters are kept.
     pub async fn delete_subscription(&self, topic: &str, name: &str) -> Result<(), Error> {
-        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let topic = topic.to_owned();
+        let name = name.to_owned();
         expect_response!(self, Request::SubscriptionDelete { topic, name }, Response::Done => ())
     }
 

@@ -190,7 +190,8 @@ impl Client {
         patch: SubscriptionPatch,
         changes: SubscriptionRules,
     ) -> Result<(SubscriptionView, Impact), Error> {
-        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let topic = topic.to_owned();
+        let name = name.to_owned();
         let request = Request::SubscriptionUpdate { topic, name, patch };
         self.configure_subscription(request, changes).await
     }
@@ -207,7 +208,8 @@ impl Client {
         patch: SubscriptionPatch,
         changes: SubscriptionRules,
     ) -> Result<Impact, Error> {
-        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let topic = topic.to_owned();
+        let name = name.to_owned();
         let update = Configure {
             request: Some(Request::SubscriptionUpdate { topic, name, patch }),
             subscription_rules: changes,

@@ -83,13 +83,16 @@ impl Client {
         topic: &str,
         subscription: &str,
     ) -> Result<Vec<TaskCount>, Error> {
-        let (mut call, mut counter) = (CountTasks::default(), TaskCounter::default());
-        (call.topic, call.subscription) = (topic.to_owned(), subscription.to_owned());
+        let mut call = CountTasks::default();
+        let mut counter = TaskCounter::default();
+        call.topic = topic.to_owned();
+        call.subscription = subscription.to_owned();
         // Dead letters come first, so that a message that dies meanwhile is not counted twice.
         for dead in [true, false] {
             let mut next = Some(Offset(0));
             while let Some(from) = next {
-                (call.dead, call.from) = (dead, from);
+                call.dead = dead;
+                call.from = from;
                 let part = self.call(&call).await?;
                 next = part.next;
                 part.tasks.into_iter().for_each(|count| counter.add(count));

@@ -43,7 +43,8 @@ impl<F: Fn(&'static str) -> Option<OsString>> Environment<F> {
     /// Chooses the certificates to trust. A CA file that is missing is reported when the client connects.
     pub fn trust(&self) -> Result<Trust, Error> {
         let system_roots = Trust { ca: None, system_roots: true };
-        let (named, data) = (self.path("MILLPOND_CA"), self.path("MILLPOND_DATA"));
+        let named = self.path("MILLPOND_CA");
+        let data = self.path("MILLPOND_DATA");
         let directory = data.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIRECTORY));
         let local = directory.join(CA_IN_DATA_DIRECTORY);
         if named.is_none() {

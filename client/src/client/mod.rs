@@ -199,7 +199,8 @@ impl ClientBuilder {
 
     /// Without a URL, it reads the environment for each attempt, because the choice of a CA depends on which files exist.
     async fn connect_to(self, url: Option<&str>) -> Result<Client, Error> {
-        let (mut backoff, mut log) = (RetryBackoff::default(), RetryLog::after(Duration::ZERO));
+        let mut backoff = RetryBackoff::default();
+        let mut log = RetryLog::after(Duration::ZERO);
         loop {
             let mut builder = self.clone();
             let url = url.map_or_else(|| builder.adopt_env(), |url| Ok(url.to_owned()))?;

@@ -26,7 +26,8 @@ impl Hearing {
         let sent = stats.frame_tx.stream + stats.frame_tx.ping + stats.frame_tx.immediate_ack;
         if stats.frame_rx.acks != self.acks_received {
             // A frame that was sent after that acknowledgement is missed here, but its retransmission is not.
-            (self.acks_received, self.frames_acked) = (stats.frame_rx.acks, sent);
+            self.acks_received = stats.frame_rx.acks;
+            self.frames_acked = sent;
         }
         let before = std::mem::replace(&mut self.datagrams_received, stats.udp_rx.datagrams);
         before != self.datagrams_received && sent == self.frames_acked
@@ -42,7 +43,8 @@ mod tests {
         let mut hearing = Hearing::default();
         let mut sample = |datagrams, acks, sent| {
             let mut stats = ConnectionStats::default();
-            (stats.udp_rx.datagrams, stats.frame_rx.acks) = (datagrams, acks);
+            stats.udp_rx.datagrams = datagrams;
+            stats.frame_rx.acks = acks;
             stats.frame_tx.stream = sent;
             hearing.is_heard(&stats)
         };

@@ -226,7 +226,8 @@ impl HttpLink {
         frames: &Bytes,
         deadline: Instant,
     ) -> Result<Frame, PostError> {
-        let (listener, token) = (&self.listeners[index], self.token.lock().clone());
+        let listener = &self.listeners[index];
+        let token = self.token.lock().clone();
         let posted = timeout_at(deadline, listener.post(token.as_deref(), frames.clone())).await;
         let mut body = posted.map_err(|_| {
             PostError::Lost(format!("{} did not respond in time", listener.url()))

@@ -51,7 +51,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_notice_renews_only_a_default_timeout_and_only_once() {
-        let (progress, hour) = (CommitProgress::default(), Duration::from_secs(3_600));
+        let progress = CommitProgress::default();
+        let hour = Duration::from_secs(3_600);
         let short = Duration::from_millis(20);
         let never = |renewal| progress.wait(pending::<()>(), Instant::now(), renewal);
         assert!(never(Some(hour)).await.is_err());

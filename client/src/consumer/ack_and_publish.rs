@@ -107,7 +107,8 @@ pub(super) async fn run(
             io::encode(FrameType::Call, &io::call_frame(&call))?
         }
     };
-    let (what, messages) = ("the ack with its messages", outputs.messages.clone());
+    let what = "the ack with its messages";
+    let messages = outputs.messages.clone();
     let mut record = OutputsCall::new(shared, what, first_frame, messages);
     record.has_long_delay = has_long_delay;
     match record.send(read_result).await {
@@ -135,12 +136,14 @@ fn read_result(frame: Frame) -> Result<AckAndPublishResult, StreamEnd> {
 /// Returns the request in the form for a job session, which can carry a result.
 fn finish_job(request: AckAndPublish, receipt: &[u8], report: Report) -> FinishJob {
     let mut call = FinishJob::default();
-    (call.topic, call.subscription) = (request.topic, request.subscription);
+    call.topic = request.topic;
+    call.subscription = request.subscription;
     call.session = Some(request.session);
     call.receipt = String::from_utf8_lossy(receipt).into_owned();
     for (name, count) in request.topics {
         let mut topic = OutputTopic::default();
-        (topic.name, topic.count) = (name, count);
+        topic.name = name;
+        topic.count = count;
         call.topics.push(topic);
     }
     match report {

@@ -178,9 +178,12 @@ fn open_jobs(
     receipts: &[String],
 ) -> OpenJobs {
     let mut call = OpenJobs::default();
-    (call.topic, call.subscription) = (request.topic.clone(), request.subscription.clone());
-    (call.worker, call.registration) = (worker.id().to_owned(), worker.registration());
-    (call.resume, call.receipts) = (request.resume, receipts.to_vec());
+    call.topic = request.topic.clone();
+    call.subscription = request.subscription.clone();
+    call.worker = worker.id().to_owned();
+    call.registration = worker.registration();
+    call.resume = request.resume;
+    call.receipts = receipts.to_vec();
     call.consumer_name = request.consumer_name.clone();
     call.reserved_slots = worker.reserved_slots(&request.topic);
     call
@@ -217,7 +220,8 @@ async fn serve(
     let mut reopening = Reopening::default();
     let mut pulse = params.pulse.clone();
     loop {
-        let (link, started) = (Arc::clone(&streams.link), Instant::now());
+        let link = Arc::clone(&streams.link);
+        let started = Instant::now();
         let ended = match serve_streams(session, streams, pulse.as_mut()).await {
             Ok(StreamsEnd::Finished) => return Error::Closed,
             Ok(ended) => ended,
@@ -276,7 +280,8 @@ async fn reopen(
     let mut resume = Some(session.resume());
     let mut backoff = RetryBackoff::default();
     let mut log = RetryLog::after(RECONNECT_MAX);
-    let (topic, subscription) = (&params.topic, &params.subscription);
+    let topic = &params.topic;
+    let subscription = &params.subscription;
     loop {
         let deadline = Instant::now() + shared.request_timeout;
         let error = match open(shared, params, resume, &session.receipts(), deadline).await {

@@ -150,7 +150,8 @@ impl SubscribeBuilder {
     /// `Rejected` with a code such as `UnknownSubscription` or `WrongMode`. `Connect`, `Timeout` or `CircuitOpen` if
     /// the broker is unreachable.
     pub async fn open(self) -> Result<Subscription, Error> {
-        let (topic, name) = (self.topic.clone(), self.subscription.clone());
+        let topic = self.topic.clone();
+        let name = self.subscription.clone();
         let session = self.open_session(SubscriptionMode::Queue).await?;
         Ok(Subscription { topic, name, session })
     }
@@ -163,8 +164,9 @@ impl SubscribeBuilder {
         if let Some(create) = &mut self.create {
             create.config.mode = SubscriptionMode::Stream;
         }
-        let (inner, topic, name) =
-            (Arc::clone(&self.inner), self.topic.clone(), self.subscription.clone());
+        let inner = Arc::clone(&self.inner);
+        let topic = self.topic.clone();
+        let name = self.subscription.clone();
         let session = self.open_session(SubscriptionMode::Stream).await?;
         let _ = timeout(ROLE_WAIT, session.0.role_known()).await;
         Ok(StreamSubscription::new(inner, topic, name, session))
@@ -181,8 +183,10 @@ impl SubscribeBuilder {
             return Ok(());
         };
         let inner = Arc::clone(&self.inner);
-        let (client, rules) = (Client { inner }, self.rules.clone());
-        let (topic, name) = (&self.topic, &self.subscription);
+        let client = Client { inner };
+        let rules = self.rules.clone();
+        let topic = &self.topic;
+        let name = &self.subscription;
         let created =
             client.create_subscription_with(topic, name, create.config, create.start, rules);
         match Box::pin(created).await {

@@ -57,7 +57,8 @@ impl OutputsCall {
     /// Sends the request until it has a result, fails permanently, or the deadline is near.
     pub async fn send<R>(&mut self, read: Read<R>) -> Result<R, Error> {
         let what = self.what;
-        let (shared, deadline) = (Arc::clone(&self.shared), self.deadline);
+        let shared = Arc::clone(&self.shared);
+        let deadline = self.deadline;
         let renewal = shared.send_timeout.is_none().then_some(SEND_TIMEOUT);
         let mut backoff = RetryBackoff::default();
         loop {

@@ -74,7 +74,8 @@ impl Report {
             Self::Stack(stack) => item.stack = Some(stack),
             Self::Progress(progress) => item.progress = Some(progress),
             Self::Unrunnable(texts) => {
-                (item.unrunnable_task, item.unrunnable_reason) = (Some(texts.0), Some(texts.1));
+                item.unrunnable_task = Some(texts.0);
+                item.unrunnable_reason = Some(texts.1);
             }
         }
     }
@@ -186,7 +187,8 @@ impl SettleQueue {
             unreachable!("this batch was created for jobs")
         };
         let mut item = JobSettlement::default();
-        (item.offset, item.delivery) = (lease.offset, lease.delivery.0);
+        item.offset = lease.offset;
+        item.delivery = lease.delivery.0;
         if let Settlement::Other(outcome) = settlement {
             self.jobs_bytes += REASON_BYTES_MAX;
             item.outcome = Some(outcome);
@@ -294,7 +296,8 @@ impl SettleQueue {
 
     /// Requeues the rows in flight after the stream has broken.
     pub fn lost(&mut self) {
-        (self.resolved, self.repeated) = (0, 0);
+        self.resolved = 0;
+        self.repeated = 0;
         for batch in std::mem::take(&mut self.sent).into_iter().rev() {
             self.ready.push_front(batch.rest());
         }
@@ -321,7 +324,8 @@ impl SettleQueue {
             let left = batch.rows.count() - batch.resolved;
             batch.resolve(left, &Err(error.clone()), wakeups);
         }
-        (self.resolved, self.repeated) = (0, 0);
+        self.resolved = 0;
+        self.repeated = 0;
         self.pending = 0;
     }
 
@@ -394,7 +398,8 @@ impl SettleBatch {
                     .expect("SETTLE_ITEMS_MAX items with truncated reasons fit in a control frame")
             }
             Rows::Jobs(jobs) => {
-                let (now, mut call) = (Instant::now(), SettleJobs::default());
+                let now = Instant::now();
+                let mut call = SettleJobs::default();
                 call.items = jobs.iter().map(|timed| timed.as_of(now)).collect();
                 frame::encode(FrameType::Call, &call_frame(&call))
                     .expect("JOB_SETTLEMENTS_BYTES and one more report fit in a call")

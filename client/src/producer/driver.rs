@@ -131,7 +131,8 @@ async fn serve(
             epoch: stream.opened.epoch,
             last_known: stream.opened.last_sequence,
         };
-        let (accepted, started) = (core.accepted(), Instant::now());
+        let accepted = core.accepted();
+        let started = Instant::now();
         let lost = match serve_stream(shared, core, stream).await {
             None => return Error::Closed,
             Some(RegistrationEnd::Fatal(error)) => return error,

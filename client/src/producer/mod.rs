@@ -173,7 +173,8 @@ impl ProducerBuilder {
             let pipeline = Pipeline::new(config, opened, self.first_sequence);
             Arc::new(Core::new(pipeline, send_timeout))
         };
-        let (inner, topic) = (Arc::clone(&self.inner), params.topic.clone());
+        let inner = Arc::clone(&self.inner);
+        let topic = params.topic.clone();
         let core = if let Some(link) = shared.http.clone() {
             let producer = HttpProducer { inner, link, params };
             let opened = Box::pin(producer.open(None)).await?;

@@ -121,9 +121,11 @@ impl AckSends {
             && let Ok(inherited) = serde_json::from_str::<Value>(inherited)
             && inherited["count"] == self.jobs.len()
         {
-            let (count, digest) = (self.jobs.len(), digest(0, &self.jobs));
+            let count = self.jobs.len();
+            let digest = digest(0, &self.jobs);
             if inherited == mark(count, digest) {
-                (self.stored.count, self.stored.digest) = (count, Some(digest));
+                self.stored.count = count;
+                self.stored.digest = Some(digest);
                 self.inherited_mark = None;
             }
         }
@@ -150,7 +152,8 @@ impl AckSends {
         if self.inherited_mark.is_some() || self.jobs.is_empty() {
             return None;
         }
-        let (old, added) = (&self.stored, &self.jobs[self.stored.count..]);
+        let old = &self.stored;
+        let added = &self.jobs[self.stored.count..];
         let mut new = old.clone();
         new.count = self.jobs.len();
         match old.digest {
@@ -176,7 +179,8 @@ impl AckSends {
         if (job.part_key.as_ref()).is_some_and(|key| self.part_keys.contains(key)) {
             return Ok(());
         }
-        let (mut counts, mut bytes) = (self.counts.clone(), self.bytes);
+        let mut counts = self.counts.clone();
+        let mut bytes = self.bytes;
         for one in job.jobs() {
             bytes += one.message.encoded_bytes();
             match counts.iter_mut().find(|(queue, _)| *queue == one.queue) {
@@ -185,7 +189,8 @@ impl AckSends {
             }
         }
         check_outputs(&counts, bytes)?;
-        (self.counts, self.bytes) = (counts, bytes);
+        self.counts = counts;
+        self.bytes = bytes;
         self.part_keys.extend(job.part_key.clone());
         self.jobs.push(job);
         Ok(())

@@ -134,7 +134,8 @@ impl Router {
             let mut state = effects.state.lock();
             let is_late = clock.is_late(&state);
             let returned = returned.and_then(|caught| if is_late { Err(None) } else { Ok(caught) });
-            (state.has_ended, state.is_stopping) = (true, returned.is_err());
+            state.has_ended = true;
+            state.is_stopping = returned.is_err();
             (state.is_lease_lost, state.steps.refusal(), returned)
         };
         if is_lease_lost {

@@ -216,11 +216,13 @@ pub(super) async fn send(client: &Client, mut tree: JobTree) -> Result<Sent, Err
     tree.message.check()?;
     let group = GroupOutputs::encode([tree.group_now()])?;
     let mut start = StartGroup::default();
-    (start.topics, start.roles) = (group.topics(), group.roles);
+    start.topics = group.topics();
+    start.roles = group.roles;
     let first_frame = io::encode(FrameType::Call, &io::call_frame(&start))?;
     let attempt = async || {
         let shared = client.inner.shared.clone();
-        let (first, messages) = (first_frame.clone(), group.outputs.messages.clone());
+        let first = first_frame.clone();
+        let messages = group.outputs.messages.clone();
         let mut call = OutputsCall::new(shared, "the send of the group", first, messages);
         call.has_groups = true;
         // A unique key is free again once its job is finished, so below feature level 6 a resend could run the group twice.

@@ -329,7 +329,8 @@ impl<T: Task> JobHandle<T> {
     async fn is_foreign(&self, id: &str) -> Result<bool, Error> {
         let condition = format!("{TASK_HEADER}!=={}", serde_json::Value::from(T::NAME));
         let mut query = MessageQuery::default();
-        (query.topic, query.id) = (Some(T::QUEUE.to_owned()), Some(id.to_owned()));
+        query.topic = Some(T::QUEUE.to_owned());
+        query.id = Some(id.to_owned());
         query.selection.filter =
             Filter::new([condition]).map_err(|error| invalid::<T>(error.to_string()))?;
         Ok(self.client.find_message(&query).await?.is_some())

@@ -220,7 +220,8 @@ impl<T: Task> TaskJob<T> {
             Err(error) => panic!("{error}"),
         };
         let (offset, id) = example_id();
-        let (mut extra, mut encoded) = (BytesMut::new(), BytesMut::new());
+        let mut extra = BytesMut::new();
+        let mut encoded = BytesMut::new();
         put_header(&mut extra, JOB_ID_HEADER, id.as_bytes());
         if is_last_attempt {
             put_header(&mut extra, JOB_LAST_ATTEMPT_HEADER, b"");
@@ -232,7 +233,8 @@ impl<T: Task> TaskJob<T> {
             delivery: Delivery(attempt),
             attempt,
         };
-        let (extra, bytes) = (extra.freeze(), encoded.freeze());
+        let extra = extra.freeze();
+        let bytes = encoded.freeze();
         let received = Received::new(Delivered { meta, extra, message: bytes });
         // The handler gets the arguments as a worker would decode them, without the fields that serde skips.
         let args = codec::decode_arguments(&message.payload);

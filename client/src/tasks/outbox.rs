@@ -57,9 +57,11 @@ fn row_of(queue: &str, message: Message) -> Result<OutboxRow, String> {
             "the outbox has no column for {option}; leave it out, or send the job directly"
         ));
     }
-    let (mut headers, mut idempotency_key) = (Map::new(), None);
+    let mut headers = Map::new();
+    let mut idempotency_key = None;
     for (name, value) in &message.headers {
-        let (name, value) = (text(name.as_bytes())?, text(value)?);
+        let name = text(name.as_bytes())?;
+        let value = text(value)?;
         if name == IDEMPOTENCY_KEY_HEADER {
             idempotency_key = Some(value);
         } else if headers.insert(name.clone(), value.into()).is_some() {

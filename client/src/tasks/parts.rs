@@ -41,7 +41,9 @@ impl Parts {
     ) -> Self {
         let pages = follow_up.map_ok(move |(client, id)| {
             let mut first = ListParts::new(id);
-            (first.state, first.limit, first.results) = (state, PAGE_ROWS_MAX, true);
+            first.state = state;
+            first.limit = PAGE_ROWS_MAX;
+            first.results = true;
             stream::try_unfold((client, Some(first)), next_page)
         });
         let listed = |page: Vec<Part>| stream::iter(page).map(JobPart).map(Ok);
@@ -86,7 +88,8 @@ impl JobPart {
     pub fn result<U: Task>(&self) -> Result<U::Output, JobError> {
         let mut found = Found::default();
         let summary = &mut found.summary;
-        (summary.id, summary.error) = (Some(self.id.clone()), self.error.clone());
+        summary.id = Some(self.id.clone());
+        summary.error = self.error.clone();
         summary.is_finished = self.state != PartState::Unfinished;
         summary.state = match self.state {
             _ if !self.is::<U>() => {
@@ -163,8 +166,10 @@ impl<T: Task> TaskJob<T> {
     #[track_caller]
     pub fn with_part<U: Task>(self, result: Result<U::Output, &str>) -> Self {
         let mut part = Part::default();
-        (part.id, part.task) = (example_id().1, Some(U::NAME.to_owned()));
-        (part.topic, part.subscription) = (U::QUEUE.to_owned(), SUBSCRIPTION.to_owned());
+        part.id = example_id().1;
+        part.task = Some(U::NAME.to_owned());
+        part.topic = U::QUEUE.to_owned();
+        part.subscription = SUBSCRIPTION.to_owned();
         match result.map(|output| codec::encode_report(&output, RESULT_BYTES_MAX)) {
             Ok(Ok(json)) => (part.state, part.result) = (PartState::Succeeded, Some(json)),
             Ok(Err(problem)) => panic!("the result cannot be kept: {problem}"),

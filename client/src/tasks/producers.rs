@@ -107,7 +107,8 @@ pub(super) async fn ensure_topic(client: &Client, queue: &str) -> Result<(), Err
 
 /// Creates the topic and the subscription of a queue, unless this client knows that they exist.
 pub(super) async fn ensure_subscription(client: &Client, queue: &str) -> Result<(), Error> {
-    let (slot, settings) = (slot(client, queue), QueueSettings::new());
+    let slot = slot(client, queue);
+    let settings = QueueSettings::new();
     let known = &opened(&slot, client, queue).await?.subscription;
     let create = || queue::create_subscription(client, queue, &settings);
     known.get_or_try_init(create).await.copied()

@@ -94,7 +94,9 @@ impl Registration {
         slots: &BTreeMap<&'static str, usize>,
         version: Option<String>,
     ) -> Result<Self, Error> {
-        let (mut topics, mut subscriptions, mut queues) = (Vec::new(), Vec::new(), Vec::new());
+        let mut topics = Vec::new();
+        let mut subscriptions = Vec::new();
+        let mut queues = Vec::new();
         let mut reserved_slots = BTreeMap::new();
         for (&queue, handlers) in &catalog.handlers {
             if handlers.len() > 1 {
@@ -134,7 +136,8 @@ impl Registration {
 
     /// Declares and registers for the first time, and returns the state of both series.
     pub async fn start(&self) -> Result<[Series; 2], Error> {
-        let (mut declarations, mut heartbeats) = (Series::default(), Series::default());
+        let mut declarations = Series::default();
+        let mut heartbeats = Series::default();
         let invalid = self.declare(&mut declarations).await?;
         if !invalid.is_empty() {
             return Err(WireError::new(ErrorCode::InvalidPolicy, invalid.join("; ")).into());
@@ -212,7 +215,8 @@ impl Registration {
         let reply: Declared = calls::parse(&reply)?;
         series.is_complete |= reply.complete;
         series.pause = Duration::from_millis(reply.repeat_ms);
-        let (mut logged, mut invalid) = (BTreeSet::new(), Vec::new());
+        let mut logged = BTreeSet::new();
+        let mut invalid = Vec::new();
         for Notice { kind, message } in reply.notices {
             match kind.as_str() {
                 "invalid" => invalid.push(message.clone()),
@@ -242,7 +246,8 @@ impl Registration {
         if series.is_complete {
             series.pause = Duration::from_millis(reply.repeat_ms);
         }
-        let (mut warnings, mut refusal) = (BTreeSet::new(), None);
+        let mut warnings = BTreeSet::new();
+        let mut refusal = None;
         for (queue, standing) in self.queues.iter().zip(reply.subscriptions) {
             let queue = &queue["topic"];
             let waiting = standing.waiting_tasks.iter();

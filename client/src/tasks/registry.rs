@@ -120,7 +120,8 @@ impl<S: Clone + Send + Sync + 'static> Tasks<S> {
         F: Future + Send + 'static,
         F::Output: TaskReturn<T::Output>,
     {
-        let (state, policy) = (self.state.clone(), T::policy());
+        let state = self.state.clone();
+        let policy = T::policy();
         let discards_result = policy.discards_result;
         let start = move |received: Received, effects| -> Result<Running, String> {
             let args = codec::decode_job::<T>(&received)?;
@@ -175,7 +176,8 @@ impl<S: Clone + Send + Sync + 'static> Tasks<S> {
         F: Future + Send + 'static,
         F::Output: TaskReturn<()>,
     {
-        let (queue, state) = (queue.into(), self.state.clone());
+        let queue = queue.into();
+        let state = self.state.clone();
         let hook: DeadHook = Arc::new(move |dead| {
             let running = hook(dead, state.clone());
             Box::pin(async move { running.await.into_result() })

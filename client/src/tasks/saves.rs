@@ -12,8 +12,10 @@ use crate::error::Error;
 
 pub(super) async fn save(job: &Job, values: Vec<SavedValue>) -> Result<(), Error> {
     let mut call = SaveValues::default();
-    (call.topic, call.subscription) = (job.topic().to_owned(), job.subscription().to_owned());
-    (call.receipt, call.values) = (job.extender.receipt()?, values);
+    call.topic = job.topic().to_owned();
+    call.subscription = job.subscription().to_owned();
+    call.receipt = job.extender.receipt()?;
+    call.values = values;
     match repeat(job, &call, "saving the value").await {
         Err(Error::Version(cause)) => {
             let text = format!("steps and saved values need a newer broker; upgrade it ({cause})");
@@ -25,14 +27,16 @@ pub(super) async fn save(job: &Job, values: Vec<SavedValue>) -> Result<(), Error
 
 pub(super) async fn read(job: &Job) -> Result<Vec<SavedValue>, Error> {
     let mut call = ReadSavedValues::default();
-    (call.topic, call.subscription) = (job.topic().to_owned(), job.subscription().to_owned());
+    call.topic = job.topic().to_owned();
+    call.subscription = job.subscription().to_owned();
     call.receipt = job.extender.receipt()?;
     Ok(repeat(job, &call, "reading the saved values").await?.values)
 }
 
 async fn repeat<M: Method>(job: &Job, call: &M, what: &'static str) -> Result<M::Reply, Error> {
     let client = job.client()?;
-    let (shared, mut backoff) = (&client.inner.shared, RetryBackoff::default());
+    let shared = &client.inner.shared;
+    let mut backoff = RetryBackoff::default();
     loop {
         // A worker may run more jobs than its connection has streams.
         let permit = shared.ack_and_publish.acquire().await;

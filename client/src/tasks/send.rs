@@ -99,7 +99,8 @@ impl<T: Task, Sender> NewJob<T, Sender> {
 
     /// Delays the first attempt by at most 366 days.
     pub fn delay(mut self, delay: Duration) -> Self {
-        (self.is_delayed, self.at_ms) = (true, None);
+        self.is_delayed = true;
+        self.at_ms = None;
         self.set(|message| message.delay(delay))
     }
 

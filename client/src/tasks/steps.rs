@@ -119,7 +119,8 @@ impl<T> TaskJob<T> {
         V: Serialize + DeserializeOwned,
         F: Future<Output = Result<V, HandlerError>>,
     {
-        let (name, effects) = (name.as_ref(), &*self.effects);
+        let name = name.as_ref();
+        let effects = &*self.effects;
         let mut step = RunningStep::start(effects, name)?;
         if let Some(value) = self.saved(name)? {
             step.is_finished = true;
@@ -393,7 +394,8 @@ async fn store(effects: &Arc<Effects>, value: SavedValue) -> Result<(), HandlerE
         (effects.state.lock().steps.values).insert(value.name, value.json);
         return Ok(());
     };
-    let (name, (done, saved)) = (value.name.clone(), oneshot::channel());
+    let name = value.name.clone();
+    let (done, saved) = oneshot::channel();
     effects.state.lock().steps.queued.push((value, done));
     tokio::spawn(save_queued(Arc::clone(effects), job));
     match saved.await.unwrap_or(Err(Error::Closed)) {

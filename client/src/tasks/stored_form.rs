@@ -41,7 +41,8 @@ pub(super) fn decode(list: &str) -> Result<Vec<JobTree>, String> {
 }
 
 fn fields_of(job: &JobTree, without_headers: &[&str]) -> Value {
-    let (message, mut fields) = (&job.message, Fields::new());
+    let message = &job.message;
+    let mut fields = Fields::new();
     let mut headers = Vec::new();
     let mut delay = ("delay_ms", message.delay_ms);
     for (name, value) in &message.headers {

@@ -216,7 +216,8 @@ pub(super) fn answers(reply: &str) -> Result<Vec<(usize, Answer)>, Error> {
 fn field<'a>(object: &'a str, name: &str) -> Option<&'a str> {
     let mut members = members(object);
     loop {
-        let (key, value) = (members.next()?, members.next()?);
+        let key = members.next()?;
+        let value = members.next()?;
         if key.trim_matches('"') == name {
             return Some(value);
         }
@@ -225,31 +226,40 @@ fn field<'a>(object: &'a str, name: &str) -> Option<&'a str> {
 
 fn outage_failures(given: OutageJson) -> OutageFailures {
     let mut failures = OutageFailures::default();
-    (failures.first_at, failures.last_at) = (timestamp(given.first_at), timestamp(given.last_at));
-    (failures.count, failures.code, failures.error) = (given.count, given.code, given.error);
+    failures.first_at = timestamp(given.first_at);
+    failures.last_at = timestamp(given.last_at);
+    failures.count = given.count;
+    failures.code = given.code;
+    failures.error = given.error;
     failures
 }
 
 fn part_counts(given: CountsJson) -> PartCounts {
     let mut counts = PartCounts::default();
-    (counts.total, counts.succeeded) = (given.total, given.succeeded);
-    (counts.dead, counts.removed, counts.unfinished) =
-        (given.dead, given.removed, given.unfinished);
-    (counts.deadline, counts.partial) = (timestamp(given.deadline), given.partial);
+    counts.total = given.total;
+    counts.succeeded = given.succeeded;
+    counts.dead = given.dead;
+    counts.removed = given.removed;
+    counts.unfinished = given.unfinished;
+    counts.deadline = timestamp(given.deadline);
+    counts.partial = given.partial;
     counts
 }
 
 fn part_of(given: PartOfJson) -> PartOf {
     let mut follow_up = PartOf::default();
-    (follow_up.id, follow_up.topic) = (given.id, given.topic);
+    follow_up.id = given.id;
+    follow_up.topic = given.topic;
     follow_up.subscription = given.subscription;
     follow_up
 }
 
 fn saved_value((given, json): (SavedJson, &str)) -> SavedValueSummary {
     let mut saved = SavedValueSummary::default();
-    (saved.name, saved.is_step) = (given.name, given.step);
-    (saved.bytes, saved.at) = (given.bytes, timestamp(given.at));
+    saved.name = given.name;
+    saved.is_step = given.step;
+    saved.bytes = given.bytes;
+    saved.at = timestamp(given.at);
     saved.json = field(json, "value").map(str::to_owned);
     saved
 }

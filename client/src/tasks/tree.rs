@@ -44,10 +44,12 @@ impl JobTree {
     /// Returns the job and its parts, for a request that is sent now.
     pub fn group_now(&self) -> GroupMessage {
         let mut root = GroupMessage::new(&self.queue, self.message_now());
-        (root.join, root.part_key) = (self.join, self.part_key.clone());
+        root.join = self.join;
+        root.part_key = self.part_key.clone();
         root.after = self.after.as_ref().map(|given| {
             let mut after = After::new(given.parts.iter().map(Self::group_now).collect());
-            (after.timeout_ms, after.partial) = (given.timeout_ms, given.partial);
+            after.timeout_ms = given.timeout_ms;
+            after.partial = given.partial;
             after
         });
         root

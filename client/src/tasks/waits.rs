@@ -108,15 +108,18 @@ impl Group {
 
     /// Polls until no wait is left.
     async fn serve(self: Arc<Self>, shared: Arc<Shared>) {
-        let (name, mut polls) = (random_name(), FuturesUnordered::new());
-        let (mut sequence, mut needs_poll) = (0, true);
+        let name = random_name();
+        let mut polls = FuturesUnordered::new();
+        let mut sequence = 0;
+        let mut needs_poll = true;
         loop {
             // Waits that join while an earlier poll is ending share the next one.
             if needs_poll && polls.len() < 2 {
                 let Some(waits) = self.open_waits() else {
                     return;
                 };
-                (sequence, needs_poll) = (sequence + 1, false);
+                sequence = sequence + 1;
+                needs_poll = false;
                 polls.push(poll(&shared, waits, &name, sequence));
             }
             tokio::select! {

@@ -109,7 +109,8 @@ impl TaskWorkerBuilder {
     }
 
     async fn open_patiently(self) -> Result<RunningWorker, Error> {
-        let (mut backoff, mut log) = (RetryBackoff::default(), RetryLog::after(Duration::ZERO));
+        let mut backoff = RetryBackoff::default();
+        let mut log = RetryLog::after(Duration::ZERO);
         loop {
             match self.open().await {
                 Err(error) if error.may_pass() => {
@@ -124,7 +125,8 @@ impl TaskWorkerBuilder {
     }
 
     async fn open(&self) -> Result<RunningWorker, Error> {
-        let (client, catalog) = (&self.client, self.catalog.clone()?);
+        let client = &self.client;
+        let catalog = self.catalog.clone()?;
         catalog.check()?;
         calls::check_broker(&client.inner.shared).await?;
         let slots = BTreeMap::from_iter(catalog.handlers.keys().map(|&queue| {
@@ -138,7 +140,8 @@ impl TaskWorkerBuilder {
         let version = Some(version).filter(|version| !version.is_empty());
         let registration = Registration::new(client.clone(), &catalog, &slots, version).await?;
         let series = registration.start().await?;
-        let (registration, stop) = (Arc::new(registration), CancellationToken::new());
+        let registration = Arc::new(registration);
+        let stop = CancellationToken::new();
         let mut hooks = Vec::new();
         for (queue, hook) in catalog.dead_hooks {
             let slots = slots[queue.as_str()];

@@ -51,7 +51,8 @@ impl Address {
     /// Parses one address. The error is the reason why it is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("millpond", text));
-        let (scheme, rest) = (scheme.trim(), rest.trim());
+        let scheme = scheme.trim();
+        let rest = rest.trim();
         if rest.parse::<Ipv6Addr>().is_ok() {
             return Err(format!("an IPv6 address needs brackets, as in [{rest}]"));
         }

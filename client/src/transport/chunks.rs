@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn reads_that_span_chunks_share_one_buffer() {
         let mut chunks = chunks(&[vec![1], vec![2, 3], vec![4]]);
-        let (one, two) = (chunks.copy_to_bytes(2), chunks.copy_to_bytes(2));
+        let one = chunks.copy_to_bytes(2);
+        let two = chunks.copy_to_bytes(2);
         assert_eq!((&one[..], &two[..]), (&[1, 2][..], &[3, 4][..]));
         assert_eq!(two.as_ptr(), one.as_ptr().wrapping_add(2));
         assert_eq!(chunks.remaining(), 0);
@@ -171,7 +172,8 @@ mod tests {
             all in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20), 0..20),
             steps in proptest::collection::vec((any::<bool>(), 0..30_usize), 0..30),
         ) {
-            let (mut chunks, whole) = (chunks(&all), all.concat());
+            let mut chunks = chunks(&all);
+            let whole = all.concat();
             let mut rest = &whole[..];
             for (is_skipped, bytes) in steps {
                 prop_assert_eq!(chunks.first::<4>(), rest.first_chunk::<4>().copied());

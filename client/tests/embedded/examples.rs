@@ -273,7 +273,8 @@ fn write_rows(outbox: &Outbox, ids: impl Iterator<Item = u64>) {
 /// Runs the relay in its own runtime until the topic has `messages`, then drops that runtime. As in a crash, the client
 /// gets no chance to flush or to close its connection.
 async fn relay_then_crash(broker: &EmbeddedBroker, outbox: &Outbox, messages: u64) {
-    let (builder, url) = (broker.client_builder().unwrap(), broker.url());
+    let builder = broker.client_builder().unwrap();
+    let url = broker.url();
     let outbox = Outbox { directory: outbox.directory.clone() };
     let relay = move || async move {
         let client = builder.connect(&url).await.unwrap();

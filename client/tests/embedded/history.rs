@@ -34,7 +34,8 @@ async fn finished_messages_are_counted_and_then_removed_in_steps() {
     let mut purge = PurgeFinished::new("t", "s", &[MessageOutcome::Acked]);
     purge.dry_run = true;
     assert_eq!(step(&purge).await, (3, None, vec![2, 1, 0]));
-    (purge.dry_run, purge.limit) = (false, Some(2));
+    purge.dry_run = false;
+    purge.limit = Some(2);
     assert_eq!(step(&purge).await, (2, Some(Offset(2)), vec![2]));
     purge.from = Offset(2);
     assert_eq!(step(&purge).await, (1, None, vec![]));

@@ -183,7 +183,8 @@ async fn a_stopping_worker_gives_back_the_messages_that_wait_for_its_limit() {
     let (_broker, client) = start().await;
     publish_some(&client, 3).await;
     let (started, mut starts) = mpsc::unbounded_channel();
-    let (stop, go_on) = (CancellationToken::new(), CancellationToken::new());
+    let stop = CancellationToken::new();
+    let go_on = CancellationToken::new();
     let waits = go_on.clone();
     let handler = move |job: Job| {
         started.send(job.offset()).unwrap();

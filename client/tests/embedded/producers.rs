@@ -44,9 +44,11 @@ const METHODS: u64 = 6;
 
 /// Returns the errors of tasks that all publish through one method of one producer.
 async fn errors_of_tasks(method: u64, producer: Producer, message: Message) -> Vec<Error> {
-    let (producer, mut tasks) = (Arc::new(producer), JoinSet::new());
+    let producer = Arc::new(producer);
+    let mut tasks = JoinSet::new();
     for _ in 0..5 {
-        let (producer, message) = (Arc::clone(&producer), message.clone());
+        let producer = Arc::clone(&producer);
+        let message = message.clone();
         tasks.spawn(async move { publish_by(method, &producer, message).await });
     }
     let results = tasks.join_all().await.into_iter();

@@ -30,7 +30,8 @@ impl Cluster {
 
     /// Connects to the first member, which leads in `epoch` and is the only seed.
     pub async fn connected(&self, builder: ClientBuilder, epoch: u32) -> (Client, FakeConnection) {
-        let (url, named) = (self.members[0].address(), self.led_by(0));
+        let url = self.members[0].address();
+        let named = self.led_by(0);
         let (client, connection) =
             tokio::join!(builder.connect(&url), self.members[0].lead(epoch, &named));
         (client.unwrap(), connection)

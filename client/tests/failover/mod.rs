@@ -39,10 +39,14 @@ fn epoch(client: &Client) -> u32 {
 
 #[tokio::test]
 async fn silent_and_untrusted_seeds_do_not_hide_the_leader() {
-    let (cluster, stranger) = (Cluster::start().await, Member::start().await);
-    let ([silent, leader, _], named) = (&cluster.members, cluster.led_by(1));
+    let cluster = Cluster::start().await;
+    let stranger = Member::start().await;
+    let [silent, leader, _] = &cluster.members;
+    let named = cluster.led_by(1);
     silent.mute();
-    let (a, b, c) = (silent.address(), stranger.address(), leader.address());
+    let a = silent.address();
+    let b = stranger.address();
+    let c = leader.address();
     let url = format!("millpond://{a}, {b} ,{c}");
     let connecting = cluster.client().connect_timeout(HOUR).connect(&url);
     let connected = async { tokio::join!(connecting, leader.lead(1, &named)) };
@@ -54,7 +58,8 @@ async fn silent_and_untrusted_seeds_do_not_hide_the_leader() {
 async fn a_client_with_one_seed_follows_the_hint_and_survives_the_seeds_loss() {
     let cluster = Cluster::start().await;
     let [seed, first, second] = &cluster.members;
-    let (url, named) = (seed.address(), cluster.led_by(1));
+    let url = seed.address();
+    let named = cluster.led_by(1);
     let connected = async { tokio::join!(cluster.client().connect(&url), first.lead(1, &named)) };
     let (client, connection) = seed.while_following(&named, connected).await;
     seed.mute();
@@ -106,7 +111,8 @@ async fn each_member_is_verified_under_its_own_name() {
         ],
     };
     let [seed, leader, misnamed] = &cluster.members;
-    let (url, named) = (seed.address(), cluster.led_by(1));
+    let url = seed.address();
+    let named = cluster.led_by(1);
     let connected = async { tokio::join!(cluster.client().connect(&url), leader.lead(1, &named)) };
     let (client, mut connection) = seed.while_following(&named, connected).await;
     assert_uses(&client.unwrap(), &mut connection).await;
@@ -143,7 +149,8 @@ async fn without_a_leader_the_error_says_who_responded() {
     let cluster = Cluster::start().await;
     let [alone, b, c] = &cluster.members;
     let builder = cluster.client().connect_timeout(Duration::from_secs(2));
-    let (url, named) = (alone.address(), cluster.leaderless());
+    let url = alone.address();
+    let named = cluster.leaderless();
     let error = alone.while_following(&named, builder.connect(&url)).await;
     let error = error.unwrap_err();
     assert!(matches!(error, Error::Connect(_)), "{error:?}");
@@ -161,7 +168,8 @@ async fn without_a_leader_the_error_says_who_responded() {
 async fn the_leaders_refusal_of_the_token_is_final() {
     let cluster = Cluster::start().await;
     let [follower, leader, _] = &cluster.members;
-    let (url, named) = (follower.address(), cluster.led_by(1));
+    let url = follower.address();
+    let named = cluster.led_by(1);
     let connecting = cluster.client().connect_timeout(HOUR).connect(&url);
     let refused =
         async { tokio::join!(connecting, leader.refuse(&named, ErrorCode::Unauthorized)) };
@@ -338,9 +346,11 @@ async fn reply(
 async fn the_cluster_calls_carry_their_arguments_and_replies() {
     let cluster = Cluster::start().await;
     let (client, mut connection) = cluster.connected(cluster.client(), 1).await;
-    let (mut view, mut member) = (ClusterView::default(), MemberView::default());
+    let mut view = ClusterView::default();
+    let mut member = MemberView::default();
     let mut invitation = Invitation::default();
-    (member.lag, invitation.valid_ms) = (3, 60_000);
+    member.lag = 3;
+    invitation.valid_ms = 60_000;
     view.members.push(member.clone());
     let refusal = WireError::new(ErrorCode::WrongMode, "not a member");
     let script = async {

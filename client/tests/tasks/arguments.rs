@@ -120,7 +120,8 @@ async fn an_older_worker_ignores_only_the_nulls_that_their_sender_has_not_meant(
     tasks_of!(Old, New, Unlimited);
 
     let (broker, client) = start_manual().await;
-    let (id, line) = (u128::MAX, |note: Option<&str>| Line { note: note.map(str::to_owned) });
+    let id = u128::MAX;
+    let line = |note: Option<&str>| Line { note: note.map(str::to_owned) };
     let new = |lines| New { id, lines, language: None };
     let unused = new(vec![line(None), line(None)]);
     assert!(payload(&unused).unwrap().ends_with(r#""language":null}"#));

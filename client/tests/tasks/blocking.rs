@@ -18,7 +18,8 @@ fn work<T: Task<Output = ()>>(
     broker: &EmbeddedBroker,
     stop: &CancellationToken,
 ) -> (OwnRuntime, Arc<Barrier>) {
-    let (go_on, stop) = (Arc::new(Barrier::new(2)), stop.clone());
+    let go_on = Arc::new(Barrier::new(2));
+    let stop = stop.clone();
     let blocks = Arc::clone(&go_on);
     let worker = OwnRuntime::start(broker, async move |client| {
         let block = |_: TaskJob<T>, go_on: Arc<Barrier>| async move {

@@ -102,7 +102,8 @@ fn refusal(code: ErrorCode) -> WireError {
 
 async fn deliver<T: Task>(deliveries: &mut Duplex) {
     deliveries.read(FrameType::ConsumerCredit).await;
-    let (mut extra, mut message) = (BytesMut::new(), BytesMut::new());
+    let mut extra = BytesMut::new();
+    let mut message = BytesMut::new();
     put_header(&mut extra, JOB_RECEIPT_HEADER, b"receipt");
     let job = Message::new("{}").header("millpond-task", T::NAME);
     job.encode(Sequence(1), &mut message);
@@ -124,11 +125,13 @@ async fn refuse_all(mut control: Duplex) -> Infallible {
         let frame = control.next().await.unwrap();
         let error = refusal(ErrorCode::Unauthorized);
         if frame.kind == FrameType::Call {
-            let (id, result) = (frame.decode::<CallFrame>().unwrap().id, Err(error));
+            let id = frame.decode::<CallFrame>().unwrap().id;
+            let result = Err(error);
             let reply = ReplyFrame { id, result };
             control.write(FrameType::Reply, &reply).await;
         } else {
-            let (id, result) = (frame.decode::<RequestFrame>().unwrap().id, Err(error));
+            let id = frame.decode::<RequestFrame>().unwrap().id;
+            let result = Err(error);
             let response = ResponseFrame { id, result };
             control.write(FrameType::Response, &response).await;
         }

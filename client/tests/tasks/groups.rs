@@ -16,7 +16,9 @@ task!(Crawl { page: u64 } as "crawl" -> (), TaskPolicy::new().max_attempts(2));
 
 /// Adds up the results of the parts that have succeeded.
 async fn sum<S>(job: TaskJob<Sum>, _: S) -> Result<u64, HandlerError> {
-    let (mut parts, mut total, mut count) = (job.part_results(PartFilter::Succeeded), 0, 0);
+    let mut parts = job.part_results(PartFilter::Succeeded);
+    let mut total = 0;
+    let mut count = 0;
     while let Some(part) = parts.next().await {
         let part = part?;
         count += 1;
@@ -101,7 +103,8 @@ async fn a_dead_part_kills_its_follow_up_and_a_retry_repeats_only_that_part() {
 async fn at_its_timeout_a_follow_up_dies_unless_it_is_partial_and_an_empty_one_runs_at_once() {
     let (broker, client) = start_manual().await;
     let send = || client.send(&Sum).after([number(1), number(2).delay(DAY)]).after_timeout(HOUR);
-    let (strict, partial) = (send().await.unwrap(), send().partial(true).await.unwrap());
+    let strict = send().await.unwrap();
+    let partial = send().partial(true).await.unwrap();
     let empty = client.send(&Sum).after(Vec::<NewJob<Add>>::new()).await.unwrap();
     broker.drain(&tasks(), NOW).await.unwrap();
     assert_eq!((empty.result(NOW).await, state(&partial).await), (Ok(0), JobPhase::Delayed));
@@ -163,7 +166,8 @@ async fn a_job_starts_a_group_in_new_queues_with_its_ack_but_only_a_part_can_joi
 async fn a_key_deduplicates_the_whole_group_and_a_cancel_reaches_its_parts() {
     let (_broker, client) = start().await;
     let send = || client.send(&Sum).after((0..999).map(number)).unique_key("k");
-    let (done, again) = (send().await.unwrap(), send().await.unwrap());
+    let done = send().await.unwrap();
+    let again = send().await.unwrap();
     assert_eq!((done.is_duplicate(), again.is_duplicate(), again.id()), (false, true, done.id()));
     assert_eq!(client.topic("tasks").await.unwrap().next, Offset(999));
     assert_eq!(done.cancel().await, Ok(true));

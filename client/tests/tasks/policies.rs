@@ -178,7 +178,8 @@ async fn a_queue_gets_the_settings_of_its_code_and_the_defaults_of_all_languages
     let stated = settings.clone().setting("max_in_flight", 9).topic_setting("max_messages", 99);
     broker.drain(&tasks(stated), NOW).await.unwrap();
     let queue = client.subscription_details("tasks", "run").await.unwrap();
-    let (rules, config) = (queue.rules, queue.view.config);
+    let rules = queue.rules;
+    let config = queue.view.config;
     assert_eq!(rules.order_by_key, Some(true));
     assert_eq!((config.max_attempts, config.max_deliveries), (65_535, 1_000_000));
     assert_eq!(config.max_in_flight, 9);

@@ -98,7 +98,8 @@ async fn connect_counting(broker: &EmbeddedBroker, packets: Arc<AtomicU64>) -> C
     let url = format!("millpond://{}", relay.local_addr().unwrap());
     let server = broker.broker().listen_addr();
     tokio::spawn(async move {
-        let (mut datagram, mut client) = ([0; 2_048], server);
+        let mut datagram = [0; 2_048];
+        let mut client = server;
         while let Ok((length, from)) = relay.recv_from(&mut datagram).await {
             packets.fetch_add(u64::from(length < usize::from(MTU_DEFAULT)), Ordering::Relaxed);
             if from != server {

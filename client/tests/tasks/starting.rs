@@ -10,7 +10,8 @@ use super::*;
 async fn a_client_can_wait_for_the_ca_file_of_its_broker() {
     let (broker, _client) = start().await;
     let directory = tempfile::tempdir().unwrap();
-    let (path, url) = (directory.path().join("ca.pem"), broker.url());
+    let path = directory.path().join("ca.pem");
+    let url = broker.url();
     let builder = Client::builder().ca_file(&path);
     assert!(matches!(builder.clone().connect(&url).await, Err(Error::Tls(_))));
     let writing = async {

@@ -144,7 +144,8 @@ async fn a_job_that_outlasts_the_drain_resumes_at_no_cost_in_attempts() {
 #[tokio::test]
 async fn a_stale_save_stores_nothing_and_stops_the_handler() {
     let (_broker, client) = start().await;
-    let (gate, seen) = (Arc::new(Semaphore::new(0)), Seen::default());
+    let gate = Arc::new(Semaphore::new(0));
+    let seen = Seen::default();
     let shared = (Arc::clone(&gate), Arc::clone(&seen));
     let tasks = Tasks::new(shared).handle(|job: TaskJob<Pages>, (gate, seen)| async move {
         seen.lock().push("started");
@@ -221,7 +222,8 @@ async fn a_refusal_names_its_step_and_outweighs_a_panic() {
 
 #[tokio::test]
 async fn a_refusal_does_not_name_the_step_of_another_job() {
-    let (outer, inner) = (TaskJob::example(Import), TaskJob::example(Pages));
+    let outer = TaskJob::example(Import);
+    let inner = TaskJob::example(Pages);
     let work = async || Ok(inner.save("ratio", &f64::NAN).await.unwrap_err().reason());
     let reason = outer.step("outer", work).await.unwrap();
     assert!(!reason.contains("outer"), "{reason}");

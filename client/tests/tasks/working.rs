@@ -22,7 +22,8 @@ struct Gate {
 }
 
 fn gated() -> (Arc<Gate>, Tasks<Arc<Gate>>) {
-    let (runs, open) = (Mutex::new(0), Semaphore::new(0));
+    let runs = Mutex::new(0);
+    let open = Semaphore::new(0);
     let gate = Arc::new(Gate { runs, open });
     let tasks = Tasks::new(Arc::clone(&gate)).handle(|_: TaskJob<Gated>, gate| async move {
         *gate.runs.lock() += 1;
@@ -181,7 +182,8 @@ async fn a_drain_lets_jobs_finish_takes_no_more_and_releases_the_rest() {
     });
     let worker = client.task_worker(tasks).drain_timeout(2 * SECOND);
     let worker = worker.start().await.unwrap();
-    let (polite, stuck) = (client.send(&Polite).await.unwrap(), client.send(&Gated).await.unwrap());
+    let polite = client.send(&Polite).await.unwrap();
+    let stuck = client.send(&Gated).await.unwrap();
     until_running(&polite).await;
     until(async || *gate.runs.lock() == 1).await;
 
@@ -238,7 +240,8 @@ async fn narrow_tokens_suffice_for_a_queue_that_exists() {
         let options = TokenOptions::new().allow(format!("{action}:tasks").parse().unwrap());
         secrets.push(admin.new_token_with(action, options).await.unwrap().token);
     }
-    let (sender, consumer) = (connect(secrets.remove(0)).await, connect(secrets.remove(0)).await);
+    let sender = connect(secrets.remove(0)).await;
+    let consumer = connect(secrets.remove(0)).await;
 
     let job = sender.send(&Add { a: 1, b: 2 }).await.unwrap();
     let refused = sender.task_worker(tasks.clone()).start().await.unwrap_err();

@@ -30,7 +30,8 @@ pub fn field_number(value: &Value) -> Option<u64> {
 pub fn past_due_warning(at: Timestamp, now: jiff::Timestamp) -> Option<String> {
     let ms = Timestamp(now.as_microsecond().try_into().ok()?).ms_since(at);
     (ms > JUST_PASSED_MS_MAX).then(|| {
-        let (time, distance) = (timestamp::short(at), duration::format_ms(ms));
+        let time = timestamp::short(at);
+        let distance = duration::format_ms(ms);
         format!("{time} was {distance} ago, so the messages are due at once")
     })
 }

@@ -30,7 +30,8 @@ impl Census {
             _ => None,
         })?;
         let mut acknowledged = BTreeMap::<u64, TopicNo>::new();
-        let (mut delivered, mut processed) = (BTreeSet::new(), BTreeSet::new());
+        let mut delivered = BTreeSet::new();
+        let mut processed = BTreeSet::new();
         // Each message's digest, with every offset at which it was seen.
         let mut sightings = BTreeSet::new();
         let mut redelivered = 0;

@@ -240,7 +240,8 @@ impl Consumer {
     }
 
     async fn settle(&self, delivery: Delivery, digest: u64) {
-        let (attempt, number) = (delivery.attempt(), delivery.delivery());
+        let attempt = delivery.attempt();
+        let number = delivery.delivery();
         let wait = processing_time(digest, attempt);
         if wait > Duration::ZERO {
             sleep(wait).await;
@@ -285,7 +286,8 @@ impl Reader {
     /// Reads and commits until `stop` is set.
     pub async fn run(self, mut stream: StreamSubscription, mut stop: watch::Receiver<bool>) {
         let mut next = None;
-        let (mut committed, mut binding) = (0, 0);
+        let mut committed = 0;
+        let mut binding = 0;
         let mut committing = FuturesUnordered::new();
         let mut stops = u64::MAX;
         loop {

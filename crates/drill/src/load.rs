@@ -249,7 +249,8 @@ impl Load {
         let again = self.left.take().filter(|_| self.rng.below(2) == 0);
         let publisher = again.unwrap_or_else(|| self.publisher(topic, Persistent::No));
         self.left = Some(publisher.clone());
-        let (recorder, stop) = (self.recorder.clone(), self.publishing.subscribe());
+        let recorder = self.recorder.clone();
+        let stop = self.publishing.subscribe();
         let publishing = runtime.spawn(async move {
             let progress = recorder.progress(publisher.key);
             let topic = TOPICS[publisher.topic];
@@ -448,8 +449,8 @@ async fn replay(client: &Client, name: &str) -> Result<TopicSeen, Error> {
     let mut messages: Vec<Seen> = Vec::new();
     while messages.last().map_or(0, |last| last.offset + 1) < view.next.0 {
         let message = stream.next().await.ok_or(Error::Closed)??;
-        let (offset, digest) =
-            (message.offset().0, digest_of(message.payload()).unwrap_or(u64::MAX));
+        let offset = message.offset().0;
+        let digest = digest_of(message.payload()).unwrap_or(u64::MAX);
         // Nothing is committed, so the stream starts over after a failover.
         if offset == 0 {
             messages.clear();

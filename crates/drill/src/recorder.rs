@@ -341,7 +341,8 @@ impl Inner {
             let mut periods = self.failovers.iter();
             periods.any(|period| period.start <= to && from <= period.end)
         };
-        let (mut delivered_at, mut leased_at) = (HashMap::new(), HashMap::new());
+        let mut delivered_at = HashMap::new();
+        let mut leased_at = HashMap::new();
         let mut last_delivery_at = 0;
         let mut events = Vec::new();
         for event in self.events.iter().flatten() {
@@ -406,7 +407,8 @@ fn in_order_of_sending(events: Vec<Event>) -> Vec<Event> {
                 let place = overtaker.map(|(_, place)| *place);
                 earlier.push((new, place.unwrap_or(places.len())));
                 if let Some(place) = place {
-                    let (place, session) = (&mut places[place], new.session);
+                    let place = &mut places[place];
+                    let session = new.session;
                     let at = place.len() - 1;
                     place.splice(at..at, [event, Event::SessionLeft { session }]);
                     continue;

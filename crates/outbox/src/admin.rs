@@ -103,14 +103,16 @@ impl Admin {
 
     /// Counts the rows, and lists at most `limit` topics and failed rows.
     pub async fn status(&self, limit: u32) -> Result<Status, Error> {
-        let (connection, table) = (&self.connection, self.table.quoted());
+        let connection = &self.connection;
+        let table = self.table.quoted();
         connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
         let backlog = backlog(connection, &self.table).await?;
         let sql = format!(
             "SELECT {BACKLOG}, coalesce(topic::text, '') FROM {table} GROUP BY 4 ORDER BY count(*) DESC, 4 LIMIT {limit}"
         );
         let topics = connection.query(&sql, &[], |row| {
-            let (backlog, topic) = (read_backlog(row)?, row.try_get(3)?);
+            let backlog = read_backlog(row)?;
+            let topic = row.try_get(3)?;
             Ok(TopicBacklog { topic, backlog })
         });
         let topics = topics.await?;
@@ -191,7 +193,8 @@ pub async fn backlog(connection: &Connection, table: &Table) -> Result<Backlog, 
 
 /// Counts the pending rows that follow a failed row of their key.
 pub async fn blocked_rows(connection: &Connection, table: &Table) -> Result<u64, Error> {
-    let (name, is_blocked) = (table.quoted(), table.is_blocked("true"));
+    let name = table.quoted();
+    let is_blocked = table.is_blocked("true");
     let sql = format!("SELECT count(*) FROM {name} WHERE error IS NULL AND {is_blocked}");
     let counts = connection.query(&sql, &[], |row| row.try_get::<_, i64>(0));
     Ok(counts.await?.pop().unwrap_or_default().unsigned_abs())

@@ -155,7 +155,8 @@ impl Relay {
     async fn reconnect(&mut self) -> Result<(), Error> {
         let connection = self.database.connect_with_timeout().await?;
         Round::check(&connection, &self.table).await?;
-        (self.connection, self.refused_since) = (Some(connection), None);
+        self.connection = Some(connection);
+        self.refused_since = None;
         Ok(())
     }
 

@@ -97,7 +97,8 @@ impl<'a> Round<'a> {
         );
         let arguments = [(&ids as _, Type::INT8_ARRAY)];
         let found = self.connection.query(&sql, &arguments, |row| {
-            let (id, idempotency_key) = (row.try_get(0)?, row.try_get(1)?);
+            let id = row.try_get(0)?;
+            let idempotency_key = row.try_get(1)?;
             Ok(RowId { id, idempotency_key })
         });
         let found: HashSet<RowId> = found.await?.into_iter().collect();
@@ -107,7 +108,9 @@ impl<'a> Round<'a> {
 
     /// Deletes the published rows, and gives the failed ones their errors. All must be locked by this round.
     pub async fn record(&self, outcomes: &[(RowId, Outcome)]) -> Result<(), Error> {
-        let (mut published, mut failed, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+        let mut published = Vec::new();
+        let mut failed = Vec::new();
+        let mut errors = Vec::new();
         for (row, outcome) in outcomes {
             match outcome {
                 Outcome::Stored | Outcome::Duplicate => published.push(row.id),
@@ -139,8 +142,8 @@ impl<'a> Round<'a> {
         // Two timeouts free the lock of a frozen relay: one between statements, and one while it does not read a result.
         // The statistics of a table that fills and empties are always wrong. With them, the planner may sort the whole
         // backlog in every round, so it is left only the index.
-        let (statement_ms, silence_ms) =
-            (STATEMENT_TIMEOUT.as_millis(), SILENCE_TIMEOUT.as_millis());
+        let statement_ms = STATEMENT_TIMEOUT.as_millis();
+        let silence_ms = SILENCE_TIMEOUT.as_millis();
         let sql = format!(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {statement_ms}; \
              SET LOCAL idle_in_transaction_session_timeout = {silence_ms}; SET LOCAL tcp_user_timeout = {silence_ms}; \

@@ -146,8 +146,10 @@ mod tests {
     #[test]
     fn every_column_reaches_the_message() {
         let message = message(|row| {
-            (row.key, row.headers) = (Some("k"), Some(r#"{"a": "\u00e9"}"#));
-            (row.priority, row.delay_seconds) = (Some(7), Some(1.0005));
+            row.key = Some("k");
+            row.headers = Some(r#"{"a": "\u00e9"}"#);
+            row.priority = Some(7);
+            row.delay_seconds = Some(1.0005);
         });
         let message = message.unwrap();
         assert_eq!((&message.key[..], &message.payload[..]), (&b"k"[..], &b"order"[..]));

@@ -74,7 +74,8 @@ pub async fn check(
 /// Returns the SQL condition that `command` reaches a row: one permissive policy and all restrictive ones hold. It is null
 /// if that depends on the row.
 fn condition(policies: &[Policy], command: &str) -> String {
-    let (mut any, mut all) = ("false".to_owned(), "true".to_owned());
+    let mut any = "false".to_owned();
+    let mut all = "true".to_owned();
     for policy in policies {
         let sql = match &policy.condition {
             Some(sql) => format!("({sql}) IS TRUE"),

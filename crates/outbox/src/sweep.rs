@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn the_pause_after_a_sweep_grows_with_its_cost() {
-        let (now, round) = (Instant::now(), rows(&[("a", "")]));
+        let now = Instant::now();
+        let round = rows(&[("a", "")]);
         let mut sweep = Sweep::new(now);
         sweep.advance(Some(&round), TOOK, now);
         sweep.advance(None, TOOK, now);

@@ -196,7 +196,8 @@ impl Topic {
         rows: &[(RowId, Message)],
         outcomes: &mut Outcomes,
     ) -> Result<(), Error> {
-        let (mut next, mut in_flight_bytes) = (0, 0);
+        let mut next = 0;
+        let mut in_flight_bytes = 0;
         loop {
             while in_flight_bytes < TOPIC_IN_FLIGHT_BYTES_TARGET
                 && self.in_flight.len() < self.window
@@ -216,7 +217,8 @@ impl Topic {
                     // An earlier message has ended the producer, and its receipt has the reason.
                     Err(_) => break,
                 };
-                (next, in_flight_bytes) = (next + 1, in_flight_bytes + bytes);
+                next = next + 1;
+                in_flight_bytes = in_flight_bytes + bytes;
                 self.in_flight.push_back(InFlight { row: row.clone(), receipt, bytes });
             }
             let Some(oldest) = self.in_flight.front_mut() else {
@@ -237,14 +239,17 @@ impl Topic {
     fn settle(&mut self, result: Result<SendReceipt, Error>) -> Option<Outcome> {
         match result {
             Ok(receipt) => {
-                (self.stall, self.window) = (None, ROUND_ROWS_MAX.min(self.window + 1));
+                self.stall = None;
+                self.window = ROUND_ROWS_MAX.min(self.window + 1);
                 Some(match receipt.duplicate {
                     true => Outcome::Duplicate,
                     false => Outcome::Stored,
                 })
             }
             Err(error) if is_fault_of_row(&error) => {
-                (self.stall, self.window, self.producer) = (None, 1, None);
+                self.stall = None;
+                self.window = 1;
+                self.producer = None;
                 Some(Outcome::failed(error))
             }
             // The message was withdrawn, or an earlier one has ended its producer.

@@ -83,8 +83,8 @@ mod tests {
             (duration_doubt("5.000ms"), "5ms", "5000ms"),
             (duration_doubt("86.400 s"), "86.4 s", "86400 s"),
         ] {
-            let (warning, advice) =
-                (warning.unwrap(), format!("write {decimal} if you mean that, or else {whole}"));
+            let warning = warning.unwrap();
+            let advice = format!("write {decimal} if you mean that, or else {whole}");
             assert!(warning.ends_with(&advice), "{warning}");
         }
     }

@@ -71,15 +71,19 @@ pub fn parts(text: &str, headers_max: usize) -> Result<Vec<Part<'_>>, ShapeError
         text: &text[start.bytes..end.bytes],
     };
     let [mut now, mut section_start, mut part_start] = [Position::default(); 3];
-    let (mut parts, mut headers) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut headers = 0;
     // A bracket starts a header only at the start of a line that is outside any array or inline table.
-    let (mut depth, mut is_line_start) = (0_usize, true);
+    let mut depth = 0_usize;
+    let mut is_line_start = true;
     for token in Source::new(text).lex() {
         let kind = token.kind();
         if kind == TokenKind::LeftSquareBracket && depth == 0 && is_line_start {
-            (section_start, headers) = (now, headers + 1);
+            section_start = now;
+            headers = headers + 1;
             if headers > headers_max {
-                let (line, limit) = (now.lines + 1, headers_max);
+                let line = now.lines + 1;
+                let limit = headers_max;
                 return Err(ShapeError::Headers { line, limit });
             }
             if now.is_far_from(part_start) {

@@ -30,7 +30,7 @@ impl Queue {
         now: Timestamp,
     ) -> Result<Record<'a>, WireError> {
         let (outputs, messages) = self.find_outputs(Some(ack), topics, messages, finishing, now)?;
-        self.reserve_outputs(Some(ack), (&outputs, messages), false, now)?;
+        self.reserve_outputs(Some(ack), &outputs, messages, false, now)?;
         Ok(Record::Step(Box::new(AckAndPublishRecord { ack, outputs, messages })))
     }
 
@@ -55,7 +55,8 @@ impl Queue {
                 || finishing.contains(&(sub.id, Offset(offset)))
         };
         let resends = ack.map_or(Resends::BySendId, |_| Resends::Known);
-        let (mut outputs, mut rest) = (Vec::with_capacity(topics.len()), messages);
+        let mut outputs = Vec::with_capacity(topics.len());
+        let mut rest = messages;
         for &(id, count) in topics {
             let missing =
                 || WireError::new(ErrorCode::UnknownTopic, "the topic of an output does not exist");
@@ -78,7 +79,8 @@ impl Queue {
     pub(super) fn reserve_outputs(
         &mut self,
         ack: Option<PublishingAck>,
-        (outputs, messages): (&[AckOutput], &[u8]),
+        outputs: &[AckOutput],
+        messages: &[u8],
         has_follow_ups: bool,
         now: Timestamp,
     ) -> Result<(), WireError> {

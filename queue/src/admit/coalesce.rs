@@ -51,8 +51,7 @@ impl Queue {
         let offset = claim.map(|claim| claim.offset);
         let offset = offset.filter(|offset| self.will_run_for(topic, *offset, message, now));
         Ok(offset.filter(|offset| {
-            !self.has_level(Level::Tasks)
-                || self.is_covered(topic, *offset, (message, position), now)
+            !self.has_level(Level::Tasks) || self.is_covered(topic, *offset, message, position, now)
         }))
     }
 
@@ -109,7 +108,8 @@ impl Queue {
         &self,
         topic: &Topic,
         offset: u64,
-        (later, position): (&MessageView<'_>, Position),
+        later: &MessageView<'_>,
+        position: Position,
         now: Timestamp,
     ) -> bool {
         let both = Demands::of_stored(topic, offset).zip(Demands::of_send(topic, later, now));

@@ -49,7 +49,8 @@ impl Demands {
         let terms = topic.coalesced.get(offset);
         let terms =
             terms.filter(|terms| matches!(terms.origin, Origin::Plain | Origin::Debounced))?;
-        let (own, sent_at) = (topic.overrides_of(offset), topic.index.published_by(offset)?);
+        let own = topic.overrides_of(offset);
+        let sent_at = topic.index.published_by(offset)?;
         let by_topic = topic.config.ttl_ms.map(|ms| sent_at.plus_ms(ms));
         Some(Self {
             terms,
@@ -77,7 +78,8 @@ impl Demands {
     /// Returns whether a job with these demands meets those of `other`, apart from its due time, in a subscription, in which one of the two has
     /// `offset`. Without a subscription, that must hold whatever the next one's order, priorities and attempts are.
     pub fn cover(&self, other: &Self, sub: Option<&Subscription>, offset: u64) -> bool {
-        let (own, others) = (self.max_attempts, other.max_attempts);
+        let own = self.max_attempts;
+        let others = other.max_attempts;
         let has_attempts = match sub.filter(|sub| !sub.awaits_task(offset)) {
             _ if own == others => true,
             Some(sub) => sub.max_attempts(offset, own) >= sub.max_attempts(offset, others),
@@ -94,7 +96,8 @@ impl Demands {
 
     /// Returns whether the two have the same coalesce key and share a lane's key, with nothing ordered between them.
     pub fn have_place_of(&self, other: &Self, sub: Option<&Subscription>) -> bool {
-        let (own, other) = (self.terms, other.terms);
+        let own = self.terms;
+        let other = other.terms;
         let is_ordered = sub.is_none_or(|sub| sub.rules.is_ordered());
         let uses_keys = is_ordered || sub.is_some_and(|sub| sub.rules.is_fair());
         own.key == other.key

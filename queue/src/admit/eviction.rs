@@ -115,7 +115,8 @@ impl Queue {
                 .iter()
                 .fold(Mask::NONE, |all, sub| all | sub.arrivals.offsets().mask(*key));
             // Pass over a whole block if the rest is still too much, and no returned message is in it or has its turn there.
-            let (whole, block_end) = (self.held_in_block(topic, *key, needed), chunk(*key).end);
+            let whole = self.held_in_block(topic, *key, needed);
+            let block_end = chunk(*key).end;
             if returned == Mask::NONE
                 && block_end <= end.min(walk.next_place())
                 && whole.messages < walk.steps_left
@@ -139,7 +140,8 @@ impl Queue {
 
     /// Returns what the messages from `from` on count towards the limit.
     fn held_from(&self, topic: &Topic, from: u64) -> Usage {
-        let (cache, first) = (self.measured(topic), from / CHUNK);
+        let cache = self.measured(topic);
+        let first = from / CHUNK;
         let in_first = self.held_messages(topic, first).filter(|(offset, _)| *offset >= from);
         let later = cache
             .blocks

@@ -69,7 +69,7 @@ impl Queue {
         }
         check_size(&record)?;
         let has_follow_ups = record.members.iter().any(|it| it.wait.is_some());
-        self.reserve_outputs(ack, (&record.outputs, messages), has_follow_ups, now)?;
+        self.reserve_outputs(ack, &record.outputs, messages, has_follow_ups, now)?;
         Ok(Record::Group(Box::new(record)))
     }
 
@@ -86,7 +86,8 @@ impl Queue {
         listed: &[(TopicId, MessageView<'_>)],
     ) -> Vec<Option<Duplicate>> {
         // Step 1: take the repeats that admission found.
-        let (mut found, mut recent) = (vec![None; listed.len()], Vec::new());
+        let mut found = vec![None; listed.len()];
+        let mut recent = Vec::new();
         for output in &record.outputs {
             for (index, offset) in &output.check.repeats {
                 if let Some(slot) = found.get_mut(recent.len() + *index as usize) {
@@ -267,7 +268,8 @@ fn unsuitable(
     message: &MessageView<'_>,
     sub: &Subscription,
 ) -> Option<&'static str> {
-    let (is_part, is_follow_up) = (member.parent.is_some(), member.wait.is_some());
+    let is_part = member.parent.is_some();
+    let is_follow_up = member.wait.is_some();
     Some(if !sub.is_queue() {
         "it is in stream mode, and only a queue runs the jobs of a group"
     } else if !sub.wants(message) {

@@ -142,7 +142,8 @@ impl Queue {
         now: Timestamp,
         holds: impl Fn(Claim, &MessageView<'a>) -> bool,
     ) -> Result<KeyCheck, WireError> {
-        let (mut repeats, mut ordering_keys) = (Vec::new(), BTreeSet::new());
+        let mut repeats = Vec::new();
+        let mut ordering_keys = BTreeSet::new();
         for (index, message) in messages {
             let position =
                 match topic.admitted.messages > 0 || ordering_keys.contains(message.key()) {

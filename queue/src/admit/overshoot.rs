@@ -76,7 +76,8 @@ impl Queue {
         topic: &Topic,
         growth: Usage,
     ) -> Result<(), WireError> {
-        let (config, count) = (&topic.config, self.follow_up_count(topic));
+        let config = &topic.config;
+        let count = self.follow_up_count(topic);
         let uncounted = Usage {
             messages: config.max_messages.map_or(0, |max| max.min(count)),
             bytes: (config.max_bytes).map_or(0, |max| max.min(self.follow_up_bytes(topic))),

@@ -139,7 +139,9 @@ impl Queue {
         offsets: &[Offset],
         target: RedriveTarget,
     ) -> Option<u64> {
-        let (mut limited, mut fitting, mut added) = (None, 0, Usage::default());
+        let mut limited = None;
+        let mut fitting = 0;
+        let mut added = Usage::default();
         for offset in offsets {
             let letter = self.dead_letter_at(dead, *offset);
             let arrival = letter.and_then(|letter| self.arrival(dead, offset.0, &letter, target));
@@ -149,7 +151,8 @@ impl Queue {
             };
             let (config, held) = *limited.get_or_insert_with(|| (&topic.config, self.held(topic)));
             if !(held + added + new).exceeds(config) {
-                (fitting, added) = (fitting + 1, added + new);
+                fitting = fitting + 1;
+                added = added + new;
             }
         }
         let (config, held) = limited?;
@@ -176,31 +179,39 @@ impl Queue {
         if !topic.stored().exceeds(config) {
             return 0;
         }
-        let (mut left, mut end) = (self.held(topic), 0);
+        let mut left = self.held(topic);
+        let mut end = 0;
         for &(part_end, sum) in sums {
             if sum.messages >= max || !(left - sum).exceeds(config) {
                 break;
             }
-            (left, max, end) = (left - sum, max - sum.messages, part_end);
+            left = left - sum;
+            max = max - sum.messages;
+            end = part_end;
         }
         for (offset, size) in topic.returned.messages(end..topic.first) {
             if max == 0 || !left.exceeds(config) {
                 return end;
             }
-            (left, max, end) = (left - Usage::of(1, size), max - 1, offset + 1);
+            left = left - Usage::of(1, size);
+            max = max - 1;
+            end = offset + 1;
         }
         for (key, needed) in &self.measured(topic).blocks {
             // Pass over whole blocks while the rest is still too much; go through the last one message by message.
             let whole = self.held_in_block(topic, *key, needed);
             if whole.messages < max && (left - whole).exceeds(config) {
-                (left, max) = (left - whole, max - whole.messages);
+                left = left - whole;
+                max = max - whole.messages;
                 continue;
             }
             for (offset, counted) in self.held_messages(topic, *key) {
                 if max == 0 || !left.exceeds(config) {
                     break;
                 }
-                (left, max, end) = (left - counted, max - 1, offset + 1);
+                left = left - counted;
+                max = max - 1;
+                end = offset + 1;
             }
             break;
         }

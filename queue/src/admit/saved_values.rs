@@ -38,7 +38,8 @@ impl Queue {
     pub fn admit_save(
         &self,
         subscription: SubscriptionId,
-        (lease, lease_ms): (LeaseName, Option<u64>),
+        lease: LeaseName,
+        lease_ms: Option<u64>,
         values: Vec<SavedValue>,
         room: SaveRoom,
     ) -> Result<SaveRecord, WireError> {
@@ -49,7 +50,8 @@ impl Queue {
         }
         record.values = last_of_each_name(values);
         check_save_limits(&record.values)?;
-        let (saved, offset) = (&self.subscriptions[&subscription].saved_values, lease.offset.0);
+        let saved = &self.subscriptions[&subscription].saved_values;
+        let offset = lease.offset.0;
         let has_room = match room {
             SaveRoom::All => true,
             SaveRoom::BegunJobs => saved.size(offset).is_some(),
@@ -115,7 +117,8 @@ pub(crate) fn check_job_limits(
     level: Level,
 ) -> Result<(), WireError> {
     let size = saved.size_with(offset, values);
-    let (count, json_bytes) = (size.count as usize, size.json_bytes as usize);
+    let count = size.count as usize;
+    let json_bytes = size.json_bytes as usize;
     let checked = check_totals(count, json_bytes);
     if checked.is_ok() || level < Level::Failures {
         return checked;
@@ -149,7 +152,8 @@ fn check_totals(count: usize, json_bytes: usize) -> Result<(), WireError> {
 
 /// Keeps the last value of each name, in the place of the first.
 fn last_of_each_name(values: Vec<SavedValue>) -> Vec<NamedValue> {
-    let (mut kept, mut places) = (Vec::with_capacity(values.len()), BTreeMap::new());
+    let mut kept = Vec::with_capacity(values.len());
+    let mut places = BTreeMap::new();
     for value in values {
         let place = *places.entry(value.name.clone()).or_insert(kept.len());
         match kept.get_mut(place) {

@@ -164,7 +164,8 @@ impl Queue {
             return (unhandled, unhandled);
         }
         let returned = topic.returned.offsets().mask(key);
-        let (mut any, mut several) = (returned, returned);
+        let mut any = returned;
+        let mut several = returned;
         for sub in self.subscriptions_of(topic) {
             let mask = unfinished_mask(sub, key);
             (any, several) = (any | mask, several | (any & mask));
@@ -215,7 +216,8 @@ impl Queue {
     fn unclaimed_letters(&self, topic: &Topic, Range { start, end }: Range<u64>) -> OffsetSet {
         let claimed = self.subscriptions_of(topic).map(|sub| sub.start).min();
         let claimed = claimed.unwrap_or(0).clamp(start, end);
-        let (letters, mut unread) = (&topic.dead_letters, OffsetSet::default());
+        let letters = &topic.dead_letters;
+        let mut unread = OffsetSet::default();
         unread.insert_within(letters.offsets(), start..claimed);
         unread.insert_within(letters.unseen.offsets(), claimed..end);
         if unread.is_empty() {

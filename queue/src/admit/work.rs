@@ -42,7 +42,8 @@ impl Queue {
                 self.publish_work(publish.topic, publish.count)
             }
             Record::Keyed(keyed) => {
-                let (topic, count) = (keyed.publish.topic, keyed.publish.count);
+                let topic = keyed.publish.topic;
+                let count = keyed.publish.count;
                 self.publish_work(topic, count).max(2 * u64::from(count))
             }
             Record::Step(record) => (1 + u64::from(record.count())) * SETTLEMENT_WORK,

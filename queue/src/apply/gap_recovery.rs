@@ -187,7 +187,8 @@ impl Queue {
     }
 
     fn recover_producer(&mut self, timestamp: Timestamp, hint: &ProducerHint<'_>) {
-        let (key, topic) = (hint.producer, hint.topic);
+        let key = hint.producer;
+        let topic = hint.topic;
         if let Some(name) = hint.name
             && let Some(other) = self.producers.by_name(topic, name)
             && other != key

@@ -186,7 +186,7 @@ impl Queue {
             }
             Record::RedriveCancel { bulk_action } => self.redrive_cancel(*bulk_action),
             Record::DeadPurge { topic, source_topic, subscription, filter } => {
-                self.dead_purge(*topic, (source_topic, subscription), filter, out)
+                self.dead_purge(*topic, source_topic, subscription, filter, out)
             }
             Record::TokenAdd { name, hash } => {
                 self.token_add(at, name, hash, &TokenLimits::default())

@@ -176,7 +176,8 @@ impl<'a> Record<'a> {
         let (record, rules) = match whole {
             internal::Record::WithRules(with) => (convert(with.parts().0), with.parts().1.clone()),
             _ => {
-                let (topic, patch) = (TopicId(u32::MAX), TopicPatch::default());
+                let topic = TopicId(u32::MAX);
+                let patch = TopicPatch::default();
                 (Self::TopicUpdate { topic, patch }, Rules::Topic(TopicRules::default()))
             }
         };

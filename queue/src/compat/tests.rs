@@ -20,7 +20,8 @@ pub fn check_round_trip(kind: u8, bytes: &[u8]) {
 #[test]
 fn a_released_program_publishes_edits_and_takes_at_every_level() {
     for level in [Level::First, Level::Accounting, Level::NEWEST] {
-        let (mut queue, mut effects) = (Queue::default(), Vec::new());
+        let mut queue = Queue::default();
+        let mut effects = Vec::new();
         let mut apply = |queue: &mut Queue, record: &Record<'_>| {
             let now = Queue::last_timestamp(queue).next();
             let id = RecordId { index: LogIndex(now.0), record: 0 };
@@ -48,7 +49,8 @@ fn a_released_program_publishes_edits_and_takes_at_every_level() {
                 queue.admit_append(PublishRecord::without_producer(topic, 1, &message)).unwrap();
             assert_eq!(apply(&mut queue, &append).appended()[0].base, Offset(offset));
         }
-        let (collection, now) = (Collection::Subscription(subscription), queue.last_timestamp());
+        let collection = Collection::Subscription(subscription);
+        let now = queue.last_timestamp();
         let change =
             queue.resolve_change(&collection, &EditAction::Cancel.into(), "ops", now).unwrap();
         let cancel = queue.edit_record(collection, change, &[Offset(0)], now).unwrap();

@@ -38,9 +38,12 @@ impl Queue {
             Some(cursor) => (cursor, std::mem::take(&mut claims.sweep)),
             None => (0, Sweep::idle()),
         };
-        let (mut rows, mut through, mut has_expired) = (0, from, false);
+        let mut rows = 0;
+        let mut through = from;
+        let mut has_expired = false;
         for (digest, claim) in topic.claims.rows.range(from..).take(SWEEP_STEP_MAX) {
-            (rows, through) = (rows + 1, digest);
+            rows = rows + 1;
+            through = digest;
             match topic.keeps_claim_until(&claim, now, keeping) {
                 Some(until) => sweep.keep(until),
                 None => has_expired = true,

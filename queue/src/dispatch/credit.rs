@@ -288,7 +288,8 @@ fn set_started(
         && let Some(run) = leases.next(at).copied()
         && run.first < clock.end
     {
-        let (first, end) = (run.first.max(at), run.end.min(clock.end));
+        let first = run.first.max(at);
+        let end = run.end.min(clock.end);
         at = end;
         if run.session != session || run.delivery != clock.delivery {
             continue;

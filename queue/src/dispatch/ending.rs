@@ -78,7 +78,8 @@ fn next_step(
     ending: &mut Ending,
     is_blameless: bool,
 ) -> EndedLeases {
-    let (suspect, session) = (session.live.suspect.map(|lease| lease.offset.0), session.id);
+    let suspect = session.live.suspect.map(|lease| lease.offset.0);
+    let session = session.id;
     let mut step = EndedLeases {
         session,
         is_clean: ending.is_clean,
@@ -106,7 +107,8 @@ fn next_step(
         // The session's suspect is left to the last record too, which may charge it.
         let suspect = suspect.filter(|offset| (first..end).contains(offset));
         let end = suspect.unwrap_or(end);
-        (ending.from, left) = (end, left - (end - first));
+        ending.from = end;
+        left = left - (end - first);
         let ranges = match is_suspect {
             true => &mut step.suspects,
             false => &mut step.released,

@@ -55,7 +55,8 @@ impl Queue {
         };
         // Bisect for the latest time before which at most `bytes` were finished.
         let starts = stretches.iter().map(|it| it.head.began_at.0);
-        let (mut cut, mut late) = (starts.min().unwrap_or(0), self.last.0 + 1);
+        let mut cut = starts.min().unwrap_or(0);
+        let mut late = self.last.0 + 1;
         while cut < late {
             let middle = late - (late - cut) / 2;
             match bytes_before(middle) <= bytes {
@@ -91,7 +92,8 @@ impl Queue {
         if !self.history.has_stale() || !self.has_level(Level::Causes) {
             return None;
         }
-        let (topic, keep) = (*self.topics.keys().next()?, u64::MAX);
+        let topic = *self.topics.keys().next()?;
+        let keep = u64::MAX;
         Some(Record::ForgetFinished { topic, keep })
     }
 
@@ -156,7 +158,8 @@ impl Queue {
 
 impl Stretch {
     fn messages_before(&self, at_us: u64) -> u64 {
-        let (began_us, last_us) = (self.head.began_at.0, self.head.last_at.0);
+        let began_us = self.head.began_at.0;
+        let last_us = self.head.last_at.0;
         let length = u128::from(last_us.saturating_sub(began_us)) + 1;
         let passed = u128::from(at_us.saturating_sub(began_us)).min(length);
         (u128::from(self.messages) * passed / length) as u64

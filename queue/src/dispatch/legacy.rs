@@ -76,7 +76,8 @@ impl Queue {
         let rate = BulkActionRate::per_second(task.view.rate_per_s);
         let max = BulkActionPace::step_max(rate);
         let mut offsets = Vec::new();
-        let (mut at, end) = (task.next, task.end);
+        let mut at = task.next;
+        let end = task.end;
         for _ in 0..REDRIVE_SCAN_MAX {
             at = sub.next_unfinished(at);
             if at >= end || offsets.len() == max {

@@ -44,12 +44,14 @@ impl Queue {
 
         // Step 1: fire the due timers. Their number and the size of their records are bounded, so that the proposals
         // fit in one commit group.
-        let (mut bytes, mut work) = (0, 0);
+        let mut bytes = 0;
+        let mut work = 0;
         for _ in 0..TIMERS_FIRED_MAX {
             let Some(timer) = self.scheduler.timers.pop_expired(now) else {
                 break;
             };
-            let (before, work_before) = (out.len(), self.work());
+            let before = out.len();
+            let work_before = self.work();
             self.on_timer(timer, now, out);
             bytes += out[before..].iter().map(Proposal::bytes).sum::<usize>();
             work += self.work_since(work_before, &out[before..]);
@@ -60,14 +62,16 @@ impl Queue {
 
         // Step 2: serve the runnable subscriptions in turn, at most one quantum each. A subscription stops being
         // runnable when it has nothing more to deliver, until a record, credit or timer wakes it.
-        let (mut left, mut work) = (budget, 0);
+        let mut left = budget;
+        let mut work = 0;
         while left > 0 && work < DISPATCH_WORK_MAX && !self.is_held() {
             let Some(id) = self.next_runnable() else {
                 break;
             };
             self.scheduler.last_served = id;
             let quantum = left.min(QUANTUM);
-            let (proposals, work_before) = (out.len(), self.work());
+            let proposals = out.len();
+            let work_before = self.work();
             let served = self.serve(id, None, now, quantum, out);
             work += self.work_since(work_before, &out[proposals..]);
             if served.dispatched > 0 {
@@ -96,7 +100,8 @@ impl Queue {
             && work < DISPATCH_WORK_MAX
             && let Some(key) = self.scheduler.due_bulk_actions.pop_front()
         {
-            let (before, work_before) = (out.len(), self.work());
+            let before = out.len();
+            let work_before = self.work();
             out.extend(self.propose_step(key, now));
             bytes += out[before..].iter().map(Proposal::bytes).sum::<usize>();
             work += self.work_since(work_before, &out[before..]).max(BULK_ACTION_STEP_WORK_MIN);

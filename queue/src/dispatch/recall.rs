@@ -171,7 +171,8 @@ fn mark_recalled(
     is_due: impl Fn(Timestamp) -> bool,
 ) -> Vec<LeaseRange> {
     let sent = &mut session.live.sent;
-    let (mut ranges, mut count) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
+    let mut count = 0;
     let mut index = 0;
     while let Some(mut entry) = sent.get(index).copied()
         && count < RECALL_MAX

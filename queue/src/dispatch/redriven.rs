@@ -26,7 +26,8 @@ impl Queue {
         let Some((oldest, ms)) = oldest else {
             return;
         };
-        let (timer, due) = (Timer::Subscription(id), oldest.0.plus_ms(ms));
+        let timer = Timer::Subscription(id);
+        let due = oldest.0.plus_ms(ms);
         let is_due = |(arrived, _): (Timestamp, u64)| arrived.plus_ms(ms) <= now;
         if due > now {
             self.scheduler.timers.arm(timer, due);

@@ -41,7 +41,8 @@ impl Queue {
     /// can no longer be started by count, so they are released, without charging an attempt, once the processing
     /// timeout passes.
     pub fn begin_attach(&mut self, id: SessionId, token: u64, now: Timestamp) -> Option<Attached> {
-        let (suspect, level) = (self.suspect_lease(id), self.rule_level());
+        let suspect = self.suspect_lease(id);
+        let level = self.rule_level();
         let is_token = self.is_token_of(id, token)?;
         let session = self.sessions.get_mut(&id)?;
         let sub = self.subscriptions.get(&session.subscription)?;
@@ -136,15 +137,18 @@ impl Listing {
         // A session's own runs are in no order, so they can only be read all at once.
         let own = (session.leases < STEP_MAX).then(|| sub.leases.of(session.id));
         let all = own.is_none().then(|| sub.leases.between(self.from, u64::MAX));
-        let (mut left, mut passed) = (STEP_MAX, 0);
+        let mut left = STEP_MAX;
+        let mut passed = 0;
         for run in own.iter().flatten().chain(all.into_iter().flatten()) {
             let first = run.first.max(self.from);
             if run.session != session.id {
-                (self.from, passed) = (run.end, passed + 1);
+                self.from = run.end;
+                passed = passed + 1;
                 left -= u64::from(passed % PASSED_PER_LEASE == 0);
             } else if first < run.end {
                 let end = run.end.min(first + left);
-                (self.from, left) = (end, left - (end - first));
+                self.from = end;
+                left = left - (end - first);
                 let names = (first..end).map(|offset| run.name_of(offset));
                 out.extend(names.filter(|name| !self.was_proposed(*name)));
                 if run.started_at.is_none() {
@@ -192,7 +196,8 @@ impl Listing {
                     && let Some(run) = self.unclocked.next(held.first)
                     && run.first < held.end
                 {
-                    let (first, end) = (run.first.max(held.first), run.end.min(held.end));
+                    let first = run.first.max(held.first);
+                    let end = run.end.min(held.end);
                     self.unclocked.cut(first, end);
                     counts = true;
                 }

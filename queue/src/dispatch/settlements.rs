@@ -82,7 +82,8 @@ impl Attempts<'_> {
     /// Enriches the settlements, and joins neighbors that then differ only in their leases and delays. Also returns
     /// the delay of each, unless all have that of their group.
     fn group(mut self, items: Vec<SettleEntry>) -> (Vec<SettleGroup>, Vec<u64>) {
-        let (mut delays_ms, mut do_delays_differ) = (Vec::with_capacity(items.len()), false);
+        let mut delays_ms = Vec::with_capacity(items.len());
+        let mut do_delays_differ = false;
         let sub = self.sub;
         let mut groups: Vec<SettleGroup> = Vec::new();
         let mut retry_of_group: Option<Cow<'_, Retry>> = None;
@@ -125,7 +126,8 @@ impl Attempts<'_> {
 
     /// Returns when the handler started, which may have been before the lease was applied.
     fn started_at(&mut self, lease: LeaseName) -> Option<Timestamp> {
-        let (offset, delivery) = (lease.offset.0, lease.delivery.0);
+        let offset = lease.offset.0;
+        let delivery = lease.delivery.0;
         let run = self.sub.leases.get(offset);
         let run = run.filter(|run| run.session == self.session.id && run.delivery == delivery);
         if let Some(started_at) = run.and_then(|run| run.started_at) {

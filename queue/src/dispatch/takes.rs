@@ -213,7 +213,8 @@ impl Queue {
             return;
         };
         let started_at = self.scheduler.started_at;
-        let (mut failed, mut released) = (Vec::new(), Vec::new());
+        let mut failed = Vec::new();
+        let mut released = Vec::new();
         let runs = sub.leases.overdue(now);
         let leases = runs.flat_map(|run| (run.first..run.end).map(move |offset| (offset, run)));
         for (offset, run) in leases.take(EXPIRE_MAX as usize) {

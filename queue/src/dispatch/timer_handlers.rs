@@ -240,7 +240,8 @@ impl Queue {
         // ends, so each is checked against the current leases.
         let processing = sub.config.processing_timeout_ms;
         let hold = sub.config.hold_max_ms;
-        let (mut overdue, mut held) = (Vec::new(), Vec::new());
+        let mut overdue = Vec::new();
+        let mut held = Vec::new();
         while let Some(clock) = session.live.clocks.front().copied()
             && clock.at.plus_ms(processing) <= now
             && let left @ 1.. = EXPIRE_MAX.saturating_sub((overdue.len() + held.len()) as u64)
@@ -400,7 +401,8 @@ pub(super) fn leased(
                 return None;
             }
             let run = sub.leases.next(at).filter(|run| run.first < clock.end)?;
-            let (first, end) = (run.first.max(at), run.end.min(clock.end));
+            let first = run.first.max(at);
+            let end = run.end.min(clock.end);
             at = end;
             if run.session == id && run.delivery == clock.delivery {
                 return Some(LeaseRun { first, end, ..*run });

@@ -27,7 +27,8 @@ impl Queue {
         let Some(sub) = sub.filter(|sub| sub.leases.is_current(ack.lease)) else {
             return;
         };
-        let (waiting, leases) = (&mut sub.dispatch.waiting_acks, &sub.leases);
+        let waiting = &mut sub.dispatch.waiting_acks;
+        let leases = &sub.leases;
         waiting.insert(ack.lease, now);
         if waiting.len() as u64 > 2 * leases.count() + ENDED_KEPT_MAX {
             waiting.retain(|lease, _| leases.is_current(*lease));

@@ -64,12 +64,14 @@ impl Queue {
         budget: usize,
         out: &mut Vec<Proposal>,
     ) {
-        let (mut dealt, mut work) = (0, 0);
+        let mut dealt = 0;
+        let mut work = 0;
         while dealt < budget
             && work < DISPATCH_WORK_MAX
             && let Some((id, mut take)) = self.scheduler.worker_takes.new.pop_first()
         {
-            let (proposals, work_before) = (out.len(), self.work());
+            let proposals = out.len();
+            let work_before = self.work();
             let open = OpenWorkerTake {
                 suspects: take.suspects,
                 waits_in: BTreeSet::new(),
@@ -110,7 +112,8 @@ impl Queue {
             .map(|(index, it)| Reverse((u64::from(it.part.running), it.last_dealt, index)))
             .collect();
         let mut allotted = BTreeMap::<_, u32>::new();
-        let (mut free, mut bytes) = (take.count, 0);
+        let mut free = take.count;
+        let mut bytes = 0;
         loop {
             // Step 1: allot the free slots, one at a time.
             while free > 0
@@ -126,7 +129,8 @@ impl Queue {
                 turns.pop();
                 if candidate.capacity > 0 {
                     candidate.capacity -= 1;
-                    (free, bytes) = (free - 1, bytes + candidate.average_bytes);
+                    free = free - 1;
+                    bytes = bytes + candidate.average_bytes;
                     *allotted.entry((candidate.in_lanes, last_dealt, index)).or_default() += 1;
                     turns.push(Reverse((running + 1, last_dealt, index)));
                 }
@@ -140,8 +144,8 @@ impl Queue {
             let unused = count - self.serve_part(candidate.part, count, now, out);
             if unused > 0 {
                 candidate.capacity = 0;
-                (free, bytes) =
-                    (free + unused, bytes - u64::from(unused) * candidate.average_bytes);
+                free = free + unused;
+                bytes = bytes - u64::from(unused) * candidate.average_bytes;
             }
         }
     }

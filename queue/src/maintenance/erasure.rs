@@ -40,7 +40,8 @@ impl Topic {
             return false;
         }
         // The scan has yet to reach the later ones.
-        let (start, end) = (offsets.start.max(self.first), offsets.end.min(self.spent_scanned));
+        let start = offsets.start.max(self.first);
+        let end = offsets.end.min(self.spent_scanned);
         if start < end {
             self.maybe_spent.remove_below(self.first);
             self.maybe_spent.insert_range(start, end);
@@ -93,7 +94,8 @@ impl Queue {
             return;
         };
         let from = kept.max(topic.first);
-        let (start, end) = (topic.spent_scanned.max(from), topic.replay_end(now));
+        let start = topic.spent_scanned.max(from);
+        let end = topic.replay_end(now);
         if start < end {
             topic.maybe_spent.insert_range(start, end);
         }
@@ -201,7 +203,8 @@ impl Queue {
         search: &mut SpentSearch,
         began: Timestamp,
     ) -> Vec<(TopicId, Vec<OffsetRun>)> {
-        let (mut found, mut offsets_left) = (Vec::new(), WINDOW);
+        let mut found = Vec::new();
+        let mut offsets_left = WINDOW;
         for _ in 0..TOPICS_MAX {
             let Some((&id, topic)) = self.topics.range(TopicId(search.topic)..).next() else {
                 // A bulk action outlasts its topic, and a record without ranges needs none.
@@ -220,7 +223,8 @@ impl Queue {
                 offsets_left -= end - start;
                 let runs = self.unneeded_at(began, id, start..end, usize::MAX);
                 found.extend((!runs.is_empty()).then_some((id, runs)));
-                (search.topic, search.offsets) = (id.0, Some(end..left.end));
+                search.topic = id.0;
+                search.offsets = Some(end..left.end);
             } else if found.iter().any(|(of, _)| *of == id) {
                 // Those records may make more errors stale.
                 search.offsets = Some(left);

@@ -65,9 +65,11 @@ impl Queue {
         if let trimmed @ 1.. = finished.count_between(first.0, end.0.min(state.first)) {
             live.count += trimmed;
             live.retained_bytes = trimmed * state.finished_message_bytes();
-            (live.history.messages, live.history.bytes) = (trimmed, live.retained_bytes);
+            live.history.messages = trimmed;
+            live.history.bytes = live.retained_bytes;
         }
-        let (from, to) = (first.0.max(state.first), end.0.min(state.next));
+        let from = first.0.max(state.first);
+        let to = end.0.min(state.next);
         if from >= to {
             return live;
         }
@@ -215,7 +217,8 @@ impl Queue {
             let Some(topic) = self.topics.get(&id) else {
                 break;
             };
-            let (first, whole_end) = (range.offset, range.offset.0 + u64::from(range.count));
+            let first = range.offset;
+            let whole_end = range.offset.0 + u64::from(range.count);
             let max = rows_left.saturating_add(1);
             let mut rows = BTreeSet::from_iter(topic.overrides.keys(first.0..whole_end).take(max));
             if self.has_level(Level::Failures) {
@@ -258,7 +261,8 @@ impl Queue {
         };
         let mut aliases = Vec::new();
         for run in runs {
-            let (first, end) = (run.offset.0, run.offset.0 + u64::from(run.count));
+            let first = run.offset.0;
+            let end = run.offset.0 + u64::from(run.count);
             topic.reclaim(first, end, &mut self.dirty);
             aliases.extend(topic.aliases.pop_many(first..end, usize::MAX));
             // From `Level::Causes` on. Debounces would fill the set for as long as an earlier message waits.

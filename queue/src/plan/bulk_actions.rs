@@ -129,7 +129,9 @@ impl Queue {
         }
         let change = search.change.as_ref()?;
         let is_republished = *change == Change::Redrive(RedriveTarget::Topic);
-        let (mut offsets, mut left, mut needs_log) = (Vec::new(), step.offsets_max, false);
+        let mut offsets = Vec::new();
+        let mut left = step.offsets_max;
+        let mut needs_log = false;
         let next = self.visit_dead_letters(search, |offset, letter, is_certain| {
             if left == 0 {
                 return Break(());

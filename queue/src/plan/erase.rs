@@ -88,7 +88,7 @@ impl Queue {
             return erasure;
         };
         let mut jobs =
-            self.finished_cursor((sub, topic), call.tasks.as_deref(), Some(&call.outcomes));
+            self.finished_cursor(sub, topic, call.tasks.as_deref(), Some(&call.outcomes));
         if purpose == Purpose::Count
             && let Some(counted) = jobs.count((sub, topic), call)
         {
@@ -96,7 +96,8 @@ impl Queue {
             return erasure;
         }
         let from = call.from.max(call.offset.unwrap_or_default());
-        let (mut at, is_spent) = (from.0.max(topic.first_remembered()), self.task_slice_limit());
+        let mut at = from.0.max(topic.first_remembered());
+        let is_spent = self.task_slice_limit();
         let mut runs = sub.history.retained.ascending(at).peekable();
         for step in 0.. {
             let Some(job) = jobs.first_from(at) else {
@@ -156,7 +157,8 @@ impl Queue {
             (call.finished_since.unwrap_or_default()..erasure.before).contains(&at)
                 && call.tasks.as_ref().is_none_or(has_task)
         };
-        let (mut found, mut next) = (Vec::new(), erasure.next);
+        let mut found = Vec::new();
+        let mut next = erasure.next;
         for (nth, offset) in members.take_while(|at| *at < end.0).enumerate() {
             if nth == STEP_ROWS_MAX {
                 next = Some(Offset(offset));
@@ -184,7 +186,8 @@ impl Queue {
 }
 
 fn check_selection(call: &PurgeFinished, verb: &str) -> Result<(), WireError> {
-    let (outcomes, tasks) = (&call.outcomes, call.tasks.as_ref().map_or(0, Vec::len));
+    let outcomes = &call.outcomes;
+    let tasks = call.tasks.as_ref().map_or(0, Vec::len);
     let text = if !(1..=ERASABLE.len()).contains(&outcomes.len())
         || outcomes.iter().any(|it| !ERASABLE.contains(it))
     {

@@ -33,7 +33,8 @@ impl Queue {
     /// Returns a cursor over the finished messages of these tasks with these outcomes. `None` stands for any.
     pub(crate) fn finished_cursor<'a>(
         &self,
-        (sub, topic): (&'a Subscription, &'a Topic),
+        sub: &'a Subscription,
+        topic: &'a Topic,
         tasks: Option<&[String]>,
         outcomes: Option<&[MessageOutcome]>,
     ) -> FinishedCursor<'a> {
@@ -131,7 +132,8 @@ impl FinishedCursor<'_> {
         left_out.insert_within(&sub.parked, offsets.clone());
         left_out.extend(dead);
         let removed = sub.history.removed_among(offsets);
-        let (mut count, mut next) = (0, first);
+        let mut count = 0;
+        let mut next = first;
         for (number, mut slots) in (first..).zip(blocks) {
             slots.remove_all(slots_of(&left_out, number));
             let maybe_removed = slots.common(slots_of(&removed, number)).offsets(number);
@@ -140,7 +142,8 @@ impl FinishedCursor<'_> {
             if call.limit.is_some_and(|limit| count + more >= limit) {
                 break;
             }
-            (count, next) = (count + more, number + 1);
+            count = count + more;
+            next = number + 1;
         }
         let rest = self.first_block(next).map(|number| Offset(number * BLOCK_OFFSETS));
         (next > first).then_some((count, rest))
@@ -182,7 +185,8 @@ impl FinishedCursor<'_> {
         if self.block.replace(number) == Some(number) {
             return;
         }
-        let (mut found, mut unread) = (Slots::default(), Slots::default());
+        let mut found = Slots::default();
+        let mut unread = Slots::default();
         for series in &self.series {
             for (_, slots) in self.index.blocks(*series, number..number + 1) {
                 found.insert_all(slots);
@@ -198,7 +202,8 @@ impl FinishedCursor<'_> {
 
 /// Returns the members of a set that are in one block.
 fn slots_of(set: &OffsetSet, number: u64) -> Slots {
-    let (mut slots, mut at) = (Slots::default(), number * BLOCK_OFFSETS);
+    let mut slots = Slots::default();
+    let mut at = number * BLOCK_OFFSETS;
     let end = at + BLOCK_OFFSETS;
     while let Some(start) = set.next_present(at).filter(|start| *start < end) {
         at = set.next_absent(start);

@@ -143,7 +143,8 @@ impl Queue {
 
     /// Returns whether the rights behind the current record cover all parts of a group.
     pub(crate) fn may_reach(&self, id: GroupId) -> bool {
-        let (group, rights) = (self.groups.get(id), self.groups.acting.as_ref());
+        let group = self.groups.get(id);
+        let rights = self.groups.acting.as_ref();
         let mut queues = group.iter().flat_map(|group| &group.queues);
         queues.all(|queue| rights.is_some_and(|rights| may_edit(&rights.0, &queue.name)))
     }

@@ -74,7 +74,8 @@ impl Queue {
                 (it.low, it.high - width)
             }
         };
-        let (low, high) = (Offset(low), Offset(high));
+        let low = Offset(low);
+        let high = Offset(high);
         Some(Record::Bulk(BulkRecord::Step { id, low, high }))
     }
 

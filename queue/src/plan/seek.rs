@@ -30,7 +30,8 @@ impl Seek {
     /// Returns the offsets among which it skips messages. A seek back skips none. Returned messages do not decide the
     /// direction, because their offsets say nothing about their age.
     pub fn passed(self, sub: &Subscription) -> Range<u64> {
-        let (floor, target) = (sub.ack_floor, self.target);
+        let floor = sub.ack_floor;
+        let target = self.target;
         let others = sub.done.count_between(floor, target)
             + sub.arrivals.offsets().count_between(floor, target);
         let is_forward = self.is_to_latest || floor + others < target;
@@ -74,8 +75,8 @@ impl Seek {
 impl Subscription {
     /// Returns the finished messages among `offsets` that a seek replays. `lasting` are those that stay finished.
     pub(crate) fn replayable(&self, offsets: Range<u64>, lasting: &OffsetSet) -> OffsetSet {
-        let (mut unchanged, mut replayable) =
-            (self.unfinished(offsets.clone()), OffsetSet::default());
+        let mut unchanged = self.unfinished(offsets.clone());
+        let mut replayable = OffsetSet::default();
         unchanged.insert_all(lasting, 0);
         replayable.insert_gaps(&unchanged, offsets);
         replayable

@@ -225,8 +225,9 @@ impl Part {
     }
 
     fn into_record(self) -> Record<'static> {
-        let (subscription, generation, messages) =
-            (self.subscription, self.generation, self.sorted);
+        let subscription = self.subscription;
+        let generation = self.generation;
+        let messages = self.sorted;
         let change = match (self.indexed, self.tasks, self.dead_from) {
             (Some(jobs), ..) => TaskChange::Index(jobs),
             (_, None, _) => {
@@ -258,7 +259,8 @@ impl Queue {
     pub fn sort_step(&mut self) -> Option<SortStep> {
         let id = self.next_leader()?;
         let sub = self.subscriptions.get(&id)?;
-        let (level, end) = (self.rule_level(), self.topics.get(&sub.topic)?.next);
+        let level = self.rule_level();
+        let end = self.topics.get(&sub.topic)?.next;
         let unsorted =
             std::iter::successors(sub.frontier(), |at| Some(sub.done.next_absent(at + 1)));
         let offsets = sub.stragglers().chain(unsorted.take_while(|at| *at < end));

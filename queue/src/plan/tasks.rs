@@ -56,7 +56,8 @@ impl Queue {
         self.make_room_for_worker(earlier.is_none().into(), new_tasks, now)?;
         if let Some(sub) = self.subscriptions.get_mut(&id) {
             let workers = &mut sub.dispatch.workers;
-            (workers.seen_at, workers.compared_at) = (now, Timestamp(0));
+            workers.seen_at = now;
+            workers.compared_at = Timestamp(0);
             let worker = Worker {
                 state,
                 statement: shared.unwrap_or_else(|| Arc::new(statement)),
@@ -212,7 +213,9 @@ impl Queue {
         self.check_task_queue(id)?;
         check_name(&control.task)?;
         let overrides = self.checked_overrides(control.rules()).map_err(invalid)?;
-        let (task, resets, paused) = (control.task.clone(), control.reset, control.paused);
+        let task = control.task.clone();
+        let resets = control.reset;
+        let paused = control.paused;
         let limits = TaskLimits::from(&overrides);
         // At level 4, every override that has passed the checks fits the older record.
         let change = match TaskRules::from(limits) != overrides {
@@ -282,7 +285,8 @@ impl Queue {
         self.scheduler.registered_with.retain(|id| {
             self.subscriptions.get_mut(id).is_some_and(|sub| {
                 let workers = &mut sub.dispatch.workers;
-                let (before, silence_ms) = (workers.all.len(), silence_ms(workers));
+                let before = workers.all.len();
+                let silence_ms = silence_ms(workers);
                 workers
                     .all
                     .retain(|_, it| it.is_alive(now) || now.ms_since(it.seen_at) < silence_ms);
@@ -296,7 +300,8 @@ impl Queue {
 }
 
 fn changed_policies(sub: &Subscription, level: Level, now: Timestamp) -> Option<TaskChange> {
-    let (statements, tasks) = (sub.dispatch.workers.ranked(now), sub.tasks());
+    let statements = sub.dispatch.workers.ranked(now);
+    let tasks = sub.tasks();
     let (first, best_state) = *statements.first()?;
     let is_any_in_force = best_state == DeclarationState::InForce;
     let kept = tasks.map(|it| it.stored()).filter(|it| it.is_stated && !is_any_in_force);
@@ -364,7 +369,8 @@ fn check_rules(rules: &TaskRules) -> Result<(), String> {
 }
 
 fn check_name(name: &str) -> Result<(), WireError> {
-    let (bytes, max) = (name.len() as u64, NAME_BYTES_MAX as u64);
+    let bytes = name.len() as u64;
+    let max = NAME_BYTES_MAX as u64;
     within("the length of a task's name in bytes", bytes, 1, max).map_err(invalid)
 }
 

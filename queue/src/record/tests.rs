@@ -58,7 +58,8 @@ fn the_bytes_of_a_token_with_limits_are_fixed_for_ever() {
     let unlimited = Record::add_token("n", [7; 32], limits.clone());
     assert_eq!(unlimited.kind(), 50);
     limits.allow = vec!["read:*".parse().unwrap()];
-    (limits.expires_at, limits.publish_rate_per_s) = (Some(Timestamp(8)), Some(9));
+    limits.expires_at = Some(Timestamp(8));
+    limits.publish_rate_per_s = Some(9);
     let record = Record::add_token("n", [7; 32], limits);
     let fields = b"\x03\x01\x09\x01\x07\x06read:*\x02\x03\x01\x01\x08\x03\x03\x01\x01\x09";
     let mut golden = [&[1, b'n'][..], &[7; 32], &[22], fields].concat();
@@ -166,8 +167,10 @@ fn the_bytes_of_cold_records_are_fixed_for_ever() {
 
 #[test]
 fn the_bytes_of_a_sort_are_fixed_for_ever() {
-    let (key, priority) = (KeyHash(6), 7);
-    let (lane, matches) = (LaneId { key, priority }, true);
+    let key = KeyHash(6);
+    let priority = 7;
+    let lane = LaneId { key, priority };
+    let matches = true;
     let tested = Verdict::Tested { count: 9, matches: 300 };
     let verdicts = [Verdict::Unreadable { matches }, Verdict::Read { lane, matches }, tested];
     let messages = (3..).map(Offset).zip(verdicts);
@@ -207,7 +210,9 @@ fn the_bytes_of_the_records_of_tasks_are_fixed_for_ever() {
         limits: TaskLimits { rate: Some(rate), max_in_flight: None },
     };
     let sort = TaskChange::Sort { generation: Timestamp(2), messages: Vec::new(), tasks };
-    let (from, offsets, tasks) = (Offset(2), vec![Offset(3)], TaskNames::default());
+    let from = Offset(2);
+    let offsets = vec![Offset(3)];
+    let tasks = TaskNames::default();
     let set_aside = TaskChange::SetAside { offsets: offsets.clone() };
     let leases = vec![(lease, "b".to_owned())];
     let rules = StoredRules(millpond_protocol::rules::TaskRules::new().outage_max_ms(5));
@@ -307,7 +312,8 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
     let subscription = SubscriptionId(3);
     let lease = LeaseName { offset: Offset(7), delivery: Delivery(2) };
     let ranges = vec![LeaseRange { offset: Offset(7), count: 4, delivery: Delivery(2) }];
-    let (kind, lease_ms) = (LeaseKind::Visibility, 100);
+    let kind = LeaseKind::Visibility;
+    let lease_ms = 100;
     let leases = TakeRecord { subscription, kind, lease_ms, ranges };
     let take = Record::Take(leases.clone());
     let items = vec![TakenSettlement {
@@ -317,7 +323,8 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         history: Vec::new(),
     }];
     let settle = Record::SettleTaken(SettleTakenRecord { subscription, items });
-    let (failed, released) = (Vec::new(), vec![lease]);
+    let failed = Vec::new();
+    let released = vec![lease];
     let timed_out = Record::TimedOut(TimedOutRecord { subscription, failed, released });
     let change = QueueChange {
         labels: vec![("k".into(), Some("v".into()))],
@@ -333,7 +340,8 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         to: StartPosition::At(Offset(7)),
         keep: Keep::DueFrom(Timestamp(9)),
     };
-    let (identity, store) = (Identity(5), Identity(6));
+    let identity = Identity(5);
+    let store = Identity(6);
     let golden: [(Record<'_>, u8, &[u8]); 13] = [
         (rewind, 16, &[3, 2, 7, 1, 9]),
         (Record::Identity(IdentityRecord { identity, store }), 96, &[5, 6]),

@@ -27,7 +27,8 @@ pub(super) enum CausesChunk {
 impl CausesChunk {
     /// Returns `None` if the chunk is of another kind.
     pub fn of(id: u64) -> Option<Self> {
-        let (topic, sub) = (TopicId(dirty::entity(id)), SubscriptionId(dirty::entity(id)));
+        let topic = TopicId(dirty::entity(id));
+        let sub = SubscriptionId(dirty::entity(id));
         let place = dirty::place_of_period(id);
         let kinds = [
             (dirty::period_heads(topic), Self::PeriodHeads(topic)),
@@ -76,10 +77,12 @@ impl Queue {
         chunk: u64,
         bytes: &[u8],
     ) -> Result<()> {
-        let (topics, subs) = (&mut self.topics, &mut self.subscriptions);
+        let topics = &mut self.topics;
+        let subs = &mut self.subscriptions;
         let set = match kind {
             CausesChunk::Ledger(id) => {
-                let (head, handled) = (decode(chunk, bytes)?, SavedSet::default());
+                let head = decode(chunk, bytes)?;
+                let handled = SavedSet::default();
                 topics.get_mut(&id).ok_or(ORPHAN)?.ledger =
                     Some(TopicLedger { head, saved: Some(head), handled });
                 return Ok(());

@@ -137,7 +137,8 @@ impl Slice {
                 DigestItem::Row(current, key) if number == current => key,
                 _ => 0,
             };
-            let (mut walk, mut table_cost) = (Walk::Continue(()), TABLE_COST);
+            let mut walk = Walk::Continue(());
+            let mut table_cost = TABLE_COST;
             table.visit_rows(first, &mut |key, bytes| {
                 walk = self.add(DigestItem::Row(number, key), bytes);
                 self.cost += std::mem::take(&mut table_cost);

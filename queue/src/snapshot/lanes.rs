@@ -63,7 +63,8 @@ impl Queue {
         id: SubscriptionId,
         bytes: &[u8],
     ) -> Result<(), RestoreError> {
-        let (chunk, level) = (dirty::lanes(id, 0), self.rule_level());
+        let chunk = dirty::lanes(id, 0);
+        let level = self.rule_level();
         let sub = self.subscriptions.get_mut(&id).ok_or(ORPHAN)?;
         let all_chunks = self.dirty.known.as_ref();
         let has_tasks = all_chunks.is_some_and(|all| all.contains(&dirty::tasks(id, 0)));
@@ -94,7 +95,8 @@ impl Queue {
         id: SubscriptionId,
         bytes: &[u8],
     ) -> Result<(), RestoreError> {
-        let (chunk, sub) = (dirty::tasks(id, 0), self.subscriptions.get_mut(&id));
+        let chunk = dirty::tasks(id, 0);
+        let sub = self.subscriptions.get_mut(&id);
         let tasks = sub.and_then(Subscription::tasks_mut).ok_or(ORPHAN)?;
         if !tasks.restore(decode_tasks(chunk, bytes)?) {
             return Err(RestoreError::Chunk { chunk });

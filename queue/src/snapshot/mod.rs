@@ -297,8 +297,11 @@ impl Queue {
         if let Some(kind) = CausesChunk::of(id) {
             return self.causes_chunk(kind, id);
         }
-        let (class, entity, part) = (id >> 60, (id >> 32 & 0x0fff_ffff) as u32, id & 0xffff_ffff);
-        let (topic, sub) = (TopicId(entity), SubscriptionId(entity));
+        let class = id >> 60;
+        let entity = (id >> 32 & 0x0fff_ffff) as u32;
+        let part = id & 0xffff_ffff;
+        let topic = TopicId(entity);
+        let sub = SubscriptionId(entity);
         match (class, id) {
             (0, dirty::META) => match self.raised_level {
                 // The level follows the fixed fields only once it was raised, so older members can read them until then.

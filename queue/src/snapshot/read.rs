@@ -117,7 +117,8 @@ impl Queue {
             return self.read_causes(kind, id, bytes);
         }
         let entity = dirty::entity(id);
-        let (topic, sub) = (TopicId(entity), SubscriptionId(entity));
+        let topic = TopicId(entity);
+        let sub = SubscriptionId(entity);
         match (id >> 60, id) {
             (0, dirty::TOKENS) => self.tokens = super::tokens::decode_tokens(id, bytes)?,
             (0, dirty::BULK_ACTIONS) if self.has_level(Level::Causes) => {
@@ -177,7 +178,8 @@ impl Queue {
             (15, _) if id == dirty::ledger(sub, 0) => {
                 let (ledger, filters) = decode(id, bytes)?;
                 let sub = self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?;
-                (sub.ledger, sub.saved_ledger) = (Some(ledger), Some(ledger));
+                sub.ledger = Some(ledger);
+                sub.saved_ledger = Some(ledger);
                 sub.filters = filters;
             }
             (15, _) if id == dirty::lanes(sub, 0) => self.read_lanes(sub, bytes)?,

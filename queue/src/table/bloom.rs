@@ -92,7 +92,8 @@ impl Bloom {
             let words: Box<[u64]> = merged.collect();
             let freed = bytes_of(self.words.len()) - bytes_of(words.len());
             self.memory.fetch_sub(freed, Relaxed);
-            (self.words, self.folds) = (words, folds);
+            self.words = words;
+            self.folds = folds;
         }
     }
 }
@@ -128,7 +129,8 @@ mod tests {
             hasher.write_u64(number);
             hasher.finish()
         };
-        let (memory, digests) = (BloomMemory::new(1_000), Vec::from_iter((0..1_000).map(digest)));
+        let memory = BloomMemory::new(1_000);
+        let digests = Vec::from_iter((0..1_000).map(digest));
         let false_positives = |filter: &Bloom| {
             assert!(digests.iter().all(|digest| filter.may_contain(*digest)));
             let others = (1_000..11_000).filter(|number| filter.may_contain(digest(*number)));

@@ -215,9 +215,13 @@ impl<'a> Decoder<'a> {
     #[inline(always)]
     pub fn number<T: TryFrom<u64>>(&mut self) -> Option<T> {
         let (&first, mut rest) = self.0.split_first()?;
-        let (mut number, mut byte, mut shift) = (u64::from(first & 0x7f), first, 0);
+        let mut number = u64::from(first & 0x7f);
+        let mut byte = first;
+        let mut shift = 0;
         while byte & 0x80 != 0 {
-            (byte, rest, shift) = (*rest.first()?, &rest[1..], shift + 7);
+            byte = *rest.first()?;
+            rest = &rest[1..];
+            shift = shift + 7;
             number |= u64::from(byte & 0x7f).checked_shl(shift)?;
         }
         self.0 = rest;

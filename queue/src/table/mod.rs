@@ -241,7 +241,8 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
     /// Removes and returns the first row in a range.
     pub fn pop_first_in(&mut self, range: impl RangeBounds<K>) -> Option<(K, H)> {
         let mut rows = self.rows(bounds(&range));
-        let (key, value) = (rows.advance()?, rows.value()?);
+        let key = rows.advance()?;
+        let value = rows.value()?;
         self.remove_found(key, stored_value(value))
     }
 
@@ -608,12 +609,14 @@ impl<K: Key, V: Row, H: Holder<V>> AnyTable for Table<K, V, H> {
     fn is_consistent(&self) -> bool {
         let is_consistent = |(&start, partition): (&u128, &Partition<V, H>)| {
             let mut rows = self.rows(Some((start, partition.last())));
-            let (mut count, mut before) = (0, None);
+            let mut count = 0;
+            let mut before = None;
             while let Some(key) = rows.advance() {
                 if before >= Some(key) || K::unpack(key).pack() != key || rows.value().is_none() {
                     return false;
                 }
-                (count, before) = (count + 1, Some(key));
+                count = count + 1;
+                before = Some(key);
             }
             count == partition.len && count > 0
         };

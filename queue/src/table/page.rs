@@ -66,12 +66,14 @@ impl PageWriter {
         let mut before = split(self.last);
         if self.rows.is_multiple_of(GROUP_ROWS) {
             self.groups.push(self.bytes.len() as u32);
-            (before, self.base) = ((0, 0), None);
+            before = (0, 0);
+            self.base = None;
         }
         if self.rows == 0 {
             self.first = key;
         }
-        (self.last, self.rows) = (key, self.rows + 1);
+        self.last = key;
+        self.rows = self.rows + 1;
         let (word, bit) = KeyFilter::position(key);
         self.present[word] |= bit;
         let (high, low) = split(key);
@@ -159,7 +161,8 @@ impl Cursor {
         }
         self.key = self.read_row(before.unwrap_or(0));
         if self.key <= before || self.key > Some(self.last) {
-            (self.key, self.at) = (None, self.end);
+            self.key = None;
+            self.at = self.end;
             return Err(Invalid);
         }
         Ok(())
@@ -187,13 +190,15 @@ impl Cursor {
     #[inline(always)]
     fn read_row(&mut self, mut before: u128) -> Option<u128> {
         if self.rows.is_multiple_of(GROUP_ROWS) {
-            (before, self.base) = (0, None);
+            before = 0;
+            self.base = None;
         }
         self.rows += 1;
         let mut input = Decoder(self.page.get(self.at..self.end)?);
         let key = read_key(&mut input, before)?;
         let Some(tag) = input.number::<usize>()?.checked_sub(1) else {
-            (self.at, self.value) = (self.end - input.0.len(), None);
+            self.at = self.end - input.0.len();
+            self.value = None;
             return Some(key);
         };
         let prefix = if tag % 2 == 1 { input.number()? } else { 0 };

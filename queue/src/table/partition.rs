@@ -97,7 +97,8 @@ impl Descriptor {
 impl PageRef {
     /// Finishes a page, and stores it with `put`, which returns its id.
     fn of(writer: PageWriter, put: impl FnOnce(Bytes) -> u64) -> Self {
-        let ((first, last), rows) = (writer.keys(), writer.rows() as u32);
+        let (first, last) = writer.keys();
+        let rows = writer.rows() as u32;
         let filter = writer.filter();
         let page = writer.finish();
         Self {
@@ -222,7 +223,8 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
     pub fn put(&mut self, key: u128, value: Option<H>, was_present: Option<bool>, store: &Store) {
         self.prepare_change(key, store);
         let is_present = value.is_some();
-        let (mut added, mut freed) = (heap_bytes::<V, H>(value.as_ref()), 0);
+        let mut added = heap_bytes::<V, H>(value.as_ref());
+        let mut freed = 0;
         let was_present = match self.changes.entry(key) {
             Entry::Occupied(mut entry) => {
                 let old = std::mem::replace(&mut entry.get_mut().value, value);
@@ -332,7 +334,8 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
     #[cold]
     fn save_entry(&mut self, key: u128, store: &Store) {
         store.count(Cost::Search);
-        let (len, entries) = (self.len, BTreeMap::new());
+        let len = self.len;
+        let entries = BTreeMap::new();
         let undo = self.undo.get_or_insert_with(|| Box::new(Undo { len, entries }));
         if let Entry::Vacant(entry) = undo.entries.entry(key) {
             let saved = entry.insert(self.changes.get(&key).cloned());
@@ -458,7 +461,8 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
         let merged_bytes: usize = merged.clone().map(|page| page.bytes as usize).sum();
         let expected_bytes = merged_bytes + self.changes.len() * EXPECTED_ROW_BYTES;
         let mut merge = Merge::<V, H>::new(self.changes.range(..), merged, 0, store);
-        let (mut pages, mut writer) = (Vec::new(), PageWriter::with_capacity(expected_bytes));
+        let mut pages = Vec::new();
+        let mut writer = PageWriter::with_capacity(expected_bytes);
         let finish = |writer: PageWriter| {
             let is_filtered = is_scattered(writer.keys());
             let bloom = is_filtered.then(|| store.bloom(&writer.digests));
@@ -516,12 +520,14 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
         if self.pages.len() < PAGES_MAX && !store.has_memory_to_merge() {
             return self.pages.len();
         }
-        let (mut kept, mut rows) = (self.pages.len(), self.changes.len());
+        let mut kept = self.pages.len();
+        let mut rows = self.changes.len();
         for page in self.pages.iter().rev() {
             if page.rows as usize > 2 * rows && kept < PAGES_MAX {
                 break;
             }
-            (kept, rows) = (kept - 1, rows + page.rows as usize);
+            kept = kept - 1;
+            rows = rows + page.rows as usize;
         }
         kept
     }

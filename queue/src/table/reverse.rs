@@ -19,7 +19,8 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         let from = self.partition_of(low).map_or(0, |(start, _)| start);
         let mut partitions = self.partitions.range(from..=high).rev();
         let last = partitions.find_map(|(&start, partition)| {
-            let (low, high) = (low.max(start), high.min(partition.last()));
+            let low = low.max(start);
+            let high = high.min(partition.last());
             let mut rows = self.rows((low <= high).then_some((low, high)));
             std::iter::from_fn(|| rows.advance()).last()
         });

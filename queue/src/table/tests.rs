@@ -145,7 +145,8 @@ proptest! {
         steps in proptest::collection::vec(step(), 1..80),
     ) {
         let mut rig = Rig::new(budget);
-        let (mut model, mut installed) = (BTreeMap::new(), BTreeMap::new());
+        let mut model = BTreeMap::new();
+        let mut installed = BTreeMap::new();
         let mut snapshot: Option<(BTreeMap<u64, u32>, Option<SnapshotDelta>)> = None;
         for step in steps {
             match step {
@@ -211,7 +212,9 @@ proptest! {
                     }
                 },
                 Step::Restart => {
-                    (rig, model, snapshot) = (rig.restored(budget), installed.clone(), None);
+                    rig = rig.restored(budget);
+                    model = installed.clone();
+                    snapshot = None;
                 }
             }
             rig.relieve();

@@ -34,7 +34,8 @@ impl Rig {
 
 /// Returns a subscription whose `count` messages are leased to session 1, and another topic.
 fn leased(rig: &mut Rig, count: u32) -> (SubscriptionId, TopicId) {
-    let (topic, output) = (rig.topic("in"), rig.topic("out"));
+    let topic = rig.topic("in");
+    let output = rig.topic("out");
     let sub = rig.sub(topic, "s");
     rig.publish(topic, count.into());
     rig.open(sub, 1);
@@ -56,7 +57,8 @@ fn one_full_topic_refuses_the_whole_request_and_reserves_nothing() {
     let mut rig = Rig::new();
     let (sub, _) = leased(&mut rig, 1);
     let limit = |max| TopicConfig { max_messages: Some(max), ..TopicConfig::default() };
-    let (roomy, full) = (rig.topic_with("roomy", limit(2)), rig.topic_with("full", limit(2)));
+    let roomy = rig.topic_with("roomy", limit(2));
+    let full = rig.topic_with("full", limit(2));
     rig.publish(full, 1);
     let tiny = rig.topic_with("tiny", limit(1));
     assert_eq!(rig.ack_and_publish(sub, 0, &[roomy, tiny]), Err(ErrorCode::TooLarge));
@@ -87,7 +89,8 @@ fn a_resend_gets_its_first_result_until_that_is_forgotten() {
 #[test]
 fn a_request_counts_although_its_lease_was_lost_in_a_crash() {
     let mut rig = Rig::new();
-    let (topic, output) = (rig.topic("in"), rig.topic("out"));
+    let topic = rig.topic("in");
+    let output = rig.topic("out");
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 2);
     rig.open(sub, 1);
@@ -159,7 +162,8 @@ fn the_second_of_two_requests_in_one_group_stores_the_successor_of_a_unique_job(
     for (session, subscription) in (1..).zip(subs) {
         rig.open(subscription, session);
         rig.lease(subscription, session, 0, 1);
-        let (holder, lease) = (SessionId(session), lease(0, 1));
+        let holder = SessionId(session);
+        let lease = lease(0, 1);
         let ack = PublishingAck { subscription, holder, lease };
         requests.push(
             rig.queue.admit_ack_and_publish(ack, &[(topic, 1)], &job, &finishing, rig.now).unwrap(),
@@ -189,8 +193,8 @@ impl Rig {
             holder: SessionId(session),
             lease: lease(run.first, run.delivery),
         };
-        let (bytes, next) =
-            (batch(std::slice::from_ref(successor), 1..), self.queue.topics[&topic].next);
+        let bytes = batch(std::slice::from_ref(successor), 1..);
+        let next = self.queue.topics[&topic].next;
         let record = self.queue.admit_ack_and_publish(
             ack,
             &[(topic, 1)],
@@ -207,7 +211,8 @@ impl Rig {
 fn a_unique_job_hands_its_key_to_one_successor_although_another_subscription_lags() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let (worker, lagging) = ((rig.sub(topic, "a"), 1), (rig.sub(topic, "b"), 2));
+    let worker = (rig.sub(topic, "a"), 1);
+    let lagging = (rig.sub(topic, "b"), 2);
     let job = Message::new("x").with_unique_key("k");
     rig.append_keyed(topic, std::slice::from_ref(&job));
     rig.consumer(worker.0, 1, 0);
@@ -224,7 +229,8 @@ fn a_unique_job_hands_its_key_to_one_successor_although_another_subscription_lag
 fn a_chain_of_unique_jobs_may_alternate_its_keys_although_another_subscription_lags() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let (worker, lagging) = ((rig.sub(topic, "a"), 1), (rig.sub(topic, "b"), 2));
+    let worker = (rig.sub(topic, "a"), 1);
+    let lagging = (rig.sub(topic, "b"), 2);
     let job = |key| Message::new("x").with_unique_key(key);
     rig.append_keyed(topic, &[job("a")]);
     rig.consumer(worker.0, 1, 0);
@@ -244,8 +250,10 @@ fn a_chain_of_unique_jobs_may_alternate_its_keys_although_another_subscription_l
 #[test]
 fn a_chain_of_unique_jobs_may_pass_through_another_topic() {
     let mut rig = Rig::new();
-    let (here, there) = (rig.topic("here"), rig.topic("there"));
-    let (first, second) = ((rig.sub(here, "s"), 1), (rig.sub(there, "s"), 2));
+    let here = rig.topic("here");
+    let there = rig.topic("there");
+    let first = (rig.sub(here, "s"), 1);
+    let second = (rig.sub(there, "s"), 2);
     rig.sub(here, "lagging");
     let job = Message::new("x").with_unique_key("k");
     rig.append_keyed(here, std::slice::from_ref(&job));
@@ -290,12 +298,14 @@ fn the_resent_copy_of_a_unique_job_hands_its_key_on_too() {
 fn a_chain_through_two_topics_goes_on_from_a_resent_copy_or_a_dead_letter() {
     for is_resent in [true, false] {
         let (mut rig, topic, sub, job) = with_a_dead_unique_job();
-        let (dead, other) = (rig.queue.dead_topic("t", "s").unwrap(), rig.topic("u"));
+        let dead = rig.queue.dead_topic("t", "s").unwrap();
+        let other = rig.topic("u");
         let second = rig.sub(other, "s");
         rig.consumer(second, 2, 0);
         let first = if is_resent {
             rig.publish(topic, 1);
-            let (letter, target) = ((dead, Offset(0)), Default::default());
+            let letter = (dead, Offset(0));
+            let target = Default::default();
             rig.apply(&crate::internal::EditRecord::Resent { topic, letter, target }.into());
             (sub, 1)
         } else {
@@ -328,7 +338,8 @@ fn a_chain_waits_at_the_bound_for_a_subscription_that_lags() {
     let mut rig = Rig::new();
     let config = TopicConfig { max_messages: Some(1), ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
-    let (sub, other) = (rig.sub(topic, "a"), rig.sub(topic, "b"));
+    let sub = rig.sub(topic, "a");
+    let other = rig.sub(topic, "b");
     rig.publish(topic, 1);
     rig.consumer(sub, 1, 0);
     rig.consumer(other, 2, 2);

@@ -42,7 +42,8 @@ impl Rig {
 
     /// Replays the log without its entry `lost`, and returns the queue with the outcome of the last record.
     pub(super) fn replay_without(&self, lost: usize) -> (Queue, Outcome) {
-        let (mut whole, mut queue) = (Queue::default(), Queue::default());
+        let mut whole = Queue::default();
+        let mut queue = Queue::default();
         let mut outcome = Outcome::Done;
         for (number, logged) in self.log.iter().enumerate() {
             if number == lost {
@@ -87,7 +88,8 @@ fn a_resend_without_the_key_never_gets_the_new_kind_of_ack() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let (producer, epoch, _) = rig.open_producer(topic, Some("p"));
-    let (with, without) = (batch(&keyed("aa"), 1..), batch(&keyed(".."), 1..));
+    let with = batch(&keyed("aa"), 1..);
+    let without = batch(&keyed(".."), 1..);
     let publish = |messages| PublishRecord {
         topic,
         producer,
@@ -193,8 +195,10 @@ fn an_sqs_queue_is_created_with_its_rules_or_not_at_all() {
             topic: TopicRules::new().idempotency_window_ms(window_ms),
             subscription: SubscriptionRules::new().order_by_key(true),
         };
-        let (topic, subscription) = ("q".to_owned(), "s".to_owned());
-        let (change, rules) = (Default::default(), Box::new(rules));
+        let topic = "q".to_owned();
+        let subscription = "s".to_owned();
+        let change = Default::default();
+        let rules = Box::new(rules);
         Record::Labelled(Box::new(SqsQueueRecord::CreateWithRules {
             topic,
             subscription,
@@ -264,7 +268,8 @@ fn a_key_finds_a_waiting_or_dead_message_in_any_topic_and_is_free_after_the_wind
 /// Returns a key as the libraries generate it at this time, or else a random one of the same form.
 fn uuid(ms: Option<u64>, nth: u64) -> String {
     let (time, version) = ms.map_or((nth, 4), |ms| (ms, 7));
-    let (high, low) = (time >> 16, time & 0xffff);
+    let high = time >> 16;
+    let low = time & 0xffff;
     format!("{high:08x}-{low:04x}-{version}000-8000-{nth:012x}")
 }
 
@@ -309,7 +314,8 @@ fn generated_keys_read_no_old_pages_however_many_are_claimed() {
         assert_eq!(claimant(&batch(7)[5]), Some(Offset(7_005)));
         reads
     };
-    let (random, generated) = (reads(false), reads(true));
+    let random = reads(false);
+    let generated = reads(true);
     assert!(random >= 50 && generated <= 1, "{random}, {generated}");
 }
 

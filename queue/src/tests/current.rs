@@ -80,7 +80,8 @@ fn a_topic_takes_dead_letters_although_its_reader_was_created_first() {
         [(Level::Accounting, Some(ErrorCode::DeadLetterCycle)), (Level::NEWEST, None)]
     {
         let mut rig = Rig::at(level);
-        let (topic, failed) = (rig.topic("t"), rig.topic("failed"));
+        let topic = rig.topic("t");
+        let failed = rig.topic("failed");
         let reader = rig.sub(failed, "alert");
         let outcome = rig.apply(&Record::SubscriptionCreate {
             topic,

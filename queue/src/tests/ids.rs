@@ -110,7 +110,8 @@ fn a_crash_loop_leaves_only_the_identities_of_recent_starts_and_of_kept_messages
     let (mut rig, topic, sub) = Rig::with_store();
     let idle = rig.topic("idle");
     rig.start_as(1);
-    let (dead, waiting) = (rig.job(topic), rig.job(idle));
+    let dead = rig.job(topic);
+    let waiting = rig.job(idle);
     rig.finish_next(sub, false);
     let mut forgotten = Vec::new();
     for identity in 2..3 * RECENT {

@@ -140,7 +140,8 @@ fn a_seek_back_counts_the_messages_that_its_replay_pushes_out_of_a_full_topic() 
 fn a_seek_back_counts_what_is_evicted_before_its_replay_is_sorted_and_expires() {
     let mut rig = Rig::new();
     let topic = rig.replayable_topic();
-    let (sub, other) = (rig.sub(topic, "s"), rig.sub(topic, "other"));
+    let sub = rig.sub(topic, "s");
+    let other = rig.sub(topic, "other");
     rig.set_rules(sub, SubscriptionRules::new().priorities(true));
     rig.publish_messages(topic, &[0, 1_000, 0].map(|ttl| message(0, ttl)));
     rig.counted_seek(sub, 2);
@@ -292,7 +293,8 @@ fn a_preview_refuses_what_the_update_refuses() {
     let empty = rig.sub(topic, "empty");
     let mode = SubscriptionMode::Stream;
     let stream = rig.sub_with(topic, "stream", SubscriptionConfig { mode, ..plain() });
-    let (none, no_rules) = (SubscriptionPatch::default, SubscriptionRules::new);
+    let none = SubscriptionPatch::default;
+    let no_rules = SubscriptionRules::new;
     let dead_letter =
         |name: &str| SubscriptionPatch { dead_letter: Some(name.to_owned()), ..none() };
     let no_attempts = SubscriptionPatch { max_attempts: Some(0), ..none() };

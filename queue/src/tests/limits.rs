@@ -195,7 +195,8 @@ fn a_delay_that_no_subscription_would_outlast_is_refused() {
             rig.sub_with(topic, &format!("s{nth}"), config);
         }
         let mut message = Message::new("x");
-        (message.delay_ms, message.ttl_ms) = (60_000, own_ttl_ms);
+        message.delay_ms = 60_000;
+        message.ttl_ms = own_ttl_ms;
         match (rig.try_publish(topic, &[message]), expected) {
             (Outcome::Published { .. }, None) => {}
             (Outcome::PublishRefused { error, .. }, Some(limit)) => {

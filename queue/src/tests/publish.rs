@@ -10,7 +10,8 @@ use crate::state::topic::ROW_MS;
 fn publish(
     rig: &mut Rig,
     topic: TopicId,
-    (producer, epoch): (ProducerKey, u32),
+    producer: ProducerKey,
+    epoch: u32,
     previous: u64,
     sequences: &[u64],
 ) -> Outcome {
@@ -40,9 +41,9 @@ fn a_repeated_batch_is_acknowledged_with_its_original_offsets() {
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
     rig.publish(topic, 3);
-    publish(&mut rig, topic, (key, 1), 0, &[1, 2]);
-    publish(&mut rig, topic, (key, 1), 2, &[3]);
-    let again = publish(&mut rig, topic, (key, 1), 0, &[1, 2]);
+    publish(&mut rig, topic, key, 1, 0, &[1, 2]);
+    publish(&mut rig, topic, key, 1, 2, &[3]);
+    let again = publish(&mut rig, topic, key, 1, 0, &[1, 2]);
     assert_eq!(rows(&again), [(2, 3, 2, AckKind::Duplicate)]);
     assert_eq!(rig.queue.topic_view(topic).unwrap().next, Offset(6));
     assert_eq!(rig.queue.counters().dedup_hits, 2);
@@ -53,8 +54,8 @@ fn the_new_part_of_a_repeated_batch_is_appended() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
-    publish(&mut rig, topic, (key, 1), 0, &[1, 2]);
-    let more = publish(&mut rig, topic, (key, 1), 0, &[1, 2, 3, 4]);
+    publish(&mut rig, topic, key, 1, 0, &[1, 2]);
+    let more = publish(&mut rig, topic, key, 1, 0, &[1, 2, 3, 4]);
     let want = [(2, 0, 2, AckKind::Duplicate), (4, 2, 2, AckKind::Appended)];
     assert_eq!(rows(&more), want);
     let Outcome::Published { appended, .. } = more else {
@@ -69,16 +70,16 @@ fn a_gap_is_refused_and_its_successors_too() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
-    publish(&mut rig, topic, (key, 1), 0, &[1]);
+    publish(&mut rig, topic, key, 1, 0, &[1]);
     for previous in [2, 3] {
-        let outcome = publish(&mut rig, topic, (key, 1), previous, &[previous + 1]);
+        let outcome = publish(&mut rig, topic, key, 1, previous, &[previous + 1]);
         assert_eq!(code(&outcome), Some(ErrorCode::SequenceGap));
         let Outcome::PublishRefused { last_accepted, .. } = outcome else {
             panic!();
         };
         assert_eq!(last_accepted, Sequence(1));
     }
-    let good = publish(&mut rig, topic, (key, 1), 1, &[2]);
+    let good = publish(&mut rig, topic, key, 1, 1, &[2]);
     assert_eq!(rows(&good), [(2, 1, 1, AckKind::Appended)]);
 }
 
@@ -87,10 +88,10 @@ fn sequences_may_skip() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
-    publish(&mut rig, topic, (key, 1), 0, &[10, 20, 21, 50]);
-    let good = publish(&mut rig, topic, (key, 1), 50, &[70]);
+    publish(&mut rig, topic, key, 1, 0, &[10, 20, 21, 50]);
+    let good = publish(&mut rig, topic, key, 1, 50, &[70]);
     assert_eq!(rows(&good), [(70, 4, 1, AckKind::Appended)]);
-    let again = publish(&mut rig, topic, (key, 1), 10, &[20, 21, 50]);
+    let again = publish(&mut rig, topic, key, 1, 10, &[20, 21, 50]);
     assert_eq!(rows(&again), [(50, 1, 3, AckKind::Duplicate)]);
 }
 
@@ -100,13 +101,13 @@ fn offsets_are_known_for_the_last_1024_batches() {
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
     for batch in 0..1_030u64 {
-        publish(&mut rig, topic, (key, 1), 2 * batch, &[2 * batch + 1, 2 * batch + 2]);
+        publish(&mut rig, topic, key, 1, 2 * batch, &[2 * batch + 1, 2 * batch + 2]);
         rig.queue.topics.get_mut(&topic).unwrap().append(1, 1, rig.now, &mut rig.queue.dirty);
         rig.log.clear();
     }
-    let known = publish(&mut rig, topic, (key, 1), 12, &[13]);
+    let known = publish(&mut rig, topic, key, 1, 12, &[13]);
     assert_eq!(rows(&known), [(13, 18, 1, AckKind::Duplicate)]);
-    let unknown = publish(&mut rig, topic, (key, 1), 8, &[9, 10]);
+    let unknown = publish(&mut rig, topic, key, 1, 8, &[9, 10]);
     assert_eq!(rows(&unknown), [(10, 0, 2, AckKind::DuplicateUnknown)]);
     rig.log.clear();
     rig.queue = queue_at(Options::default(), Level::NEWEST);
@@ -118,9 +119,9 @@ fn the_oldest_remembered_batch_is_complete_even_if_sequences_skip() {
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
     for last in (0..3 * 1_025).step_by(3) {
-        publish(&mut rig, topic, (key, 1), last, &[last + 1, last + 3]);
+        publish(&mut rig, topic, key, 1, last, &[last + 1, last + 3]);
     }
-    let again = publish(&mut rig, topic, (key, 1), 3, &[4, 6]);
+    let again = publish(&mut rig, topic, key, 1, 3, &[4, 6]);
     assert_eq!(rows(&again), [(6, 2, 2, AckKind::Duplicate)]);
 }
 
@@ -129,14 +130,14 @@ fn a_new_epoch_fences_the_old_one() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let (key, epoch, _) = rig.open_producer(topic, Some("p"));
-    publish(&mut rig, topic, (key, epoch.0), 0, &[1]);
+    publish(&mut rig, topic, key, epoch.0, 0, &[1]);
     let (again, newer, last) = rig.open_producer(topic, Some("p"));
     assert_eq!((again, newer, last), (key, Epoch(2), 1));
     let fenced = Effect::ProducerFenced { producer: key, epoch: Epoch(2) };
     assert_eq!(rig.take_effects(), [fenced]);
-    let old = publish(&mut rig, topic, (key, 1), 1, &[2]);
+    let old = publish(&mut rig, topic, key, 1, 1, &[2]);
     assert_eq!(code(&old), Some(ErrorCode::ProducerFenced));
-    let new = publish(&mut rig, topic, (key, 2), 1, &[2]);
+    let new = publish(&mut rig, topic, key, 2, 1, &[2]);
     assert_eq!(rows(&new), [(2, 1, 1, AckKind::Appended)]);
 }
 
@@ -145,7 +146,7 @@ fn an_anonymous_producers_state_lives_as_long_as_its_stream() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let (key, epoch, _) = rig.open_producer(topic, None);
-    publish(&mut rig, topic, (key, 1), 0, &[1]);
+    publish(&mut rig, topic, key, 1, 0, &[1]);
     let resume =
         |last_known| ProducerResume { producer: key, epoch, last_known: Sequence(last_known) };
     let open = |resume| Record::OpenProducer { topic, producer_id: None, resume: Some(resume) };
@@ -163,14 +164,14 @@ fn a_producer_idle_for_seven_days_is_forgotten() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
-    publish(&mut rig, topic, (key, 1), 0, &[1]);
+    publish(&mut rig, topic, key, 1, 0, &[1]);
     rig.wait(7 * 24 * 3_600_000 - 10);
     rig.run();
     assert!(rig.queue.producers.get(key).is_some());
     rig.wait(20);
     rig.run();
     assert!(rig.queue.producers.get(key).is_none());
-    let outcome = publish(&mut rig, topic, (key, 1), 1, &[2]);
+    let outcome = publish(&mut rig, topic, key, 1, 1, &[2]);
     assert_eq!(code(&outcome), Some(ErrorCode::ProducerStateExpired));
 }
 
@@ -191,7 +192,7 @@ fn a_malformed_batch_changes_nothing() {
     let topic = rig.topic("t");
     let (key, _, _) = rig.open_producer(topic, Some("p"));
     for sequences in [&[2, 1][..], &[1, 1], &[0]] {
-        let outcome = publish(&mut rig, topic, (key, 1), 0, sequences);
+        let outcome = publish(&mut rig, topic, key, 1, 0, sequences);
         assert_eq!(code(&outcome), Some(ErrorCode::Malformed));
     }
     assert_eq!(rig.queue.topic_view(topic).unwrap().next, Offset(0));

@@ -19,7 +19,8 @@ fn push() -> SubscriptionRules {
 fn the_revision_changes_with_the_list_and_with_nothing_else() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let (subscription, other) = (rig.sub(topic, "s"), rig.sub(topic, "other"));
+    let subscription = rig.sub(topic, "s");
+    let other = rig.sub(topic, "other");
     let mut seen = (rig.queue.push_revision(), Vec::new());
     let mut assert_changed = |rig: &Rig, expected: bool| {
         let now = (rig.queue.push_revision(), rig.queue.push_subscriptions());

@@ -108,7 +108,8 @@ fn messages_reclaimed_out_of_order_keep_no_overrides() {
     rig.consumer(sub, 1, 2_000);
     let [mut later, mut own] = [Message::new("x"), Message::new("x")];
     later.delay_ms = 3_600_000;
-    (own.max_attempts, own.ttl_ms) = (3, 3_600_000);
+    own.max_attempts = 3;
+    own.ttl_ms = 3_600_000;
     rig.publish_messages(topic, &[later]);
     for offset in 1..=1_000 {
         rig.publish_messages(topic, std::slice::from_ref(&own));

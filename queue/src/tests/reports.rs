@@ -22,7 +22,8 @@ impl Jobs {
         // The rig's replay takes a snapshot between any two records, and a broker only between log entries.
         rig.is_large = true;
         let topic = rig.topic("t");
-        let (patch, rules) = (TopicPatch::default(), TopicRules::new().history_ms(history_ms));
+        let patch = TopicPatch::default();
+        let rules = TopicRules::new().history_ms(history_ms);
         let update = Record::TopicUpdate { topic, patch }.with_rules(Rules::Topic(rules));
         rig.apply(&update.unwrap());
         let sub = rig.sub(topic, "s");
@@ -40,7 +41,8 @@ impl Jobs {
     }
 
     fn settle(&mut self, lease: LeaseName, action: Action, report: Report) -> bool {
-        let (reports, shortage) = ([(lease, report)].into_iter(), ReportShortage::default());
+        let reports = [(lease, report)].into_iter();
+        let shortage = ReportShortage::default();
         if let Some(record) =
             self.rig.queue.admit_reports(self.sub, reports, shortage, self.rig.now)
         {
@@ -55,7 +57,8 @@ impl Jobs {
 
     /// Acknowledges messages in one record, so that their endings share a run.
     fn ack_together(&mut self, leases: [LeaseName; 2], json: &str) {
-        let (sub, rig) = (self.sub, &mut self.rig);
+        let sub = self.sub;
+        let rig = &mut self.rig;
         let reports = leases.into_iter().map(|it| (it, Report::Result(json.to_owned())));
         let reports = rig.queue.admit_reports(sub, reports, ReportShortage::default(), rig.now);
         let acks = rig.queue.settle_taken_record(sub, leases.map(|it| (it, Action::Ack)));
@@ -64,7 +67,9 @@ impl Jobs {
     }
 
     fn fail(&mut self, lease: LeaseName, stack: &str) {
-        let (delay_ms, code, reason) = (Some(0), 0, String::new());
+        let delay_ms = Some(0);
+        let code = 0;
+        let reason = String::new();
         assert!(self.settle(
             lease,
             Action::Nack { delay_ms, code, reason },
@@ -73,7 +78,9 @@ impl Jobs {
     }
 
     fn reject(&mut self, lease: LeaseName, stack: &str) {
-        let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+        let kind = RejectKind::Rejected;
+        let code = 0;
+        let reason = String::new();
         assert!(self.settle(
             lease,
             Action::Reject { kind, code, reason },
@@ -86,7 +93,8 @@ impl Jobs {
     }
 
     fn explain(&self, offset: u64) -> Explanation {
-        let (queue, offset) = (&self.rig.queue, Offset(offset));
+        let queue = &self.rig.queue;
+        let offset = Offset(offset);
         let mut explanation = queue.explain(self.sub, offset, self.rig.now).unwrap();
         queue.explain_reports(self.sub, offset, self.rig.now, &mut explanation);
         explanation
@@ -153,13 +161,15 @@ fn only_the_ack_that_finishes_a_message_stores_its_result() {
 #[test]
 fn a_replayed_message_does_not_show_the_result_of_its_earlier_run() {
     let mut jobs = Jobs::new(Rig::new(), 0);
-    let (topic, mut patch) = (jobs.topic, TopicPatch::default());
+    let topic = jobs.topic;
+    let mut patch = TopicPatch::default();
     patch.retention_ms = Some(HOUR_MS);
     jobs.rig.apply(&Record::TopicUpdate { topic, patch });
     let lease = jobs.start();
     jobs.ack(lease, "1");
     assert!(jobs.explain(0).result.is_some());
-    let (subscription, to) = (jobs.sub, StartPosition::Earliest);
+    let subscription = jobs.sub;
+    let to = StartPosition::Earliest;
     jobs.rig.apply(&Record::SubscriptionSeek { subscription, to });
     assert_eq!(jobs.explain(0).result, None);
     let lease = jobs.take();
@@ -231,7 +241,8 @@ fn progress_belongs_to_one_lease_and_ended_ones_make_room() {
 
 #[test]
 fn large_results_stay_within_the_memory_and_in_small_pages() {
-    let (retry_bytes_max, disk) = (4 << 20, Disk::default());
+    let retry_bytes_max = 4 << 20;
+    let disk = Disk::default();
     let options = Options { retry_bytes_max, ..Options::default() };
     let mut jobs = Jobs::new(Rig::with(options), HOUR_MS);
     // Large rows follow a page of small ones, which a flush would otherwise leave alone.
@@ -267,7 +278,9 @@ fn a_result_gives_way_to_its_ack_when_no_snapshot_makes_room() {
 #[test]
 fn an_ack_keeps_its_result_if_the_history_starts_between_its_admission_and_its_record() {
     let mut jobs = Jobs::new(Rig::new(), 0);
-    let (lease, topic, sub) = (jobs.start(), jobs.topic, jobs.sub);
+    let lease = jobs.start();
+    let topic = jobs.topic;
+    let sub = jobs.sub;
     let admit = |rig: &mut Rig| {
         let reports = [(lease, Report::Result("7".to_owned()))].into_iter();
         (rig.queue).admit_reports(sub, reports, ReportShortage::default(), rig.now)
@@ -276,7 +289,8 @@ fn an_ack_keeps_its_result_if_the_history_starts_between_its_admission_and_its_r
     jobs.rig.queue.expect_topic_update(jobs.rig.now.plus_ms(1));
     let reports = admit(&mut jobs.rig).unwrap();
 
-    let (patch, rules) = (TopicPatch::default(), TopicRules::new().history_ms(HOUR_MS));
+    let patch = TopicPatch::default();
+    let rules = TopicRules::new().history_ms(HOUR_MS);
     let update = Record::TopicUpdate { topic, patch }.with_rules(Rules::Topic(rules));
     jobs.rig.apply(&update.unwrap());
     jobs.rig.apply(&reports);
@@ -288,7 +302,8 @@ fn an_ack_keeps_its_result_if_the_history_starts_between_its_admission_and_its_r
 fn a_forgotten_success_does_not_come_back_without_its_result() {
     for (level, comes_back) in [(Level::Tasks, true), (Level::NEWEST, false)] {
         let mut jobs = Jobs::new(Rig::at(level), HOUR_MS);
-        let (own, other) = (jobs.sub, jobs.rig.sub(jobs.topic, "other"));
+        let own = jobs.sub;
+        let other = jobs.rig.sub(jobs.topic, "other");
         let leases = [jobs.start(), jobs.start()];
         jobs.ack_together(leases, "7");
 

@@ -6,7 +6,8 @@ use super::*;
 
 #[test]
 fn a_producer_that_the_original_opened_later_cannot_resume_a_new_one() {
-    let (mut original, mut rig) = (Rig::new(), Rig::new());
+    let mut original = Rig::new();
+    let mut rig = Rig::new();
     let topic = original.topic("t");
     let (stale, epoch, _) = original.open_producer(topic, None);
     assert_eq!(rig.topic("t"), topic);

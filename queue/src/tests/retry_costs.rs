@@ -33,7 +33,8 @@ fn just_failed(count: u64, config: SubscriptionConfig) -> (Rig, SubscriptionId) 
 
 /// Delivers and acknowledges `count` messages. Returns the number of lease ranges, and the operations per message.
 fn drain(rig: &mut Rig, sub: SubscriptionId, count: u64) -> (u64, f64) {
-    let (before, mut ranges) = (rig.queue.work(), 0);
+    let before = rig.queue.work();
+    let mut ranges = 0;
     for _ in 0..count / PREFETCH {
         rig.grant(1, PREFETCH);
         for proposal in rig.dispatch() {

@@ -26,7 +26,8 @@ fn update(max_attempts: u32) -> Record<'static> {
 }
 
 fn topic_update(text: &str) -> Record<'static> {
-    let (topic, patch) = (TOPIC, TopicPatch::default());
+    let topic = TOPIC;
+    let patch = TopicPatch::default();
     for_topic(Record::TopicUpdate { topic, patch }, text)
 }
 

@@ -21,7 +21,7 @@ impl Rig {
         lease: LeaseName,
         values: Vec<SavedValue>,
     ) -> Result<(), ErrorCode> {
-        let record = (self.queue).admit_save(sub, (lease, None), values, SaveRoom::All);
+        let record = (self.queue).admit_save(sub, lease, None, values, SaveRoom::All);
         self.apply_save(record.map_err(|error| error.code)?)
     }
 
@@ -49,7 +49,8 @@ impl Jobs {
     /// Returns a queue whose only job is running, and has saved `page=1`.
     fn begun() -> (Self, LeaseName) {
         let mut jobs = Self::new(Rig::new());
-        let (topic, mut patch) = (jobs.topic, TopicPatch::default());
+        let topic = jobs.topic;
+        let mut patch = TopicPatch::default();
         patch.retention_ms = Some(HOUR_MS);
         jobs.rig.apply(&Record::TopicUpdate { topic, patch });
         let lease = jobs.start();
@@ -73,7 +74,7 @@ impl Jobs {
 
     fn admit(&self, lease: LeaseName, json: &str, room: SaveRoom) -> Result<SaveRecord, ErrorCode> {
         let values = vec![SavedValue::new("page", json)];
-        let record = (self.rig.queue).admit_save(self.sub, (lease, None), values, room);
+        let record = (self.rig.queue).admit_save(self.sub, lease, None, values, room);
         record.map_err(|error| error.code)
     }
 
@@ -86,7 +87,9 @@ impl Jobs {
     }
 
     fn reject(&mut self, lease: LeaseName) {
-        let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+        let kind = RejectKind::Rejected;
+        let code = 0;
+        let reason = String::new();
         self.act(lease, Action::Reject { kind, code, reason });
     }
 
@@ -150,7 +153,9 @@ fn values_survive_whatever_lets_their_job_continue() {
         Jobs::release,
         |jobs, lease| jobs.act(lease, Action::GiveBack),
         |jobs, lease| {
-            let (delay_ms, code, reason) = (Some(0), 0, String::new());
+            let delay_ms = Some(0);
+            let code = 0;
+            let reason = String::new();
             jobs.act(lease, Action::Nack { delay_ms, code, reason });
         },
         |jobs, _| drop(jobs.rig.run_for(HOUR_MS)),
@@ -315,8 +320,10 @@ fn a_save_renews_its_lease_and_succeeds_until_its_last_moment() {
 #[test]
 fn a_save_past_a_limit_stores_nothing_and_leaves_the_lease() {
     let mut jobs = Jobs::new(Rig::new());
-    let (large, many) = (jobs.start(), jobs.start());
-    let (largest, too_large) = ("1".repeat(64 << 10), Err(ErrorCode::TooLarge));
+    let large = jobs.start();
+    let many = jobs.start();
+    let largest = "1".repeat(64 << 10);
+    let too_large = Err(ErrorCode::TooLarge);
     for name in [String::new(), "n".repeat(201)] {
         assert_eq!(jobs.save(large, &name, "1"), Err(ErrorCode::InvalidName));
     }
@@ -367,7 +374,8 @@ fn a_save_needs_level_5() {
 
 #[test]
 fn the_cost_of_a_save_depends_on_neither_earlier_saves_nor_other_names() {
-    let (mut jobs, disk) = (Jobs::new(Rig::large()), Disk::default());
+    let mut jobs = Jobs::new(Rig::large());
+    let disk = Disk::default();
     let lease = jobs.start();
     let work_of = |jobs: &mut Jobs, name: fn(u32) -> String, numbers: std::ops::Range<u32>| {
         disk.write(&mut jobs.rig.queue);
@@ -388,7 +396,8 @@ fn the_cost_of_a_save_depends_on_neither_earlier_saves_nor_other_names() {
 
 #[test]
 fn values_wait_for_a_snapshot_instead_of_outgrowing_the_memory() {
-    let (retry_bytes_max, disk) = (2 << 20, Disk::default());
+    let retry_bytes_max = 2 << 20;
+    let disk = Disk::default();
     let mut rig = Rig::with(Options { retry_bytes_max, ..Options::default() });
     rig.is_large = true;
     let mut jobs = Jobs::new(rig);

@@ -240,7 +240,8 @@ fn the_most_schedules_with_the_largest_messages_stay_within_the_memory_of_the_ta
     const BUDGET: u64 = 8 << 20;
     let mut rig = Rig::with(Options { retry_bytes_max: BUDGET, ..Options::default() });
     rig.is_large = true;
-    let (topic, disk) = (rig.topic("t"), Disk::default());
+    let topic = rig.topic("t");
+    let disk = Disk::default();
     for number in 0..SCHEDULES_MAX {
         // One in twenty is large, which is four times the budget. They differ from their first byte on.
         let size = if number % 20 == 0 { SCHEDULE_MESSAGE_BYTES_MAX } else { 1 };

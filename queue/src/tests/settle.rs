@@ -39,7 +39,8 @@ fn acks_in_any_order_move_the_floor_when_the_gap_closes() {
 #[test]
 fn a_run_of_retries_is_leased_and_acknowledged_across_pages_and_gaps() {
     const COUNT: u32 = 530;
-    let (acked, later) = (100, 511);
+    let acked = 100;
+    let later = 511;
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
@@ -136,7 +137,8 @@ fn a_message_may_bring_its_own_attempts_and_first_wait() {
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
     let mut message = Message::new("x");
-    (message.max_attempts, message.backoff_initial_ms) = (2, 40);
+    message.max_attempts = 2;
+    message.backoff_initial_ms = 40;
     rig.publish_messages(topic, &[message]);
     rig.consumer(sub, 1, 100);
     rig.run();

@@ -7,7 +7,8 @@ use super::*;
 impl Rig {
     /// Returns the sum of a whole collection.
     fn collect(&mut self) -> Figures {
-        let (mut sum, mut from) = (Figures::default(), None);
+        let mut sum = Figures::default();
+        let mut from = None;
         loop {
             let slice = self.queue.collect_stats(from, self.now);
             slice.rows.iter().for_each(|row| sum.merge(&row.1));

@@ -5,7 +5,8 @@ use crate::internal::StatusRows;
 
 /// Lists a whole status, and returns it with the number of rows in each slice.
 fn list(rig: &Rig, rows_max: usize, is_visible: fn(&str) -> bool) -> (StatusRows, Vec<usize>) {
-    let (mut rows, mut slices) = (StatusRows::new(rows_max), Vec::new());
+    let mut rows = StatusRows::new(rows_max);
+    let mut slices = Vec::new();
     loop {
         let is_complete = rig.queue.list_status_rows(&mut rows, rig.now, is_visible);
         let before: usize = slices.iter().sum();

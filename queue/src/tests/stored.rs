@@ -7,13 +7,15 @@ const END_OF_TIME: Timestamp = Timestamp(u64::MAX);
 
 /// Returns the offsets that a topic stores, highest first, and the number of slices that they took.
 fn walk(rig: &Rig, topic: TopicId, max: usize) -> (Vec<u64>, usize) {
-    let (mut offsets, mut slices) = (Vec::new(), 0);
+    let mut offsets = Vec::new();
+    let mut slices = 0;
     let mut rest = rig.queue.stored_by(topic, END_OF_TIME);
     while let Some(part) = rest {
         let slice = rig.queue.stored_slice(topic, part.last, max);
         assert!(slice.messages.len() <= max.min(part.count as usize));
         offsets.extend(slice.messages.iter().rev().map(|one| one.offset.0));
-        (rest, slices) = (slice.rest, slices + 1);
+        rest = slice.rest;
+        slices = slices + 1;
     }
     (offsets, slices)
 }
@@ -61,7 +63,8 @@ fn reclaimed_messages_are_passed_over() {
     let sub = rig.sub(topic, "s");
     rig.publish(topic, 1_000);
     cancel(&mut rig, sub, 1..999);
-    let (offset, count) = (Offset(1), 998);
+    let offset = Offset(1);
+    let count = 998;
     let ranges = vec![OffsetRun { offset, count }];
     rig.apply(&Record::LetGo { topic, ranges });
     assert_eq!(walk(&rig, topic, 4), (vec![999, 0], 1));

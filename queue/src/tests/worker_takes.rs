@@ -110,7 +110,8 @@ fn a_lease_that_runs_out_names_a_lost_worker_unless_it_could_not_be_renewed() {
         let subs = with_backlogs(&mut rig, &[1]);
         for _ in 0..3 {
             let mut wanted = request(1, &subs, 1, rig.now);
-            (wanted.suspects, wanted.parts[0].taker.lease_ms) = (1, lease_ms);
+            wanted.suspects = 1;
+            wanted.parts[0].taker.lease_ms = lease_ms;
             assert_eq!(take(&mut rig, wanted).len(), 1);
             rig.run_for(lease_ms + 500);
         }

@@ -67,7 +67,8 @@ impl Queue {
         budget: &mut ScanBudget,
     ) -> u64 {
         let queues = || self.subscriptions_of(topic).filter(|sub| sub.is_queue());
-        let (delayed, mut finished) = (topic.delays.offset_set(), OffsetSet::default());
+        let delayed = topic.delays.offset_set();
+        let mut finished = OffsetSet::default();
         if let Some(ledger) = &topic.ledger {
             finished.insert_within(delayed, 0..ledger.head.floor);
             finished.insert_common(delayed, &ledger.handled);
@@ -198,7 +199,8 @@ fn earliest_ended_delay(
     topic: &Topic,
     budget: &mut ScanBudget,
 ) -> Option<Timestamp> {
-    let (ended, mut ready) = (&topic.delays.ended, OffsetSet::default());
+    let ended = &topic.delays.ended;
+    let mut ready = OffsetSet::default();
     ready.insert_difference(ended.offsets(), &sub.done, sub.ack_floor..topic.next);
     ready.remove_all(sub.retries.offset_set());
     let bounds = ready.bounds();
@@ -225,7 +227,8 @@ pub(super) fn awaiting_runs(
     let coalesced = std::iter::successors(coalesced_from(0), |at| coalesced_from(at + 1));
     let mut jobs = BTreeSet::from_iter(coalesced.take(COALESCED_READ_MAX));
     jobs.extend(sub.stopping.offsets(now));
-    let (mut keys, mut counts) = (BTreeSet::new(), BTreeMap::new());
+    let mut keys = BTreeSet::new();
+    let mut counts = BTreeMap::new();
     for offset in jobs {
         if sub.is_due(offset, topic, now)
             && !sub.retries.is_held(offset)

@@ -7,11 +7,14 @@ use crate::state::topic::Topic;
 
 pub(super) fn reason(code: &str, text: impl Into<String>, command: Option<String>) -> WaitReason {
     let mut reason = WaitReason::default();
-    (reason.code, reason.text, reason.command) = (code.to_owned(), text.into(), command);
+    reason.code = code.to_owned();
+    reason.text = text.into();
+    reason.command = command;
     reason
 }
 
 pub(super) fn update_command(sub: &Subscription, topic: &Topic, option: &str) -> Option<String> {
-    let (topic, name) = (&topic.name, &sub.name);
+    let topic = &topic.name;
+    let name = &sub.name;
     Some(format!("millpond subscription update {topic} {name} {option}"))
 }

@@ -75,7 +75,8 @@ impl Model {
                         ErrorCode::InvalidPolicy,
                     ),
                 ])) {
-                    let (topic, new) = (self.topics.get_mut(topic).unwrap(), new.unwrap());
+                    let topic = self.topics.get_mut(topic).unwrap();
+                    let new = new.unwrap();
                     if new.ttl_ms.is_none_or(|new| topic.config.ttl_ms.is_some_and(|old| new > old))
                     {
                         topic.outlived = 0;
@@ -197,7 +198,8 @@ impl Model {
         let Some(topic) = self.topics.get(&id) else {
             return;
         };
-        let (first, next) = (topic.first, topic.next());
+        let first = topic.first;
+        let next = topic.next();
         for range in ranges {
             let end = (range.offset.0 + u64::from(range.count)).min(next);
             for offset in range.offset.0.max(first)..end {
@@ -274,7 +276,8 @@ impl Model {
             session.started_at.clear();
             session.sent.clear();
             session.begun = 0;
-            (session.taken_back, session.held_max) = (0, None);
+            session.taken_back = 0;
+            session.held_max = None;
             session.read = None;
         }
     }
@@ -511,7 +514,8 @@ impl Model {
     /// were dropped.
     fn adopt_first(&mut self, applied: &Applied<'_>) {
         for id in self.topics.keys().copied().collect::<Vec<_>>() {
-            let (first, reported) = (self.topics[&id].first, applied.core.first_kept(id).0);
+            let first = self.topics[&id].first;
+            let reported = applied.core.first_kept(id).0;
             assert!(reported >= first, "the first offset moved back from {first} to {reported}");
             assert!(reported <= self.topics[&id].next(), "{reported} is beyond the end");
             for offset in first..reported {

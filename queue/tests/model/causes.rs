@@ -56,7 +56,8 @@ impl Model {
             (0..).zip(self.subs[&id].items.clone()).filter(|(_, item)| item.has_returned())
         {
             let topic = self.topics.get_mut(&topic_id).unwrap();
-            let (message, copy) = (topic.messages[at as usize].clone(), topic.next());
+            let message = topic.messages[at as usize].clone();
+            let copy = topic.next();
             let ttl_ms = Some(message.ttl_ms).filter(|ms| *ms > 0).or(topic.config.ttl_ms);
             let may_be_old = at < topic.outlived
                 || ttl_ms.is_some_and(|ms| message.published.plus_ms(ms) <= applied.stamp);
@@ -87,7 +88,8 @@ impl Model {
     /// Appends a message to its topic again, for later subscriptions only.
     pub fn add_unclaimed_copy(&mut self, topic_id: TopicId, at: u64, applied: &Applied<'_>) {
         let topic = &self.topics[&topic_id];
-        let (message, copy) = (topic.messages[at as usize].clone(), topic.next());
+        let message = topic.messages[at as usize].clone();
+        let copy = topic.next();
         self.add_message(
             topic_id,
             Message {

@@ -61,7 +61,8 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 fn message(choice: u8) -> Message {
-    let (mut message, key) = (Message::new(vec![choice; usize::from(choice % 7)]), [choice % 6]);
+    let mut message = Message::new(vec![choice; usize::from(choice % 7)]);
+    let key = [choice % 6];
     message.delay_ms = if choice > 230 { 700 } else { 0 };
     match choice / 6 % 4 {
         0 => message,
@@ -127,7 +128,8 @@ impl World {
             ..SubscriptionConfig::default()
         };
         for name in ["a", "b"].into_iter().take(subscriptions) {
-            let (config, start) = (config.clone(), StartPosition::Earliest);
+            let config = config.clone();
+            let start = StartPosition::Earliest;
             let Outcome::SubscriptionCreated(id) =
                 world.apply(&Record::SubscriptionCreate { topic: TOPIC, name, config, start })
             else {
@@ -139,7 +141,8 @@ impl World {
     }
 
     fn apply(&mut self, record: &Record<'_>) -> Outcome {
-        (self.now, self.records) = (self.now.next(), self.records + 1);
+        self.now = self.now.next();
+        self.records = self.records + 1;
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
         let place = RecordId { index: LogIndex(self.records), record: 0 };
@@ -152,7 +155,8 @@ impl World {
             Op::Publish(ref batches) => self.publish(batches),
             Op::Resend => self.resend(),
             Op::Take(sub) if sub < self.subs.len() => {
-                let (kind, until) = (LeaseKind::Native, self.now);
+                let kind = LeaseKind::Native;
+                let until = self.now;
                 let taker =
                     Taker { id: 1, count: 2, bytes: u64::MAX, kind, lease_ms: 3_000, until };
                 self.queue.add_taker(self.subs[sub].id, taker, self.now).unwrap();
@@ -247,7 +251,8 @@ impl World {
     /// I18: a message is stored exactly if no claim on its key holds, and otherwise gets the claimant's offset.
     fn store(&mut self, choices: &[u8], holding: &mut BTreeMap<Vec<u8>, u64>) -> Results {
         let store = |choice: &u8| {
-            let (message, offset) = (message(*choice), self.next);
+            let message = message(*choice);
+            let offset = self.next;
             if let Some(key) = message.idempotency_key() {
                 if let Some(claimant) = holding.get(key.bytes) {
                     return (*claimant, true);
@@ -274,8 +279,9 @@ impl World {
     fn admit<'a>(&mut self, after: Option<u64>, count: usize, messages: &'a [u8]) -> Record<'a> {
         let mut publish = PublishRecord::without_producer(TOPIC, count as u32, messages);
         if let Some(previous) = after {
-            (publish.producer, publish.epoch, publish.previous) =
-                (ProducerKey(1), Epoch(1), Sequence(previous));
+            publish.producer = ProducerKey(1);
+            publish.epoch = Epoch(1);
+            publish.previous = Sequence(previous);
         }
         self.queue.admit_keyed(publish, self.now).unwrap()
     }
@@ -316,7 +322,9 @@ impl World {
         let Some(&(sub, lease)) = self.granted.iter().nth_back(nth) else {
             return;
         };
-        let (code, reason, offset) = (1, String::new(), lease.offset.0);
+        let code = 1;
+        let reason = String::new();
+        let offset = lease.offset.0;
         let (settlement, finishes) = match how {
             0 => (Settlement::Release { delay_ms: None }, false),
             // Only the other subscription seeks, so the model needs no rule for a seek past dead letters.
@@ -343,7 +351,8 @@ impl World {
         let Some(&(sub, lease)) = self.granted.iter().nth_back(nth) else {
             return;
         };
-        let (offset, count) = (lease.offset.0, choices.len() as u32);
+        let offset = lease.offset.0;
+        let count = choices.len() as u32;
         let ack = PublishingAck {
             subscription: self.subs[sub].id,
             holder: LeaseKind::Native.holder(),
@@ -369,7 +378,8 @@ impl World {
                     && latest.is_some_and(|(latest, is_current)| latest == lease || !is_current)
             ),
         }
-        let (bytes, topics) = (encode(choices, 0), [(TOPIC, count)]);
+        let bytes = encode(choices, 0);
+        let topics = [(TOPIC, count)];
         let record = self
             .queue
             .admit_ack_and_publish(

@@ -206,15 +206,18 @@ impl Model {
         let item = self.item(sub, offset);
         item.state = State::Ready;
         item.redriven_before = next;
-        (item.failures, item.is_retrying) = (0, false);
+        item.failures = 0;
+        item.is_retrying = false;
         item.redrives += 1;
-        (item.redriven_at, item.is_expired) = (applied.stamp, false);
+        item.redriven_at = applied.stamp;
+        item.is_expired = false;
         item.leases_before_redrive = item.leases.len();
         item.first_taken = None;
         item.before_redrive = (item.deliveries, item.releases);
         item.failed_at = None;
         item.history.clear();
-        (item.is_suspect, item.was_interrupted) = (false, false);
+        item.is_suspect = false;
+        item.was_interrupted = false;
         item.lost_last = None;
     }
 
@@ -251,7 +254,8 @@ impl Model {
         applied: &Applied<'_>,
     ) {
         let sub = &self.subs[&id];
-        let (topic_id, parks) = (sub.topic, sub.dead_topic.is_empty());
+        let topic_id = sub.topic;
+        let parks = sub.dead_topic.is_empty();
         let item = sub.items[offset as usize].clone();
         self.item(id, offset).state = State::Dead;
         self.counts.dead += 1;
@@ -268,7 +272,8 @@ impl Model {
             topic.handled.remove(&offset);
         }
         let parked = self.item(id, place);
-        (parked.state, parked.is_parked) = (State::Dead, true);
+        parked.state = State::Dead;
+        parked.is_parked = true;
         self.subs.get_mut(&id).unwrap().has_parked = true;
     }
 

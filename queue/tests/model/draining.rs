@@ -157,7 +157,8 @@ impl World {
             until: self.now,
         };
         self.queue.add_taker(id, taker, self.now).unwrap();
-        let (mut leases, mut proposals) = (Vec::new(), Vec::new());
+        let mut leases = Vec::new();
+        let mut proposals = Vec::new();
         while self.queue.dispatch(self.now, 1_000, &mut proposals) || !proposals.is_empty() {
             for proposal in std::mem::take(&mut proposals) {
                 if let Proposal::Log(record) | Proposal::Take { record, .. } = proposal
@@ -172,11 +173,14 @@ impl World {
 
     /// Runs some jobs of a subscription, and returns how many were finished or charged an attempt.
     fn work(&mut self, nth: usize) -> usize {
-        let ((subscription, index), shape) = (self.subs[nth], self.shape);
-        let (source, target) = (self.topics[index], self.topics[(index + 1) % shape.topics]);
+        let (subscription, index) = self.subs[nth];
+        let shape = self.shape;
+        let source = self.topics[index];
+        let target = self.topics[(index + 1) % shape.topics];
         let is_sink = !shape.is_ring && index + 1 == shape.topics;
         let outputs = messages(shape.outputs);
-        let (mut admitted, mut settlements) = (Vec::new(), Vec::new());
+        let mut admitted = Vec::new();
+        let mut settlements = Vec::new();
         let mut finishing = BTreeSet::new();
         for lease in self.take(subscription) {
             let generation = self.generations.get(&(source, lease.offset.0));

@@ -194,7 +194,8 @@ impl World {
         };
         let letters: Vec<_> = self.model.letters().collect();
         if let Some((topic, _, letter)) = pick(&letters, a).filter(|_| b >= 128) {
-            let (source_topic, subscription) = (letter.topic_name.clone(), letter.sub_name.clone());
+            let source_topic = letter.topic_name.clone();
+            let subscription = letter.sub_name.clone();
             collection = Collection::DeadLetters { topic, source_topic, subscription };
             change = match b % 4 {
                 0 => Change::Purge,
@@ -230,8 +231,8 @@ impl World {
     fn next_step(&mut self, key: u64, max: usize) -> Record<'static> {
         self.model.stepped_by_hand.insert(key);
         self.adopt_due_times();
-        let (bulk_action, step) =
-            (&self.model.bulk_actions[&key], self.core.next_step(key).unwrap());
+        let bulk_action = &self.model.bulk_actions[&key];
+        let step = self.core.next_step(key).unwrap();
         assert_eq!(step.search.offsets, bulk_action.next..bulk_action.end);
         let selected = self.core.select(&step.search, max.min(step.offsets_max), self.now);
         let next = selected.next;

@@ -91,7 +91,8 @@ impl Model {
                         (matches.len() as u64).min(plan.limit.unwrap_or(u64::MAX))
                     );
                     if matches.iter().all(|at| self.is_handled(*topic, *at)) {
-                        (bulk_action.next, bulk_action.skipped) = (end, status.total);
+                        bulk_action.next = end;
+                        bulk_action.skipped = status.total;
                     }
                 }
                 self.bulk_actions.insert(status.job, bulk_action);
@@ -127,8 +128,8 @@ impl Model {
 
     /// Checks that a step which dispatch proposes for an edit names exactly the matches that it passes.
     pub fn check_edit_step(&self, key: u64, step: &EditRecord, now: Timestamp) {
-        let (bulk_action, (_, mut offsets, next)) =
-            (&self.bulk_actions[&key], step_of(step).unwrap());
+        let bulk_action = &self.bulk_actions[&key];
+        let (_, mut offsets, next) = step_of(step).unwrap();
         assert_eq!(bulk_action.state(), BulkActionState::Running);
         assert!(bulk_action.next < next.0 && next.0 <= bulk_action.end, "I15: {bulk_action:?}");
         if let EditRecord::BulkActionStepSkipping { expiring, .. } = step {
@@ -349,7 +350,8 @@ impl Model {
     }
 
     fn result_of_running_again(&self, sub: &Sub, at: u64) -> EditResult {
-        let (item, message) = (&sub.items[at as usize], self.message(sub, at));
+        let item = &sub.items[at as usize];
+        let message = self.message(sub, at);
         let topic = &self.topics[&sub.topic];
         let is_stored = at >= topic.first && !topic.gone.contains(&at);
         let mut letters = self.letters();
@@ -443,7 +445,9 @@ impl Model {
                 Rule::Cancelled
             }
             Change::RunAgain => {
-                (item.redrives, item.is_parked, item.has_run_again) = (0, false, true);
+                item.redrives = 0;
+                item.is_parked = false;
+                item.has_run_again = true;
                 self.make_ready_again(id, at, applied);
                 Rule::RanAgain
             }
@@ -454,7 +458,8 @@ impl Model {
             }
             _ => {
                 let due = due_of(change, applied.stamp);
-                (item.state, item.is_rescheduled) = (State::Scheduled { from: due, to: due }, true);
+                item.state = State::Scheduled { from: due, to: due };
+                item.is_rescheduled = true;
                 match change {
                     Change::RunNow => Rule::RunNow,
                     _ => Rule::Rescheduled,

@@ -37,7 +37,8 @@ impl World {
 
     /// Returns the codes of the message's reasons.
     fn check_explanation(&self, sub: &Sub, at: u64, shared: &[Truth]) -> Vec<String> {
-        let (item, now) = (&sub.items[at as usize], self.now);
+        let item = &sub.items[at as usize];
+        let now = self.now;
         let found = self.core.explain(sub.id, Offset(at), now).unwrap();
         let context = || format!("offset {at} at {now:?}: {found:?} {item:?} {sub:?}");
         self.model.check_state(sub.id, at, found.state.unwrap(), now);

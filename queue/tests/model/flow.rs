@@ -92,7 +92,8 @@ impl Model {
         };
         if sub.rules.breaker_after.is_none() {
             sub.breaker.failing.clear();
-            (sub.breaker.delivered, sub.breaker.overtaken) = (Vec::new(), None);
+            sub.breaker.delivered = Vec::new();
+            sub.breaker.overtaken = None;
         }
         if !sub.rules.has_breaker() && std::mem::take(&mut sub.breaker).outage.is_some() {
             self.reached.insert(Rule::BreakerRemoved);
@@ -127,7 +128,8 @@ impl Model {
             sub.breaker.delivered.push(lease);
         }
         if let Some(outage) = &mut sub.breaker.outage {
-            (outage.probe, outage.probe_at) = (Some(lease), stamp.plus_ms(outage.wait_ms));
+            outage.probe = Some(lease);
+            outage.probe_at = stamp.plus_ms(outage.wait_ms);
         }
     }
 

@@ -32,7 +32,8 @@ impl Model {
         for (id, topic) in &mut self.topics {
             let subs = self.subs.values().filter(|sub| sub.topic == *id);
             let items = subs.flat_map(|sub| (0..).zip(&sub.items).map(|(at, it)| (sub.id, at, it)));
-            let (ms, before) = (topic.history_ms(), std::mem::take(&mut topic.memory.unfinished));
+            let ms = topic.history_ms();
+            let before = std::mem::take(&mut topic.memory.unfinished);
             for (sub, at, item) in items {
                 if !item.is_finished() {
                     topic.memory.unfinished.insert((sub, at));
@@ -42,7 +43,8 @@ impl Model {
                     topic.memory.owed.insert(at, until);
                 }
             }
-            let (config, memory) = (&topic.config, &mut topic.memory);
+            let config = &topic.config;
+            let memory = &mut topic.memory;
             let is_reset = matches!(record, Record::TopicUpdate { topic, .. } | Record::TopicPurge { topic } if topic == id);
             // A limit shortens a retention, and with it a history that rests on nothing else.
             let has_limit = config.max_messages.or(config.max_bytes).is_some();

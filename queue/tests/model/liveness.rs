@@ -186,7 +186,8 @@ impl Model {
     fn check_order(&self, sub: &Sub, now: Timestamp, turn: &DispatchPass) -> Vec<(Timestamp, u64)> {
         let waiting = self.waiting(sub, now);
         let plain = waiting.iter().filter(|at| self.must_be_isolated(sub, **at) == Some(false));
-        let (mut new_waits, mut retry_waits) = (None, Vec::new());
+        let mut new_waits = None;
+        let mut retry_waits = Vec::new();
         for &at in plain {
             let item = &sub.items[at as usize];
             let is_new = item.is_untried() && self.message(sub, at).delay_ms == 0;

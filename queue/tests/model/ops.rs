@@ -116,10 +116,12 @@ impl World {
 
     /// Creates a topic, a subscription, a producer, and a consumer with credit.
     pub fn set_up(&mut self, mode: SubscriptionMode, shape: u8) {
-        let (name, config) = (TOPICS[0], TopicConfig::default());
+        let name = TOPICS[0];
+        let config = TopicConfig::default();
         self.commit(&Record::TopicCreate { name, config });
         let topic = self.model.topic_named(name).expect("it was just created");
-        let (name, start) = (SUBS[0], StartPosition::Earliest);
+        let name = SUBS[0];
+        let start = StartPosition::Earliest;
         let config = SubscriptionConfig { mode, ..subscription_config(shape, shape / 7) };
         self.commit(&Record::SubscriptionCreate { topic, name, config, start });
         self.step(Op(Kind::OpenProducer, 0, 0, 0));
@@ -185,7 +187,8 @@ impl World {
             Kind::Rules => self.change_rules(a, b, c),
             Kind::Fail => self.fail_deliveries(a, b),
             Kind::Rehide => {
-                let (overdue, turn) = (Op(Kind::Overdue, a, 0, 0), Op(Kind::Turn, 0, 0, 0));
+                let overdue = Op(Kind::Overdue, a, 0, 0);
+                let turn = Op(Kind::Turn, 0, 0, 0);
                 self.run(&[overdue, turn, Op(Kind::LateReceipt, b, 4, 1), overdue, turn]);
             }
             Kind::Probe => self.run_probes(a, b, c),
@@ -412,8 +415,10 @@ impl World {
 
     fn step_session(&mut self, kind: Kind, a: u8, b: u8, c: u8) {
         if kind == Kind::SessionOpen {
-            let (session, subscription) = (self.new_session_id(), self.sub(a));
-            let (token, consumer_name) = (u64::from(b), "worker");
+            let session = self.new_session_id();
+            let subscription = self.sub(a);
+            let token = u64::from(b);
+            let consumer_name = "worker";
             self.commit(&Record::SessionOpen { subscription, session, token, consumer_name });
             return;
         }
@@ -423,13 +428,15 @@ impl World {
         let session = self.model.sessions[&id].clone();
         match kind {
             Kind::Close => {
-                let (begun, story) = (Vec::<OffsetRun>::new(), None);
+                let begun = Vec::<OffsetRun>::new();
+                let story = None;
                 self.commit(&Record::SessionEnd { session: id, clean: true, begun, story });
             }
             Kind::Detach if session.attached => {
                 self.core.detach(id, self.now);
                 let known = self.model.sessions.get_mut(&id).expect("chosen above");
-                (known.attached, known.since) = (false, self.now);
+                known.attached = false;
+                known.since = self.now;
             }
             Kind::Attach => self.attach(id, b),
             Kind::Renew if session.attached => {
@@ -472,12 +479,17 @@ impl World {
             reported && leases.iter().all(|lease| maybe.contains(lease)),
             "{leases:?}, {expected:?}"
         );
-        (session.attached, session.since, session.alive) = (true, now, now);
+        session.attached = true;
+        session.since = now;
+        session.alive = now;
         session.resumed = now;
         // The start time of a lease that was not yet applied is lost.
         session.started_at.retain(|lease, _| expected.contains(lease));
-        (session.max_messages, session.max_bytes, session.begun) = (0, 0, 0);
-        (session.taken_back, session.held_max) = (0, None);
+        session.max_messages = 0;
+        session.max_bytes = 0;
+        session.begun = 0;
+        session.taken_back = 0;
+        session.held_max = None;
         session.sent.clear();
         session.read = None;
         let sub = &self.model.subs[&session.sub];
@@ -512,7 +524,8 @@ impl World {
         let topic = self.topic(a);
         match kind {
             Kind::TopicCreate => {
-                let (name, config) = (TOPICS[usize::from(a % 4)], topic_config(b, c));
+                let name = TOPICS[usize::from(a % 4)];
+                let config = topic_config(b, c);
                 self.commit(&Record::TopicCreate { name, config });
             }
             Kind::TopicUpdate => {
@@ -597,7 +610,8 @@ impl World {
 
     fn step_dead(&mut self, kind: Kind, a: u8, b: u8, c: u8) {
         if kind == Kind::Damaged {
-            let (topic, offset) = (self.topic(a), Offset(u64::from(b % 16)));
+            let topic = self.topic(a);
+            let offset = Offset(u64::from(b % 16));
             let ranges = vec![OffsetRun { offset, count: 1 + u32::from(c % 3) }];
             self.commit(&Record::Damaged { topic, ranges });
             return;
@@ -620,7 +634,8 @@ impl World {
             reason: (b % 8 == 1).then_some(DeadReason::MaxAttempts),
             limit: (b % 8 == 2).then_some(1),
         };
-        let (source_topic, subscription) = (letter.topic_name.as_str(), letter.sub_name.as_str());
+        let source_topic = letter.topic_name.as_str();
+        let subscription = letter.sub_name.as_str();
         if kind == Kind::DeadPurge {
             self.commit(&Record::DeadPurge { topic, source_topic, subscription, filter });
             return;

@@ -30,13 +30,15 @@ const PARKING: Profile = &[
 fn run(shape: u8, before: &[Op], after: &[Op]) -> u64 {
     let mut world = World::new();
     world.set_up(SubscriptionMode::Queue, shape);
-    let (topic, subscription) = (world.topic(0), world.sub(0));
+    let topic = world.topic(0);
+    let subscription = world.sub(0);
     let update = |patch| Record::TopicUpdate { topic, patch };
     let history = Rules::Topic(TopicRules::new().history_ms(30_000));
     world.commit(&update(TopicPatch::default()).with_rules(history).unwrap());
 
     // The readers of a dead-letter topic have none of their own.
-    let (name, config) = ("source", TopicConfig::default());
+    let name = "source";
+    let config = TopicConfig::default();
     let Outcome::TopicCreated(source) = world.commit(&Record::TopicCreate { name, config }) else {
         panic!("the topic is created");
     };

@@ -150,7 +150,8 @@ impl Model {
 
     /// Applies a publish without a producer, which has no duplicates.
     pub fn append_all(&mut self, publish: &PublishRecord<'_>, applied: &Applied<'_>) {
-        let (topic, published) = (publish.topic, applied.stamp);
+        let topic = publish.topic;
+        let published = applied.stamp;
         let is_missing = !self.topics.contains_key(&topic);
         if !applied.accepted(&reasons(&[(is_missing, ErrorCode::UnknownTopic)])) {
             return;

@@ -110,7 +110,8 @@ impl Model {
         assert!(!self.is_at_max_in_flight(sub), "too many in flight: {context}");
         let exact = from == until;
         let isolated = self.must_be_isolated(sub, at);
-        let (is_new, is_retry) = (item.is_untried(), item.failures > 0 && exact);
+        let is_new = item.is_untried();
+        let is_retry = item.failures > 0 && exact;
         let is_delayed = self.message(sub, at).delay_ms > 0;
         if isolated == Some(false) && is_retry && item.state != State::Ready {
             turn.retried.entry(id).or_default().insert((from, at));
@@ -136,7 +137,8 @@ impl Model {
         assert!(session.attached && session.sub == id, "{context}");
         session.sent.push(name(at, run.delivery));
         session.delivered_at = now;
-        let (sent, credit) = (session.sent.len() as u64, session.max_messages);
+        let sent = session.sent.len() as u64;
+        let credit = session.max_messages;
         assert!(sent <= credit, "{sent} sent with credit for {credit}: {context}");
         assert!(session.max_bytes > 0, "no byte credit: {context}");
     }
@@ -477,7 +479,8 @@ impl Model {
 fn exceeds_limit_from(topic: &Topic, at: u64) -> bool {
     let kept = &topic.messages[at as usize..];
     let bytes: u64 = kept.iter().map(|message| message.bytes).sum();
-    let (max_messages, max_bytes) = (topic.config.max_messages, topic.config.max_bytes);
+    let max_messages = topic.config.max_messages;
+    let max_bytes = topic.config.max_bytes;
     max_messages.is_some_and(|limit| kept.len() as u64 > limit)
         || max_bytes.is_some_and(|limit| bytes > limit / 2)
 }

@@ -11,7 +11,8 @@ impl Model {
     /// Returns whether the topic stays within its limit if it gains a message of this size, or none.
     pub fn has_room(&self, id: TopicId, new_bytes: Option<u64>) -> bool {
         let topic = &self.topics[&id];
-        let (max_messages, max_bytes) = (topic.config.max_messages, topic.config.max_bytes);
+        let max_messages = topic.config.max_messages;
+        let max_bytes = topic.config.max_bytes;
         let held = (0..).zip(&topic.messages);
         let counts_unclaimed =
             topic.config.on_limit != OnLimit::RefusePublish || self.subs_of(id).is_empty();
@@ -61,7 +62,9 @@ impl Model {
         else {
             return;
         };
-        let (first, next, subs) = (topic.first, topic.next(), self.subs_of(id));
+        let first = topic.first;
+        let next = topic.next();
+        let subs = self.subs_of(id);
         let mut returned = Vec::new();
         for sub in &subs {
             let items = (0..).zip(&self.subs[sub].items).filter(|(_, item)| {

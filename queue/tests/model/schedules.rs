@@ -233,7 +233,8 @@ impl World {
     }
 
     fn step(&mut self, (kind, a, b): (u8, u8, u8)) {
-        let (name, now) = (NAMES[usize::from(a) % NAMES.len()].to_owned(), self.now);
+        let name = NAMES[usize::from(a) % NAMES.len()].to_owned();
+        let now = self.now;
         let schedule = ScheduleName { name: name.clone(), topic: None };
         let exists = self.planned.schedules.contains_key(&name);
         let missing = (!exists).then_some(ErrorCode::OffsetOutOfRange);
@@ -315,7 +316,8 @@ impl World {
 
 /// Adds one setting. The kinds 0 and 1 are the timings.
 fn setting(settings: ScheduleSettings, kind: u8, value: u8) -> ScheduleSettings {
-    let (seconds, is_on) = ([1, 2, 7, 100][usize::from(value % 4)], value.is_multiple_of(2));
+    let seconds = [1, 2, 7, 100][usize::from(value % 4)];
+    let is_on = value.is_multiple_of(2);
     match kind {
         0 => settings.every(std::time::Duration::from_secs(seconds)),
         1 => settings.cron(seconds.to_string()),

@@ -226,7 +226,8 @@ impl World {
 fn settlement(kind: LeaseKind, b: u8, c: u8) -> Settlement {
     let ms = [0, 50, 1_000, 30_000, TERM_MS_MAX, TERM_MS_MAX + 1][usize::from(c % 6)];
     let delay_ms = (c % 2 == 1).then_some(u64::from(c) * 10);
-    let (code, reason) = (u32::from(c % 3), "no".to_owned());
+    let code = u32::from(c % 3);
+    let reason = "no".to_owned();
     match (kind, b % 8) {
         (LeaseKind::Visibility, 0 | 1) => Settlement::Delete,
         (LeaseKind::Visibility, 2 | 3) => Settlement::Hide { ms: 0 },

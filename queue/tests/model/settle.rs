@@ -323,7 +323,8 @@ impl Model {
         };
         assert!(refused.is_sorted_by_key(|refusal| refusal.ordinal), "{refused:?}");
         let ack = |run: &AckRun| {
-            let (offset, delivery) = (run.offset.0, run.delivery);
+            let offset = run.offset.0;
+            let delivery = run.delivery;
             (0..u64::from(run.run)).map(move |i| ((name(offset + i, delivery), true), None))
         };
         let acks = acks.iter().flat_map(ack);
@@ -409,7 +410,7 @@ impl Model {
                 self.dead_letter_message(id, offset, vec![reason], applied);
             }
             Some(SettleOutcome::Release { delay_ms }) => {
-                self.settle_release(id, (offset, was_started), *delay_ms, applied)
+                self.settle_release(id, offset, was_started, *delay_ms, applied)
             }
             Some(SettleOutcome::Extend) => {}
         }
@@ -516,7 +517,8 @@ impl Model {
     /// Returns a message whose session was lost. The second time makes it a suspect.
     fn interrupt(&mut self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) {
         let item = self.item(id, offset);
-        (item.is_suspect, item.was_interrupted) = (item.is_suspect || item.was_interrupted, true);
+        item.is_suspect = item.is_suspect || item.was_interrupted;
+        item.was_interrupted = true;
         self.count_release(id, offset, None, applied);
     }
 
@@ -540,12 +542,14 @@ impl Model {
     pub fn settle_release(
         &mut self,
         id: SubscriptionId,
-        (offset, was_started): (u64, bool),
+        offset: u64,
+        was_started: bool,
         delay_ms: Option<u64>,
         applied: &Applied<'_>,
     ) {
         let item = self.item(id, offset);
-        (item.was_interrupted, item.is_retrying) = (false, false);
+        item.was_interrupted = false;
+        item.is_retrying = false;
         if self.is_spared(id, offset, None, applied.stamp) {
             return self.spare(id, offset, delay_ms, applied);
         }
@@ -566,7 +570,8 @@ impl Model {
         self.item(id, offset).is_retrying = true;
         if self.is_spared(id, offset, Some((kind, code)), applied.stamp) {
             let item = self.item(id, offset);
-            (item.is_suspect, item.lost_last) = (false, None);
+            item.is_suspect = false;
+            item.lost_last = None;
             return self.spare(id, offset, delay_ms, applied);
         }
         let max_attempts = self.max_attempts(&self.subs[&id], offset);
@@ -599,7 +604,8 @@ impl Model {
             Some(ms) => (ms.min(DELAY_MS_MAX) * 1_000, ms.min(DELAY_MS_MAX) * 1_000),
             None => self.wait_us(id, offset),
         };
-        let (from, until) = (Timestamp(applied.stamp.0 + from), Timestamp(applied.stamp.0 + until));
+        let from = Timestamp(applied.stamp.0 + from);
+        let until = Timestamp(applied.stamp.0 + until);
         self.item(id, offset).state = State::Scheduled { from, to: until };
     }
 
@@ -623,7 +629,8 @@ impl Model {
         };
         // Allow rounding either way if the wait is not a whole number of milliseconds.
         let (low, high) = if ms.fract() == 0.0 { (ms, ms) } else { (ms.floor(), ms.ceil()) };
-        let (low, high) = ((low * 1_000.0) as u64, (high * 1_000.0) as u64);
+        let low = (low * 1_000.0) as u64;
+        let high = (high * 1_000.0) as u64;
         match sub.config.jitter {
             Jitter::None => (low, high),
             Jitter::Equal => (low / 2, high),
@@ -743,7 +750,8 @@ fn ending(settlement: Option<&SettleOutcome>) -> Option<Ending> {
 
 pub fn names(ranges: &[LeaseRange]) -> Vec<LeaseName> {
     let each = |range: &LeaseRange| {
-        let (offset, delivery) = (range.offset.0, range.delivery);
+        let offset = range.offset.0;
+        let delivery = range.delivery;
         (0..u64::from(range.count)).map(move |i| name(offset + i, delivery))
     };
     ranges.iter().flat_map(each).collect()

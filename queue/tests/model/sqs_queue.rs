@@ -166,7 +166,8 @@ impl Model {
     /// Sends a subscription's dead letters to `target`, or else to its default topic unless that closes a cycle.
     fn relink(&mut self, id: SubscriptionId, target: Option<&str>, applied: &Applied<'_>) {
         let sub = &self.subs[&id];
-        let (topic, name) = (self.topics[&sub.topic].name.clone(), sub.name.clone());
+        let topic = self.topics[&sub.topic].name.clone();
+        let name = sub.name.clone();
         let default = default_dead_letter(&topic, &name);
         let is_usable = check_topic(&default).is_ok() && !self.cycle(sub.topic, &default);
         let new = target.or(is_usable.then_some(&default));
@@ -187,7 +188,8 @@ impl Model {
 impl World {
     /// Compares the views of an SQS queue with the model, and checks that each unfinished message has its body.
     pub fn check_sqs_queue(&self, sub: &Sub) {
-        let (core, model) = (&self.core, &self.model);
+        let core = &self.core;
+        let model = &self.model;
         let info = core.queue_info(sub.id, self.now).unwrap();
         assert_eq!(*info.labels, sub.labels);
         assert_eq!(

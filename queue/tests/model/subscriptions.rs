@@ -33,7 +33,8 @@ impl Model {
             ]);
             return;
         };
-        let (first, next) = (known.first, known.next());
+        let first = known.first;
+        let next = known.next();
         let mut dead_topic = String::new();
         let parks = self.is_dead_letter_topic(topic) && config.dead_letter.is_none();
         if config.mode == SubscriptionMode::Queue && !parks {
@@ -192,7 +193,8 @@ impl Model {
             let sub = self.subs.get_mut(&id).unwrap();
             sub.config = new;
             let old = std::mem::replace(&mut sub.dead_topic, dead_topic.clone());
-            let (topic, name) = (sub.topic, sub.name.clone());
+            let topic = sub.topic;
+            let name = sub.name.clone();
             if !dead_topic.is_empty() {
                 self.dead_topic(&dead_topic, applied.core);
             }
@@ -291,7 +293,8 @@ impl Model {
         applied: &Applied<'_>,
     ) -> bool {
         let sub = &self.subs[&id];
-        let (item, message) = (&sub.items[offset as usize], self.message(sub, offset));
+        let item = &sub.items[offset as usize];
+        let message = self.message(sub, offset);
         let is_delayed =
             (message.delay_ms > 0 || message.moved_to.is_some()) && message.ready_at() >= time;
         let is_untouched = item.leases.is_empty() && !item.is_rescheduled && !item.has_returned();

@@ -54,12 +54,14 @@ impl Model {
         assert_eq!((take.kind, take.lease_ms), (taker.kind, taker.lease_ms));
         self.takers.remove(&taker.id);
 
-        let (leases, mark) = (names(&take.ranges), self.pending.len());
+        let leases = names(&take.ranges);
+        let mark = self.pending.len();
         let count = leases.len();
         assert!((1..=taker.count as usize).contains(&count), "{take:?}");
         assert!(taker.bytes > 1 || count == 1, "too many bytes: {take:?}");
         for lease in leases {
-            let (offset, delivery) = (lease.offset, lease.delivery);
+            let offset = lease.offset;
+            let delivery = lease.delivery;
             let sub = &self.subs[&id];
             let is_isolated = self.must_be_isolated(sub, offset.0) == Some(true);
             assert!(!is_isolated || count == 1, "{lease:?} must be isolated");

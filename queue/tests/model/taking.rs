@@ -212,7 +212,8 @@ fn no_session_can_have_the_id_under_which_timed_leases_are_held() {
         token: 1,
         consumer_name: "worker",
     };
-    let (place, now) = (RecordId::default(), world.now.next());
+    let place = RecordId::default();
+    let now = world.now.next();
     let outcome = world.core.apply(place, now, &open, &mut Vec::new());
     assert!(matches!(outcome, Outcome::Error(_)), "{outcome:?}");
 }
@@ -237,7 +238,8 @@ fn a_redriven_message_that_dies_without_a_dead_letter_topic_stays_in_its_own() {
     ];
     let core = run(SubscriptionMode::Queue, 0, &ops).core;
     let orders = core.topic_id("orders").unwrap();
-    let (original, copy) = (Offset(0), Offset(2));
+    let original = Offset(0);
+    let copy = Offset(2);
     assert_eq!(core.body_of(orders, copy), (orders, original));
     assert!(core.is_live(orders, original));
 }

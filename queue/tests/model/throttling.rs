@@ -86,7 +86,8 @@ pub fn throttled_taking() -> impl Strategy<Value = Vec<Op>> {
 impl World {
     /// Changes the rules that `b` selects to the values that `c` selects.
     pub fn change_rules(&mut self, a: u8, b: u8, c: u8) {
-        let (none, c) = (SubscriptionRules::new(), usize::from(c));
+        let none = SubscriptionRules::new();
+        let c = usize::from(c);
         let codes: [&[u32]; 3] = [&[1, 2], &[], &[1]];
         let rules = match b % 8 {
             0 | 1 => none

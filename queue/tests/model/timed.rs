@@ -65,7 +65,8 @@ impl Model {
 
     /// Checks the counts of a taken message. A dead letter goes on counting from the subscription in which it failed.
     fn check_taken(&mut self, id: SubscriptionId, taken: &TakenMessage, now: Timestamp) {
-        let (sub, offset) = (&self.subs[&id], taken.lease.offset.0);
+        let sub = &self.subs[&id];
+        let offset = taken.lease.offset.0;
         let item = &sub.items[offset as usize];
         let letter = self.message(sub, offset).letter.as_ref();
         let lives: Vec<_> = letter.iter().map(|l| &l.item).chain([item]).collect();
@@ -103,7 +104,8 @@ impl Model {
         let mut refused = refused.iter().peekable();
         for (ordinal, item) in (0..).zip(&record.items) {
             let refusal = refused.next_if(|refusal| refusal.ordinal == ordinal);
-            let (lease, settlement) = (item.lease, &item.settlement);
+            let lease = item.lease;
+            let settlement = &item.settlement;
             let result = match *settlement {
                 LoggedSettlement::Extend { lease_ms } => {
                     self.extend_taken(id, lease, lease_ms, applied)
@@ -113,7 +115,8 @@ impl Model {
                 LoggedSettlement::GiveBack => self.give_back(id, lease, applied),
                 // The others follow the same rules as a session's settlements.
                 _ => {
-                    let (holder, outcome) = (LeaseKind::Native.holder(), outcome_of(settlement));
+                    let holder = LeaseKind::Native.holder();
+                    let outcome = outcome_of(settlement);
                     if self.holds(id, holder, lease) {
                         self.reached.insert(Rule::NativeSettled);
                     }
@@ -218,13 +221,14 @@ impl Model {
         refusal: Option<&Refusal>,
         applied: &Applied<'_>,
     ) -> Result<(), ErrorCode> {
-        let (offset, now) = (lease.offset.0, applied.stamp);
+        let offset = lease.offset.0;
+        let now = applied.stamp;
         let deadline = now.plus_ms(ms);
         match self.reach(id, lease, refusal) {
             Reach::Current if ms == 0 => {
                 self.reached.insert(Rule::HideZero);
                 self.item(id, offset).end(Some(Ending::Release));
-                self.settle_release(id, (offset, true), None, applied);
+                self.settle_release(id, offset, true, None, applied);
                 Ok(())
             }
             Reach::Current => {

@@ -88,7 +88,8 @@ impl World {
             self.adopt_due_times();
         }
         let mut effects = Vec::new();
-        let (counted, modelled) = (tally(self.core.counters()), self.model.counts);
+        let counted = tally(self.core.counters());
+        let modelled = self.model.counts;
         let impact = self.core.impact(record, self.now.next());
         let backlog_before = self.backlog_of_seek(record);
         let mut next = reset::beginning(record, self.log.len()).unwrap_or_else(|| record.clone());
@@ -182,7 +183,8 @@ impl World {
     }
 
     fn compare_counters(&self, record: &Record<'_>, before: [u64; 9], modelled: Counts) {
-        let (after, model) = (tally(self.core.counters()), self.model.counts);
+        let after = tally(self.core.counters());
+        let model = self.model.counts;
         let core: Vec<u64> = after.iter().zip(before).map(|(a, b)| a - b).collect();
         let differ = [
             model.published - modelled.published,
@@ -340,7 +342,8 @@ impl World {
         self.check_sizes();
         self.check_explanations();
         self.check_bulk_actions();
-        let (core, model) = (&self.core, &self.model);
+        let core = &self.core;
+        let model = &self.model;
         for (id, topic) in &model.topics {
             let view = core.topic_view(*id).expect("the topic exists");
             assert_eq!((view.name.as_str(), view.id), (topic.name.as_str(), *id));
@@ -408,7 +411,8 @@ impl World {
     }
 
     fn check_subscription(&self, sub: &Sub) {
-        let (core, model) = (&self.core, &self.model);
+        let core = &self.core;
+        let model = &self.model;
         let view = core.subscription_view(sub.id, self.now).expect("the subscription exists");
         assert_eq!((view.name.as_str(), view.paused), (sub.name.as_str(), sub.paused));
         assert_eq!(view.config, sub.config);
@@ -479,11 +483,13 @@ impl World {
         for id in self.model.subs.keys().copied().collect::<Vec<_>>() {
             self.commit(&Record::SubscriptionResume { subscription: id });
             for session in self.model.sessions_of(id) {
-                let (begun, story) = (Vec::new(), None);
+                let begun = Vec::new();
+                let story = None;
                 self.commit(&Record::SessionEnd { session, clean: true, begun, story });
             }
             let session = self.new_session_id();
-            let (token, consumer_name) = (1, "last");
+            let token = 1;
+            let consumer_name = "last";
             self.commit(&Record::SessionOpen { subscription: id, session, token, consumer_name });
         }
         for _ in 0..TURNS_MAX {

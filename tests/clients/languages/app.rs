@@ -264,7 +264,8 @@ async fn begin<T: Task>(
                 Some(key) => client.send(&args).idempotency_key(key).await?,
                 None => client.send(&args).await?,
             };
-            let (id, duplicate) = (job.id(), job.is_duplicate());
+            let id = job.id();
+            let duplicate = job.is_duplicate();
             let event = json!({ "event": "sent", "id": id, "duplicate": duplicate });
             println!("{event}");
             job

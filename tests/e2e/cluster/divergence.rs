@@ -36,7 +36,7 @@ async fn a_member_with_one_wrong_row_is_repaired_only_once_a_majority_agrees_aga
     subscription.close().await;
     cluster.stop(0).await;
     cluster.stop(1).await;
-    copy_entries_wrongly(&cluster, (0, 2), (b"right error", b"wrong error")).await;
+    copy_entries_wrongly(&cluster, 0, 2, b"right error", b"wrong error").await;
 
     // One against one: both report it, and both stay.
     cluster.start(1).await;
@@ -102,10 +102,13 @@ async fn a_member_with_other_keys_is_named_and_an_idle_cluster_stops_logging_dig
 /// right, so this has the effect of a bug in `apply`.
 async fn copy_entries_wrongly(
     cluster: &Cluster,
-    (from, to): (usize, usize),
-    (right, wrong): (&[u8], &[u8]),
+    from: usize,
+    to: usize,
+    right: &[u8],
+    wrong: &[u8],
 ) {
-    let (source, mut target) = (open(cluster, from).await, open(cluster, to).await);
+    let source = open(cluster, from).await;
+    let mut target = open(cluster, to).await;
     let vote = source.member_state().unwrap().vote.unwrap();
     if target.member_state().unwrap().vote.unwrap().term < vote.term {
         target.save_vote(vote).unwrap();

@@ -43,7 +43,8 @@ async fn the_next_leader_knows_the_claims_and_no_output_is_lost_or_doubled() {
     assert_eq!(next_offset(&client, "invoices").await, u64::from(COUNT));
     let invoices =
         client.subscribe("invoices", "print").create(quick_retries(1, 3), StartAt::Earliest);
-    let (mut invoices, mut payloads) = (invoices.open().await.unwrap(), BTreeSet::new());
+    let mut invoices = invoices.open().await.unwrap();
+    let mut payloads = BTreeSet::new();
     for _ in 0..COUNT {
         let delivery = next(&mut invoices).await;
         assert!(payloads.insert(delivery.payload().clone()));

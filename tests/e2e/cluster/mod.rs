@@ -118,7 +118,8 @@ async fn five_members_survive_the_loss_of_two_and_report_their_roles() {
         let mut leaders = 0;
         for number in 0..5 {
             let http = cluster.broker(number).http_addr().unwrap();
-            let (ready, metrics) = (get(http, "/ready").await, get(http, "/metrics").await.1);
+            let ready = get(http, "/ready").await;
+            let metrics = get(http, "/metrics").await.1;
             if ready.0 != 200 {
                 return Err(ready.1);
             }

@@ -205,7 +205,8 @@ async fn a_body_that_is_corrupt_on_every_member_is_dead_lettered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_directory_is_refused_even_after_every_member_has_restarted() {
     let mut cluster = Cluster::of_three().await;
-    let (data, backup) = (cluster.data(2), cluster.data(9));
+    let data = cluster.data(2);
+    let backup = cluster.data(9);
     cluster.stop(2).await;
     drop(unlocked(&cluster, 2).await);
     let copied = Command::new("cp").arg("-a").args([&data, &backup]).status();

@@ -41,7 +41,8 @@ async fn a_worker_keeps_its_jobs_through_a_failover_and_gets_no_foreign_one() {
     });
     let worker = client.task_worker(tasks).concurrency(4).start();
     let worker = worker.await.unwrap();
-    let (foreign, mut jobs) = (client.send(&Foreign).await.unwrap(), Vec::new());
+    let foreign = client.send(&Foreign).await.unwrap();
+    let mut jobs = Vec::new();
     for number in 0..12 {
         jobs.push(client.send(&Double { number }).await.unwrap());
     }

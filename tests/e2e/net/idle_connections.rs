@@ -40,7 +40,8 @@ async fn idle_connections_do_not_starve_a_distant_client() {
 
     let mut idle = Vec::new();
     for nth in 0..100 {
-        let (client, topic) = (connect(&broker.url()).await, format!("idle-{nth}"));
+        let client = connect(&broker.url()).await;
+        let topic = format!("idle-{nth}");
         let producer = producer(&client, &topic).await;
         let mut consumer = subscribe(&client, &topic).await;
         producer.send(message.clone()).await.unwrap();

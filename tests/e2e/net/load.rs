@@ -84,7 +84,8 @@ pub fn id_of(payload: &[u8]) -> Id {
     let text = std::str::from_utf8(payload).expect("payloads arrive as they were sent");
     let mut parts = text.split(' ');
     let mut number = || parts.next().and_then(|part| part.parse::<u64>().ok());
-    let (producer, sequence) = (number(), number());
+    let producer = number();
+    let sequence = number();
     Id {
         producer: producer.expect("the payload has a producer number") as u32,
         sequence: sequence.expect("the payload has a sequence number"),
@@ -175,7 +176,8 @@ pub async fn consume(client: Client, number: u64, observed: Observed, stop: Stop
 }
 
 async fn settle(delivery: Delivery, work_ms: u64, observed: Observed) {
-    let (offset, number) = (delivery.offset().0, delivery.delivery());
+    let offset = delivery.offset().0;
+    let number = delivery.delivery();
     observed.record(Event::Delivered {
         id: id_of(delivery.payload()),
         offset,

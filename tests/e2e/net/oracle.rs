@@ -72,7 +72,8 @@ pub fn check_history(events: &[Event], final_state: &FinalState, backoff: Durati
     check_backoff(events, backoff, &mut violations);
     check_stream(events, final_state, &mut violations);
     if final_state.backlog > 0 || final_state.dead > 0 {
-        let (backlog, dead) = (final_state.backlog, final_state.dead);
+        let backlog = final_state.backlog;
+        let dead = final_state.dead;
         violations.push(format!("{backlog} are not finished, {dead} are dead"));
     }
     violations
@@ -182,7 +183,8 @@ fn check_stream(events: &[Event], final_state: &FinalState, violations: &mut Vec
         }
     }
     if observed.len() != final_state.topic.len() {
-        let (observed, all) = (observed.len(), final_state.topic.len());
+        let observed = observed.len();
+        let all = final_state.topic.len();
         violations.push(format!("the stream read {observed} of {all}"));
     }
 }

@@ -81,7 +81,8 @@ async fn a_cut_lets_nothing_through_in_its_direction() {
 #[tokio::test]
 async fn a_slow_link_takes_its_time_and_keeps_the_order() {
     let (relays, client, task) = echo(Faults::default(), 1).await;
-    let (delay, per_byte) = (Duration::from_millis(20), Duration::from_millis(1));
+    let delay = Duration::from_millis(20);
+    let per_byte = Duration::from_millis(1);
     relays.set_speed(Speed { delay, per_byte });
     let began = Instant::now();
     for n in 0..100u8 {

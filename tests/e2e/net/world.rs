@@ -47,7 +47,8 @@ pub async fn run(name: &str, plan: &[Step]) {
     let observed = Observed::new();
     let (stop_sending, sending_ends) = watch::channel(false);
     let (stop_consuming, consuming_ends) = watch::channel(false);
-    let (mut producers, mut consumers) = (JoinSet::new(), JoinSet::new());
+    let mut producers = JoinSet::new();
+    let mut consumers = JoinSet::new();
     for number in 1..=PRODUCERS {
         let client = connect(&broker, &url).await;
         producers.spawn(load::produce(
@@ -161,7 +162,8 @@ async fn drain(direct: &Client, observed: &Observed) {
 }
 
 async fn final_state(direct: &Client) -> FinalState {
-    let (mut topic, mut from) = (Vec::new(), Offset(0));
+    let mut topic = Vec::new();
+    let mut from = Offset(0);
     loop {
         let page = direct.peek(TOPIC, from, 1_000).await.unwrap();
         for message in &page.messages {

@@ -156,7 +156,8 @@ fn outcomes() -> Vec<Outcome> {
 }
 
 fn requests() -> Vec<Request> {
-    let (topic, name) = ("t".to_owned(), "s".to_owned());
+    let topic = "t".to_owned();
+    let name = "s".to_owned();
     vec![
         Request::Ping,
         Request::TopicCreate { name: topic.clone(), config: TopicConfig::default() },
@@ -239,7 +240,9 @@ fn frames() -> Vec<Vec<u8>> {
 }
 
 fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
-    let (topic, subscription, session) = (TopicId(1), SubscriptionId(1), SessionId(1));
+    let topic = TopicId(1);
+    let subscription = SubscriptionId(1);
+    let session = SessionId(1);
     let items = (0..).zip(outcomes()).map(|(offset, outcome)| SettleEntry {
         lease: lease(offset),
         outcome,
@@ -338,7 +341,8 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
 
 /// Returns the records of clients without a session, in an order in which each has an effect.
 fn sessionless_records(messages: &[u8]) -> Vec<Record<'_>> {
-    let (subscription, delivery) = (SubscriptionId(1), Delivery(1));
+    let subscription = SubscriptionId(1);
+    let delivery = Delivery(1);
     let lease = |offset| LeaseName { offset: Offset(offset), delivery };
     let sqs_queue = |record| Record::Labelled(Box::new(record));
     let link = DeadLetterLink { topic: "failed".to_owned(), max_deliveries: 1 };
@@ -534,8 +538,9 @@ fn sqs_queries() -> Vec<Vec<u8>> {
 }
 
 fn sqs_signatures() -> Vec<Vec<u8>> {
-    let (credential, time, tag) =
-        ("KEY/20260131/eu/sqs/aws4_request", "20260131T093000Z", "ab".repeat(32));
+    let credential = "KEY/20260131/eu/sqs/aws4_request";
+    let time = "20260131T093000Z";
+    let tag = "ab".repeat(32);
     let seeds = [
         format!(
             "/\nhost:a\nx-amz-date:{time}\nx-amz-target:AmazonSQS.ListQueues\nauthorization:AWS4-HMAC-SHA256 \

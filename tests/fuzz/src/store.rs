@@ -127,7 +127,8 @@ pub fn damaged(input: &mut Input<'_>, checksums: Checksums) -> SimStorage {
     let mut copies: Vec<_> = originals.iter().map(|file| file.bytes.clone()).collect();
     let mut lengths: Vec<_> = originals.iter().map(|file| file.length).collect();
     while !input.is_empty() {
-        let (what, nth) = (input.u8(), usize::from(input.u8()) % copies.len());
+        let what = input.u8();
+        let nth = usize::from(input.u8()) % copies.len();
         let at = usize::from(input.u16());
         match what % 8 {
             // Truncate the file.

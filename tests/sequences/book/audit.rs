@@ -94,7 +94,8 @@ impl Book {
                 *custody = Custody::Doubtful;
             }
         }
-        (account.exits_audited, account.listing) = (account.exits.len(), listing);
+        account.exits_audited = account.exits.len();
+        account.listing = listing;
         Ok(())
     }
 
@@ -110,7 +111,8 @@ impl Book {
     }
 
     fn audit_unfinished(&mut self, index: usize, message: &Unfinished, now_s: u64) -> Result<()> {
-        let (offset, is_leased) = (message.offset, message.state == "leased");
+        let offset = message.offset;
+        let is_leased = message.state == "leased";
         ensure!(
             is_leased || !self.must_expire_by(index, offset, now_s),
             "a waiting message outlives its time to live or max age: {offset}"
@@ -134,7 +136,8 @@ impl Book {
             && message.state != "ready";
         account.spent.remove(&offset);
         let debt = account.debt(offset);
-        (debt.is_optional, debt.may_leave) = (false, None);
+        debt.is_optional = false;
+        debt.may_leave = None;
         // A lease that was given back leaves no trace but a due time.
         debt.may_hold_key |= is_pushed && message.due.is_some() && message.state == "ready";
         ensure!(!debt.is_dead, "a dead letter is unfinished without a redrive: {offset}");
@@ -175,7 +178,8 @@ impl Book {
         now_s: u64,
         effect: &mut Effect,
     ) -> Result<()> {
-        let (account, offset) = (&self.accounts[index], letter.source_offset);
+        let account = &self.accounts[index];
+        let offset = letter.source_offset;
         let debt = &account.debts[&offset];
         if debt.is_dead {
             return Ok(());
@@ -222,8 +226,8 @@ impl Book {
         causes.extend(debt.is_excluded.then_some(Cause::Filtered));
         causes.extend((is_expired && !debt.is_excluded).then_some(Cause::Expired));
         causes.extend(self.may_be_replaced(index, offset).then_some(Cause::Replaced));
-        let (is_certain, may_drop) =
-            (!debt.is_optional, self.excess() > 0 && self.topic["on_limit"] == "drop");
+        let is_certain = !debt.is_optional;
+        let may_drop = self.excess() > 0 && self.topic["on_limit"] == "drop";
         if causes.is_empty() && is_certain {
             ensure!(may_drop, "a message disappears without a cause: {offset}");
             self.note_eviction(index, offset, effect);
@@ -245,8 +249,10 @@ impl Book {
             self.end()
         );
         let first = count(topic, "first_offset")?;
-        let (ttl_ms, may_evict) = (self.topic["ttl_ms"].as_u64(), self.excess() > 0);
-        let (mut min, mut max) = (0, 0);
+        let ttl_ms = self.topic["ttl_ms"].as_u64();
+        let may_evict = self.excess() > 0;
+        let mut min = 0;
+        let mut max = 0;
         for offset in self.unclaimed() {
             // Without subscriptions, the topic itself merges the messages of a coalesce key.
             let may_be_replaced =
@@ -266,7 +272,8 @@ impl Book {
                 offset >= first || !is_kept,
                 "a message that nobody has handled is deleted: {offset}"
             );
-            (min, max) = (min + u64::from(is_kept), max + u64::from(offset >= first));
+            min = min + u64::from(is_kept);
+            max = max + u64::from(offset >= first);
         }
         ensure!(
             first == 0 || !self.has_retention() || self.may_have_trimmed || ttl_ms.is_some(),
@@ -297,7 +304,8 @@ impl Book {
 
     /// Checks that the limit has evicted no more than it had to, no fewer, and the oldest.
     fn audit_evictions(&self, effect: &Effect) -> Result<()> {
-        let (evicted, excess) = (&effect.evicted, self.excess());
+        let evicted = &effect.evicted;
+        let excess = self.excess();
         // An old message makes no room while another subscription has it back from a redrive.
         let is_only_here = |at| !self.unfinished().contains(at) && !self.were_back.contains(at);
         let freed = evicted.iter().filter(|at| is_only_here(*at)).count();

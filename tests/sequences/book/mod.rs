@@ -125,7 +125,8 @@ impl Book {
         for offset in from.max(self.first)..self.end() {
             let is_stored =
                 self.is_surely_stored(offset) && !self.accounts[index].spent.contains(&offset);
-            let (account, sent) = (&mut self.accounts[index], &self.messages[offset as usize]);
+            let account = &mut self.accounts[index];
+            let sent = &self.messages[offset as usize];
             if sent.is_cancelled
                 || account.debts.contains_key(&offset)
                 || account.not_addressed.contains(&offset)
@@ -189,7 +190,8 @@ impl Book {
             && !self.has_expiry(index)
             && sent.message["ttl_ms"].is_null();
         let debt = self.accounts[index].owe(offset, &sent.message, sent.due_s);
-        (debt.is_optional, debt.is_excluded) = (!is_certain, false);
+        debt.is_optional = !is_certain;
+        debt.is_excluded = false;
     }
 
     /// Notes that messages have entered, so that a limit may evict some.
@@ -285,7 +287,8 @@ impl Book {
 
     /// Returns the end of a message's life. A returned message counts from its return, and has no TTL of its own.
     fn expiry_s(&self, index: usize, offset: u64) -> Option<u64> {
-        let (account, sent) = (&self.accounts[index], &self.messages[offset as usize]);
+        let account = &self.accounts[index];
+        let sent = &self.messages[offset as usize];
         let returned = account.debts.get(&offset)?.returned;
         let own_ms = sent.message["ttl_ms"].as_u64().filter(|_| returned.is_none());
         let ttl_ms = own_ms.or(self.topic["ttl_ms"].as_u64());
@@ -301,7 +304,8 @@ impl Book {
         batch: &[u64],
         now_s: u64,
     ) -> Result<()> {
-        let (account, offset) = (&self.accounts[index], lease.offset);
+        let account = &self.accounts[index];
+        let offset = lease.offset;
         self.check_payload(offset, &lease.payload)?;
         let debt = account.debts.get(&offset).filter(|debt| !debt.is_dead);
         let debt = debt.with_context(|| {
@@ -358,8 +362,11 @@ impl Book {
             self.accounts[index].count_for_rate(&key, now_s)?;
         }
         let debt = self.accounts[index].debt(offset);
-        (debt.was_delivered, debt.may_hold_key) = (true, true);
-        (debt.is_overtaken, debt.may_rerun, debt.must_rerun) = (false, false, false);
+        debt.was_delivered = true;
+        debt.may_hold_key = true;
+        debt.is_overtaken = false;
+        debt.may_rerun = false;
+        debt.must_rerun = false;
         Ok(())
     }
 

@@ -35,7 +35,8 @@ impl Book {
     /// Returns whether a run of the stored message `job` gives a send all that it has asked for. The send came when the
     /// topic's next offset was `position`.
     pub fn honors(&self, index: usize, job: u64, send: &Value, position: u64) -> bool {
-        let (account, stored) = (&self.accounts[index], self.message(job));
+        let account = &self.accounts[index];
+        let stored = self.message(job);
         let priority = |it: &Value| it["priority"].as_u64().unwrap_or(PRIORITY_DEFAULT);
         let mut between = (job.min(position)..job.max(position)).map(|at| self.message(at));
         let intervenes = |it: &Value| it["key"] == send["key"] && !are_siblings(it, send);

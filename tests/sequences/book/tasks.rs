@@ -178,7 +178,8 @@ impl Book {
 
     /// Checks a delivery against the controls of its task and the job's limit, once its lease is among the held ones.
     pub fn deliver_job(&mut self, index: usize, lease: &Lease, now_s: u64) -> Result<()> {
-        let (name, offset) = (self.task_of(lease.offset).to_owned(), lease.offset);
+        let name = self.task_of(lease.offset).to_owned();
+        let offset = lease.offset;
         let account = &self.accounts[index];
         if !account.tasks.are_known {
             return Ok(());
@@ -206,8 +207,10 @@ impl Book {
     }
 
     fn check_last_attempt(&self, index: usize, lease: &Lease) -> Result<()> {
-        let (account, offset) = (&self.accounts[index], lease.offset);
-        let (failures, limit) = (account.debts[&offset].failures, self.limit_of(index, offset));
+        let account = &self.accounts[index];
+        let offset = lease.offset;
+        let failures = account.debts[&offset].failures;
+        let limit = self.limit_of(index, offset);
         let (Some(told), Some(failures), Some(limit)) = (lease.last_attempt, failures, limit)
         else {
             return Ok(());
@@ -221,8 +224,8 @@ impl Book {
     }
 
     pub(super) fn note_success(&mut self, index: usize, offset: u64) {
-        let (name, key) =
-            (self.task_of(offset).to_owned(), self.message(offset)["key"].to_string());
+        let name = self.task_of(offset).to_owned();
+        let key = self.message(offset)["key"].to_string();
         let task = self.accounts[index].tasks.row(&name);
         task.streak = 0;
         task.streaks_of_keys.remove(&key);
@@ -242,7 +245,8 @@ impl Book {
             Cost::Nothing if is_first => self.backoff_s(index, offset),
             _ => None,
         };
-        let (limit, account) = (self.limit_of(index, offset), &mut self.accounts[index]);
+        let limit = self.limit_of(index, offset);
+        let account = &mut self.accounts[index];
         account.tasks.failed.insert(offset);
         if cost != Cost::Attempt {
             account.tasks.excused.insert(offset);
@@ -263,10 +267,11 @@ impl Book {
 
     /// Notes a failure in its task's streaks, and returns its cost. No job of a sequence fails for as long as `outage_max`.
     fn cost_of_failure(&mut self, index: usize, lease: &Lease, code: u32) -> Cost {
-        let (name, key) =
-            (self.task_of(lease.offset).to_owned(), self.message(lease.offset)["key"].to_string());
+        let name = self.task_of(lease.offset).to_owned();
+        let key = self.message(lease.offset)["key"].to_string();
         let account = &mut self.accounts[index];
-        let (is_outage, has_keys) = (account.is_outage(&name, code), account.has_key_rules());
+        let is_outage = account.is_outage(&name, code);
+        let has_keys = account.has_key_rules();
         let errors = u64::from(is_outage || account.tasks.is(&name, Task::may_be_down));
         let task = account.tasks.row(&name);
         task.streak += errors;

@@ -15,7 +15,8 @@ const DEBOUNCE_MAX_S: u64 = 26;
 /// Sends a few messages with one coalesce key, one at a time.
 pub async fn send(user: &mut User) -> Result<bool> {
     let key = user.dice.pick(["plain", "quiet", "quiet", "mixed"]);
-    let (mut own, usual_key) = (None, user.dice.pick(KEYS));
+    let mut own = None;
+    let usual_key = user.dice.pick(KEYS);
     for _ in 0..user.dice.pick(1..=3) {
         user.refresh().await?;
         let ordering_key = user.dice.pick([usual_key, usual_key, KEYS[0]]);
@@ -31,7 +32,8 @@ pub async fn send(user: &mut User) -> Result<bool> {
             let times = json!({"debounce_ms": DEBOUNCE_S * 1_000, "debounce_max_ms": DEBOUNCE_MAX_S * 1_000});
             merge(&mut message, times);
         }
-        let (book, now_s) = (&user.book, user.api.now_s);
+        let book = &user.book;
+        let now_s = user.api.now_s;
         let earlier = (0..book.end()).rfind(|at| book.message(*at)["coalesce_key"] == key);
         // Within the second of a due time or a deadline, the book cannot tell which came first.
         let is_close = |at: u64| {
@@ -46,7 +48,8 @@ pub async fn send(user: &mut User) -> Result<bool> {
         let may_expire = (0..book.accounts.len()).any(|index| book.has_expiry(index));
         // An SQS queue has a max age that the book does not know.
         let may_expire = may_expire || user.plan.has(Feature::Sqs);
-        let (offset, postponed) = (book.end(), user.postponed.len());
+        let offset = book.end();
+        let postponed = user.postponed.len();
         if !user.write(Write::Batch(vec![message])).await? {
             user.postponed.truncate(postponed);
             break;
@@ -121,7 +124,8 @@ fn waits_for(book: &Book, offset: u64, message: &Value) -> bool {
 
 /// Books the due time of the debounced message at `offset`. Returns whether it has replaced `earlier`.
 async fn record_debounce(user: &mut User, earlier: Option<u64>, offset: u64) -> Result<bool> {
-    let (now_s, mut replaced) = (user.api.now_s, None);
+    let now_s = user.api.now_s;
+    let mut replaced = None;
     for account in &user.book.accounts {
         if let Some(earlier) = earlier {
             let path = format!("{}/messages/{earlier}/explain", account.path);
@@ -129,14 +133,17 @@ async fn record_debounce(user: &mut User, earlier: Option<u64>, offset: u64) -> 
             replaced = replaced.or((explanation["replaced_by"] == offset).then_some(earlier));
         }
     }
-    let (book, mut deadline_s) = (&mut user.book, now_s + DEBOUNCE_MAX_S);
+    let book = &mut user.book;
+    let mut deadline_s = now_s + DEBOUNCE_MAX_S;
     if let Some(old) = replaced {
         let sent = &mut book.messages[old as usize];
         ensure!(
             sent.due_s > now_s && !sent.is_cancelled,
             "a message is replaced although it is due or cancelled: {old}"
         );
-        (sent.is_cancelled, sent.custody, sent.due_s) = (true, Custody::Handled, now_s);
+        sent.is_cancelled = true;
+        sent.custody = Custody::Handled;
+        sent.due_s = now_s;
         let first_deadline_s = sent.message["deadline_s"].as_u64();
         deadline_s = first_deadline_s.filter(|at| *at > now_s).unwrap_or(deadline_s);
         for index in 0..book.accounts.len() {

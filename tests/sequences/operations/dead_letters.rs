@@ -49,7 +49,8 @@ pub async fn redrive(user: &mut User, target: Target) -> Result<bool> {
         request["action"] = action.into();
         jobs::run(&user.api, &user.route("/dead/jobs"), &request).await?
     };
-    let (moved, stayed) = (job.changed, job.skipped);
+    let moved = job.changed;
+    let stayed = job.skipped;
     ensure!(
         moved + stayed == meant.len() as u64,
         "a redrive passes over listed dead letters in silence: {moved} moved and {stayed} skipped of {meant:?}"
@@ -117,7 +118,8 @@ pub async fn audit_redrive(
 /// Books the arrival of the dead letters that are no longer listed, and returns their messages. The topic ended at
 /// `position` when the redrive began.
 pub async fn record_redrive(user: &mut User, target: Target, position: u64) -> Result<Vec<u64>> {
-    let (now_s, listed) = (user.api.now_s, read_dead(&user.api, &user.route("")).await?);
+    let now_s = user.api.now_s;
+    let listed = read_dead(&user.api, &user.route("")).await?;
     let mut left = Vec::from_iter(user.listing().dead.values());
     left.retain(|letter| listed.get(&letter.source_offset) != Some(letter));
     left.sort_by_key(|letter| letter.offset);

@@ -23,7 +23,8 @@ pub async fn deploy(user: &mut User) -> Result<bool> {
 async fn declare(user: &mut User, ttl: Value, max_age: Value) -> Result<bool> {
     // With a new description, the broker has never seen the declaration.
     let description = user.new_name("version");
-    let (topic, name) = (user.topic.rsplit('/').next(), &user.account().name);
+    let topic = user.topic.rsplit('/').next();
+    let name = &user.account().name;
     let body = json!({
         "topics": [{"topic": topic, "description": description, "ttl_ms": ttl}],
         "subscriptions": [{"topic": topic, "subscription": name, "description": description, "max_age_ms": max_age}],

@@ -73,7 +73,8 @@ pub async fn reschedule(user: &mut User) -> Result<bool> {
 /// Reschedules all messages by a job, checks its counts against the listing, and returns the changed ones.
 async fn postpone_all(user: &mut User, request: &Value, due_s: u64) -> Result<Vec<u64>> {
     let job = jobs::run(&user.api, &user.route("/messages/jobs"), request).await?;
-    let (before, after) = (user.listing(), read_unfinished(&user.api, &user.route(""), "").await?);
+    let before = user.listing();
+    let after = read_unfinished(&user.api, &user.route(""), "").await?;
     let has_moved = |at: &u64| after.get(at).is_none_or(|it| it.due != before.unfinished[at].due);
     let (changed, left): (Vec<u64>, Vec<u64>) = before.waiting().partition(has_moved);
     let found = (changed.len(), before.unfinished.len() - changed.len());
@@ -102,10 +103,12 @@ fn refused_as_expiring(error: &anyhow::Error) -> Option<String> {
 pub async fn run_again(user: &mut User) -> Result<bool> {
     user.read_topic().await?;
     let request = json!({"action": "run_again", "offsets": pick_offsets(user)});
-    let (now_s, end) = (user.api.now_s, user.book.end());
+    let now_s = user.api.now_s;
+    let end = user.book.end();
     let mut has_changed = false;
     for (offset, result) in edit(user, user.route("/messages/edit"), request).await? {
-        let (book, account) = (&user.book, user.account());
+        let book = &user.book;
+        let account = user.account();
         let (exits, _) = account.history_of(offset);
         let has_ended = exits.iter().any(|exit| exit.is_certain);
         let may_be_erased = account.erased.contains_key(&offset) && !has_ended;
@@ -130,7 +133,8 @@ pub async fn run_again(user: &mut User) -> Result<bool> {
 /// Cancels, postpones or releases delayed messages for all present and future subscriptions.
 pub async fn delayed(user: &mut User) -> Result<bool> {
     let listed = queries::check_delayed(user).await?;
-    let (offsets, now_s) = (pick_offsets(user), user.api.now_s);
+    let offsets = pick_offsets(user);
+    let now_s = user.api.now_s;
     let (mut request, due_s) = user.dice.pick([
         (json!({"action": "cancel"}), None),
         (json!({"action": "run_now"}), Some(now_s)),
@@ -154,7 +158,8 @@ pub async fn delayed(user: &mut User) -> Result<bool> {
         let sent = &mut book.messages[offset as usize];
         sent.due_s = due_s.unwrap_or(now_s);
         if due_s.is_none() {
-            (sent.is_cancelled, sent.custody) = (true, Custody::Handled);
+            sent.is_cancelled = true;
+            sent.custody = Custody::Handled;
         }
         for index in 0..book.accounts.len() {
             let account = &mut book.accounts[index];
@@ -193,7 +198,8 @@ async fn edit_some(user: &mut User, mut request: Value) -> Result<Vec<u64>> {
 }
 
 async fn edit_by_offset(user: &mut User, mut request: Value) -> Result<Vec<u64>> {
-    let (offsets, mut meant) = (pick_offsets(user), editable(user, &request));
+    let offsets = pick_offsets(user);
+    let mut meant = editable(user, &request);
     meant.retain(|offset| offsets.contains(offset));
     request["offsets"] = json!(offsets);
     let changed = changed(edit(user, user.route("/messages/edit"), request).await?);
@@ -217,7 +223,8 @@ fn editable(user: &User, request: &Value) -> Vec<u64> {
 
 /// Returns about half of the unfinished and the recent offsets, and one that is not published yet.
 fn pick_offsets(user: &mut User) -> Vec<u64> {
-    let (mut offsets, end) = (user.book.unfinished(), user.book.end());
+    let mut offsets = user.book.unfinished();
+    let end = user.book.end();
     offsets.extend(end.saturating_sub(10)..end);
     offsets.into_iter().filter(|_| user.dice.coin()).chain([end]).collect()
 }

@@ -46,7 +46,8 @@ pub async fn purge(user: &mut User) -> Result<bool> {
 
 /// Draws a request, and returns it with the offsets that it selects.
 fn select(user: &mut User, listed: &[Finished]) -> (Value, Vec<u64>) {
-    let (dice, mut outcomes) = (&mut user.dice, OUTCOMES);
+    let dice = &mut user.dice;
+    let mut outcomes = OUTCOMES;
     dice.shuffle(&mut outcomes);
     let outcomes = &outcomes[..dice.pick([3, 5, 6])];
     let tasks = (user.plan.has(Feature::Tasks) && dice.coin()).then(|| &TASKS[dice.pick(1..=3)..]);
@@ -69,7 +70,8 @@ fn select(user: &mut User, listed: &[Finished]) -> (Value, Vec<u64>) {
 
 /// Repeats a request up to its limit, because a busy broker may end a step early. Returns the sum of `purged`.
 async fn send_steps(user: &User, route: &str, mut request: Value) -> Result<u64> {
-    let (limit, mut purged) = (request["limit"].as_u64(), 0);
+    let limit = request["limit"].as_u64();
+    let mut purged = 0;
     loop {
         let step: Value = user.api.post(&user.route(route), &request).await?;
         purged += count(&step, "purged")?;

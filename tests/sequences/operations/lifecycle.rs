@@ -86,7 +86,8 @@ pub async fn create(user: &mut User, mut settings: Value, from: &Value) -> Resul
 /// Makes the newest subscription the main one, and gives its dead-letter topic the plan's settings.
 async fn make_main(user: &mut User) -> Result<()> {
     user.book.accounts.rotate_right(1);
-    (user.at, user.book.accounts[0].is_main) = (0, true);
+    user.at = 0;
+    user.book.accounts[0].is_main = true;
     match &user.plan.dead_letter_topic {
         none if *none == json!({}) => Ok(()),
         settings => user.api.change("PATCH", &user.dead_letter_topic(), settings).await,

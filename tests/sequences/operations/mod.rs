@@ -174,7 +174,8 @@ async fn previewed(user: &User, request: &Request, fields: &[&str]) -> Result<Va
     let preview: Value = user.api.send(&dry_run).await?.json()?;
     let response: Value = user.api.send(request).await?.json()?;
     for field in fields {
-        let (promised, told) = (&preview[field], &response[field]);
+        let promised = &preview[field];
+        let told = &response[field];
         ensure!(
             promised == told && !told.is_null(),
             "the preview and the response differ in `{field}`: {promised} and {told}"
@@ -192,7 +193,8 @@ fn check_report(
     effect: &Effect,
     doubt: usize,
 ) -> Result<()> {
-    let (lost, died) = (effect.lost.len(), effect.died.len());
+    let lost = effect.lost.len();
+    let died = effect.died.len();
     let told_lost = count(told, field)? as usize;
     let told_dead = told["dead_lettered"].as_u64().unwrap_or(0) as usize;
     // An estimate may take one kind of loss for the other, but must not promise fewer.

@@ -127,7 +127,8 @@ fn pick_for_tasks(user: &mut User) -> Option<Command> {
 pub async fn restart(user: &mut User, stop: Stop) -> Result<()> {
     user.refresh().await?;
     let before = Vec::from_iter(user.book.accounts.iter().map(|it| it.listing.clone()));
-    let (end, has_push) = (user.book.end(), push::is_in_flight(user));
+    let end = user.book.end();
+    let has_push = push::is_in_flight(user);
     user.api.restart(stop, None).await?;
     audit_restart(user).await?;
     for (before, account) in before.iter().zip(&user.book.accounts).skip(has_push.into()) {

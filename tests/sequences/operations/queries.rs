@@ -36,7 +36,8 @@ pub async fn check(user: &mut User) -> Result<bool> {
 
 async fn check_find(user: &mut User) -> Result<bool> {
     let key = user.dice.pick(KEYS);
-    let (mut found, mut from) = (Vec::new(), Some(String::new()));
+    let mut found = Vec::new();
+    let mut from = Some(String::new());
     while let Some(cursor) = from {
         let path = format!("/v1/messages?topic={}&key={key}{cursor}", user.topic_name);
         let page: Page = user.api.get(&path).await?;
@@ -85,7 +86,8 @@ fn possible_states(account: &Account, offset: u64) -> &'static [&'static str] {
 /// Checks the topic's delayed messages, and returns them.
 pub async fn check_delayed(user: &mut User) -> Result<Vec<u64>> {
     let topic = user.read_topic().await?;
-    let (mut listed, mut next) = (Vec::new(), Some(0));
+    let mut listed = Vec::new();
+    let mut next = Some(0);
     // A busy broker may end a page early.
     while let Some(from) = next {
         let path = format!("{}/delayed?from={from}", user.topic);
@@ -99,7 +101,8 @@ pub async fn check_delayed(user: &mut User) -> Result<Vec<u64>> {
         topic["delayed"] == listed.len(),
         "the topic counts other delayed messages than it lists: {listed:?}, but {topic}"
     );
-    let (book, unfinished) = (&user.book, user.book.unfinished());
+    let book = &user.book;
+    let unfinished = user.book.unfinished();
     for (offset, sent) in (0..).zip(&book.messages).skip(book.first as usize) {
         let is_awaited = unfinished.contains(&offset) || sent.custody == Custody::Unhandled;
         let is_delayed = sent.due_s > user.api.now_s && is_awaited;

@@ -67,7 +67,8 @@ async fn move_to(user: &mut User, kind: Move) -> Result<bool> {
 
 /// Returns a target for a seek, or the start of a subscription.
 pub fn pick_position(user: &mut User) -> Value {
-    let (first, end) = (user.book.first, user.book.end());
+    let first = user.book.first;
+    let end = user.book.end();
     let offset = user.dice.pick(first.max(end.saturating_sub(12))..=end);
     user.dice.pick([
         json!("earliest"),
@@ -113,7 +114,8 @@ pub fn record_seek(user: &mut User, to: &Value) -> Result<()> {
 pub async fn purge(user: &mut User) -> Result<bool> {
     // SQS allows one purge a minute, by the real clock.
     if let Some(queue) = user.queue.as_mut().filter(|it| !it.was_purged && user.dice.coin()) {
-        (queue.was_purged, user.at) = (true, 0);
+        queue.was_purged = true;
+        user.at = 0;
         let request = json!({"QueueUrl": queue.url()});
         user.api.sqs("PurgeQueue", &request).await?.expect_success()?;
         record_seek(user, &json!("latest"))?;

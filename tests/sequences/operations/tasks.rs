@@ -110,7 +110,8 @@ pub async fn take_others(user: &mut User) -> Result<bool> {
     }
     let mut except = TASKS;
     user.dice.shuffle(&mut except);
-    let (excepted, count) = (user.dice.pick(1..=2), user.dice.pick([1, 4]));
+    let excepted = user.dice.pick(1..=2);
+    let count = user.dice.pick([1, 4]);
     let leases = worker::take(user, count, &except[..excepted]).await?;
     let has_taken = !leases.is_empty();
     user.ack(leases).await.map(|()| has_taken)

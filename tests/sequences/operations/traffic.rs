@@ -56,7 +56,8 @@ pub fn new_batch(user: &mut User) -> Vec<Value> {
 
 /// Takes a few messages and settles them. A paused subscription must deliver none, and is then resumed.
 pub async fn work(user: &mut User) -> Result<bool> {
-    let (count, mut choose) = (user.dice.pick([1, 3, 4, 6]), new_handler(user));
+    let count = user.dice.pick([1, 3, 4, 6]);
+    let mut choose = new_handler(user);
     if user.is_pushed() {
         return Ok(!push::round(user, count, &mut choose).await?.is_empty());
     }

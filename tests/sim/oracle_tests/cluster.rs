@@ -37,7 +37,8 @@ fn a_second_holder_breaks_c3_unless_the_leader_epoch_has_ended() {
 #[test]
 fn a_member_that_lacks_an_acknowledged_message_breaks_i1() {
     let member_with = |messages: &[u64]| {
-        let (member, topics) = (2, seen(messages));
+        let member = 2;
+        let topics = seen(messages);
         violated_after(|events| {
             events.insert(events.len() - 1, Event::MemberRead { member, topics })
         })

@@ -6,7 +6,8 @@ use crate::oracle::Invariant::{I15, I16};
 
 /// Returns the arrival of an edit of the first message, and the response that it has changed.
 fn edit(id: u64, sub: Option<SubNo>, how: EditKind) -> [Vec<Event>; 2] {
-    let (offsets, changed) = (vec![0], vec![0]);
+    let offsets = vec![0];
+    let changed = vec![0];
     let edit = Edit { topic: 0, sub, how, offsets };
     [vec![Event::EditTaken { id, edit }], vec![Event::Edited { id, changed }]]
 }

@@ -245,7 +245,8 @@ fn a_pause_that_a_restart_forgets_breaks_i1() {
             events.splice(stop..stop, more.iter().cloned());
         })
     };
-    let (pause, resume) = (Event::Paused { sub: 0 }, Event::Resuming { sub: 0 });
+    let pause = Event::Paused { sub: 0 };
+    let resume = Event::Resuming { sub: 0 };
     let forgotten = before_the_stop(std::slice::from_ref(&pause));
     assert_eq!(forgotten, [Invariant::I1; 2]);
     assert_eq!(before_the_stop(&[pause, resume]), []);
@@ -399,7 +400,9 @@ fn stream(offsets: &[u64]) -> History {
         Event::Active { sub: 0, session: 5, from: 0 },
     ];
     events.extend(offsets.iter().map(|at| delivered(at + 1, 0, 1, SECOND)));
-    let (id, sub, next) = (1, 0, 2);
+    let id = 1;
+    let sub = 0;
+    let next = 2;
     events.push(Event::CommitTaken { id, sub, next });
     events.push(Event::Committed { id, refused: false });
     let mut history = valid_history();
@@ -623,10 +626,12 @@ fn a_full_topic_may_evict_messages_only_as_its_policy_allows() {
             violated_by(&history)
         })
     };
-    let (mut expired, mut dropped) = (valid_history(), valid_history());
+    let mut expired = valid_history();
+    let mut dropped = valid_history();
     end(&mut expired.events).subs[0].letters[0].reason = DeadReason::Expired;
     end(&mut dropped.events).subs[0].letters.clear();
-    let (i4, i6) = (vec![Invariant::I4], vec![Invariant::I6]);
+    let i4 = vec![Invariant::I4];
+    let i6 = vec![Invariant::I6];
     assert_eq!(broken(expired), [i6.clone(), vec![], i6.clone()]);
     assert_eq!(broken(dropped), [i6.clone(), i6, vec![]]);
     assert_eq!(broken(stream(&[0, 2])), [i4, vec![], vec![]]);
@@ -669,8 +674,8 @@ fn a_floor_that_moves_back_without_a_seek_breaks_i7() {
 
 #[test]
 fn a_floor_seen_during_a_seek_may_move_back_if_a_crash_interrupts_the_seek() {
-    let (seek, floor) =
-        (Event::Admin(Admin::Seek { sub: 0 }), |floor| Event::Floor { sub: 0, floor });
+    let seek = Event::Admin(Admin::Seek { sub: 0 });
+    let floor = |floor| Event::Floor { sub: 0, floor };
     let around_the_stop = |before: &[Event]| {
         violated_after(|events| {
             let at = position(events, |event| *event == Event::Stopped);

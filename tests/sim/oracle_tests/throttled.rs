@@ -31,7 +31,8 @@ fn leased(offset: u64) -> Tally {
 #[test]
 fn a_restart_grants_no_new_burst() {
     let third_at = |at| {
-        let (burst, third) = ([1, 2].map(|n| delivered(n, 1, 1, 0)), delivered(3, 1, 1, at));
+        let burst = [1, 2].map(|n| delivered(n, 1, 1, 0));
+        let third = delivered(3, 1, 1, at);
         violated(&[&burst[..], &[started(&[]), closed(at), third]].concat())
     };
     assert_eq!(third_at(SECOND), []);

@@ -13,7 +13,8 @@ fn take(is_visibility: bool, number: u32, attempt: u32, at: u64) -> Vec<Event> {
 
 /// Settles the first take at half of its lease. Without `refused`, no response follows.
 fn receipt(how: ReceiptUse, refused: Option<&[usize]>) -> Vec<Event> {
-    let (id, at) = (9, SECOND / 2);
+    let id = 9;
+    let at = SECOND / 2;
     let items = vec![Receipt { offset: 0, delivery: 1, how }];
     let sent = Event::ReceiptsSent { id, sub: 0, items, at };
     let response =
@@ -60,7 +61,8 @@ fn refusing_a_receipt_before_its_deadline_breaks_i12() {
 #[test]
 fn an_ack_may_be_refused_if_a_later_request_has_ended_its_lease() {
     let after = |how| {
-        let (mut ack, mut later) = (receipt(ReceiptUse::Ack, Some(&[0])), receipt(how, Some(&[])));
+        let mut ack = receipt(ReceiptUse::Ack, Some(&[0]));
+        let mut later = receipt(how, Some(&[]));
         for event in &mut later {
             if let Event::ReceiptsSent { id, .. } | Event::ReceiptsSettled { id, .. } = event {
                 *id += 1;

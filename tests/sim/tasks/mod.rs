@@ -157,7 +157,8 @@ impl Tasks {
             }
             self.checker.check(stored.stamp, events)?;
         }
-        let (at, is_sorted) = (self.witness.queue.last_timestamp().0, self.witness.is_sorted());
+        let at = self.witness.queue.last_timestamp().0;
+        let is_sorted = self.witness.is_sorted();
         let event = Event::Committed { is_sorted };
         trace(at, &event);
         self.checker.check(at, vec![event])?;
@@ -190,8 +191,8 @@ impl TaskCall {
                 ack_with_groups(shard, stream, (target(), id, lease), *outputs, out);
             }
             Self::AckWithResult(id, lease, result) => {
-                let (ack, report) =
-                    ((id, lease, Settlement::Ack), Report::Result(result.to_string()));
+                let ack = (id, lease, Settlement::Ack);
+                let report = Report::Result(result.to_string());
                 settle_with_report(shard, stream, target(), ack, report, out);
             }
             Self::Save(id, lease, lease_ms, value) => {

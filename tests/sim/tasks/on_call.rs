@@ -108,7 +108,8 @@ impl OnCall {
 }
 
 fn command_for_groups(tasks: &Tasks, rng: &mut Rng) -> Option<Box<Request>> {
-    let (witness, groups) = (&tasks.witness, &tasks.checker.groups);
+    let witness = &tasks.witness;
+    let groups = &tasks.checker.groups;
     if witness.idle_ids().is_none() && rng.percent(30) {
         return Some(create(tasks, idle_target(), rng));
     }
@@ -187,7 +188,8 @@ fn delete_idle_topic() -> Box<Request> {
 fn create(tasks: &Tasks, at: Target, rng: &mut Rng) -> Box<Request> {
     let plan = &tasks.plan;
     if tasks.witness.queue.topic_id(&at.topic).is_some() {
-        let (mut config, mut rules) = (plan.config.clone(), plan.rules.clone());
+        let mut config = plan.config.clone();
+        let mut rules = plan.rules.clone();
         if at != target() {
             rules = SubscriptionRules::new().drop_expired(rng.percent(50));
             config.max_age_ms = rng.percent(50).then_some(IDLE_MAX_AGE_MS);
@@ -233,16 +235,19 @@ fn edit_in(at: Target, edit: impl Into<Edit>, offset: Offset) -> Box<Request> {
 }
 
 fn redrive(to: RedriveTarget) -> Box<Request> {
-    let (at, action) = (target(), EditAction::redrive_to(to));
+    let at = target();
+    let action = EditAction::redrive_to(to);
     let job = BulkEdit::new(&at.topic, Some(&at.subscription), action, Selection::all());
     Request::new(Redrive { bulk_action: job })
 }
 
 /// Builds the copy of a dead letter, as the service layer does.
 fn resend(tasks: &Tasks, job: JobNo, rng: &mut Rng) -> Option<Box<Request>> {
-    let (witness, at) = (&tasks.witness, target());
+    let witness = &tasks.witness;
+    let at = target();
     let send = witness.jobs[job].send;
-    let (mut copy, mut bytes) = (sender::message(send, witness.sends[send]), BytesMut::new());
+    let mut copy = sender::message(send, witness.sends[send]);
+    let mut bytes = BytesMut::new();
     copy.delay_ms = 0;
     copy.encode(Sequence(1), &mut bytes);
     Some(Request::new(StoreCopy {

@@ -85,7 +85,8 @@ impl TasksPlan {
         faults.disk_error_every_us = faults.crash_every_us * *rng.pick(&[4, 1_000, 1_000]);
         // A jump ends most waits at once, so most of these worlds have none.
         if rng.percent(70) {
-            (faults.clock_jump_every_us, faults.wall_jump_percent) = (10 * plan.chaos_us, 0);
+            faults.clock_jump_every_us = 10 * plan.chaos_us;
+            faults.wall_jump_percent = 0;
         }
         let mut tasks = Self::draw(rng, plan.chaos_us);
         if rng.percent(LASTING_PERCENT) {
@@ -109,7 +110,8 @@ impl TasksPlan {
             Vec::from_iter(periods.map(|(task, during_us)| Outage { task, during_us, one_in }));
         if rng.percent(40) {
             // The checkers of groups and of coalescing know only the newest rules.
-            (self.has_groups, self.coalesce_percent) = (false, 0);
+            self.has_groups = false;
+            self.coalesce_percent = 0;
             self.first_level = Level::Outages;
             self.upgrade_at_us = rng.between(dusk_us, self.night_us.end);
         }

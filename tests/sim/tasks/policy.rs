@@ -39,15 +39,17 @@ pub enum Control {
 
 impl Control {
     pub fn call(self, task: TaskNo) -> ControlTask {
-        let (mut call, at) = (ControlTask::default(), target());
-        (call.topic, call.subscription, call.task) =
-            (at.topic, at.subscription, TASKS[task].to_owned());
+        let mut call = ControlTask::default();
+        let at = target();
+        call.topic = at.topic;
+        call.subscription = at.subscription;
+        call.task = TASKS[task].to_owned();
         match self {
             Self::Pause => call.paused = Some(true),
             Self::Resume => call.paused = Some(false),
             Self::Rate(rate) => {
-                (call.rate_per_day, call.burst) =
-                    (Some(rate.per_second * SECONDS_PER_DAY), Some(rate.burst));
+                call.rate_per_day = Some(rate.per_second * SECONDS_PER_DAY);
+                call.burst = Some(rate.burst);
             }
             Self::MaxInFlight(max) => call.max_in_flight = Some(max),
             Self::Reset => call.reset = true,
@@ -106,7 +108,8 @@ impl Policy {
             .breaker_codes(vec![OUTAGE_CODE]);
         rules.rate_per_day = self.rate.map(|rate| rate.per_second * SECONDS_PER_DAY);
         rules.burst = self.rate.map(|rate| rate.burst);
-        (rules.max_in_flight, rules.outage_max_ms) = (self.max_in_flight, self.outage_max_ms);
+        rules.max_in_flight = self.max_in_flight;
+        rules.outage_max_ms = self.outage_max_ms;
         rules
     }
 }

@@ -40,7 +40,8 @@ impl TaskClient for Sender {
         if is_open && tasks.plan.has_groups && self.start_groups(tasks, cx) {
             count = 3;
         } else if is_open {
-            let (first, mut messages) = (tasks.witness.sends.len(), BytesMut::new());
+            let first = tasks.witness.sends.len();
+            let mut messages = BytesMut::new();
             for nth in 0..count {
                 let options = draw_options(&tasks.plan, cx.rng);
                 message(first + nth, options).encode(Sequence(nth as u64 + 1), &mut messages);
@@ -113,9 +114,11 @@ impl Tasks {
 }
 
 pub fn draw_options(plan: &TasksPlan, rng: &mut Rng) -> SendOptions {
-    let (task, key) = (rng.below(TASKS.len() as u64) as usize, rng.below(3) as u8);
+    let task = rng.below(TASKS.len() as u64) as usize;
+    let key = rng.below(3) as u8;
     let is_coalesced = task != PLAIN_TASK && rng.percent(plan.coalesce_percent);
-    let (wait, wait_ms) = (rng.below(10), rng.between(1, 500));
+    let wait = rng.below(10);
+    let wait_ms = rng.between(1, 500);
     SendOptions {
         task,
         key: Some(key),

@@ -66,7 +66,8 @@ impl Trees {
 impl Builder<'_> {
     /// Draws a message below `depth` follow-ups, and then its parts.
     fn tree(&mut self, mut role: Role, depth: u32) -> GroupMessage {
-        let (rng, witness) = (&mut *self.rng, &mut self.tasks.witness);
+        let rng = &mut *self.rng;
+        let witness = &mut self.tasks.witness;
         let mut options = SendOptions {
             coalesce_key: None,
             debounce_ms: None,
@@ -86,14 +87,16 @@ impl Builder<'_> {
 
         let at = if role.is_idle { idle_target() } else { target() };
         let mut tree = GroupMessage::new(at.topic, sender::message(witness.sends.len(), options));
-        (tree.join, tree.part_key) = (role.joins, role.part_key.map(|key| vec![key].into()));
+        tree.join = role.joins;
+        tree.part_key = role.part_key.map(|key| vec![key].into());
         let part = Role { part_of: Some(self.roles.len()), ..Role::default() };
         witness.sends.push(options);
         self.roles.push(role);
         if let Some(wait) = role.wait {
             let count = *rng.pick(&[0, 1, 2, 3, 3, 6]);
             let mut after = After::new((0..count).map(|_| self.tree(part, depth + 1)).collect());
-            (after.timeout_ms, after.partial) = (wait.timeout_ms, wait.partial);
+            after.timeout_ms = wait.timeout_ms;
+            after.partial = wait.partial;
             tree.after = Some(after);
         }
         tree

@@ -21,7 +21,8 @@ impl Trial {
 
     /// Applies what the queue proposes until it rests, and returns the number of jobs that were taken.
     pub fn dispatch(&mut self) -> u64 {
-        let (mut taken, mut proposals) = (0, Vec::new());
+        let mut taken = 0;
+        let mut proposals = Vec::new();
         while self.queue.dispatch(self.now, 1_000, &mut proposals) || !proposals.is_empty() {
             for proposal in proposals.drain(..) {
                 if let Proposal::Take { record, .. } | Proposal::Log(record) = proposal
@@ -35,7 +36,8 @@ impl Trial {
     }
 
     fn apply(&mut self, record: &Record<'_>) -> Outcome {
-        (self.now, self.entries) = (self.now.next(), self.entries + 1);
+        self.now = self.now.next();
+        self.entries = self.entries + 1;
         let place = RecordId { index: LogIndex(self.entries), record: 0 };
         self.queue.apply(place, self.now, record, &mut Vec::new())
     }

@@ -245,7 +245,8 @@ impl Worker {
         is_night: bool,
         cx: &mut ClientContext<'_>,
     ) {
-        let (mut settlements, mut running) = (Vec::new(), 0);
+        let mut settlements = Vec::new();
+        let mut running = 0;
         for (lease, run) in self.runs.iter_mut().filter(|(_, run)| run.sent_on.is_none()) {
             running += u32::from(run.ends_at > cx.now);
             if run.ends_at <= cx.now {

@@ -125,7 +125,8 @@ impl World {
 
     /// Sets the shard's low-disk flags at random.
     pub(super) fn change_admission_flags(&mut self) {
-        let (disk_low, no_leases) = (self.rng.percent(50), self.rng.percent(50));
+        let disk_low = self.rng.percent(50);
+        let no_leases = self.rng.percent(50);
         if let Some(shard) = &mut self.machine.shard {
             shard.set_admission(disk_low, no_leases);
             self.trace_line(|| format!("the disk is low: {disk_low}, no leases: {no_leases}"));

@@ -71,7 +71,8 @@ impl<S: Storage> Log<S> {
         if group.is_empty() {
             return Err(LogError::EmptyGroup);
         }
-        let (bytes, max) = (group.bytes(), self.options.entry_bytes_max);
+        let bytes = group.bytes();
+        let max = self.options.entry_bytes_max;
         if bytes > max {
             return Err(LogError::GroupTooLarge { bytes, max });
         }
@@ -97,7 +98,8 @@ impl<S: Storage> Log<S> {
         if let Some(replica) = self.replica().filter(|_| self.needs_commit_marker()) {
             // A replica must not add an entry of its own. It writes a manifest record instead,
             // which also confirms the durable entries but uses no log index.
-            let (purged, data) = (replica.purged, replica.data.clone());
+            let purged = replica.purged;
+            let data = replica.data.clone();
             return self.save_marker(purged, data);
         }
         if self.needs_commit_marker() {
@@ -114,7 +116,8 @@ impl<S: Storage> Log<S> {
 
     fn append(&mut self, kind: EntryKind, group: Group) -> Result<Appended, LogError> {
         assert!(self.replica().is_none(), "a replica writes no entry of its own");
-        let (bytes, records) = (group.bytes(), group.records());
+        let bytes = group.bytes();
+        let records = group.records();
         self.append_with(bytes, records, 0, |placement| {
             group.finish(EntryHeader { kind, ..placement })
         })
@@ -229,7 +232,8 @@ impl<S: Storage> Log<S> {
 
     fn begin_segment(&mut self, bytes: u64) -> Result<(), LogError> {
         let state = self.manifest.state();
-        let (id, epoch) = (SegmentId(state.next_segment), state.epoch);
+        let id = SegmentId(state.next_segment);
+        let epoch = state.epoch;
         let first = self.durable.next();
         let header = SegmentHeader {
             store: state.store,
@@ -346,7 +350,8 @@ impl<F> Active<F> {
             return 0;
         };
         let open_index = open_index.read();
-        let (topics, rows) = (open_index.topics.len() as u64, open_index.rows as u64);
+        let topics = open_index.topics.len() as u64;
+        let rows = open_index.rows as u64;
         seal_bytes_max(topics + records, self.entries + 1, rows + records)
     }
 }

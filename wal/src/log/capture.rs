@@ -139,7 +139,8 @@ impl<S: Storage> Log<S> {
 impl<S: Storage> CaptureJob<S> {
     /// Reads the files' headers and lists the parts, starting with those that the log is likely to delete first.
     pub fn run(self) -> io::Result<Capture<S>> {
-        let (mut parts, mut sources) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut sources = Vec::new();
         let mut add = |file: &str, key, range, source| {
             let file = file.to_owned();
             parts.push(CapturedPart { file, key, range });
@@ -148,7 +149,8 @@ impl<S: Storage> CaptureJob<S> {
         if let Some(snapshot) = &self.snapshot {
             for (name, file) in self.snapshot_files {
                 let file = snapshot.capture_file(&name, file)?;
-                let (key, bytes) = (file.key, file.bytes);
+                let key = file.key;
+                let bytes = file.bytes;
                 add(&name, key, 0..bytes, Arc::new(Source::Snapshot(file)));
             }
         }
@@ -297,7 +299,8 @@ impl<S: Storage> LogFiles<S> {
                     && check_payload(&header, entry).is_ok()
             });
             if !is_valid {
-                let (first, last) = (location.index, location.index);
+                let first = location.index;
+                let last = location.index;
                 corrupt.push(IndexRange { first, last });
             }
         }
@@ -382,7 +385,8 @@ fn locations_in<F: StorageFile>(
         location.map_err(|error| segment.unreadable(error))
     };
     // Search for the first one, because a segment may have tens of thousands of entries.
-    let (mut low, mut high) = (0, sealed.footer.entries);
+    let mut low = 0;
+    let mut high = sealed.footer.entries;
     while low < high {
         let middle = low.midpoint(high);
         match nth(middle)?.position() < range.start {

@@ -107,7 +107,8 @@ impl<S: Storage> Log<S> {
         state.replica =
             Some(ReplicaState { committed: state.durable, purged: state.durable, data });
         let kept = file_names(&state);
-        let (pool, bytes_max) = (self.pool.clone(), self.options.manifest_bytes);
+        let pool = self.pool.clone();
+        let bytes_max = self.options.manifest_bytes;
         Manifest::write_base(staging.clone(), pool, bytes_max, state, 0)?;
         staging.commit()?;
         // Unlink the old files at once. Paced deletion would shorten them while a reader may still have one mapped.
@@ -156,7 +157,8 @@ impl<S: Storage> Import<S> {
     /// that is stored twice. The sender can still use such a segment and may never rewrite it, so
     /// refusing it would make every later copy fail too.
     pub fn verify(&self) -> Result<crate::VerifyReport, OpenError> {
-        let (staging, state) = (self.staging.clone(), self.state.clone());
+        let staging = self.staging.clone();
+        let state = self.state.clone();
         Manifest::write_base(staging, BufferPool::new(0), 0, state, 0)
             .map_err(|error| io_error("write", crate::manifest::NAME, error))?;
         let mut report = crate::verify(&self.staging)?;

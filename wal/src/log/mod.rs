@@ -143,7 +143,8 @@ impl<S: Storage> Log<S> {
             return Err(LogError::Outdated(segment.id));
         }
         let file_bytes = segment.sealed().map_or(0, |sealed| sealed.footer.file_bytes());
-        let (id, last) = (segment.id, segment.last());
+        let id = segment.id;
+        let last = segment.last();
         self.change(Change::Sealed { id, last, file_bytes })?;
         let segment = self.retirement.track(segment);
         self.catalog.write().put(segment);

@@ -62,7 +62,8 @@ impl<S: Storage> Log<S> {
             predecessor_crc: sealed.footer.last_crc,
         };
         let rows_before = sealed.footer.rows;
-        let (storage, pool) = (self.storage.clone(), self.pool.clone());
+        let storage = self.storage.clone();
+        let pool = self.pool.clone();
         Ok(CompactJob(Method::Sparse(SparseJob {
             storage,
             pool,

@@ -45,7 +45,8 @@ impl<S: Storage> Log<S> {
     /// Appends one entry and returns its index once it is durable. After `DiskFull` nothing was written.
     pub fn append_payload(&mut self, term: u64, payload: &Payload) -> Result<LogIndex, LogError> {
         self.check_writable()?;
-        let (bytes, max) = (payload.bytes().len(), self.options.entry_bytes_max);
+        let bytes = payload.bytes().len();
+        let max = self.options.entry_bytes_max;
         if bytes > max {
             return Err(LogError::GroupTooLarge { bytes, max });
         }

@@ -61,7 +61,8 @@ impl<S: Storage> Log<S> {
             .map(|state| Base { state, files: self.older_snapshot.as_ref() });
         let number = self.next_snapshot;
         self.next_snapshot += 1;
-        let (storage, pool) = (self.storage.clone(), self.pool.clone());
+        let storage = self.storage.clone();
+        let pool = self.pool.clone();
         let store = self.store_id();
         Ok(SnapshotJob::new(storage, pool, store, base, (number, index), dirty, removed))
     }

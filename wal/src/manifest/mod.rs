@@ -135,7 +135,8 @@ impl<S: Storage> Manifest<S> {
 
     /// Rewrites the state into a new file. If the disk is full, the old file stays in use and grows past its limit.
     fn renew(&mut self) -> Result<(), ManifestError> {
-        let (storage, pool) = (self.storage.clone(), self.pool.clone());
+        let storage = self.storage.clone();
+        let pool = self.pool.clone();
         let state = self.state.clone();
         match Self::write_base(storage, pool, self.bytes_max, state, self.sequence) {
             Ok(new) => *self = new,
@@ -227,7 +228,8 @@ fn parse(bytes: &[u8]) -> Result<ParsedManifest, OpenError> {
         parsed.state.apply(&record.change, record.durable);
         parsed.sequence = record.sequence;
         parsed.crc = record.crc;
-        let (from, end) = (parsed.end + record.used_bytes, parsed.end + record.bytes);
+        let from = parsed.end + record.used_bytes;
+        let end = parsed.end + record.bytes;
         let padding = bytes.get(from as usize..end as usize).unwrap_or_default();
         parsed.dirty_padding = parsed.dirty_padding.or(nonzero(padding, from));
         parsed.end = end;

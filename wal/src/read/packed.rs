@@ -70,13 +70,15 @@ impl<F: StorageFile> Segment<F> {
         bytes: usize,
         pool: &BufferPool,
     ) -> Result<LogIndex, ReadError> {
-        let (index, record) = (after.next(), 0);
+        let index = after.next();
+        let record = 0;
         let first = self.record_from(RecordId { index, record })?;
         let Some((packed, (first, _))) = self.packed().zip(first) else {
             return Ok(self.last());
         };
         let mut segment_index = packed.segment_index();
-        let (mut read, mut reached) = (0, index);
+        let mut read = 0;
+        let mut reached = index;
         for nth in first..packed.footer.records {
             let location = segment_index.nth_record(nth);
             let location = location.map_err(|error| self.unreadable(error))?;
@@ -84,7 +86,8 @@ impl<F: StorageFile> Segment<F> {
                 return Ok(reached);
             }
             self.read_packed(location, usize::MAX, pool)?;
-            (read, reached) = (read + location.bytes(), location.id.index);
+            read = read + location.bytes();
+            reached = location.id.index;
         }
         Ok(self.last())
     }

@@ -62,7 +62,8 @@ impl ReadAhead {
         if chunk.visits == VISITS_MIN || (chunk.visits > 0 && chunk.last_page == page) {
             return None;
         }
-        (chunk.visits, chunk.last_page) = (chunk.visits + 1, page);
+        chunk.visits = chunk.visits + 1;
+        chunk.last_page = page;
         match chunk.visits {
             VISITS_MIN => chunks.request(nth..nth + CHUNKS_MAX, now),
             _ => None,
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn a_dense_reader_stays_a_chunk_ahead_and_requests_each_chunk_once() {
-        let (readahead, now) = (ReadAhead::default(), Instant::now());
+        let readahead = ReadAhead::default();
+        let now = Instant::now();
         let pages = || (0..768).step_by(20);
         let expected = [(0, 2), (2, 3), (3, 4)];
         assert_eq!(requests(&readahead, pages(), now), expected);
@@ -203,7 +205,8 @@ mod tests {
 
     #[test]
     fn sparse_reads_and_rereads_of_one_page_request_nothing() {
-        let (readahead, now) = (ReadAhead::default(), Instant::now());
+        let readahead = ReadAhead::default();
+        let now = Instant::now();
         assert_eq!(requests(&readahead, (0..10_000).step_by(50), now), []);
         assert_eq!(requests(&readahead, [7; 100], now), []);
     }

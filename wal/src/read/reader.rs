@@ -151,7 +151,8 @@ impl<S: Storage> LogReader<S> {
             && let Some(first) = segment.bytes_around(first)
             && let Some(last) = segment.bytes_around(last)
         {
-            let (from, to) = (first.start as usize, last.end as usize);
+            let from = first.start as usize;
+            let to = last.end as usize;
             map.will_need(from..to.min(from.saturating_add(bytes)));
         }
     }
@@ -236,7 +237,8 @@ impl<S: Storage> LogReader<S> {
         if segment.packed().is_some() {
             return segment.check_packed(after, bytes, &self.pool).map(Some);
         }
-        let (mut entry, mut read) = (Vec::new(), 0);
+        let mut entry = Vec::new();
+        let mut read = 0;
         for index in (after.next().max(segment.first).0..=segment.last().0).map(LogIndex) {
             // A compacted segment lacks some entries.
             if let Some(location) = segment.location(index)? {
@@ -386,7 +388,8 @@ impl<R: Fn(usize, &mut [u8]) -> Result<(), ReadError>> EntryAt<R> {
     /// Finds a record by its number, and returns its header and offset. The number is normally also its slot in the
     /// table, so that slot is tried first. In a compacted entry it may be earlier, and a binary search follows.
     pub fn seek(&self, number: u32) -> Result<(RecordHead, usize), Miss> {
-        let (mut from, mut to) = (0, self.header.records);
+        let mut from = 0;
+        let mut to = self.header.records;
         let mut nth = number.min(to.saturating_sub(1));
         while from < to {
             let (head, at) = self.nth(nth)?;

@@ -198,7 +198,8 @@ mod tests {
     fn the_last_pin_frees() {
         let retirement = Retirement::new();
         let shared = retirement.track(7);
-        let (first, second) = (shared.pin().expect("in use"), shared.pin().expect("in use"));
+        let first = shared.pin().expect("in use");
+        let second = shared.pin().expect("in use");
         shared.retire();
         drop(shared);
         drop(second);
@@ -213,7 +214,8 @@ mod tests {
     fn nothing_leaks_after_the_owner_is_dropped() {
         let retirement = Retirement::new();
         let alive = std::sync::Arc::new(());
-        let (early, late) = (retirement.track(alive.clone()), retirement.track(alive.clone()));
+        let early = retirement.track(alive.clone());
+        let late = retirement.track(alive.clone());
         let pin = late.pin();
         early.retire();
         late.retire();
@@ -225,7 +227,8 @@ mod tests {
     #[test]
     fn into_inner_needs_the_last_handle() {
         let retirement = Retirement::new();
-        let (shared, other) = (retirement.track(7), retirement.track(8));
+        let shared = retirement.track(7);
+        let other = retirement.track(8);
         shared.retire();
         other.retire();
         drop(shared);

@@ -49,7 +49,8 @@ impl Kept {
         let runs = runs[runs.partition_point(|run| run.end <= row.base)..].iter();
         let runs = runs.take_while(move |run| run.start < row.end());
         runs.map(move |run| {
-            let (base, end) = (run.start.max(row.base), run.end.min(row.end()));
+            let base = run.start.max(row.base);
+            let end = run.end.min(row.end());
             Row {
                 base,
                 count: (end - base) as u32,
@@ -162,7 +163,8 @@ impl<S: Storage> PackJob<S> {
         }
         // 2. Copy and verify them.
         let file = files::create(&self.storage, &self.header)?;
-        let (mut buf, mut written) = (Vec::new(), ENTRIES_START);
+        let mut buf = Vec::new();
+        let mut written = ENTRIES_START;
         for (nth, old) in &plan.copies {
             let crc = match self.copy(&sources[*nth], old, plan.rows_of(old.id), &mut buf) {
                 Ok(crc) => crc,
@@ -262,7 +264,9 @@ impl Plan {
         kept: &Kept,
         rows_max: Option<u64>,
     ) -> Result<Plan, PackOutcome> {
-        let (mut index, mut live, mut by_place) = (OpenIndex::default(), Vec::new(), Vec::new());
+        let mut index = OpenIndex::default();
+        let mut live = Vec::new();
+        let mut by_place = Vec::new();
         for (nth, source) in sources.iter().enumerate() {
             let corrupt = |range| PackOutcome::Corrupt(source.id, range);
             let range = source.range();
@@ -288,7 +292,8 @@ impl Plan {
         let of_rows =
             of_rows.filter_map(|row| live.binary_search_by_key(&row.place, |(_, at)| at.id).ok());
         let mut positions = vec![None; live.len()];
-        let (mut copies, mut end) = (Vec::with_capacity(live.len()), ENTRIES_START);
+        let mut copies = Vec::with_capacity(live.len());
+        let mut end = ENTRIES_START;
         for nth in of_rows.chain(0..live.len()) {
             if positions[nth].is_none() {
                 positions[nth] = Some(end);
@@ -309,7 +314,8 @@ impl Plan {
     }
 
     fn file_bytes(&self) -> u64 {
-        let (topics, records) = (self.index.topics.len(), self.copies.len());
+        let topics = self.index.topics.len();
+        let records = self.copies.len();
         let blocks = packed_index_blocks(topics as u64, self.index.rows as u64, records as u64);
         sealed_bytes(self.records_end, u32::try_from(blocks).unwrap_or(u32::MAX))
     }

@@ -386,7 +386,8 @@ pub(super) fn read_footer<F: StorageFile>(
     // A truncated file may still have a footer.
     let len = file.len()?.next_multiple_of(BLOCK_BYTES as u64);
     let mut at = file_bytes.min(len);
-    let (mut failed, mut unreadable) = (None, 0);
+    let mut failed = None;
+    let mut unreadable = 0;
     while at > BLOCK_BYTES as u64 {
         at -= BLOCK_BYTES as u64;
         match read_exact_at(file, at, &mut block) {

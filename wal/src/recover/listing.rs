@@ -157,7 +157,8 @@ fn are_sources_intact<S: Storage>(
 
 fn last_footer<S: Storage>(storage: &S, name: &str) -> Option<Footer> {
     let file = storage.open_read(name).ok()?;
-    let (bytes, mut block) = (file.len().ok()?, [0; BLOCK_BYTES]);
+    let bytes = file.len().ok()?;
+    let mut block = [0; BLOCK_BYTES];
     read_exact_at(&file, bytes.checked_sub(BLOCK_BYTES as u64)?, &mut block).ok()?;
     let footer = Footer::decode(&block).ok()?;
     (footer.file_bytes() == bytes).then_some(footer)

@@ -158,7 +158,8 @@ impl<S: Storage> SnapshotJob<S> {
 
     /// Decides which unchanged chunks are kept in their files and which are carried into the new file.
     fn plan(&self) -> Plan {
-        let (mut kept, mut carried) = (BTreeMap::new(), BTreeMap::new());
+        let mut kept = BTreeMap::new();
+        let mut carried = BTreeMap::new();
         let mut files = BTreeMap::new();
         if let Some(base) = &self.base {
             // 1. Keep each unchanged chunk that a reusable file already holds. Carry the others.

@@ -162,7 +162,8 @@ pub(crate) fn defects<S: Storage>(
     let block_bytes = BLOCK_BYTES as u64;
     let table_bytes = table_bytes(header.files, header.chunks);
     let table_at = |copy| header.table_offset + copy * table_bytes;
-    let (len, expected) = (file.len().map_err(io)?, table_at(2) + block_bytes);
+    let len = file.len().map_err(io)?;
+    let expected = table_at(2) + block_bytes;
     if len < expected {
         defects.push((SnapshotDefect::Short, len..expected));
     }

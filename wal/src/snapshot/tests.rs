@@ -158,7 +158,8 @@ fn two_generations_share_no_file_and_unchanged_chunks_are_not_written_again() {
         assert!(done.chunk_bytes <= bytes_max, "{} at {number}", done.chunk_bytes);
         let snapshot = Snapshot::of(storage.clone(), &done);
         assert_eq!(content(&snapshot), state);
-        let (mine, others) = (snapshot.info().files, kept.last().unwrap().info().files);
+        let mine = snapshot.info().files;
+        let others = kept.last().unwrap().info().files;
         assert!(mine.iter().all(|file| !others.contains(file)), "{mine:?} {others:?}");
         kept.push(snapshot);
     }
@@ -175,7 +176,8 @@ fn next_generation(
         state: kept.last().unwrap(),
         files: kept.len().checked_sub(2).map(|older| &kept[older]),
     };
-    let (storage, pool) = (storage.clone(), BufferPool::new(0));
+    let storage = storage.clone();
+    let pool = BufferPool::new(0);
     let at = (number, LogIndex(number * 10));
     let job = SnapshotJob::new(storage, pool, STORE, Some(base), at, dirty, []);
     job.run().unwrap()
@@ -268,7 +270,8 @@ fn a_chunk_that_is_corrupt_in_both_generations_fails_the_snapshot() {
     let storage = SimStorage::new(1);
     let first = write(&storage, None, 1, vec![chunk(1, 0, 1000)], &[]);
     let next = |number, state, files| {
-        let (storage, pool) = (storage.clone(), BufferPool::new(0));
+        let storage = storage.clone();
+        let pool = BufferPool::new(0);
         let at = (number, LogIndex(number * 10));
         let base = Some(Base { state, files });
         SnapshotJob::new(storage, pool, STORE, base, at, [], []).run()

@@ -80,7 +80,8 @@ mod tests {
     const AHEAD: usize = BLOCK * ENTRIES_AHEAD;
 
     fn written_for(entries: &[usize], file_bytes: u64) -> Vec<usize> {
-        let (mut written, mut at) = (Prezeroer::new(0, file_bytes), 0);
+        let mut written = Prezeroer::new(0, file_bytes);
+        let mut at = 0;
         let take = |&entry: &usize| {
             let bytes = written.plan_write(at, entry);
             at += entry as u64;

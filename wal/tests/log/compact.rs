@@ -23,7 +23,8 @@ fn live_records_keep_their_ids_in_a_compacted_segment() {
     }
     cover(&mut log);
     let before = log.segments()[0].clone();
-    let (dead, live) = (place(3, 1), place(3, 2));
+    let dead = place(3, 1);
+    let live = place(3, 2);
     // Keep one live row, and one record that has no row but is still referenced.
     let job = log.compact_job(before.id, [place(5, 0)], |row| row.place == live).unwrap();
     assert_eq!(job.live_rows(), (1, 3 * before.last.0));

@@ -700,7 +700,10 @@ fn a_payload_that_looks_like_an_entry_is_not_taken_for_one() {
 fn a_dump_shows_every_entry_and_every_corrupt_range() {
     let (storage, segment) = covered();
     storage.corrupt(&segment, at(2) + 300, 4).unwrap();
-    let (mut entries, mut records, mut damaged, mut segments) = (0, 0, Vec::new(), 0);
+    let mut entries = 0;
+    let mut records = 0;
+    let mut damaged = Vec::new();
+    let mut segments = 0;
     dump(&storage, LogIndex(1), |dumped| {
         match dumped {
             DumpItem::Segment { .. } => segments += 1,

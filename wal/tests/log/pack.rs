@@ -181,7 +181,8 @@ fn a_job_whose_source_was_removed_leaves_no_file_that_the_next_one_could_lose() 
 
 #[test]
 fn a_power_cut_at_any_call_leaves_the_old_files_or_the_new_one() {
-    let (mut old, mut new) = (0, 0);
+    let mut old = 0;
+    let mut new = 0;
     for calls in 0..24 {
         for seed in 0..4 {
             let storage = SimStorage::new(seed);
@@ -249,7 +250,8 @@ fn a_corrupt_live_record_names_its_segment_and_replaces_nothing() {
     for is_unreadable in [false, true] {
         let storage = SimStorage::new(1);
         let mut log = filled(&storage);
-        let (before, second) = (files(&storage, ""), log.segments()[1].clone());
+        let before = files(&storage, "");
+        let second = log.segments()[1].clone();
         let name = &files(&storage, "seg-")[1];
         match is_unreadable {
             true => storage.fail_reads(name, 4096..8192).unwrap(),

@@ -33,7 +33,8 @@ fn append(log: &mut Replica, term: u64, count: u64) {
 
 fn apply(log: &mut Replica, upto: u64) {
     for index in log.applied().next().0..=upto {
-        let (index, record) = (LogIndex(index), 0);
+        let index = LogIndex(index);
+        let record = 0;
         log.add_row(row(RecordId { index, record }, index.0, index.0));
         log.set_applied(index);
     }

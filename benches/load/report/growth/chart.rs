@@ -30,7 +30,8 @@ impl Chart {
         if highest <= 0.0 {
             return Ok(());
         }
-        let (x_axis, y_axis) = (XAxis::of(&self.values), YAxis::covering(highest));
+        let x_axis = XAxis::of(&self.values);
+        let y_axis = YAxis::covering(highest);
         writeln!(
             svg,
             "<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\" aria-label=\"{} by {}\">",
@@ -73,11 +74,14 @@ impl Chart {
         x_axis: &XAxis,
         y_axis: &YAxis,
     ) -> Result<()> {
-        let (mut path, mut marks) = (String::new(), String::new());
+        let mut path = String::new();
+        let mut marks = String::new();
         for (&value, spread) in self.values.iter().zip(&curve.spreads) {
             let Some(spread) = spread else { continue };
-            let (x, y) = (x_axis.x(value), y_axis.y(spread.median));
-            let (low, high) = (y_axis.y(spread.min), y_axis.y(spread.max));
+            let x = x_axis.x(value);
+            let y = y_axis.y(spread.median);
+            let low = y_axis.y(spread.min);
+            let high = y_axis.y(spread.max);
             write!(path, "{x:.1},{y:.1} ")?;
             writeln!(
                 marks,

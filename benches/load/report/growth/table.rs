@@ -49,7 +49,8 @@ fn write_series(out: &mut impl Write, series: &SeriesReport) -> Result<()> {
 
 /// Formats a point's columns. `highest` is the highest rate in the series, which gets the full bar.
 fn numbers(point: &Point, highest: f64) -> Option<String> {
-    let (summary, rate) = (point.summary.as_ref()?, point.rate()?);
+    let summary = point.summary.as_ref()?;
+    let rate = point.rate()?;
     let bar = "#".repeat((rate.median / highest * BAR as f64).round() as usize);
     Some(format!(
         "{:>9.1} {bar:<BAR$} {:>17} {:>8.1} {:>15} {:>6}",

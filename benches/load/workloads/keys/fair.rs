@@ -22,7 +22,8 @@ pub async fn quiet_tenant(settings: &Settings) -> Result<Sample> {
     with_broker(settings, backlog, async |bench| {
         create_subscription(bench, SUBSCRIPTION, SubscriptionRules::new().fair(true)).await?;
         let alone = measure(bench).await?.latency.context("the quiet tenant had no delivery")?;
-        let (others, keys) = (0, 0);
+        let others = 0;
+        let keys = 0;
         fill(bench, Layout { backlog, others, keys }).await?;
         bench.broker.wait_until_quiet().await?;
         let beside = measure(bench).await?;
@@ -36,16 +37,19 @@ pub async fn quiet_tenant(settings: &Settings) -> Result<Sample> {
 
 /// Runs the handlers and the quiet tenant. The sample counts and times only that tenant's messages.
 async fn measure(bench: &Bench<'_>) -> Result<Sample> {
-    let (tenant, client) =
-        (bench.connect("bench-tenant").await?, bench.connect("bench-consumer").await?);
+    let tenant = bench.connect("bench-tenant").await?;
+    let client = bench.connect("bench-consumer").await?;
     let producer = tenant.producer(TOPIC).open().await?;
     let subscription = client.subscribe(TOPIC, SUBSCRIPTION);
     let mut deliveries = subscription.prefetch(HANDLERS).open().await?;
     let mut meter = Meter::start(bench.server())?;
     let until = Instant::now() + bench.settings.timing.measured;
     let sample = as_task(async move {
-        let (mut ticks, mut is_sending) = (tokio::time::interval(INTERVAL), true);
-        let (mut sent, mut handling, mut last_ack) = (VecDeque::new(), VecDeque::new(), None);
+        let mut ticks = tokio::time::interval(INTERVAL);
+        let mut is_sending = true;
+        let mut sent = VecDeque::new();
+        let mut handling = VecDeque::new();
+        let mut last_ack = None;
         while is_sending || !sent.is_empty() || !handling.is_empty() {
             let has_free_handler =
                 handling.len() < HANDLERS as usize && (is_sending || !sent.is_empty());

@@ -106,7 +106,8 @@ impl Consumer {
         self.first_delivery = None;
         let measured = as_task(async move {
             let progress = Progress::start(self.subscription, messages);
-            let (mut receipts, mut done) = (VecDeque::<SettleReceipt>::new(), 0);
+            let mut receipts = VecDeque::<SettleReceipt>::new();
+            let mut done = 0;
             while done < messages {
                 let delivery = deliveries.next().await.context("the subscription ended")??;
                 if self.check(&delivery)? == 0 {
@@ -138,7 +139,8 @@ impl Consumer {
 
     /// Checks that a delivery is in order, and returns its key.
     fn check(&mut self, delivery: &Delivery) -> Result<u64> {
-        let (offset, key) = (delivery.offset().0, key_of(delivery)?);
+        let offset = delivery.offset().0;
+        let key = key_of(delivery)?;
         ensure!(
             key == self.layout.key(offset),
             "offset {offset} was delivered with the key of another message"

@@ -35,7 +35,8 @@ async fn drain_across_restart(bench: &mut Bench<'_>, layout: Layout) -> Result<S
     let (consumer, before) = Consumer::new(layout, ORDERED).consume(bench, half).await?;
     let before_mib = mib(peak);
 
-    let (dir, mut evicted) = (bench.broker.dir().to_owned(), Ok(()));
+    let dir = bench.broker.dir().to_owned();
+    let mut evicted = Ok(());
     let began = bench.broker.kill_and_restart(|| evicted = evict_from_page_cache(&dir)).await?;
     let peak = AnonPeak::watch(bench.broker.pid);
     evicted.context("cannot evict the broker's files from the page cache")?;

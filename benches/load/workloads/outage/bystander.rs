@@ -25,8 +25,10 @@ pub struct Bystander {
 impl Bystander {
     /// Returns once the first message can be sent.
     pub async fn start(bench: &Bench<'_>) -> Result<Self> {
-        let (builder, address) = (bench.client("bench-bystander"), bench.broker.listen.address);
-        let ((stop, stopped), (ready_tx, ready)) = (oneshot::channel(), oneshot::channel());
+        let builder = bench.client("bench-bystander");
+        let address = bench.broker.listen.address;
+        let (stop, stopped) = oneshot::channel();
+        let (ready_tx, ready) = oneshot::channel();
         let thread = spawn_blocking(move || {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             runtime.enable_all().build()?.block_on(async {
@@ -60,8 +62,9 @@ async fn measure(
     let mut deliveries = subscription.open().await?;
     let _ = ready.send(());
     let mut ticks = tokio::time::interval(INTERVAL);
-    let (mut in_flight, mut latencies, mut is_sending) =
-        (VecDeque::new(), Latencies::default(), true);
+    let mut in_flight = VecDeque::new();
+    let mut latencies = Latencies::default();
+    let mut is_sending = true;
     let mut last_ack = None;
     while is_sending || !in_flight.is_empty() {
         tokio::select! {

@@ -43,7 +43,8 @@ async fn measure(bench: &Bench<'_>, messages: u64) -> Result<Sample> {
         let latency = sample.latency.context("the other topic had no delivery");
         latency.map(|latency| latency.p99_us / 1e3)
     };
-    let (during_first, during_retries) = (p99_ms(&first)?, p99_ms(&retries)?);
+    let during_first = p99_ms(&first)?;
+    let during_retries = p99_ms(&retries)?;
     let first_cpu = first.server_cpu_s_per_million().unwrap_or_default();
     Ok(retries
         .with("messages", messages as f64)

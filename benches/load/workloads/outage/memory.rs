@@ -109,7 +109,8 @@ async fn fail_all(bench: &Bench<'_>, messages: u64, config: SubscriptionConfig) 
 pub async fn redrive(bench: &Bench<'_>, messages: u64) -> Result<()> {
     let client = bench.connect("bench-admin").await?;
     let progress = Progress::start("redriven", messages);
-    let (all, target) = (DeadFilter::default(), RedriveTarget::Subscription);
+    let all = DeadFilter::default();
+    let target = RedriveTarget::Subscription;
     let mut job = client.redrive(TOPIC, SUBSCRIPTION, all, None, target).await?;
     while !job.finished {
         progress.set(job.done);
@@ -134,7 +135,8 @@ async fn restart(bench: &mut Bench<'_>, offset: u64) -> Result<Restarted> {
     let producer = client.producer(TOPIC).open().await?;
     producer.send(message(offset)).await?;
     client.close().await;
-    let (dir, mut evicted) = (bench.broker.dir().to_owned(), Ok(()));
+    let dir = bench.broker.dir().to_owned();
+    let mut evicted = Ok(());
     let between = || evicted = evict_from_page_cache(&dir);
     let began = bench.broker.kill_and_restart(between).await?;
     let peak = AnonPeak::watch(bench.broker.pid);

@@ -91,8 +91,10 @@ pub async fn consume(
     let mut deliveries = subscribe(&client, subscription).await?;
     let sample = as_task(async move {
         let progress = Progress::start(label, messages);
-        let (mut receipts, mut done) = (VecDeque::<SettleReceipt>::new(), 0);
-        let (random, mut repeats) = (BuildHasherDefault::<DefaultHasher>::default(), 0_u32);
+        let mut receipts = VecDeque::<SettleReceipt>::new();
+        let mut done = 0;
+        let random = BuildHasherDefault::<DefaultHasher>::default();
+        let mut repeats = 0_u32;
         while done < messages {
             let delivery = next(&mut deliveries).await?;
             let (is_new, receipt) = match handler {

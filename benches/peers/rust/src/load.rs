@@ -98,7 +98,8 @@ async fn run_jobs<Q: Queue>(
     tally: &Tally,
     duration: Duration,
 ) -> Result<usize> {
-    let (mut senders, end) = (JoinSet::new(), Instant::now() + duration);
+    let mut senders = JoinSet::new();
+    let end = Instant::now() + duration;
     for client in clients.iter().cycle().take(SENDERS) {
         senders.spawn(send_singly(Q::sender(client.clone()), tally.clone(), end));
     }
@@ -125,7 +126,8 @@ async fn wait_for(
     state: &str,
     mut count: impl AsyncFnMut() -> Result<usize>,
 ) -> Result<()> {
-    let (mut last, mut changed_at) = (0, Instant::now());
+    let mut last = 0;
+    let mut changed_at = Instant::now();
     loop {
         match count().await? {
             jobs if jobs == total => return Ok(()),

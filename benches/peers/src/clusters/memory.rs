@@ -37,7 +37,8 @@ pub struct BrokerMemory {
 pub async fn measure(cluster: &mut MillpondCluster) -> Result<Memory> {
     cluster.create_queue().await?;
     let leader = cluster.wait_until_caught_up().await?;
-    let (down, follower) = ((leader + 1) % NODES, (leader + 2) % NODES);
+    let down = (leader + 1) % NODES;
+    let follower = (leader + 2) % NODES;
     let mut budgets = Vec::new();
     for member in &cluster.members {
         budgets.push(member.budget_bytes().await?);

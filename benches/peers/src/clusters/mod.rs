@@ -116,7 +116,8 @@ async fn run_faults(args: &Args, report: &mut Report) {
                 for round in 1..=args.failovers {
                     let outage =
                         within("fail over", START_MAX, failover::measure(cluster, fault)).await?;
-                    let (name, ms) = (fault.name(), outage.as_millis());
+                    let name = fault.name();
+                    let ms = outage.as_millis();
                     eprintln!("round {round}: millpond {name}: {ms} ms");
                     results.add_failover(fault, outage);
                 }

@@ -34,9 +34,12 @@ impl Peer for NatsCluster {
         let routes = (0..NODES).map(|_| Ok(format!("127.0.0.1:{}", free_port()?)));
         let routes = routes.collect::<Result<Vec<_>>>()?;
         let urls: Vec<_> = routes.iter().map(|route| format!("nats://{route}")).collect();
-        let (mut nodes, mut monitors) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut monitors = Vec::new();
         for (number, route) in routes.iter().enumerate() {
-            let (name, port, http) = (format!("node{number}"), free_port()?, free_port()?);
+            let name = format!("node{number}");
+            let port = free_port()?;
+            let http = free_port()?;
             let settings = format!(
                 "server_name: {name}\nhttp: \"127.0.0.1:{http}\"\n\
                  cluster {{ name: peers, listen: {route:?}, routes: {urls:?} }}\n"

@@ -60,7 +60,8 @@ struct Worker<'a, C> {
 impl<C: Consumer> Worker<'_, C> {
     /// Fails first deliveries and acks retries for `time`. The latencies are the lateness of the retries.
     async fn work(&mut self, peer: &impl Peer, time: Duration) -> Result<Option<Meter>> {
-        let (mut meter, end) = (Meter::start(peer.pids())?, Instant::now() + time);
+        let mut meter = Meter::start(peer.pids())?;
+        let end = Instant::now() + time;
         while Instant::now() < end {
             let delivery = self.consumer.next().await?;
             let nth = C::payload(&delivery).first_chunk().copied();

@@ -167,7 +167,8 @@ impl Report {
             text += &self.cluster.text(&self.results)?;
         }
         for row in &self.results {
-            let (name, workload) = (row.name(), row.workload.name());
+            let name = row.name();
+            let workload = row.workload.name();
             for error in &row.failures {
                 writeln!(text, "{name}, {workload}, failed in a round: {error}")?;
             }

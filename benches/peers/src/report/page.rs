@@ -49,7 +49,8 @@ pub fn draw(report: &Report) -> Result<String> {
                 writeln!(html, "<p>{} does not support this workload.</p>", escape(&row.name()))?;
             }
             for error in &row.failures {
-                let (name, error) = (escape(&row.name()), escape(error));
+                let name = escape(&row.name());
+                let error = escape(error);
                 writeln!(html, "<p>{name} failed in a round: {error}</p>")?;
             }
         }
@@ -90,9 +91,12 @@ fn bars(
     writeln!(html, "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{title}\">")?;
     writeln!(html, "<text x=\"0\" y=\"14\" class=\"title\">{title}</text>")?;
     for (nth, (name, spread)) in values.iter().enumerate() {
-        let (y, scale) = ((nth + 1) * ROW, BAR / highest);
+        let y = (nth + 1) * ROW;
+        let scale = BAR / highest;
         let class = if name.starts_with("millpond") { "own" } else { "other" };
-        let (bar, low, high) = (spread.median * scale, spread.min * scale, spread.max * scale);
+        let bar = spread.median * scale;
+        let low = spread.min * scale;
+        let high = spread.max * scale;
         writeln!(html, "<text x=\"0\" y=\"{}\">{}</text>", y + 14, escape(name))?;
         writeln!(
             html,

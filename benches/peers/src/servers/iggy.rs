@@ -97,14 +97,16 @@ impl Peer for Iggy {
     }
 
     async fn producer(&self) -> Result<Publisher> {
-        let (client, place) = (Arc::new(self.connect().await?), self.place.clone());
+        let client = Arc::new(self.connect().await?);
+        let place = self.place.clone();
         Ok(Publisher(Gatherer::start(move |messages| {
             send_all(Arc::clone(&client), place.clone(), messages)
         })))
     }
 
     async fn consumer(&self, prefetch: u32) -> Result<Receiver> {
-        let (settler, place) = (Arc::new(self.connect().await?), self.place.clone());
+        let settler = Arc::new(self.connect().await?);
+        let place = self.place.clone();
         let acks = Gatherer::start(move |offsets| {
             store_last(Arc::clone(&settler), place.clone(), offsets)
         });
@@ -192,7 +194,8 @@ async fn send_all(
 
 async fn store_last(client: Arc<TcpClient>, place: Place, offsets: Vec<u64>) -> Result<()> {
     let offset = *offsets.last().context("there is nothing to ack")?;
-    let (stream, topic) = (&place.stream, &place.topic);
+    let stream = &place.stream;
+    let topic = &place.topic;
     client.store_consumer_offset(&place.consumer, stream, topic, Some(PARTITION), offset).await?;
     Ok(())
 }

@@ -149,7 +149,8 @@ impl Runs<'_> {
         let dir = temporary_dir(self.args)?;
         let starting = rabbitmq::RabbitMq::start(durability, dir.path());
         let peer = within("start", START_MAX, starting).await?;
-        let (mut workloads, mut samples) = (Workload::ALL, BTreeMap::new());
+        let mut workloads = Workload::ALL;
+        let mut samples = BTreeMap::new();
         // The published memory is that of the steady load, which therefore gets the fresh server.
         workloads.sort_by_key(|&workload| workload != Workload::EndToEnd);
         for workload in workloads {

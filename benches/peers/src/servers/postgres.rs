@@ -32,7 +32,8 @@ impl Peer for Postgres {
 
     async fn start(durability: Durability, dir: &Path) -> Result<Self> {
         make_world_writable(dir)?;
-        let (port, data) = (free_port()?, dir.join("data"));
+        let port = free_port()?;
+        let data = dir.join("data");
         let mut command = command_as_postgres(&binary("initdb"));
         command.arg("-D").arg(&data).args(["-A", "trust", "-U", "postgres"]);
         let output = command.output().await?;
@@ -65,7 +66,8 @@ impl Peer for Postgres {
         let client = self.connect().await?;
         let insert = client.prepare(INSERT).await?;
         Ok(Publisher(Gatherer::start(move |payloads: Vec<Bytes>| {
-            let (client, insert) = (Arc::clone(&client), insert.clone());
+            let client = Arc::clone(&client);
+            let insert = insert.clone();
             async move {
                 let bodies: Vec<&[u8]> = payloads.iter().map(Bytes::as_ref).collect();
                 client.execute(&insert, &[&bodies]).await?;
@@ -136,7 +138,8 @@ fn command_as_postgres(program: &Path) -> Command {
 async fn gather_acks(client: Arc<Client>) -> Result<Gatherer<i64>> {
     let delete = client.prepare(DELETE).await?;
     Ok(Gatherer::start(move |ids: Vec<i64>| {
-        let (client, delete) = (Arc::clone(&client), delete.clone());
+        let client = Arc::clone(&client);
+        let delete = delete.clone();
         async move {
             client.execute(&delete, &[&ids]).await?;
             Ok(())
@@ -147,7 +150,8 @@ async fn gather_acks(client: Arc<Client>) -> Result<Gatherer<i64>> {
 async fn gather_retries(client: Arc<Client>) -> Result<Gatherer<(i64, f64)>> {
     let reschedule = client.prepare(RESCHEDULE).await?;
     Ok(Gatherer::start(move |retries: Vec<(i64, f64)>| {
-        let (client, reschedule) = (Arc::clone(&client), reschedule.clone());
+        let client = Arc::clone(&client);
+        let reschedule = reschedule.clone();
         let (ids, seconds): (Vec<_>, Vec<_>) = retries.into_iter().unzip();
         async move {
             client.execute(&reschedule, &[&ids, &seconds]).await?;

@@ -70,7 +70,8 @@ impl Peer for RabbitMq {
     type Consumer = Receiver;
 
     async fn start(durability: Durability, dir: &Path) -> Result<Self> {
-        let (port, epmd) = (free_port()?, Epmd::new()?);
+        let port = free_port()?;
+        let epmd = Epmd::new()?;
         let child = start_node(&epmd, dir, dir, port, "").await?;
         let mut arguments = FieldTable::default();
         if durability == Durability::Strict {
@@ -134,7 +135,8 @@ pub async fn start_node(
     settings: &str,
 ) -> Result<Child> {
     make_world_writable(dir)?;
-    let (plugins, config) = (dir.join("plugins"), dir.join("rabbitmq.conf"));
+    let plugins = dir.join("plugins");
+    let config = dir.join("rabbitmq.conf");
     std::fs::write(&plugins, "[].")?;
     std::fs::write(&config, format!("listeners.tcp.default = 127.0.0.1:{port}\n{settings}"))?;
     let mut command = epmd.command("rabbitmq-server", home);

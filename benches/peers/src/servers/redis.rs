@@ -69,7 +69,8 @@ impl Peer for Redis {
     }
 
     async fn consumer(&self, prefetch: u32) -> Result<Receiver> {
-        let (reader, settler) = (connect(&self.client).await?, connect(&self.client).await?);
+        let reader = connect(&self.client).await?;
+        let settler = connect(&self.client).await?;
         let (sender, batches) = mpsc::channel(1);
         tokio::spawn(read_ahead(reader, prefetch.div_ceil(2), sender));
         Ok(Receiver {

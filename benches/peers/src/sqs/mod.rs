@@ -122,7 +122,9 @@ where
 }
 
 async fn send(mut connection: Connection, url: Value, time: Duration) -> Result<usize> {
-    let (request, started, mut sent) = (send_request(&url), Instant::now(), 0);
+    let request = send_request(&url);
+    let started = Instant::now();
+    let mut sent = 0;
     while started.elapsed() < time {
         let response = connection.call("SendMessageBatch", request.clone()).await?;
         ensure!(list(&response, "Successful").len() == BATCH, "a send failed: {response}");
@@ -140,7 +142,8 @@ fn send_request(url: &Value) -> Bytes {
 /// Receives and deletes until the time is up or the queue is empty.
 async fn consume(mut connection: Connection, url: Value, time: Duration) -> Result<usize> {
     let request = Bytes::from(json!({"QueueUrl": url, "MaxNumberOfMessages": BATCH}).to_string());
-    let (started, mut consumed) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut consumed = 0;
     while started.elapsed() < time {
         let received = connection.call("ReceiveMessage", request.clone()).await?;
         let entry = |(id, message): (usize, &Value)| json!({"Id": id.to_string(), "ReceiptHandle": message["ReceiptHandle"]});

@@ -46,7 +46,9 @@ pub(super) fn read<S: Storage>(
 ) -> Result<Vec<(TopicId, Run)>, BodyError> {
     let started = Instant::now();
     let mut reader = SpanReader { bodies, now: started, buffer: Vec::new(), has_waited: false };
-    let (mut out, mut used, mut prefetched) = (Vec::with_capacity(spans.len()), 0, 0);
+    let mut out = Vec::with_capacity(spans.len());
+    let mut used = 0;
+    let mut prefetched = 0;
     for (nth, mut span) in spans.iter().copied().enumerate() {
         if std::mem::take(&mut reader.has_waited) && nth >= prefetched {
             prefetched = spans.len().min(nth + PREFETCH_SPANS);
@@ -71,7 +73,8 @@ pub(super) fn read<S: Storage>(
                     return Ok(out);
                 }
                 used += RUN_BYTES + run.messages.len();
-                (span.offset, span.count) = (run.end(), span.count - run.count);
+                span.offset = run.end();
+                span.count = span.count - run.count;
                 let is_stuck = run.count == 0;
                 out.push((span.topic, detached(run)));
                 if is_stuck {

@@ -97,7 +97,8 @@ impl Store {
                 let expected: Vec<u8> = (run.base.0..run.end().0).flat_map(message).collect();
                 assert_eq!(run.messages, expected, "at {}", run.base);
                 assert_eq!(run.stamp.0, run.base.0 / BATCH * BATCH + 1);
-                (span.offset, span.count) = (run.end(), span.count - run.count);
+                span.offset = run.end();
+                span.count = span.count - run.count;
                 if span.count == 0 {
                     left.pop_front();
                 }

@@ -24,7 +24,9 @@ pub(super) async fn check(
     retry_wait: Duration,
     stored: &mut Stored,
 ) {
-    let (mut repository, mut found, mut misses) = (None, None, 0_u32);
+    let mut repository = None;
+    let mut found = None;
+    let mut misses = 0_u32;
     loop {
         sleep(POLL_INTERVAL).await;
         let Some(announced) = health.leaders_backup().filter(|&id| Some(id) != found) else {
@@ -33,7 +35,9 @@ pub(super) async fn check(
         match read(repository.take(), location, announced).await {
             Ok((opened, backup)) => {
                 *stored = backup;
-                (repository, found, misses) = (Some(opened), Some(announced), 0);
+                repository = Some(opened);
+                found = Some(announced);
+                misses = 0;
                 health.set_backup_unshared(None);
             }
             Err(error) => {

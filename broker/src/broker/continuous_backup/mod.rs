@@ -208,7 +208,8 @@ impl Writer {
         let uploader =
             Uploader::new(repository, Local::serving(&context)).with_keys(self.config.with_keys);
         let mut last: Option<Written> = None;
-        let (mut next_listing, mut next_check) = (Instant::now(), Instant::now());
+        let mut next_listing = Instant::now();
+        let mut next_check = Instant::now();
         loop {
             let began = Instant::now();
             let stored = self.stored.index;
@@ -224,7 +225,8 @@ impl Writer {
                 next_check = began + self.check_interval();
                 if !repository.shows_backup(last.number).await {
                     context.health.set_newest_backup(None);
-                    (next_listing, self.stored) = (began, Stored::NONE);
+                    next_listing = began;
+                    self.stored = Stored::NONE;
                     // This restores a directory's permissions. If it fails, the backup fails too and says why.
                     let _ = Repository::create(&self.location);
                 }
@@ -259,8 +261,10 @@ impl Writer {
             context.health.set_data_lost(None);
             context.metrics.backup.set_stored_until(began);
             context.metrics.backup.completed();
-            (self.stored, self.is_refused) = (Stored::of(&created.backup), false);
-            let (number, time) = (created.backup.number, created.backup.time);
+            self.stored = Stored::of(&created.backup);
+            self.is_refused = false;
+            let number = created.backup.number;
+            let time = created.backup.time;
             context.health.set_newest_backup(Some(BackupId { number, time }));
             next_check = Instant::now() + self.check_interval();
             if let Some(last) = last.as_ref().filter(|last| last.number >= number) {

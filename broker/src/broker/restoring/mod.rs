@@ -84,7 +84,8 @@ pub async fn restore(
         storage.remove(&name)?;
     }
     let index = repository.download(selected, &storage, progress).await?;
-    let (base, location) = (selected.base.clone(), repository.location().to_owned());
+    let base = selected.base.clone();
+    let location = repository.location().to_owned();
     let time = selected.time;
     let finish = move || {
         // The keys come first, so that a cut can finish this restore if a bad record crashes it.

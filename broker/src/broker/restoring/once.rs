@@ -56,7 +56,8 @@ pub async fn restore_once(
     }
     let repository = Repository::open(from)?;
     let selected = repository.select(moment).await?;
-    let (backup, time) = (selected.base.number, rfc3339(selected.time));
+    let backup = selected.base.number;
+    let time = rfc3339(selected.time);
     tracing::info!(%from, backup, %time, "restoring a backup");
     if let Some(outer) = data.parent()
         && let Err(error) = release_empty_space(outer)

@@ -162,10 +162,12 @@ pub fn transfer(node: &Node, to: Option<&str>) -> Result<MemberView, WireError> 
         return Err(refusal(format!("{} is not responding, so it cannot take over", view.address)));
     }
     if successor != node.context.id {
-        let (request, pushing) = (node.successor.clone(), node.pushing.get().cloned());
+        let request = node.successor.clone();
+        let pushing = node.pushing.get().cloned();
         let replies = node.pending_replies.clone();
         let limit = node.extend(REPLY_TIMEOUT + STEPS_MAX * node.latencies.commit_time());
-        let (mut routing, step_down) = (node.routing.subscribe(), takes_limit(node));
+        let mut routing = node.routing.subscribe();
+        let step_down = takes_limit(node);
         tokio::spawn(async move {
             // The successor would repeat the push requests that are still running.
             if let Some(pushing) = &pushing {
@@ -240,7 +242,8 @@ pub async fn remove(node: &Node, name: &str, is_preview: bool) -> Result<MemberV
     change(node, removal).await?;
     tracing::info!(%id, address = view.address, "a member was removed");
     // A voter that misses this is told when it next asks for a vote.
-    let (context, address) = (node.context.clone(), view.peer_address.clone());
+    let context = node.context.clone();
+    let address = view.peer_address.clone();
     tokio::spawn(async move {
         context.transport.call(id, &address, Lane::Control, &Request::Removed, &[]).await
     });
@@ -283,16 +286,20 @@ fn find(metrics: &Metrics, name: &str) -> Result<MemberId, WireError> {
 fn member_view(node: &Node, metrics: &Metrics, id: MemberId) -> MemberView {
     let addresses = metrics.membership_config.get_node(&id).cloned().unwrap_or_default();
     let mut view = MemberView::default();
-    (view.id, view.address, view.peer_address) = (id.to_string(), addresses.client, addresses.peer);
+    view.id = id.to_string();
+    view.address = addresses.client;
+    view.peer_address = addresses.peer;
     role(metrics, id).as_str().clone_into(&mut view.role);
     if id == node.context.id {
         view.silent_ms = Some(0);
-        (view.version, view.level_max) = (VERSION.to_owned(), node.level_max);
+        view.version = VERSION.to_owned();
+        view.level_max = node.level_max;
     } else {
         view.lag = metrics.last_log_index.unwrap_or(0).saturating_sub(confirmed(metrics, id));
         let peer = node.context.peer(id);
         view.silent_ms = peer.silence().map(|silence| silence.as_millis() as u64);
-        (view.version, view.level_max) = (peer.version, peer.level_max);
+        view.version = peer.version;
+        view.level_max = peer.level_max;
     }
     view
 }

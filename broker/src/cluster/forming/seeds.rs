@@ -89,9 +89,11 @@ impl Newcomer {
     }
 
     async fn ask_until_formed(&self) -> Formed {
-        let (began, mut reported_at) = (Instant::now(), None::<Instant>);
+        let began = Instant::now();
+        let mut reported_at = None::<Instant>;
         loop {
-            let (mut obstacles, mut clocks) = (Vec::new(), Vec::new());
+            let mut obstacles = Vec::new();
+            let mut clocks = Vec::new();
             for seed in self.seeds.iter().filter(|seed| **seed != self.addresses.peer) {
                 let reply = match self.ask(seed).await {
                     // The seed is a member, whatever has become of the leader that it names.
@@ -138,7 +140,8 @@ impl Newcomer {
             }
             if reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
                 reported_at = Some(Instant::now());
-                let (first, own) = (self.seeds.first(), &self.addresses.peer);
+                let first = self.seeds.first();
+                let own = &self.addresses.peer;
                 tracing::info!(own, first, ?obstacles, "waiting for the seeds to form a cluster");
             }
             sleep(ROUND_PAUSE).await;
@@ -180,7 +183,8 @@ impl Newcomer {
     }
 
     async fn visit(self: Arc<Self>, incoming: quinn::Incoming) -> io::Result<()> {
-        let (remote, mut connecting) = (incoming.remote_address(), incoming.accept()?);
+        let remote = incoming.remote_address();
+        let mut connecting = incoming.accept()?;
         let name = credentials::dialled_name(&mut connecting).await;
         if name.is_some_and(|name| name.ends_with(&format!(".{}", credentials::ANY_MEMBER))) {
             *self.dialled.lock() = Some((remote, Instant::now()));
@@ -280,7 +284,8 @@ mod tests {
     async fn only_a_broker_with_the_same_secret_gets_a_reply() {
         let (socket, address) = bind();
         let [seed, friend, stranger] = ["a", "a", "b"].map(|letter| newcomer(letter, &socket));
-        let (seed, transport) = (Arc::new(seed), listen(socket));
+        let seed = Arc::new(seed);
+        let transport = listen(socket);
         tokio::spawn(async move { seed.answer(&transport).await });
         let reply = friend.ask(&address).await.unwrap();
         assert!(matches!(reply, SeedReply::WaitingAt(seeds, _) if seeds == [address.clone()]));
@@ -291,7 +296,8 @@ mod tests {
     #[tokio::test]
     async fn a_seed_that_returns_the_askers_own_proof_is_not_believed() {
         let (socket, address) = bind();
-        let (asker, transport) = (newcomer("a", &socket), listen(socket));
+        let asker = newcomer("a", &socket);
+        let transport = listen(socket);
         let mock = async {
             let connection = transport.accept().await.unwrap().await.unwrap();
             let (mut send, mut recv) = connection.accept_bi().await.unwrap();
@@ -325,11 +331,14 @@ mod tests {
 
     /// Has both other seeds give this reply for three rounds. It is made from the list of seeds.
     async fn assert_first_seed_waits(reply: impl Fn(&[String]) -> SeedReply) {
-        let ((own_socket, own), (socket, address)) = (bind(), bind());
-        let (mut first, member) = (newcomer("a", &own_socket), listen(socket));
+        let (own_socket, own) = bind();
+        let (socket, address) = bind();
+        let mut first = newcomer("a", &own_socket);
+        let member = listen(socket);
         let alias = address.replace("127.0.0.1", "localhost");
         first.seeds = vec![own, address, alias];
-        let (secret, seeds) = (first.secret.clone(), first.seeds.clone());
+        let secret = first.secret.clone();
+        let seeds = first.seeds.clone();
         let respond_for_three_rounds = async {
             for _ in 0..6 {
                 let connection = member.accept().await.unwrap().await.unwrap();
@@ -352,7 +361,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_seed_founds_no_cluster_while_a_member_dials_its_address() {
-        let ((own_socket, own), (socket, address)) = (bind(), bind());
+        let (own_socket, own) = bind();
+        let (socket, address) = bind();
         let [mut first, mut other] = [&own_socket, &socket].map(|socket| newcomer("a", socket));
         let alias = address.replace("127.0.0.1", "localhost");
         first.seeds = vec![own.clone(), address, alias];

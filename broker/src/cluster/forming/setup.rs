@@ -48,7 +48,8 @@ pub async fn join(
     let token = JoinToken::decode(token).ok_or_else(|| {
         io::Error::other("the token is incomplete or is not a join token; copy all that `millpond cluster invite` prints")
     })?;
-    let (probe, former) = ((storage.clone(), options.clone()), Former::load(data));
+    let probe = (storage.clone(), options.clone());
+    let former = Former::load(data);
     if spawn_blocking(move || has_joined(token.cluster, &former, probe)).await?? {
         return Ok(());
     }
@@ -75,7 +76,8 @@ pub async fn save_admission(
     (cluster, addresses): (ClusterId, Addresses),
     admission: Admission,
 ) -> io::Result<()> {
-    let (data, state) = (data.to_owned(), MemberState::new(cluster, admission.id, addresses));
+    let data = data.to_owned();
+    let state = MemberState::new(cluster, admission.id, addresses);
     tracing::info!(cluster = %state.cluster, id = %state.id, "joined the cluster");
     let save = move || {
         admission.peer_authority.save_for_peers(&data)?;

@@ -121,7 +121,8 @@ fn followers(node: &Node) -> Vec<Voter> {
 /// Describes the other voters of a leader that commits nothing. Only those count that have nothing to do but wait for it:
 /// they answer its heartbeats, and have recently reported that no entry waits for their disks.
 fn idle_followers(node: &Node) -> Vec<Voter> {
-    let (mut others, age_max) = (followers(node), node.extend(REPORT_AGE_MAX));
+    let mut others = followers(node);
+    let age_max = node.extend(REPORT_AGE_MAX);
     let is_fit =
         |report: &Report| report.is_storing == Some(false) && !has_critical_finding(report);
     for voter in &mut others {

@@ -306,7 +306,8 @@ pub async fn wait_for_confirmation(node: &Node) {
 async fn watch_leadership(node: &Node, term: u64) -> End {
     let mut changes = node.raft.server_metrics();
     let mut successor = node.successor.subscribe();
-    let (mut silences, mut stall) = (Silences::default(), latency::Stall::default());
+    let mut silences = Silences::default();
+    let mut stall = latency::Stall::default();
     loop {
         if node.leading_term() != Some(term) {
             return End::Replaced;

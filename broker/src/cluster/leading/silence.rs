@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn a_silence_ends_with_a_new_sign_and_leaves_out_the_observers_stalls() {
-        let (mut silence, start) = (Silence::default(), Instant::now());
+        let mut silence = Silence::default();
+        let start = Instant::now();
         let lengths = [(1, 0), (1, 30), (1, 5_000), (2, 5_010), (2, 5_060)].map(|(sign, ms)| {
             let now = start + Duration::from_millis(ms);
             silence.observe(sign, now).as_millis()

@@ -41,7 +41,8 @@ impl Lineage {
     /// Adds a committed entry, with the timestamp of its first record if that is known.
     pub fn add(&mut self, EntryId { term, index }: EntryId, timestamp: Option<u64>) {
         let span = self.0.entry(term).or_insert(Span { first: index, last: index, sample: None });
-        (span.first, span.last) = (span.first.min(index), span.last.max(index));
+        span.first = span.first.min(index);
+        span.last = span.last.max(index);
         span.sample = span.sample.or(timestamp.map(|at| (index, at)));
         if self.0.len() > TERMS_MAX {
             self.0.pop_first();
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_leader_that_was_elected_without_committed_entries_conflicts_in_both_directions() {
-        let (old, new) = (lineage(&[1, 1, 1], 100), lineage(&[1, 1, 2, 2], 100));
+        let old = lineage(&[1, 1, 1], 100);
+        let new = lineage(&[1, 1, 2, 2], 100);
         assert_eq!(old.conflict_with(&new), Some(at(1, 3)));
         assert_eq!(new.conflict_with(&old), Some(at(2, 3)));
         assert_eq!(old.conflict_with_entry(at(2, 4)), None);
@@ -136,7 +138,8 @@ mod tests {
 
     #[test]
     fn two_leaders_of_one_term_conflict_although_their_entry_ids_are_equal() {
-        let (one, other) = (lineage(&[1, 2, 2], 100), lineage(&[1, 2, 2], 200));
+        let one = lineage(&[1, 2, 2], 100);
+        let other = lineage(&[1, 2, 2], 200);
         assert_eq!(one.conflict_with(&other), Some(at(2, 2)));
     }
 

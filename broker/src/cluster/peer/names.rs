@@ -41,7 +41,8 @@ impl Names {
         let entry = self.0.lock().entry(name.to_owned()).or_default().clone();
         if entry.send_if_modified(|entry| !std::mem::replace(&mut entry.is_in_flight, true)) {
             // The runtime would wait for one of its own blocking threads when the broker stops.
-            let (name, shared) = (name.to_owned(), entry.clone());
+            let name = name.to_owned();
+            let shared = entry.clone();
             let resolve = move || {
                 let found = name.to_socket_addrs().map(Iterator::collect);
                 shared.send_modify(|entry| entry.finish(&name, found));

@@ -170,7 +170,8 @@ impl Transport {
         }
         // A request may be cancelled sooner than a slow handshake completes, so the handshake has its own task.
         let lookup = self.names.look_up(address);
-        let (endpoint, address) = (self.endpoint.clone(), address.to_owned());
+        let endpoint = self.endpoint.clone();
+        let address = address.to_owned();
         let dialled = tokio::spawn(async move {
             let server_name = credentials::server_name(id);
             let connection = dial(&endpoint, &address, lookup, &server_name).await?;

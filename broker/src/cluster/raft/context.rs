@@ -100,9 +100,11 @@ impl Recovered {
         let Some(state) = shard.member_state().cloned() else {
             return Ok(None);
         };
-        let (log, reader) = (shard.log(), shard.log().reader());
+        let log = shard.log();
+        let reader = shard.log().reader();
         let read = |index| read_id(&reader, state.purged, index);
-        let (last, applied) = (read(log.durable())?, read(log.applied())?);
+        let last = read(log.durable())?;
+        let applied = read(log.applied())?;
         let purged = state.purged.map_or(LogIndex::NONE, |id| id.index);
         if let Some(last) = last.filter(|last| last.index > purged) {
             let first = read(purged.next())?.unwrap_or(last);

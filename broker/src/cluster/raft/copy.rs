@@ -67,7 +67,8 @@ impl Push<'_> {
 
     async fn send(&self, vote: Vote, snapshot: SnapshotOf<Types, LogCopy>) -> io::Result<Reply> {
         let (header, export) = convert::outgoing_copy(snapshot)?;
-        let (index, source) = (header.last.index.0, Source::new(export, self.rate));
+        let index = header.last.index.0;
+        let source = Source::new(export, self.rate);
         self.context.update_peer(self.id, |peer| peer.copy_index = Some(index));
         let connection = self.connect().await?;
         if version::of(&connection) == 1 {
@@ -80,7 +81,7 @@ impl Push<'_> {
         let report = |state| {
             self.report(Some(state));
         };
-        if let Some(reply) = source.send_wanted((&mut send, &mut recv), report).await? {
+        if let Some(reply) = source.send_wanted(&mut send, &mut recv, report).await? {
             if let Some(room) = room_after(&reply, lengths.iter().sum()) {
                 self.context.send(ReplicaRequest::CopyRefused(room)).await;
             }

@@ -202,7 +202,8 @@ impl RaftLogStorage<Types> for LogStore {
 
 /// Collects entries until a limit of the batch is reached.
 fn batch<E>(entries: impl Iterator<Item = Result<Entry, E>>) -> Result<Vec<Entry>, E> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for entry in entries.take(BATCH_ENTRIES_MAX) {
         let entry = entry?;
         bytes += entry.payload.bytes().len();

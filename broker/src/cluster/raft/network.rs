@@ -125,8 +125,10 @@ impl Peer {
             return Err(reply.into_error());
         };
         self.context.update_peer(self.id, |peer| {
-            (peer.replied_at, peer.is_disk_low) = (Some(Instant::now()), is_disk_low);
-            (peer.version, peer.level_max) = (version, level_max);
+            peer.replied_at = Some(Instant::now());
+            peer.is_disk_low = is_disk_low;
+            peer.version = version;
+            peer.level_max = level_max;
             peer.needs_repair = needs_repair;
             if let (AppendResult::Stored, Some(last)) = (&result, last) {
                 peer.confirmed = peer.confirmed.max((vote.term, last.index.0));

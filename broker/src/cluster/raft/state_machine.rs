@@ -73,7 +73,8 @@ impl RaftStateMachine<Types> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let (mut last, mut responders) = (None, Vec::new());
+        let mut last = None;
+        let mut responders = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             if let openraft::EntryPayload::Membership(membership) = entry.payload {
                 self.membership = Some(StoredMembership::new(Some(entry.log_id), membership));
@@ -143,7 +144,8 @@ async fn newest_snapshot(context: &Context) -> io::Result<Option<SnapshotOf<Type
         let Some(exported) = context.ask(ReplicaRequest::Export).await?? else {
             return Ok(None);
         };
-        let (index, purged) = (exported.export.index, exported.purged);
+        let index = exported.export.index;
+        let purged = exported.purged;
         if purged.is_some_and(|purged| purged.index > index) {
             return Ok(None);
         }

@@ -97,8 +97,8 @@ impl StoreBuilder<Types, Adapter, InMemory, TempDir> for Builder {
         let cache = Bodies::new(shard.log().reader(), 0, 1).cache();
         let thread = ShardThread::start(shard, cache, Arc::new(BrokerMetrics::new())).unwrap();
         AuthorityPem::generate().unwrap().save_for_peers(data.path()).unwrap();
-        let (socket, authority) =
-            (UdpSocket::bind("127.0.0.1:0").unwrap(), Authority::load(data.path()).unwrap());
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let authority = Authority::load(data.path()).unwrap();
         let transport = Transport::new(socket, &authority, state.id).unwrap();
         let context = Context::new(recovered, thread.handle, thread.replica_status, transport);
         let adapter =

@@ -39,7 +39,8 @@ impl Witnesses {
     }
 
     pub fn note_claim(&mut self, other: &Standing) {
-        let (progress, lineage) = (other.progress.clone(), other.lineage.clone());
+        let progress = other.progress.clone();
+        let lineage = other.lineage.clone();
         self.claims.insert(other.id, Claim { progress, lineage });
     }
 

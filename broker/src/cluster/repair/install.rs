@@ -58,7 +58,9 @@ pub async fn run(node: Arc<Node>) {
 }
 
 async fn install_copy(node: &Node, offered: &mut Offered) -> io::Result<Reply> {
-    let (vote, offer, header) = (offered.vote, &offered.offer, &offered.offer.header);
+    let vote = offered.vote;
+    let offer = &offered.offer;
+    let header = &offered.offer.header;
     let own_vote = node.context.vote();
     if own_vote.is_some_and(|own| own.term > vote.term) {
         let text = "the receiver has seen a newer term";

@@ -198,7 +198,7 @@ pub(super) async fn send_copy(
         (Ok((offer, source)), Some(mut recv)) => {
             copy::write_step(&mut send, CopyStep::Offer(offer)).await?;
             let bytes = source.bytes();
-            let reply = source.send_wanted((&mut send, &mut recv), |_| ()).await?;
+            let reply = source.send_wanted(&mut send, &mut recv, |_| ()).await?;
             if let Some(room) = reply.and_then(|reply| copy::room_after(&reply, bytes)) {
                 node.context.send(ReplicaRequest::CopyRefused(room)).await;
             }
@@ -217,7 +217,8 @@ pub(super) async fn send_copy(
 
 /// Reads the entries after `after` back from the disk. If one is corrupt, this member stops to be repaired.
 async fn check_after(node: &Node, after: LogIndex, activity: Activity) -> io::Result<()> {
-    let (reader, last) = (node.context.reader.clone(), node.context.last_entry());
+    let reader = node.context.reader.clone();
+    let last = node.context.last_entry();
     let read = spawn_blocking(move || {
         let indexes = after.0 + 1..=last.map_or(0, |id| id.index.0);
         indexes.inspect(|_| activity.note()).find_map(|index| match reader.entry(LogIndex(index)) {
@@ -266,7 +267,8 @@ async fn fetch_from_any(
 ) -> Result<(CopyHeader, Received), Repair> {
     let (_, membership) = state.memberships.last().ok_or(Repair::TooFewVoters)?;
     let others = membership.members.iter().filter(|(id, _)| **id != state.id);
-    let (mut round, mut most_bytes) = (1, 0);
+    let mut round = 1;
+    let mut most_bytes = 0;
     while round <= FETCH_ROUNDS {
         // The sender of an interrupted copy gets time to return, because another's files may all differ.
         let accept = match round {
@@ -276,7 +278,7 @@ async fn fetch_from_any(
         let mut is_same_everywhere = matches!(state.corruption, Some(Corruption::Bodies(_)));
         let mut lacks_space = false;
         for (&id, addresses) in others.clone() {
-            let fetching = fetch(transport, (id, &addresses.peer), last, copies, accept);
+            let fetching = fetch(transport, id, &addresses.peer, last, copies, accept);
             let corruption = match fetching.await {
                 Ok(Fetched::Copy(copy)) => return Ok(*copy),
                 Ok(Fetched::Corrupt(corruption)) => Some(corruption),
@@ -304,7 +306,8 @@ async fn fetch_from_any(
         if let Some(CopyState::Receiving { received_bytes, .. }) = *copies.state.borrow()
             && received_bytes > most_bytes
         {
-            (round, most_bytes) = (1, received_bytes);
+            round = 1;
+            most_bytes = received_bytes;
         }
         sleep(FETCH_PAUSE).await;
     }
@@ -313,7 +316,8 @@ async fn fetch_from_any(
 
 async fn fetch(
     transport: &Transport,
-    (id, address): (MemberId, &str),
+    id: MemberId,
+    address: &str,
     last: EntryId,
     copies: &Receiver,
     accept: Accept,

@@ -38,7 +38,8 @@ impl Elections {
         let mut state = self.0.lock();
         let vote = context.vote();
         if state.vote != vote {
-            (state.vote, state.voted_at) = (vote, Instant::now());
+            state.vote = vote;
+            state.voted_at = Instant::now();
         }
         state.voted_at
     }

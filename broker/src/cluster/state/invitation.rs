@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn an_invitation_ends_when_it_is_used_expires_or_is_displaced() {
-        let (mut open, now) = (Invitations::default(), Instant::now());
+        let mut open = Invitations::default();
+        let now = Instant::now();
         (0..=OPEN_MAX as u8).for_each(|number| open.add(&[number; 32], now));
         open.remove(&[1; 32]);
         assert_eq!([0, 1, 2].map(|number| open.is_valid(&[number; 32], now)), [false, false, true]);

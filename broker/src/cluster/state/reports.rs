@@ -100,10 +100,12 @@ impl Reports {
         let (mut contacts, now) = (self.contacts.lock(), Instant::now());
         let (contact, counted_at) = contacts.entry(id).or_default();
         if contact.error.is_some() != outcome.is_err() {
-            (contact.streak, *counted_at) = (0, None);
+            contact.streak = 0;
+            *counted_at = None;
         }
         if counted_at.is_none_or(|at| now - at >= STREAK_STEP) {
-            (contact.streak, *counted_at) = (contact.streak.saturating_add(1), Some(now));
+            contact.streak = contact.streak.saturating_add(1);
+            *counted_at = Some(now);
         }
         match outcome {
             Err(error) => {
@@ -121,7 +123,8 @@ impl Reports {
                 for &(term, age_ms) in &report.elections {
                     elections.add(term, Duration::from_millis(age_ms), now);
                 }
-                (contact.error, contact.is_old) = (None, false);
+                contact.error = None;
+                contact.is_old = false;
                 contact.report = Some(Arc::new(report));
                 self.heard_at.lock().insert(id, tokio::time::Instant::now());
             }
@@ -169,7 +172,8 @@ mod tests {
 
     #[test]
     fn an_election_counts_once_and_expires_although_members_repeat_it() {
-        let (mut elections, start) = (Elections::default(), Instant::now());
+        let mut elections = Elections::default();
+        let start = Instant::now();
         let minute = Duration::from_secs(60);
         elections.add(7, 14 * minute, start);
         elections.add(7, Duration::ZERO, start);

@@ -26,8 +26,10 @@ fn no_faults_lose_an_entry_stop_a_member_or_keep_a_healed_cluster_from_serving()
 
 async fn run(seed: u64) {
     let hosts = Vec::from_iter(0..if seed % 4 == 3 { 5 } else { 3 });
-    let (mut world, mut random) = (World::seeded(hosts.len(), seed).await, Random::new(seed));
-    let (mut acknowledged, mut leaders) = (Vec::<EntryId>::new(), BTreeMap::new());
+    let mut world = World::seeded(hosts.len(), seed).await;
+    let mut random = Random::new(seed);
+    let mut acknowledged = Vec::<EntryId>::new();
+    let mut leaders = BTreeMap::new();
     for _ in 0..FAULTS_PER_RUN {
         inject(&mut world, &hosts, &mut random).await;
         for _ in 0..1 + random.below(12) {
@@ -57,10 +59,13 @@ async fn run(seed: u64) {
 
 async fn inject(world: &mut World, hosts: &[usize], random: &mut Random) {
     // Half of the faults hit the leader.
-    let (any, wants_leader) = (random.below(hosts.len()), random.below(2) == 0);
+    let any = random.below(hosts.len());
+    let wants_leader = random.below(2) == 0;
     let leader = hosts.iter().find(|&&host| wants_leader && world.is_serving(host));
-    let (host, other) = (*leader.unwrap_or(&any), random.below(hosts.len()));
-    let (fault, size) = (random.below(12), 1 + random.below(10));
+    let host = *leader.unwrap_or(&any);
+    let other = random.below(hosts.len());
+    let fault = random.below(12);
+    let size = 1 + random.below(10);
     eprintln!("fault {fault} of size {size} on host {host}, with host {other}");
     match fault {
         0 => world.network.partition(&[host], hosts),

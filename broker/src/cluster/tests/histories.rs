@@ -47,8 +47,10 @@ async fn a_leading_clone_of_an_idle_cluster_is_refused_and_reported() {
     let error = peers[0].contact.error.clone().unwrap();
     assert!(error.contains("is a clone"), "{error}");
 
-    let (caller, leader) = (world.node(clone), world.node(0));
-    let (id, at) = (leader.context.id, &leader.context.addresses.peer);
+    let caller = world.node(clone);
+    let leader = world.node(0);
+    let id = leader.context.id;
+    let at = &leader.context.addresses.peer;
     let removal = caller.context.transport.call(id, at, Lane::Control, &Request::Removed, &[]);
     assert!(matches!(removal.await, Ok(Reply::Refused(_))));
 
@@ -103,7 +105,8 @@ async fn a_clone_that_leads_a_later_term_is_not_followed_on_its_originals_compar
 
     // With a clone of the third member, its term began after `shared`. No entry ID in the heartbeat shows that.
     let committed = EntryId { term: last.term + 1, index: LogIndex(last.index.0 + 5) };
-    let (ahead, behind) = (committed.index.0, shared.index.0);
+    let ahead = committed.index.0;
+    let behind = shared.index.0;
     let heartbeat = Request::Append(Append {
         vote: Vote { term: committed.term, candidate: leader, is_elected: true },
         previous: Some(shared),
@@ -293,12 +296,14 @@ async fn a_member_that_restarts_at_once_is_not_taken_for_a_clone() {
 async fn a_member_that_has_just_crashed_may_ask_for_a_copy() {
     let mut world = World::of(3).await;
     let last = world.commit_on_all(&MEMBERS).await;
-    let (id, leader) = (world.node(2).context.id, world.node(0));
+    let id = world.node(2).context.id;
+    let leader = world.node(0);
     world.crash(2).await;
     // A repair has a socket of its own, so nothing tells the leader that the last process has ended.
     let authority = Authority::load(&world.snapshot(2)).unwrap();
     let repairing = Transport::new(world.network.plug(9, Place::at(9)), &authority, id).unwrap();
-    let (id, at) = (leader.context.id, &leader.context.addresses.peer);
+    let id = leader.context.id;
+    let at = &leader.context.addresses.peer;
     let connection = repairing.connect(id, at, Lane::Copy).await.unwrap();
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     let request = Request::AskForCopy(last);
@@ -323,7 +328,8 @@ async fn rehearse<const N: usize>(world: &mut World, originals: [usize; N]) -> u
 async fn run_clones<const N: usize>(world: &mut World, originals: [usize; N]) -> Vec<usize> {
     let mut clones = Vec::new();
     for original in originals {
-        let (data, mut place) = (world.snapshot(original), Place::at(original));
+        let data = world.snapshot(original);
+        let mut place = Place::at(original);
         place.site = 1;
         clones.push(world.add(data, place).await);
     }
@@ -335,7 +341,8 @@ async fn run_clones<const N: usize>(world: &mut World, originals: [usize; N]) ->
 /// an entry, which is returned, and then ends.
 async fn advance_without_the_memory_of_host_1(world: &mut World) -> EntryId {
     sleep(2 * SECOND).await;
-    let (data, mut aside) = (world.snapshot(1), Place::at(1));
+    let data = world.snapshot(1);
+    let mut aside = Place::at(1);
     aside.site = 1;
     world.network.partition(&[2], &[0, 1, 3]);
     world.relocate(1, aside);
@@ -347,8 +354,10 @@ async fn advance_without_the_memory_of_host_1(world: &mut World) -> EntryId {
 }
 
 fn may_elect(world: &World, voter: usize, candidate: usize) -> bool {
-    let (voter, candidate) = (world.node(voter), world.node(candidate));
-    let (id, last) = (candidate.context.id, candidate.context.last_entry());
+    let voter = world.node(voter);
+    let candidate = world.node(candidate);
+    let id = candidate.context.id;
+    let last = candidate.context.last_entry();
     voter.context.may_elect_with(id, last)
 }
 

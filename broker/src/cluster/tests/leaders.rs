@@ -66,7 +66,8 @@ async fn a_short_outage_of_the_network_ends_no_epoch() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_resigns_is_replaced_without_a_timeout() {
     let world = World::of(3).await;
-    let (term, began) = (world.term(0), tokio::time::Instant::now());
+    let term = world.term(0);
+    let began = tokio::time::Instant::now();
     world.member(0).hand_over().await;
     let leader = world.leader_among(&[1, 2]).await;
     assert!(began.elapsed() < T / 2, "{:?}", began.elapsed());
@@ -76,7 +77,8 @@ async fn a_leader_that_resigns_is_replaced_without_a_timeout() {
 #[tokio::test(start_paused = true)]
 async fn a_handover_to_a_member_that_has_just_crashed_ends_with_a_leader() {
     let mut world = World::of(3).await;
-    let (term, successor) = (world.term(0), world.node(1).context.id);
+    let term = world.term(0);
+    let successor = world.node(1).context.id;
     world.crash(1).await;
     world.node(0).successor.send_replace(Some(successor));
     let has_leader = || [0, 2].iter().any(|&it| world.is_serving(it) && world.term(it) > term);

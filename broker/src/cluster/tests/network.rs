@@ -140,7 +140,9 @@ impl Network {
     /// Ends all cuts, delays and losses.
     pub fn heal(&self) {
         let mut links = self.0.lock();
-        (links.cuts, links.delay, links.loss_percent) = (BTreeSet::new(), MS, 0);
+        links.cuts = BTreeSet::new();
+        links.delay = MS;
+        links.loss_percent = 0;
         links.narrow.clear();
     }
 }

@@ -83,7 +83,8 @@ impl World {
 
     /// Has host 0 admit a learner at the address of `host`, and returns the learner's data directory.
     pub async fn admit(&mut self, host: usize) -> PathBuf {
-        let (founder, data) = (self.node(0), self.new_directory());
+        let founder = self.node(0);
+        let data = self.new_directory();
         let admission = membership::add_learner(&founder, addresses(host)).await;
         let log = (open_storage(&data), log_options());
         let identity = (founder.context.cluster, addresses(host));
@@ -101,7 +102,8 @@ impl World {
 
     /// Starts a new host on a data directory, and returns its number.
     pub async fn add(&mut self, data: PathBuf, place: Place) -> usize {
-        let (host, process) = (self.hosts.len(), None);
+        let host = self.hosts.len();
+        let process = None;
         self.hosts.push(Host { place, data, process });
         self.start(host).await;
         host
@@ -126,7 +128,8 @@ impl World {
         health.set_stage(Stage::Serving);
         let cache = Bodies::new(shard.log().reader(), 0, 1).cache();
         let thread = ShardThread::start(shard, cache, health.metrics.clone())?;
-        let (shard, status) = (thread.handle.clone(), thread.replica_status.clone());
+        let shard = thread.handle.clone();
+        let status = thread.replica_status.clone();
         let disk = Arc::new(Disk::new(shard.clone(), status.clone(), thread.failed.clone()));
         let parts = MemberParts {
             recovered,
@@ -141,7 +144,8 @@ impl World {
         let member = with_clock_held(Box::pin(Member::start(&data, &config, parts))).await?;
         let (detour, requests) = mpsc::unbounded_channel();
         member.node.context.detour.get_or_init(|| detour);
-        let (own_disk, network) = (disk.clone(), self.network.clone());
+        let own_disk = disk.clone();
+        let network = self.network.clone();
         let serving = tokio::spawn(async move {
             own_disk.serve(requests).await;
             // A broker exits when its shard fails.
@@ -319,7 +323,8 @@ fn open_shard(data: &Path) -> (DirStorage, Shard<DirStorage, SystemClock>) {
 fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in from.read_dir().unwrap().map(Result::unwrap) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy_directory(&from, &to);
         } else if let Err(error) = std::fs::copy(from, to) {

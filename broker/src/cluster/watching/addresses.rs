@@ -28,7 +28,8 @@ pub fn load(data: &Path) -> Table {
 /// Resolves the other members' names regularly, and saves the addresses when they change.
 pub async fn keep_known(node: Arc<Node>) {
     let names = &node.context.transport.names;
-    let (mut resolved, mut resolved_at) = (Vec::new(), Instant::now());
+    let mut resolved = Vec::new();
+    let mut resolved_at = Instant::now();
     let mut saved = names.table();
     loop {
         let members = node.metrics().membership_config;
@@ -39,7 +40,8 @@ pub async fn keep_known(node: Arc<Node>) {
             for name in &others {
                 names.look_up(name);
             }
-            (resolved, resolved_at) = (others, Instant::now());
+            resolved = others;
+            resolved_at = Instant::now();
         }
         let table = names.table();
         if table != saved {

@@ -61,7 +61,8 @@ pub async fn check(node: &Node, caller: &Caller, request: &Request) -> Option<Re
         let members = node.metrics().membership_config;
         members.nodes().map(|(&id, _)| id).collect()
     };
-    let (guard, id) = (&node.guard, caller.id(members));
+    let guard = &node.guard;
+    let id = caller.id(members);
     let transport = &node.context.transport;
     if let Some(suspicion) =
         id.and_then(|id| guard.clones.judge(caller, id, resident(transport, id)))
@@ -296,7 +297,8 @@ fn stop_diverged(node: &Node, EntryId { term, index }: EntryId) {
          because this is a clone or because a member was restored from an old copy; keep this data directory, which may \
          have the only copy of acknowledged messages, and see \"The cluster has two histories\" in docs/operate/cluster.md"
     );
-    let (context, path) = (node.context.clone(), diverged_path(&node.data));
+    let context = node.context.clone();
+    let path = diverged_path(&node.data);
     // The exchange that led here may be cancelled at any moment.
     tokio::spawn(async move {
         let line = reason.clone();

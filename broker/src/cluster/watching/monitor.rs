@@ -110,7 +110,8 @@ async fn save_adopted_time(node: &Node) {
 /// Lowers `too_old` for members that are catching up from a copy. Otherwise a slow copy would be outdated on arrival.
 fn keep_entries_after_copies(node: &Node, metrics: &Metrics, too_old: u64) -> u64 {
     let kept = metrics.membership_config.nodes().filter_map(|(&id, _)| {
-        let (peer, confirmed) = (node.context.peer(id), confirmed(metrics, id));
+        let peer = node.context.peer(id);
+        let confirmed = confirmed(metrics, id);
         let copy_index = peer.copy_index?;
         if confirmed >= copy_index {
             node.context.update_peer(id, |peer| peer.copy = None);

@@ -59,10 +59,12 @@ impl Observer {
             if self.elections > 0 {
                 node.reports.note_election(metrics.current_term);
             }
-            (self.elections, self.elected_term) = (self.elections + 1, metrics.current_term);
+            self.elections = self.elections + 1;
+            self.elected_term = metrics.current_term;
             tracing::info!(%leader, term = self.elected_term, "the cluster has a leader");
         }
-        let (context, members) = (&node.context, &metrics.membership_config);
+        let context = &node.context;
+        let members = &metrics.membership_config;
         let receiving = self.find_receiving(node, metrics);
         let peers = self.observe_peers(node, metrics, &receiving, step);
         let applied = metrics.last_applied.map_or(0, |id| id.index);
@@ -143,7 +145,8 @@ impl Observer {
         let mut peers = Vec::new();
         for (&id, at) in members.nodes().filter(|(id, _)| **id != node.context.id) {
             let replication = is_leader.then(|| {
-                let (status, confirmed) = (node.context.peer(id), confirmed(metrics, id));
+                let status = node.context.peer(id);
+                let confirmed = confirmed(metrics, id);
                 let wait = before.get(&id).copied().unwrap_or_default();
                 let wait = self.confirming.entry(id).or_insert(wait);
                 if receiving.contains(&id) {

@@ -63,13 +63,15 @@ pub fn advance(node: &Node, metrics: &Metrics) {
 
 pub async fn save_regularly(node: Arc<Node>) {
     let mut written = encode(&node.context);
-    let (mut synced, mut synced_at) = (written.clone(), Instant::now());
+    let mut synced = written.clone();
+    let mut synced_at = Instant::now();
     loop {
         sleep(WRITE_INTERVAL).await;
         let current = encode(&node.context);
         if current != synced && synced_at.elapsed() >= SYNC_INTERVAL {
             write_files(&node, current.clone(), Durability::Synced).await;
-            (synced, synced_at) = (current.clone(), Instant::now());
+            synced = current.clone();
+            synced_at = Instant::now();
         } else if current != written {
             write_files(&node, current.clone(), Durability::Written).await;
         }

@@ -38,7 +38,8 @@ const REFRESH_WAIT: Duration = Duration::from_secs(3);
 /// Runs the rounds. A member that is slow to reply delays no other.
 pub async fn run(node: Arc<Node>) {
     let mut changes = node.raft.server_metrics();
-    let (mut exchanges, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut exchanges = FuturesUnordered::new();
+    let mut asked = BTreeSet::new();
     loop {
         let others = others(&node);
         let is_member = |id: &MemberId| others.contains_key(id);
@@ -88,12 +89,15 @@ fn others(node: &Node) -> BTreeMap<MemberId, String> {
 
 /// Exchanges standings with one member, and returns its ID.
 async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
-    let (own, members) = (standing(node), node.metrics().membership_config);
+    let own = standing(node);
+    let members = node.metrics().membership_config;
     // Until a new member's log has the entry that added it, others cannot tell it from a removed one.
     let is_in_own_log = members.get_node(&own.id).is_some()
         && members.log_id().map(|id| id.index) <= own.last.map(|id| id.index.0);
-    let (request, clock) = (Request::Compare(own), SystemClock::new());
-    let (sent_at, sent_us) = (Instant::now(), clock.wall_us());
+    let request = Request::Compare(own);
+    let clock = SystemClock::new();
+    let sent_at = Instant::now();
+    let sent_us = clock.wall_us();
     let transport = &node.context.transport;
     let call = transport.call(id, &address, Lane::Control, &request, &[]);
     let reply = timeout(EXCHANGE_TIMEOUT, call).await;
@@ -133,7 +137,8 @@ async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
 }
 
 pub fn standing(node: &Node) -> Standing {
-    let (context, leading_term) = (&node.context, node.leading_term());
+    let context = &node.context;
+    let leading_term = node.leading_term();
     let term = leading_term.or_else(|| context.vote().map(|vote| vote.term));
     let lineage = context.lineage.lock().clone();
     let progress = context.progress.lock().clone();

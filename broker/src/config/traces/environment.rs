@@ -131,7 +131,8 @@ impl Reader<'_> {
         let key = self.exporter("CLIENT_KEY").map(|(_, path)| path.into());
         let certificate = self.credential("CLIENT_CERTIFICATE");
         self.set(certificate, |config, path| {
-            (config.cert, config.key) = (Some(path.into()), key);
+            config.cert = Some(path.into());
+            config.key = key;
             Some(())
         });
     }

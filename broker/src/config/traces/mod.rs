@@ -146,7 +146,8 @@ impl TracesConfig {
 }
 
 fn is_usable(url: &Uri) -> bool {
-    let (authority, host) = (url.authority(), url.host().unwrap_or_default());
+    let authority = url.authority();
+    let host = url.host().unwrap_or_default();
     // This excludes both a user name and a port that is not a number.
     let is_plain = authority.is_some_and(|authority| {
         let text = authority.as_str();

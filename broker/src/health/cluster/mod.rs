@@ -28,7 +28,8 @@ pub(super) fn findings(member: &MemberHealth, settings: &Settings) -> Vec<Findin
     let mut found = Vec::from_iter(unreadiness(member));
     found.extend(of_clones(member));
     if member.recent_elections > ELECTIONS_MAX {
-        let (count, minutes) = (member.recent_elections, ELECTIONS_WINDOW.as_secs() / 60);
+        let count = member.recent_elections;
+        let minutes = ELECTIONS_WINDOW.as_secs() / 60;
         found.push(Kind::FrequentElections.finding(
             &format!(
                 "the leader keeps changing: there were {count} elections in the last {minutes} min"
@@ -198,7 +199,8 @@ fn of_leader(member: &MemberHealth, settings: &Settings) -> Vec<Finding> {
     if let Some(other) = member.peers.iter().find(is_configured)
         && !has_backup(settings)
     {
-        let (leader, other) = (&member.address, &other.address);
+        let leader = &member.address;
+        let other = &other.address;
         found.push(Kind::BackupMissing.finding(
             &format!("backups have stopped: only the leader writes them, and {leader} has no `backup.to`"),
             &format!("give it the `[backup]` settings of {other}, and meanwhile run `millpond cluster transfer {other}`"),
@@ -218,7 +220,8 @@ fn of_clocks(member: &MemberHealth) -> Vec<Finding> {
     clocks.push((0, &member.address));
     clocks.sort_unstable();
     // Of two middle clocks, the one that is nearer to the leader's counts.
-    let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+    let lower = clocks[(clocks.len() - 1) / 2];
+    let upper = clocks[clocks.len() / 2];
     let median = std::cmp::min_by_key(lower, upper, |(ahead_ms, _)| ahead_ms.unsigned_abs());
     let apart = |one_ms: i64, other_ms: i64| Duration::from_millis(one_ms.abs_diff(other_ms));
     let (right_ms, whose) = match apart(median.0, 0) > CLOCK_DIFFERENCE_MAX {
@@ -276,7 +279,8 @@ fn of_peer(member: &MemberHealth, peer: &PeerHealth, settings: &Settings) -> Vec
     }
     let mut found = of_replication(peer, state);
     if peer.contact.is_old || state.version != env!("CARGO_PKG_VERSION") {
-        let (theirs, ours) = (&state.version, env!("CARGO_PKG_VERSION"));
+        let theirs = &state.version;
+        let ours = env!("CARGO_PKG_VERSION");
         let problem = match theirs == ours {
             true => format!("member {address} runs an older build than the leader"),
             false => format!("member {address} runs version {theirs}, and the leader {ours}"),
@@ -292,7 +296,9 @@ fn of_peer(member: &MemberHealth, peer: &PeerHealth, settings: &Settings) -> Vec
 }
 
 fn of_replication(peer: &PeerHealth, state: &Replication) -> Vec<Finding> {
-    let (address, lag, mut found) = (&peer.address, state.lag, Vec::new());
+    let address = &peer.address;
+    let lag = state.lag;
+    let mut found = Vec::new();
     if state.needs_repair {
         let problem = format!("member {address} has corrupt data, or is being repaired");
         found.push(Kind::MemberCorrupt.finding(&problem, REPAIR_REMEDY));
@@ -316,7 +322,8 @@ fn of_replication(peer: &PeerHealth, state: &Replication) -> Vec<Finding> {
 }
 
 fn of_handover(address: &str, handover: SlowHandover) -> Finding {
-    let (minutes, ms) = (handover.age_ms / 60_000, handover.commit_us / 1_000);
+    let minutes = handover.age_ms / 60_000;
+    let ms = handover.commit_us / 1_000;
     Kind::LeaderSlow.finding(
         &format!("member {address} gave up the leadership {minutes} min ago, because its commits took {ms} ms"),
         "check its disk, its CPU and its network",
@@ -324,7 +331,9 @@ fn of_handover(address: &str, handover: SlowHandover) -> Finding {
 }
 
 fn of_links(member: &MemberHealth, peer: &PeerHealth, report: &Report) -> Vec<Finding> {
-    let (address, contact, mut found) = (&peer.address, &peer.contact, Vec::new());
+    let address = &peer.address;
+    let contact = &peer.contact;
+    let mut found = Vec::new();
     let limit = member.election_timeout / ROUND_TRIPS_MIN;
     if let Some(round_trip) = contact.steady_round_trip().filter(|&time| time > limit) {
         let ms = round_trip.as_millis();

@@ -45,7 +45,8 @@ fn leader() -> MemberHealth {
 }
 
 fn follow(member: &mut MemberHealth) {
-    (member.role, member.is_serving) = (Role::Follower, false);
+    member.role = Role::Follower;
+    member.is_serving = false;
     member.leader = Some("b".to_owned());
     for peer in &mut member.peers {
         peer.replication = None;
@@ -86,7 +87,8 @@ fn the_links_that_lose_packets_share_one_finding() {
 fn a_cluster_at_the_edge_of_every_limit_has_no_finding() {
     expect(&[], follow);
     expect(&[], |member| {
-        (member.recent_elections, member.waited) = (ELECTIONS_MAX, STALL_MIN - MS);
+        member.recent_elections = ELECTIONS_MAX;
+        member.waited = STALL_MIN - MS;
         replication(member, 0).lag = LAG_MAX;
         member.peers[0].contact.clock_ahead_ms = -2_000;
         member.peers[0].contact.round_trips = [900, 900, 100, 900, 900].map(|n| n * MS).into();
@@ -119,7 +121,8 @@ fn a_follower_is_not_ready_while_its_leader_or_itself_is_stuck() {
     });
     expect(&[("catching_up", "12 entries behind")], |member| {
         follow(member);
-        (member.lag, member.waited) = (12, STALL_MIN);
+        member.lag = 12;
+        member.waited = STALL_MIN;
     });
 }
 
@@ -127,7 +130,8 @@ fn a_follower_is_not_ready_while_its_leader_or_itself_is_stuck() {
 fn an_isolated_leader_names_the_members_that_it_cannot_reach() {
     let text = "majority that has a leader: it cannot reach member b (silent), and it cannot reach member c";
     expect(&[("no_leader", text)], |member| {
-        (member.is_serving, member.waited) = (false, STALL_MIN);
+        member.is_serving = false;
+        member.waited = STALL_MIN;
         for index in 0..2 {
             replication(member, index).is_alive = false;
             member.peers[index].contact.error = Some("silent".to_owned());
@@ -158,7 +162,8 @@ fn the_leader_reports_a_predecessor_that_was_slow() {
 fn the_leader_reports_a_member_that_is_stuck_far_away_or_has_another_time() {
     expect(&[("member_behind", "none for 5 s")], |member| {
         let state = replication(member, 1);
-        (state.lag, state.waited) = (12, STALL_MIN);
+        state.lag = 12;
+        state.waited = STALL_MIN;
     });
     expect(&[("link_slow", "101 ms")], |member| {
         member.peers[0].contact.round_trips = [101 * MS; 3].into();

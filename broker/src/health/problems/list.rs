@@ -17,7 +17,9 @@ pub(crate) fn by_urgency<'a>(rows: &'a [Row], of_topics: &'a TopicProblems) -> V
 
 /// Returns the list of the API.
 pub(crate) fn list(rows: &[Row], of_topics: &TopicProblems) -> ProblemList {
-    let (all, mut list, mut bytes) = (by_urgency(rows, of_topics), ProblemList::default(), 0);
+    let all = by_urgency(rows, of_topics);
+    let mut list = ProblemList::default();
+    let mut bytes = 0;
     list.total = all.len() as u64 + of_topics.unlisted;
     let problems = all.into_iter().map(|it| it.listed(Errors::Quoted));
     list.problems.extend(problems.take_while(|problem| {

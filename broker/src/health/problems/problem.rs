@@ -80,16 +80,22 @@ impl Problem {
             Errors::Quoted => &self.text,
             Errors::Omitted => &self.summary,
         };
-        let (mut it, subject) = (QueueProblem::default(), self.subject.clone());
-        (it.code, it.caused_by) = (self.code.name(), self.caused_by.map(Code::name));
-        (it.text, it.since) = (format!("{} {clause}", self.subject_name()), self.since);
-        (it.topic, it.subscription) = (subject.topic, subject.subscription.unwrap_or_default());
-        (it.task, it.schedule) = (subject.task, subject.schedule);
+        let mut it = QueueProblem::default();
+        let subject = self.subject.clone();
+        it.code = self.code.name();
+        it.caused_by = self.caused_by.map(Code::name);
+        it.text = format!("{} {clause}", self.subject_name());
+        it.since = self.since;
+        it.topic = subject.topic;
+        it.subscription = subject.subscription.unwrap_or_default();
+        it.task = subject.task;
+        it.schedule = subject.schedule;
         it
     }
 
     fn subject_name(&self) -> String {
-        let (subject, topic) = (&self.subject, &self.subject.topic);
+        let subject = &self.subject;
+        let topic = &self.subject.topic;
         let place = || format!("{topic}/{}", subject.subscription.as_deref().unwrap_or_default());
         match (self.code, subject.task.as_ref().or(subject.schedule.as_ref())) {
             (Code::SendsRefused, _) => format!("topic {topic}"),

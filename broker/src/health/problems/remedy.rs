@@ -15,7 +15,8 @@ pub struct RemedyStep {
 #[must_use]
 pub fn remedy(problem: &QueueProblem, shell_word: fn(&str) -> String) -> String {
     let kind = problem.code.trim_start_matches("task_");
-    let (topic, subscription) = (&problem.topic, &problem.subscription);
+    let topic = &problem.topic;
+    let subscription = &problem.subscription;
     if subscription.is_empty() {
         return topic_remedy(kind, topic, problem.schedule.as_deref());
     }
@@ -41,7 +42,8 @@ pub fn task_remedy(
 ) -> Vec<RemedyStep> {
     // Neither name may pass for an option.
     let separator = if queue.starts_with('-') { '=' } else { ' ' };
-    let (name, queue) = (shell_word(task), format!("--queue{separator}{queue}"));
+    let name = shell_word(task);
+    let queue = format!("--queue{separator}{queue}");
     let step = |purpose, command| RemedyStep { purpose, command };
     let advise = |purpose| step(purpose, None);
     let run = |words: &str, purpose| {

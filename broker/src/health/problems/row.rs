@@ -52,7 +52,8 @@ impl Row {
         symptoms: &Symptoms,
         now: Timestamp,
     ) -> (Self, Vec<TaskStatus>) {
-        let (id, tasks) = (reading.view.id, reading.tasks);
+        let id = reading.view.id;
+        let tasks = reading.tasks;
         let (failing, mostly_failing, deaths) = {
             let streaks = symptoms.streaks.lock();
             let mostly_failing = streaks.mostly_failing(id, now).filter(|_| tasks.is_none());
@@ -165,7 +166,8 @@ impl Row {
         late_after_ms: Option<u64>,
         now: Timestamp,
     ) -> Vec<Kind> {
-        let (view, activity) = (&self.view, &self.activity);
+        let view = &self.view;
+        let activity = &self.activity;
         let a_task_has = |kind| self.task_problems.iter().any(|it| it.code == Code::Task(kind));
         let breaker = activity.breaker.as_ref();
         let is_open = !activity.breaks_by_task && breaker.is_some_and(|it| it.opened_at.is_some());
@@ -197,7 +199,8 @@ impl Row {
 
     /// `stall` is the problem to which the queue's one reason for a stall belongs.
     fn own_problem(&self, kind: Kind, stall: Option<Kind>, deaths: u64, now: Timestamp) -> Problem {
-        let (view, activity) = (&self.view, &self.activity);
+        let view = &self.view;
+        let activity = &self.activity;
         let mut clause = match view.stalled.as_ref().filter(|_| stall == Some(kind)) {
             Some(reason) => format!("is stalled: {reason}"),
             None => self.clause(kind),

@@ -107,10 +107,13 @@ mod tests {
 
     /// Returns the reported failures after collections of (second, failures, acks, backlog).
     fn reported(collections: &[(u64, u64, u64, u64)]) -> Option<u64> {
-        let (mut streaks, id) = (Streaks::default(), SubscriptionId(1));
+        let mut streaks = Streaks::default();
+        let id = SubscriptionId(1);
         for &(second, failed, acked, backlog) in collections {
             let mut figures = Figures::default();
-            (figures.failed, figures.acked, figures.backlog) = (failed, acked, backlog);
+            figures.failed = failed;
+            figures.acked = acked;
+            figures.backlog = backlog;
             let end = Timestamp(0).plus_ms(second * 1_000);
             streaks.update(&[((TopicId(1), Some(id)), figures)], end);
         }

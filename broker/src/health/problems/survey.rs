@@ -42,7 +42,8 @@ impl Health {
         wanted: Tasks,
     ) -> Result<(Vec<Row>, Vec<TaskStatus>), Stopped> {
         let (shard, _) = self.inner.shard.get().ok_or(Stopped)?;
-        let (mut rows, mut all_tasks) = (Vec::with_capacity(views.len()), Vec::new());
+        let mut rows = Vec::with_capacity(views.len());
+        let mut all_tasks = Vec::new();
         let mut views = views.into_iter();
         let task_view = TaskView {
             problems_only: wanted == Tasks::WithProblems,
@@ -73,7 +74,8 @@ fn read_slice(
     task_view: &TaskView<'_>,
     now: Timestamp,
 ) -> Vec<Reading> {
-    let (mut readings, mut read) = (Vec::new(), 0);
+    let mut readings = Vec::new();
+    let mut read = 0;
     while read < SLICE_ROWS_MAX
         && let Some(view) = views.next()
     {

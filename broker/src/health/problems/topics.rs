@@ -31,7 +31,8 @@ impl Health {
         limits: &TokenLimits,
     ) -> Result<TopicProblems, Stopped> {
         let (shard, _) = self.inner.shard.get().ok_or(Stopped)?;
-        let (limits, late_after_ms) = (limits.clone(), self.symptoms().late_after_ms());
+        let limits = limits.clone();
+        let late_after_ms = self.symptoms().late_after_ms();
         let listing = shard.inspect_slice(move |shard| {
             let now = shard.now();
             read(shard.engine(), &limits, late_after_ms.unwrap_or(u64::MAX), now)

@@ -54,10 +54,12 @@ impl WaitingTasks {
         });
         let mut count: usize = all.values().map(Waits::len).sum();
         for (id, report) in reports {
-            let (waits, reason) = (all.entry(id).or_default(), report.reason);
+            let waits = all.entry(id).or_default();
+            let reason = report.reason;
             let until = now.plus_ms(report.delay_ms.min(DELAY_MS_MAX) + GRACE_MS);
             if let Some(wait) = waits.get_mut(&report.task) {
-                (wait.reason, wait.until) = (reason, wait.until.max(until));
+                wait.reason = reason;
+                wait.until = wait.until.max(until);
             } else if count < TASKS_MAX && waits.len() < TASKS_OF_SUBSCRIPTION_MAX {
                 let wait = Wait { reason, since: now, until };
                 waits.insert(report.task, wait);

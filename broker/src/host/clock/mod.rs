@@ -122,7 +122,8 @@ fn parse_boot_id(text: &str) -> Option<[u8; 16]> {
 fn parse_boottime_offset_us(offsets: &str) -> Option<i64> {
     let line = offsets.lines().find_map(|line| line.strip_prefix("boottime"))?;
     let mut numbers = line.split_whitespace().map(|number| number.parse::<i64>().ok());
-    let (seconds, nanos) = (numbers.next()??, numbers.next()??);
+    let seconds = numbers.next()??;
+    let nanos = numbers.next()??;
     seconds.checked_mul(1_000_000)?.checked_add(nanos / 1_000)
 }
 
@@ -202,7 +203,8 @@ impl<C: Clock> Timestamper<C> {
     /// treated as a reboot.
     #[must_use]
     pub fn restore(clock: C, saved: Option<&[u8]>, last: Timestamp) -> Self {
-        let (boottime_us, wall_us) = (clock.boottime_us(), clock.wall_us());
+        let boottime_us = clock.boottime_us();
+        let wall_us = clock.wall_us();
         let boot_id = clock.boot_id();
         let resume = |saved: Anchor| {
             saved.log_jump(boottime_us, wall_us);
@@ -301,7 +303,8 @@ impl<C: Clock> Timestamper<C> {
 
     fn set_anchor(&mut self, anchor: Anchor) {
         let target_us = anchor.wall_us.saturating_add_signed(self.wall_offset_us);
-        (self.anchor, self.ahead_us) = (anchor, ahead_us(target_us, anchor.stamp_us));
+        self.anchor = anchor;
+        self.ahead_us = ahead_us(target_us, anchor.stamp_us);
     }
 
     /// Returns the current time, and a new anchor if the current one is old enough to be checked against the wall

@@ -79,7 +79,8 @@ mod tests {
     #[test]
     fn every_file_of_the_assets_directory_is_embedded() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/console/assets");
-        let (mut pending, mut found) = (vec![root.clone()], BTreeSet::new());
+        let mut pending = vec![root.clone()];
+        let mut found = BTreeSet::new();
         while let Some(path) = pending.pop() {
             match path.read_dir() {
                 Ok(entries) => pending.extend(entries.map(|entry| entry.unwrap().path())),

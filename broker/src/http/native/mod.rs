@@ -77,7 +77,8 @@ impl Routes {
     ) -> impl Future<Output = Response<Bytes>> + use<> {
         let handling = self.start(&parts, received);
         // The headers share the connection's read buffer, so they must not outlive this call during a long poll.
-        let (is_head, mut headers) = (parts.method == Method::HEAD, parts.headers);
+        let is_head = parts.method == Method::HEAD;
+        let mut headers = parts.headers;
         match headers.capacity() <= KEPT_HEADERS_MAX {
             true => headers.clear(),
             false => headers = HeaderMap::new(),

@@ -86,7 +86,8 @@ pub(super) async fn reserve(
     if bytes == 0 {
         return Ok(None);
     }
-    let (context, class) = (&server.context, Class::Inbound);
+    let context = &server.context;
+    let class = Class::Inbound;
     if let Some(permit) = context.memory.try_acquire(bytes, class, share) {
         return Ok(Some(permit));
     }

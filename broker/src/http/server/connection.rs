@@ -81,7 +81,8 @@ pub(super) async fn serve(
             None => Box::new(stream),
             Some(tls) => {
                 let server = &connection.server;
-                let (deadline, mut first) = (Instant::now() + server.stall_timeout(), [0]);
+                let deadline = Instant::now() + server.stall_timeout();
+                let mut first = [0];
                 // A load balancer's TCP health check sends nothing, and so has not failed a handshake.
                 let Ok(Ok(1)) = timeout_at(deadline, stream.peek(&mut first)).await else {
                     return;

@@ -92,7 +92,8 @@ pub(super) async fn send(
     mut body: Bytes,
     permits: RequestPermits,
 ) -> Response<Bytes> {
-    let (cluster, share) = (&server.context.cluster, sender.share().clone());
+    let cluster = &server.context.cluster;
+    let share = sender.share().clone();
     let deadline = match server.is_cut_off.load(Ordering::Relaxed) {
         true => Instant::now(),
         false => Instant::now() + LEADER_WAIT,
@@ -217,7 +218,8 @@ async fn exchange(
             }
             Reply::Response { status, headers, body_bytes } => {
                 // The request is not sent again, and its memory may be what the response would wait for.
-                (*may_be_applied, *body) = (true, Bytes::new());
+                *may_be_applied = true;
+                *body = Bytes::new();
                 permits.release_body();
                 let permit = body::reserve_response(server, body_bytes, share).await;
                 if body_bytes > INLINE_BYTES_MAX {
@@ -260,7 +262,8 @@ pub(super) async fn serve(server: Arc<ApiServer>, mut tunnel: Tunnel) {
 async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<Response<Bytes>>> {
     let context = &server.context;
     let forwarded: ForwardedRequest = timeout(STALL_TIMEOUT, read_message(tunnel)).await??;
-    let (parts, body_bytes) = (forwarded.parts()?, forwarded.body_bytes);
+    let parts = forwarded.parts()?;
+    let body_bytes = forwarded.body_bytes;
     if body_bytes > PAYLOAD_BYTES_MAX {
         return Err(io::Error::other("the body is too large"));
     }
@@ -352,7 +355,8 @@ async fn read_message<T: DeserializeOwned>(tunnel: &mut Tunnel) -> io::Result<T>
 }
 
 async fn read(tunnel: &mut Tunnel, length: usize) -> io::Result<Bytes> {
-    let (mut bytes, mut filled) = (vec![0; length], 0);
+    let mut bytes = vec![0; length];
+    let mut filled = 0;
     while filled < length {
         match timeout(STALL_TIMEOUT, tunnel.read(&mut bytes[filled..])).await?? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),

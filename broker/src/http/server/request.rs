@@ -195,7 +195,8 @@ async fn identify_on_follower(
     api: Api,
     parts: &Parts,
 ) -> Result<Sender, Refusal> {
-    let (context, started) = (&state.context, Instant::now());
+    let context = &state.context;
+    let started = Instant::now();
     loop {
         sleep(NEW_TOKEN_POLL_INTERVAL).await;
         match Sender::identify(state, api, parts) {
@@ -255,7 +256,8 @@ pub(super) async fn dispatch(
         }
     };
     permits.release_body();
-    let (mut permits, bytes) = (permits.take_response(), response.body().len());
+    let mut permits = permits.take_response();
+    let bytes = response.body().len();
     if !body::fit(server, &mut permits, bytes, &share) {
         if is_query {
             return native::refuse(&out_of_memory().into());

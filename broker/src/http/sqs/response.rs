@@ -235,7 +235,8 @@ impl Writer {
 
 /// Returns the response that reports an error.
 pub fn error_response(protocol: Protocol, error: &SqsError) -> Response {
-    let (kind, id) = (error.kind, request_id());
+    let kind = error.kind;
+    let id = request_id();
     let fault = if kind.status().is_server_error() { "Receiver" } else { "Sender" };
     let mut out = Writer::empty(protocol);
     match protocol {
@@ -271,8 +272,11 @@ pub fn error_response(protocol: Protocol, error: &SqsError) -> Response {
 fn request_id() -> String {
     static PROCESS: LazyLock<u64> = LazyLock::new(|| getrandom::u64().unwrap_or_default());
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    let (high, low) = (*PROCESS, NEXT.fetch_add(1, Ordering::Relaxed));
-    let (first, second, third) = (high >> 32, (high >> 16) as u16, high as u16);
+    let high = *PROCESS;
+    let low = NEXT.fetch_add(1, Ordering::Relaxed);
+    let first = high >> 32;
+    let second = (high >> 16) as u16;
+    let third = high as u16;
     format!("{first:08x}-{second:04x}-{third:04x}-{:04x}-{:012x}", low >> 48, low << 16 >> 16)
 }
 

@@ -16,7 +16,8 @@ pub fn count_dropped_log_line() {
 /// Returns the counter as text, to be put before the other metrics of a command that runs no broker.
 #[must_use]
 pub fn log_metrics(prefix: &str) -> String {
-    let (mut registry, mut text) = (Registry::with_prefix(prefix), String::new());
+    let mut registry = Registry::with_prefix(prefix);
+    let mut text = String::new();
     register(&mut registry);
     encode_registry(&mut text, &registry).expect("a string accepts every write");
     text

@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn only_so_many_tasks_have_series_and_those_with_jobs_come_first() {
-        let (mut text, mut tasks) = (String::new(), vec![TaskStatus::default(); TASKS_MAX + 1]);
+        let mut text = String::new();
+        let mut tasks = vec![TaskStatus::default(); TASKS_MAX + 1];
         (tasks[TASKS_MAX].task, tasks[TASKS_MAX].ready) = (Some("busy".to_owned()), 1);
         encode(&mut text, &tasks).unwrap();
         assert!(text.contains("task=\"busy\""));

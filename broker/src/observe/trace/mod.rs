@@ -115,7 +115,8 @@ impl Tracer {
     /// Notes that the first `count` messages of `bodies`, which are stored in `topic`, are about to be sent.
     pub fn sending(&self, first: Sending, topic: TopicId, bodies: &[Run], count: u32) {
         let messages = bodies.iter().flat_map(|run| stored_in(topic, run));
-        let (mut traced, mut now_ns) = (Vec::new(), None);
+        let mut traced = Vec::new();
+        let mut now_ns = None;
         for (offset, (stored, view)) in (first.offset.0..).zip(messages).take(count as usize) {
             if let Some(parent) = self.parent(stored, &view) {
                 let offset = Offset(offset);

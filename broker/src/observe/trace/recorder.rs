@@ -111,7 +111,8 @@ impl Recorder {
     }
 
     fn begin_attempt(&mut self, queue: &Queue, delivery: TracedDelivery) {
-        let (sending, at_ns) = (delivery.sending, delivery.at_ns);
+        let sending = delivery.sending;
+        let at_ns = delivery.at_ns;
         let Some(names) = queue.names_of_subscription(sending.subscription) else {
             return;
         };
@@ -135,7 +136,8 @@ impl Recorder {
         known: Option<Known>,
         now: Now,
     ) -> Option<Known> {
-        let (id, at_ns) = (entry.subscription, now.wall_ns_of(entry.at));
+        let id = entry.subscription;
+        let at_ns = now.wall_ns_of(entry.at);
         let key = (id, entry.offsets.start);
         match &entry.kind {
             JournalEvent::Acked { consumer } => {

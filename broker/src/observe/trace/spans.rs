@@ -94,7 +94,8 @@ impl Tracer {
     /// Emits the span of a dead letter, which has no duration.
     pub(super) fn dead_letter(&self, context: &TraceContext, letter: &DeadLetter) {
         self.emit(|id| {
-            let ((topic, subscription), reason) = (&letter.names, letter.reason.as_str());
+            let (topic, subscription) = &letter.names;
+            let reason = letter.reason.as_str();
             let operation = "dead_letter";
             let mut span = start(context, id, Kind::Internal, operation, topic, letter.offset);
             span.text(SUBSCRIPTION, subscription)
@@ -126,7 +127,8 @@ fn add_end(span: &mut Span, ended: &EndedAttempt, at: Timestamp) -> &'static str
 }
 
 fn start_delivery(delivery: &TracedDelivery, id: [u8; 8], operation: &str, names: &Names) -> Span {
-    let (context, offset) = (&delivery.context, delivery.sending.offset);
+    let context = &delivery.context;
+    let offset = delivery.sending.offset;
     let mut span = start(context, id, Kind::Consumer, operation, &names.0, offset);
     span.text(SUBSCRIPTION, &names.1);
     span

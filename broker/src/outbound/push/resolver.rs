@@ -51,7 +51,8 @@ impl Resolver {
             return outcome.clone();
         }
         let permit = LOOKUPS.acquire().await.expect("it is never closed");
-        let (reach, lookup) = (self.reach, self.lookup);
+        let reach = self.reach;
+        let lookup = self.lookup;
         let (sender, receiver) = oneshot::channel();
         let thread = std::thread::Builder::new().name("millpond-dns".to_owned());
         let started = thread.spawn(move || {
@@ -80,7 +81,8 @@ impl Resolve for Resolver {
 
 /// Returns the addresses that pass the rules, in order. Fails if there is none.
 fn permitted(host: &str, found: &[SocketAddr], reach: Reach) -> Outcome {
-    let (mut passed, mut refusal) = (Vec::new(), None);
+    let mut passed = Vec::new();
+    let mut refusal = None;
     for address in found {
         match reach.check(address.ip()) {
             Ok(()) => passed.push(*address),

@@ -117,11 +117,13 @@ impl Server {
             connections: Arc::default(),
             requests: Arc::default(),
         };
-        let (connections, requests) = (server.connections.clone(), server.requests.clone());
+        let connections = server.connections.clone();
+        let requests = server.requests.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 connections.fetch_add(1, Ordering::Relaxed);
-                let (tls, requests) = (tls.clone(), requests.clone());
+                let tls = tls.clone();
+                let requests = requests.clone();
                 tokio::spawn(async move {
                     match tls {
                         Some(tls) => serve(tls.accept(stream).await?, response, &requests).await,

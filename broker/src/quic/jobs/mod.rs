@@ -210,7 +210,8 @@ async fn write(
     loop {
         let written = match events.recv().await {
             Event::Jobs(_, taken) => {
-                let (count, bytes) = (taken.messages.len(), taken.bytes());
+                let count = taken.messages.len();
+                let bytes = taken.bytes();
                 context.metrics.sent(count as u64, bytes as u64);
                 let is_contended = || context.memory.is_contended(&peer.caller.share);
                 let mut chunks = frames(&taken);
@@ -229,8 +230,10 @@ async fn write(
 
 /// Returns the chunks of the `Deliver` frames for a take. One frame is nearly always enough.
 fn frames(taken: &Taken) -> Vec<Bytes> {
-    let (mut chunks, mut head_at) = (vec![Bytes::new()], 0);
-    let (mut head, mut extra) = (DeliverHead::default(), BytesMut::new());
+    let mut chunks = vec![Bytes::new()];
+    let mut head_at = 0;
+    let mut head = DeliverHead::default();
+    let mut extra = BytesMut::new();
     for job in &taken.messages {
         let meta = DeliverMeta {
             offset: job.offset,

@@ -70,8 +70,10 @@ async fn settle(
 ) -> Result<(), StreamError> {
     let mut upto = 0;
     while let Some(first) = frames.recv().await {
-        let (mut items, mut permits) = (Vec::new(), Vec::new());
-        let (mut renews, mut closes) = (false, false);
+        let mut items = Vec::new();
+        let mut permits = Vec::new();
+        let mut renews = false;
+        let mut closes = false;
         let mut next = Some(first);
         for _ in 0..FRAMES_MAX {
             let Some((frame, permit)) = next.take().or_else(|| frames.try_recv().ok()) else {
@@ -140,7 +142,9 @@ fn decode(frame: &Frame) -> Result<Vec<JobSettlement>, WireError> {
 
 fn item(lease: LeaseName, outcome: Option<Outcome>) -> JobSettlement {
     let mut item = JobSettlement::default();
-    (item.offset, item.delivery, item.outcome) = (lease.offset, lease.delivery.0, outcome);
+    item.offset = lease.offset;
+    item.delivery = lease.delivery.0;
+    item.outcome = outcome;
     item
 }
 

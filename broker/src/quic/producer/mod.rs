@@ -246,7 +246,8 @@ impl PublishStream<'_> {
 
     /// Charges a batch to its producer's credit, and validates its messages.
     fn check(&self, publish: &Publish) -> Result<(), WireError> {
-        let (messages, bytes) = (u64::from(publish.count), publish.messages.len() as u64);
+        let messages = u64::from(publish.count);
+        let bytes = publish.messages.len() as u64;
         let mut table = self.table.lock();
         table.receive(publish.handle, messages, bytes)?;
         drop(table);

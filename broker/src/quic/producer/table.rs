@@ -415,7 +415,8 @@ mod tests {
 
     #[test]
     fn the_row_buffer_shrinks_after_a_large_ack() {
-        let (mut table, handle) = (ProducerTable::default(), ProducerHandle(1));
+        let mut table = ProducerTable::default();
+        let handle = ProducerHandle(1);
         assert_eq!(table.start_opening(&open(1)), Ok(Ok(())));
         let identity = ProducerIdentity {
             topic: TopicId(1),

@@ -253,7 +253,8 @@ pub(crate) mod tests {
         let (at_client, at_server) = tokio::join!(connecting, async {
             server.accept().await.unwrap().accept().unwrap().await
         });
-        let (at_client, at_server) = (at_client.unwrap(), at_server.unwrap());
+        let at_client = at_client.unwrap();
+        let at_server = at_server.unwrap();
 
         let mut open = Vec::new();
         for _ in 0..UNAUTHENTICATED_STREAMS {

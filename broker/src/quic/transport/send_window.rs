@@ -299,7 +299,8 @@ mod tests {
 
     #[test]
     fn a_response_is_written_although_deliveries_fill_the_window() {
-        let (here, there) = (runtime(), runtime());
+        let here = runtime();
+        let there = runtime();
         let rig = Rig::new(&here, &there);
         here.block_on(async {
             let taken = rig.offer(4 << 20, Traffic::Bulk).await;
@@ -312,7 +313,8 @@ mod tests {
 
     #[test]
     fn a_window_that_started_in_an_empty_pool_grows_once_memory_is_free() {
-        let (here, there) = (runtime(), runtime());
+        let here = runtime();
+        let there = runtime();
         let rig = Rig::new(&here, &there);
         let mut crowd: Vec<_> = (0..200).map(|_| rig.pool.reservation()).collect();
         for other in &mut crowd {
@@ -347,7 +349,8 @@ mod tests {
 
     #[test]
     fn a_writer_that_waits_for_capacity_fails_when_the_connection_closes() {
-        let (here, there) = (runtime(), runtime());
+        let here = runtime();
+        let there = runtime();
         let rig = Rig::new(&here, &there);
         here.block_on(async {
             let connection = &rig.ends[0].1;

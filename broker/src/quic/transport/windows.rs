@@ -43,7 +43,8 @@ impl Windows {
     pub fn new(connection: Connection, memory: MemoryBudget, quic: &QuicConfig) -> Self {
         let send_bytes = u64::from(quic.send_window_bytes);
         let stream_bytes = u64::from(quic.stream_window_bytes);
-        let (send, receive) = (memory.send_pool(), memory.receive_pool());
+        let send = memory.send_pool();
+        let receive = memory.receive_pool();
         let window = ReceiveWindow::new(receive.reservation(), stream_bytes, Instant::now());
         Self {
             send: SendWindow::new(connection.clone(), send.reservation(), send_bytes),
@@ -103,7 +104,8 @@ impl Windows {
     /// Lets the peer send the `missing` bytes of a frame whose memory the caller has reserved.
     pub(crate) fn expect_frame(self: &Arc<Self>, length: usize, missing: usize) {
         self.resize(&mut self.receive.lock(), |window| {
-            let (length, missing) = (length as u64, missing as u64);
+            let length = length as u64;
+            let missing = missing as u64;
             window.on_partial_frame(&self.connection, length, missing, Instant::now());
         });
     }
@@ -134,7 +136,8 @@ impl Windows {
     async fn unblock_peer(self: &Arc<Self>) {
         let _paused = Paused::new(self);
         // A report from before the pause may still hold, so the first check counts all of them.
-        let (mut seen, mut interval) = (0, PAUSE_CHECK_MIN);
+        let mut seen = 0;
+        let mut interval = PAUSE_CHECK_MIN;
         loop {
             sleep(interval).await;
             let reports = self.connection.stats().frame_rx.data_blocked;

@@ -12,8 +12,10 @@ const OTHER_ENTRIES_MAX: usize = 2_000;
 /// followed except to the log.
 pub(super) fn measure(data: &Path) -> DirectorySizes {
     let mut sizes = DirectorySizes::default();
-    let (log, reserve) = (data.join("log"), super::reserve_path(data));
-    let (mut directories, mut entries_left) = (vec![data.to_path_buf()], OTHER_ENTRIES_MAX);
+    let log = data.join("log");
+    let reserve = super::reserve_path(data);
+    let mut directories = vec![data.to_path_buf()];
+    let mut entries_left = OTHER_ENTRIES_MAX;
     while let Some(directory) = directories.pop() {
         for entry in entries(&directory).take(entries_left) {
             entries_left -= 1;

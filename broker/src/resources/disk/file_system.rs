@@ -39,7 +39,8 @@ mod tests {
     #[test]
     fn copy_on_write_and_a_missing_size_are_reported_and_ext4_is_not() {
         let space = Space { total_bytes: 1 << 30, free_bytes: 1 << 29 };
-        let (ext4, btrfs) = (0xef53, 0x9123_683e);
+        let ext4 = 0xef53;
+        let btrfs = 0x9123_683e;
         assert_eq!(warnings_for(ext4, space), [""; 0]);
         assert!(warnings_for(btrfs, space)[0].contains("btrfs, a copy-on-write"));
         assert!(warnings_for(ext4, Space::default())[0].contains("reports no size"));

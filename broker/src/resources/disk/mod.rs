@@ -405,7 +405,8 @@ mod tests {
 
     #[test]
     fn a_file_system_that_reports_no_size_is_full_only_when_the_log_finds_no_room() {
-        let (unknown, limits) = (space(0, 0), limits());
+        let unknown = space(0, 0);
+        let limits = limits();
         assert_eq!(reserve_action(unknown, Reserve::Released, &limits), ReserveAction::Recreate);
         assert_eq!(reserve_action(unknown, Reserve::Held, &limits), ReserveAction::Keep);
         assert_eq!(level(unknown, Reserve::Held, &limits), DiskLevel::Normal);
@@ -484,7 +485,8 @@ mod tests {
             less in 0..10_000 * GIB,
         ) {
             let limits = limits();
-            let (more, less) = (space(total, free.max(less)), space(total, free.min(less)));
+            let more = space(total, free.max(less));
+            let less = space(total, free.min(less));
             for reserve in [Reserve::Held, Reserve::Released] {
                 prop_assert!(level(more, reserve, &limits) <= level(less, reserve, &limits));
             }

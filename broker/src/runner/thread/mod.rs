@@ -362,8 +362,10 @@ impl<S: Storage> ShardThread<S> {
         };
         event_loop.copy_tokens();
         event_loop.pushes.update(event_loop.shard.engine());
-        let (pushes, waiters) = (event_loop.pushes.subscribe(), event_loop.waiters.clone());
-        let (tokens, time) = (event_loop.tokens.table.clone(), event_loop.time.clone());
+        let pushes = event_loop.pushes.subscribe();
+        let waiters = event_loop.waiters.clone();
+        let tokens = event_loop.tokens.table.clone();
+        let time = event_loop.time.clone();
         time.set(event_loop.shard.now());
         let replica_status = event_loop.replica.status.clone();
         let shard = std::thread::Builder::new().name("millpond-shard".to_owned()).spawn(move || {
@@ -387,7 +389,8 @@ impl<S: Storage> ShardThread<S> {
             slice_turn: Arc::default(),
         };
         // Do not clone the whole handle: the shard exits when the last sender to its inbox is dropped.
-        let (done, thread) = (handle.controls.clone(), shard.thread().clone());
+        let done = handle.controls.clone();
+        let thread = shard.thread().clone();
         let maintenance =
             std::thread::Builder::new().name("millpond-maint".to_owned()).spawn(move || {
                 for work in work_receiver {
@@ -612,7 +615,8 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             Message::Input(input) => self.shard.handle_input(input, &mut self.out),
             Message::Ask(stream, reply, question) => {
                 self.router.add_once(stream, reply);
-                let (shard, out) = (&mut self.shard, &mut self.out);
+                let shard = &mut self.shard;
+                let out = &mut self.out;
                 match question {
                     Question::Input(input) => shard.handle_input(input, out),
                     Question::Exchange(exchange, respond) => {

@@ -35,7 +35,8 @@ fn start(storage: &SimStorage) -> ShardThread<SimStorage> {
 
 /// Returns a command to create the topic with this number.
 fn create(number: u64) -> Message {
-    let (name, change) = (format!("topic-{number}"), Default::default());
+    let name = format!("topic-{number}");
+    let change = Default::default();
     let submission = Submission {
         command: CreateTopic { name, change }.into_command(),
         operator: Default::default(),
@@ -152,7 +153,8 @@ fn a_cheap_publish_passes_the_costly_ones_of_other_streams_only() {
     let costly = || append(1, 1, 3_000, 1_000);
     round(vec![create(1), create(2)]);
     round(vec![costly()]);
-    let (own, other) = (append(1, 2, 1, 0), append(2, 2, 1, 0));
+    let own = append(1, 2, 1, 0);
+    let other = append(2, 2, 1, 0);
     let after_request = append(3, 2, 1, 0);
     let waiting = vec![costly(), costly(), own, other, create(3), after_request];
     assert_eq!(round(waiting), [1, 2]);
@@ -225,7 +227,8 @@ async fn a_send_wakes_a_parked_shard_whose_inbox_is_full_of_deferred_inputs() {
 #[tokio::test]
 async fn both_threads_exit_when_the_last_handle_is_dropped() {
     let thread = start(&SimStorage::new(1));
-    let (mut failed, maintenance) = (thread.failed, thread.maintenance);
+    let mut failed = thread.failed;
+    let maintenance = thread.maintenance;
     drop(thread.handle);
     let ended = timeout(TIMEOUT, failed.changed()).await;
     assert!(ended.expect("the shard stops").is_err(), "the shard must not report a failure");

@@ -106,7 +106,8 @@ pub(crate) fn api_config(
 /// Returns a warning if clients will refuse the operator's own certificate, now or within a week.
 #[must_use]
 pub fn warning(config: &Config, wall_us: u64) -> Option<String> {
-    let (cert, key) = (config.tls.cert.as_ref()?, config.tls.key.as_ref()?);
+    let cert = config.tls.cert.as_ref()?;
+    let key = config.tls.key.as_ref()?;
     let certified = supplied::load(cert, key, &provider()).ok()?;
     let left_us = chain_expiry(&certified.cert)?.0.checked_sub(wall_us);
     match left_us.map(|us| us.div_ceil(DAY.as_micros() as u64)) {
@@ -298,7 +299,8 @@ fn chain_expiry(chain: &[CertificateDer<'_>]) -> Option<Timestamp> {
 /// checks expiry first, so no trust anchor is needed.
 fn not_after(cert: &CertificateDer<'_>) -> Option<Timestamp> {
     let cert = ParsedCertificate::try_from(cert).ok()?;
-    let (no_roots, at) = (RootCertStore::empty(), UnixTime::since_unix_epoch(Duration::MAX));
+    let no_roots = RootCertStore::empty();
+    let at = UnixTime::since_unix_epoch(Duration::MAX);
     match verify_server_cert_signed_by_trust_anchor(&cert, &no_roots, &[], at, &[]) {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
             not_after,

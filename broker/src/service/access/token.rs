@@ -24,7 +24,8 @@ pub fn new_token() -> (String, [u8; 32]) {
 /// Returns the hash of a token, or `None` if `text` is malformed.
 #[must_use]
 pub fn hash(text: &str) -> Option<[u8; 32]> {
-    let (text, mut secret) = (text.strip_prefix(PREFIX)?, [0; TOKEN_BYTES]);
+    let text = text.strip_prefix(PREFIX)?;
+    let mut secret = [0; TOKEN_BYTES];
     let length = URL_SAFE_NO_PAD.decode_slice(text, &mut secret).ok()?;
     (length == TOKEN_BYTES).then(|| hash_bytes(&secret))
 }

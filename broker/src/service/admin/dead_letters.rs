@@ -41,12 +41,14 @@ impl Handler for ListDeadLetters {
         let page = query(context, move |queue, _| dead_letters::page(queue, &self));
         let DeadPage { letters, mut next, mut more } = page.await?;
         let bodies = &context.bodies;
-        let (mut views, mut bytes) = (Vec::new(), 0);
+        let mut views = Vec::new();
+        let mut bytes = 0;
         let mut reader = BodyReader::new(bodies);
         let mut failures = dead_letter::FailureReader::new(bodies);
         for (nth, (offset, letter)) in letters.iter().enumerate() {
             if bytes >= PAGE_BYTES {
-                (next, more) = (*offset, true);
+                next = *offset;
+                more = true;
                 break;
             }
             let following = letters[nth + 1..].iter().map(|(_, it)| it.body);
@@ -56,7 +58,8 @@ impl Handler for ListDeadLetters {
             let view = dead_letter::view(*offset, letter, failure, body.as_ref());
             bytes += dead_letter::view_bytes(&view);
             if bytes > PAGE_BYTES && !views.is_empty() {
-                (next, more) = (*offset, true);
+                next = *offset;
+                more = true;
                 break;
             }
             views.push(view);
@@ -78,11 +81,11 @@ const ID_BYTES: usize = 36;
 impl Handler for FindDeadLettersWithIds {
     async fn run(self, context: &Context, _: &Caller) -> Result<DeadLettersWithIds, WireError> {
         let call = self.of;
-        let search =
-            search_dead(context, (call.topic, call.subscription), call.selection, call.from);
+        let search = search_dead(context, call.topic, call.subscription, call.selection, call.from);
         let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut scan = Scan::new(context, search.await?, limit);
-        let (mut page, mut bytes) = (DeadLettersWithIds::default(), 0);
+        let mut page = DeadLettersWithIds::default();
+        let mut bytes = 0;
         let mut bodies = Vec::new();
         while bodies.len() < limit
             && let Some(candidate) = scan.next_match().await?
@@ -130,7 +133,7 @@ async fn group(
     call: GroupDeadLetters,
     mut counter: GroupCounter,
 ) -> Result<DeadLetterGroups, WireError> {
-    let search = search_dead(context, (call.topic, call.subscription), call.selection, call.from);
+    let search = search_dead(context, call.topic, call.subscription, call.selection, call.from);
     let mut scan = Scan::new(context, search.await?, usize::MAX);
     while let Some(candidate) = scan.next_match().await? {
         let CandidateRow::Dead(letter) = &candidate.row else {
@@ -138,10 +141,13 @@ async fn group(
         };
         let (code, error) = scan.last_error(letter).await;
         let mut group = DeadLetterGroup::default();
-        (group.reason, group.code) = (Some(letter.reason), Some(code));
+        group.reason = Some(letter.reason);
+        group.code = Some(code);
         group.error = Some(compared_error(&error).to_owned());
-        (group.count, group.first_offset) = (1, candidate.offset);
-        (group.first_dead_at, group.last_dead_at) = (letter.dead_at, letter.dead_at);
+        group.count = 1;
+        group.first_offset = candidate.offset;
+        group.first_dead_at = letter.dead_at;
+        group.last_dead_at = letter.dead_at;
         counter.add(group);
     }
     Ok(DeadLetterGroups { groups: counter.finish(), next: scan.remainder() })
@@ -168,7 +174,7 @@ impl Prepare for ResendDeadLetter {
 async fn edited_copy(context: &Context, call: ResendDeadLetter) -> Result<StoreCopy, WireError> {
     let ResendDeadLetter { topic, subscription, offset, replacement, target } = call;
     replacement.check()?;
-    let mut search = search_dead(context, (topic, subscription), Selection::all(), offset).await?;
+    let mut search = search_dead(context, topic, subscription, Selection::all(), offset).await?;
     search.offsets.end = search.offsets.end.min(offset.0.saturating_add(1));
     let collection = search.collection.clone();
     let mut scan = Scan::new(context, search, 1);
@@ -213,7 +219,8 @@ async fn edited_copy(context: &Context, call: ResendDeadLetter) -> Result<StoreC
 
 pub(super) async fn search_dead(
     context: &Context,
-    (topic, subscription): (String, String),
+    topic: String,
+    subscription: String,
     selection: Selection,
     from: Offset,
 ) -> Result<Search, WireError> {

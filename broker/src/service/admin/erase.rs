@@ -43,7 +43,8 @@ impl Prepare for PurgeFinished {
         let erasure = select(context, Arc::new(self), Queue::plan_erasure).await?;
         if is_dry_run || erasure.offsets.is_empty() {
             let mut reply = FinishedPurged::default();
-            (reply.count, reply.next) = (erasure.offsets.len() as u64, erasure.next);
+            reply.count = erasure.offsets.len() as u64;
+            reply.next = erasure.next;
             return Ok(replied::<Self>(reply));
         }
         Ok((EraseFinished { erasure }.into_command(), None))
@@ -52,17 +53,20 @@ impl Prepare for PurgeFinished {
 
 impl Handler for CountFinished {
     async fn run(self, context: &Context, _: &Caller) -> Result<FinishedPurged, WireError> {
-        let (mut call, started) = (Arc::new(self.of), Instant::now());
+        let mut call = Arc::new(self.of);
+        let started = Instant::now();
         let mut counted = FinishedPurged::default();
         loop {
             let slice = select(context, call.clone(), Queue::finished_to_count).await?;
             let count = slice.counted + slice.offsets.len() as u64;
-            (counted.count, counted.next) = (counted.count + count, slice.next);
+            counted.count = counted.count + count;
+            counted.next = slice.next;
             let left = call.limit.map(|limit| limit - count);
             match slice.next.filter(|_| left != Some(0) && started.elapsed() < SCAN_TIME) {
                 Some(next) => {
                     let call = Arc::make_mut(&mut call);
-                    (call.from, call.limit) = (next, left);
+                    call.from = next;
+                    call.limit = left;
                 }
                 None => return Ok(counted),
             }
@@ -80,7 +84,8 @@ async fn select(
         // This refuses a stream subscription.
         messages::collection(queue, &call.topic, Some(&call.subscription))?;
         let id = subscriptions::find(queue, &call.topic, &call.subscription)?;
-        let (erasure, topic) = (plan(queue, id, &call)?, topics::id(queue, &call.topic)?);
+        let erasure = plan(queue, id, &call)?;
+        let topic = topics::id(queue, &call.topic)?;
         let bodies = Vec::from_iter(erasure.unread.iter().map(|at| queue.body_of(topic, *at)));
         Ok((call, erasure, bodies))
     });
@@ -104,7 +109,8 @@ async fn keep_tasks(
     tasks: &[String],
 ) -> Result<(), WireError> {
     let tasks = BTreeSet::from_iter(tasks.iter().map(String::as_str));
-    let (mut reader, started) = (BodyReader::new(&context.bodies), Instant::now());
+    let mut reader = BodyReader::new(&context.bodies);
+    let started = Instant::now();
     let mut others = BTreeSet::new();
     for (nth, offset) in std::mem::take(&mut erasure.unread).into_iter().enumerate() {
         if nth > 0 && started.elapsed() >= SCAN_TIME {

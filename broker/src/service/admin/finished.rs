@@ -38,7 +38,8 @@ impl Handler for ListFinished {
 impl Handler for ListFinishedJobs {
     /// Returns the first page that has a job, unless that takes long to find.
     async fn run(self, context: &Context, _: &Caller) -> Result<FinishedPage, WireError> {
-        let (mut call, started) = (self.of, Instant::now());
+        let mut call = self.of;
+        let started = Instant::now();
         let period = self.since.unwrap_or_default()..self.until.unwrap_or(Timestamp(u64::MAX));
         loop {
             let page = read_page(context, call.clone(), Some(&self.task), period.clone()).await?;
@@ -70,7 +71,8 @@ async fn read_page(
             }
             _ => None,
         };
-        let ((page, unread), topic) = (found.unwrap_or_default(), topics::id(queue, &call.topic)?);
+        let (page, unread) = found.unwrap_or_default();
+        let topic = topics::id(queue, &call.topic)?;
         let rising = page.messages.iter().rev();
         let bodies: Vec<_> = rising.map(|one| queue.body_of(topic, one.offset)).collect();
         let mut maker = queue.id_maker();
@@ -81,7 +83,8 @@ async fn read_page(
 
     // The log is read forward. If the page turns out too large, its lowest offsets are left to the next one.
     let mut reader = BodyReader::new(&context.bodies);
-    let (mut kept, mut bytes) = (VecDeque::new(), 0);
+    let mut kept = VecDeque::new();
+    let mut bytes = 0;
     let rising = std::mem::take(&mut page.messages).into_iter().rev();
     for (nth, mut message) in rising.enumerate() {
         let following = bodies[nth + 1..].iter().copied();
@@ -93,8 +96,8 @@ async fn read_page(
         }
         if let Some(run) = run {
             // Copied, so that the page does not keep whole records in memory.
-            (message.published_at, message.message) =
-                (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
+            message.published_at = Some(run.stamp);
+            message.message = Bytes::copy_from_slice(&run.messages);
         }
         message.id = ids[nth].to_string();
         bytes += bytes_of(&message);

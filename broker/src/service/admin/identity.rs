@@ -73,7 +73,8 @@ pub(super) async fn read_job(
     let _permit;
     let run = match reader.read_small(body, std::iter::empty()).await {
         Err(BodyError::TooLarge { .. }) => {
-            let (memory, bytes) = (&context.memory, FRAME_BYTES_MAX as u64);
+            let memory = &context.memory;
+            let bytes = FRAME_BYTES_MAX as u64;
             _permit = memory.try_acquire(bytes, Class::Outbound, &caller.share)?;
             reader.read(body, std::iter::empty()).await.ok()??
         }

@@ -81,10 +81,14 @@ async fn read_key(reader: &mut BodyReader<'_>, view: &KeyView) -> Result<Option<
 
 fn status(view: &KeyView, key: Option<Bytes>) -> KeyStatus {
     let mut status = KeyStatus::default();
-    (status.key, status.backlog, status.in_flight) = (key, view.backlog, view.leases);
-    (status.holder, status.holder_due) = (view.holder, view.holder_due);
+    status.key = key;
+    status.backlog = view.backlog;
+    status.in_flight = view.leases;
+    status.holder = view.holder;
+    status.holder_due = view.holder_due;
     status.holder_failures = view.holder_failures;
     status.rate_limited_until = view.rate_limited_until;
-    (status.dead_letters, status.is_blocked) = (view.dead_letters, view.is_blocked);
+    status.dead_letters = view.dead_letters;
+    status.is_blocked = view.is_blocked;
     status
 }

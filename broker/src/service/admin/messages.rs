@@ -69,7 +69,8 @@ impl Handler for ListMessages {
         });
         let limit = self.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut scan = Scan::new(context, search.await?, limit);
-        let (mut page, mut bytes) = (MessagePage::default(), 0);
+        let mut page = MessagePage::default();
+        let mut bytes = 0;
         let mut bodies = Vec::new();
         while page.messages.len() < limit
             && let Some(candidate) = scan.next_match().await?
@@ -87,8 +88,8 @@ impl Handler for ListMessages {
             }
             if let Some(run) = body {
                 // Copied, so that the page does not keep whole records in memory.
-                (message.published_at, message.message) =
-                    (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
+                message.published_at = Some(run.stamp);
+                message.message = Bytes::copy_from_slice(&run.messages);
             }
             bodies.push(candidate.body);
             page.messages.push(message);
@@ -149,7 +150,8 @@ async fn explain_to(
         let text =
             || format!("the token lacks the scope read:{topic}, which reading a result needs");
         explanation.result_error = has_result.then(text);
-        (explanation.progress, explanation.stacks) = (None, Vec::new());
+        explanation.progress = None;
+        explanation.stacks = Vec::new();
         explanation.saved = Vec::new();
     }
     Ok((explanation, body))
@@ -176,7 +178,8 @@ impl Draft {
         origins: &Origins,
         now: Timestamp,
     ) -> Result<Self, WireError> {
-        let (mut explanation, mut place) = (Explanation::default(), None);
+        let mut explanation = Explanation::default();
+        let mut place = None;
         if let Collection::Subscription(id) =
             messages::collection(queue, &call.topic, Some(&call.subscription))?
         {
@@ -211,9 +214,11 @@ impl Draft {
             let errors = dead_letter::attempt_errors(&letter, &failure);
             for (item, error) in failure.history.into_iter().zip(errors) {
                 let mut attempt = FailedAttempt::default();
-                (attempt.at, attempt.duration_ms, attempt.code) =
-                    (item.at, item.duration_ms, item.code);
-                (attempt.consumer, attempt.error) = (item.consumer, error);
+                attempt.at = item.at;
+                attempt.duration_ms = item.duration_ms;
+                attempt.code = item.code;
+                attempt.consumer = item.consumer;
+                attempt.error = error;
                 attempt.outcome = item.outcome.as_str().to_owned();
                 explanation.history.push(attempt);
             }
@@ -236,10 +241,14 @@ async fn read_page(
     bodies: &Bodies<DirStorage>,
     (page, gaps): (PeekPage, Vec<Range<u64>>),
 ) -> Result<Page<PeekedMessage>, WireError> {
-    let (mut reader, mut failures) = (BodyReader::new(bodies), FailureReader::new(bodies));
+    let mut reader = BodyReader::new(bodies);
+    let mut failures = FailureReader::new(bodies);
     let mut references = page.elsewhere.as_slice();
-    let (mut messages, mut bytes, mut at) = (Vec::new(), 0, page.first);
-    let (mut holes, mut gaps) = (0, gaps.into_iter().peekable());
+    let mut messages = Vec::new();
+    let mut bytes = 0;
+    let mut at = page.first;
+    let mut holes = 0;
+    let mut gaps = gaps.into_iter().peekable();
     while at < page.end
         && bytes < PAGE_BYTES
         && messages.len() < page.limit as usize

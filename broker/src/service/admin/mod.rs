@@ -260,7 +260,8 @@ impl Started {
         rights::pin_schedule(context, caller, &mut command).await?;
         backup::add_configured_keys(context, caller, &mut command).await;
         let properties = command.properties();
-        let (has_preview, reply_bytes) = (properties.has_preview, properties.reply_bytes);
+        let has_preview = properties.has_preview;
+        let reply_bytes = properties.reply_bytes;
         self.authorize(context, caller, properties, command.is_preview).await?;
         if let Kind::Mutation(Mutation::CreateSubscriptions(together)) = &mut command.kind {
             for new in &mut together.all {

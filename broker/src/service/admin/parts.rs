@@ -23,10 +23,11 @@ properties! {
 
 impl Handler for ListParts {
     async fn run(self, context: &Context, caller: &Caller) -> Result<PartPage, WireError> {
-        let (id, reader) = (self.id.parse::<MessageId>()?, caller.clone());
+        let id = self.id.parse::<MessageId>()?;
+        let reader = caller.clone();
         let listed = query(context, move |queue, _| list(queue, &reader, id, &self));
         let audit = |error: &WireError| {
-            audit_denial(context, caller, (AUDITED_AS, &id.to_string()), error);
+            audit_denial(context, caller, AUDITED_AS, &id.to_string(), error);
         };
         listed.await.inspect_err(audit)
     }

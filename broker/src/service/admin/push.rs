@@ -36,7 +36,8 @@ pub(super) fn explain_refusal(explanation: &mut Explanation, refusal: String) {
     }
     reasons.retain(|reason| reason.code != "no_consumer");
     let mut reason = WaitReason::default();
-    (reason.code, reason.text) = ("push_forbidden".to_owned(), refusal);
+    reason.code = "push_forbidden".to_owned();
+    reason.text = refusal;
     reasons.push(reason);
 }
 

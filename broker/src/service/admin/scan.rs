@@ -73,7 +73,8 @@ impl<'a> Scan<'a> {
     pub async fn next_match(&mut self) -> Result<Option<Candidate>, WireError> {
         while self.remainder().is_some() && self.deadline.is_none_or(|at| Instant::now() < at) {
             if self.candidates.is_empty() {
-                let (search, max) = (self.search.clone(), self.slice_max);
+                let search = self.search.clone();
+                let max = self.slice_max;
                 let (slice, dead_letters, filters) = query(self.context, move |queue, now| {
                     let slice = queue.select(&search, max, now);
                     let dead_letters = queue.dead_letters_to_test(&search, &slice);
@@ -81,7 +82,8 @@ impl<'a> Scan<'a> {
                     Ok((slice, dead_letters, filters))
                 })
                 .await?;
-                (self.dead_letters, self.filters) = (dead_letters, filters);
+                self.dead_letters = dead_letters;
+                self.filters = filters;
                 self.candidates = slice.candidates.into();
                 self.search.offsets.start = slice.next.0;
             }

@@ -187,10 +187,12 @@ mod tests {
         let context = embedded.broker().context();
         let operator = Caller::anonymous(context);
         let session = AdminSession::new(context, &operator, StreamId(0));
-        let (name, topic) = ("orders".to_owned(), "orders".to_owned());
+        let name = "orders".to_owned();
+        let topic = "orders".to_owned();
         let purge = WireRequest::of_request(Request::TopicPurge { name });
         let _blocked = session.admit(&purge).await;
-        let (from, limit) = (Offset(0), 1);
+        let from = Offset(0);
+        let limit = 1;
         let peek = WireRequest::of_request(Request::Peek { topic, from, limit });
         let page = session.admit(&peek).await;
         let status = WireRequest::of_request(Request::Status);

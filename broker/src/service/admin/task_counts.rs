@@ -30,10 +30,12 @@ properties! {
 
 impl Handler for CountTasks {
     async fn run(self, context: &Context, _: &Caller) -> Result<TaskCounts, WireError> {
-        let (topic, name, from) = (self.topic, self.subscription, self.from);
+        let topic = self.topic;
+        let name = self.subscription;
+        let from = self.from;
         let selection = Selection::all().filter(self.filter);
         let (search, waits) = if self.dead {
-            let search = search_dead(context, (topic, name), selection, from);
+            let search = search_dead(context, topic, name, selection, from);
             (search.await?, Waits::new())
         } else {
             let found = query(context, move |queue, now| {
@@ -68,7 +70,8 @@ impl Handler for CountTasks {
             counter.add(one);
         }
         let mut counts = TaskCounts::default();
-        (counts.tasks, counts.next) = (counter.finish(), scan.remainder());
+        counts.tasks = counter.finish();
+        counts.next = scan.remainder();
         Ok(counts)
     }
 }

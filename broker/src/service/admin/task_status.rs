@@ -73,7 +73,8 @@ struct Running {
 impl Handler for ListTasks {
     async fn run(self, context: &Context, caller: &Caller) -> Result<TaskPage, WireError> {
         let scope = Scope::new(&self.topic, &self.subscription, &self.task)?;
-        let (call, page) = (self, TaskPage::default());
+        let call = self;
+        let page = TaskPage::default();
         let late_after_ms = context.health.symptoms().late_after_ms();
         let tasks = Tasks { call, page, late_after_ms };
         let (mut tasks, now) = scope.collect(context, caller, tasks).await?;
@@ -85,7 +86,9 @@ impl Handler for ListTasks {
 impl Handler for ListWorkers {
     async fn run(self, context: &Context, caller: &Caller) -> Result<WorkerPage, WireError> {
         let scope = Scope::new(&self.topic, &self.subscription, &self.task)?;
-        let (call, page, bytes) = (self, WorkerPage::default(), 0);
+        let call = self;
+        let page = WorkerPage::default();
+        let bytes = 0;
         let workers = Workers { call, page, bytes };
         let (mut workers, now) = scope.collect(context, caller, workers).await?;
         workers.page.now = now;
@@ -96,7 +99,8 @@ impl Handler for ListWorkers {
 impl Handler for ListRunning {
     async fn run(self, context: &Context, caller: &Caller) -> Result<RunningPage, WireError> {
         let scope = Scope::new(&self.topic, &self.subscription, &self.task)?;
-        let (call, page) = (self, RunningPage::default());
+        let call = self;
+        let page = RunningPage::default();
         let running = Running { call, page };
         let (mut running, now) = scope.collect(context, caller, running).await?;
         running.page.now = now;
@@ -217,7 +221,8 @@ impl Scope {
         let mut rest = VecDeque::from_iter(queues.into_iter().map(|(_, id)| id));
         while !rest.is_empty() {
             let slice = context.shard.inspect_slice(move |shard| {
-                let (now, mut rows) = (shard.now(), 0);
+                let now = shard.now();
+                let mut rows = 0;
                 while rows < SLICE_ROWS
                     && let Some(id) = rest.pop_front()
                 {
@@ -232,7 +237,8 @@ impl Scope {
 
     /// Returns the queues of tasks with their names. Fails if a topic or a subscription that was named does not exist.
     fn queues(&self, queue: &Queue) -> Result<Vec<(Names, SubscriptionId)>, WireError> {
-        let (topic, subscription) = (self.topic.as_deref(), self.subscription.as_deref());
+        let topic = self.topic.as_deref();
+        let subscription = self.subscription.as_deref();
         match (topic, subscription) {
             (Some(topic), Some(name)) => _ = subscriptions::find(queue, topic, name)?,
             (Some(topic), None) => _ = topics::id(queue, topic)?,

@@ -141,7 +141,8 @@ fn convert_request(request: Request, topic_rules: TopicRules, rules: Subscriptio
         Request::DeadRedrive { topic, subscription, filter, rate_per_s, target } => {
             let selection = Selection::of_dead_filter(&filter);
             let mut bulk_action = BulkEdit::new(&topic, Some(&subscription), EditAction::redrive_to(target), selection);
-            (bulk_action.limit, bulk_action.rate_per_s) = (filter.limit, rate_per_s.filter(|rate| *rate > 0));
+            bulk_action.limit = filter.limit;
+            bulk_action.rate_per_s = rate_per_s.filter(|rate| *rate > 0);
             convert(Redrive { bulk_action }, redrive_progress)
         }
         Request::DeadPurge { topic, subscription, filter } => {
@@ -275,7 +276,8 @@ fn configured(call: Configure) -> Result<Converted<Response>, WireError> {
 }
 
 fn together(call: CreateTogether) -> Result<Converted<Bytes>, WireError> {
-    let (count, max) = (call.subscriptions.len(), CreateTogether::SUBSCRIPTIONS_MAX);
+    let count = call.subscriptions.len();
+    let max = CreateTogether::SUBSCRIPTIONS_MAX;
     if count > max {
         return Err(malformed(&format!(
             "the call has {count} subscriptions, but the limit is {max}; split it"
@@ -313,7 +315,8 @@ fn describe_topic(details: TopicDetails) -> Bytes {
     let mut described = Description::default();
     described.response = Some(Response::Topic(details.view));
     described.topic_rules = details.rules;
-    (described.ledger, described.unclaimed) = (details.ledger, details.unclaimed);
+    described.ledger = details.ledger;
+    described.unclaimed = details.unclaimed;
     described.declared = details.declared;
     fields(described)
 }
@@ -332,8 +335,11 @@ fn describe_subscription(details: SubscriptionDetails) -> Bytes {
     rules.filter = rules.filter.map(|filter| filter.wrapped());
     let mut described = Description::default();
     described.response = Some(Response::Subscription(view));
-    (described.topic_rules, described.subscription_rules) = (topic_rules, rules);
-    (described.breaker, described.lanes, described.ledger) = (breaker, lanes, ledger);
+    described.topic_rules = topic_rules;
+    described.subscription_rules = rules;
+    described.breaker = breaker;
+    described.lanes = lanes;
+    described.ledger = ledger;
     described.runnable = Some(runnable);
     described.declared = declared;
     fields(described)

@@ -96,7 +96,8 @@ impl<'a> BodyReader<'a> {
         let run = runs.front_mut().filter(|run| run.base <= offset)?;
         let skipped = (offset.0 - run.base.0) as u32;
         run.messages = skip_messages(&run.messages, skipped);
-        (run.base, run.count) = (offset, run.count - skipped);
+        run.base = offset;
+        run.count = run.count - skipped;
         Some(run.part(offset, 1, usize::MAX))
     }
 }

@@ -48,7 +48,8 @@ pub async fn open_session(
     let new = new_subscription(at, create.config.clone(), SubscriptionRules::new(), create.start);
     create.config = new.change.on_defaults().config;
     let properties = new.properties();
-    let (need, audit) = (properties.need, properties.audit(caller));
+    let need = properties.need;
+    let audit = properties.audit(caller);
     let result = match rights::check(context, caller, need).await {
         Ok(()) => open_checked(context, registration, open).await,
         Err(error) => Err(error),
@@ -97,7 +98,8 @@ pub async fn open_settlements(
 }
 
 async fn subscription_exists(context: &Context, open: &OpenConsumer) -> Result<bool, ServiceError> {
-    let (topic, name) = (open.topic.clone(), open.subscription.clone());
+    let topic = open.topic.clone();
+    let name = open.subscription.clone();
     let found = context.shard.inspect(move |shard| {
         let topic = shard.engine().topic_id(&topic);
         topic.and_then(|topic| shard.engine().subscription_id(topic, &name))

@@ -93,7 +93,8 @@ impl<'a> FailureReader<'a> {
                 && letter.outage_failures().is_some()
                 && let Some((code, text)) = letter.last_error()
             {
-                (failure.code, failure.text) = (code, text.to_string());
+                failure.code = code;
+                failure.text = text.to_string();
             }
             with_default_text(failure, letter)
         };

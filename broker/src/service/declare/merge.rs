@@ -83,7 +83,8 @@ pub fn merge(
     let mut awaits_owner = false;
     let owners = declarer.owners_of(name);
     for (setting, current) in current {
-        let (stated, wanted) = (wish.stated.get(setting), &wish.value(setting));
+        let stated = wish.stated.get(setting);
+        let wanted = &wish.value(setting);
         let before = seen.declared.settings.get(setting);
         let is_owner = before
             .is_some_and(|it| it.owners.iter().any(|one| declarer.subscriptions.contains(one)));

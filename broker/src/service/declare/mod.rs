@@ -175,7 +175,8 @@ impl Run<'_> {
                 obstacles.push((name, format!("the tasks of the {name} ({})", error.message)));
             }
         }
-        let (units, mut is_complete) = (Vec::from_iter(units.into_values()), true);
+        let units = Vec::from_iter(units.into_values());
+        let mut is_complete = true;
         for some in units.chunks(CONCURRENT_MAX) {
             let mut running = Vec::new();
             for (objects, obstacles) in some {
@@ -259,7 +260,8 @@ impl Run<'_> {
     /// Creates a schedule, and returns whether it has. A repeat creates only one that the limit on schedules has kept out.
     async fn create_schedule(&self, create: CreateSchedule) -> Result<bool, WireError> {
         self.caller.authorize(Action::Admin, Some(&create.topic))?;
-        let (topic, name) = (create.topic.clone(), create.name.clone());
+        let topic = create.topic.clone();
+        let name = create.name.clone();
         let facts = self.context.shard.inspect(move |shard| {
             let now = shard.now();
             let found = shard.engine().schedule_topic(&name);

@@ -197,7 +197,8 @@ impl Run<'_> {
         if self.objection(part, &part.merge.changes).await?.is_none() {
             return Ok(None);
         }
-        let (mut passed, mut refused) = (Values::new(), Values::new());
+        let mut passed = Values::new();
+        let mut refused = Values::new();
         for (setting, value) in &part.merge.changes {
             passed.insert(setting.clone(), value.clone());
             if let Some(reason) = self.objection(part, &passed).await? {
@@ -220,7 +221,8 @@ impl Run<'_> {
 
     /// Returns whether a part's changes could be made if its other settings were as the code has them.
     async fn is_due_to_override(&self, part: &Part<'_>) -> Result<bool, WireError> {
-        let (wish, changes) = (part.wish, &part.merge.changes);
+        let wish = part.wish;
+        let changes = &part.merge.changes;
         let mut others = part.seen.current.values(|it| !changes.contains_key(it));
         others.retain(|setting, value| {
             let is_chosen = wish.stated.contains_key(setting) || !wish.is_default(setting, value);
@@ -271,7 +273,8 @@ impl Run<'_> {
     async fn log(&self, parts: &[Part<'_>]) -> Result<(), WireError> {
         let mut logged = Vec::new();
         for part in parts.iter().filter(|part| part.needs_record()) {
-            let (changes, mut declared) = (&part.merge.changes, part.merge.declared.clone());
+            let changes = &part.merge.changes;
+            let mut declared = part.merge.declared.clone();
             for (setting, value) in changes {
                 let entry = declared.settings.entry(setting.clone());
                 entry.and_modify(|it| it.expected.clone_from(value));
@@ -297,7 +300,8 @@ impl Run<'_> {
         let Some(worker) = self.worker_of(part.name) else {
             return Ok(None);
         };
-        let (object, state) = (part.seen.object.clone(), part.state());
+        let object = part.seen.object.clone();
+        let state = part.state();
         let differs = self
             .context
             .shard

@@ -105,7 +105,8 @@ impl Wish {
 
     /// Returns an object's values of the settings that are declared, now or before.
     pub(super) fn current_values(&self, seen: &Observed) -> Values {
-        let (stated, declared) = (&self.stated, &seen.declared.settings);
+        let stated = &self.stated;
+        let declared = &seen.declared.settings;
         // This is the usual case in a repeat, and spares the formatting.
         if seen.current == self.whole && declared.keys().all(|it| stated.contains_key(it)) {
             return stated.clone();

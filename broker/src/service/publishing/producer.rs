@@ -56,7 +56,8 @@ pub async fn publish(
     batch: Publish,
 ) -> Result<Vec<AckRow>, WireError> {
     caller.authorize(Action::Publish, Some(&resume.topic))?;
-    let (count, window) = (batch.count, window_messages(caller));
+    let count = batch.count;
+    let window = window_messages(caller);
     if count > window {
         let text = format!("the batch has {count} messages, but the credit is {window}; split it");
         return Err(WireError::new(ErrorCode::CreditOverrun, text));

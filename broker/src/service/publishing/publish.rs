@@ -79,7 +79,8 @@ pub(in crate::service) fn encode_batch(messages: &[Message]) -> Result<(u32, Byt
         return Err(WireError::new(ErrorCode::Malformed, "the batch has no messages"));
     }
     messages.iter().try_for_each(Message::check).map_err(refusal)?;
-    let (count, bytes) = (messages.len(), messages.iter().map(Message::encoded_bytes).sum());
+    let count = messages.len();
+    let bytes = messages.iter().map(Message::encoded_bytes).sum();
     if count > BATCH_MESSAGES_MAX as usize || bytes > MESSAGE_BYTES_MAX {
         let text = format!(
             "the batch has {count} messages of {bytes} bytes, but the limits are {BATCH_MESSAGES_MAX} messages and \
@@ -97,7 +98,8 @@ pub(in crate::service) fn encode_batch(messages: &[Message]) -> Result<(u32, Byt
 
 /// Checks that `messages` holds exactly `count` valid messages, whose sequences increase from `previous`.
 pub fn validate_batch(messages: &[u8], count: u32, previous: Sequence) -> Result<(), WireError> {
-    let (mut rest, mut last) = (messages, previous);
+    let mut rest = messages;
+    let mut last = previous;
     for _ in 0..count {
         let (view, after) = MessageView::split(rest).map_err(refusal)?;
         view.verify().map_err(refusal)?;
@@ -108,7 +110,8 @@ pub fn validate_batch(messages: &[u8], count: u32, previous: Sequence) -> Result
             );
             return Err(WireError::new(ErrorCode::Malformed, text));
         }
-        (last, rest) = (view.sequence(), after);
+        last = view.sequence();
+        rest = after;
     }
     if !rest.is_empty() {
         let text = format!("the batch has {} extra bytes after its last message", rest.len());

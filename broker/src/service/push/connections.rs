@@ -120,13 +120,15 @@ impl Claim {
     pub fn trim(&mut self, in_use: usize, now: Instant) {
         if now >= self.peak_since + IDLE_TIME {
             self.shrink_to(self.peak.max(in_use));
-            (self.peak, self.peak_since) = (in_use, now);
+            self.peak = in_use;
+            self.peak_since = now;
         }
     }
 
     /// Returns the number of connections to which the claim could grow now.
     pub fn obtainable(&self, speed: Speed) -> usize {
-        let (held, used) = (self.held.len(), *self.budget.used.lock());
+        let held = self.held.len();
+        let used = *self.budget.used.lock();
         held + self.budget.limits.free(used, held, speed)
     }
 

@@ -54,7 +54,8 @@ impl Endpoint {
         stalls: watch::Sender<usize>,
     ) -> Result<Self, String> {
         let settings = &push.subscription;
-        let (context, rules) = (&shared.context, &settings.rules);
+        let context = &shared.context;
+        let rules = &settings.rules;
         let url = rules.push_url.as_deref().unwrap_or_default();
         let connections = rules.push_concurrency_or_default() as usize;
         let timeout = Duration::from_millis(rules.push_timeout_or_default_ms());
@@ -83,7 +84,8 @@ impl Endpoint {
 
     /// Makes one attempt. Dropping the future ends the request.
     pub async fn post(&self, parcel: Parcel) -> Verdict {
-        let (offset, attempt) = (parcel.message.offset, parcel.message.attempt);
+        let offset = parcel.message.offset;
+        let attempt = parcel.message.attempt;
         let (reply, own_initial_ms) = match self.prepare(parcel).await {
             Some((headers, payload, own_initial_ms)) => {
                 (self.send(headers, payload).await, own_initial_ms)
@@ -127,7 +129,9 @@ impl Endpoint {
         if payload.len() <= SIGNED_INLINE_BYTES_MAX {
             return Some(self.signer.sign(id, timestamp, payload));
         }
-        let (signer, id, payload) = (Arc::clone(&self.signer), id.to_owned(), payload.clone());
+        let signer = Arc::clone(&self.signer);
+        let id = id.to_owned();
+        let payload = payload.clone();
         let signing = tokio::task::spawn_blocking(move || signer.sign(&id, timestamp, &payload));
         signing.await.ok()
     }

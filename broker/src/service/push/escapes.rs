@@ -13,9 +13,11 @@ pub(super) struct Folded {
 }
 
 pub(super) fn fold(text: &[u8]) -> Folded {
-    let (mut bytes, mut starts) = (text.to_ascii_lowercase(), Vec::from_iter(0..text.len()));
+    let mut bytes = text.to_ascii_lowercase();
+    let mut starts = Vec::from_iter(0..text.len());
     for _ in 0..DEPTH_MAX {
-        let (mut read, mut written) = (0, 0);
+        let mut read = 0;
+        let mut written = 0;
         while read < bytes.len() {
             let (byte, length) = escape(&bytes[read..]).unwrap_or((bytes[read], 1));
             bytes[written] = match byte {
@@ -23,7 +25,8 @@ pub(super) fn fold(text: &[u8]) -> Folded {
                 _ => byte.to_ascii_lowercase(),
             };
             starts[written] = starts[read];
-            (read, written) = (read + length, written + 1);
+            read = read + length;
+            written = written + 1;
         }
         bytes.truncate(written);
         starts.truncate(written);

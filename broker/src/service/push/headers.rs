@@ -83,7 +83,8 @@ fn forward<'a>(
     headers: impl Iterator<Item = (&'a str, &'a [u8])>,
     mut bytes_left: usize,
 ) {
-    let (mut forwarded, mut omitted) = (0, 0_u32);
+    let mut forwarded = 0;
+    let mut omitted = 0_u32;
     let mut add = |name: String, value: &[u8]| {
         let value = escaped(value);
         let bytes = name.len() + value.len() + LINE_BYTES;

@@ -99,7 +99,8 @@ impl Intake {
         match &mut self.stage {
             Stage::Idle => std::future::pending().await,
             Stage::Leasing { result, wanted } => {
-                let (result, is_wanted) = (result.await, wanted.is_some());
+                let result = result.await;
+                let is_wanted = wanted.is_some();
                 self.stage = Stage::Idle;
                 match result {
                     Ok(Some((serving, leased))) => self.start_reading(serving, leased),
@@ -165,7 +166,8 @@ impl Intake {
     }
 
     fn parcels(&mut self, taken: Taken) -> Vec<Parcel> {
-        let (memory, read_at) = (Arc::new(taken.memory), Instant::now());
+        let memory = Arc::new(taken.memory);
+        let read_at = Instant::now();
         if taken.messages.is_empty() {
             self.retry_at = read_at + RETRY_AFTER;
         }
@@ -183,8 +185,8 @@ impl Intake {
         // The pusher is about to end after a deletion, or after the loss of the lead.
         let is_ending = is_deleted(error) || !self.source.context().cluster.is_serving_here();
         if !is_ending && let Some(failures) = self.warnings.count(now) {
-            let (topic, subscription) =
-                (&self.source.target.topic, &self.source.target.subscription);
+            let topic = &self.source.target.topic;
+            let subscription = &self.source.target.subscription;
             tracing::warn!(topic, subscription, %error, failures, "taking messages to push failed, and will be tried again");
         }
     }

@@ -181,7 +181,8 @@ async fn push_while_serving(shared: Arc<Shared>, mut stop: Stop, is_idle: watch:
 /// Keeps a task running for each push subscription. Returns when a drain has ended them all, or the handle is gone.
 async fn run_pushers(shared: &Arc<Shared>, mut stop: Stop) {
     let mut list = shared.context.shard.push_subscriptions();
-    let (mut pushers, mut running) = (JoinSet::new(), BTreeSet::new());
+    let mut pushers = JoinSet::new();
+    let mut running = BTreeSet::new();
     while stop.borrow().is_none() || !pushers.is_empty() {
         let is_draining = stop.borrow_and_update().is_some();
         let current = Arc::clone(&list.borrow_and_update());

@@ -18,7 +18,8 @@ use crate::shard::internal::{Done, Output};
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) async fn pause_gone(source: Arc<Source>) {
-    let (topic, subscription) = (&source.target.topic, &source.target.subscription);
+    let topic = &source.target.topic;
+    let subscription = &source.target.subscription;
     match pause(&source).await {
         Ok(()) => tracing::warn!(
             topic,

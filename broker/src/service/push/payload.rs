@@ -116,7 +116,8 @@ impl Upload<'_> {
     /// Sends the chunks in turn, until all are written or the request has ended.
     async fn write(&mut self, chunks: mpsc::Sender<Bytes>) -> Result<Written, WireError> {
         let patience = STALL_MIN + Duration::from_millis((self.bytes / READ_BYTES_PER_MS) as u64);
-        let (mut held, mut stall) = (self.held.take(), None);
+        let mut held = self.held.take();
+        let mut stall = None;
         let linger = Linger { count: &self.uploads.lingering, tail: Arc::default() };
         for start in (0..self.bytes).step_by(CHUNK_BYTES) {
             let current = match held.take() {

@@ -75,7 +75,8 @@ pub(super) struct Pusher {
 
 impl Pusher {
     pub fn new(source: Arc<Source>, stop: Stop) -> Self {
-        let (limits, now) = (excuses::limits(&SubscriptionRules::new()), Instant::now());
+        let limits = excuses::limits(&SubscriptionRules::new());
+        let now = Instant::now();
         Self {
             list: source.context().shard.push_subscriptions(),
             stop,
@@ -170,7 +171,8 @@ impl Pusher {
             self.renew_at = Some(now);
             return;
         };
-        let (push, settings) = (settings, &settings.subscription);
+        let push = settings;
+        let settings = &settings.subscription;
         if settings.is_paused {
             return;
         }
@@ -183,7 +185,8 @@ impl Pusher {
         match Endpoint::new(&self.source.shared, push, self.stalls.clone()) {
             Ok(endpoint) => self.endpoint = Some(Arc::new(endpoint)),
             Err(error) => {
-                let (topic, subscription) = (&settings.topic, &settings.name);
+                let topic = &settings.topic;
+                let subscription = &settings.name;
                 tracing::warn!(topic, subscription, error, "nothing is pushed");
             }
         }
@@ -191,7 +194,8 @@ impl Pusher {
 
     fn start_requests(&mut self, now: Instant) {
         // The messages that wait for their tenant's turn are passed over, and counted for each tenant.
-        let (mut slowed, mut counts) = (Vec::new(), BTreeMap::new());
+        let mut slowed = Vec::new();
+        let mut counts = BTreeMap::new();
         self.slowed = (0, None);
         while let Some(parcel) = self.waiting.pop_front() {
             let is_fresh = now < parcel.read_at + WAITING_MAX;
@@ -216,7 +220,8 @@ impl Pusher {
                 }
                 None => {}
             }
-            let (needed, speed) = (self.connections_in_use() + 1, self.uptake.speed(now));
+            let needed = self.connections_in_use() + 1;
+            let speed = self.uptake.speed(now);
             let running = self.requests.count();
             if running >= self.limit(endpoint)
                 || now < self.controller.next_start()
@@ -279,7 +284,8 @@ impl Pusher {
 
     fn on_finished(&mut self, finished: Finished) {
         let Finished { lease, endpoint, verdict, ticket, is_retry, ended } = finished;
-        let (result, now) = (verdict.result, Instant::now());
+        let result = verdict.result;
+        let now = Instant::now();
         if !matches!(result, PushResult::Ack | PushResult::Reject | PushResult::Status) {
             self.connections.release_closed(self.connections_in_use());
         }
@@ -406,7 +412,8 @@ impl Pusher {
 
 /// Returns whether an endpoint's requests to slow down still apply after a change of settings. A resume ends them.
 fn keeps_pace(earlier: &PushSubscription, later: &PushSubscription) -> bool {
-    let (before, after) = (&earlier.rules, &later.rules);
+    let before = &earlier.rules;
+    let after = &later.rules;
     !earlier.is_paused
         && before.push_url == after.push_url
         && before.push_concurrency == after.push_concurrency

@@ -26,7 +26,8 @@ impl Redactor {
         let Ok(url) = Url::parse(url) else {
             return Self(Vec::new());
         };
-        let (path, query) = (url.path().trim_matches('/'), url.query().unwrap_or_default());
+        let path = url.path().trim_matches('/');
+        let query = url.query().unwrap_or_default();
         let whole_path = format!("/{path}");
         let whole = [whole_path.as_str(), query].into_iter().chain(query.split('&'));
         let segments = path.split('/').filter(|segment| !is_word(segment));

@@ -37,7 +37,8 @@ impl Requests {
 
     /// Starts a request, and ends any that still runs for an earlier lease of the same message.
     pub fn start(&mut self, endpoint: Arc<Endpoint>, parcel: Parcel, ticket: Ticket) {
-        let (lease, in_flight) = (parcel.lease, self.metrics.push.begin());
+        let lease = parcel.lease;
+        let in_flight = self.metrics.push.begin();
         let task = self.tasks.spawn(async move {
             let is_retry = parcel.message.attempt > 1;
             let verdict = endpoint.post(parcel).await;

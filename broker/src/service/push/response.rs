@@ -141,7 +141,8 @@ mod tests {
         for status in [200, 204, 299] {
             assert_eq!(settlement(status), Settlement::Ack);
         }
-        let (kind, reason) = (RejectKind::Rejected, "why".to_owned());
+        let kind = RejectKind::Rejected;
+        let reason = "why".to_owned();
         assert_eq!(settlement(422), Settlement::Reject { kind, code: 422, reason });
         assert_eq!(settlement(410), Settlement::GiveBack);
         for status in [101, 301, 308, 400, 401, 404, 500] {

@@ -81,8 +81,10 @@ impl Settler {
         let Some((batch, results)) = &mut self.in_flight else {
             return std::future::pending().await;
         };
-        let (results, batch) = (results.await, std::mem::take(batch));
-        (self.in_flight, self.retry_at) = (None, None);
+        let results = results.await;
+        let batch = std::mem::take(batch);
+        self.in_flight = None;
+        self.retry_at = None;
         match results {
             Ok(results) => Lost::Leases(self.lost(batch, results)),
             Err(error) if is_deleted(&error) => {
@@ -118,8 +120,8 @@ impl Settler {
                 (Settlement::Extend { .. }, Err(_)) => lost.push(lease),
                 (Settlement::Ack, Err(_)) => {
                     if let Some(messages) = self.late_acks.count(Instant::now()) {
-                        let (topic, subscription) =
-                            (&self.source.target.topic, &self.source.target.subscription);
+                        let topic = &self.source.target.topic;
+                        let subscription = &self.source.target.subscription;
                         tracing::warn!(
                             topic,
                             subscription,
@@ -139,12 +141,13 @@ impl Settler {
         // The pusher adds the renewals again, for the leases that it then holds.
         batch.append(&mut self.queued);
         batch.retain(|(_, settlement)| !matches!(settlement, Settlement::Extend { .. }));
-        (self.queued, self.retry_at) = (batch, Some(now + RETRY_AFTER));
+        self.queued = batch;
+        self.retry_at = Some(now + RETRY_AFTER);
         if self.source.context().cluster.is_serving_here()
             && let Some(failures) = self.failures.count(now)
         {
-            let (topic, subscription) =
-                (&self.source.target.topic, &self.source.target.subscription);
+            let topic = &self.source.target.topic;
+            let subscription = &self.source.target.subscription;
             tracing::warn!(topic, subscription, %error, failures, "settling pushed messages failed, and will be tried again");
         }
     }

@@ -19,7 +19,8 @@ pub(super) fn of(
     subscription: &str,
     causes_since: Option<Timestamp>,
 ) -> String {
-    let (id, rerun_of) = (message.id, message.flags.rerun_of);
+    let id = message.id;
+    let rerun_of = message.flags.rerun_of;
     let letter = message.source.as_ref().map(|_| message.offset.0 + 1);
     if rerun_of.is_none() && causes_since.is_none_or(|since| message.published_at < since) {
         return format!("{id}_{subscription}");

@@ -22,7 +22,8 @@ pub async fn start_group(
     match ask.start_group(new).await? {
         Done::Appended { messages, ids, at, .. } if messages.len() == 1 => {
             let mut started = GroupStarted::default();
-            (started.id, started.offset) = (ids[0].to_string(), messages[0].offset);
+            started.id = ids[0].to_string();
+            started.offset = messages[0].offset;
             started.duplicate = messages[0].is_repeat;
             started.published_at = (!started.duplicate).then_some(at);
             Ok(started)

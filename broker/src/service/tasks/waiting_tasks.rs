@@ -25,7 +25,8 @@ pub(crate) async fn note(context: &Context, reports: Vec<Report>) {
     }
     let resolved = context.shard.inspect(move |shard| {
         let resolve = |report: Report| {
-            let (topic, name) = (&report.target.topic, &report.target.subscription);
+            let topic = &report.target.topic;
+            let name = &report.target.subscription;
             match messages::collection(shard.engine(), topic, Some(name)) {
                 Ok(Collection::Subscription(id)) => Some((id, report.release)),
                 _ => None,
@@ -47,7 +48,8 @@ pub(crate) const fn was_released(deliveries: u32, failures: u32) -> bool {
 impl Report {
     /// Returns `None` if the task's name is invalid. That must not fail the release.
     pub fn new(target: Target, missing: MissingHandler, delay_ms: u64) -> Option<Self> {
-        let (task, reason) = (missing.task?, missing.reason.unwrap_or_default());
+        let task = missing.task?;
+        let reason = missing.reason.unwrap_or_default();
         let mut ends = (0..=REASON_BYTES_MAX.min(reason.len())).rev();
         let reason = ends.find_map(|end| reason.get(..end))?.to_owned();
         (1..=NAME_BYTES_MAX)

@@ -296,7 +296,8 @@ impl Command {
         if let Kind::Mutation(Mutation::SeekSubscription(seek)) = &self.kind
             && let to @ StartAt::Time(time) = seek.to
         {
-            let (at, keep) = (seek.at.clone(), Keep::DueFrom(time));
+            let at = seek.at.clone();
+            let keep = Keep::DueFrom(time);
             self.kind = RewindSubscription { at, to, keep }.into_command().kind;
         }
     }
@@ -336,7 +337,8 @@ pub struct Effects {
 impl AnyReply {
     /// Returns the reply to a command of type `C`.
     pub fn to<C: Typed>(value: C::Reply) -> Self {
-        let (value, effects) = (Box::new(value), Effects::default());
+        let value = Box::new(value);
+        let effects = Effects::default();
         Self { value, effects }
     }
 

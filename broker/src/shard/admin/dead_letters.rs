@@ -50,8 +50,8 @@ pub(super) fn redrive<'a>(
 
 /// Refuses a redrive, and its count, if its dead letters have nowhere to return to.
 pub(super) fn check_destination(queue: &Queue, bulk_action: &BulkEdit) -> Result<(), WireError> {
-    let (topic, subscription) =
-        (&*bulk_action.topic, bulk_action.subscription.as_deref().unwrap_or_default());
+    let topic = &*bulk_action.topic;
+    let subscription = bulk_action.subscription.as_deref().unwrap_or_default();
     let filter = &DeadFilter {
         offsets: bulk_action.selection.offsets.clone(),
         reason: bulk_action.selection.reason,

@@ -93,7 +93,8 @@ fn lint_filter(queue: &Queue, view: &SubscriptionView) -> Option<String> {
     let filter = queue.subscription_rules(view.id)?.filter.as_ref()?;
     let refusal = filter.check().err().map(|error| error.to_string());
     let slip = refusal.or_else(|| filter.warnings().into_iter().next())?;
-    let (topic, name) = (&view.topic, &view.name);
+    let topic = &view.topic;
+    let name = &view.name;
     Some(format!(
         "the filter of {topic}/{name} is doubtful, so set it again with `millpond subscription update`: {slip}"
     ))
@@ -122,7 +123,8 @@ pub(super) fn unclaimed(queue: &Queue, topic: &TopicView, now: Timestamp) -> Opt
     if topic.dead_letters.is_some() {
         return None;
     }
-    let (name, count) = (&topic.name, queue.unclaimed_count(topic.id));
+    let name = &topic.name;
+    let count = queue.unclaimed_count(topic.id);
     let (severity, problem, remedy) = match (count, topic.subscriptions) {
         (0, _) => return None,
         (_, 0) if may_lack_subscription(queue, topic, now) => return None,

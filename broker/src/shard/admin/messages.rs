@@ -65,7 +65,8 @@ pub(super) fn erase<'a>(erasure: &Erasure) -> Plan<'a, FinishedPurged> {
     let next = erasure.next;
     Plan::new(record, move |queue, now, outcome| {
         let mut reply = FinishedPurged::default();
-        (reply.count, reply.next) = (purged(queue, now, outcome)?, next);
+        reply.count = purged(queue, now, outcome)?;
+        reply.next = next;
         Ok(reply)
     })
 }
@@ -78,7 +79,8 @@ pub fn peek(queue: &Queue, topic: &str, from: Offset, limit: u32) -> Result<Peek
     let removed = queue.removed_runs(view.id, first.0..view.next.0, 1).pop();
     let removed = removed.filter(|run| run.start == first.0);
     let first = removed.map_or(first, |run| Offset(run.end));
-    let (mut elsewhere, mut end) = (Vec::new(), view.next);
+    let mut elsewhere = Vec::new();
+    let mut end = view.next;
     if queue.has_references(view.id) {
         // A page never spans more offsets than this.
         let span_max = u64::from(limit + PEEK_HOLES_MAX);
@@ -90,7 +92,8 @@ pub fn peek(queue: &Queue, topic: &str, from: Offset, limit: u32) -> Result<Peek
 
 /// Selects a page like [`peek`]. If it starts with redriven messages, the page has only those.
 pub fn peek_redriven(queue: &Queue, read: &ReadMessages) -> Result<PeekPage, WireError> {
-    let (first, limit) = (read.from, read.limit.clamp(1, PAGE_ROWS_MAX));
+    let first = read.from;
+    let limit = read.limit.clamp(1, PAGE_ROWS_MAX);
     let view = topics::view(queue, &read.topic)?;
     let redriven = (first < view.first).then(|| queue.redriven_run(view.id, first, limit));
     let Some(count @ 1..) = redriven else {

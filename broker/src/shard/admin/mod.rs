@@ -118,7 +118,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         surveyed: Option<Box<Survey>>,
         out: &mut Outbox<S>,
     ) {
-        let (command, operator) = (&submission.command, &submission.operator);
+        let command = &submission.command;
+        let operator = &submission.operator;
         let result = match &command.kind {
             Kind::Query(query) => self.query(query, operator),
             Kind::Mutation(Mutation::EditMessages(edit)) if edit.dry_run => {
@@ -149,7 +150,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                             self.await_survey(submission, survey, out)
                         }
                         Counts::Ready(survey) => {
-                            let (stream, respond) = (submission.stream, submission.respond);
+                            let stream = submission.stream;
+                            let respond = submission.respond;
                             self.log_plan(plan, bulk_action, survey, operator, stream, respond)
                         }
                     };
@@ -169,8 +171,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         fn reply<C: Typed>(_: &C, value: C::Reply) -> AnyReply {
             AnyReply::to::<C>(value)
         }
-        let (queue, now) = (&self.queue, self.timestamper.peek());
-        let (limits, origins) = (&operator.limits, &operator.push_origins);
+        let queue = &self.queue;
+        let now = self.timestamper.peek();
+        let limits = &operator.limits;
+        let origins = &operator.push_origins;
         Ok(match query {
             Query::Ping(c) => reply(c, ()),
             // This builds the whole status at once. The service layer does not use it, and collects
@@ -204,8 +208,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     #[rustfmt::skip]
     fn plan<'a>(&mut self, mutation: &'a Mutation, operator: &Operator) -> Planned<'a, AnyReply> {
         use Mutation as M;
-        let (now, is_disk_full) = (self.timestamper.now(), self.is_blocked_on_disk());
-        let (queue, name) = (&self.queue, operator.name.as_str());
+        let now = self.timestamper.now();
+        let is_disk_full = self.is_blocked_on_disk();
+        let queue = &self.queue;
+        let name = operator.name.as_str();
         let sqs = || queues::Planner::new(queue, is_disk_full);
         Ok(match mutation {
             M::CreateTopic(c) => topics::create(queue, c)?.of(c),
@@ -220,8 +226,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::SeekSubscription(c) => subscriptions::seek(queue, c, now)?.of(c),
             M::RewindSubscription(c) => subscriptions::rewind(queue, c, now)?.of(c),
             M::DeleteSubscription(c) => subscriptions::delete(queue, &c.at)?.of(c),
-            M::RotatePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), rotate_secret)?.of(c),
-            M::RetirePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), retire_secret)?.of(c),
+            M::RotatePushSecret(c) => push::change_secrets(queue, &c.topic, &c.subscription, rotate_secret)?.of(c),
+            M::RetirePushSecret(c) => push::change_secrets(queue, &c.topic, &c.subscription, retire_secret)?.of(c),
             M::ControlTask(c) => tasks::control(queue, c, operator.late_after_ms)?.of(c),
             M::EditMessages(c) => messages::edit(queue, c, name, now)?.of(c),
             M::EraseFinished(c) => messages::erase(&c.erasure).of(c),

@@ -72,11 +72,13 @@ pub(super) fn secrets(queue: &Queue, topic: &str, name: &str) -> Result<PushSecr
     let (id, _) = find(queue, topic, name)?;
     let labeled = |(version, label)| {
         let mut secret = PushSecret::default();
-        (secret.version, secret.secret) = (version, label);
+        secret.version = version;
+        secret.secret = label;
         secret
     };
     let mut active = PushSecrets::default();
-    (active.topic, active.subscription) = (topic.to_owned(), name.to_owned());
+    active.topic = topic.to_owned();
+    active.subscription = name.to_owned();
     active.secrets = Vec::from_iter(queue.push_secret_labels(id).into_iter().map(labeled));
     Ok(active)
 }
@@ -84,13 +86,15 @@ pub(super) fn secrets(queue: &Queue, topic: &str, name: &str) -> Result<PushSecr
 /// Plans the update with the rules that `change` derives from the current ones.
 pub(super) fn change_secrets<'a>(
     queue: &Queue,
-    (topic, name): (&str, &str),
+    topic: &str,
+    name: &str,
     change: fn(&SubscriptionRules) -> Result<SubscriptionRules, WireError>,
 ) -> Planned<'a, PushSecrets> {
     let (subscription, rules) = find(queue, topic, name)?;
     let update = Record::SubscriptionUpdate { subscription, patch: SubscriptionPatch::default() };
     let record = subscriptions::with_rules(queue, update, change(rules)?)?;
-    let (topic, name) = (topic.to_owned(), name.to_owned());
+    let topic = topic.to_owned();
+    let name = name.to_owned();
     Ok(Plan::new(record, move |queue, _, _| secrets(queue, &topic, &name)))
 }
 

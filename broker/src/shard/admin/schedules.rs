@@ -118,7 +118,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns a plan whose reply describes the schedule. The reply omits the schedule's message,
     /// so it is small enough to need no reserved memory.
     fn then_show<'a>(&mut self, plan: &SchedulePlan, name: &str) -> Plan<'a, ScheduleDetails> {
-        let (record, name) = (self.push_message(plan).clone(), name.to_owned());
+        let record = self.push_message(plan).clone();
+        let name = name.to_owned();
         Plan::new(record, move |queue, now, _| {
             let target = ScheduleName { name, topic: None };
             let mut details = queue.schedule::<CronCalendar>(&target, now)?;
@@ -143,7 +144,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         limits: &TokenLimits,
         now: Timestamp,
     ) -> Result<SchedulePage, WireError> {
-        let (queue, only) = (&self.queue, list.topic.as_deref());
+        let queue = &self.queue;
+        let only = list.topic.as_deref();
         only.map(|name| topics::id(queue, name)).transpose()?;
         let is_listed = |topic: &str| {
             only.is_none_or(|only| only == topic) && limits.allows(Action::Read, Some(topic))

@@ -104,7 +104,8 @@ impl StatusScan {
 
     /// Adds the rows and their warnings to [`Shard::status_summary`]. It need not run on the shard's thread.
     pub fn finish(self, mut status: StatusView) -> StatusView {
-        (status.topics, status.subscriptions) = (self.rows.topics, self.rows.subscriptions);
+        status.topics = self.rows.topics;
+        status.subscriptions = self.rows.subscriptions;
         let warnings = &mut status.remarks;
         warnings.extend(lanes::unmatched_warning(&self.unmatched));
         if self.rows.is_truncated {
@@ -183,7 +184,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns the findings that follow from the shard's state.
     pub(crate) fn findings(&self) -> Vec<Finding> {
-        let (admission, mut found) = (self.admission, Vec::new());
+        let admission = self.admission;
+        let mut found = Vec::new();
         if admission.read_only {
             found.push(Kind::LogCorrupt.finding(
                 "the log is corrupt after its last snapshot: nothing can be written until it is salvaged",

@@ -69,7 +69,8 @@ pub(super) fn show(
     at: &Target,
     now: Timestamp,
 ) -> Result<SubscriptionDetails, WireError> {
-    let (topic, id) = (topics::id(queue, &at.topic)?, id(queue, at)?);
+    let topic = topics::id(queue, &at.topic)?;
+    let id = id(queue, at)?;
     let view = queue.subscription_view(id, now);
     let view = view.ok_or_else(|| unknown_subscription(&at.topic, &at.subscription))?;
     let mut rules = queue.subscription_rules(id).cloned().unwrap_or_default();
@@ -96,7 +97,8 @@ pub(super) fn show_to(
     now: Timestamp,
 ) -> Result<SubscriptionDetails, WireError> {
     let mut details = show(queue, at, now)?;
-    let (topic, name) = (at.topic.clone(), at.subscription.clone());
+    let topic = at.topic.clone();
+    let name = at.subscription.clone();
     details.declared = declared::report(queue, &declared::Name::Subscription { topic, name }, now);
     hide_error(&mut details.breaker, &at.topic, &operator.limits);
     push::hide_url(&mut details.rules, &at.topic, &operator.limits);
@@ -132,7 +134,8 @@ pub(super) fn create<'a>(
     create: &'a CreateSubscription,
     origins: &Origins,
 ) -> Planned<'a, SubscriptionDetails> {
-    let (topic, name) = (topics::view(queue, &create.at.topic)?, &create.at.subscription);
+    let topic = topics::view(queue, &create.at.topic)?;
+    let name = &create.at.subscription;
     if queue.subscription_id(topic.id, name).is_some() {
         let topic = topic.name;
         let text = format!(
@@ -209,7 +212,8 @@ pub(super) fn update<'a>(
     let rounding = rounding_warning(queue, &rules);
     let record = with_rules(queue, Record::SubscriptionUpdate { subscription, patch }, rules)?;
     let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
-    let (topic, name) = (at.topic.clone(), at.subscription.clone());
+    let topic = at.topic.clone();
+    let name = at.subscription.clone();
     let name = declared::Name::Subscription { topic, name };
     let declared = declared::report(queue, &name, queue.last_timestamp());
     warnings.extend(attempts_warning(&declared, change));
@@ -243,7 +247,8 @@ pub(super) fn seek<'a>(
     seek: &SeekSubscription,
     now: Timestamp,
 ) -> Planned<'a, SubscriptionDetails> {
-    let (subscription, to) = (id(queue, &seek.at)?, position(seek.to)?);
+    let subscription = id(queue, &seek.at)?;
+    let to = position(seek.to)?;
     if queue
         .seek_would_drop_redriven(subscription, to)
         .or_else(|| queue.seek_would_expire_redriven(subscription, to, now))
@@ -264,7 +269,8 @@ pub(super) fn rewind<'a>(
     if keep != Keep::All && !queue.has_level(Level::Tasks) {
         return seek(queue, &SeekSubscription { at, to }, now);
     }
-    let (subscription, to) = (id(queue, &at)?, position(to)?);
+    let subscription = id(queue, &at)?;
+    let to = position(to)?;
     if keep == Keep::All {
         queue.check_replay(topics::id(queue, &at.topic)?, to)?;
     }

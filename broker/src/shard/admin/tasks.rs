@@ -35,7 +35,8 @@ pub(super) fn control<'a>(
     let record = queue.control_task_record(id, call)?;
     // A task without jobs, workers or controls may have no row.
     let mut idle = TaskStatus::default();
-    (idle.topic, idle.subscription) = (call.topic.clone(), call.subscription.clone());
+    idle.topic = call.topic.clone();
+    idle.subscription = call.subscription.clone();
     idle.task = Some(call.task.clone());
     Ok(Plan::new(record, move |queue, now, _| {
         let view = TaskView { task: idle.task.as_deref(), late_after_ms, ..TaskView::default() };

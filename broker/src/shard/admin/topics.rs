@@ -86,7 +86,8 @@ pub(super) fn with_histories(queue: &Queue, mut space: LogSpace, limits: &TokenL
     space.history_bytes = sizes.iter().map(|(_, bytes)| bytes).sum();
     for (topic, bytes) in sizes.into_iter().take(LISTED_MAX) {
         let mut size = HistorySize::default();
-        (size.topic, size.bytes) = (topic.to_owned(), bytes);
+        size.topic = topic.to_owned();
+        size.bytes = bytes;
         space.largest_histories.push(size);
     }
     space
@@ -113,7 +114,8 @@ pub(super) fn update<'a>(
 ) -> Planned<'a, TopicDetails> {
     let view = view(queue, &update.name)?;
     let rules = queue.topic_rules(view.id).cloned().unwrap_or_default();
-    let (topic, config) = (view.id, view.config);
+    let topic = view.id;
+    let config = view.config;
     let resolved = resolve(Some(&TopicSettings { config, rules }), &update.change);
     let resolved = resolved.map_err(|refusal| refusal.error(Spelling::Keys))?;
     let subscriptions = queue.subscriptions([topic], now, usize::MAX);
@@ -130,7 +132,8 @@ pub(super) fn purge<'a>(queue: &Queue, name: &str) -> Planned<'a, u64> {
 }
 
 pub(super) fn delete<'a>(queue: &Queue, delete: &DeleteTopic) -> Planned<'a, ()> {
-    let (name, topic) = (&delete.name, id(queue, &delete.name)?);
+    let name = &delete.name;
+    let topic = id(queue, &delete.name)?;
     // Dead letters would outlive the topic, but could no longer be redriven.
     if !delete.force
         && let dead @ 1.. = queue.dead_letter_count(topic)

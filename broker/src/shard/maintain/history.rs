@@ -73,7 +73,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         if let Some(shortage) = shortage {
             let pressure = &mut self.history_pressure;
-            (pressure.last_loss, pressure.is_forgetting) = (Some((clock_us, shortage)), true);
+            pressure.last_loss = Some((clock_us, shortage));
+            pressure.is_forgetting = true;
         }
     }
 
@@ -100,7 +101,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Forgets the part of the history that exceeds a limit, and returns the cause.
     fn forget_excess(&mut self) -> Option<Shortage> {
-        let (history, own) = (self.queue.remembered(), self.history_limits());
+        let history = self.queue.remembered();
+        let own = self.history_limits();
         let limits = [own.urgent, own.lasting, self.history_pressure.members_limit];
         let limit = limits.into_iter().flatten().min().unwrap_or(u64::MAX);
         let (bytes, shortage) = if history.bytes > limit {

@@ -46,7 +46,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let clock_us = self.timestamper.clock().boottime_us();
         // A member must be able to go back to the previous release until the cluster is upgraded.
         let may_pack = self.queue.has_level(Level::Causes);
-        let (mut dead, mut shrinkable) = (Vec::new(), Vec::new());
+        let mut dead = Vec::new();
+        let mut shrinkable = Vec::new();
         if scanned.first().map(|it| it.id) == all.first().map(|it| it.id) {
             // The new pass over the log will find these messages again.
             self.maintenance.postponed_marks.clear();
@@ -118,7 +119,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return self.plan_packing(std::slice::from_ref(segment), Some(live), out);
         }
         // Merging frees little, and needs space while it runs.
-        let (space, segment_bytes) = (&self.maintenance.space, self.log.segment_bytes());
+        let space = &self.maintenance.space;
+        let segment_bytes = self.log.segment_bytes();
         match space.next_merge(all, segment_bytes) {
             Some(run) if !self.needs_space_urgently() => self.plan_packing(run, None, out),
             _ => Ok(()),
@@ -145,7 +147,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         live: Option<Live>,
         bytes_max: u64,
     ) -> Result<PackJob<S>, Fatal> {
-        let (mut offsets, mut kept) = (BTreeMap::<u32, Range<u64>>::new(), Kept::default());
+        let mut offsets = BTreeMap::<u32, Range<u64>>::new();
+        let mut kept = Kept::default();
         for source in sources {
             kept.records.extend(pinned_records(&self.queue, source));
             for span in source.topics.iter() {
@@ -234,7 +237,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// needed, and all are marked as reclaimed. The segment's index is lost too, so their offsets
     /// are inferred from the neighboring segments.
     fn can_forget(&mut self, segment: &SegmentInfo, runs_left: &mut usize) -> bool {
-        let (queue, reader) = (&self.queue, self.log.reader());
+        let queue = &self.queue;
+        let reader = self.log.reader();
         let known = self.maintenance.lost_bodies.remove(&segment.id);
         let bodies = known.unwrap_or_else(|| {
             queue.bodies_within(|topic| reader.possible_offsets(segment.first, topic.0))
@@ -313,7 +317,8 @@ pub(super) fn measure(queue: &Queue, segment: &SegmentInfo) -> Live {
     let mut live =
         Live { records, failed_bytes: records * FAILURE_RECORD_BYTES, ..Live::default() };
     for span in segment.topics.iter() {
-        let (first, end) = (Offset(span.first_offset), Offset(span.end_offset));
+        let first = Offset(span.first_offset);
+        let end = Offset(span.end_offset);
         let bodies = queue.live_bodies(TopicId(span.topic), first, end);
         let rows = bodies.count.min(span.rows.into());
         live.bodies += bodies.count;

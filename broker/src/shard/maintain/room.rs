@@ -245,7 +245,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         };
         let Some(pass) = room.pass.take() else {
-            (room.limits, room.shortage) = (HistoryLimits::default(), None);
+            room.limits = HistoryLimits::default();
+            room.shortage = None;
             room.lacks_copy_room = false;
             return self.renew_if_mostly_dropped(&reading, clock_us);
         };
@@ -267,7 +268,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             gain >= Some(wanted)
         } else {
             let room = &mut self.maintenance.room;
-            (room.limits.urgent, room.shortage) = (None, None);
+            room.limits.urgent = None;
+            room.shortage = None;
             gain >= Some(every.max(WORTHWHILE_BYTES)) || freed >= (every / 4).max(WORTHWHILE_BYTES)
         };
         if is_worthwhile && self.can_afford_renewal(&reading, &account, gain.unwrap_or(0)) {
@@ -278,7 +280,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Begins a renewal although space is not tight, if it would at least halve the snapshots. It
     /// then writes no more than it frees.
     fn renew_if_mostly_dropped(&mut self, reading: &DiskReading, clock_us: u64) {
-        let (bytes, every) = (reading.files.snapshots, self.maintenance.snapshot_every_bytes);
+        let bytes = reading.files.snapshots;
+        let every = self.maintenance.snapshot_every_bytes;
         let wanted = every.max(bytes / 2).max(WORTHWHILE_BYTES);
         if bytes >= wanted && self.account(Savings::default()).snapshot_change().0 >= wanted {
             self.renew(clock_us);
@@ -318,7 +321,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// history can reach.
     fn set_lasting_limit(&mut self, reading: &DiskReading, account: &Account, history_bytes: u64) {
         let [before, now] = self.maintenance.room.capacities;
-        let (capacity, files) = (before.max(now), account.files());
+        let capacity = before.max(now);
+        let files = account.files();
         // The account omits the unused part of the recent log, but that builds up again after each
         // renewal. Leave room for it.
         let wanted = reading.wanted_bytes.saturating_add(self.maintenance.snapshot_every_bytes);
@@ -347,7 +351,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         history_bytes: u64,
         clock_us: u64,
     ) {
-        let (room, files_bytes) = (&self.maintenance.room, reading.files.log_files());
+        let room = &self.maintenance.room;
+        let files_bytes = reading.files.log_files();
         let progress_us = match room.shortage {
             Some((at_us, before)) if files_bytes + WORTHWHILE_BYTES > before => at_us,
             _ => clock_us,
@@ -395,7 +400,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         // Sealing frees the unwritten part of the active segment.
         let room = free + reading.files.segments.saturating_sub(account.log_bytes);
-        let (segment, (_, added)) = (self.log.segment_bytes(), account.snapshot_change());
+        let segment = self.log.segment_bytes();
+        let (_, added) = account.snapshot_change();
         // A snapshot writes roughly the rows that were logged since the older of the two retained
         // snapshots.
         let recent = self.log.bytes_after(self.log.purgeable());

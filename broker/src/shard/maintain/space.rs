@@ -136,7 +136,8 @@ impl Space {
             remeasure_us: REMEASURE_US,
             measured: None,
         });
-        (tracked.bytes, tracked.live) = (segment.bytes, live);
+        tracked.bytes = segment.bytes;
+        tracked.live = live;
         tracked.rows = segment.topics.iter().map(|span| u64::from(span.rows)).sum();
         let may_halve = tracked.may_halve(clock_us);
         tracked.is_mergeable = !may_halve && live.count() > 0 && !segment.damaged;
@@ -179,7 +180,8 @@ impl Space {
         }
         let estimate = live.bytes();
         tracked.measured = Some(Measured { bytes, estimate });
-        (tracked.count_before, tracked.since_us) = (live.count(), clock_us);
+        tracked.count_before = live.count();
+        tracked.since_us = clock_us;
     }
 
     /// Returns the oldest run of adjacent segments that is worth merging.
@@ -210,7 +212,8 @@ impl Space {
         let mut space = LogSpace::default();
         let mut covered = 0;
         for tracked in self.segments.values() {
-            let (needed, live) = (tracked.needed_bytes(), tracked.live);
+            let needed = tracked.needed_bytes();
+            let live = tracked.live;
             let total = live.bytes() - live.overhead_bytes;
             let share = |part: u64| {
                 let share = u128::from(needed) * u128::from(part) / u128::from(total.max(1));
@@ -284,10 +287,15 @@ pub(super) fn offsets_in(segment: &SegmentInfo) -> u64 {
 /// worthwhile there. `sizes` has the bytes and rows of each segment, or `None` for one that cannot
 /// be merged.
 fn merge_length(sizes: &[Option<(u64, u64)>], bytes_max: u64) -> Option<usize> {
-    let (mut total, mut total_rows, mut largest, mut longest) = (0, 0, 0, None);
+    let mut total = 0;
+    let mut total_rows = 0;
+    let mut largest = 0;
+    let mut longest = None;
     let sizes = sizes.iter().map_while(|size| *size);
     for (count, (bytes, rows)) in (1..=MERGED_SEGMENTS_MAX).zip(sizes) {
-        (total, total_rows, largest) = (total + bytes, total_rows + rows, largest.max(bytes));
+        total = total + bytes;
+        total_rows = total_rows + rows;
+        largest = largest.max(bytes);
         if total > bytes_max || total_rows > MERGED_ROWS_MAX {
             break;
         }
@@ -306,7 +314,9 @@ mod tests {
     fn merging_keeps_few_files_and_rewrites_each_byte_only_a_few_times() {
         const BYTES_MAX: u64 = 1 << 10;
         for spread in [1, 7, 100] {
-            let (mut files, mut added, mut written) = (Vec::new(), 0, 0);
+            let mut files = Vec::new();
+            let mut added = 0;
+            let mut written = 0;
             for nth in 0..2_000 {
                 let bytes = 1 + nth * nth % spread;
                 files.push(Some((bytes, 0)));

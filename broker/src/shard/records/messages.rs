@@ -41,7 +41,8 @@ impl RecordMessages {
 
     fn advance_to(&mut self, messages: u32) {
         let rest = after_messages(&self.body[self.at..], messages.saturating_sub(self.passed));
-        (self.passed, self.at) = (messages, self.body.len() - rest.len());
+        self.passed = messages;
+        self.at = self.body.len() - rest.len();
     }
 }
 

@@ -60,7 +60,8 @@ pub(crate) fn read_tail<S: Storage>(
     let restore = |snapshot, source| tables::restore(snapshot, source, table_bytes);
     let (opened, queue) =
         Log::open_lazily(storage, options, tables::is_page, restore).map_err(io::Error::other)?;
-    let (covered, last_entry) = (opened.log.applied().0, opened.log.durable().0);
+    let covered = opened.log.applied().0;
+    let last_entry = opened.log.durable().0;
     if at.entry <= covered {
         return Err(io::Error::other(format!(
             "a snapshot covers the entries up to {covered}, so record {at} is never applied again"
@@ -151,7 +152,8 @@ struct TailReader<'a> {
 impl TailReader<'_> {
     fn read(&mut self, queue: &Queue, stored: &ReplayRecord<'_>) -> io::Result<()> {
         let record = Record::decode(stored.kind, stored.body).map_err(io::Error::other)?;
-        let (position, time) = (position_of(stored), Timestamp(stored.stamp));
+        let position = position_of(stored);
+        let time = Timestamp(stored.stamp);
         let mut subject = Subject::default();
         subject.set(queue, &record);
         self.last_time = time;

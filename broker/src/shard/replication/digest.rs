@@ -75,7 +75,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Makes a leader begin another pass soon, although the state may not have changed.
     pub(crate) fn repeat_digests(&mut self) {
         if let Some(passes) = self.passes() {
-            (passes.is_outdated, passes.prompt_slices) = (true, PROMPT_SLICES);
+            passes.is_outdated = true;
+            passes.prompt_slices = PROMPT_SLICES;
         }
     }
 
@@ -137,7 +138,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         };
         if self.timestamper.now().0.saturating_sub(at.0) > AGE_MAX_US {
-            (passes.next, passes.is_outdated) = (slice.from, true);
+            passes.next = slice.from;
+            passes.is_outdated = true;
             return;
         }
         let began_us = self.timestamper.clock().boottime_us();

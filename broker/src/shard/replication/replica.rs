@@ -516,7 +516,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Result<(), Fatal> {
         let state = &mut self.replica_mut().state;
         change(state);
-        let (purged, data) = (state.purged_index(), member::encode(state));
+        let purged = state.purged_index();
+        let data = member::encode(state);
         Ok(self.log.save_replica(purged, data)?)
     }
 

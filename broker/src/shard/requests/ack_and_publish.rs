@@ -142,7 +142,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Result<(), WireError> {
         self.refuse_writes().map_or(Ok(()), Err)?;
         let topics = topic_ids(&self.queue, &request.topics)?;
-        let (queue, finishing) = (&mut self.queue, &self.group_acks.finishing);
+        let queue = &mut self.queue;
+        let finishing = &self.group_acks.finishing;
         let record = match &request.roles[..] {
             [] => queue.admit_ack_and_publish(ack, &topics, &request.messages, finishing, now),
             roles => {

@@ -151,7 +151,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let Some(mut opening) = slot.take() else {
             return;
         };
-        let (before, now) = (self.queue.work(), self.timestamper.now());
+        let before = self.queue.work();
+        let now = self.timestamper.now();
         let leases = &mut opening.response.leases;
         if self.queue.list_leases(session, leases, now) {
             let outputs = std::iter::once(Output::ConsumerOpened(opening.response));

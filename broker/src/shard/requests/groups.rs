@@ -77,7 +77,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let text = "the group has no follow-up";
             return Err(WireError::new(ErrorCode::Malformed, text));
         };
-        let (finishing, now) = (BTreeSet::new(), self.timestamper.now());
+        let finishing = BTreeSet::new();
+        let now = self.timestamper.now();
         let record =
             (self.queue).admit_group(None, &topics, &new.messages, &new.roles, &finishing, now)?;
         let follow_up = FollowUp { topic, output };
@@ -101,7 +102,8 @@ pub(super) fn memberships(
     id: SubscriptionId,
     offsets: impl Iterator<Item = Offset>,
 ) -> BTreeMap<Offset, Arc<Membership>> {
-    let (mut all, mut last) = (BTreeMap::new(), None::<Arc<Membership>>);
+    let mut all = BTreeMap::new();
+    let mut last = None::<Arc<Membership>>;
     for offset in offsets {
         let found =
             Membership { parts: queue.part_counts(id, offset), part_of: queue.part_of(id, offset) };

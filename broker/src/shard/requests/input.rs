@@ -113,7 +113,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
             Input::Settle { stream, session, acks, items, awaited } => {
-                self.settle(stream, session, (acks, items), awaited, out)
+                self.settle(stream, session, acks, items, awaited, out)
             }
             Input::Credit { stream, session, credit } => {
                 if self.is_attached(session, stream) {
@@ -386,7 +386,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         session: SessionId,
-        (acks, items): (Vec<AckRun>, Vec<SettleItem>),
+        acks: Vec<AckRun>,
+        items: Vec<SettleItem>,
         awaited: bool,
         out: &mut Outbox<S>,
     ) {

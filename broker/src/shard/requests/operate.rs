@@ -31,7 +31,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 false => self.queue.admit_append(publish),
             };
             admitted.inspect_err(|error| {
-                let (size, now) = ((count, messages.len()), self.timestamper.now());
+                let size = (count, messages.len());
+                let now = self.timestamper.now();
                 self.queue.note_refusal(id, size, error, now);
             })
         });
@@ -124,7 +125,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let is_logged = items.iter().map(|(id, ..)| *id == subscription).collect();
         let own = items.into_iter().filter(|(id, ..)| *id == subscription);
         let own = own.map(|(_, lease, settlement)| (lease, settlement));
-        let (own, now) = (Vec::from_iter(own), self.timestamper.now());
+        let own = Vec::from_iter(own);
+        let now = self.timestamper.now();
         self.group_offsets += own.len() as u64;
         let record = self.queue.named_settlements(subscription, by, own, now);
         self.push(&record, Origin::Operation(stream, then(is_logged)));

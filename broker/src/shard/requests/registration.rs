@@ -62,7 +62,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         worker: &Registration,
         WorkerQueue { target, presence, declares }: WorkerQueue,
     ) -> Result<Option<Standing>, WireError> {
-        let (id, now) = (subscriptions::id(&self.queue, &target)?, self.timestamper.now());
+        let id = subscriptions::id(&self.queue, &target)?;
+        let now = self.timestamper.now();
         let earlier = self.queue.declaration_state(id, &worker.id);
         match presence {
             Presence::Stated { slots, statement } => {

@@ -79,8 +79,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if id != save.subscription {
             return Ok(Some(Done::Settled(vec![Err(NotSettled::InvalidReceipt)])));
         }
-        let (lease, room) = ((save.lease, save.lease_ms), self.save_pressure.room);
-        let record = self.queue.admit_save(id, lease, save.values, room)?;
+        let room = self.save_pressure.room;
+        let record = self.queue.admit_save(id, save.lease, save.lease_ms, save.values, room)?;
         let bytes = record.values.iter().map(|it| it.name.len() + it.json.len());
         self.check_disk_for_save(bytes.sum::<usize>() as u64)?;
         let progress = save.progress.map(|report| (id, save.lease, report));

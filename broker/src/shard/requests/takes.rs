@@ -88,9 +88,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         respond: Respond,
         out: &mut Outbox<S>,
     ) {
-        let (by, mut result) = (exchange.by, Exchanged::default());
-        let (mut endings, mut reports) = (Vec::new(), exchange.reports);
-        let (mut unrunnable, mut choices) = (exchange.unrunnable, BTreeMap::new());
+        let by = exchange.by;
+        let mut result = Exchanged::default();
+        let mut endings = Vec::new();
+        let mut reports = exchange.reports;
+        let mut unrunnable = exchange.unrunnable;
+        let mut choices = BTreeMap::new();
         for (index, (target, items)) in exchange.settlements.into_iter().enumerate() {
             let ending = items
                 .iter()
@@ -109,7 +112,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let logged = self.settle_taken(stream, by.clone(), &target, items, then);
             result.settled.push(logged.map(|()| Vec::new()));
         }
-        let (now, mut sources) = (self.timestamper.now(), Vec::with_capacity(exchange.wants.len()));
+        let now = self.timestamper.now();
+        let mut sources = Vec::with_capacity(exchange.wants.len());
         for want in exchange.wants {
             match self.resolve_want(stream, &want, now) {
                 Ok((topic, part)) => {
@@ -154,7 +158,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Result<(TopicId, TakePart), WireError> {
         let topic = topics::id(&self.queue, &want.target.topic)?;
         let subscription = subscriptions::id(&self.queue, &want.target)?;
-        let (options, config) = (want.options, self.queue.subscription_config(subscription));
+        let options = want.options;
+        let config = self.queue.subscription_config(subscription);
         let taker = Taker {
             id: stream.0,
             count: options.count,
@@ -184,7 +189,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         {
             return open.result.taken.push((target.clone(), Err(error)));
         }
-        (open.is_waiting, self.more_to_dispatch) = (true, true);
+        open.is_waiting = true;
+        self.more_to_dispatch = true;
     }
 
     /// Removes a take from the queue's waiting takes, and prevents it from waiting again.
@@ -192,7 +198,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let Some(open) = self.takes.open.get_mut(&stream) else {
             return;
         };
-        (open.is_waiting, open.is_over) = (false, true);
+        open.is_waiting = false;
+        open.is_over = true;
         match (open.budget, &open.sources[..]) {
             (None, [source]) => self.queue.cancel_taker(source.part.subscription, stream.0),
             _ => self.queue.cancel_worker_take(stream.0),
@@ -211,7 +218,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         let stream = StreamId(taker.id);
         let consumer = self.takes.open.get_mut(&stream).and_then(|open| {
-            (open.is_waiting, open.records) = (false, open.records + 1);
+            open.is_waiting = false;
+            open.records = open.records + 1;
             open.consumer.clone()
         });
         let named = self.queue.named(consumer, record.clone());
@@ -318,7 +326,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 (message, body_ref(queue, source.topic, message.lease.offset).map(Box::new))
             };
             let config = queue.subscription_config(id);
-            let (mut of_bodies, mut of_offsets) = (queue.id_maker(), queue.id_maker());
+            let mut of_bodies = queue.id_maker();
+            let mut of_offsets = queue.id_maker();
             let ids = |(message, body): &(TakenMessage, Option<Box<BodyRef>>)| {
                 let own = (source.topic, message.lease.offset);
                 let identity = of_offsets.identity(own);

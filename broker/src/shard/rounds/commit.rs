@@ -49,7 +49,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // 1. Close the group and start an empty one. Applying a record may add follow-up records to the new group.
         self.add_recovery_hint();
         let group = std::mem::replace(&mut self.group, self.log.new_group());
-        let (records, bytes, buffer_bytes) = (group.records(), group.bytes(), group.capacity());
+        let records = group.records();
+        let bytes = group.bytes();
+        let buffer_bytes = group.capacity();
         // 2. Write the group as one log entry and block until it is synced. Input that arrives meanwhile waits in the
         //    inbox and forms the next group, so groups grow with the load.
         let before = self.timestamper.clock().boottime_us();
@@ -160,7 +162,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             let outcome = self.apply(place, stamp, &record);
             tables::check(&self.queue)?;
-            self.index_appended(place, stamp, (kind, &body), &outcome, out);
+            self.index_appended(place, stamp, kind, &body, &outcome, out);
             self.respond(origin, outcome, out);
             self.route_effects(out);
         }

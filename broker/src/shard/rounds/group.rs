@@ -70,7 +70,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     pub(in crate::shard) fn reset_group_flags(&mut self) {
-        (self.awaited, self.invalidates_leases) = (false, false);
+        self.awaited = false;
+        self.invalidates_leases = false;
         self.commit_by_us = u64::MAX;
         self.group_offsets = 0;
         self.group_work = Default::default();

@@ -52,7 +52,8 @@ impl Rig {
     fn run_job(&mut self, worker: &mut Worker, bytes: usize, settle: Settle) -> u64 {
         self.publish_bodies(worker.topic, 1, vec![b'x'; bytes]);
         worker.jobs += 1;
-        let (session, stream) = (worker.session, worker.stream);
+        let session = worker.session;
+        let stream = worker.stream;
         let mut replies = self.ask(cumulative_credit(session, stream, worker.jobs, worker.jobs));
         let mut out = Outbox::default();
         self.shard.dispatch_due(&mut out);
@@ -69,8 +70,10 @@ impl Rig {
     /// Publishes a job, takes it, and acks it with a result. Returns its ID.
     fn run_with_result(&mut self, topic: &str, result: String) -> MessageId {
         self.publish_bodies(topic, 1, vec![b'x'; JOB_BYTES]);
-        let (topic, subscription) = (topic.to_owned(), "billing".to_owned());
-        let (target, stream) = (Target { topic, subscription }, StreamId(0));
+        let topic = topic.to_owned();
+        let subscription = "billing".to_owned();
+        let target = Target { topic, subscription };
+        let stream = StreamId(0);
         let options = TakeOptions {
             count: 1,
             bytes: u64::MAX,
@@ -92,7 +95,8 @@ impl Rig {
         };
         let leased = self.commit_twice(out).into_iter().find_map(taken).unwrap();
         let ack = (leased.subscription, leased.messages[0].0.lease, Settlement::Ack);
-        let (report, mut out) = (Report::Result(result), Outbox::default());
+        let report = Report::Result(result);
+        let mut out = Outbox::default();
         direct::settle_with_report(&mut self.shard, stream, target, ack, report, &mut out);
         self.commit_twice(out);
         leased.ids[0].0
@@ -100,7 +104,8 @@ impl Rig {
 
     fn result_of(&self, id: MessageId) -> Option<String> {
         let queue = self.shard.engine();
-        let ((topic, offset), now) = (queue.place_of(id)?, queue.last_timestamp());
+        let (topic, offset) = queue.place_of(id)?;
+        let now = queue.last_timestamp();
         let sub = queue.subscription_id(topic, "billing")?;
         let mut explanation = queue.explain(sub, offset, now)?;
         queue.explain_reports(sub, offset, now, &mut explanation);
@@ -144,7 +149,8 @@ impl Rig {
 
     fn restart_at(&mut self, level: Level) -> Recovered {
         self.storage.restart_process();
-        let (storage, clock) = (self.storage.clone(), self.clock.clone());
+        let storage = self.storage.clone();
+        let clock = self.clock.clone();
         let table_bytes = millpond_queue::internal::Options::default().retry_bytes_max;
         let opened = Shard::open_at(storage, clock, None, options(0), table_bytes, level.number());
         let recovered;
@@ -212,7 +218,8 @@ impl Peaks {
         use millpond_wal::storage::StorageFile as _;
         let names = rig.storage.list().unwrap();
         let size = |name: &String| rig.storage.open_read(name).unwrap().len().unwrap();
-        let (state, segments) = (rig.shard.engine().chunks(), rig.shard.log().segments());
+        let state = rig.shard.engine().chunks();
+        let segments = rig.shard.log().segments();
         let state = state.iter().map(|(_, chunk)| chunk.len());
         let spans = segments.iter().map(|it| size_of_val(&*it.topics));
         let memory_bytes = state.chain(spans).sum::<usize>() as u64;
@@ -231,9 +238,12 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
     rig.create_retained("mail", DAY_MS);
     rig.create_retained("reports", 7 * DAY_MS);
     rig.worker("reports");
-    let (mut reports, report_of) = (Vec::new(), |day: usize| format!("\"{day:0500}\""));
-    let (mut quarters, mut dead) = ([Peaks::default(); 4], Vec::new());
-    let (mut appended, mut compacted) = (0, 0);
+    let mut reports = Vec::new();
+    let report_of = |day: usize| format!("\"{day:0500}\"");
+    let mut quarters = [Peaks::default(); 4];
+    let mut dead = Vec::new();
+    let mut appended = 0;
+    let mut compacted = 0;
     for day in 0..364 {
         let recovered = rig.restart_at(Level::NEWEST);
         for (topic, bytes) in [("invoices", 10_000), ("mail", JOB_BYTES), ("orders", 60_000)] {
@@ -302,7 +312,8 @@ fn jobs_that_level_2_keeps_padded_take_600_bytes_each_after_the_upgrade() {
 
     rig.restart_at(Level::NEWEST);
     rig.catch_up();
-    let (bytes, space) = (rig.covered_bytes(), rig.shard.log_space());
+    let bytes = rig.covered_bytes();
+    let space = rig.shard.log_space();
     assert!(bytes <= 600 * jobs, "{} for each job", bytes / jobs);
     assert!(space.retained_bytes > bytes * 3 / 4, "{space:?}");
     let older = space.unfinished_bytes + space.retained_bytes + space.failed_bytes;

@@ -42,7 +42,8 @@ impl Machine {
     fn with(config: TopicConfig) -> Self {
         let mut machine = Self { rig: Rig::new(), foreign_bytes: 0, jobs: 0 };
         machine.log(&Record::TopicCreate { name: "jobs", config });
-        let (topic, patch) = (machine.topic(), TopicPatch::default());
+        let topic = machine.topic();
+        let patch = TopicPatch::default();
         let rules = Rules::Topic(TopicRules::new().history_ms(DAY_MS));
         machine.log(&Record::TopicUpdate { topic, patch }.with_rules(rules).unwrap());
         machine.log(&Record::SubscriptionCreate {
@@ -83,7 +84,8 @@ impl Machine {
 
     /// Commits the open group, and whatever the queue proposes after it.
     fn commit(&mut self) {
-        let (shard, mut out) = (&mut self.rig.shard, Outbox::default());
+        let shard = &mut self.rig.shard;
+        let mut out = Outbox::default();
         for _ in 0..3 {
             if !shard.is_waiting() {
                 shard.commit_group(&mut out).unwrap();
@@ -117,7 +119,8 @@ impl Machine {
 
     fn operate(&mut self, operation: Operation) {
         self.rig.streams += 1;
-        let (stream, operation) = (StreamId(self.rig.streams), Box::new(operation));
+        let stream = StreamId(self.rig.streams);
+        let operation = Box::new(operation);
         self.input(Input::Operation { stream, operation });
     }
 
@@ -134,7 +137,9 @@ impl Machine {
                 kind: LeaseKind::Native,
             };
             self.operate(Operation::Take(target(), options));
-            let (id, offset, delivery) = (self.subscription(), Offset(self.jobs), Delivery(1));
+            let id = self.subscription();
+            let offset = Offset(self.jobs);
+            let delivery = Delivery(1);
             let lease = LeaseName { offset, delivery };
             let result = Report::Result(format!("{}{}", self.jobs, "0".repeat(result_bytes)));
             self.rig.shard.push_reports(id, &mut vec![(id, lease, result)]);
@@ -145,7 +150,8 @@ impl Machine {
     }
 
     fn files(&self) -> DirectorySizes {
-        let (storage, mut files) = (&self.rig.storage, DirectorySizes::default());
+        let storage = &self.rig.storage;
+        let mut files = DirectorySizes::default();
         for name in storage.list().unwrap() {
             files.add_log_file(&name, storage.open_read(&name).unwrap().len().unwrap());
         }
@@ -170,7 +176,8 @@ impl Machine {
     }
 
     fn measure(&mut self) {
-        let (mut files, unused) = (self.files(), self.unused_bytes());
+        let mut files = self.files();
+        let unused = self.unused_bytes();
         let is_low = unused < RESERVE_BYTES + HARD_BYTES;
         files.reserve = if is_low { 0 } else { RESERVE_BYTES };
         self.rig.storage.set_capacity(DISK_BYTES - self.foreign_bytes - files.reserve);
@@ -191,7 +198,8 @@ impl Machine {
         self.rig.clock.advance_us(TICK_US);
         self.measure();
         for _ in 0..8 {
-            let (shard, mut out) = (&mut self.rig.shard, Outbox::default());
+            let shard = &mut self.rig.shard;
+            let mut out = Outbox::default();
             shard.plan_maintenance(&mut out).unwrap();
             let is_idle = out.jobs.is_empty() && !shard.is_snapshot_progressing();
             for work in out.jobs {
@@ -223,9 +231,11 @@ impl Machine {
 
     /// Counts the jobs whose results are left. Checks that they are the newest, and that a finding reports any loss.
     fn kept_results(&self) -> u64 {
-        let (queue, id) = (&self.rig.shard.queue, self.subscription());
+        let queue = &self.rig.shard.queue;
+        let id = self.subscription();
         let has_result = |offset| {
-            let (offset, now) = (Offset(offset), queue.last_timestamp());
+            let offset = Offset(offset);
+            let now = queue.last_timestamp();
             let mut found = queue.explain(id, offset, now).unwrap();
             queue.explain_reports(id, offset, now, &mut found);
             found.result.is_some()
@@ -337,7 +347,8 @@ fn a_backlog_on_a_full_disk_is_still_delivered() {
     machine.publish("jobs", 700_000);
     machine.leave_unused(MIB);
     machine.wait(5);
-    let (name, config) = ("other", TopicConfig::default());
+    let name = "other";
+    let config = TopicConfig::default();
     machine.log(&Record::TopicCreate { name, config });
     machine.wait(1);
     assert!(!machine.rig.shard.admission().no_leases);
@@ -406,7 +417,8 @@ fn the_history_leaves_a_member_room_for_a_copy() {
         }
         assert!(room_bytes > DISK_BYTES / 5, "{shape:?}: {room_bytes}");
         machine.offer_copies(room_bytes);
-        let (kept, copy_bytes) = (machine.kept_results(), machine.copy_bytes());
+        let kept = machine.kept_results();
+        let copy_bytes = machine.copy_bytes();
         let case = format!("{shape:?}: {copy_bytes} into {room_bytes}, with {kept} jobs");
         assert!(copy_bytes <= room_bytes && kept > 55, "{case}");
         assert!(!machine.has_finding(Kind::CopyRoomLow), "{case}");
@@ -436,7 +448,8 @@ fn a_refused_copy_shrinks_until_it_fits_unless_it_never_would() {
         machine.lead();
         machine.run_jobs(50, shape);
         machine.offer_copies(room_bytes);
-        let (kept, can_fit) = (machine.kept_results(), room_bytes > 2 * MIB);
+        let kept = machine.kept_results();
+        let can_fit = room_bytes > 2 * MIB;
         let case = format!("{shape:?}: {} with {kept} jobs", machine.copy_bytes());
         assert_eq!(machine.copy_bytes() <= room_bytes, can_fit, "{case}");
         assert!(if can_fit { kept > 8 } else { kept == 50 }, "{case}");

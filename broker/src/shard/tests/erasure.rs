@@ -48,12 +48,14 @@ fn reminder() -> Message {
 impl Rig {
     /// Returns a shard whose removed messages share their records, segments and pages with live ones.
     fn with_removed_jobs(seed: u64) -> Self {
-        let (storage, clock) = (SimStorage::new(seed), ManualClock::new(WALL_US));
+        let storage = SimStorage::new(seed);
+        let clock = ManualClock::new(WALL_US);
         let mut rig = Self { shard: open(&storage, &clock), storage, clock, streams: 0 };
         rig.shard.erase_within(7 * DAY_MS);
         let jobs = (1..JOBS).map(|offset| Message::new(arguments(offset)));
         let (orders, billing) = rig.queue_with("orders", [reminder()].into_iter().chain(jobs));
-        let (patch, rules) = (TopicPatch::default(), TopicRules::new().history_ms(30 * DAY_MS));
+        let patch = TopicPatch::default();
+        let rules = TopicRules::new().history_ms(30 * DAY_MS);
         let update = Record::TopicUpdate { topic: orders, patch };
         rig.log(&[update.with_rules(Rules::Topic(rules)).unwrap()]);
 
@@ -105,7 +107,8 @@ impl Rig {
     ) -> (TopicId, millpond_protocol::SubscriptionId) {
         self.command(new_topic(name, TopicConfig::default()));
         let topic = self.shard.queue.topic_id(name).unwrap();
-        let (mut bytes, mut count) = (BytesMut::new(), 0);
+        let mut bytes = BytesMut::new();
+        let mut count = 0;
         for message in messages {
             count += 1;
             message.encode(Sequence(u64::from(count)), &mut bytes);
@@ -202,7 +205,8 @@ impl Rig {
     }
 
     fn payload(&self, topic: &str, offset: u64) -> Result<String, BodyError> {
-        let (topic, log) = (self.shard.queue.topic_id(topic).unwrap(), self.shard.log());
+        let topic = self.shard.queue.topic_id(topic).unwrap();
+        let log = self.shard.log();
         let run = read_log(&log.reader(), topic, Offset(offset), 1, usize::MAX)?.remove(0);
         let (message, rest) = MessageView::split(&run.messages).unwrap();
         assert!(rest.is_empty() && message.verify().is_ok());
@@ -210,7 +214,8 @@ impl Rig {
     }
 
     fn expect_live_jobs(&self) {
-        let (queue, billing) = (&self.shard.queue, self.billing().id);
+        let queue = &self.shard.queue;
+        let billing = self.billing().id;
         let now = queue.last_timestamp();
         assert_eq!(self.payload("plain", 0), Ok(arguments(0)));
         for offset in [0, DEAD_JOB, DEAD_JOB + 1, JOBS - 1] {
@@ -415,7 +420,8 @@ fn a_copy_of_the_log_brings_the_next_pass_forward_also_across_a_restart() {
 fn a_pass_that_began_under_a_wrong_clock_does_not_hold_up_the_next() {
     let mut rig = Rig::with_removed_jobs(1);
     rig.clock.advance_us(2 * SECOND_US);
-    let (right, clock_us) = (rig.shard.now(), rig.clock.boottime_us());
+    let right = rig.shard.now();
+    let clock_us = rig.clock.boottime_us();
     rig.shard.timestamper.set(right.plus_ms(365 * DAY_MS));
     rig.shard.erase(clock_us, &mut Outbox::default()).unwrap();
     assert!(rig.shard.is_marking_for_erasure());

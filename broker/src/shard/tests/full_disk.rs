@@ -23,7 +23,8 @@ fn a_full_disk_refuses_a_publish_at_once() {
     let mut rig = Rig::new();
     rig.publish();
     fill_disk(&mut rig);
-    let (publish, mut out) = (second_publish(&rig), Outbox::default());
+    let publish = second_publish(&rig);
+    let mut out = Outbox::default();
     rig.shard.handle_input(publish, &mut out);
     let refused = out.replies.iter().find_map(|(_, output)| match output {
         Output::PublishRefused { error, .. } => Some(error.code),
@@ -57,7 +58,8 @@ fn a_full_disk_refuses_the_takes_that_are_waiting() {
         lease_ms: None,
         kind: LeaseKind::Native,
     };
-    let (stream, operation) = (StreamId(99), Box::new(Operation::Take(target, options)));
+    let stream = StreamId(99);
+    let operation = Box::new(Operation::Take(target, options));
     assert!(rig.ask(Input::Operation { stream, operation }).is_empty());
 
     rig.storage.fill();
@@ -87,7 +89,8 @@ fn a_full_disk_refuses_settlements_and_queue_changes_at_once() {
     let Some((_, Output::Done(settled))) = out.replies.pop() else {
         panic!("the settlement gets its result");
     };
-    let (at, change) = (billing_target(), QueueChange::default());
+    let at = billing_target();
+    let change = QueueChange::default();
     let updated = rig.submit(command::UpdateQueue { at, change }, &mut out);
     let at = billing_target();
     let deleted = rig.submit(command::DeleteQueue { at }, &mut out);
@@ -122,7 +125,8 @@ fn a_full_disk_blocks_a_commit_until_there_is_space() {
 /// Blocks a full group, which includes `with`, on a full disk for 40 s. Returns the outputs once space is back.
 fn block_full_group(
     rig: &mut Rig,
-    (stream, session): (StreamId, SessionId),
+    stream: StreamId,
+    session: SessionId,
     with: Option<Input<()>>,
 ) -> Outbox<SimStorage> {
     let (capacity, ..) = fill_disk(rig);
@@ -166,7 +170,7 @@ fn no_session_expires_while_a_full_disk_blocks_the_inbox() {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     assert_eq!(rig.grant(session, stream), 1);
     rig.round();
-    block_full_group(&mut rig, (stream, session), None);
+    block_full_group(&mut rig, stream, session, None);
     rig.round();
     assert_eq!(rig.shard.engine().leases_held(), 1);
 }
@@ -213,7 +217,7 @@ fn a_session_opened_by_a_blocked_group_gets_no_extra_lease_time() {
         consumer_name: "late".to_owned(),
     };
     let late = Input::OpenConsumer { stream, open, token: 8, start: StartPosition::Earliest };
-    let out = block_full_group(&mut rig, (first, session), Some(late));
+    let out = block_full_group(&mut rig, first, session, Some(late));
     let late = out.replies.iter().find_map(|(_, output)| match output {
         Output::ConsumerOpened(opened) => Some(opened.session),
         _ => None,

@@ -13,12 +13,14 @@ fn remembering() -> Rig {
     let mut rig = Rig::new();
     rig.consume(None);
     let topic = rig.shard.queue.topic_id("orders").unwrap();
-    let (patch, rules) = (TopicPatch::default(), TopicRules::new().history_ms(3_600_000));
+    let patch = TopicPatch::default();
+    let rules = TopicRules::new().history_ms(3_600_000);
     let update = Record::TopicUpdate { topic, patch }.with_rules(Rules::Topic(rules));
     rig.shard.push(&update.unwrap(), Origin::Own);
     rig.round();
     rig.publish_bodies("orders", 100, vec![0; 64 << 10]);
-    let (subscription, to) = (rig.billing().id, StartPosition::Latest);
+    let subscription = rig.billing().id;
+    let to = StartPosition::Latest;
     let skip = Record::SubscriptionSeek { subscription, to };
     rig.shard.push(&skip, Origin::Own);
     rig.round();

@@ -108,7 +108,8 @@ fn nacks_until_a_snapshot(rig: &mut Rig, max: usize, pause_us: u64) -> usize {
         lease: LeaseName { offset: Offset(offset), delivery: Delivery(1) },
         outcome: Verdict::Nack { delay_ms: None, code: 0, reason: String::new() },
     };
-    let (mut nacks, mut snapshots) = (0, 0);
+    let mut nacks = 0;
+    let mut snapshots = 0;
     while snapshots == 0 && nacks < max && nacks < 100_000 {
         let items = (0..1_024).map(nack).collect();
         rig.ask(Input::Settle { stream, session, acks: Vec::new(), items, awaited: true });
@@ -130,7 +131,8 @@ fn paused_scans_reach_every_segment() {
         rig.shard.log.roll().unwrap();
     }
     let segments = rig.shard.log().segments();
-    let (first, last) = (&segments[..2], &segments[4..]);
+    let first = &segments[..2];
+    let last = &segments[4..];
     let scans = [first, &segments[2..4], last, first];
     for scan in scans {
         assert_eq!(rig.shard.maintenance.next_scan(&segments, 3), scan);
@@ -237,7 +239,8 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
 #[test]
 fn every_work_item_reports_a_disk_failure_with_its_cause_and_remedy() {
     let source = || std::io::Error::other("the cable is pulled");
-    let (what, file) = ("write", || "a file".to_owned());
+    let what = "write";
+    let file = || "a file".to_owned();
     let error = || millpond_wal::JobError { what, file: file(), source: source() };
     let snapshot =
         millpond_wal::snapshot::SnapshotError::Io { what, file: file(), source: source() };
@@ -278,7 +281,8 @@ fn file_deletion_pauses_between_steps() {
     const STEP_US: u64 = 3_000;
     let mut rig = Rig::new();
     rig.publish_bodies("orders", 1, vec![1; 9 << 20]);
-    let (name, force) = ("orders".to_owned(), true);
+    let name = "orders".to_owned();
+    let force = true;
     rig.command(command::DeleteTopic { name, force });
     rig.command(create(3));
     let mut ended = Vec::new();

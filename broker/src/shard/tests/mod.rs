@@ -67,7 +67,8 @@ struct Rig {
 impl Rig {
     /// Creates a shard with one topic, `orders`.
     fn new() -> Self {
-        let (storage, clock) = (SimStorage::new(1), ManualClock::new(WALL_US));
+        let storage = SimStorage::new(1);
+        let clock = ManualClock::new(WALL_US);
         let mut rig = Self { shard: open(&storage, &clock), storage, clock, streams: 0 };
         rig.command(new_topic("orders", TopicConfig::default()));
         rig
@@ -95,7 +96,8 @@ impl Rig {
             let _ = sender.send(result.map(AnyReply::into_value::<C>));
             done(Ok(Done::Nothing))
         };
-        let (stream, command) = (StreamId(0), command.into_command());
+        let stream = StreamId(0);
+        let command = command.into_command();
         direct::submit(&mut self.shard, stream, command, "", respond, out);
         reply
     }

@@ -14,7 +14,8 @@ use crate::shard::operation::{Done, Operation, TakeOptions};
 
 /// Runs an input and one round, through the released methods only.
 fn ask(rig: &mut Rig, input: Input<()>) -> Vec<(StreamId, Output)> {
-    let (shard, mut out) = (&mut rig.shard, Outbox::default());
+    let shard = &mut rig.shard;
+    let mut out = Outbox::default();
     shard.input(input, &mut out);
     shard.dispatch_early(&mut out);
     shard.commit_if_due(&mut out).unwrap();
@@ -24,7 +25,8 @@ fn ask(rig: &mut Rig, input: Input<()>) -> Vec<(StreamId, Output)> {
 }
 
 fn request(rig: &mut Rig, request: ResolvedRequest) -> ShardResponse {
-    let (stream, id) = (StreamId(3), 8);
+    let stream = StreamId(3);
+    let id = 8;
     let input = Input::Request { stream, id, request };
     match ask(rig, input).pop() {
         Some((StreamId(3), Output::Response { id: 8, answer })) => *answer,
@@ -47,7 +49,8 @@ fn steer<R: Value>(rig: &mut Rig, edit: EditRequest) -> R {
 }
 
 fn run(rig: &mut Rig, operation: Operation) -> Result<Done, WireError> {
-    let (stream, operation) = (StreamId(3), Box::new(operation));
+    let stream = StreamId(3);
+    let operation = Box::new(operation);
     match ask(rig, Input::Operation { stream, operation }).pop() {
         Some((_, Output::Done(result))) => *result,
         other => panic!("{other:?}"),
@@ -57,8 +60,10 @@ fn run(rig: &mut Rig, operation: Operation) -> Result<Done, WireError> {
 #[test]
 fn released_requests_and_operations_run_as_commands() {
     let rig = &mut Rig::new();
-    let (orders, billing) = (|| "orders".to_owned(), || "billing".to_owned());
-    let (name, config) = (orders(), TopicConfig::default());
+    let orders = || "orders".to_owned();
+    let billing = || "billing".to_owned();
+    let name = orders();
+    let config = TopicConfig::default();
     let again = ResolvedRequest::Plain(Request::TopicCreate { name, config });
     assert_eq!(ready(rig, again).unwrap_err().code, ErrorCode::AlreadyExists);
 
@@ -79,12 +84,16 @@ fn released_requests_and_operations_run_as_commands() {
     let shown = rig.command(command::ShowSubscription { at });
     let shown = shown.try_recv().unwrap().unwrap();
     assert_eq!((shown.view.backlog, shown.rules.is_empty()), (5, false));
-    let (topic, name, to) = (orders(), billing(), StartAt::Latest);
+    let topic = orders();
+    let name = billing();
+    let to = StartAt::Latest;
     let seek = Request::SubscriptionSeek { topic, name, to };
     let sought = ready(rig, ResolvedRequest::At(seek, StartPosition::At(Offset(2))));
     assert!(matches!(sought, Ok(Response::Subscription(view)) if view.floor == Offset(2)));
 
-    let (topic, from, limit) = (orders(), Offset(2), 10);
+    let topic = orders();
+    let from = Offset(2);
+    let limit = 10;
     let page = request(rig, ResolvedRequest::Plain(Request::Peek { topic, from, limit }));
     assert!(matches!(page, ShardResponse::Peek(page) if page.end == Offset(5)));
 
@@ -103,9 +112,12 @@ fn released_requests_and_operations_run_as_commands() {
     let status: BulkActionStatus = steer(rig, EditRequest::StartJob { call, operator });
     assert_eq!(status.topic, "orders");
 
-    let (name, hash) = ("ops".to_owned(), [7; 32]);
+    let name = "ops".to_owned();
+    let hash = [7; 32];
     ready(rig, ResolvedRequest::TokenAdd { name, hash }).unwrap();
-    let (name, hash, limits) = ("shop".to_owned(), [8; 32], Default::default());
+    let name = "shop".to_owned();
+    let hash = [8; 32];
+    let limits = Default::default();
     ready(rig, ResolvedRequest::TokenAddLimited { name, hash, limits }).unwrap();
     assert_eq!(rig.shard.engine().tokens().len(), 2);
 
@@ -153,7 +165,8 @@ fn released_inputs_append_take_and_settle() {
     let Ok(Done::Taken(Some(leased))) = run(rig, Operation::Take(at(), options)) else {
         panic!("nothing was taken")
     };
-    let (id, lease) = (leased.subscription, leased.messages[0].0.lease);
+    let id = leased.subscription;
+    let lease = leased.messages[0].0.lease;
     let settled = run(rig, Operation::Settle(at(), vec![(id, lease, Settlement::Ack)]));
     assert!(matches!(&settled, Ok(Done::Settled(all)) if all == &[Ok(())]), "{settled:?}");
     let extend = Settlement::Extend { lease_ms: None };

@@ -53,9 +53,11 @@ fn listed(out: &Outbox<SimStorage>) -> Vec<u64> {
 
 #[test]
 fn a_long_list_takes_several_rounds_and_precedes_the_notices_of_those_rounds() {
-    let (mut rig, count) = (Rig::new(), 5 * GROUP_WORK_MAX);
+    let mut rig = Rig::new();
+    let count = 5 * GROUP_WORK_MAX;
     let session = holding(&mut rig, count);
-    let (stream, mut out) = (StreamId(50), Outbox::default());
+    let stream = StreamId(50);
+    let mut out = Outbox::default();
     rig.shard.handle_input(resume(session, stream, 7), &mut out);
     assert!(out.replies.is_empty());
     let name = "orders".to_owned();
@@ -78,7 +80,8 @@ fn a_long_list_takes_several_rounds_and_precedes_the_notices_of_those_rounds() {
 
 #[test]
 fn sessions_that_resume_together_share_the_work_of_a_round() {
-    let (mut rig, count) = (Rig::new(), GROUP_WORK_MAX / 2);
+    let mut rig = Rig::new();
+    let count = GROUP_WORK_MAX / 2;
     let sessions = [(); 5].map(|()| holding(&mut rig, count));
     let mut out = Outbox::default();
     for (session, stream) in sessions.into_iter().zip(50..) {

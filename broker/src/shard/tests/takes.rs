@@ -26,7 +26,8 @@ impl Jobs {
     }
 
     fn with(topic: TopicConfig, config: SubscriptionConfig, rules: SubscriptionRules) -> Self {
-        let (rig, out) = (Rig::new(), Outbox::default());
+        let rig = Rig::new();
+        let out = Outbox::default();
         let mut jobs = Self { rig, out };
         jobs.create("jobs", topic, config, rules);
         jobs
@@ -56,7 +57,8 @@ impl Jobs {
     /// Runs rounds as the shard's thread does, until nothing is left to commit. Returns the number of log entries, and
     /// the offsets of each take that has responded.
     fn run(&mut self) -> (usize, Vec<Vec<u64>>) {
-        let (shard, mut out) = (&mut self.rig.shard, std::mem::take(&mut self.out));
+        let shard = &mut self.rig.shard;
+        let mut out = std::mem::take(&mut self.out);
         let replies = out.replies.len();
         shard.dispatch_before_commit(&mut out);
         assert_eq!(out.replies.len(), replies, "no take precedes its sync");
@@ -84,7 +86,8 @@ impl Jobs {
     }
 
     fn operate(&mut self, operation: Operation) {
-        let (stream, operation) = (self.stream(), Box::new(operation));
+        let stream = self.stream();
+        let operation = Box::new(operation);
         let input = Input::<()>::Operation { stream, operation };
         self.rig.shard.handle_input(input, &mut self.out);
     }
@@ -187,7 +190,8 @@ fn results_beyond_their_space_shorten_the_history_and_then_give_way() {
         }
         jobs.finish_with_result(40);
         let has_result = |offset| {
-            let (queue, offset) = (&jobs.rig.shard.queue, Offset(offset));
+            let queue = &jobs.rig.shard.queue;
+            let offset = Offset(offset);
             let now = queue.last_timestamp();
             let mut found = queue.explain(jobs.id(), offset, now).unwrap();
             queue.explain_reports(jobs.id(), offset, now, &mut found);

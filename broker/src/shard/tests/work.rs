@@ -24,7 +24,8 @@ fn delayed(count: u32) -> Input<()> {
 
 /// Runs rounds as long as the shard would not sleep. Returns the work of each.
 fn run_busy(rig: &mut Rig) -> Vec<u64> {
-    let (mut rounds, mut out) = (Vec::new(), Outbox::default());
+    let mut rounds = Vec::new();
+    let mut out = Outbox::default();
     while rig.shard.wait_us() == 0 {
         let before = rig.shard.engine().work();
         rig.shard.commit_group_if_due(&mut out).unwrap();

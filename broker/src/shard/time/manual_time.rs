@@ -46,7 +46,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// and not the manual one. If a worker has no take waiting, returns its queue, because it would
     /// miss the jobs that become due.
     pub(crate) fn keep_workers(&mut self, workers: Vec<QueueWorker>) -> Option<Target> {
-        let (now, mut absent) = (self.timestamper.now(), None);
+        let now = self.timestamper.now();
+        let mut absent = None;
         for QueueWorker { target, subscription, worker } in workers {
             let is_known = self.queue.refresh_worker(subscription, &worker, now);
             if is_known && !self.takes.is_worker_waiting(subscription, &worker) {

@@ -20,7 +20,8 @@ pub async fn before(client: &Client, request: &Request) -> Result<Counts, Error>
         }
         Request::SubscriptionDelete { topic, name } => {
             let view = client.subscription(topic, name).await?;
-            (impact.dropped, impact.dead_letters_left) = (view.backlog, view.dead);
+            impact.dropped = view.backlog;
+            impact.dead_letters_left = view.dead;
         }
         Request::SubscriptionSeek { topic, name, to } => {
             let view = client.subscription(topic, name).await?;
@@ -31,7 +32,8 @@ pub async fn before(client: &Client, request: &Request) -> Result<Counts, Error>
                 StartAt::Offset(offset) => (*offset).clamp(topic.first, topic.next),
                 StartAt::Time(_) => return Ok(Counts::Unknown),
             };
-            (impact.from, impact.to) = (Some(view.floor), Some(to));
+            impact.from = Some(view.floor);
+            impact.to = Some(to);
             impact.dropped = to.0.saturating_sub(view.floor.0).min(view.backlog);
             impact.replayed = view.floor.0.saturating_sub(to.0);
         }
@@ -74,7 +76,8 @@ pub async fn execute(client: &Client, request: &Request) -> Result<(Response, Co
             Counts::Exact(impact)
         }
         (_, Response::Subscription(new), Some(old)) => {
-            (impact.from, impact.to) = (Some(old.floor), Some(new.floor));
+            impact.from = Some(old.floor);
+            impact.to = Some(new.floor);
             impact.dropped = old.backlog.saturating_sub(new.backlog);
             impact.replayed = new.backlog.saturating_sub(old.backlog);
             Counts::Estimated(impact)
@@ -111,7 +114,8 @@ mod tests {
         for _ in 0..5 {
             producer.send(Message::new("m")).await.unwrap();
         }
-        let (t, s) = (|| "t".to_owned(), || "s".to_owned());
+        let t = || "t".to_owned();
+        let s = || "s".to_owned();
         let seek = |to| Request::SubscriptionSeek { topic: t(), name: s(), to };
         for request in [
             seek(StartAt::Latest),

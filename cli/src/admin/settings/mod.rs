@@ -45,11 +45,13 @@ pub async fn create_topic(
 
 pub async fn create_subscription(
     client: &Client,
-    (topic, name): (&str, &str),
+    topic: &str,
+    name: &str,
     settings: &SubscriptionSettings,
     start: StartAt,
 ) -> Result<SubscriptionView, Error> {
-    let (config, rules) = (settings.config.clone(), settings.creation_rules());
+    let config = settings.config.clone();
+    let rules = settings.creation_rules();
     let deliveries = config.max_deliveries;
     let view = match rules.is_empty() {
         true => client.create_subscription(topic, name, config, start).await,

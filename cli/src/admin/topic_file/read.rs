@@ -250,7 +250,8 @@ impl Reader {
         entries: &mut BTreeMap<String, Entry<'_, '_>>,
         check: fn(&S) -> Result<(), String>,
     ) -> S {
-        let (mut change, mut settings) = (Change::<S>::default(), S::default());
+        let mut change = Change::<S>::default();
+        let mut settings = S::default();
         for setting in S::TABLE {
             let mut warnings = Vec::new();
             // Resolving after each key, and leaving a bad one out, blames the right line.
@@ -263,7 +264,8 @@ impl Reader {
                 let earlier = change.warnings(Spelling::Keys);
                 warnings = next.warnings(Spelling::Keys);
                 warnings.retain(|text| !earlier.contains(text));
-                (change, settings) = (next, resolved.settings);
+                change = next;
+                settings = resolved.settings;
                 Ok(())
             });
             self.warnings.extend(warnings.into_iter().filter_map(|text| Some((line?, text))));
@@ -335,7 +337,8 @@ impl Reader {
         match parent {
             Some((_, DeValue::Table(table))) => {
                 for (name, value) in table {
-                    let (line, name) = (self.line_of(name), name.get_ref().to_string());
+                    let line = self.line_of(name);
+                    let name = name.get_ref().to_string();
                     match (check_name(&name), value.get_ref()) {
                         (Ok(()), DeValue::Table(table)) => children.push((name, line, table)),
                         (Ok(()), _) => self.report(

@@ -103,9 +103,11 @@ pub fn of(details: &ScheduleDetails) -> ScheduleSettings {
         .overlap(details.overlap)
         .payload(message.payload)
         .key(message.key);
-    (settings.cron, settings.time_zone) = (details.cron.clone(), details.time_zone.clone());
+    settings.cron = details.cron.clone();
+    settings.time_zone = details.time_zone.clone();
     settings.every_ms = details.every_ms;
-    (settings.headers, settings.priority) = (Some(message.headers), Some(message.priority));
+    settings.headers = Some(message.headers);
+    settings.priority = Some(message.priority);
     normalized(settings)
 }
 

@@ -95,11 +95,11 @@ async fn apply(
             );
         }
         Some(denied) => {
-            return Err(unapplied(file, denied.step, (0, plan.steps.len()), denied.error));
+            return Err(unapplied(file, denied.step, 0, plan.steps.len(), denied.error));
         }
     }
     if let Some((step, error)) = origins::check(&plan.steps, client).await? {
-        return Err(unapplied(file, step, (0, plan.steps.len()), error));
+        return Err(unapplied(file, step, 0, plan.steps.len(), error));
     }
     count_messages(&mut plan.steps, client, args, format).await?;
     plan.warnings.iter().for_each(|text| output::warn(format, text));
@@ -167,12 +167,13 @@ async fn execute(
     for step in &plan.steps {
         if let Some(patch) = step.timing.loosening.clone() {
             let loosened = client.update_topic(&step.topic, patch).await;
-            loosened.map_err(|error| unapplied(file, step, (0, total), error))?;
+            loosened.map_err(|error| unapplied(file, step, 0, total, error))?;
         }
     }
-    let (steps, mut tried_to) = (order::of_execution(&plan.steps), 0);
+    let steps = order::of_execution(&plan.steps);
+    let mut tried_to = 0;
     for (done, step) in bar.wrap_iter(steps.iter().enumerate()) {
-        let failure = |error| unapplied(file, step, (done, total), error);
+        let failure = |error| unapplied(file, step, done, total, error);
         if done >= tried_to
             && let all = together::leading(&steps[done..])
             && all.len() > 1
@@ -196,12 +197,7 @@ async fn execute(
     Ok(())
 }
 
-fn unapplied(
-    file: &TopicFile,
-    step: &Step,
-    (done, total): (usize, usize),
-    error: Error,
-) -> Failure {
+fn unapplied(file: &TopicFile, step: &Step, done: usize, total: usize, error: Error) -> Failure {
     let place = step.line.map(|line| format!("{}:{line}: ", file.name));
     let place = place.unwrap_or_default();
     Failure::Unapplied {

@@ -16,7 +16,8 @@ pub async fn check<'a>(
             continue;
         };
         // The broker checks the URL even if the subscription does not exist yet.
-        let (patch, rules) = (SubscriptionPatch::default(), SubscriptionRules::new().push_url(url));
+        let patch = SubscriptionPatch::default();
+        let rules = SubscriptionRules::new().push_url(url);
         let preview = client.preview_subscription_update(&step.topic, name, patch, rules);
         match preview.await {
             Err(error) if error.code() == Some(ErrorCode::InvalidPolicy) => {

@@ -48,7 +48,8 @@ struct Pair<'a> {
 impl Plan {
     /// Fails with every reason for which the broker is known to refuse a step.
     pub fn new(file: &TopicFile, live: &Live, prune: PruneArgs) -> Result<Self, Problems> {
-        let (mut plan, mut problems) = (Self::default(), Vec::new());
+        let mut plan = Self::default();
+        let mut problems = Vec::new();
         let mut pairs = Vec::new();
         for (topic, wanted) in &file.topics {
             let current = live.get(topic);
@@ -174,7 +175,8 @@ fn links<'a>(live: &'a Live, pairs: &[Pair<'a>]) -> Links<'a> {
 
 /// Returns whether the dead letters of the topic `from` can end up in the topic `to`.
 fn leads_to<'a>(from: &'a str, to: &str, links: &'a Links<'a>) -> bool {
-    let (mut open, mut seen) = (vec![from], BTreeSet::new());
+    let mut open = vec![from];
+    let mut seen = BTreeSet::new();
     while let Some(topic) = open.pop() {
         let own = links.range((topic, "")..).take_while(|((of, _), _)| *of == topic);
         let targets = own.filter_map(|(_, target)| target.as_deref());
@@ -268,7 +270,8 @@ impl Pair<'_> {
     }
 
     fn warnings(&self, resolved: &Resolved<SubscriptionSettings>, file: &TopicFile) -> Vec<String> {
-        let (topic, change) = (&file.topics[self.topic].settings.config, &resolved.change);
+        let topic = &file.topics[self.topic].settings.config;
+        let change = &resolved.change;
         // The reader has already warned of the values themselves.
         let of_values = change.warnings(Spelling::Keys).len();
         let mut warnings = resolved.warnings(topic, Spelling::Keys).split_off(of_values);

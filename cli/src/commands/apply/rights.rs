@@ -22,10 +22,12 @@ pub async fn check<'a>(steps: &'a [Step], client: &Client) -> Result<Option<Deni
             first.entry(topic).or_insert(index);
         }
     }
-    let (mut denied, mut is_read_only) = (Vec::new(), true);
+    let mut denied = Vec::new();
+    let mut is_read_only = true;
     for (topic, index) in first {
         // The broker checks rights before it looks for the topic. A broker without previews has no scopes either.
-        let (name, patch) = (topic.to_owned(), TopicPatch::default());
+        let name = topic.to_owned();
+        let patch = TopicPatch::default();
         match client.preview(Request::TopicUpdate { name, patch }).await {
             Err(error) if is_refusal(&error) => {
                 is_read_only = is_read_only

@@ -45,7 +45,8 @@ pub fn steps(file: &TopicFile, live: &Live, problems: &mut Vec<Problem>) -> Vec<
                 ),
             };
             let mut step = Step::of_schedule(topic, name, change);
-            (step.line, step.differences) = (Some(wanted.line), differences);
+            step.line = Some(wanted.line);
+            step.differences = differences;
             steps.push(step);
         }
     }

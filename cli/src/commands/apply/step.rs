@@ -40,11 +40,12 @@ impl Step {
     /// Creates or updates a topic that is declared on `line`.
     pub fn set_topic(name: &str, resolved: &Resolved<TopicSettings>, line: usize) -> Self {
         let (request, topic_rules) = if resolved.current.is_some() {
-            let (name, (patch, rules)) = (name.to_owned(), resolved.update());
+            let name = name.to_owned();
+            let (patch, rules) = resolved.update();
             (Request::TopicUpdate { name, patch }, rules)
         } else {
-            let (name, TopicSettings { config, rules }) =
-                (name.to_owned(), resolved.settings.clone());
+            let name = name.to_owned();
+            let TopicSettings { config, rules } = resolved.settings.clone();
             (Request::TopicCreate { name, config }, rules)
         };
         let timing =
@@ -73,7 +74,8 @@ impl Step {
     ) -> Self {
         let (request, subscription_rules) = if resolved.current.is_some() {
             let (patch, rules) = resolved.update(topic, name);
-            let (topic, name) = (topic.to_owned(), name.to_owned());
+            let topic = topic.to_owned();
+            let name = name.to_owned();
             (Request::SubscriptionUpdate { topic, name, patch }, rules)
         } else {
             let create = Request::SubscriptionCreate {
@@ -197,7 +199,8 @@ impl Step {
                 return change.execute(client, &self.topic, name).await;
             }
         };
-        let (topic_rules, rules) = (self.topic_rules.clone(), self.subscription_rules.clone());
+        let topic_rules = self.topic_rules.clone();
+        let rules = self.subscription_rules.clone();
         match request {
             Request::TopicCreate { name, config } => {
                 let rules = topic_rules;
@@ -211,7 +214,7 @@ impl Step {
             }
             Request::SubscriptionCreate { topic, name, config, start } => {
                 let wanted = SubscriptionSettings { config, rules };
-                settings::create_subscription(client, (&topic, &name), &wanted, start).await?;
+                settings::create_subscription(client, &topic, &name, &wanted, start).await?;
             }
             Request::SubscriptionUpdate { topic, name, patch } if rules.is_empty() => {
                 client.update_subscription(&topic, &name, patch).await?;

@@ -53,7 +53,8 @@ fn creation(step: &Step) -> Option<Configure> {
     let request @ Request::SubscriptionCreate { config, .. } = step.request()? else {
         return None;
     };
-    let (config, rules) = (config.clone(), step.subscription_rules.clone());
+    let config = config.clone();
+    let rules = step.subscription_rules.clone();
     Some(Configure {
         request: Some(request.clone()),
         subscription_rules: SubscriptionSettings { config, rules }.creation_rules(),

@@ -364,7 +364,8 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
     for warning in &restored.warnings {
         output::warn(global.output, warning);
     }
-    let (base, time) = (&selected.base, timestamp::rfc3339(selected.time));
+    let base = &selected.base;
+    let time = timestamp::rfc3339(selected.time);
     if global.output == Format::Json {
         return output::json(&json!({
             "backup": base.number,

@@ -216,7 +216,8 @@ async fn on_topic(
         }
         return Err(error.into());
     }
-    let (own, name) = (bench.clone(), topic.to_owned());
+    let own = bench.clone();
+    let name = topic.to_owned();
     // The load runs as a task, as it would in a service.
     let mut task = JoinSet::new();
     task.spawn(async move {

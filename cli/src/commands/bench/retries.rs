@@ -21,9 +21,11 @@ impl Bench {
         let producer = self.publisher.producer(topic).open().await?;
         let subscribing = self.consumer.subscribe(topic, SUBSCRIPTION);
         let mut deliveries = subscribing.prefetch(PREFETCH).open().await?;
-        let (message, mut waiting) = (message(self.size), Waiting::default());
+        let message = message(self.size);
+        let mut waiting = Waiting::default();
         let mut meter = self.meter(Workload::Retries, topic);
-        let (end, mut shown_at) = (meter.began + self.duration, meter.began);
+        let end = meter.began + self.duration;
+        let mut shown_at = meter.began;
         for _ in 0..self.in_flight {
             drop(producer.enqueue(message.clone()).await?);
         }
@@ -34,7 +36,8 @@ impl Bench {
                 // A failed publish would be the cause of a silence.
                 producer.flush().await?;
             }
-            let (delivery, now) = (next?, Instant::now());
+            let delivery = next?;
+            let now = Instant::now();
             if delivery.attempt() == 1 {
                 waiting.fail(delivery.offset(), now);
                 drop(delivery.nack(Nack::new("the bench fails it once").delay(DELAY)));
@@ -92,7 +95,8 @@ mod tests {
 
     #[test]
     fn an_early_retry_fails_the_bench_and_a_late_one_is_timed() {
-        let (mut waiting, now) = (Waiting::default(), Instant::now());
+        let mut waiting = Waiting::default();
+        let now = Instant::now();
         waiting.fail(Offset(0), now);
         waiting.fail(Offset(1), now);
         let failure = waiting.retry(Offset(0), now + DELAY / 2).unwrap_err();

@@ -16,7 +16,8 @@ impl Bench {
         let mut meter = self.meter(Workload::Stream, topic);
         let subscribing = self.consumer.subscribe(topic, SUBSCRIPTION);
         let mut stream = subscribing.prefetch(PREFETCH).open_stream().await?;
-        let (mut read, mut commits) = (0, FuturesOrdered::new());
+        let mut read = 0;
+        let mut commits = FuturesOrdered::new();
         let commit_every = (COMMIT_BYTES / self.size).clamp(1, COMMIT_MESSAGES) as u64;
         while read < backlog && meter.next_slice().is_some() {
             let next = backlog.min(read + commit_every);
@@ -28,7 +29,8 @@ impl Bench {
                 }
             }
             meter.completed.operations = read;
-            let (since, receipt) = (Instant::now(), stream.commit(Offset(read)));
+            let since = Instant::now();
+            let receipt = stream.commit(Offset(read));
             commits.push_back(async move { receipt.await.map(|()| since.elapsed()) });
         }
         while let Some(latency) = in_time(commits.try_next()).await? {

@@ -115,7 +115,8 @@ impl Bench {
     ) -> Result<(), Failure> {
         let mut senders = JoinSet::new();
         for client in self.senders.iter().cycle().take(self.in_flight) {
-            let (client, tally) = (client.clone(), tally.clone());
+            let client = client.clone();
+            let tally = tally.clone();
             senders.spawn(send_singly(client, tally, self.size, end, total_max));
         }
         while !senders.is_empty() {
@@ -147,7 +148,8 @@ async fn send_singly(
         let Some(number) = tally.lock().add_job(total_max) else {
             return Ok(());
         };
-        let (arguments, began) = (Arguments::of_job(number, size), Instant::now());
+        let arguments = Arguments::of_job(number, size);
+        let began = Instant::now();
         (KINDS[number % KINDS.len()].send)(&client, arguments).await?;
         let now = Instant::now();
         let sends = &mut tally.lock().sends;
@@ -240,7 +242,8 @@ mod tests {
 
     #[test]
     fn a_repeated_or_foreign_job_does_not_hide_a_missing_one() {
-        let (mut tally, now) = (Tally::default(), Instant::now());
+        let mut tally = Tally::default();
+        let now = Instant::now();
         let numbers = [(); 3].map(|()| tally.add_job(2));
         assert_eq!(numbers, [Some(0), Some(1), None]);
         for number in [0, 0, 2] {

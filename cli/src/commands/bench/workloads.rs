@@ -126,7 +126,8 @@ impl Bench {
         let total = (warm_up + pace.messages_in(self.duration).max(1)).min(self.messages_max);
         let mut meter = self.meter(Workload::Latency, topic);
         meter.warm_up_messages = warm_up;
-        let (origin, size) = (Instant::now(), self.size);
+        let origin = Instant::now();
+        let size = self.size;
         // That message's delivery would be too late a start, because later ones may arrive together with it.
         meter.began = origin + pace.interval * (warm_up - 1) as u32;
         let publishing = async {
@@ -218,7 +219,8 @@ impl Meter {
     /// Shows the progress, and returns the end of the next slice unless the time is up and something was measured.
     pub fn next_slice(&self) -> Option<Instant> {
         self.show();
-        let (now, end) = (Instant::now(), self.began + self.duration);
+        let now = Instant::now();
+        let end = self.began + self.duration;
         (now < end || self.completed.operations == 0).then(|| end.min(now + SLICE))
     }
 
@@ -229,7 +231,8 @@ impl Meter {
             && let Some(latency) = self.completed.latencies.percentiles()
         {
             let rate = (self.completed.operations as f64 / elapsed.as_secs_f64()).round();
-            let (workload, p99) = (self.workload.name(), latency.p99_us / 1e3);
+            let workload = self.workload.name();
+            let p99 = latency.p99_us / 1e3;
             self.bar.set_message(format!("{workload}: {} msg/s, p99 {p99:.2} ms", grouped(rate)));
         }
     }

@@ -108,9 +108,10 @@ impl<'a> Drill<'a> {
 
     async fn break_and_heal(&mut self, round: Round, leader: usize) -> Result<(), Failure> {
         let step = if round.coin { 1 } else { 2 };
-        let (one, other) = ((leader + step) % 3, (leader + 3 - step) % 3);
-        let (inward, outward) =
-            ([(one, leader), (other, leader)], [(leader, one), (leader, other)]);
+        let one = (leader + step) % 3;
+        let other = (leader + 3 - step) % 3;
+        let inward = [(one, leader), (other, leader)];
+        let outward = [(leader, one), (leader, other)];
         match round.fault {
             Fault::KillLeader => self.kill(&[leader], round.hold).await,
             Fault::KillFollower => self.kill(&[one], round.hold).await,
@@ -249,13 +250,15 @@ impl<'a> Drill<'a> {
 
 /// Keeps `longest` at the longest time between two acknowledged publishes. Never returns.
 async fn watch_acks(recorder: &Recorder, longest: &mut Duration) {
-    let (mut count, mut since) = (recorder.counts().accepted, Instant::now());
+    let mut count = recorder.counts().accepted;
+    let mut since = Instant::now();
     loop {
         sleep(SAMPLE_INTERVAL).await;
         *longest = since.elapsed().max(*longest);
         let now = recorder.counts().accepted;
         if now != count {
-            (count, since) = (now, Instant::now());
+            count = now;
+            since = Instant::now();
         }
     }
 }

@@ -102,7 +102,8 @@ async fn run_rounds(
         rounds.push(RoundResult { round, longest_wait: None });
         let longest_wait = drill.inject(round).await?;
         rounds[number - 1].longest_wait = Some(longest_wait);
-        let (fault, ms) = (round.fault.to_string(), longest_wait.as_millis());
+        let fault = round.fault.to_string();
+        let ms = longest_wait.as_millis();
         let line = format!(
             "round {number:>3}  {fault:<15} recovered; the longest wait for an ack was {ms} ms"
         );

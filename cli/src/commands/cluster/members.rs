@@ -47,7 +47,9 @@ pub async fn transfer(
     format: Format,
 ) -> Result<(), Failure> {
     let before = client.cluster_status().await?;
-    let (started, mut has_explained, mut has_stepped_down) = (Instant::now(), false, false);
+    let started = Instant::now();
+    let mut has_explained = false;
+    let mut has_stepped_down = false;
     let mut deadline = started + TRANSFER_TIMEOUT;
     let is_done = |view: &ClusterView| match member {
         Some(name) => find(view, name).is_some_and(|named| named.address == view.leader),
@@ -195,7 +197,8 @@ pub async fn upgrade(client: &Client, confirm: ConfirmArgs, format: Format) -> R
     if confirm.is_dry_run() {
         client.dry_run(&UpgradeCluster {}).await?;
         let levels = before.members.iter().map(|member| member.level_max);
-        let (previous, level) = (before.level, levels.fold(before.level, u32::max));
+        let previous = before.level;
+        let level = levels.fold(before.level, u32::max);
         let action = match level == previous {
             true => {
                 format!("change nothing, because the cluster is already at feature level {level}")
@@ -214,7 +217,8 @@ pub async fn upgrade(client: &Client, confirm: ConfirmArgs, format: Format) -> R
         )
         .await?;
     }
-    let (previous, level) = (before.level, client.upgrade_cluster().await?.level);
+    let previous = before.level;
+    let level = client.upgrade_cluster().await?.level;
     match format {
         Format::Json => {
             output::json(&json::Upgraded { done: true, level, previous_level: previous })

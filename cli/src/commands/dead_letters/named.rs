@@ -14,7 +14,8 @@ pub fn filter(job: &BulkEdit) -> Option<DeadFilter> {
 
 /// Returns the result that `job` would have for each dead letter at its offsets that has its reason. Its limit is not applied.
 pub async fn preview(client: &Client, job: &BulkEdit) -> Result<Vec<EditResult>, Failure> {
-    let (topic, subscription) = (&*job.topic, job.subscription.as_deref());
+    let topic = &*job.topic;
+    let subscription = job.subscription.as_deref();
     let mut selected = Vec::new();
     for offset in job.selection.offsets.iter().copied() {
         let is_selected = match job.selection.reason.zip(subscription) {
@@ -38,7 +39,8 @@ pub async fn preview(client: &Client, job: &BulkEdit) -> Result<Vec<EditResult>,
 /// Sums up the results of [`preview`] for a bulk action with this limit.
 pub fn count(results: &[EditResult], limit: Option<u64>) -> MatchCount {
     let changed = results.iter().filter(|one| **one == EditResult::Changed);
-    let (all, changed) = (results.len() as u64, changed.count() as u64);
+    let all = results.len() as u64;
+    let changed = changed.count() as u64;
     let limit = limit.unwrap_or(u64::MAX);
     let mut count = MatchCount::default();
     count.matched = changed.min(limit);

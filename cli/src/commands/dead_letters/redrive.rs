@@ -88,7 +88,8 @@ pub async fn cancel(
         let status = bulk::of_redrive(client, &view, client.job_status(job).await?).await;
         return bulk::print_stop(&status, json::value(&Job::from(&status)), format);
     }
-    let (view, mut known) = (client.cancel_redrive(job).await?, JobStatus::default());
+    let view = client.cancel_redrive(job).await?;
+    let mut known = JobStatus::default();
     known.edit = EditAction::Redrive.into();
     bulk::print(&bulk::of_redrive(client, &view, known).await, format)
 }
@@ -101,9 +102,13 @@ async fn start(client: &Client, job: &BulkEdit) -> Result<JobStatus, Failure> {
     };
     let target = job.edit.action.redrive_target().unwrap_or_default();
     let view = client.redrive(&job.topic, name, filter, job.rate_per_s, target).await?;
-    let (job, mut known) = (job.clone(), JobStatus::default());
-    (known.topic, known.subscription, known.edit) = (job.topic, job.subscription, job.edit);
-    (known.selection, known.rate_per_s) = (job.selection, job.rate_per_s);
+    let job = job.clone();
+    let mut known = JobStatus::default();
+    known.topic = job.topic;
+    known.subscription = job.subscription;
+    known.edit = job.edit;
+    known.selection = job.selection;
+    known.rate_per_s = job.rate_per_s;
     Ok(bulk::of_redrive(client, &view, known).await)
 }
 

@@ -69,7 +69,9 @@ mod tests {
     #[test]
     fn a_job_that_ended_before_its_last_dead_letter_is_not_shown_as_finished() {
         let mut job = RedriveJob::default();
-        (job.total, job.done, job.finished) = (100, 6, true);
+        job.total = 100;
+        job.done = 6;
+        job.finished = true;
         assert_eq!(row(&job)[3], "ended early");
         job.done = 100;
         assert_eq!(row(&job)[3], "finished");

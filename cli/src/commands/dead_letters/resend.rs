@@ -200,7 +200,8 @@ async fn from_export(
     mut input: Input,
     format: Format,
 ) -> Result<(), Failure> {
-    let (mut sent, mut gone) = (0, 0);
+    let mut sent = 0;
+    let mut gone = 0;
     let sending = async {
         let doing = if args.preview.dry_run { "checking" } else { "sending back" };
         let progress = progress::spinner(format, doing);

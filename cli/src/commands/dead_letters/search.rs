@@ -100,8 +100,10 @@ pub async fn export(client: &Client, args: &ListArgs, format: Format) -> Result<
 }
 
 pub async fn groups(client: &Client, args: &GroupsArgs, format: Format) -> Result<(), Failure> {
-    let (search, selection) = (&args.search_args, args.search_args.selection(format)?);
-    let (topic, name) = (&search.topic, &search.subscription);
+    let search = &args.search_args;
+    let selection = args.search_args.selection(format)?;
+    let topic = &search.topic;
+    let name = &search.subscription;
     let progress = progress::spinner(format, "counting");
     let show = |count| progress.set_message(format!("counting: {count} so far"));
     let by_text = client.group_dead_letters(topic, name, &selection, show);
@@ -167,7 +169,8 @@ async fn for_each_page(
         }
     };
     let start = position::search(args.from, first_from).await?;
-    let (mut next, mut left) = (Some(start), args.limit.unwrap_or(u64::MAX));
+    let mut next = Some(start);
+    let mut left = args.limit.unwrap_or(u64::MAX);
     while let Some(from) = next.filter(|_| left > 0) {
         let letters;
         (letters, next) =
@@ -198,7 +201,8 @@ async fn page(
                 found.map(|found| (found.letters, found.ids, found.outage_failures, found.next))?
             }
         };
-    let (mut ids, mut outages) = (ids.into_iter(), outages.into_iter());
+    let mut ids = ids.into_iter();
+    let mut outages = outages.into_iter();
     let found = |details| Found {
         details,
         id: ids.next().unwrap_or_default(),

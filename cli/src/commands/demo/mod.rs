@@ -77,7 +77,9 @@ async fn on_one_broker(
     let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let mut builder = BrokerBuilder::load(Some(&file))?;
     let config = builder.config_mut();
-    (config.data, config.listen, config.http) = (data.clone(), loopback(0), None);
+    config.data = data.clone();
+    config.listen = loopback(0);
+    config.http = None;
     builder.api_mut().listen = Some(loopback(args.port.unwrap_or(0)));
     let broker = Box::pin(builder.start()).await?;
     let global = GlobalArgs {
@@ -130,11 +132,11 @@ async fn show(
     let mut workload = Workload::new(global.output);
     if args.topics {
         topics::open(&client, &mut workload).await?;
-        introduce(global, api, directory, &viewer, (topics::TOUR, "status"))?;
+        introduce(global, api, directory, &viewer, topics::TOUR, "status")?;
     } else {
         let token = global.token.as_deref().unwrap_or_default();
         let story = tasks::open(&client, api, token, &mut workload).await?;
-        introduce(global, api, directory, &viewer, (tasks::TOUR, "task list"))?;
+        introduce(global, api, directory, &viewer, tasks::TOUR, "task list")?;
         workload.spawn("bank", story.run(args.outage, global.output));
     }
     std::future::pending().await
@@ -146,9 +148,11 @@ fn introduce(
     api: &str,
     directory: &Path,
     viewer: &str,
-    (tour, command): (&str, &str),
+    tour: &str,
+    command: &str,
 ) -> Result<(), Failure> {
-    let (server, console) = (&global.server, format!("{api}/"));
+    let server = &global.server;
+    let console = format!("{api}/");
     let ca = global.ca.as_deref().unwrap_or(Path::new(""));
     let token = global.token.as_deref().unwrap_or_default();
     if global.output == Format::Json {

@@ -67,7 +67,7 @@ pub async fn open(client: &Client, workload: &mut Workload) -> Result<(), Error>
             workload.spawn(what, read(client.clone(), topic, name));
         } else if let Some(handler) = handler {
             for number in 1..=WORKERS {
-                let worker = work(client.clone(), (topic, name), number, handler);
+                let worker = work(client.clone(), topic, name, number, handler);
                 workload.spawn(format!("worker {number} of {topic}/{name}"), worker);
             }
         }
@@ -160,7 +160,8 @@ fn services() -> [Service; 7] {
 
 async fn work(
     client: Client,
-    (topic, name): (&str, &str),
+    topic: &str,
+    name: &str,
     number: u32,
     handler: Handler,
 ) -> Result<(), Error> {

@@ -31,7 +31,9 @@ impl Workload {
         what: impl Into<String>,
         client: impl Future<Output = Result<(), Error>> + Send + 'static,
     ) {
-        let (what, client, format) = (what.into(), Box::pin(client), self.format);
+        let what = what.into();
+        let client = Box::pin(client);
+        let format = self.format;
         self.clients.spawn(async move {
             if let Err(error) = client.await {
                 output::warn(format, format!("the demo's {what} has stopped: {error}"));

@@ -62,8 +62,10 @@ async fn round(at: SocketAddr) -> io::Result<Option<usize>> {
         SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
     };
     socket.connect(at).await?;
-    let (mut has_returned, mut response) = ([false; PROBES], [0; 128]);
-    let (mut sent, mut decided) = (0, 0);
+    let mut has_returned = [false; PROBES];
+    let mut response = [0; 128];
+    let mut sent = 0;
+    let mut decided = 0;
     // Duplicates and foreign packets must not keep the round going.
     for _ in 0..2 * PROBES {
         while sent < PROBES.min(decided + WINDOW) {

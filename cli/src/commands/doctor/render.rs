@@ -108,7 +108,8 @@ fn cells(row: Row) -> Vec<String> {
 }
 
 fn paragraph(finding: &Finding) -> String {
-    let (severity, code) = (finding.severity.as_str(), &finding.code);
+    let severity = finding.severity.as_str();
+    let code = &finding.code;
     let heading = format!("{severity} ({code}): {}", finding.problem);
     match finding.remedy.is_empty() {
         true => heading,

@@ -33,9 +33,12 @@ pub fn with_headings(root: Command, is_long: bool) -> Command {
         true => root.clone().render_long_help(),
         false => root.clone().render_help(),
     };
-    let (plain, styled) = (help.to_string(), help.ansi().to_string());
+    let plain = help.to_string();
+    let styled = help.ansi().to_string();
     let style = *root.get_styles().get_header();
-    let (mut lines, mut section, mut heading) = (Vec::new(), "", None);
+    let mut lines = Vec::new();
+    let mut section = "";
+    let mut heading = None;
     for (line, styled) in plain.lines().zip(styled.lines()) {
         if !line.is_empty() && !line.starts_with(' ') {
             section = line;

@@ -19,7 +19,8 @@ const BEFORE_COMMAND: &[&str] = &["$", "--", "{", "sudo", "millpond-1"];
 
 #[test]
 fn every_command_in_the_operators_manual_parses() {
-    let (mut count, mut errors) = (0, Vec::new());
+    let mut count = 0;
+    let mut errors = Vec::new();
     for entry in std::fs::read_dir(PAGES).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_none_or(|extension| extension != "md") {
@@ -53,7 +54,8 @@ fn every_command_in_the_operators_manual_parses() {
 
 /// Returns each line of a code block with `true`, and each code span with `false`.
 fn code_of(page: &str) -> Vec<(&str, bool)> {
-    let (mut found, mut is_fenced) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut is_fenced = false;
     for line in page.lines() {
         if line.trim_start().starts_with("```") {
             is_fenced = !is_fenced;

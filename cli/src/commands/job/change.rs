@@ -48,7 +48,8 @@ pub async fn retry(
         }
         SummaryState::Retrying if parts::has_dead(job) => {
             if !preview.dry_run {
-                let (name, offsets) = (Some(&*job.subscription), [job.offset]);
+                let name = Some(&*job.subscription);
+                let offsets = [job.offset];
                 (client.edit_messages(&job.topic, name, EditAction::RunAgain, &offsets)).await?;
             }
             EditAction::RunNow
@@ -80,7 +81,8 @@ pub async fn remove(
     };
     if has_letter {
         check_dead_letter(client, job, EditAction::Purge).await?;
-        let (source, offsets) = ((&*job.topic, &*job.subscription), [job.dead_letter()?]);
+        let source = (&*job.topic, &*job.subscription);
+        let offsets = [job.dead_letter()?];
         losses::warn_of_unread_dead_letters(client, source, &offsets, format).await;
     }
     let dry_run = confirm.is_dry_run();
@@ -91,7 +93,8 @@ pub async fn remove(
         change_dead_letter(client, job, EditAction::Purge, format).await?;
     }
     let mut call = PurgeFinished::new(&job.topic, &job.subscription, &[outcome]);
-    (call.offset, call.dry_run) = (Some(job.offset), dry_run);
+    call.offset = Some(job.offset);
+    call.dry_run = dry_run;
     // A dead letter may have outlived the job's history.
     if client.purge_finished(&call).await?.count == 0 && !has_letter {
         return Err(refusal(client, job, EditAction::Purge, EditResult::Unknown).await);
@@ -110,7 +113,9 @@ pub async fn edit(
     if let Some(text) = bulk::due_warning(&edit) {
         output::warn(format, format!("--at {text}"));
     }
-    let (topic, name, offsets) = (&job.topic, Some(&*job.subscription), [job.offset]);
+    let topic = &job.topic;
+    let name = Some(&*job.subscription);
+    let offsets = [job.offset];
     let action = edit.action;
     let results = match preview.dry_run {
         true => client.preview_edit(topic, name, edit, &offsets).await?,

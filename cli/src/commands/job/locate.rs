@@ -27,7 +27,8 @@ impl LocatedJob {
             ))
         };
         let location = client.locate_message(&id.to_string(), RUN).await?;
-        let (topic, offset) = (location.topic.ok_or_else(unknown)?, location.offset);
+        let topic = location.topic.ok_or_else(unknown)?;
+        let offset = location.offset;
         let subscription = match &location.subscriptions[..] {
             [only] => only.clone(),
             [] => {

@@ -32,8 +32,10 @@ pub struct PartsArgs {
 
 pub async fn list(client: &Client, args: &PartsArgs, format: Format) -> Result<(), Failure> {
     let mut call = ListParts::new(args.id.to_string());
-    (call.state, call.results) = (args.state, true);
-    let (mut pages, mut left) = (Pages::new(format, &COLUMNS), args.limit.unwrap_or(u64::MAX));
+    call.state = args.state;
+    call.results = true;
+    let mut pages = Pages::new(format, &COLUMNS);
+    let mut left = args.limit.unwrap_or(u64::MAX);
     loop {
         call.limit = left.min(PAGE_ROWS_MAX.into()) as u32;
         let page = client.list_parts(&call).await?;

@@ -76,7 +76,9 @@ async fn stored(
     client: &Client,
     job: &LocatedJob,
 ) -> Result<Option<(Option<Timestamp>, Bytes)>, Error> {
-    let (topic, name, offset) = (&job.topic, &job.subscription, job.offset);
+    let topic = &job.topic;
+    let name = &job.subscription;
+    let offset = job.offset;
     if let Some(dead) = job.explanation.dead_letter {
         let one = Selection::all().only_offsets([dead]);
         let mut page = client.find_dead_letters(topic, name, &one, dead, 1).await?;
@@ -99,7 +101,8 @@ async fn stored(
 fn json_text(job: &LocatedJob, sent_at: Option<Timestamp>, message: &[u8]) -> String {
     // The result, the progress and the saved values are inserted last, so that they stay as they were written.
     let mut plain = job.explanation.clone();
-    (plain.result, plain.progress) = (None, None);
+    plain.result = None;
+    plain.progress = None;
     plain.saved.clear();
     let mut object: Value =
         serde_json::from_str(&FullExplanation::text(&plain)).unwrap_or_default();

@@ -107,7 +107,8 @@ fn print_losses(cut: &Cut) -> Result<(), Failure> {
     ];
     let row = |lost: &TailRecords| {
         let subject = lost.subject.clone();
-        let (count, messages) = (lost.count.to_string(), lost.messages.to_string());
+        let count = lost.count.to_string();
+        let messages = lost.messages.to_string();
         vec![subject.topic, subject.name, subject.kind, count, messages]
     };
     let rows = cut.tail.records.iter().map(row);

@@ -90,7 +90,8 @@ pub fn run(command: &LogCommand, global: &GlobalArgs) -> Result<(), Failure> {
         LogCommand::Verify(dir) => verify(dir.path(global)?, format),
         LogCommand::Dump(args) => dump::run(args, &open(args.dir.path(global)?)?, format),
         LogCommand::Salvage { dir, accept_loss, cut_at, undo_clock_step, preview } => {
-            let (dir, accepts) = (dir.path(global)?, *accept_loss && !preview.dry_run);
+            let dir = dir.path(global)?;
+            let accepts = *accept_loss && !preview.dry_run;
             let undo = undo_clock_step.then_some(CutAt::ClockStep);
             match cut_at.map(CutAt::Record).or(undo) {
                 Some(at) if accepts => cut::accept(dir, at, format),

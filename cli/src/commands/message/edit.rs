@@ -55,7 +55,8 @@ pub async fn run(
     edit: Edit,
     format: Format,
 ) -> Result<(), Failure> {
-    let (topic, subscription) = (&args.matching.topic, args.matching.subscription.as_deref());
+    let topic = &args.matching.topic;
+    let subscription = args.matching.subscription.as_deref();
     let is_dry_run = args.confirm.is_dry_run();
     if let Some(text) = bulk::due_warning(&edit) {
         output::warn(format, format!("--at {text}"));
@@ -88,7 +89,8 @@ pub async fn run_again(
     format: Format,
 ) -> Result<(), Failure> {
     let place = (args.topic.as_str(), Some(args.subscription.as_str()));
-    let (edit, is_dry_run) = (EditAction::RunAgain.into(), args.preview.dry_run);
+    let edit = EditAction::RunAgain.into();
+    let is_dry_run = args.preview.dry_run;
     replay::warn_of_known_ids(client, &args.topic, &args.subscription, format).await;
     by_offset(client, place, edit, &args.offset, is_dry_run, format).await
 }
@@ -111,7 +113,8 @@ async fn by_offset(
         let results = results.iter().filter(|one| one.result == wanted);
         Vec::from_iter(results.map(|one| one.offset))
     };
-    let (changed, mut due) = (with(EditResult::Changed).len(), with(EditResult::NotDelayed));
+    let changed = with(EditResult::Changed).len();
+    let mut due = with(EditResult::NotDelayed);
     let postponed = match subscription {
         Some(_) => Vec::new(),
         None => postponed::among(client, topic, &due).await,
@@ -132,7 +135,8 @@ async fn by_offset(
         )?;
     }
     for one in &postponed {
-        let (name, command) = (&one.subscription, one.command(topic, &edit));
+        let name = &one.subscription;
+        let command = one.command(topic, &edit);
         let text = format!("to change what waits in subscription {name}, run `{command}`");
         output::warn(format, text);
         due.retain(|offset| !one.offsets.contains(offset));

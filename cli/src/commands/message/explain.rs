@@ -54,7 +54,8 @@ pub fn print(
         fields.push(("replaced by", format!("offset {newest}; see `{explain}`")));
     }
     for earlier in explanation.earlier.iter().rev() {
-        let (outcome, when) = (earlier.outcome.as_str(), when(earlier.at, earlier.by.as_deref()));
+        let outcome = earlier.outcome.as_str();
+        let when = when(earlier.at, earlier.by.as_deref());
         fields.push(("before that", format!("{outcome}, {when}")));
     }
     if explanation.deliveries > 0 || !explanation.reasons.is_empty() {
@@ -102,7 +103,9 @@ fn group_fields(explanation: &Explanation) -> Vec<(&'static str, String)> {
         fields.push(("deadline", format!("{}{rule}", timestamp::short(counts.deadline))));
     }
     if let Some(follow_up) = &explanation.part_of {
-        let (id, topic, name) = (&follow_up.id, &follow_up.topic, &follow_up.subscription);
+        let id = &follow_up.id;
+        let topic = &follow_up.topic;
+        let name = &follow_up.subscription;
         fields.push(("part of", format!("job {id} in {topic}/{name}")));
     }
     fields
@@ -215,7 +218,8 @@ fn print_history(attempts: &[&FailedAttempt]) -> Result<(), Failure> {
         Column::Text("ERROR"),
     ];
     let rows = attempts.iter().map(|attempt| {
-        let (at, ran) = (timestamp::short(attempt.at), format_ms(attempt.duration_ms));
+        let at = timestamp::short(attempt.at);
+        let ran = format_ms(attempt.duration_ms);
         vec![
             at,
             ending(&attempt.outcome, &attempt.error).to_owned(),

@@ -71,16 +71,20 @@ impl Filters {
 
 pub async fn run(client: &Client, args: FindArgs, format: Format) -> Result<(), Failure> {
     let mut query = MessageQuery::all();
-    (query.topic, query.key) = (args.topic, args.key.map(Into::into));
+    query.topic = args.topic;
+    query.key = args.key.map(Into::into);
     query.id = args.id;
     query.idempotency_key = args.idempotency_key.map(Into::into);
     query.selection = args.content.add_to(Selection::all(), format)?;
     let checked = query.check();
     checked.map_err(|error| Failure::Conflict(error.message))?;
 
-    let (mut pages, mut filters) = (Pages::new(format, &COLUMNS), Filters::default());
+    let mut pages = Pages::new(format, &COLUMNS);
+    let mut filters = Filters::default();
     let progress = progress::bar(format, 1, "searching (Ctrl-C stops)");
-    let (mut from, mut left, mut examined) = (None::<String>, args.limit.unwrap_or(u64::MAX), 0);
+    let mut from = None::<String>;
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut examined = 0;
     while left > 0 {
         let limit = left.min(PAGE_ROWS_MAX.into()) as u32;
         let page = client.find_messages(&query, from.as_deref(), limit).await?;

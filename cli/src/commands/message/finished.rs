@@ -36,10 +36,12 @@ pub struct FinishedArgs {
 }
 
 pub async fn run(client: &Client, args: FinishedArgs, format: Format) -> Result<(), Failure> {
-    let (mut before, mut left) = (args.before.map(Offset), args.limit.unwrap_or(u64::MAX));
+    let mut before = args.before.map(Offset);
+    let mut left = args.limit.unwrap_or(u64::MAX);
     let mut pages = Pages::new(format, &COLUMNS);
     loop {
-        let (topic, name) = (&args.topic, &args.subscription);
+        let topic = &args.topic;
+        let name = &args.subscription;
         let rows = left.min(PAGE_ROWS_MAX.into()) as u32;
         let page = match &args.task {
             Some(task) => {
@@ -48,7 +50,8 @@ pub async fn run(client: &Client, args: FinishedArgs, format: Format) -> Result<
             None => client.finished_messages(topic, name, args.outcome, before, rows).await?,
         };
         pages.print(&page.messages, json::FinishedMessage::from, row)?;
-        (before, left) = (page.next, left.saturating_sub(page.messages.len() as u64));
+        before = page.next;
+        left = left.saturating_sub(page.messages.len() as u64);
         if before.is_none() || left == 0 {
             let empty = page.no_history.as_ref().map(no_history_text);
             return pages.finish(empty.as_deref().unwrap_or("no finished messages in the history"));

@@ -164,14 +164,17 @@ async fn list(
     mut left: u64,
     format: Format,
 ) -> Result<(), Failure> {
-    let (topic, subscription) = (&matching.topic, matching.subscription.as_deref());
-    let (selection, mut next) = (matching.selection(format)?, Some(from));
+    let topic = &matching.topic;
+    let subscription = matching.subscription.as_deref();
+    let selection = matching.selection(format)?;
+    let mut next = Some(from);
     let mut pages = Pages::new(format, &COLUMNS);
     while let Some(from) = next.filter(|_| left > 0) {
         let rows = left.min(PAGE_ROWS_MAX.into()) as u32;
         let page = client.messages(topic, subscription, &selection, from, rows).await?;
         pages.print(&page.messages, json::ListedMessage::from, row)?;
-        (next, left) = (page.next, left.saturating_sub(page.messages.len() as u64));
+        next = page.next;
+        left = left.saturating_sub(page.messages.len() as u64);
     }
     pages.finish(match subscription {
         _ if selection != Selection::all() => "no messages match",

@@ -47,7 +47,8 @@ pub struct RelayArgs {
 }
 
 pub async fn run(args: &RelayArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let (database, table) = (args.database.database()?, args.database.table());
+    let database = args.database.database()?;
+    let table = args.database.table();
     let mode = if args.once { Mode::Once } else { Mode::Continuous };
     let mut signals = Signals::listen()?;
     log_to_stderr(args.log_format)?;
@@ -82,7 +83,8 @@ pub async fn run(args: &RelayArgs, global: &GlobalArgs) -> Result<(), Failure> {
     }
 
     let summary = monitor.summary();
-    let (failed, waiting) = (summary.failed, summary.waiting_topics.len());
+    let failed = summary.failed;
+    let waiting = summary.waiting_topics.len();
     if matches!(mode, Mode::Once) {
         // The summary is this command's result, so it waits for its reader.
         print(&summary, table, format)?;

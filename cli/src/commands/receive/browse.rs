@@ -93,7 +93,8 @@ impl Browser<'_> {
 
     /// Prints the ready messages that have not been printed yet.
     async fn scan(&mut self, limits: &mut RunLimits) -> Result<(), Failure> {
-        let (topic, subscription) = (&self.args.topic, &self.args.subscription);
+        let topic = &self.args.topic;
+        let subscription = &self.args.subscription;
         let mut from = Some(Offset(0));
         while let Some(start) = from {
             let wanted = usize::try_from(limits.left).unwrap_or(usize::MAX);
@@ -122,7 +123,8 @@ impl Browser<'_> {
         while let Some(first) = run.first() {
             let limit = u32::try_from(run.len()).unwrap_or(u32::MAX);
             let page = self.client.read_messages(&self.args.topic, first.offset, limit).await?;
-            let (mut text, mut count) = (Vec::new(), 0);
+            let mut text = Vec::new();
+            let mut count = 0;
             for message in &page.messages {
                 if let Ok(at) = run.binary_search_by_key(&message.offset, |ready| ready.offset) {
                     self.put(message, run[at].attempt, &mut text);

@@ -192,7 +192,8 @@ pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> 
     let config = view.config;
     let limits = RunLimits::new(&args, signals);
     let received = async {
-        let (runner, format) = (runner.as_ref(), global.output);
+        let runner = runner.as_ref();
+        let format = global.output;
         match (config.mode, runner) {
             (SubscriptionMode::Queue, Some(runner)) => {
                 Box::pin(worker::run(&args, runner, &client, &config, limits, format)).await

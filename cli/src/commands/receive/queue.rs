@@ -78,7 +78,8 @@ async fn print(
     mut limits: RunLimits,
     format: Format,
 ) -> Result<(), Failure> {
-    let (mut result, mut printed) = (Ok(()), 0);
+    let mut result = Ok(());
+    let mut printed = 0;
     while !limits.is_count_reached() && !held.is_full() {
         let next = async {
             tokio::select! {

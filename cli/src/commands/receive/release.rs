@@ -34,7 +34,8 @@ impl<'a> Releases<'a> {
         if count == 0 {
             return;
         }
-        let (topic, subscription) = (&self.args.topic, &self.args.subscription);
+        let topic = &self.args.topic;
+        let subscription = &self.args.subscription;
         let text = format!(
             "{count} released messages had reached the subscription's limit of {} deliveries and are probably dead \
              letters now; to get them back, run `millpond dead-letters redrive {topic} {subscription} \

@@ -147,7 +147,9 @@ async fn execute(
                 None => {
                     let offset = message.offset().0;
                     let shown = text::short(reason.as_bytes(), reason.len());
-                    let (attempt, exit, disposition) = (1, Some(exit), Disposition::Uncommitted);
+                    let attempt = 1;
+                    let exit = Some(exit);
+                    let disposition = Disposition::Uncommitted;
                     log.failed(&FailedAttempt { offset, attempt, exit, reason, disposition });
                     return Err(Failure::Command { offset, reason: shown });
                 }

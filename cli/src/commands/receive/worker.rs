@@ -247,7 +247,8 @@ impl Worker<'_> {
         ended: CommandOutcome<StopReason>,
         is_last: bool,
     ) -> Result<(), Failure> {
-        let (offset, attempt) = (delivery.offset().0, delivery.attempt());
+        let offset = delivery.offset().0;
+        let attempt = delivery.attempt();
         let failed = |exit, reason, disposition| {
             self.log.failed(&FailedAttempt { offset, attempt, exit, reason, disposition });
         };
@@ -257,7 +258,8 @@ impl Worker<'_> {
                 delivery.ack()
             }
             CommandOutcome::Failure { exit, reason } if !self.is_stop_signal(exit).await => {
-                let (code, text) = (exit.code(), reason.clone());
+                let code = exit.code();
+                let text = reason.clone();
                 let receipt = match self.rejects(exit) {
                     true => delivery.reject(Reject::new(text).code(code)),
                     false => delivery.nack(Nack::new(text).code(code)),
@@ -300,7 +302,8 @@ impl Worker<'_> {
 
     /// Asks the broker for the state of a message that just failed.
     async fn disposition(&self, offset: u64, attempt: u32) -> Disposition {
-        let (topic, subscription) = (&self.args.topic, &self.args.subscription);
+        let topic = &self.args.topic;
+        let subscription = &self.args.subscription;
         let status = self.client.explain(topic, subscription, Offset(offset));
         let Ok(Ok(status)) = timeout(STATUS_WAIT, status).await else {
             return Disposition::Unknown;

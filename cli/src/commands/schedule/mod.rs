@@ -122,7 +122,8 @@ pub async fn run(command: ScheduleCommand, client: &Client, format: Format) -> R
             if let Some(new) = settings.payload.as_ref().filter(|new| new.is_empty()) {
                 // The update itself reports any error.
                 let old = client.schedule(&name).await.ok().and_then(|it| it.message);
-                let (owner, old) = (format!("schedule {name}"), old.unwrap_or_default().payload);
+                let owner = format!("schedule {name}");
+                let old = old.unwrap_or_default().payload;
                 losses::warn_of_emptied_payload(&owner, &old, new, format);
             }
             show::changed(&client.update_schedule(&name, settings).await?, "updated", format)

@@ -14,7 +14,8 @@ use crate::values::{duration, timestamp};
 
 /// Refuses a time that is too far ahead, and warns of one that has passed.
 pub fn check(at: Timestamp, format: Format) -> Result<(), Failure> {
-    let (ms, time) = (ms_until(at), timestamp::short(at));
+    let ms = ms_until(at);
+    let time = timestamp::short(at);
     let distance = duration::format_ms(ms.unsigned_abs());
     if delay_ms(at) > LONG_DELAY_MS_MAX {
         let limit = duration::format_ms(LONG_DELAY_MS_MAX);

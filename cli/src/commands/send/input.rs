@@ -202,7 +202,8 @@ mod tests {
         std::fs::write(file.path(), "l\n".repeat(3 * BATCH_ITEMS_MAX + 1)).unwrap();
         let source = Source::File(file.path().to_owned());
         let mut input = Input::open(source, Framing::Lines, Message::default()).unwrap();
-        let (mut items, mut bytes) = (0, 0);
+        let mut items = 0;
+        let mut bytes = 0;
         while let Some(batch) = input.next().await {
             let batch = batch.unwrap();
             assert!(batch.items.len() <= BATCH_ITEMS_MAX);

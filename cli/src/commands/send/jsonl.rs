@@ -86,7 +86,8 @@ impl<R: BufRead> Objects<'_, R> {
                 return Ok(object);
             }
         }
-        let (path, first_line) = (self.path, self.line);
+        let path = self.path;
+        let first_line = self.line;
         let mut limited =
             Limited { input: self, bytes: 0, shape: JsonShape::default(), text: Vec::new() };
         let parsed = Deserializer::from_reader(&mut limited).into_iter().next();

@@ -315,8 +315,9 @@ struct SendState {
 
 impl SendState {
     async fn all(&mut self, mut input: Input, signals: &mut Signals) -> Result<(), Failure> {
-        let (topic, format, bar) =
-            (self.args.topic.clone(), self.format, self.progress.bar.clone());
+        let topic = self.args.topic.clone();
+        let format = self.format;
+        let bar = self.progress.bar.clone();
         let warn = |text| bar.suspend(|| output::warn(format, text));
         let producer = self.current.subscribe();
         let work = async {
@@ -564,7 +565,8 @@ mod tests {
             let failure = finish(&args(line), totals, failed, Format::Human).unwrap_err();
             (failure.exit_code(), failure.is_retriable())
         };
-        let (plain, keyed) = ("millpond send t a b", "millpond send t a b --idempotency-key k");
+        let plain = "millpond send t a b";
+        let keyed = "millpond send t a b --idempotency-key k";
         let mut totals = Totals::default();
         assert_eq!(outcome(plain, &totals), (3, true));
         totals.add(&receipt(0, false));

@@ -55,7 +55,8 @@ impl<'a> Records<'a> {
             message.key = key.into();
         }
         if let Some(delay_ms) = take_ms(&mut object, "delay")? {
-            (message.delay_ms, entry.has_own_delay) = (delay_ms, true);
+            message.delay_ms = delay_ms;
+            entry.has_own_delay = true;
         }
         let own_ttl_ms = take_ms(&mut object, "ttl")?;
         if own_ttl_ms == Some(0) && !std::mem::replace(&mut self.warned_of_zero_ttl, true) {
@@ -86,7 +87,8 @@ impl<'a> Records<'a> {
         self.warn_of_ignored(&object, line, warn);
 
         message.check()?;
-        let (delay_ms, ttl_ms) = (message.delay_ms, message.ttl_ms);
+        let delay_ms = message.delay_ms;
+        let ttl_ms = message.ttl_ms;
         if ttl_ms > 0 && ttl_ms <= delay_ms {
             return Err(InputError::ExpiresFirst { delay_ms, ttl_ms }.into());
         }
@@ -417,7 +419,8 @@ mod tests {
     #[test]
     fn every_ignored_field_is_named_once_up_to_a_limit() {
         let template = Message::default();
-        let (mut records, mut warnings) = (Records::new(&template), Vec::new());
+        let mut records = Records::new(&template);
+        let mut warnings = Vec::new();
         for line in 1..200 {
             let value = json!({"payload": "", "created": 1, "dealy": "1h", format!("x{line}"): 1});
             let object = serde_json::from_value(value).unwrap();

@@ -187,7 +187,8 @@ impl ServeArgs {
             Some(Http::At(address)) => api.listen = Some(address),
             Some(Http::Off) => api.listen = None,
             None if !has_api && !has_listen && self.config.is_none() => {
-                (api.listen, api.is_optional) = (Some(API_DEFAULT), true);
+                api.listen = Some(API_DEFAULT);
+                api.is_optional = true;
             }
             None => {}
         }
@@ -338,7 +339,8 @@ pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
 
 fn ready_line(broker: &Broker, data: &str, format: Format) -> String {
     let version = env!("CARGO_PKG_VERSION");
-    let (listen, http) = (broker.listen_addr(), broker.http_addr());
+    let listen = broker.listen_addr();
+    let http = broker.http_addr();
     match format {
         Format::Json => {
             let mut line = json!({

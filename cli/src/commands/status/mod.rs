@@ -85,7 +85,8 @@ pub fn unless_too_old<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
 }
 
 fn to_text(status: &Status) -> String {
-    let (view, space) = (&status.view, status.space.as_ref());
+    let view = &status.view;
+    let space = status.space.as_ref();
     let mut fields = fields(view).to_vec();
     let after_log = fields.iter().position(|(name, _)| *name == "log");
     let after_log = after_log.map_or(0, |at| at + 1);
@@ -167,15 +168,17 @@ fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
     if space.history_bytes > 0 {
         let largest = space.largest_histories.iter();
         let largest = largest.map(|it| format!("{} {}", it.topic, size::format(it.bytes)));
-        let (total, largest) =
-            (size::format(space.history_bytes), Vec::from_iter(largest).join(", "));
+        let total = size::format(space.history_bytes);
+        let largest = Vec::from_iter(largest).join(", ");
         let text =
             format!("about {total} is finished messages and their results; largest: {largest}");
         fields.push(("history", text));
     }
     if space.compacted_bytes > 0 {
-        let (compacted, appended) = (space.compacted_bytes, space.appended_bytes);
-        let (compacted, appended) = (size::format(compacted), size::format(appended));
+        let compacted = space.compacted_bytes;
+        let appended = space.appended_bytes;
+        let compacted = size::format(compacted);
+        let appended = size::format(appended);
         let text = format!("wrote {compacted} since the start, beside {appended} of commits");
         fields.push(("compaction", text));
     }
@@ -200,14 +203,17 @@ mod tests {
     #[test]
     fn the_holders_of_space_and_the_cost_of_compaction_are_listed() {
         let mut space = LogSpace::default();
-        (space.recent_bytes, space.appended_bytes) = (2 << 20, 9 << 20);
-        (space.failed_bytes, space.compacted_bytes) = (40 << 10, 1 << 20);
+        space.recent_bytes = 2 << 20;
+        space.appended_bytes = 9 << 20;
+        space.failed_bytes = 40 << 10;
+        space.compacted_bytes = 1 << 20;
         let held = "2.0 MiB recent (not compacted yet), 40.0 KiB dead letters and errors";
         let cost = "wrote 1.0 MiB since the start, beside 9.0 MiB of commits";
         let expected = [("held by", held.to_owned()), ("compaction", cost.to_owned())];
         assert_eq!(space_fields(&space), expected);
 
-        (space.result_bytes, space.reserve_bytes) = (3 << 20, 8 << 20);
+        space.result_bytes = 3 << 20;
+        space.reserve_bytes = 8 << 20;
         let parts = "13.0 MiB: 2.0 MiB log, 3.0 MiB results, 8.0 MiB reserve";
         assert_eq!(space_fields(&space)[1], ("directory", parts.to_owned()));
     }

@@ -35,7 +35,8 @@ pub async fn run(args: &KeysArgs, client: &Client, format: Format) -> Result<(),
             format!("the list leaves out {unsorted} that the broker has yet to sort"),
         );
     }
-    let (mut next, mut left) = (Some(0), args.limit.unwrap_or(u64::MAX));
+    let mut next = Some(0);
+    let mut left = args.limit.unwrap_or(u64::MAX);
     let mut pages = Pages::new(format, &COLUMNS);
     let spinner = progress::spinner(format, "reading keys");
     while let Some(from) = next.filter(|_| left > 0) {
@@ -45,7 +46,8 @@ pub async fn run(args: &KeysArgs, client: &Client, format: Format) -> Result<(),
             false => client.keys(topic, name, from, rows).await?,
         };
         spinner.suspend(|| pages.print(&page.keys, KeyWithRate::from, row))?;
-        (next, left) = (page.next, left.saturating_sub(page.keys.len() as u64));
+        next = page.next;
+        left = left.saturating_sub(page.keys.len() as u64);
     }
     drop(spinner);
     pages.finish(match args.blocked {

@@ -106,7 +106,8 @@ pub async fn run(
         }
         SubscriptionCommand::Show { topic, name } => {
             let all = details::subscription(client, &topic, &name).await?;
-            let (lanes, ledger) = (all.lanes.as_ref(), all.ledger.as_ref());
+            let lanes = all.lanes.as_ref();
+            let ledger = all.ledger.as_ref();
             if format == Format::Human
                 && let Some(text) = stored_warning(&all.view.config, Spelling::Flags)
             {
@@ -140,7 +141,7 @@ pub async fn run(
         SubscriptionCommand::Seek { topic, name, to, confirm } => {
             position::check(client, &topic, to, format).await?;
             if to != StartAt::Latest {
-                replay::warn_of_removed(client, (&topic, &name), to, format).await;
+                replay::warn_of_removed(client, &topic, &name, to, format).await;
                 replay::warn_of_known_ids(client, &topic, &name, format).await;
             }
             let request = Request::SubscriptionSeek { topic, name, to };
@@ -184,9 +185,11 @@ async fn switch(
 
 /// Describes the limit on attempts. In a queue of tasks, the setting only caps the limits of the tasks.
 async fn attempts(client: &Client, all: &SubscriptionDetails) -> String {
-    let (view, limit) = (&all.view, all.view.config.max_attempts);
+    let view = &all.view;
+    let limit = all.view.config.max_attempts;
     let mut query = ListTasks::default();
-    (query.topic, query.subscription) = (Some(view.topic.clone()), Some(view.name.clone()));
+    query.topic = Some(view.topic.clone());
+    query.subscription = Some(view.name.clone());
     query.limit = 1;
     let has_tasks = client.tasks(&query).await.is_ok_and(|page| page.total > 0);
     // This also finds the queues of workers that do not register, and needs no right to see tasks.
@@ -299,7 +302,8 @@ fn show(all: &SubscriptionDetails, attempts: &str, since: &str) -> Result<(), Fa
             "" => failure.outcome.clone(),
             error => text::short(error.as_bytes(), error.len()),
         };
-        let (code, at) = (failure.code, timestamp::short(failure.at));
+        let code = failure.code;
+        let at = timestamp::short(failure.at);
         fields.push(("breaker opened by", format!("{error} (code {code}, at {at})")));
     }
     output::fields(&fields)

@@ -48,7 +48,8 @@ pub async fn run(args: &PushSecretArgs, client: &Client, format: Format) -> Resu
 }
 
 async fn dry_run(args: &PushSecretArgs, client: &Client, format: Format) -> Result<(), Failure> {
-    let (topic, subscription) = (args.topic.clone(), args.name.clone());
+    let topic = args.topic.clone();
+    let subscription = args.name.clone();
     let path = format!("{topic}/{subscription}");
     let action = if args.rotate {
         let rotate = RotatePushSecret { topic, subscription };

@@ -26,7 +26,7 @@ pub struct ReplayArgs {
 pub async fn run(args: ReplayArgs, client: &Client, format: Format) -> Result<(), Failure> {
     let ReplayArgs { topic, name, from, confirm } = args;
     position::check(client, &topic, from, format).await?;
-    replay::warn_of_removed(client, (&topic, &name), from, format).await;
+    replay::warn_of_removed(client, &topic, &name, from, format).await;
     replay::warn_of_known_ids(client, &topic, &name, format).await;
     let describe = |impact: &Impact| summary(&format!("{topic}/{name}"), impact);
     if confirm.is_dry_run() {
@@ -48,7 +48,8 @@ pub async fn run(args: ReplayArgs, client: &Client, format: Format) -> Result<()
 }
 
 fn summary(subscription: &str, impact: &Impact) -> String {
-    let (messages, from) = (counted(impact.replayed, "message"), impact.to.unwrap_or_default());
+    let messages = counted(impact.replayed, "message");
+    let from = impact.to.unwrap_or_default();
     let mut text = format!("{messages} of subscription {subscription} from offset {from}");
     for (count, fate) in [(impact.dead_lettered, "dead-lettered"), (impact.dropped, "dropped")] {
         if count > 0 {

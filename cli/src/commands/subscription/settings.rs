@@ -65,7 +65,7 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
     }
     position::check(client, topic, args.from, format).await?;
     let before = live::topic_alone(client, topic).await?;
-    let view = match settings::create_subscription(client, (topic, name), wanted, args.from).await {
+    let view = match settings::create_subscription(client, topic, name, wanted, args.from).await {
         Err(error) if args.if_not_exists && error.code() == Some(ErrorCode::AlreadyExists) => {
             let existing = details::subscription(client, topic, name).await?;
             return report_existing(&existing, wanted, format);
@@ -113,7 +113,8 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
         round_rates(&mut given);
     }
     let current = details::subscription(client, topic, name).await?;
-    let (config, rules) = (current.view.config, current.rules);
+    let config = current.view.config;
+    let rules = current.rules;
     let resolved = settings::resolve_update(&SubscriptionSettings { config, rules }, &given)?;
     // The warnings come before the question whether to go on.
     let mut warnings = resolved.warnings(&client.topic(topic).await?.config, Spelling::Flags);
@@ -162,7 +163,8 @@ fn report_existing(
 
 fn report_raised_deliveries(resolved: &Resolved<SubscriptionSettings>) -> Result<(), Failure> {
     let config = &resolved.settings.config;
-    let (attempts, deliveries) = (config.max_attempts, config.max_deliveries);
+    let attempts = config.max_attempts;
+    let deliveries = config.max_deliveries;
     match resolved.raised_deliveries_from() {
         Some(before) if config.mode == SubscriptionMode::Queue => output::line(format!(
             "raised max deliveries from {before} to {deliveries}, so that all {attempts} attempts can happen"

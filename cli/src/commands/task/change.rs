@@ -142,7 +142,8 @@ impl Change<'_> {
         format: Format,
     ) -> Result<(), Failure> {
         let object = |tally: &Tally| {
-            let (task, mut object) = (self.task, tally.json());
+            let task = self.task;
+            let mut object = tally.json();
             (object["topic"], object["subscription"]) =
                 (json!(task.topic), json!(task.subscription));
             (object["task"], object["done"]) = (json!(task.task), json!(true));
@@ -198,7 +199,7 @@ impl Change<'_> {
         let mut tally = Tally::default();
         for state in &self.states {
             let limit = self.limit.unwrap_or(u64::MAX) - tally.total();
-            self.step(client, (*state, limit), true, &mut tally, format).await?;
+            self.step(client, *state, limit, true, &mut tally, format).await?;
         }
         Ok(tally)
     }
@@ -216,7 +217,7 @@ impl Change<'_> {
                 Some(agreed) => agreed.changed.get(state).copied().unwrap_or(0),
                 None => self.limit.unwrap_or(u64::MAX) - tally.total(),
             };
-            match self.step(client, (*state, limit), false, &mut tally, format).await {
+            match self.step(client, *state, limit, false, &mut tally, format).await {
                 Err(cause) if tally.total() > 0 => {
                     let done = self.describe(&tally).1;
                     return Err(Failure::PartlyChanged(format!("{done}, and then: {cause}")));
@@ -254,23 +255,26 @@ impl Change<'_> {
     async fn step(
         &self,
         client: &Client,
-        (state, limit): (State, u64),
+        state: State,
+        limit: u64,
         is_dry_run: bool,
         tally: &mut Tally,
         format: Format,
     ) -> Result<(), Failure> {
         if state != State::Dead || limit == 0 {
-            return self.step_in_source(client, (state, limit), is_dry_run, tally, format).await;
+            return self.step_in_source(client, state, limit, is_dry_run, tally, format).await;
         }
         // The jobs that are already without a dead letter go first. The last step then finds only those that were counted.
-        let (dead, before) = (&[MessageOutcome::Dead], tally.total());
-        self.erase(client, (state, limit), dead, is_dry_run, tally).await?;
-        let (left, before) = (limit - (tally.total() - before), tally.total());
-        let purge = self.step_in_source(client, (state, left), is_dry_run, tally, format);
+        let dead = &[MessageOutcome::Dead];
+        let before = tally.total();
+        self.erase(client, state, limit, dead, is_dry_run, tally).await?;
+        let left = limit - (tally.total() - before);
+        let before = tally.total();
+        let purge = self.step_in_source(client, state, left, is_dry_run, tally, format);
         let result = purge.await;
         let purged = tally.total() - before;
         if !is_dry_run && purged > 0 {
-            self.erase(client, (state, purged), dead, false, &mut Tally::default()).await?;
+            self.erase(client, state, purged, dead, false, &mut Tally::default()).await?;
         }
         result
     }
@@ -279,7 +283,8 @@ impl Change<'_> {
     async fn step_in_source(
         &self,
         client: &Client,
-        (state, limit): (State, u64),
+        state: State,
+        limit: u64,
         is_dry_run: bool,
         tally: &mut Tally,
         format: Format,
@@ -289,10 +294,10 @@ impl Change<'_> {
         let edit: Edit = match state.source() {
             _ if limit == 0 => return Ok(()),
             Source::History(outcomes) if self.verb == Verb::Remove => {
-                return self.erase(client, (state, limit), outcomes, is_dry_run, tally).await;
+                return self.erase(client, state, limit, outcomes, is_dry_run, tally).await;
             }
             Source::History(_) => {
-                return self.run_again(client, (state, limit), is_dry_run, tally).await;
+                return self.run_again(client, state, limit, is_dry_run, tally).await;
             }
             Source::DeadLetters => EditAction::Purge.into(),
             Source::Unfinished(pending) => {
@@ -323,14 +328,17 @@ impl Change<'_> {
     async fn erase(
         &self,
         client: &Client,
-        (state, mut left): (State, u64),
+        state: State,
+        mut left: u64,
         outcomes: &[MessageOutcome],
         is_dry_run: bool,
         tally: &mut Tally,
     ) -> Result<(), Failure> {
         let mut call = PurgeFinished::new(&self.task.topic, &self.task.subscription, outcomes);
-        (call.tasks, call.dry_run) = (Some(Vec::from_iter(self.task.task.clone())), is_dry_run);
-        (call.finished_since, call.finished_before) = (self.selection.since, self.selection.until);
+        call.tasks = Some(Vec::from_iter(self.task.task.clone()));
+        call.dry_run = is_dry_run;
+        call.finished_since = self.selection.since;
+        call.finished_before = self.selection.until;
         loop {
             call.limit = Some(left);
             let part = match client.purge_finished(&call).await {
@@ -355,11 +363,13 @@ impl Change<'_> {
     async fn run_again(
         &self,
         client: &Client,
-        (state, mut left): (State, u64),
+        state: State,
+        mut left: u64,
         is_dry_run: bool,
         tally: &mut Tally,
     ) -> Result<(), Failure> {
-        let (topic, name) = (&self.task.topic, Some(&*self.task.subscription));
+        let topic = &self.task.topic;
+        let name = Some(&*self.task.subscription);
         let mut listing = Listing::new(self.task, state, &self.selection);
         while let Some(jobs) = listing.next_page(client, left).await? {
             let offsets = Vec::from_iter(jobs.iter().map(|job| job.offset));

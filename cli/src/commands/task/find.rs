@@ -120,10 +120,12 @@ impl QueueArgs {
         mut query: ListTasks,
     ) -> Result<TaskPage, Error> {
         (query.topic, query.subscription) = self.names();
-        let (mut all, mut seen) = (TaskPage::default(), BTreeSet::new());
+        let mut all = TaskPage::default();
+        let mut seen = BTreeSet::new();
         loop {
             let page = client.tasks(&query).await?;
-            (all.total, all.now) = (page.total, page.now);
+            all.total = page.total;
+            all.now = page.now;
             let is_empty = page.tasks.is_empty();
             query.skip += page.tasks.len() as u32;
             // A new task shifts the pages, which then repeat a row.
@@ -143,7 +145,8 @@ impl QueueArgs {
         client: &Client,
         query: ListTasks,
     ) -> Result<Found<Vec<TaskStatus>>, Failure> {
-        let (loaded, named) = (self.load(client, query).await, self.one());
+        let loaded = self.load(client, query).await;
+        let named = self.one();
         let (topic, subscription) = match (loaded, named) {
             (Ok(TaskPage { total: 0, .. }) | Err(Error::Version(_)), Some(names)) => names,
             (loaded, _) => return Ok(loaded?.into()),
@@ -176,7 +179,8 @@ impl QueueArgs {
             return Ok(());
         };
         let mut query = ListTasks::default();
-        ((query.topic, query.subscription), query.limit) = (self.names(), 1);
+        (query.topic, query.subscription) = self.names();
+        query.limit = 1;
         if client.tasks(&query).await?.total > 0 {
             return Ok(());
         }
@@ -313,9 +317,14 @@ fn parse_queue(text: &str) -> Result<Queue, name::NameError> {
 
 fn of_count(topic: &str, subscription: &str, count: TaskCount) -> TaskStatus {
     let mut task = TaskStatus::default();
-    (task.topic, task.subscription) = (topic.to_owned(), subscription.to_owned());
-    (task.task, task.ready, task.running) = (count.task, count.ready, count.leased);
-    (task.delayed, task.retrying, task.dead) = (count.delayed, count.retrying, count.dead);
+    task.topic = topic.to_owned();
+    task.subscription = subscription.to_owned();
+    task.task = count.task;
+    task.ready = count.ready;
+    task.running = count.leased;
+    task.delayed = count.delayed;
+    task.retrying = count.retrying;
+    task.dead = count.dead;
     task
 }
 

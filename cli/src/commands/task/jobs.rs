@@ -51,8 +51,10 @@ pub async fn run(client: &Client, args: &JobsArgs, format: Format) -> Result<(),
     let selection = args.task.narrow(args.conditions.clone().selection(format)?)?;
     states::check(&states, &selection)?;
     let task = args.task.find(client, ListTasks::default()).await?.rows;
-    let (mut pages, mut left) = (Pages::new(format, &COLUMNS), args.limit.unwrap_or(u64::MAX));
-    let (mut jobs, mut printed_at) = (Vec::new(), Instant::now());
+    let mut pages = Pages::new(format, &COLUMNS);
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut jobs = Vec::new();
+    let mut printed_at = Instant::now();
     let list = async {
         for state in &states {
             let mut listing = Listing::new(&task, *state, &selection);

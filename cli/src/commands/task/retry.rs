@@ -194,7 +194,8 @@ async fn preview(
 ) -> Result<(), Failure> {
     let mut phrases = Vec::new();
     for edit in edits {
-        let (count, action) = (bulk::count(client, edit, format).await?, edit.edit.action);
+        let count = bulk::count(client, edit, format).await?;
+        let action = edit.edit.action;
         object[field(action)] = json!(JobPreview::from(&count));
         phrases.push(bulk::describe_count(&count, action));
     }

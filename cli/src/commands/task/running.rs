@@ -45,7 +45,8 @@ pub struct WorkersArgs {
 pub async fn jobs(client: &Client, args: &RunningArgs, format: Format) -> Result<(), Failure> {
     let mut query = ListRunning::default();
     (query.topic, query.subscription) = args.queues.names();
-    (query.task, query.limit) = (args.task.clone(), args.limit);
+    query.task = args.task.clone();
+    query.limit = args.limit;
     let page = client.running_jobs(&query).await?;
     if page.total == 0 {
         explain_empty(client, args.task.as_deref(), &args.queues, format).await?;

@@ -30,7 +30,8 @@ async fn load(client: &Client, task: &TaskStatus) -> Result<Vec<ScheduleDetails>
 pub async fn warn_of_piling_up(client: &Client, task: &TaskStatus, format: Format) {
     for schedule in load(client, task).await.unwrap_or_default() {
         if !schedule.paused && schedule.overlap != Overlap::Skip {
-            let (name, pause) = (&schedule.name, command("pause", &schedule));
+            let name = &schedule.name;
+            let pause = command("pause", &schedule);
             let text = format!(
                 "the schedule {name} keeps sending jobs, which pile up and all run after the pause; `{pause}` stops it"
             );

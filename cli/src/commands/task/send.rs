@@ -115,7 +115,8 @@ impl SendArgs {
         let mut payload = self.arguments.clone().into_bytes();
         if self.arguments == "-" {
             let read = || {
-                let (mut bytes, limit) = (Vec::new(), PAYLOAD_BYTES_MAX as u64 + 1);
+                let mut bytes = Vec::new();
+                let limit = PAYLOAD_BYTES_MAX as u64 + 1;
                 let read = std::io::stdin().lock().take(limit).read_to_end(&mut bytes);
                 read.map(|_| bytes)
             };

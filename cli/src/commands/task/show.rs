@@ -32,9 +32,11 @@ type Remedies = Vec<RemedyStep>;
 
 pub async fn run(client: &Client, args: &ShowArgs, format: Format) -> Result<(), Failure> {
     let mut query = ListTasks::default();
-    (query.span, query.with_points) = (Some(args.span.into()), format == Format::Json);
+    query.span = Some(args.span.into());
+    query.with_points = format == Format::Json;
     let found = args.task.find(client, query).await?;
-    let (task, now) = (found.rows, found.now);
+    let task = found.rows;
+    let now = found.now;
     if found.is_counted {
         warn_of_counting(&task, format);
     }
@@ -127,7 +129,8 @@ fn figures(period: &'static str, figures: &Figures, cut_at: Option<Timestamp>) -
     let mut fields = vec![(period, format!("{acked} acked, {failed} failed, {dead} died{since}"))];
     for (label, durations) in [("run time", figures.running), ("wait", figures.waiting)] {
         if let Some(times) = json::Durations::of(durations) {
-            let (mean, max) = (rough(times.mean_ms), rough(times.max_ms));
+            let mean = rough(times.mean_ms);
+            let max = rough(times.max_ms);
             let p95 = times.p95_ms.map(|ms| format!("95% within {}, ", rough(ms)));
             let p95 = p95.unwrap_or_default();
             fields.push((label, format!("{mean} on average, {p95}{max} at most")));
@@ -144,7 +147,8 @@ fn failures(task: &TaskStatus, failed: Option<&str>, now: Timestamp) -> Fields {
         fields.push(("failing since", format!("{}, {count} in a row", past(since, now))));
     }
     if let Some(failure) = &task.last_failure {
-        let (at, code) = (past(failure.at, now), failure.code);
+        let at = past(failure.at, now);
+        let code = failure.code;
         fields.push(("last failure", format!("{at}, with code {code}")));
         fields.extend(failed.map(|id| ("last failed job", id.to_owned())));
         fields.push(("last error", words::error(&failure.error)));

@@ -153,9 +153,10 @@ impl<'a> Listing<'a> {
         state: PendingState,
         rows: u32,
     ) -> Result<Page, Failure> {
-        let (topic, name) = (&self.task.topic, Some(&*self.task.subscription));
-        let (selection, from) =
-            (self.selection.clone().state(state), self.next.unwrap_or_default());
+        let topic = &self.task.topic;
+        let name = Some(&*self.task.subscription);
+        let selection = self.selection.clone().state(state);
+        let from = self.next.unwrap_or_default();
         let page = client.messages(topic, name, &selection, from, rows).await?;
         let jobs = page.messages.into_iter().map(|one| ListedJob {
             id: one.id,
@@ -173,10 +174,12 @@ impl<'a> Listing<'a> {
     }
 
     async fn dead(&self, client: &Client, rows: u32) -> Result<Page, Failure> {
-        let (topic, name, from) =
-            (&self.task.topic, &self.task.subscription, self.next.unwrap_or_default());
+        let topic = &self.task.topic;
+        let name = &self.task.subscription;
+        let from = self.next.unwrap_or_default();
         let page = client.find_dead_letters(topic, name, self.selection, from, rows).await?;
-        let (mut ids, mut outages) = (page.ids.into_iter(), page.outage_failures.into_iter());
+        let mut ids = page.ids.into_iter();
+        let mut outages = page.outage_failures.into_iter();
         let letters = page.letters.into_iter().map(|details| details.letter);
         let jobs = letters.map(|one| ListedJob {
             id: ids.next().unwrap_or_default(),
@@ -208,9 +211,11 @@ impl<'a> Listing<'a> {
         list.of.topic.clone_from(&self.task.topic);
         list.of.subscription.clone_from(&self.task.subscription);
         list.task = self.task.task.clone().unwrap_or_default();
-        (list.of.outcome, list.of.before) = (Some(outcome), self.next);
+        list.of.outcome = Some(outcome);
+        list.of.before = self.next;
         list.of.limit = if is_narrowed { PAGE_ROWS_MAX } else { rows };
-        (list.since, list.until) = (selection.since, selection.until);
+        list.since = selection.since;
+        list.until = selection.until;
         let mut page = client.list_finished_jobs(&list).await?;
         let is_match = |one: &FinishedMessage| {
             let has_failed = one.failures > 0 || one.outage_failures.is_some();

@@ -153,7 +153,8 @@ mod tests {
             ("it's\x1b[2J", r" $'it\'s\x1b[2J'"),
         ] {
             let mut task = TaskStatus::default();
-            (task.topic, task.subscription) = ("t".to_owned(), "s".to_owned());
+            task.topic = "t".to_owned();
+            task.subscription = "s".to_owned();
             task.task = Some(name.to_owned());
             assert_eq!(command("show", &task), format!("millpond task show --queue=t/s{end}"));
         }

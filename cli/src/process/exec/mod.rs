@@ -111,7 +111,8 @@ impl Runner {
         stop: impl Future<Output = Reason>,
     ) -> Result<CommandOutcome<Reason>, Failure> {
         let (_registered, mut link) = self.start(&job, stdout).await.map_err(cannot_supervise)?;
-        let (mut shell, mut why) = (None, None);
+        let mut shell = None;
+        let mut why = None;
         let mut stop = std::pin::pin!(stop);
         let report = loop {
             tokio::select! {

@@ -69,7 +69,9 @@ fn is_executable(path: &str) -> bool {
 /// a command with `||` may cope with a missing program, so those are not checked.
 fn first_pipeline(command: &str) -> Vec<&str> {
     let command = command.trim_start();
-    let (mut stages, mut start, mut quote) = (Vec::new(), 0, None);
+    let mut stages = Vec::new();
+    let mut start = 0;
+    let mut quote = None;
     if command.contains("||") {
         return stages;
     }

@@ -106,7 +106,8 @@ pub fn report_panics(format: output::Format) {
 
 fn report_panic(panic: &PanicHookInfo<'_>, format: output::Format) {
     let thread = std::thread::current();
-    let (name, backtrace) = (thread.name().unwrap_or("<unnamed>"), Backtrace::capture());
+    let name = thread.name().unwrap_or("<unnamed>");
+    let backtrace = Backtrace::capture();
     match backtrace.status() {
         BacktraceStatus::Captured => note(&format!("thread '{name}' {panic}\n{backtrace}")),
         _ => note(&format!("thread '{name}' {panic}")),

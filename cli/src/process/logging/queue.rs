@@ -75,7 +75,8 @@ impl LineQueue {
 
     /// Waits at most `limit` until the lines added so far have left the queue, and returns whether they have.
     pub fn flush(&self, limit: Duration) -> bool {
-        let (added, began) = (self.added.load(SeqCst), Instant::now());
+        let added = self.added.load(SeqCst);
+        let began = Instant::now();
         while self.shared.finished.load(SeqCst) < added {
             if began.elapsed() >= limit {
                 return false;
@@ -100,7 +101,8 @@ impl Write for &LineQueue {
 
 impl Shared {
     fn write_lines(&self, mut output: impl Write, report: impl Fn(u64) -> String) {
-        let (mut reported, mut next_report) = (0, Instant::now());
+        let mut reported = 0;
+        let mut next_report = Instant::now();
         for line in &self.lines {
             let dropped = self.dropped.load(SeqCst);
             self.bytes.fetch_sub(line.len(), SeqCst);
@@ -109,7 +111,8 @@ impl Shared {
                 && (self.lines.is_empty() || Instant::now() >= next_report)
                 && output.write_all(report(dropped - reported).as_bytes()).is_ok()
             {
-                (reported, next_report) = (dropped, Instant::now() + REPORT_INTERVAL);
+                reported = dropped;
+                next_report = Instant::now() + REPORT_INTERVAL;
             }
             if output.write_all(&line).is_err() {
                 self.count_dropped();

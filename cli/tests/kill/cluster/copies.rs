@@ -21,7 +21,8 @@ const ONE_SEGMENT: &str = "log.segment_bytes = '16MiB'\nlog.snapshot_every_bytes
 #[test]
 fn a_copy_continues_within_a_file_after_its_connection_breaks() {
     let (founder, bytes) = founder_with_messages(ONE_SEGMENT, 8);
-    let (network, mut joiner) = (Network::default(), Member::new());
+    let network = Network::default();
+    let mut joiner = Member::new();
     network.cut_all_at(bytes * 3 / 4);
     join(&mut joiner, &founder.server(), Some(&network));
     wait_until_cut(&network, bytes * 3 / 4);
@@ -100,7 +101,8 @@ fn a_repair_continues_its_copy_after_a_restart() {
 fn a_copy_is_sent_no_faster_than_its_rate() {
     let config = format!("{ONE_SEGMENT}cluster.copy_rate_bytes = '512KiB'\n");
     let (founder, _) = founder_with_messages(&config, 2);
-    let (began, mut joiner) = (Instant::now(), Member::new());
+    let began = Instant::now();
+    let mut joiner = Member::new();
     join(&mut joiner, &founder.server(), None);
     wait_until_current(&founder.server(), &joiner);
     assert!(began.elapsed() > Duration::from_millis(3_900));
@@ -108,7 +110,8 @@ fn a_copy_is_sent_no_faster_than_its_rate() {
 
 fn founder_with_messages(config: &str, mebibytes: usize) -> (Member, u64) {
     let mut founder = Member::new();
-    let (address, peer) = (&founder.address, &founder.peer);
+    let address = &founder.address;
+    let peer = &founder.peer;
     let flags = format!("--advertise {address} --peer-advertise {peer}");
     let bytes = found_with_messages(&mut founder, config, mebibytes, &flags);
     (founder, bytes)

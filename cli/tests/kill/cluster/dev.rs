@@ -19,7 +19,8 @@ pub const PORTS: u16 = 23;
 
 #[test]
 fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
-    let (dir, port) = (directory(), port::stable_ports(PORTS));
+    let dir = directory();
+    let port = port::stable_ports(PORTS);
     let mut dev = Dev::start(command(dir.path(), &format!("--data dev --port {port}")));
     let expected =
         format!("millpond://127.0.0.1:{port},127.0.0.1:{},127.0.0.1:{}", port + 10, port + 20);
@@ -66,7 +67,8 @@ fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
 
 #[test]
 fn a_temporary_dev_cluster_is_deleted_after_a_failed_start_and_after_a_stop() {
-    let (dir, port) = (directory(), port::stable_ports(PORTS));
+    let dir = directory();
+    let port = port::stable_ports(PORTS);
     let files = || std::fs::read_dir(dir.path()).unwrap().count();
     let taken = UdpSocket::bind(("127.0.0.1", port + 10)).unwrap();
     let failed = run(command(dir.path(), &format!("--port {port}")));
@@ -84,7 +86,8 @@ fn a_temporary_dev_cluster_is_deleted_after_a_failed_start_and_after_a_stop() {
 
 #[test]
 fn commands_over_http_need_only_one_follower_even_across_a_failover() {
-    let (dir, port) = (directory(), port::stable_ports(PORTS));
+    let dir = directory();
+    let port = port::stable_ports(PORTS);
     let mut dev = Dev::start(command(dir.path(), &format!("--port {port}")));
     let leader = dev.server().json("cluster status")["leader"].take();
     let leader = dev.members().iter().position(|one| one["address"] == leader).unwrap();
@@ -111,7 +114,8 @@ fn commands_over_http_need_only_one_follower_even_across_a_failover() {
 
 #[test]
 fn the_export_line_of_a_dev_cluster_names_every_api() {
-    let (dir, port) = (directory(), port::stable_ports(PORTS));
+    let dir = directory();
+    let port = port::stable_ports(PORTS);
     let mut command = millpond();
     command.args(["cluster", "dev", "--config", CONFIG, "--port", &port.to_string()]);
     command.current_dir(dir.path()).env("TMPDIR", dir.path());
@@ -129,7 +133,8 @@ fn the_export_line_of_a_dev_cluster_names_every_api() {
 
 #[test]
 fn a_dev_cluster_ignores_the_variables_of_another_broker() {
-    let (dir, port) = (directory(), port::stable_ports(PORTS));
+    let dir = directory();
+    let port = port::stable_ports(PORTS);
     let mut command = command(dir.path(), &format!("--port {port}"));
     let location = format!("file://{}/backups", dir.path().display());
     command
@@ -184,7 +189,8 @@ impl Dev {
     }
 
     pub fn server(&self) -> Server {
-        let (url, ca) = (text(&self.ready["server"]), text(&self.ready["ca"]));
+        let url = text(&self.ready["server"]);
+        let ca = text(&self.ready["ca"]);
         let data = Path::new(ca.strip_suffix("/tls/ca.pem").unwrap());
         server(url.replace("millpond://", ""), data)
     }

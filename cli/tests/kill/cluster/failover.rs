@@ -15,7 +15,8 @@ use crate::kill::rounds;
 #[test]
 fn killing_the_leader_or_every_member_loses_duplicates_and_charges_nothing() {
     let mut cluster = Cluster::start();
-    let (mut load, mut probe) = (Load::start(&cluster), Probe::connect(&cluster));
+    let mut load = Load::start(&cluster);
+    let mut probe = Probe::connect(&cluster);
     for _ in 0..rounds() {
         let leader = cluster.leader();
         load.next_round();
@@ -55,7 +56,8 @@ fn a_new_leader_has_the_history_of_finished_messages() {
 #[test]
 fn a_paused_leader_is_replaced_and_rejoins_when_it_resumes() {
     let cluster = Cluster::start();
-    let (mut load, mut probe) = (Load::start(&cluster), Probe::connect(&cluster));
+    let mut load = Load::start(&cluster);
+    let mut probe = Probe::connect(&cluster);
     for _ in 0..rounds().div_ceil(2) {
         let leader = &cluster.members[cluster.leader()];
         load.next_round();

@@ -40,7 +40,8 @@ fn an_old_copy_elects_no_leader_that_knows_it_had_more() {
 /// The copy that the clone is sent ends at a snapshot from before the other two joined.
 #[test]
 fn a_corrupt_clone_of_the_founder_is_reported_after_its_repair() {
-    let (mut cluster, mut clone) = (Cluster::start(), Member::new());
+    let mut cluster = Cluster::start();
+    let mut clone = Member::new();
     note(&cluster, 1, "to-be-corrupted");
     note(&cluster, 2, "later");
     cluster.wait_until_whole();
@@ -180,7 +181,8 @@ fn a_copy_that_is_recovered_under_other_addresses_leaves_its_cluster_running() {
     // The copy listens on the old peer port, so the old cluster's requests reach it.
     let [first, second, copy] = &mut cluster.members;
     copy.address = port::stable_address().to_string();
-    let (address, peer) = (&copy.address, copy.peer.replace("127.0.0.1", "localhost"));
+    let address = &copy.address;
+    let peer = copy.peer.replace("127.0.0.1", "localhost");
     let line =
         format!("cluster recover --accept-loss --advertise {address} --peer-advertise {peer}");
     let recovered = run(copy.offline(&line));

@@ -106,7 +106,8 @@ fn a_cluster_backs_up_every_message_in_whatever_order_its_members_stop() {
         cluster.wait_until_whole();
         wait_for_more(&cluster.members, "is up to date", before);
         cluster.good("send orders a b");
-        let (expected, order) = (cluster.messages("orders"), cluster.leader_first());
+        let expected = cluster.messages("orders");
+        let order = cluster.leader_first();
         stop(&mut cluster.members, order);
         assert_eq!(restored(store.path()), expected);
         assert_eq!(logged(&cluster.members, FAILURE), 0);

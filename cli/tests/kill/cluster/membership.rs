@@ -10,7 +10,8 @@ use crate::kill::load::Load;
 
 #[test]
 fn a_learner_that_was_removed_while_it_was_down_stops_when_it_returns() {
-    let (mut leader, mut learner) = (Member::new(), Member::new());
+    let mut leader = Member::new();
+    let mut learner = Member::new();
     assert_eq!(leader.init("").code, 0);
     leader.start();
     let server = leader.server();
@@ -41,7 +42,8 @@ fn a_learner_that_was_removed_while_it_was_down_stops_when_it_returns() {
 
 #[test]
 fn a_learner_is_not_ready_while_its_leader_has_no_majority() {
-    let (mut cluster, mut learner) = (Cluster::start(), Member::new());
+    let mut cluster = Cluster::start();
+    let mut learner = Member::new();
     wait::until(WAIT_MAX, || learner.join(&invite(&cluster)));
     learner.wait_until_ready();
     let [leader, followers @ ..] = cluster.leader_first();
@@ -120,7 +122,8 @@ fn a_dead_member_and_then_the_leader_are_replaced_under_load() {
 
 #[test]
 fn a_removal_asks_on_a_terminal() {
-    let (mut founder, mut learner) = (Member::new(), Member::new());
+    let mut founder = Member::new();
+    let mut learner = Member::new();
     founder.init("");
     founder.start();
     let server = founder.server();

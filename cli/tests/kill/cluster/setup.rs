@@ -21,7 +21,8 @@ fn three_brokers_form_a_cluster_with_the_documented_commands() {
     assert_eq!(ready["peer_listen"], *first.peer);
 
     let seeds = [&first.address, &second.address, &third.address].map(String::as_str).join(",");
-    let (founder, data) = (first.address.clone(), first.data.clone());
+    let founder = first.address.clone();
+    let data = first.data.clone();
     let client = |line: &str| {
         wait::until(WAIT_MAX, || {
             let mut command = millpond();
@@ -82,7 +83,8 @@ fn three_brokers_form_a_cluster_with_the_documented_commands() {
 
 #[test]
 fn a_refused_join_says_why_and_can_be_repeated() {
-    let (mut founder, mut joiner) = (Member::new(), Member::new());
+    let mut founder = Member::new();
+    let mut joiner = Member::new();
     founder.init("");
     founder.start();
     let stale = invite(&founder.server());
@@ -157,7 +159,8 @@ fn a_single_broker_refuses_cluster_commands_and_recovery() {
 
 #[test]
 fn init_keeps_a_single_brokers_data_and_the_log_tools_know_a_member() {
-    let (mut founder, mut joiner) = (Member::new(), Member::new());
+    let mut founder = Member::new();
+    let mut joiner = Member::new();
     founder.launch(founder.serve_alone()).unwrap();
     note(&founder.server(), 1, "from-the-single-broker");
     assert_says(&founder.init("").err, &["in use by another broker"]);

@@ -32,7 +32,8 @@ impl SlowCluster {
         assert!(compile.current_dir(directory).status().unwrap().success());
         faults.iter().for_each(|fault| cluster.inject(fault));
 
-        let (address, name) = (&addresses[0], cluster.name(0));
+        let address = &addresses[0];
+        let name = cluster.name(0);
         let init = format!("cluster init --advertise {address} --peer-advertise {name}");
         assert_eq!(run(cluster.members[0].offline(&init)).code, 0);
         cluster.launch(0, &[]).unwrap();

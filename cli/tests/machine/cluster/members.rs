@@ -73,7 +73,8 @@ impl Cluster {
         }
         let network = Network::default();
         let member = |number| {
-            let (disk, relay) = (LoopDisk::new(DISK_MIB), stable_address());
+            let disk = LoopDisk::new(DISK_MIB);
+            let relay = stable_address();
             let flags = BrokerFlags::member(disk.path().join("data"), config.clone());
             let [peer_listen, http] = [&flags.peer, &flags.http].map(|it| it.parse().unwrap());
             network.relay(relay, peer_listen).expect("a relay");
@@ -351,8 +352,8 @@ pub fn log(what: &str) {
 /// Runs a command, and returns its JSON output or a description of its failure.
 pub fn json_of(command: &mut Command) -> Result<Value, String> {
     let output = command.output().expect("the command");
-    let (out, error) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let error = String::from_utf8_lossy(&output.stderr);
     match output.status.success() {
         true => Ok(serde_json::from_str(&out).expect("JSON")),
         false => Err(format!("{command:?}: {}: {out}{error}", output.status)),

@@ -21,7 +21,8 @@ const COPY_BEGINS: &str = "receiving a copy of the leader's log";
 /// Founds a cluster with a `cluster init` that is killed and repeated, and joins the other members.
 pub fn found_after_a_kill(cluster: &mut Cluster, rng: &mut Rng) {
     wait::until(WAIT_MAX, || {
-        let (wrapper, init) = (killer(cluster, rng), cluster.init_command());
+        let wrapper = killer(cluster, rng);
+        let init = cluster.init_command();
         let mut command = Command::new(&wrapper[0]);
         let output =
             command.args(&wrapper[1..]).arg(init.get_program()).args(init.get_args()).output();

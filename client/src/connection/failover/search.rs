@@ -118,7 +118,8 @@ impl<'a> Search<'a> {
     /// Starts the search for a leader that has replaced the one on `silent`.
     pub fn replace(dialer: &'a Dialer, roster: &'a mut Roster, silent: &Link) -> Self {
         roster.follow(silent);
-        let (address, current) = (silent.address.clone(), silent.welcome.clone());
+        let address = silent.address.clone();
+        let current = silent.welcome.clone();
         Self::new(dialer, roster, Goal::Replace { address, current })
     }
 
@@ -233,7 +234,8 @@ impl<'a> Search<'a> {
             candidate.miss = Some(miss);
         }
         candidate.has_missed = true;
-        (candidate.idle_since, candidate.wait) = (now, candidate.backoff.next(random()));
+        candidate.idle_since = now;
+        candidate.wait = candidate.backoff.next(random());
         tracing::debug!(
             attempts = candidate.backoff.attempts(),
             result = candidate.describe(),
@@ -361,7 +363,8 @@ impl<'a> Candidate<'a> {
             _ => (redial_limit(self.backoff.attempts(), dialer.connect_timeout()), true),
         };
         let contact = Arc::new(Contact::default());
-        let (target, reported) = (Arc::clone(&self.target), Arc::clone(&contact));
+        let target = Arc::clone(&self.target);
+        let reported = Arc::clone(&contact);
         let dialling = async move {
             let dialled = dialer.dial(&target, limit, &reported).await;
             if reloads && let Err(error) = &dialled {

@@ -72,7 +72,8 @@ impl Silence {
     fn record(&mut self, now: Counters, round_trip: Duration) -> bool {
         if now.datagrams_received != self.heard.datagrams_received {
             // A packet that was sent after that datagram is missed here, but its retransmission is not.
-            (self.heard, self.length) = (now, None);
+            self.heard = now;
+            self.length = None;
         } else if now.frames_sent != self.heard.frames_sent {
             self.length =
                 Some(self.length.map_or(Duration::ZERO, |length| length + SILENCE_SAMPLE));

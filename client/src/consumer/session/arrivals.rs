@@ -15,7 +15,8 @@ impl Session {
     /// Adds the messages of a deliver frame to the buffer.
     pub fn delivered(&self, delivered: Vec<Delivered>) {
         let mut state = self.state.lock();
-        let (orphans, expected) = (state.orphans.len(), state.buffer.len() + delivered.len());
+        let orphans = state.orphans.len();
+        let expected = state.buffer.len() + delivered.len();
         if state.outstanding == 0 {
             state.contact.record_first_lease();
         }
@@ -161,7 +162,8 @@ impl SessionState {
             // The broker runs on an older copy of its data, and has given the offset to another message. Any settlement
             // of this session might finish the wrong one, so the consumer continues in a new session.
             OrphanedLease::Active(at) if at != buffered.delivered.meta.published_at => {
-                (self.resume.session, self.paused) = (NO_SESSION, true);
+                self.resume.session = NO_SESSION;
+                self.paused = true;
             }
             // The application is already processing it, so it is not buffered again. It counts as started once all
             // earlier deliveries do.

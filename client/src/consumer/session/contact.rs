@@ -91,7 +91,8 @@ impl SessionState {
     /// Returns true if the broker may have given the buffered messages to another consumer.
     #[inline]
     pub(super) fn is_buffer_in_doubt(&self) -> bool {
-        let (contact, now) = (&self.contact, Instant::now());
+        let contact = &self.contact;
+        let now = Instant::now();
         if now >= contact.ends_at {
             return true;
         }

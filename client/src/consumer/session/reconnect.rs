@@ -35,8 +35,10 @@ impl Session {
         state.settle.lost();
         state.close_sent = false;
         state.generation = state.generation.wrapping_add(1);
-        (state.received, state.received_bytes) = (0, 0);
-        (state.started, state.started_reported) = (0, 0);
+        state.received = 0;
+        state.received_bytes = 0;
+        state.started = 0;
+        state.started_reported = 0;
         state.granted = Credit::default();
     }
 
@@ -91,7 +93,8 @@ impl Session {
             SubscriptionMode::Stream => state.stream_reopened(same, opened.position),
         }
         // 3. Resume deliveries and wake every waiter, since any of their conditions may have changed.
-        (state.paused, state.has_unwanted_credit) = (false, false);
+        state.paused = false;
+        state.has_unwanted_credit = false;
         let waker = state.waker.take();
         drop(state);
         wakeups.wake();

@@ -128,7 +128,8 @@ impl SessionState {
                 self.settle.moved(from);
             }
             self.stream.skip_below = Offset(0);
-            (self.stream.next, self.stream.committed) = (from, from);
+            self.stream.next = from;
+            self.stream.committed = from;
             let was_moved = was_active || self.stream.taken_since_seek.is_some();
             self.stream.taken_since_seek = was_moved.then_some(from);
         }

@@ -44,7 +44,8 @@ impl WorkerState {
         if is_waiting {
             self.idle_checks += 1;
         } else {
-            (self.idle_checks, self.stalls) = (0, 0);
+            self.idle_checks = 0;
+            self.stalls = 0;
         }
     }
 
@@ -141,7 +142,8 @@ impl Session {
             let held = state.taken.get_mut(slot).filter(|it| it.lease == lease);
             let Some(held) = held else { continue };
             held.timeout_check = None;
-            let (session, receipt) = (held.session, held.receipt.clone());
+            let session = held.session;
+            let receipt = held.receipt.clone();
             let (Some(receipt), Ok(())) = (receipt, state.check_can_settle(session)) else {
                 continue;
             };

@@ -48,7 +48,8 @@ impl Gate {
 
     /// Waits until the handler of this message may start. Cancel-safe.
     pub async fn enter<'a>(&'a self, message: &'a Received, lease: &Lease) -> Pass<'a> {
-        let (key, offset) = (message.key(), message.offset());
+        let key = message.key();
+        let offset = message.offset();
         if let Some(earlier) = self.cancelled_handler(key, offset) {
             let stopped = timeout(STOP_WAIT_MAX, earlier.stopped.cancelled());
             if Box::pin(extending(lease, stopped)).await.is_err() {
@@ -105,7 +106,8 @@ impl Drop for Pass<'_> {
 
 /// Restarts the processing timeout while `wait` runs, and when it ends.
 async fn extending<T>(lease: &Lease, wait: impl Future<Output = T>) -> T {
-    let (mut wait, extender) = (pin!(wait), lease.extender());
+    let mut wait = pin!(wait);
+    let extender = lease.extender();
     loop {
         let ended = timeout(lease.processing_timeout() / 3, &mut wait).await;
         drop(extender.extend());

@@ -385,8 +385,11 @@ impl Pipeline {
                 batch.finish(error.clone(), wakeups);
             }
         }
-        (self.pending, self.unsent) = (Totals::default(), Totals::default());
-        (self.credit, self.announced, self.last_refusal) = (None, None, None);
+        self.pending = Totals::default();
+        self.unsent = Totals::default();
+        self.credit = None;
+        self.announced = None;
+        self.last_refusal = None;
     }
 
     /// Marks every message so far for [`fail_withdrawn`](Self::fail_withdrawn).
@@ -497,7 +500,8 @@ impl Pipeline {
     }
 
     fn send(&mut self, mut batch: Batch, credit: Credit) -> PublishFrame {
-        let (count, bytes) = (u64::from(batch.count), batch.bytes.len());
+        let count = u64::from(batch.count);
+        let bytes = batch.bytes.len();
         // A resent batch may already be stored, with `tip` beyond it. `previous` must still precede the batch.
         batch.previous = self.tip.min(Sequence(batch.first.0.saturating_sub(1)));
         self.tip = self.tip.max(batch.last);
@@ -537,7 +541,8 @@ impl Pipeline {
             self.pending.take(u64::from(batch.count), batch.bytes.len());
             return;
         }
-        let (count, bytes) = (batch.count, batch.bytes.len());
+        let count = batch.count;
+        let bytes = batch.bytes.len();
         let batch = batch.trim();
         let gone = count - batch.count;
         self.pending.take(u64::from(gone), bytes - batch.bytes.len());

@@ -47,7 +47,8 @@ impl Pipeline {
         // fails as ambiguous. Otherwise `last` decides: a batch up to it is stored, and is resent only to learn its
         // offsets.
         let forgotten = last < self.accepted || opened.producer != self.producer;
-        (self.topic, self.producer) = (opened.topic, opened.producer);
+        self.topic = opened.topic;
+        self.producer = opened.producer;
         for mut batch in std::mem::take(&mut self.waiting) {
             if batch.in_doubt && forgotten {
                 self.fail_unsent(batch, wakeups);

@@ -214,7 +214,8 @@ fn an_ack_renews_the_default_send_timeout_but_not_a_chosen_one() {
 #[test]
 fn a_slow_commit_that_advances_renews_the_default_send_timeout_but_not_a_chosen_one() {
     for is_renewed in [true, false] {
-        let (now, wakeups) = (Instant::now(), &mut Wakeups::default());
+        let now = Instant::now();
+        let wakeups = &mut Wakeups::default();
         let mut pipeline = pipeline(0, WIDE);
         pipeline.config.is_renewed_by_acks = is_renewed;
         let slot = push(&mut pipeline, "large", now);
@@ -692,7 +693,8 @@ fn pressure_is_reported_from_a_refusal_until_the_next_accepted_message() {
 #[test]
 fn an_idle_producer_keeps_only_the_pressure_whose_end_the_broker_announces() {
     for (reason, is_kept) in [(ErrorCode::DiskLow, true), (ErrorCode::Quota, false)] {
-        let (now, wakeups) = (Instant::now(), &mut Wakeups::default());
+        let now = Instant::now();
+        let wakeups = &mut Wakeups::default();
         let mut pipeline = pipeline(0, WIDE);
         let pressed = PublishAck { pressure: Some(reason), ..PublishAck::default() };
         pipeline.acked(&pressed, wakeups).unwrap();
@@ -707,9 +709,11 @@ fn an_idle_producer_keeps_only_the_pressure_whose_end_the_broker_announces() {
 
 #[test]
 fn a_caller_that_reopens_gets_the_cause_of_a_numbered_messages_timeout() {
-    let (now, wakeups) = (Instant::now(), &mut Wakeups::default());
+    let now = Instant::now();
+    let wakeups = &mut Wakeups::default();
     let mut pipeline = pipeline(0, WIDE);
-    (pipeline.numbered, pipeline.config.is_reopened_by_caller) = (true, true);
+    pipeline.numbered = true;
+    pipeline.config.is_reopened_by_caller = true;
     let slot = push(&mut pipeline, "a", now);
     let low = refusal(&frame(&mut pipeline, now).unwrap(), 0, ErrorCode::DiskLow);
     pipeline.refused(&low, now, wakeups).unwrap();

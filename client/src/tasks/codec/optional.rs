@@ -59,8 +59,8 @@ pub(super) fn decode_with<T>(
     let (Ok(text), Ok(header)) = (str::from_utf8(payload), str::from_utf8(header)) else {
         return Err(problem);
     };
-    let (mut text, mut names) =
-        (text.to_owned(), Vec::from_iter(header.split(',').take(NAMES_MAX)));
+    let mut text = text.to_owned();
+    let mut names = Vec::from_iter(header.split(',').take(NAMES_MAX));
     while let Some(index) = names.iter().position(|name| is_unknown(name, &problem)) {
         let unknown = names.swap_remove(index);
         text = without_nulls(&text, |name| name == unknown);
@@ -104,7 +104,8 @@ fn copy(json: &str, is_dropped: &mut impl FnMut(&str) -> bool, depth: usize, out
         return out.push_str(json);
     }
     out.push(if is_object { '{' } else { '[' });
-    let (mut members, start) = (members(json), out.len());
+    let mut members = members(json);
+    let start = out.len();
     while let Some(first) = members.next() {
         let (name, value) = match is_object {
             true => (Some(first), members.next().unwrap_or_default()),

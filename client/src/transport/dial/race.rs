@@ -29,7 +29,8 @@ where
     let stagger = DIAL_STAGGER.min(share);
     let mut waiting = addresses.iter().copied().peekable();
     let mut attempts = FuturesUnordered::new();
-    let (mut undialled, mut refusal) = (None, None);
+    let mut undialled = None;
+    let mut refusal = None;
     loop {
         if waiting.peek().is_none() {
             if attempts.is_empty() {

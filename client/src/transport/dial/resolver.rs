@@ -108,7 +108,8 @@ impl Resolver {
         if !self.state.send_if_modified(start) {
             return;
         }
-        let (lookup, state) = ((self.lookup)(), self.state.clone());
+        let lookup = (self.lookup)();
+        let state = self.state.clone();
         tokio::spawn(async move {
             let result = lookup.await;
             state.send_modify(|state| {

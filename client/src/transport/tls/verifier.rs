@@ -114,7 +114,8 @@ impl Verifier {
     }
 
     fn wrong_name(&self, name: &ServerName<'_>, presented: &[String]) -> String {
-        let (name, host) = (name.to_str(), &self.host);
+        let name = name.to_str();
+        let host = &self.host;
         let wanted = match name == *host {
             true => format!("{name:?}"),
             false => format!("{name:?} or {host:?}"),

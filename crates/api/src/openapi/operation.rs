@@ -120,7 +120,8 @@ impl Operation<'_> {
 
     /// Sets the body to an array of at least `min` items.
     pub(super) fn batch(self, min: u32, item: fn(&mut SchemaGenerator) -> Value) -> Self {
-        let (items, max) = (item(self.generator), crate::json::request::BATCH_MAX);
+        let items = item(self.generator);
+        let max = crate::json::request::BATCH_MAX;
         let schema = json!({"type": "array", "items": items, "minItems": min, "maxItems": max});
         self.set("requestBody", json!({"required": true, "content": content(schema)}))
     }

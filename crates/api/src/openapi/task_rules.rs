@@ -62,7 +62,9 @@ impl JsonSchema for RulesInForce {
 }
 
 fn describe(setting: &TaskSetting, object: &mut Object<'_>) {
-    let (field, help, (min, max)) = (setting.field, setting.help, setting.range());
+    let field = setting.field;
+    let help = setting.help;
+    let (min, max) = setting.range();
     match setting.kind {
         TaskSettingKind::Count | TaskSettingKind::Limit => {
             object.add(field, help, number(min, max))

@@ -49,7 +49,8 @@ impl<S: Settings> Change<S> {
         setting: &Setting<S>,
         body: &mut Map<String, Json>,
     ) -> Result<(), FieldError> {
-        let (name, field) = (setting.name, setting.field);
+        let name = setting.name;
+        let field = setting.field;
         let written = body.remove(name);
         let stored = match setting.storage {
             Storage::Backoff => None,

@@ -33,7 +33,8 @@ impl<S: Settings> Change<S> {
     #[must_use]
     pub fn between(current: &S, wanted: &S) -> Self {
         // One setting can move a later one, so replay them.
-        let (mut change, mut implied) = (Self::default(), current.clone());
+        let mut change = Self::default();
+        let mut implied = current.clone();
         for setting in S::TABLE {
             let value = setting.value(wanted);
             // The parts of another kind of backoff go when the wanted kind is set.

@@ -111,7 +111,8 @@ fn response<S: Settings>(includes: fn(&Setting<S>) -> bool) -> Json {
 
 /// Returns the name and the schema of a rate's field per day.
 fn daily<S: Settings>(setting: &Setting<S>) -> Option<(&'static str, Json)> {
-    let (name, (min, max)) = (setting.daily_field?, range(setting)?);
+    let name = setting.daily_field?;
+    let (min, max) = range(setting)?;
     Some((name, nullable(number(min, max.saturating_mul(24)))))
 }
 

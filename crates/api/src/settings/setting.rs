@@ -72,7 +72,8 @@ impl<S> Setting<S> {
     }
 
     pub(super) const fn text(mut self, label: &'static str, help: &'static str) -> Self {
-        (self.label, self.help) = (label, help);
+        self.label = label;
+        self.help = help;
         self
     }
 

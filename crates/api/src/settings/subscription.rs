@@ -118,7 +118,8 @@ impl Resolved<SubscriptionSettings> {
     /// settings stay absent, unless a given one moves them.
     #[must_use]
     pub fn update(&self, topic: &str, name: &str) -> (SubscriptionPatch, SubscriptionRules) {
-        let (config, gives) = (&self.settings.config, |name| self.change.gives(name));
+        let config = &self.settings.config;
+        let gives = |name| self.change.gives(name);
         let gives_backoff = !self.change.backoff_parts().is_empty();
         let gives_deliveries = gives("max_deliveries") || self.raised_deliveries_from().is_some();
         // A patch can return to the default dead-letter topic only by naming it.

@@ -34,7 +34,8 @@ fn walk<S: Settings + std::fmt::Debug>() -> Vec<(&'static Setting<S>, S)> {
     }
     let request = schema::request::<S>();
     let check = |setting: &'static Setting<S>| {
-        let (name, field) = (setting.name, setting.field);
+        let name = setting.name;
+        let field = setting.field;
         assert!(!setting.label.is_empty() && setting.help.ends_with('.'), "{name}");
         assert!(
             request["properties"][name].is_object() && request["properties"][field].is_object()
@@ -126,7 +127,8 @@ fn more_attempts_raise_the_deliveries_unless_those_are_given() {
 
 #[test]
 fn a_url_brings_its_breaker_codes_unless_others_are_chosen() {
-    let (url, other) = ("https://a.example/1", "https://a.example/2");
+    let url = "https://a.example/1";
+    let other = "https://a.example/2";
     let implied = Some(vec![1, 2, 3, 502, 503]);
     for (before, body, expected) in [
         (json!({}), json!({"push": url}), implied.clone()),
@@ -262,7 +264,8 @@ fn a_rate_per_day_is_exact_in_all_its_forms() {
     let hourly = created(json!({"rate": "1/h"})).settings;
     for (text, per_hour, per_day) in [("3/day", 1, 3), ("47/day", 1, 47), ("1000/d", 41, 1_000)] {
         let resolved = updated(&hourly, json!({"rate": text}));
-        let (settings, (patch, rules)) = (&resolved.settings, resolved.update("t", "s"));
+        let settings = &resolved.settings;
+        let (patch, rules) = resolved.update("t", "s");
         assert_eq!(row.written(settings), Some(json!(format!("{per_day}/d"))));
         assert_eq!(resolved.change.warnings(Spelling::Flags), [""; 0]);
         assert_eq!(hourly.rules.updated(&rules), settings.rules);

@@ -65,7 +65,8 @@ impl Resolved<TopicSettings> {
     /// Returns the two parts of the request that makes this update. Absent settings stay absent.
     #[must_use]
     pub fn update(&self) -> (TopicPatch, TopicRules) {
-        let (config, gives) = (&self.settings.config, |name| self.change.gives(name));
+        let config = &self.settings.config;
+        let gives = |name| self.change.gives(name);
         let patch = TopicPatch {
             retention_ms: gives("retention").then_some(config.retention_ms),
             max_bytes: gives("max_bytes").then_some(config.max_bytes),

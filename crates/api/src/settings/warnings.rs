@@ -82,9 +82,11 @@ impl Resolved<TopicSettings> {
         subscriptions: impl IntoIterator<Item = (&'a str, &'a SubscriptionConfig)>,
         spelling: Spelling,
     ) -> Vec<String> {
-        let (config, change) = (&self.settings.config, &self.change);
+        let config = &self.settings.config;
+        let change = &self.change;
         let sets_limit = change.sets("max_bytes") || change.sets("max_messages");
-        let (sets_ttl, sets_retention) = (change.sets("ttl"), change.sets("retention"));
+        let sets_ttl = change.sets("ttl");
+        let sets_retention = change.sets("retention");
         let sets_eviction = sets_limit || change.sets("on_limit");
         let retention = format_ms(config.retention_ms);
         let mut own = Vec::new();
@@ -159,7 +161,8 @@ impl Resolved<SubscriptionSettings> {
     /// Describes the messages that an update of the filter will discard.
     fn of_filter(&self) -> Option<String> {
         let old = self.current.as_ref()?.rules.filter.clone();
-        let (old, new) = (old.unwrap_or_default(), self.settings.rules.filter.as_ref()?);
+        let old = old.unwrap_or_default();
+        let new = self.settings.rules.filter.as_ref()?;
         if !new.narrows_header(&old, TASK_HEADER) {
             let text = "from now on, this subscription discards every new message that does not match the filter, \
                         without a dead letter";
@@ -183,7 +186,8 @@ impl Resolved<SubscriptionSettings> {
     #[doc(hidden)]
     #[must_use]
     pub fn sqs_warning(&self, topic: &str, name: &str) -> Option<String> {
-        let (old, new) = (&self.current.as_ref()?.config, &self.settings.config);
+        let old = &self.current.as_ref()?.config;
+        let new = &self.settings.config;
         let differs =
             old.max_deliveries != new.max_deliveries || old.dead_letter != new.dead_letter;
         (name == SQS_SUBSCRIPTION && differs).then(|| {
@@ -192,7 +196,8 @@ impl Resolved<SubscriptionSettings> {
     }
 
     fn of_queue(&self, topic: &TopicConfig) -> Vec<String> {
-        let (config, change) = (&self.settings.config, &self.change);
+        let config = &self.settings.config;
+        let change = &self.change;
         let sets_attempts = change.sets("max_attempts");
         let sets_waits = !change.backoff_parts().is_empty() || change.sets("jitter");
         let sets_max_age = change.sets("max_age");
@@ -227,13 +232,15 @@ impl Resolved<SubscriptionSettings> {
 
     /// Describes push settings that cannot take effect.
     fn of_push(&self) -> Option<String> {
-        let (SubscriptionSettings { config, rules }, change) = (&self.settings, &self.change);
+        let SubscriptionSettings { config, rules } = &self.settings;
+        let change = &self.change;
         if !rules.is_push() {
             let text =
                 "the push settings have no effect until the subscription has a URL; set --push";
             return change.sets_push().then(|| text.to_owned());
         }
-        let (wanted, max) = (rules.push_concurrency?, config.max_in_flight);
+        let wanted = rules.push_concurrency?;
+        let max = config.max_in_flight;
         let is_given = change.sets("push_concurrency") || change.sets("max_in_flight");
         (is_given && wanted > max).then(|| {
             format!("--max-in-flight {max} allows only {max} of the {wanted} requests at once; raise it, or lower --push-concurrency")
@@ -242,7 +249,8 @@ impl Resolved<SubscriptionSettings> {
 
     /// Describes parts of an exponential backoff that do more or less than they seem to.
     fn of_backoff(&self) -> Vec<String> {
-        let (mut warnings, change) = (Vec::new(), &self.change);
+        let mut warnings = Vec::new();
+        let change = &self.change;
         let Backoff::Exponential { initial_ms, multiplier_milli, max_ms } =
             self.settings.config.backoff
         else {
@@ -251,7 +259,8 @@ impl Resolved<SubscriptionSettings> {
         if change.backoff_parts().is_empty() {
             return warnings;
         }
-        let (initial, max) = (format_ms(initial_ms), format_ms(max_ms));
+        let initial = format_ms(initial_ms);
+        let max = format_ms(max_ms);
         let before = self.current.as_ref().map(|one| &one.config.backoff);
         // With all three parts given, no default has been filled in.
         if matches!(before, Some(Backoff::Fixed { .. } | Backoff::List { .. }))
@@ -289,7 +298,8 @@ fn literal_none(kind: Kind, edit: &Edit) -> Option<&'static str> {
 
 /// Describes a delivery limit that cuts the attempts short.
 fn too_few_deliveries(config: &SubscriptionConfig) -> Option<String> {
-    let (attempts, deliveries) = (config.max_attempts, config.max_deliveries);
+    let attempts = config.max_attempts;
+    let deliveries = config.max_deliveries;
     (config.mode == SubscriptionMode::Queue && deliveries < attempts).then(|| {
         format!("--max-deliveries {deliveries} allows only {deliveries} of the {attempts} attempts, because every attempt is a delivery; raise --max-deliveries or lower --max-attempts")
     })

@@ -161,7 +161,8 @@ impl Conditions {
         packet: &mut [u8],
         due: Instant,
     ) -> Vec<Instant> {
-        let (faults, counts) = (self.faults, &mut self.counts);
+        let faults = self.faults;
+        let counts = &mut self.counts;
         let rng = match direction {
             Direction::Up => &mut self.up,
             Direction::Down => &mut self.down,

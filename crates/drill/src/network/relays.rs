@@ -82,7 +82,8 @@ impl Relays {
         let state = &mut *self.lock();
         let front = state.bind(address)?;
         let relay = front.local_addr()?;
-        let (this, socket) = (state.this.clone(), front.clone());
+        let this = state.this.clone();
+        let socket = front.clone();
         let forward = receive(this, socket, move |state, sender, packet| {
             let route = Route { sender, relay, target };
             if !state.flows.contains_key(&route) {

@@ -45,7 +45,7 @@ impl Claimed {
                 _ = self.repeats.insert(*digest, *offset)
             }
             Event::KeyAcked { digest, offset, at, .. } => {
-                self.check_unclaimed(now, *digest, (*offset, *at), violations)
+                self.check_unclaimed(now, *digest, *offset, *at, violations)
             }
             Event::StepSent { offset, outputs } => {
                 _ = self.requests.entry(*offset).or_default().insert(outputs.clone())
@@ -83,7 +83,8 @@ impl Claimed {
         &self,
         now: usize,
         digest: u64,
-        (offset, at): (u64, u64),
+        offset: u64,
+        at: u64,
         violations: &mut Violations,
     ) {
         let key = self.keys.get(&digest);

@@ -117,7 +117,8 @@ impl Lanes {
         for message in self.after.0.iter().filter(|it| new.contains(&it.offset)) {
             let mut message = *message;
             if message.state == LaneState::Leased || message.offset == last {
-                (message.state, message.deliveries) = (LaneState::Waiting, 0);
+                message.state = LaneState::Waiting;
+                message.deliveries = 0;
             }
             self.before.0.push(message);
         }
@@ -231,7 +232,8 @@ impl Lanes {
         new: LaneMessage,
         violations: &mut Violations,
     ) {
-        let (before, after) = (&self.before, &self.after);
+        let before = &self.before;
+        let after = &self.after;
         let is_untouched = |message: &LaneMessage| {
             let has_other_reason = message.has_other_reason;
             after

@@ -162,7 +162,8 @@ pub(crate) fn check(history: &History, serial: &[SubNo]) -> Vec<Violation> {
 
 /// Returns only the violations of the circuit breaker and the rate limit, for which a partial history is enough.
 pub fn check_flow<'a>(events: impl IntoIterator<Item = &'a Event>) -> Vec<Violation> {
-    let (mut throttled, mut violations) = (Throttled::default(), Violations::default());
+    let mut throttled = Throttled::default();
+    let mut violations = Violations::default();
     for (at, event) in events.into_iter().enumerate() {
         throttled.observe(at, event, &mut violations);
     }
@@ -171,7 +172,8 @@ pub fn check_flow<'a>(events: impl IntoIterator<Item = &'a Event>) -> Vec<Violat
 
 /// Returns only the violations of filters, order, fairness and priorities, for which a partial history is enough.
 pub fn check_lanes<'a>(events: impl IntoIterator<Item = &'a Event>) -> Vec<Violation> {
-    let (mut lanes, mut violations) = (Lanes::default(), Violations::default());
+    let mut lanes = Lanes::default();
+    let mut violations = Violations::default();
     for (at, event) in events.into_iter().enumerate() {
         lanes.observe(at, event, &mut violations);
     }

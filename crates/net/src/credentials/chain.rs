@@ -19,7 +19,8 @@ pub fn verify<'a>(
     algorithms: &WebPkiSupportedAlgorithms,
     now: UnixTime,
 ) -> Result<ParsedCertificate<'a>, Error> {
-    let (parsed, all) = (ParsedCertificate::try_from(certificate)?, algorithms.all);
+    let parsed = ParsedCertificate::try_from(certificate)?;
+    let all = algorithms.all;
     match verify_server_cert_signed_by_trust_anchor(&parsed, anchors, intermediates, now, all) {
         // webpki checks the dates first, so a certificate with this error is within them.
         Err(error) if is_marked_as_ca(&error) && trusted.contains(certificate) => Ok(parsed),

@@ -202,7 +202,8 @@ mod tests {
     fn every_encoding_gives_the_same_certificate_and_key() {
         let pair = pair();
         let both = pair.signing_key.serialize_pem() + &pair.cert.pem();
-        let (cert, key) = (pair.cert.der(), pair.signing_key.serialize_der());
+        let cert = pair.cert.der();
+        let key = pair.signing_key.serialize_der();
         for file in variants(&both) {
             assert_eq!(certificates(&file).unwrap(), std::slice::from_ref(cert));
             assert_eq!(private_key(&file).unwrap().secret_der(), key);
@@ -213,7 +214,8 @@ mod tests {
 
     #[test]
     fn concatenated_files_give_all_certificates_but_commented_out_ones() {
-        let (a, b) = (pair().cert, pair().cert);
+        let a = pair().cert;
+        let b = pair().cert;
         let disabled = format!("# {}", pair().cert.pem().replace('\n', "\n# "));
         let file = format!("{disabled}\n{}\u{feff}{}", a.pem().trim_end(), b.pem());
         let found = certificates(file.as_bytes()).unwrap();
@@ -223,7 +225,8 @@ mod tests {
     #[test]
     fn the_wrong_kind_of_file_is_named() {
         let pair = pair();
-        let (cert, key) = (pair.cert.pem(), pair.signing_key.serialize_pem());
+        let cert = pair.cert.pem();
+        let key = pair.signing_key.serialize_pem();
         let request = cert.replace("CERTIFICATE", "CERTIFICATE REQUEST");
         for (file, cause) in [
             (b"\xef\xbb\xbf\n".as_slice(), "empty"),

@@ -162,7 +162,8 @@ proptest! {
         all in proptest::collection::vec(fake_transmit(), 0..30),
         full in proptest::collection::vec(any::<bool>(), 0..20),
     ) {
-        let (direct, kernel) = (Kernel::default(), Arc::<Kernel>::default());
+        let direct = Kernel::default();
+        let kernel = Arc::<Kernel>::default();
         for (mark, fake_transmit) in all.iter().enumerate() {
             fake_transmit.send(&direct, mark).unwrap();
         }

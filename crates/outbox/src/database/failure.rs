@@ -21,7 +21,8 @@ pub fn of_host(
     second: Option<(SslMode, tokio_postgres::Error)>,
     password_note: Option<&str>,
 ) -> Error {
-    let (mut cause, mut decisive) = (describe(&first), first);
+    let mut cause = describe(&first);
+    let mut decisive = first;
     if let Some((mode, later)) = second {
         let text = describe(&later);
         if text != cause {

@@ -160,7 +160,8 @@ impl Database {
     ) -> Result<Connection, Error> {
         let connector = self.tls.connector()?;
         let attempt = |mode: SslMode| {
-            let (mut config, connector) = (config.clone(), connector.clone());
+            let mut config = config.clone();
+            let connector = connector.clone();
             async move { config.ssl_mode(mode).connect(connector).await }
         };
         let (first, second) = self.tls.attempts();

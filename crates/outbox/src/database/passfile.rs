@@ -100,7 +100,8 @@ fn find(text: &[u8], wanted: &[String; 4]) -> Option<(usize, Vec<u8>)> {
 
 /// Returns the field that `line` starts with, and the rest if a colon follows. A backslash escapes the next byte.
 fn field(line: &[u8]) -> (Vec<u8>, Option<&[u8]>) {
-    let (mut bytes, mut value) = (line.iter(), Vec::new());
+    let mut bytes = line.iter();
+    let mut value = Vec::new();
     while let Some(byte) = bytes.next() {
         match byte {
             b':' => return (value, Some(bytes.as_slice())),

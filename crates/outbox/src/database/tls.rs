@@ -257,7 +257,8 @@ mod tests {
 
     #[test]
     fn a_root_certificate_is_checked_in_every_mode_and_the_name_only_in_verify_full() {
-        let (right, wrong) = (certificate("a", &["db"]), certificate("b", &["other"]));
+        let right = certificate("a", &["db"]);
+        let wrong = certificate("b", &["other"]);
         assert!(accepts(Mode::Require, None, &wrong));
         assert!(!accepts(Mode::Require, Some(&right), &wrong));
         assert!(accepts(Mode::VerifyCa, Some(&wrong), &wrong));

@@ -56,7 +56,8 @@ fn url_pairs(scheme: &str, rest: &str) -> Result<Vec<Pair>, Error> {
     let (account, addresses) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (user, password) = account.split_once(':').unwrap_or((account, ""));
     let (hosts, ports): (Vec<&str>, Vec<&str>) = addresses.split(',').map(host_and_port).unzip();
-    let (hosts, ports) = (hosts.join(","), ports.join(","));
+    let hosts = hosts.join(",");
+    let ports = ports.join(",");
     let pair = |name, value, may_be_secret| -> Result<Pair, Error> {
         Ok(Pair { name: decode(name)?, value: decode(value)?, may_be_secret })
     };
@@ -91,7 +92,8 @@ fn decode(text: &str) -> Result<String, Error> {
 
 /// Splits `name=value name = 'a value'`. A backslash escapes the next character.
 fn keyword_pairs(mut text: &str) -> Result<Vec<Pair>, Error> {
-    let (mut pairs, mut may_be_secret) = (Vec::new(), false);
+    let mut pairs = Vec::new();
+    let mut may_be_secret = false;
     while !text.is_empty() {
         let (name, rest) = text.split_once('=').ok_or_else(|| {
             invalid(

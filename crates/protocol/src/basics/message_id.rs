@@ -27,7 +27,8 @@ impl MessageId {
     #[must_use]
     pub fn from_parts(identity: u32, topic: TopicId, offset: Offset) -> Self {
         let identity = u128::from(identity & 0x0fff_ffff);
-        let (topic, offset) = (u128::from(topic.0), u128::from(offset.0));
+        let topic = u128::from(topic.0);
+        let offset = u128::from(offset.0);
         let high = identity << 36 | (topic >> 12 & 0xffff) << 16 | 0x8000 | topic & 0xfff;
         Self(high << 64 | 1 << 63 | offset & OFFSET_MASK)
     }
@@ -66,7 +67,10 @@ impl FromStr for MessageId {
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c, d] = [96, 80, 64, 48].map(|shift| (self.0 >> shift) as u32);
-        let (b, c, d, e) = (b as u16, c as u16, d as u16, self.0 as u64 & 0xffff_ffff_ffff);
+        let b = b as u16;
+        let c = c as u16;
+        let d = d as u16;
+        let e = self.0 as u64 & 0xffff_ffff_ffff;
         write!(f, "{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}")
     }
 }

@@ -79,7 +79,8 @@ impl TraceContext {
     pub fn from_headers<'a>(
         headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
     ) -> Option<Self> {
-        let (mut parent, mut state) = (None, Vec::new());
+        let mut parent = None;
+        let mut state = Vec::new();
         for (name, value) in headers {
             if name.eq_ignore_ascii_case(TRACEPARENT) {
                 parent.get_or_insert(value);

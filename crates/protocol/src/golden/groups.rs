@@ -8,7 +8,9 @@ use crate::{Offset, Timestamp};
 #[test]
 #[rustfmt::skip]
 fn groups_of_jobs_have_these_bytes() {
-    let (i, t, s) = (|| "i".to_owned(), || "t".to_owned(), || "s".to_owned());
+    let i = || "i".to_owned();
+    let t = || "t".to_owned();
+    let s = || "s".to_owned();
     let mut listing = Listing::default();
     let counts = || PartCounts { total: 11, succeeded: 12, dead: 13, removed: 14, unfinished: 15, deadline: Timestamp(16), partial: true };
     let list = ListParts { id: i(), from: 11, limit: 12, state: Some(PartFilter::Failed), results: true };

@@ -8,7 +8,9 @@ use crate::{Offset, Timestamp};
 #[test]
 #[rustfmt::skip]
 fn the_calls_about_tasks_have_these_bytes() {
-    let (t, s, a) = (|| "t".to_owned(), || "s".to_owned(), || "a".to_owned());
+    let t = || "t".to_owned();
+    let s = || "s".to_owned();
+    let a = || "a".to_owned();
     let mut listing = Listing::default();
 
     let figures = |acked| Figures { acked, ..Figures::default() };
@@ -88,7 +90,8 @@ fn the_calls_about_tasks_have_these_bytes() {
     listing.bytes("Selection(failing_for_ms)", &Selection { failing_for_ms: Some(11), ..Default::default() }.encode());
     let finished = ListFinished { topic: t(), subscription: s(), ..Default::default() };
     listing.bytes("ListFinishedJobs", &ListFinishedJobs::new(finished, a()).encode());
-    let (since, until) = (Some(Timestamp(11)), Some(Timestamp(12)));
+    let since = Some(Timestamp(11));
+    let until = Some(Timestamp(12));
     listing.bytes("Selection(since, until)", &Selection { since, until, ..Default::default() }.encode());
     listing.bytes("ListFinishedJobs(since, until)", &ListFinishedJobs { since, until, ..Default::default() }.encode());
     listing.bytes("PurgeFinished(finished_since)", &PurgeFinished { finished_since: since, ..Default::default() }.encode());

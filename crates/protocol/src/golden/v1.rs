@@ -24,7 +24,8 @@ fn protocol_1_has_these_bytes() {
 fn frames(kind: FrameType, listing: &mut Listing) {
     use FrameType as F;
     let name = &format!("{kind:?}");
-    let (handle, session) = (ProducerHandle(9), SessionId(1 << 32 | 7));
+    let handle = ProducerHandle(9);
+    let session = SessionId(1 << 32 | 7);
     let credit = Credit { max_messages: 300, max_bytes: 70_000 };
     let lease = LeaseName { offset: Offset(500), delivery: Delivery(2) };
     let mut hot_frame = BytesMut::new();
@@ -84,7 +85,8 @@ fn frames(kind: FrameType, listing: &mut Listing) {
         F::ConsumerCredit => listing.bytes(name, &hot::ConsumerCredit { credit, begun: 5 }.encode()),
         F::Deliver => {
             let meta = DeliverMeta { offset: Offset(7), published_at: Timestamp(9), delivery: Delivery(2), attempt: 3 };
-            let (mut head, message) = (DeliverHead::default(), encoded_message());
+            let mut head = DeliverHead::default();
+            let message = encoded_message();
             head.push(meta, b"abc", [message.len()]);
             listing.bytes(name, &[head.encode(), message].concat());
         }
@@ -129,7 +131,8 @@ fn frames(kind: FrameType, listing: &mut Listing) {
 
 #[rustfmt::skip]
 fn requests() -> [(&'static str, Request); 25] {
-    let (t, s) = (|| "t".to_owned(), || "s".to_owned());
+    let t = || "t".to_owned();
+    let s = || "s".to_owned();
     let filter = || DeadFilter { offsets: vec![Offset(5)], reason: Some(DeadReason::MaxAge), limit: Some(6) };
     let topic_patch = TopicPatch {
         retention_ms: Some(3), max_bytes: Some(Some(4)), max_messages: Some(None), on_limit: Some(OnLimit::Drop),

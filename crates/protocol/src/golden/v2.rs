@@ -89,7 +89,8 @@ fn protocol_2_has_these_bytes() {
         id: "i".into(), address: "a".into(), peer_address: "p".into(), role: "r".into(), lag: 11, silent_ms: Some(12),
         version: "v".into(), level_max: 13,
     };
-    let (mut listing, mut push) = (Listing::default(), Listing::default());
+    let mut listing = Listing::default();
+    let mut push = Listing::default();
     for (name, call) in &calls {
         let frame = match call {
             Call::Preview(arguments) => exchange(&mut listing, name, arguments, &impact()),
@@ -232,7 +233,8 @@ fn protocol_2_has_these_bytes() {
                 exchange(&mut listing, name, arguments, &HealthReport { findings, brokers: vec![figures] })
             }
             Call::ShowStats(arguments) => {
-                let (waiting, running) = (Durations { count: 11, sum_us: 12, max_us: 13, p95_us: 0 }, Durations { count: 14, sum_us: 15, max_us: 16, p95_us: 0 });
+                let waiting = Durations { count: 11, sum_us: 12, max_us: 13, p95_us: 0 };
+                let running = Durations { count: 14, sum_us: 15, max_us: 16, p95_us: 0 };
                 let figures = Figures { published: 11, acked: 12, failed: 13, dead: 14, backlog: 15, oldest_ready_ms: 16, waiting, running };
                 exchange(&mut listing, name, arguments, &Stats { points: vec![StatsPoint { start: Timestamp(11), end: Timestamp(12), figures }], counted_since: None })
             }
@@ -298,7 +300,8 @@ fn keys_and_ack_and_publish(listing: &mut Listing) {
     listing.bytes("TopicRules(history)", &TopicRules::new().history_ms(13).encode());
     listing.bytes("TopicRules(keys)", &TopicRules::new().idempotency_window_ms(11).unique_max_ms(12).encode());
     let row = AckRow { last_sequence: crate::Sequence(11), offset: Offset(500), count: 2, kind: AckKind::Repeat };
-    let (ack, mut frame) = (PublishAck { rows: vec![row], ..PublishAck::default() }, bytes::BytesMut::new());
+    let ack = PublishAck { rows: vec![row], ..PublishAck::default() };
+    let mut frame = bytes::BytesMut::new();
     ack.encode(&mut frame);
     listing.bytes("PublishAck(Repeat)", &frame);
     assert_eq!(PublishAck::decode(&frame[crate::wire::frame::HEADER_BYTES..]), Ok(ack));
@@ -348,7 +351,9 @@ pub(super) fn exchange<M>(
 where
     M: Method<Reply: PartialEq + std::fmt::Debug>,
 {
-    let (id, method, fields) = (300, M::NUMBER, arguments.encode().into());
+    let id = 300;
+    let method = M::NUMBER;
+    let fields = arguments.encode().into();
     let call = CallFrame { id, method, fields };
     listing.frame(name, FrameType::Call, &call);
     let decoded = M::Reply::decode(&reply.encode(), UnknownTags::Refuse);

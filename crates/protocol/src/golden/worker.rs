@@ -9,8 +9,11 @@ use crate::{Offset, SessionId};
 #[test]
 #[rustfmt::skip]
 fn the_calls_of_a_worker_have_these_bytes() {
-    let (t, s, json) = (|| "t".to_owned(), || "s".to_owned(), || "{}".to_owned());
-    let (mut listing, reply) = (Listing::default(), JsonReply { json: json() });
+    let t = || "t".to_owned();
+    let s = || "s".to_owned();
+    let json = || "{}".to_owned();
+    let mut listing = Listing::default();
+    let reply = JsonReply { json: json() };
     exchange(&mut listing, "Call::RegisterWorker", &RegisterWorker { json: json() }, &reply);
     exchange(&mut listing, "Call::DeclareSettings", &DeclareSettings { json: json() }, &reply);
     exchange(&mut listing, "Call::LookUpMessages", &LookUpMessages { json: json() }, &reply);
@@ -39,8 +42,11 @@ fn the_calls_of_a_worker_have_these_bytes() {
 #[test]
 #[rustfmt::skip]
 fn the_calls_of_saved_values_have_these_bytes() {
-    let (t, s, r) = (|| "t".to_owned(), || "s".to_owned(), || "r".to_owned());
-    let (mut listing, values) = (Listing::default(), || vec![SavedValue::new("n", "1").step()]);
+    let t = || "t".to_owned();
+    let s = || "s".to_owned();
+    let r = || "r".to_owned();
+    let mut listing = Listing::default();
+    let values = || vec![SavedValue::new("n", "1").step()];
     listing.bytes("SaveValues", &SaveValues { topic: t(), subscription: s(), receipt: r(), values: values() }.encode());
     listing.bytes("ReadSavedValues", &ReadSavedValues { topic: t(), subscription: s(), receipt: r() }.encode());
     listing.bytes("SavedValueList", &SavedValueList { values: values() }.encode());

@@ -311,7 +311,8 @@ mod tests {
     #[test]
     fn a_nested_unknown_tag_is_refused_or_skipped() {
         let bytes = family(Some(Some(5))).encode();
-        let (structure, tag) = ("Old", 2);
+        let structure = "Old";
+        let tag = 2;
         let refusal = DecodeError::UnknownTag { structure, tag };
         assert_eq!(Old::decode(&bytes, Refuse), Err(refusal));
         assert_eq!(Old::decode(&bytes, Skip).unwrap().children[0].name, "child");

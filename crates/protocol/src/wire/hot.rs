@@ -396,7 +396,8 @@ pub fn decode_deliver(mut body: impl Buf) -> Result<Vec<Delivered>, FrameError> 
     if body.remaining() < DELIVER_FIXED {
         return Err(TOO_SHORT);
     }
-    let (runs, messages) = (body.get_u32_le(), body.get_u32_le());
+    let runs = body.get_u32_le();
+    let messages = body.get_u32_le();
     if messages > DELIVER_MESSAGES_MAX || runs > messages {
         return Err(FrameError::Body(
             "a deliver frame must have at most 4,096 messages, and at least one per run",
@@ -512,7 +513,8 @@ struct AckRunRaw {
 
 impl AckRunRaw {
     fn run(&self) -> Result<AckRun, FrameError> {
-        let (offset, run) = (self.offset.get(), self.run.get());
+        let offset = self.offset.get();
+        let run = self.run.get();
         if run == 0 || offset.checked_add(u64::from(run)).is_none() {
             return Err(FrameError::Body("a run of acknowledgements is empty or too long"));
         }

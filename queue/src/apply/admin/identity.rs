@@ -49,7 +49,9 @@ impl Queue {
         let Some(head) = &self.identities.head else {
             return;
         };
-        let (mut cursor, mut examined, mut unused) = (head.cursor, 0, Vec::new());
+        let mut cursor = head.cursor;
+        let mut examined = 0;
+        let mut unused = Vec::new();
         for ((topic, last), run) in self.identities.runs.range(head.cursor..).take(count) {
             let first = if topic == cursor.0 { cursor.1.0 } else { 0 };
             let end = last.0.saturating_add(1);
@@ -59,7 +61,8 @@ impl Queue {
             if !is_recent && !self.uses_run(topic, first..end, &run, now) {
                 unused.push((topic, last));
             }
-            (cursor, examined) = ((topic, Offset(end)), examined + 1);
+            cursor = (topic, Offset(end));
+            examined = examined + 1;
         }
         for key in unused {
             self.identities.runs.delete(key);
@@ -75,7 +78,8 @@ impl Queue {
     /// Returns whether a run is still needed: one of its messages is retained, or a repeated
     /// publish may still have to return the ID of one.
     fn uses_run(&self, id: TopicId, offsets: Range<u64>, run: &Run, now: Timestamp) -> bool {
-        let (first, end) = (Offset(offsets.start), Offset(offsets.end));
+        let first = Offset(offsets.start);
+        let end = Offset(offsets.end);
         let is_in_topic = self.topics.get(&id).is_some_and(|topic| {
             let window_ms = topic.rules.idempotency_window_or_default_ms();
             topic.next_remembered(first.0) < end.0

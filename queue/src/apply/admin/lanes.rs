@@ -39,7 +39,7 @@ impl Queue {
                 sub.dispatch.lanes.has_woken = true;
             }
             LaneRecord::Sort { generation, messages, .. } => {
-                self.sort_backlog(at, id, *generation, (messages, &[]), out)
+                self.sort_backlog(at, id, *generation, messages, &[], out)
             }
         }
         self.wake(id);
@@ -126,7 +126,8 @@ impl Queue {
         if let Some(lanes) = &mut sub.lanes {
             lanes.rates.set_rule(Bucket::per_key(&sub.rules), now, level);
         }
-        let (has_tasks, wants_tasks) = (sub.tasks().is_some(), sub.rules.task_order.is_some());
+        let has_tasks = sub.tasks().is_some();
+        let wants_tasks = sub.rules.task_order.is_some();
         let shape =
             |rules| (Sorting::is_needed(rules) || has_tasks, Layout::of(rules, level, has_tasks));
         if shape(&before) != shape(&sub.rules) {
@@ -172,11 +173,13 @@ impl Queue {
 
     /// Replaces a subscription's sorting and lanes by new ones for its current rules, or removes them.
     pub(super) fn rebuild_lanes(&mut self, id: SubscriptionId, now: Timestamp) {
-        let (level, has_tasks) = (self.rule_level(), self.task_queues.contains(&id));
+        let level = self.rule_level();
+        let has_tasks = self.task_queues.contains(&id);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        let (frontier, layout) = (sub.frontier(), Layout::of(&sub.rules, level, has_tasks));
+        let frontier = sub.frontier();
+        let layout = Layout::of(&sub.rules, level, has_tasks);
         let old = sub.sorting.unwrap_or_default();
         let filtered_to = old.filtered_to.max(old.sorted_to);
         sub.sorting = (Sorting::is_needed(&sub.rules) || has_tasks).then(|| Sorting {
@@ -192,7 +195,8 @@ impl Queue {
         let old_lanes = sub.lanes.take();
         if old_lanes.is_some() && layout.is_none() {
             let state = &mut sub.dispatch.lanes;
-            (state.has_leftovers, state.is_deferred) = (true, false);
+            state.has_leftovers = true;
+            state.is_deferred = false;
         }
         if let Some(layout) = layout {
             let mut lanes = Lanes::new(id, layout, &sub.rules, level, &self.store);
@@ -213,7 +217,8 @@ impl Queue {
         // Expiry has skipped the unsorted messages and left them to the sorter. Without lanes the
         // sorter may never read them, so expiry must scan them again.
         let unexpired = frontier.filter(|_| sub.lanes.is_none());
-        let (topic, unexpired) = (sub.topic, unexpired.map(|at| at.min(sub.ack_floor)));
+        let topic = sub.topic;
+        let unexpired = unexpired.map(|at| at.min(sub.ack_floor));
         if let Some(from) = unexpired {
             sub.age_floor = sub.age_floor.min(from);
             sub.dispatch.age_proposed = sub.age_floor;

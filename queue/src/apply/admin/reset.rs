@@ -104,7 +104,7 @@ impl Queue {
         let mut progress = reset.progress.clone().or_else(|| self.start_reset(&reset, out));
         if let Some(progress) = &mut progress {
             self.report_revoked(&progress.held, lost_reason(reset.operation), out);
-            self.advance_reset(at, (id, &reset), progress, left, out);
+            self.advance_reset(at, id, &reset, progress, left, out);
         }
         if progress.as_ref().is_some_and(|it| it.low < it.high) {
             self.resets.insert(id, Reset { progress, ..reset });
@@ -140,7 +140,8 @@ impl Queue {
         if let Action::Seek(id) = progress.action {
             self.begin_seek(id, progress.turn);
             let sub = self.subscriptions.get_mut(&id)?;
-            (sub.held_from, sub.is_seeking) = (Some(progress.needed_from()), true);
+            sub.held_from = Some(progress.needed_from());
+            sub.is_seeking = true;
             return Some(progress);
         }
         let mut left = REVOCATIONS_MAX;
@@ -226,7 +227,8 @@ impl Queue {
     fn advance_reset(
         &mut self,
         at: RecordMeta,
-        (begun_at, reset): (Timestamp, &Reset),
+        begun_at: Timestamp,
+        reset: &Reset,
         progress: &mut Progress,
         left: Range<u64>,
         out: &mut Vec<Effect>,
@@ -264,7 +266,8 @@ impl Queue {
             Action::Rebuild(sub) => self.rebuild(sub, high..progress.high),
             Action::Purge { .. } | Action::Abandon(_) => {}
         }
-        (progress.low, progress.high) = (low, high);
+        progress.low = low;
+        progress.high = high;
     }
 
     fn purge_below(&mut self, topic: TopicId, end: u64, out: &mut Vec<Effect>) {

@@ -39,7 +39,8 @@ impl Queue {
             return unknown_subscription();
         };
         let seek = Seek::new(topic, to, keep, self.last);
-        let (passed, next) = (seek.passed(sub), topic.next);
+        let passed = seek.passed(sub);
+        let next = topic.next;
         self.begin_seek(id, seek.target);
         if seek.is_to_latest {
             if self.has_level(Level::Failures) {

@@ -49,7 +49,7 @@ impl Queue {
                 self.create_sqs_queue(at, topic, subscription, change, out)
             }
             SqsQueueRecord::CreateWithRules { topic, subscription, change, rules } => {
-                self.create_with_rules(at, (topic, subscription), change, rules, out)
+                self.create_with_rules(at, topic, subscription, change, rules, out)
             }
             SqsQueueRecord::Update { subscription, change } => {
                 self.update_sqs_queue(at, *subscription, change, out)
@@ -76,7 +76,8 @@ impl Queue {
     fn create_with_rules(
         &mut self,
         at: RecordMeta,
-        (topic, subscription): (&str, &str),
+        topic: &str,
+        subscription: &str,
         change: &QueueChange,
         rules: &QueueRules,
         out: &mut Vec<Effect>,
@@ -118,7 +119,8 @@ impl Queue {
             ..SubscriptionConfig::default()
         };
         if !self.has_level(Level::Accounting) {
-            (config.backoff, config.jitter) = (Backoff::Fixed { wait_ms: 0 }, Jitter::None);
+            config.backoff = Backoff::Fixed { wait_ms: 0 };
+            config.jitter = Jitter::None;
         }
         let checked = self.check_change(existing, &config, &Labels::new(), change)?;
         let topic = match existing {
@@ -218,7 +220,9 @@ impl Queue {
                 None => labels.remove(key),
             };
         }
-        let (count, bytes, before) = (labels.len(), label_bytes(&labels), label_bytes(current));
+        let count = labels.len();
+        let bytes = label_bytes(&labels);
+        let before = label_bytes(current);
         if count > LABELS_MAX || bytes > LABEL_BYTES_MAX {
             let text = format!(
                 "the queue would have {count} tags and attributes of {bytes} bytes, but the limits are {LABELS_MAX} and \
@@ -316,7 +320,9 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id) else {
             return;
         };
-        let (topic, name, old) = (sub.topic, sub.name.clone(), sub.dead_topic);
+        let topic = sub.topic;
+        let name = sub.name.clone();
+        let old = sub.dead_topic;
         let dead = target.or_else(|| self.default_dead_topic(at, topic, &name));
         self.unlink_dead_topic(id, old);
         self.link_dead_topic(id, dead);
@@ -343,7 +349,8 @@ impl Queue {
 
     /// Returns whether `to` is `from`, or can be reached from it through dead-letter topics.
     pub(super) fn leads_to(&self, from: TopicId, to: TopicId) -> bool {
-        let (mut open, mut seen) = (vec![from], BTreeSet::from([from]));
+        let mut open = vec![from];
+        let mut seen = BTreeSet::from([from]);
         while let Some(topic) = open.pop() {
             let subs =
                 self.topics.get(&topic).into_iter().flat_map(|topic| self.subscriptions_of(topic));

@@ -232,7 +232,9 @@ impl Queue {
         }
         let sub = &self.subscriptions[&id];
         let config = sub.config.patched(patch);
-        let (topic, name, old) = (sub.topic, sub.name.clone(), sub.dead_topic);
+        let topic = sub.topic;
+        let name = sub.name.clone();
+        let old = sub.dead_topic;
         if patch.dead_letter.is_some() {
             let dead = match self.dead_topic_for(at, topic, &name, &config) {
                 Ok(dead) => dead,
@@ -252,7 +254,8 @@ impl Queue {
                 // Lower `age_floor` to the first message that survived below it. A message that was leased when it
                 // reached the old `max_age` may have time left now. If its lease ended while there was no `max_age`, it
                 // is still waiting.
-                let (ack_floor, scanned) = (sub.ack_floor.min(sub.age_floor), sub.age_floor);
+                let ack_floor = sub.ack_floor.min(sub.age_floor);
+                let scanned = sub.age_floor;
                 let waits = sub.retries.next_in(ack_floor, scanned);
                 let leased = sub.leases.next(ack_floor).map(|run| run.first.max(ack_floor));
                 let first = waits.into_iter().chain(leased).fold(scanned, u64::min);

@@ -84,7 +84,8 @@ impl Queue {
         if !self.has_tasks(id) {
             return SmallVec::new();
         }
-        let (mut is_full, now) = (false, self.last);
+        let mut is_full = false;
+        let now = self.last;
         let number = |name: Option<&str>| {
             let tasks = self.tasks_mut(id)?;
             if let Some(known) = tasks.id(name?) {
@@ -124,14 +125,14 @@ impl Queue {
             }
             TaskChange::Withdraw => self.withdraw_policies(id, now),
             TaskChange::Control { task, resets, paused, limits } => {
-                self.control_task(id, task, (*resets, (*limits).into()), *paused, now)?;
+                self.control_task(id, task, *resets, (*limits).into(), *paused, now)?;
             }
             TaskChange::ControlRules { task, resets, paused, overrides } => {
-                self.control_task(id, task, (*resets, overrides.0.clone()), *paused, now)?;
+                self.control_task(id, task, *resets, overrides.0.clone(), *paused, now)?;
             }
             TaskChange::Sort { generation, messages, tasks } => {
                 let tasks = self.number_tasks(id, tasks.iter());
-                self.sort_backlog(at, id, *generation, (messages, &tasks), out);
+                self.sort_backlog(at, id, *generation, messages, &tasks, out);
             }
             TaskChange::SortDead { from, offsets, tasks } => {
                 self.sort_dead(id, from.0, offsets, tasks)
@@ -159,7 +160,8 @@ impl Queue {
         &mut self,
         id: SubscriptionId,
         task: &String,
-        (resets, overrides): (bool, TaskRules),
+        resets: bool,
+        overrides: TaskRules,
         paused: Option<bool>,
         now: Timestamp,
     ) -> Result<(), WireError> {
@@ -191,7 +193,8 @@ impl Queue {
     ) -> Result<(), WireError> {
         self.name_tasks(id, policies.iter().map(|(name, _)| *name), now);
         if let Some(stored) = self.tasks_mut(id).map(Tasks::stored_mut) {
-            (stored.is_stated, stored.default_attempts) = (true, default_attempts);
+            stored.is_stated = true;
+            stored.default_attempts = default_attempts;
         }
         let mut result = Ok(());
         for (name, policy) in policies {
@@ -210,7 +213,8 @@ impl Queue {
             return;
         };
         let stored = tasks.stored_mut();
-        (stored.is_stated, stored.default_attempts) = (false, None);
+        stored.is_stated = false;
+        stored.default_attempts = None;
         for task in tasks.rows_mut().filter(|task| task.policy.is_some()) {
             task.configure(now, |task| task.policy = None);
         }
@@ -283,7 +287,8 @@ impl Queue {
     fn add_task(&mut self, id: SubscriptionId, name: &str, names_max: usize) -> Option<TaskId> {
         // A name that comes only from a job may not use the last `reserved` rows. The same number
         // of rows is reserved in the queue and in the whole broker.
-        let (reserved, now) = (TASKS_OF_QUEUE_MAX - names_max, self.last);
+        let reserved = TASKS_OF_QUEUE_MAX - names_max;
+        let now = self.last;
         let is_stray_limit_reached =
             || self.sum_of_task_queues(Tasks::unstated_count) >= TASKS_MAX - reserved;
         let has_room =

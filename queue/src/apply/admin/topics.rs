@@ -114,7 +114,8 @@ impl Queue {
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
         };
-        let (next, count) = (topic.next, self.purge_count(topic));
+        let next = topic.next;
+        let count = self.purge_count(topic);
         let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
         for sub in subscriptions {
             self.revoke(sub, 0, next, LostReason::Purged, out);
@@ -152,7 +153,8 @@ impl Queue {
             return;
         };
         let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
-        let (name, next) = (topic.name.clone(), topic.next);
+        let name = topic.name.clone();
+        let next = topic.next;
         let rows = topic.index.rows.front().map_or(next, |row| row.first);
         self.dirty.mark_span(|at| dirty::rows(id, at), dirty::ROWS_SHIFT, rows, next + 1);
         for sub in subscriptions {
@@ -261,7 +263,8 @@ impl Queue {
             && let Some(stop) = topic.offset_after_overrides(topic.first, STEP_ROWS_MAX)
             && stop < end
         {
-            (end, topic.is_trim_unfinished) = (stop, true);
+            end = stop;
+            topic.is_trim_unfinished = true;
             self.scheduler.timers.arm(Timer::Topic(id), self.last);
         }
         self.trim(id, end);
@@ -269,7 +272,8 @@ impl Queue {
 
     /// Returns the offset below which `trim_to_fit` is to trim, or `None` if the topic has no subscriptions.
     pub(crate) fn finished_end(&self, id: TopicId, count: u64, bytes: u64) -> Option<u64> {
-        let (kept, topic) = (self.kept(id)?, self.topics.get(&id)?);
+        let kept = self.kept(id)?;
+        let topic = self.topics.get(&id)?;
         let part = |limit: Option<u64>| limit.unwrap_or(0) / TRIM_DIVISOR;
         let count = count.max(part(topic.config.max_messages));
         let bytes = bytes.max(part(topic.config.max_bytes));

@@ -242,7 +242,7 @@ impl Queue {
         let body = self.body_of(sub.topic, Offset(offset));
         let size = self.reference_size(sub.topic, offset).exact;
         self.pins.pin_body(body);
-        self.return_message(at, id, offset, (body, size), retry);
+        self.return_message(at, id, offset, body, size, retry);
     }
 
     /// Applies an operator's due time for a waiting message.

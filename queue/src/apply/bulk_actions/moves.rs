@@ -95,7 +95,9 @@ impl Queue {
             rate: BulkActionRate::per_second(view.rate_per_s),
         };
         let mut action = BulkAction::new(plan, next.min(end)..end);
-        (action.counted, action.changed, action.pace) = (view.total, view.moved, pace);
+        action.counted = view.total;
+        action.changed = view.moved;
+        action.pace = pace;
         action.task = Some(MoveDetails {
             started_at: view.started_at,
             destination: destination.zip(view.destination),
@@ -119,7 +121,7 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         let Some(key) = self.bulk_action_of_move(id, task) else {
-            return self.legacy_move_step(at, (id, task), offsets, next, out);
+            return self.legacy_move_step(at, id, task, offsets, next, out);
         };
         self.bulk_action_step(at, key, offsets.iter().copied(), &[], next, out);
         Outcome::Done
@@ -162,8 +164,8 @@ impl Queue {
         let Some(target) = self.topics.get(&destination) else {
             return Err("the destination has been deleted");
         };
-        let (body, size) =
-            (self.body_of(topic, Offset(offset)), self.reference_size(topic, offset));
+        let body = self.body_of(topic, Offset(offset));
+        let size = self.reference_size(topic, offset);
         let letter = self.dead_letter_at(topic, Offset(offset));
         if self.is_unreleased(body) || letter.is_some_and(|it| self.is_needed_by_group(&it)) {
             return Ok(false);

@@ -25,7 +25,8 @@ impl Queue {
         if !self.topics.contains_key(&dead) {
             return unknown_topic();
         }
-        let (change, rate) = (Change::Redrive(target), BulkActionRate::per_second(rate_per_s));
+        let change = Change::Redrive(target);
+        let rate = BulkActionRate::per_second(rate_per_s);
         let plan = BulkActionPlan::for_dead_letters(dead, names, filter, change, rate);
         as_redrive(self.start_bulk_action(&plan, counts))
     }

@@ -38,13 +38,15 @@ impl Queue {
 
         // An outage error is free until its job has been failing for `outage_max`.
         if let Some(free) = free {
-            let (delay_ms, summary) = (Some(free.wait_ms), free.summary);
+            let delay_ms = Some(free.wait_ms);
+            let summary = free.summary;
             return Cost::Waived { delay_ms, summary };
         }
         // Nacks, timeouts and releases under an open breaker are free too. So is a failed push that
         // was not the message's fault.
         if is_in_outage || matches!(ending, LeaseEnd::Deferred { .. }) {
-            let (delay_ms, summary) = (ending.delay_ms(), None);
+            let delay_ms = ending.delay_ms();
+            let summary = None;
             return Cost::Waived { delay_ms, summary };
         }
         match ending {
@@ -70,7 +72,7 @@ impl Queue {
         let sub = self.subscriptions.get_mut(&ended.sub);
         sub.filter(|sub| sub.has_breaker()).is_some_and(|sub| {
             self.dirty.mark(dirty::flow(ended.sub, 0));
-            sub.end_under_breaker(ended, ending, (now, level), &mut self.scheduler)
+            sub.end_under_breaker(ended, ending, now, level, &mut self.scheduler)
         })
     }
 

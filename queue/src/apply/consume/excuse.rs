@@ -36,7 +36,8 @@ impl Queue {
         mut ending: LeaseEnd,
         now: Timestamp,
     ) -> LeaseEnd {
-        let (level, delay_ms) = (self.rule_level(), ending.delay_ms());
+        let level = self.rule_level();
+        let delay_ms = ending.delay_ms();
         let LeaseEnd::Failure { code, .. } = &mut ending else {
             return ending;
         };
@@ -47,7 +48,8 @@ impl Queue {
         let Some(sub) = sub.filter(|sub| sub.is_pushers(ended, level)) else {
             return ending;
         };
-        (*code, ended.excuse) = (own_code.into(), Some(excuse));
+        *code = own_code.into();
+        ended.excuse = Some(excuse);
         let code = *code;
         match excuse {
             Excuse::KeyHeld => {

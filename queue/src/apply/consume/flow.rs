@@ -83,11 +83,14 @@ impl Subscription {
         &mut self,
         ended: &EndedLease<'_>,
         ending: Option<LeaseEnd>,
-        (now, level): (Timestamp, Level),
+        now: Timestamp,
+        level: Level,
         scheduler: &mut Scheduler,
     ) -> bool {
         debug_assert!(self.rules.has_breaker(), "the caller checks the rules");
-        let (offset, run, excuse) = (ended.offset, &ended.run, ended.excuse);
+        let offset = ended.offset;
+        let run = &ended.run;
+        let excuse = ended.excuse;
         let (is_overtaken, key) = match level {
             Level::First => {
                 let is_first_delivery = run.delivery == self.delivery_base + 1;

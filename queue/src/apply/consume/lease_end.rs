@@ -212,7 +212,8 @@ impl Queue {
 
     /// Schedules a message for redelivery or dead-letters it, after its lease has ended without an ack.
     pub(super) fn end_lease(&mut self, at: RecordMeta, ended: EndedLease<'_>, ending: LeaseEnd) {
-        let (offset, now) = (ended.offset, at.timestamp);
+        let offset = ended.offset;
+        let now = at.timestamp;
         self.add_to_journal(ended.sub, offset..offset + 1, |_| ended.event(ending));
         let cost = self.cost_of(&ended, ending, now);
         let Some(sub) = self.subscriptions.get_mut(&ended.sub) else {
@@ -227,16 +228,16 @@ impl Queue {
         if planted::is(Bug::ReleaseLost) && matches!(ending, LeaseEnd::Release { .. }) {
             return;
         }
-        self.charge(at, &ended, (ending, &cost), &mut retry);
+        self.charge(at, &ended, ending, &cost, &mut retry);
 
         let sub = &self.subscriptions[&ended.sub];
-        match self.dead_letter_reason(now, sub, offset, &retry, (ending, &cost)) {
+        match self.dead_letter_reason(now, sub, offset, &retry, ending, &cost) {
             Some(reason) => match self.drop_if_expired(ended.sub, offset, reason) {
                 true => self.record_attempts(ended.sub, offset, &retry),
                 false => self.dead_letter_message(at, ended.sub, offset, *retry, reason),
             },
             None => {
-                let due = self.due(now, sub, offset, &retry, (ending, &cost));
+                let due = self.due(now, sub, offset, &retry, ending, &cost);
                 self.redeliver_at(due, &ended, retry, now);
             }
         }
@@ -247,7 +248,8 @@ impl Queue {
         &mut self,
         at: RecordMeta,
         ended: &EndedLease<'_>,
-        (ending, cost): (LeaseEnd, &Cost),
+        ending: LeaseEnd,
+        cost: &Cost,
         retry: &mut Retry,
     ) {
         // A restored lease did not count as a new delivery, so there is no delivery to subtract.
@@ -275,7 +277,8 @@ impl Queue {
                 // Like any other failure, this shows that the message does not crash its consumer.
                 // If it remained a suspect, it would be delivered in isolation, and so be chosen
                 // for every probe.
-                (retry.suspect, retry.lost) = (false, false);
+                retry.suspect = false;
+                retry.lost = false;
             }
             (LeaseEnd::Failure { .. } | LeaseEnd::Reject { .. }, _) => {
                 self.charge_attempt(at, ended, ending, retry);
@@ -333,7 +336,8 @@ impl Queue {
         mut retry: Box<Retry>,
         now: Timestamp,
     ) {
-        let (id, offset) = (ended.sub, ended.offset);
+        let id = ended.sub;
+        let offset = ended.offset;
         let max_attempts = self.max_attempts(&self.subscriptions[&id], offset, &retry);
         retry.set_due(Some(due));
         self.journal.note_due(id, offset, due);
@@ -356,7 +360,8 @@ impl Queue {
         sub: &Subscription,
         offset: u64,
         retry: &Retry,
-        (ending, cost): (LeaseEnd, &Cost),
+        ending: LeaseEnd,
+        cost: &Cost,
     ) -> Option<DeadReason> {
         if let LeaseEnd::Reject { kind, .. } = ending {
             return Some(policy::reason_of_reject(kind));
@@ -401,7 +406,8 @@ impl Queue {
         sub: &Subscription,
         offset: u64,
         retry: &Retry,
-        (ending, cost): (LeaseEnd, &Cost),
+        ending: LeaseEnd,
+        cost: &Cost,
     ) -> Timestamp {
         let delay_ms = match cost {
             Cost::Waived { delay_ms, .. } => *delay_ms,

@@ -41,7 +41,8 @@ impl Queue {
         ending: LeaseEnd,
         now: Timestamp,
     ) {
-        let (offset, level) = (ended.offset, self.rule_level());
+        let offset = ended.offset;
+        let level = self.rule_level();
         let sub = self.subscriptions.get_mut(&ended.sub);
         let Some((task, sub)) = sub.and_then(|sub| Some((sub.task_id(offset)?, sub))) else {
             return;
@@ -78,10 +79,13 @@ impl Queue {
         failure: &JobFailure,
         now: Timestamp,
     ) -> Option<(u64, OutageFailures)> {
-        let (offset, task) = (ended.offset, failure.task);
+        let offset = ended.offset;
+        let task = failure.task;
         let sub = self.subscriptions.get_mut(&ended.sub)?;
-        let (scope, outages) = ((task, sub.fair_key(offset)), sub.tasks()?.outages());
-        let (waits, resumed_at) = (outages.waits, outages.resumed_at(task));
+        let scope = (task, sub.fair_key(offset));
+        let outages = sub.tasks()?.outages();
+        let waits = outages.waits;
+        let resumed_at = outages.resumed_at(task);
         let is_outage_error = sub.holds_job(scope, offset)
             || failure.kind == FailureKind::Nack && sub.is_outage_code(task, failure.code);
         if !is_outage_error && sub.tasks_break_after().is_none() {

@@ -77,7 +77,8 @@ impl Queue {
     /// Stores a report whose settlement has been accepted.
     pub(in crate::apply) fn keep_report(&mut self, id: SubscriptionId, reported: Reported) {
         let Reported { offset, duration_ms, report } = reported;
-        let (at, keeps_history) = (self.last, self.keeps_history(id));
+        let at = self.last;
+        let keeps_history = self.keeps_history(id);
         let letter = self.subscriptions.get(&id).and_then(|sub| self.dead_letter_of(sub, offset));
         let has_died = letter.is_some_and(|letter| letter.dead_at == at);
         let Some(sub) = self.subscriptions.get_mut(&id) else {

@@ -59,7 +59,8 @@ impl Queue {
     ) -> Result<(), WireError> {
         self.check_saving_level()?;
         check_save_limits(&record.values)?;
-        let (offset, level) = (record.lease.offset.0, self.rule_level());
+        let offset = record.lease.offset.0;
+        let level = self.rule_level();
         let Some(sub) = self.subscriptions.get_mut(&record.subscription) else {
             return Ok(());
         };

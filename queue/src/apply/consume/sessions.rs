@@ -40,7 +40,8 @@ impl Queue {
     pub(crate) fn start(&mut self, at: RecordMeta, recovery_epoch: u32) -> Outcome {
         self.recovery_epoch = recovery_epoch;
         self.dirty.mark(dirty::META);
-        let (hold, draining) = (self.scheduler.hold, self.scheduler.draining);
+        let hold = self.scheduler.hold;
+        let draining = self.scheduler.draining;
         self.scheduler =
             Scheduler { hold, draining, started_at: at.timestamp, ..Scheduler::default() };
         let grace = at.timestamp.plus_ms(SESSION_GRACE_MS);
@@ -390,9 +391,11 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         let known = self.sessions.get(&id).is_some_and(|session| session.subscription == sub_id);
-        let (mut lost, mut yielded) = (Vec::new(), 0);
+        let mut lost = Vec::new();
+        let mut yielded = 0;
         for range in ranges {
-            let (first, end) = (range.offset.0, range.offset.0 + u64::from(range.count));
+            let first = range.offset.0;
+            let end = range.offset.0 + u64::from(range.count);
             self.settle_proposal(sub_id, first, range.delivery.0);
             if known {
                 let run = run_of(first, end, id, range.delivery.0);
@@ -454,7 +457,8 @@ impl Queue {
     ) -> usize {
         // Delays may have ended just before this record.
         self.settle_siblings();
-        let (mut first, mut yielded) = (run.first, 0);
+        let mut first = run.first;
+        let mut yielded = 0;
         let part = |first, end| LeaseRun { first, end, ..run };
         while let Some(offset) = self.next_coalesced(sub_id, first..run.end) {
             if first < offset {
@@ -549,7 +553,10 @@ impl Subscription {
         dirty: &mut Dirty,
         lost: &mut Vec<LeaseName>,
     ) -> u64 {
-        let (first, end, id, delivery) = (run.first, run.end, run.session, run.delivery);
+        let first = run.first;
+        let end = run.end;
+        let id = run.session;
+        let delivery = run.delivery;
         let rest = |first| LeaseRun { first, ..run };
         // Usually either the whole range is at the cursor or none of it is. Otherwise try both sources for each
         // remaining offset. An offset that neither can lease has changed since the proposal and is reported as lost.
@@ -591,8 +598,8 @@ impl Subscription {
         if planted::is(Bug::FloorMovesBack) {
             self.ack_floor = self.ack_floor.saturating_sub(1).max(self.start);
         }
-        let (forgets, charges) =
-            (planted::is(Bug::RestartForgetsDue), planted::is(Bug::RestartCharges));
+        let forgets = planted::is(Bug::RestartForgetsDue);
+        let charges = planted::is(Bug::RestartCharges);
         if !forgets && !charges {
             return;
         }

@@ -109,7 +109,8 @@ impl Queue {
         ordinal: u64,
         refused: &mut Vec<Refusal>,
     ) {
-        let (first, end) = (ack.offset.0, ack.offset.0 + u64::from(ack.run));
+        let first = ack.offset.0;
+        let end = ack.offset.0 + u64::from(ack.run);
         // Walk the acked range one lease run at a time, so that the common case costs one step per run.
         let mut offset = first;
         while offset < end {
@@ -238,7 +239,8 @@ impl Queue {
         lease: LeaseName,
         now: Timestamp,
     ) -> Result<(), MessageState> {
-        let (offset, delivery) = (lease.offset.0, lease.delivery.0);
+        let offset = lease.offset.0;
+        let delivery = lease.delivery.0;
         let topic = self.topics.get(&sub.topic).ok_or(MessageState::Gone)?;
         let state = sub.state_of(offset, topic, now);
         if state == MessageState::Acked {

@@ -109,7 +109,8 @@ impl Queue {
         let term = Term { taken_at: at.timestamp, deadline: at.timestamp.plus_ms(take.lease_ms) };
         let mut taken = Vec::new();
         for range in &take.ranges {
-            let (first, end) = (range.offset.0, range.offset.0 + u64::from(range.count));
+            let first = range.offset.0;
+            let end = range.offset.0 + u64::from(range.count);
             self.settle_proposal(id, first, range.delivery.0);
             let run = LeaseRun {
                 term: Some(term),
@@ -187,7 +188,8 @@ impl Queue {
         id: SubscriptionId,
         item: &TakenSettlement,
     ) -> Result<(), Refused> {
-        let (lease, holder) = (item.lease, LeaseKind::Native.holder());
+        let lease = item.lease;
+        let holder = LeaseKind::Native.holder();
         if lease.offset.0 == u64::MAX {
             return Err(lost(MessageState::Gone));
         }
@@ -447,7 +449,8 @@ impl Queue {
     }
 
     fn visibility(&self, id: SubscriptionId, lease: LeaseName, now: Timestamp) -> Visibility {
-        let (first, delivery) = (lease.offset.0, lease.delivery.0);
+        let first = lease.offset.0;
+        let delivery = lease.delivery.0;
         let state = self.state(id, lease, now);
         let other = Visibility::Other(state);
         let Some(sub) = self.subscriptions.get(&id) else {

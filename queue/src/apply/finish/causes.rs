@@ -82,8 +82,8 @@ impl Queue {
         let Range { start, end } = expired.bounds();
 
         // A dead letter or a moved message was not published here, so it waits for a subscription that wants it.
-        let (later, mut excluded) =
-            (ledger.head.backlog_end.clamp(start, end)..end, OffsetSet::default());
+        let later = ledger.head.backlog_end.clamp(start, end)..end;
+        let mut excluded = OffsetSet::default();
         excluded.insert_difference(&expired, topic.dead_letters.offsets(), later.clone());
         for offset in topic.aliases.keys(later) {
             excluded.remove(offset);
@@ -133,7 +133,8 @@ impl Queue {
         else {
             return;
         };
-        let (offsets, mut spent) = (sub.start..topic.next, OffsetSet::default());
+        let offsets = sub.start..topic.next;
+        let mut spent = OffsetSet::default();
         spent.insert_gaps(&ledger.unhandled(offsets.clone()), offsets.clone());
         spent.remove_all(&self.not_replayed(id, offsets));
         for other in self.subscriptions_of(topic).filter(|other| other.id != id) {
@@ -220,9 +221,12 @@ impl Queue {
         offset: u64,
         retry: &Retry,
     ) -> u64 {
-        let (sub, parks_copy) = (&self.subscriptions[&id], self.has_level(Level::Tasks));
-        let (topic, mut place) = (&self.topics[&sub.topic], offset);
-        let (topic_id, has_returned) = (topic.id, sub.arrivals.offsets().contains(offset));
+        let sub = &self.subscriptions[&id];
+        let parks_copy = self.has_level(Level::Tasks);
+        let topic = &self.topics[&sub.topic];
+        let mut place = offset;
+        let topic_id = topic.id;
+        let has_returned = sub.arrivals.offsets().contains(offset);
         if topic.retains(offset) {
             let topic = self.topics.get_mut(&topic_id).filter(|_| has_returned);
             if let Some(ledger) = topic.and_then(|topic| topic.ledger.as_mut()) {
@@ -230,7 +234,8 @@ impl Queue {
             }
         } else if topic.ledger.is_some() && !(parks_copy && self.awaits_purge(topic_id, offset)) {
             place = if parks_copy { topic.next } else { offset };
-            let (overrides, copy) = (self.overrides(sub, offset, retry).lasting(), topic.next);
+            let overrides = self.overrides(sub, offset, retry).lasting();
+            let copy = topic.next;
             self.append_unclaimed_copy(at, id, offset, overrides);
             self.withhold_copy(topic_id, copy);
         }
@@ -262,8 +267,10 @@ impl Queue {
     ) {
         let topic = &self.topics[&self.subscriptions[&id].topic];
         let inherited = (overrides, self.lineage_of(id, offset));
-        let (body, size) = (self.body_of(topic.id, Offset(offset)), topic.reference_size(offset));
-        let (copy, subs) = (topic.next, Vec::from_iter(topic.subscriptions.values().copied()));
+        let body = self.body_of(topic.id, Offset(offset));
+        let size = topic.reference_size(offset);
+        let copy = topic.next;
+        let subs = Vec::from_iter(topic.subscriptions.values().copied());
         let topic = topic.id;
         self.append_alias(at, topic, body, size, inherited);
         for sub in subs {

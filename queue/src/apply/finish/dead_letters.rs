@@ -32,7 +32,8 @@ impl Queue {
 
     /// Returns whether one more failure would use up the message's attempts.
     pub(crate) fn is_last_attempt(&self, sub: &Subscription, offset: u64) -> bool {
-        let (retry, first) = (sub.retries.get(offset), Retry::default());
+        let retry = sub.retries.get(offset);
+        let first = Retry::default();
         let retry = retry.as_deref().unwrap_or(&first);
         retry.failures + 1 >= self.max_attempts(sub, offset, retry)
     }
@@ -144,7 +145,8 @@ impl Queue {
             outage: retry.outage().cloned().map(Box::new),
             errors: retry.history().map(|failure| failure.error.clone()).collect(),
         };
-        let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset));
+        let topic = sub.topic;
+        let size = self.reference_size(sub.topic, offset);
         let dead_topic = sub.dead_topic;
         self.add_to_journal(sub_id, offset..offset + 1, |_| JournalEvent::DeadLettered {
             reason,
@@ -449,7 +451,8 @@ impl Queue {
 
     /// Returns the message to the subscription in which it failed, with its counters reset.
     fn reopen(&mut self, at: RecordMeta, dead: TopicId, location: u64, letter: &DeadLetter) {
-        let (id, offset) = (letter.subscription_id, letter.source_offset.0);
+        let id = letter.subscription_id;
+        let offset = letter.source_offset.0;
         let size = self.reference_size(dead, location).exact;
         let mut retry = Retry::redriven(letter.redrives + 1, Some(letter.overrides));
         retry.delivery = letter.delivery;
@@ -457,7 +460,7 @@ impl Queue {
         if let Some(lineage) = self.lineage_of_letter(dead, location, letter) {
             self.restore_lineage(at, id, offset, lineage);
         }
-        self.return_message(at, id, offset, (letter.body, size), retry);
+        self.return_message(at, id, offset, letter.body, size, retry);
     }
 
     /// Registers a message that is being redriven among the siblings of its coalesce key. If the
@@ -486,7 +489,8 @@ impl Queue {
         at: RecordMeta,
         id: SubscriptionId,
         offset: u64,
-        (body, size): ((TopicId, Offset), u64),
+        body: (TopicId, Offset),
+        size: u64,
         mut retry: Retry,
     ) {
         self.note_member_returning(id, offset);
@@ -603,7 +607,8 @@ impl Queue {
     pub(crate) fn dead_purge(
         &mut self,
         dead: TopicId,
-        (source_topic, subscription): (&str, &str),
+        source_topic: &str,
+        subscription: &str,
         filter: &DeadFilter,
         out: &mut Vec<Effect>,
     ) -> Outcome {

@@ -37,7 +37,8 @@ impl Queue {
             last.is_some_and(|ending| ending.at < before) && sub.can_erase(*offset, topic)
         };
         let offsets = offsets.iter().take(STEP_ROWS_MAX).map(|offset| offset.0);
-        let (mut erased, mut freed) = (OffsetSet::default(), OffsetSet::default());
+        let mut erased = OffsetSet::default();
+        let mut freed = OffsetSet::default();
         erased.extend(offsets.clone().filter(is_selected));
         let has_lasting_result = |at: &u64| {
             (self.lasting_result(id, *at)).is_some_and(|(_, acked_at)| acked_at < before)
@@ -102,7 +103,8 @@ impl Queue {
 
     /// Returns the originals of the copies among `offsets`, and their earlier copies. They have the same ID and body.
     fn earlier_forms(&self, topic: &Topic, offsets: &OffsetSet) -> OffsetSet {
-        let (mut earlier, mut copied_again) = (OffsetSet::default(), BTreeMap::new());
+        let mut earlier = OffsetSet::default();
+        let mut copied_again = BTreeMap::new();
         for copy in offsets.iter() {
             let body = topic.aliases.get(copy).map(|body| *body);
             if let Some(body) = body.filter(|(of, _)| *of == topic.id) {

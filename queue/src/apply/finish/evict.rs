@@ -32,7 +32,8 @@ impl Queue {
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
         };
-        let (on_limit, eviction) = (topic.config.on_limit, self.next_eviction(topic, first.0));
+        let on_limit = topic.config.on_limit;
+        let eviction = self.next_eviction(topic, first.0);
         let subs = Vec::from_iter(topic.subscriptions.values().copied());
         if eviction.end > topic.first {
             self.count_drops(id, eviction.end);
@@ -103,7 +104,8 @@ impl Queue {
                 // The message's last delivery number is no longer known. Continue from the highest
                 // one in the subscription, so that a new lease cannot have the same name as an old
                 // one.
-                let (topic, mut retry) = (topic.id, Retry::default());
+                let topic = topic.id;
+                let mut retry = Retry::default();
                 retry.delivery = sub.delivery_top;
                 self.book(topic, offset..offset + 1, Cause::DeadLettered);
                 location = self.write_dead_letter(at, id, offset, &retry, DeadReason::Expired);
@@ -160,7 +162,8 @@ impl Queue {
         if on_limit == OnLimit::DeadLetter && sub.dead_topic.is_some() {
             return self.dead_letter_now(at, id, offset, DeadReason::Expired, out);
         }
-        let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset).exact);
+        let topic = sub.topic;
+        let size = self.reference_size(sub.topic, offset).exact;
         self.note_drops(topic, Usage::of(1, size));
         self.revoke(id, offset, offset + 1, LostReason::Expired, out);
         self.forget_retries(id, offset, offset + 1);

@@ -184,7 +184,8 @@ impl Queue {
         let Some(topic) = self.topics.get_mut(&id) else {
             return unknown_topic();
         };
-        let (from, below) = (topic.ttl_floor.max(topic.first), below.min(topic.next));
+        let from = topic.ttl_floor.max(topic.first);
+        let below = below.min(topic.next);
         if below <= from {
             // These messages were removed in the meantime. Re-arm the timer for the ones that follow.
             self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
@@ -233,7 +234,8 @@ impl Queue {
         topic.ttl_proposed = topic.ttl_floor;
         self.dirty.mark(dirty::topic(id, 0));
         self.scheduler.timers.arm(Timer::Topic(id), now);
-        let (first, below) = (topic.first, topic.ttl_floor);
+        let first = topic.first;
+        let below = topic.ttl_floor;
         self.reclaim_expired(id, first, below, now);
     }
 
@@ -264,7 +266,8 @@ impl Queue {
             return unknown_subscription();
         };
         let next = self.topics.get(&sub.topic).map_or(0, |topic| topic.next);
-        let (from, below) = (sub.age_floor.max(sub.ack_floor), below.min(next));
+        let from = sub.age_floor.max(sub.ack_floor);
+        let below = below.min(next);
         sub.age_floor = sub.age_floor.max(below);
         self.dirty.mark(dirty::subscription(id, 0));
         for offset in from..below {

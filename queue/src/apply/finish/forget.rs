@@ -88,7 +88,8 @@ fn end_of_first(set: &OffsetSet, count: u64) -> u64 {
     if count >= set.len() {
         return set.end();
     }
-    let (mut at, mut left) = (0, count);
+    let mut at = 0;
+    let mut left = count;
     // Advance by whole chunks while they fit into the count, and then by single offsets.
     while let Some(start) = set.next_present(at) {
         let end = (start + 1).next_multiple_of(CHUNK);

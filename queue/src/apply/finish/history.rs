@@ -40,7 +40,8 @@ impl Queue {
         let Some(topic) = self.topics.get_mut(&sub.topic) else {
             return;
         };
-        let (at, outlasts_trims) = (self.last, topic.ledger.is_some());
+        let at = self.last;
+        let outlasts_trims = topic.ledger.is_some();
         let ending = Ending { cause, at, by };
         let is_removal = matches!(cause, Cause::Purged | Cause::Dropped)
             || topic.reclaimed.contains(offsets.start);
@@ -50,9 +51,11 @@ impl Queue {
             self.history.mark_stale(id, offsets.clone());
         }
         let remembered = topic.finished.offsets().len();
-        let (mut from, mut runs) = (offsets.start, 0);
+        let mut from = offsets.start;
+        let mut runs = 0;
         while let Some(run) = sub.next_unfinished_run(from..offsets.end) {
-            (from, runs) = (run.end, runs + 1);
+            from = run.end;
+            runs = runs + 1;
             if is_removal && runs > REMOVED_RUNS_MAX {
                 break;
             } else if is_removal {

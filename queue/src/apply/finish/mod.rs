@@ -54,7 +54,8 @@ impl Queue {
             return;
         };
         self.store.add_work(1);
-        let (before, topic) = (sub.ack_floor, sub.topic);
+        let before = sub.ack_floor;
+        let topic = sub.topic;
         self.scheduler.finishes.add(topic, offsets.clone());
         let mut has_untested = false;
         if let Some(topic) = self.topics.get_mut(&topic) {

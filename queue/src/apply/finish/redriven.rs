@@ -15,7 +15,8 @@ impl Queue {
     /// expired, but leaves the expiry queue until `requeue_redriven` puts it back. An unsorted
     /// message waits for the sorter.
     pub(super) fn expire_redriven(&mut self, at: RecordMeta, id: SubscriptionId) {
-        let (level, mut from) = (self.rule_level(), (Timestamp(0), 0));
+        let level = self.rule_level();
+        let mut from = (Timestamp(0), 0);
         for _ in 0..EXPIRE_MAX {
             let Some(sub) = self.subscriptions.get_mut(&id) else {
                 return;

@@ -50,7 +50,8 @@ impl Queue {
         };
         self.groups.acting = Some(rights.clone());
         self.history.operator = Arc::clone(operator);
-        let (mut index, mut resume_at) = (*next, self.last);
+        let mut index = *next;
+        let mut resume_at = self.last;
         while index < group.counts.total() && !budget.is_spent() {
             let key = PartId { group: id, index };
             let part = self.groups.parts.get(key).map(|part| part.into_owned());
@@ -58,8 +59,8 @@ impl Queue {
             let queue = part.as_ref().and_then(|it| group.queue(it.subscription));
             let queue = queue.filter(|queue| may_edit(&rights.0, queue));
             let edited = part.zip(queue).and_then(|(part, queue)| match kind {
-                CascadeKind::Cancel => self.cancel_part(at, (key, &part), queue, out),
-                CascadeKind::Redrive => self.redrive_part(at, (key, &part), queue, out),
+                CascadeKind::Cancel => self.cancel_part(at, key, &part, queue, out),
+                CascadeKind::Redrive => self.redrive_part(at, key, &part, queue, out),
             });
             budget.spend(edited.map_or(1, |_| EDIT_COST));
             if edited == Some(EditResult::NoRoom) && self.last < group.deadline {
@@ -68,7 +69,8 @@ impl Queue {
             }
             index += 1;
         }
-        (self.groups.acting, self.history.operator) = (None, Arc::default());
+        self.groups.acting = None;
+        self.history.operator = Arc::default();
         self.groups.rows.edit(id, |group| {
             if index == group.counts.total() {
                 group.cascade = None;
@@ -127,7 +129,8 @@ impl Queue {
     fn cancel_part(
         &mut self,
         at: RecordMeta,
-        (key, part): (PartId, &Part),
+        key: PartId,
+        part: &Part,
         queue: &QueueName,
         out: &mut Vec<Effect>,
     ) -> Option<EditResult> {
@@ -162,7 +165,8 @@ impl Queue {
     fn redrive_part(
         &mut self,
         at: RecordMeta,
-        (key, part): (PartId, &Part),
+        key: PartId,
+        part: &Part,
         queue: &QueueName,
         out: &mut Vec<Effect>,
     ) -> Option<EditResult> {

@@ -24,7 +24,8 @@ impl Queue {
         // A seek or a deletion may be about to return some of the parts.
         let mut queues = group.queues.iter().filter_map(|it| self.runner(it.name.id));
         let are_parts_held = self.has_level(Level::Failures) && queues.any(|sub| sub.is_held());
-        let (offset, error) = (group.offset(id), error_of(group));
+        let offset = group.offset(id);
+        let error = error_of(group);
         let home = self.runner(group.home.id).map_or(group.home.id, |it| it.id);
         let Some(sub) = self.subscriptions.get_mut(&home) else {
             return self.last;
@@ -59,7 +60,8 @@ impl Queue {
 
 /// Returns the reason why a follow-up must not run, or `None` if it may run.
 fn error_of(group: &Group) -> Option<String> {
-    let (counts, total) = (group.counts, group.counts.total() - group.counts.left_out);
+    let counts = group.counts;
+    let total = group.counts.total() - group.counts.left_out;
     if group.wait.is_partial || counts.removed > 0 && TaskBug::RemovedPartOverlooked.is_injected() {
         return None;
     }

@@ -100,7 +100,8 @@ impl Queue {
         let Some(review) = self.groups.reviews.remove(key) else {
             return;
         };
-        let (id, max) = (SubscriptionId(key as u32), budget.members());
+        let id = SubscriptionId(key as u32);
+        let max = budget.members();
         let links = self.groups.links.range((id, review.from)..(id, review.end));
         let links = links.take(max).map(|((_, offset), link)| (offset, *link));
         let links = Vec::from_iter(links);
@@ -130,7 +131,8 @@ impl Queue {
             return;
         };
         let count = sub.groups.all.count_between(offsets.start, offsets.end);
-        let (topic, known_as) = (sub.topic, sub.groups.known_as);
+        let topic = sub.topic;
+        let known_as = sub.groups.known_as;
         let state = match cause {
             _ if count == 0 => return,
             Cause::Acked => PartState::Succeeded,

@@ -124,7 +124,8 @@ impl Queue {
 
     /// Advances `first_dead` towards the first part that still has a dead letter. Returns the time of the next visit.
     fn find_dead_part(&mut self, id: GroupId, group: &Group, budget: &mut Budget) -> Timestamp {
-        let (mut first_dead, mut next) = (None, self.last);
+        let mut first_dead = None;
+        let mut next = self.last;
         let from = group.first_dead.unwrap_or_default();
         for (key, part) in self.groups.parts.range(parts_from(id, from)) {
             if self.has_dead_letter(group, &part) {

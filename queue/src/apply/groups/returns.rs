@@ -34,7 +34,8 @@ impl Queue {
             && let Some(sub) = self.subscriptions.get_mut(&id)
         {
             sub.groups.unreleased.insert(offset, ());
-            let (group, now) = (self.groups.id_at((topic, Offset(offset))), self.last);
+            let group = self.groups.id_at((topic, Offset(offset)));
+            let now = self.last;
             self.groups.rows.edit(group, |group| {
                 group.is_released = false;
                 group.deadline = now.plus_ms(group.wait.timeout_ms);
@@ -53,7 +54,8 @@ impl Queue {
         let Some(sub) = sub.filter(|it| !it.groups.all.is_empty() && !replayed.is_empty()) else {
             return;
         };
-        let (topic, known_as) = (sub.topic, sub.groups.known_as);
+        let topic = sub.topic;
+        let known_as = sub.groups.known_as;
         self.review((topic, known_as), replayed.bounds(), 0);
         if self.has_level(Level::Failures) {
             let follow_ups = self.groups.follow_ups(known_as, replayed.bounds());
@@ -73,7 +75,7 @@ impl Queue {
         let (id, link) =
             (self.link_of_letter(letter)).filter(|_| self.has_level(Level::Failures))?;
         let topic = letter.source;
-        self.move_member((topic, id), link, letter.source_offset.0, copy);
+        self.move_member(topic, id, link, letter.source_offset.0, copy);
         let runner = self.runner(id);
         let runner = runner.filter(|it| !it.is_finished(copy)).map(|it| it.id);
         if self.is_unreleased((topic, Offset(copy))) {
@@ -103,7 +105,7 @@ impl Queue {
             return false;
         };
         let known_as = self.subscriptions[&id].groups.known_as;
-        self.move_member((topic, known_as), link, offset, copy);
+        self.move_member(topic, known_as, link, offset, copy);
         true
     }
 
@@ -115,7 +117,8 @@ impl Queue {
         let Some(sub) = sub.filter(|sub| !sub.groups.all.is_empty()) else {
             return;
         };
-        let (topic, known_as) = (sub.topic, sub.groups.known_as);
+        let topic = sub.topic;
+        let known_as = sub.groups.known_as;
         if self.has_level(Level::Failures) {
             let deleted = Deleted { topic, name: sub.name.clone() };
             self.groups.deleted.insert(known_as.0.into(), deleted);
@@ -146,7 +149,8 @@ impl Queue {
         let Some(sub) = sub.filter(|sub| !sub.groups.all.is_empty()) else {
             return;
         };
-        let (topic, known_as) = (sub.topic, sub.groups.known_as);
+        let topic = sub.topic;
+        let known_as = sub.groups.known_as;
         self.review((topic, known_as), 0..u64::MAX, 0);
         for offset in Vec::from_iter(self.groups.follow_ups(known_as, 0..u64::MAX)) {
             if !self.subscriptions[&id].is_finished(offset) {
@@ -222,26 +226,22 @@ impl Queue {
     }
 
     /// Moves the roles of the member at `from` to the message at `to`, and changes no count.
-    fn move_member(
-        &mut self,
-        (topic, id): (TopicId, SubscriptionId),
-        link: Link,
-        from: u64,
-        to: u64,
-    ) {
+    fn move_member(&mut self, topic: TopicId, id: SubscriptionId, link: Link, from: u64, to: u64) {
         let (_, body) = self.body_of(topic, Offset(to));
         self.groups.links.delete((id, from));
         self.groups.links.insert_new((id, to), link);
         if let Some(part) = link.part {
             let key = self.groups.parts.edit(part, |part| {
-                (part.offset, part.body) = (to, (body.0 != to).then_some(body.0));
+                part.offset = to;
+                part.body = (body.0 != to).then_some(body.0);
                 part.key
             });
             if let Some(key) = key.flatten() {
                 self.groups.keys.insert(key, KeyHolder(topic, body));
             }
         }
-        let (previous, offset) = (Offset(from), Offset(to));
+        let previous = Offset(from);
+        let offset = Offset(to);
         if link.is_follow_up {
             let group @ (_, origin) = self.groups.id_at((topic, previous));
             (self.groups.copies).insert_new((topic, offset), FollowUpCopy { origin, previous });

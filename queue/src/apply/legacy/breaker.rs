@@ -15,8 +15,11 @@ impl Queue {
         failure: &JobFailure,
         now: Timestamp,
     ) -> Option<u64> {
-        let (id, offset, sub) = (failure.task, ended.offset, self.subscriptions.get(&ended.sub)?);
-        let (tasks, rules) = (sub.tasks()?, BreakerRules::of(&sub.rules));
+        let id = failure.task;
+        let offset = ended.offset;
+        let sub = self.subscriptions.get(&ended.sub)?;
+        let tasks = sub.tasks()?;
+        let rules = BreakerRules::of(&sub.rules);
         let class = if failure.kind == FailureKind::Nack && sub.is_outage_code(id, failure.code) {
             FailureClass::Suspicious(FailedAttempt {
                 started_at: ended.run.logged_start().unwrap_or(now),

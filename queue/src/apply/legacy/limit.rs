@@ -47,7 +47,8 @@ impl Queue {
     /// in full if any of its messages counts. The first row is prorated from `first`, and the range that reaches the
     /// end of the topic is prorated by its share of counted messages.
     fn counted_bytes(&self, topic: &Topic, first: u64) -> u64 {
-        let (mut bytes, mut at) = (0, first);
+        let mut bytes = 0;
+        let mut at = first;
         // Track how many counted messages remain for the last range. Counting them in that range
         // directly would get slower as the topic grows.
         let mut left = self.counted(topic, first);

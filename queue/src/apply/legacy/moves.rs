@@ -50,7 +50,8 @@ impl Queue {
     pub(in crate::apply) fn legacy_move_step(
         &mut self,
         at: RecordMeta,
-        (id, task): (SubscriptionId, u64),
+        id: SubscriptionId,
+        task: u64,
         offsets: &[Offset],
         next: Offset,
         out: &mut Vec<Effect>,
@@ -58,7 +59,8 @@ impl Queue {
         let Some(destination) = self.running_move(id, task).map(|task| task.destination) else {
             return Outcome::Done;
         };
-        let (mut moved, mut failure) = (0, None);
+        let mut moved = 0;
+        let mut failure = None;
         for offset in offsets {
             match self.move_one(at, id, offset.0, destination, out) {
                 Ok(is_moved) => moved += u64::from(is_moved),

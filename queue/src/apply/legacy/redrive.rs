@@ -132,7 +132,8 @@ impl Queue {
             return unknown_redrive();
         };
         if !redrive.finished {
-            (redrive.finished, redrive.cancelled) = (true, true);
+            redrive.finished = true;
+            redrive.cancelled = true;
         }
         self.dirty.mark(dirty::LEGACY_REDRIVES);
         Outcome::Redrive(redrive.view(key))

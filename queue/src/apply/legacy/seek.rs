@@ -31,7 +31,8 @@ impl Queue {
         let Some(topic) = self.topics.get(&topic_id) else {
             return unknown_topic();
         };
-        let (target, next) = (topic.start_offset(to), topic.next);
+        let target = topic.start_offset(to);
+        let next = topic.next;
         self.rescan_expirations(topic_id, target);
         self.revoke(id, 0, u64::MAX, LostReason::Seek, out);
         if self.keeps_history(id) {
@@ -53,7 +54,8 @@ impl Queue {
         sub.history.note_reopened();
         sub.ready_set.clear();
         sub.start = sub.start.min(target);
-        (sub.ack_floor, sub.cursor) = (target, target);
+        sub.ack_floor = target;
+        sub.cursor = target;
         sub.void_deliveries();
         self.finish_not_replayed(id, target);
         let Some(sub) = self.subscriptions.get_mut(&id) else {

@@ -39,7 +39,8 @@ pub(in crate::apply) fn note_seen(
     if unseen.offsets().next_present(start).is_none_or(|at| at >= end) {
         return;
     }
-    let (mut seen, mut kept) = (OffsetSet::default(), OffsetSet::default());
+    let mut seen = OffsetSet::default();
+    let mut kept = OffsetSet::default();
     seen.insert_difference(unseen.offsets(), &sub.done, start..end);
     kept.insert_difference(unseen.offsets(), &seen, start..end);
     while let Some(first) = seen.next_present(start) {

@@ -73,7 +73,9 @@ impl Queue {
         {
             return outcome;
         }
-        let (mut runs, mut appended, mut skip) = (Vec::new(), Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut appended = Vec::new();
+        let mut skip = 0;
         for (publish, check) in request.publishes() {
             let placed =
                 self.store_keyed(at, publish.topic, (0..).zip(views(publish.messages)), check);
@@ -159,7 +161,8 @@ impl Queue {
 
     /// Acknowledges the message of a request. After lost entries, it may be under another lease or under none.
     fn finish_publishing_ack(&mut self, at: RecordMeta, ack: PublishingAck) {
-        let (id, offset) = (ack.subscription, ack.lease.offset);
+        let id = ack.subscription;
+        let offset = ack.lease.offset;
         let Some(sub) = self.subscriptions.get(&id).filter(|sub| sub.is_queue()) else {
             return;
         };

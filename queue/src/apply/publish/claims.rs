@@ -94,14 +94,17 @@ impl Queue {
             false => check.next.0,
         };
         let mut known = check.repeats.iter().peekable();
-        let (mut placed, mut batch, mut next) =
-            (SmallVec::<[Placed<'a>; 4]>::new(), Batch::default(), topic.next);
-        let (base, mut has_coalescing) = (next, false);
+        let mut placed = SmallVec::<[Placed<'a>; 4]>::new();
+        let mut batch = Batch::default();
+        let mut next = topic.next;
+        let base = next;
+        let mut has_coalescing = false;
         let mut recent_claims = RecentClaims::new(recent, at.timestamp, level);
         for (index, message) in messages {
             while known.next_if(|(at, _)| *at < index).is_some() {}
             let found = known.next_if(|(at, _)| *at == index);
-            let (found, coalescing) = (found.map(|(_, offset)| offset.0), message.coalescing());
+            let found = found.map(|(_, offset)| offset.0);
+            let coalescing = message.coalescing();
             let state = (&*topic, &self.subscriptions);
             let earlier = found.or_else(|| recent_claims.claimant(state, &message, coalescing?));
             // A message that is a repeat by its coalesce key still claims its idempotency key. The
@@ -141,7 +144,8 @@ impl Queue {
                 next += 1;
             }
         }
-        let (new, has_stretches) = ((next - base) as u32, topic.coalesced.has_stretches());
+        let new = (next - base) as u32;
+        let has_stretches = topic.coalesced.has_stretches();
         self.counters.key_repeats += placed.len() as u64 - u64::from(new);
         if new > 0 {
             // Admission has checked the limit, so this only makes room among the finished messages.

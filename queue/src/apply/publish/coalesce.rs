@@ -89,7 +89,7 @@ impl<'a> RecentClaims<'a> {
         if self.level < Level::Tasks {
             return Some(offset);
         }
-        let (job, send) = self.demands(topic, (offset, earlier), message)?;
+        let (job, send) = self.demands(topic, offset, earlier, message)?;
         let is_covered = match topic.subscriptions.is_empty() {
             true => job.cover(&send, None, offset),
             false => recipients.all(|sub| job.cover(&send, Some(sub), offset)),
@@ -102,7 +102,8 @@ impl<'a> RecentClaims<'a> {
     fn demands(
         &self,
         topic: &Topic,
-        (offset, earlier): (u64, Option<&MessageView<'_>>),
+        offset: u64,
+        earlier: Option<&MessageView<'_>>,
         message: &MessageView<'_>,
     ) -> Option<(Demands, Demands)> {
         let mut job = match earlier {

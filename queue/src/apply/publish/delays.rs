@@ -29,7 +29,8 @@ impl Queue {
         if !self.has_level(Level::Accounting) {
             return self.end_all_delays();
         }
-        let (mut left, mut after) = (DELAY_ENDINGS_MAX, Unbounded);
+        let mut left = DELAY_ENDINGS_MAX;
+        let mut after = Unbounded;
         while left > 0
             && let Some(&(due, id)) = self.delay_heads.range((after, Unbounded)).next()
             && due <= now
@@ -60,7 +61,8 @@ impl Queue {
             return crate::apply::unknown_topic();
         };
         topic.delays.is_step_proposed = false;
-        let (now, max) = (self.last, topic.delays_per_record());
+        let now = self.last;
+        let max = topic.delays_per_record();
         self.end_delays(id, |delays| delays.take_ready(now, max));
         self.scheduler.timers.arm(Timer::Topic(id), now);
         Outcome::Done
@@ -78,7 +80,8 @@ impl Queue {
         self.end_delays(topic.id, |delays| {
             let mut ended = Vec::new();
             for range in ranges {
-                let (first, count) = (range.offset.0, u64::from(range.count));
+                let first = range.offset.0;
+                let count = u64::from(range.count);
                 let entries = delays.range(first, first.saturating_add(count));
                 let over =
                     entries.filter_map(|(offset, due)| (due <= now).then_some((due, offset)));

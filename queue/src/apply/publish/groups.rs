@@ -45,8 +45,8 @@ impl Queue {
         // The group that each member has started.
         let mut started: Vec<Option<GroupId>> = Vec::with_capacity(record.members.len());
         for member in &record.members {
-            let ((topic, message), place) =
-                (listed[member.output as usize], places[member.output as usize]);
+            let (topic, message) = listed[member.output as usize];
+            let place = places[member.output as usize];
             let outer = match member.parent {
                 Some(Parent::Listed(parent)) => started[parent as usize],
                 Some(Parent::Joined(group)) => Some(group),
@@ -82,7 +82,8 @@ impl Queue {
         listed: &[(TopicId, MessageView<'_>)],
     ) -> (Vec<OutputRun>, Vec<AppendedRun>) {
         let duplicates = self.find_duplicates(record, listed);
-        let (mut places, mut appended) = (Vec::with_capacity(listed.len()), Vec::new());
+        let mut places = Vec::with_capacity(listed.len());
+        let mut appended = Vec::new();
         for (publish, check) in record.publishes() {
             let skip = places.len();
             let own = (0..publish.count).zip(&duplicates[skip..]);
@@ -120,7 +121,8 @@ impl Queue {
         outer: Option<GroupId>,
         message: &MessageView<'_>,
     ) {
-        let (sub, offset) = (member.subscription, id.1.0);
+        let sub = member.subscription;
+        let offset = id.1.0;
         let mut queue = QueueName {
             id: member.subscription,
             topic_id: id.0,
@@ -136,7 +138,8 @@ impl Queue {
                 state = PartState::Unfinished;
             }
         } else if let Some(deleted) = self.groups.deleted.get(sub.0.into()) {
-            (queue.subscription, state) = (Arc::clone(&deleted.name), PartState::Unfinished);
+            queue.subscription = Arc::clone(&deleted.name);
+            state = PartState::Unfinished;
         }
         let part = outer.and_then(|group| {
             let part = Part {
@@ -154,7 +157,7 @@ impl Queue {
         self.groups.links.insert_new((queue.id, offset), link);
         if let Some(wait) = member.wait {
             let serial = self.serial(member.output.into());
-            self.start_group(id, queue, (wait, serial), outer);
+            self.start_group(id, queue, wait, serial, outer);
             self.extend_unique_key(id, message, wait);
         }
     }
@@ -198,10 +201,12 @@ impl Queue {
         &mut self,
         id: GroupId,
         home: QueueName,
-        (wait, serial): (Wait, u64),
+        wait: Wait,
+        serial: u64,
         outer: Option<GroupId>,
     ) {
-        let (own, offset) = (self.runner(home.id).map(|sub| sub.id), id.1.0);
+        let own = self.runner(home.id).map(|sub| sub.id);
+        let offset = id.1.0;
         if let Some(outer) = outer.filter(|_| self.has_level(Level::Failures)) {
             self.groups.rows.edit(outer, |it| it.has_nested = true);
         }

@@ -258,7 +258,8 @@ impl Queue {
 
     /// Applies a publish without a producer: every message is new.
     pub(crate) fn append_all(&mut self, at: RecordMeta, publish: &PublishRecord<'_>) -> Outcome {
-        let (topic, count) = (publish.topic, publish.count);
+        let topic = publish.topic;
+        let count = publish.count;
         let Some(batch) = read_batch(Sequence(0), Sequence(0), count, publish.messages) else {
             return Outcome::error(ErrorCode::Malformed, "the batch is malformed");
         };
@@ -398,7 +399,7 @@ impl Queue {
             let views = fresh().take(new as usize);
             self.index_appended(id, base, views.map(|view| Label::of(&view)));
         }
-        self.sort_appended(at, id, (base, new), fresh);
+        self.sort_appended(at, id, base, new, fresh);
         self.arm_age_timers(id, at.timestamp);
         self.wake_topic(id);
         base

@@ -50,9 +50,11 @@ impl Queue {
             (None, _) => return Outcome::Error(unknown_schedule(name)),
         };
         let unfinished = self.unfinished_runs(record, id);
-        let (new_job, knows_jobs) = (self.new_job(record), self.has_level(Level::Tasks));
+        let new_job = self.new_job(record);
+        let knows_jobs = self.has_level(Level::Tasks);
         let topic = self.topics.get_mut(&record.topic).expect("checked above");
-        let (tables, totals) = (&mut topic.schedules, &mut self.slot_counts);
+        let tables = &mut topic.schedules;
+        let totals = &mut self.slot_counts;
         match &record.change {
             ScheduleChange::Put { schedule, message } => {
                 let old = tables.rows.remove(id);
@@ -152,7 +154,8 @@ impl Queue {
         if topic.is_none_or(|topic| topic.schedules.rows.is_empty()) {
             return;
         }
-        let (work, mut removed) = (&mut self.scheduler.schedules, Vec::new());
+        let work = &mut self.scheduler.schedules;
+        let mut removed = Vec::new();
         self.schedule_names.retain(|name, (topic, _)| {
             if *topic == id {
                 work.set_wakeup(name, None);

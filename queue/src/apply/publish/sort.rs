@@ -36,7 +36,8 @@ impl Queue {
         &mut self,
         at: RecordMeta,
         topic_id: TopicId,
-        (base, count): (u64, u32),
+        base: u64,
+        count: u32,
         messages: impl Fn() -> M,
     ) {
         let (subscriptions_max, mut tests_left, mut cost_left) = match self.rule_level() {
@@ -96,8 +97,8 @@ impl Queue {
                 });
             }
         }
-        let (end, firsts) =
-            (base + messages.len() as u64, (base..).step_by(Span::OFFSETS_MAX as usize));
+        let end = base + messages.len() as u64;
+        let firsts = (base..).step_by(Span::OFFSETS_MAX as usize);
         if firsts
             .zip(claimed)
             .any(|(first, claimed)| !Span::new(first, end - first).only(!claimed).is_empty())
@@ -112,7 +113,8 @@ impl Queue {
         at: RecordMeta,
         id: SubscriptionId,
         generation: Timestamp,
-        (messages, tasks): (&[SortedMessage], &[TaskId]),
+        messages: &[SortedMessage],
+        tasks: &[TaskId],
         out: &mut Vec<Effect>,
     ) {
         let Some(sub) = self.subscriptions.get(&id) else {
@@ -172,7 +174,8 @@ impl Queue {
         matches: u64,
         lane_of: impl Fn(u64) -> Option<(LaneId, TaskId)>,
     ) -> Span {
-        let (nothing, is_accounting) = (span.only(0), self.has_level(Level::Accounting));
+        let nothing = span.only(0);
+        let is_accounting = self.has_level(Level::Accounting);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return nothing;
         };
@@ -245,7 +248,8 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        let (span, topic) = (sub.sortable(Span::new(offset, 1)), sub.topic);
+        let span = sub.sortable(Span::new(offset, 1));
+        let topic = sub.topic;
         if !span.is_empty() && self.topics.get(&topic).is_some_and(|it| offset < it.next) {
             sub.mark_sorted(span, &mut self.dirty);
             self.dead_letter_now(at, id, offset, DeadReason::Damaged, out);

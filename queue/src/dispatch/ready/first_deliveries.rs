@@ -10,7 +10,8 @@ use crate::limits::SCAN_MAX;
 impl Dispatcher<'_> {
     /// Estimates the number of messages that the cursor has yet to deliver. A filter may have finished most of them.
     pub(super) fn count_after_cursor(&self) -> u64 {
-        let (first, end) = (self.sub.dispatch.cursor, self.sorted_end);
+        let first = self.sub.dispatch.cursor;
+        let end = self.sorted_end;
         let counted_end = end.min(first.saturating_add(SCAN_MAX));
         let count_excluded = |_| self.sub.done.count_between(first, counted_end);
         end.saturating_sub(first) - self.sub.sorting.map_or(0, count_excluded)

@@ -47,7 +47,8 @@ impl Dispatcher<'_> {
 
     /// Returns whether dispatch would deliver these messages if they had been applied.
     fn may_deliver(&self, incoming: &Incoming) -> bool {
-        let (sub, topic) = (&*self.sub, self.topic);
+        let sub = &*self.sub;
+        let topic = self.topic;
         let is_complete = incoming.count >= topic.admitted.messages;
         let may_evict = topic.config.on_limit != OnLimit::RefusePublish
             && topic.exceeds_limit(incoming.count, incoming.bytes);

@@ -439,7 +439,8 @@ impl Dispatcher<'_> {
         let mut deliveries = Vec::with_capacity(ranges.len());
         for range in ranges {
             let count = range.end - range.first;
-            let (offset, delivery) = (Offset(range.first), Delivery(range.delivery));
+            let offset = Offset(range.first);
+            let delivery = Delivery(range.delivery);
             lease_ranges.push(LeaseRange { offset, count: count as u32, delivery });
             deliveries.push(DeliveryRange {
                 offset,

@@ -78,7 +78,8 @@ impl Position {
     /// Returns a ready message of a lane that is not ordered.
     pub fn in_lane(self, lanes: &Lanes, id: LaneId, kind: JobKind) -> Option<u64> {
         let row = lanes.keys.get(id.key)?;
-        let (lane, (main, retries)) = (row.lane(id.priority)?, id.lines());
+        let lane = row.lane(id.priority)?;
+        let (main, retries) = id.lines();
         let (line, number, last) = match kind {
             JobKind::Untried => (&lane.main, main, row.newest),
             JobKind::Tried => (&lane.retries, retries, lanes.progress.next_ticket),
@@ -116,7 +117,8 @@ impl Dispatcher<'_> {
     /// Returns `None` unless this is an outage of the pusher's breaker.
     pub(super) fn push_probe(&self, outage: Option<&Outage>) -> Option<PushProbe> {
         let outage = outage.filter(|_| self.sub.has_pushers_breaker(self.level))?;
-        let (draw, last) = (mix(outage.probe_at.0), outage.probe);
+        let draw = mix(outage.probe_at.0);
+        let last = outage.probe;
         let may_be_tried = self.sub.retries.waiting() > TRIED_IN_TURN_MAX;
         let was_untried = last.is_some_and(|it| it.delivery.0 == self.sub.delivery_base + 1);
         let is_newest =
@@ -160,7 +162,8 @@ impl Dispatcher<'_> {
 
     /// Its lease moves the cursor, and the messages that it passes then wait in `ready_set`.
     fn untried_at(&self, position: Position) -> Option<ReadyRange> {
-        let (ready, cursor) = (&self.sub.ready_set, self.sub.dispatch.cursor.max(self.first));
+        let ready = &self.sub.ready_set;
+        let cursor = self.sub.dispatch.cursor.max(self.first);
         let first = ready.next_present(self.ready_from);
         let first = first.map_or(cursor, |first| first.min(cursor));
         let end = self.sorted_end.min(cursor.saturating_add(SCAN_MAX));
@@ -173,7 +176,8 @@ impl Dispatcher<'_> {
     }
 
     fn tried_at(&self, position: Position) -> Option<u64> {
-        let (retries, end) = (&self.sub.retries, self.sorted_end);
+        let retries = &self.sub.retries;
+        let end = self.sorted_end;
         position.search(retries.next_in(0, end)?..=end - 1, |at| {
             let offset = retries.next_in(at, end)?;
             let due = retries.get(offset)?.due()?;

@@ -37,7 +37,8 @@ impl SweepPass {
 impl Dispatcher<'_> {
     /// Counts the due retries, proposed ones included. It stops at `wanted`, or at the number that begins a sweep.
     pub(super) fn count_due_retries(&self, wanted: usize) -> u64 {
-        let (retries, wanted) = (&self.sub.retries, wanted.max(self.sweep.retries_min));
+        let retries = &self.sub.retries;
+        let wanted = wanted.max(self.sweep.retries_min);
         let swept = retries.sweep.offsets.len().min(wanted as u64);
         let end = (due_by(self.now), u64::MAX);
         let others = retries.due().keys(self.sub.dispatch.due_from..=end);
@@ -66,7 +67,8 @@ impl Dispatcher<'_> {
 
     /// Returns whether the last sweep has been read to its end, and many retries have come due since.
     fn should_begin_sweep(&self, counted: u64) -> bool {
-        let (retries, min) = (&self.sub.retries, self.sweep.retries_min);
+        let retries = &self.sub.retries;
+        let min = self.sweep.retries_min;
         let end = (due_by(self.now), u64::MAX);
         let mut due = retries.due().keys(self.due_from..=end);
         counted >= min as u64
@@ -84,7 +86,8 @@ impl Dispatcher<'_> {
             self.sweep.reads_left -= count;
             self.sweep.from = 0;
         }
-        let (mut offsets, mut at) = (Vec::new(), self.sweep.from);
+        let mut offsets = Vec::new();
+        let mut at = self.sweep.from;
         while offsets.len() < max
             && let Some(offset) = self.sub.retries.sweep.offsets.next_present(at)
         {
@@ -106,7 +109,8 @@ impl Dispatcher<'_> {
     /// Returns the first `max` available retries outside the sweep, by (due time, offset).
     fn earliest_retries(&mut self, max: usize) -> impl Iterator<Item = u64> + use<> {
         debug_assert!(max > 0, "an empty result would move `due_from` past every due retry");
-        let (retries, end) = (&self.sub.retries, (due_by(self.now), u64::MAX));
+        let retries = &self.sub.retries;
+        let end = (due_by(self.now), u64::MAX);
         let due = || retries.due().keys(self.due_from..=end);
         // Expired retries can be skipped in later passes too. Proposed ones cannot, because their record may be refused.
         let is_at_start = self.due_from == self.sub.dispatch.due_from;

@@ -35,7 +35,8 @@ impl Dispatcher<'_> {
             let mut pass = std::mem::take(&mut self.walk.tasks);
             self.taker = taker;
             self.count_job(&mut pass, task, offset, JobKind::Tried);
-            (self.taker, self.walk.tasks) = (None, pass);
+            self.taker = None;
+            self.walk.tasks = pass;
         }
     }
 

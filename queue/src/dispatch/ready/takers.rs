@@ -66,7 +66,8 @@ impl Dispatcher<'_> {
     /// Pairs a due suspect with the first take that accepts one. That take gets nothing else of this subscription.
     fn choose_suspect(&mut self) -> Option<(Taker, Vec<ReadyRange>)> {
         let range = self.isolated_range()?;
-        let (open, task) = (&self.worker_takes.open, self.sub.task_id(range.first));
+        let open = &self.worker_takes.open;
+        let task = self.sub.task_id(range.first);
         let accepts = |taker: &Taker| {
             open.get(&taker.id).is_none_or(|take| take.suspects > 0)
                 && task.is_none_or(|task| self.is_accepted_by(Some(taker.id), task))
@@ -85,7 +86,8 @@ impl Dispatcher<'_> {
             let takers = &self.sub.dispatch.takers;
             let waiting = || takers.first_from(self.takers_from, &self.undecided);
             let taker = self.only.or_else(waiting)?;
-            (self.taker, self.walk.tasks.has_declined) = (Some(taker.id), false);
+            self.taker = Some(taker.id);
+            self.walk.tasks.has_declined = false;
             let ranges = self.share_of_taker(taker, free);
             let may_go_on =
                 ranges.is_empty() && self.walk.tasks.has_declined && self.only.is_none();

@@ -166,7 +166,8 @@ impl Queue {
         offsets: &[Offset],
     ) -> Result<Vec<Offset>, WireError> {
         let offsets = distinct(offsets)?;
-        let (count, max) = (offsets.len(), self.affordable_offsets(collection));
+        let count = offsets.len();
+        let max = self.affordable_offsets(collection);
         if count > max {
             let text = format!(
                 "the edit names {count} offsets, but offsets times the topic's subscriptions may not exceed {LOOKUPS_MAX}; name at most {max} at a time, or select the messages by conditions"
@@ -304,7 +305,7 @@ impl Queue {
             }
             Collection::Subscription(id) => self.waiting_result(*id, change, offset, now),
             Collection::DeadLetters { topic, source_topic, subscription } => {
-                self.dead_result(*topic, (source_topic, subscription), change, offset)
+                self.dead_result(*topic, source_topic, subscription, change, offset)
             }
         };
         result.unwrap_or(EditResult::NotFound)
@@ -365,7 +366,8 @@ impl Queue {
     fn dead_result(
         &self,
         id: TopicId,
-        (source_topic, subscription): (&str, &str),
+        source_topic: &str,
+        subscription: &str,
         change: &Change,
         offset: u64,
     ) -> Option<EditResult> {

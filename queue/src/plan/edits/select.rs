@@ -195,10 +195,12 @@ impl Queue {
         max: usize,
         now: Timestamp,
     ) -> Selected {
-        let (mut candidates, mut at) = (Vec::new(), search.offsets.start);
+        let mut candidates = Vec::new();
+        let mut at = search.offsets.start;
         let end = search.offsets.end.min(topic.next);
         let named = search.named_offsets();
-        let (mut jobs, is_spent) = (self.cursor_for(search, topic), self.task_slice_limit());
+        let mut jobs = self.cursor_for(search, topic);
+        let is_spent = self.task_slice_limit();
         for step in 0..SLICE_ROWS_MAX.min(self.affordable_offsets(&search.collection)) {
             // The task's jobs and the messages in the wanted state skip ahead in turn, so the sparser set sets the cost.
             if let Some(jobs) = &mut jobs {
@@ -236,7 +238,8 @@ impl Queue {
                     && let Some(sub) = self.overrider_of_delay(topic, offset)
                 {
                     let own = listed(topic, Some(sub), offset, now);
-                    (message.state, message.due) = (own.state, own.due);
+                    message.state = own.state;
+                    message.due = own.due;
                 }
                 if let Some(sub) = sub {
                     message.due = self.shown_due(sub, offset, message.due);
@@ -261,7 +264,8 @@ impl Queue {
             if candidates.len() == max {
                 return ControlFlow::Break(());
             }
-            let (body, row) = (letter.body, CandidateRow::Dead(letter.into_owned()));
+            let body = letter.body;
+            let row = CandidateRow::Dead(letter.into_owned());
             candidates.extend(self.candidate(search, offset.0, body, row, now));
             ControlFlow::Continue(())
         });
@@ -283,14 +287,16 @@ impl Queue {
         let Some(dead) = self.topics.get(topic).filter(|_| !search.offsets.is_empty()) else {
             return end;
         };
-        let (named, mut jobs) = (search.named_offsets(), self.cursor_for(search, dead));
+        let named = search.named_offsets();
+        let mut jobs = self.cursor_for(search, dead);
         // Reading all rows is quicker than looking up each, where every one is a candidate.
         let all_end = match (&named, &jobs) {
             (Some(_), _) => 0,
             (_, Some(jobs)) => jobs.indexed_from.min(end.0),
             _ => end.0,
         };
-        let (start, has_cursor) = (search.offsets.start, jobs.is_some());
+        let start = search.offsets.start;
+        let has_cursor = jobs.is_some();
         let all = dead.dead_letters.range(start..all_end);
         let mut from = start.max(all_end);
         let of_tasks = std::iter::from_fn(|| {
@@ -301,7 +307,8 @@ impl Queue {
         let single = named.into_iter().flatten().chain(of_tasks);
         let single = single.map(|offset| (offset, dead.dead_letters.get(offset)));
         let letters = all.map(|(offset, letter)| (offset, Some(letter))).chain(single);
-        let (mut tested, is_spent) = (0, self.task_slice_limit());
+        let mut tested = 0;
+        let is_spent = self.task_slice_limit();
         for (read, (offset, letter)) in letters.enumerate() {
             if read == DEAD_SCAN_MAX
                 || tested == SLICE_ROWS_MAX
@@ -394,10 +401,12 @@ fn listed(topic: &Topic, sub: Option<&Subscription>, offset: u64, now: Timestamp
     message.offset = Offset(offset);
     let retry = sub.and_then(|sub| sub.retries.get(offset));
     if let Some(retry) = &retry {
-        (message.failures, message.deliveries, message.due) =
-            (retry.failures, retry.deliveries, retry.due());
+        message.failures = retry.failures;
+        message.deliveries = retry.deliveries;
+        message.due = retry.due();
         if let Some((code, error)) = retry.last_error() {
-            (message.code, message.error) = (Some(code), error.to_string());
+            message.code = Some(code);
+            message.error = error.to_string();
         }
         message.outage_failures = retry.outage().map(|it| it.view());
     } else if is_leased {

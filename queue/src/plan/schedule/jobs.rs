@@ -73,7 +73,8 @@ impl Queue {
         row: &ScheduleRow,
         now: Timestamp,
     ) -> Option<ScheduledJob> {
-        let (offset, known) = (row.last_offset?, row.last_job.as_ref());
+        let offset = row.last_offset?;
+        let known = row.last_job.as_ref();
         let published_at = known.map(|known| known.published_at);
         let published_at = published_at.or_else(|| topic.index.published_by(offset.0));
         let unfinished = || {
@@ -113,7 +114,8 @@ impl Queue {
 
     /// Looks up a finished message that was published below `Level::Tasks`.
     fn ending_in_history(&self, topic: &Topic, offset: Offset, now: Timestamp) -> Option<Standing> {
-        let (mut best, mut is_known) = (None, true);
+        let mut best = None;
+        let mut is_known = true;
         for sub in self.subscriptions_of(topic) {
             if !sub.is_addressed(offset.0) {
                 continue;

@@ -160,7 +160,8 @@ impl Queue {
         topic: TopicId,
         now: Timestamp,
     ) -> Result<SchedulePlan, WireError> {
-        let (name, settings) = (&call.name, &call.settings);
+        let name = &call.name;
+        let settings = &call.settings;
         check_topic(name).map_err(|e| WireError::new(ErrorCode::InvalidName, e.to_string()))?;
         let timing = settings::timing(None, settings)?;
         let next = Some(Slots::<C>::new(&timing)?.first_after(now)?);
@@ -197,7 +198,8 @@ impl Queue {
         call: &UpdateSchedule,
         now: Timestamp,
     ) -> Result<SchedulePlan, WireError> {
-        let (name, settings) = (&call.schedule.name, &call.settings);
+        let name = &call.schedule.name;
+        let settings = &call.settings;
         let (topic, old) = self.find_planned(&call.schedule)?;
         let mut schedule =
             Schedule { timing: settings::timing(Some(&old.timing), settings)?, ..old.clone() };

@@ -40,7 +40,8 @@ impl Queue {
         let refused = self.scheduler.schedules.refused.iter();
         let recent = refused.filter(move |(_, it)| now.ms_since(it.last_at) < REFUSED_KEPT_MS);
         recent.filter_map(|(name, it)| {
-            let (name, since) = (&**name, it.since);
+            let name = &**name;
+            let since = it.since;
             let topic = &*self.topics.get(&it.topic)?.name;
             Some(SilentSchedule { name, topic, since })
         })

@@ -119,7 +119,8 @@ impl Queue {
     fn details<C: Calendar>(&self, name: &str, now: Timestamp) -> Option<ScheduleDetails> {
         let (topic, row) = self.schedule_row(name)?;
         let topic = self.topics.get(&topic)?;
-        let (schedule, mut details) = (&row.schedule, ScheduleDetails::default());
+        let schedule = &row.schedule;
+        let mut details = ScheduleDetails::default();
         let mut progress = schedule.progress;
         details.blocked = self.scheduler.schedules.blocked.get(name).cloned();
         if schedule.is_paused {
@@ -135,7 +136,8 @@ impl Queue {
         match schedule.timing.clone() {
             Timing::Every { ms } => details.every_ms = Some(ms),
             Timing::Cron { expression, zone } => {
-                (details.cron, details.time_zone) = (Some(expression), Some(zone));
+                details.cron = Some(expression);
+                details.time_zone = Some(zone);
             }
         }
         details.missed = match schedule.skips_missed {

@@ -114,7 +114,8 @@ mod tests {
             (Excuse::KeyHeld, 0x3_01f6),
             (Excuse::Gone, 0x4_01f6),
         ] {
-            let (delay_ms, reason) = (Some(7), "why".to_owned());
+            let delay_ms = Some(7);
+            let reason = "why".to_owned();
             let logged = LoggedSettlement::from(excuse.nack(502, reason.clone(), delay_ms));
             assert_eq!(logged, LoggedSettlement::Nack { delay_ms, code, reason });
             assert_eq!(Excuse::decode(code), Some((excuse, 502)));

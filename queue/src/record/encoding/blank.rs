@@ -21,8 +21,10 @@ pub fn blank_messages(kind: u8, body: &mut [u8], mut is_needed: impl FnMut(u32) 
     let Some((publish, _)) = split_trailer(body).filter(|_| has_messages) else {
         return false;
     };
-    let (count, end) = (publish.count, PUBLISH_FIXED_BYTES + publish.messages.len());
-    let (mut at, mut has_changed) = (PUBLISH_FIXED_BYTES, false);
+    let count = publish.count;
+    let end = PUBLISH_FIXED_BYTES + publish.messages.len();
+    let mut at = PUBLISH_FIXED_BYTES;
+    let mut has_changed = false;
     for nth in 0..count {
         let Ok((message, _)) = MessageView::split(&body[at..end]) else {
             break;

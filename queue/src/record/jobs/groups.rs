@@ -118,7 +118,8 @@ impl<'a> GroupRecord<'a> {
 
     /// Returns whether each member has a message of its own, and follows its follow-up.
     fn has_valid_members(&self) -> bool {
-        let (count, mut outputs) = (self.count(), std::collections::BTreeSet::new());
+        let count = self.count();
+        let mut outputs = std::collections::BTreeSet::new();
         self.members.iter().enumerate().all(|(nth, member)| {
             let has_parent = match member.parent {
                 Some(Parent::Listed(at)) => {

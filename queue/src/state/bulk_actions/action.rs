@@ -82,7 +82,8 @@ impl BulkAction {
 
     /// Ends the bulk action, and counts the matches that it has not changed as skipped.
     pub fn skip_rest(&mut self) {
-        (self.next, self.skipped) = (self.end, self.counted.saturating_sub(self.changed));
+        self.next = self.end;
+        self.skipped = self.counted.saturating_sub(self.changed);
     }
 
     /// Ends a move task with this reason. It does nothing to other bulk actions, which go on after a match that they
@@ -148,7 +149,8 @@ impl BulkAction {
         status.edit = self.plan.change.edit();
         status.selection.clone_from(&self.plan.selection);
         (status.rate_per_s, status.rate_per_hour, status.rate_per_day) = self.plan.rate.fields();
-        (status.changed, status.skipped) = (self.changed, self.skipped);
+        status.changed = self.changed;
+        status.skipped = self.skipped;
         let found = self.changed.saturating_add(self.skipped);
         status.total = self.counted.max(found).min(self.plan.limit.unwrap_or(u64::MAX));
         let [done, all] = match found < self.counted {
@@ -185,7 +187,8 @@ impl BulkActionPace {
 
     /// Notes that a step is under way.
     pub fn begin(&mut self, now: Timestamp) {
-        (self.proposed, self.not_before) = (true, now);
+        self.proposed = true;
+        self.not_before = now;
     }
 
     /// Delays the next step by the time that `count` changes take at this rate.

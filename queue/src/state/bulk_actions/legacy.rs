@@ -43,12 +43,14 @@ impl Redrive {
     /// Returns the bulk action that goes on where this one is.
     pub fn to_bulk_action(&self) -> BulkAction {
         let names = (&*self.source_topic, &*self.subscription);
-        let (change, rate) =
-            (Change::Redrive(self.target), BulkActionRate::per_second(self.rate_per_s));
+        let change = Change::Redrive(self.target);
+        let rate = BulkActionRate::per_second(self.rate_per_s);
         let plan = BulkActionPlan::for_dead_letters(self.topic, names, &self.filter, change, rate);
         let mut action = BulkAction::new(plan, self.next.min(self.end)..self.end);
-        (action.counted, action.changed) = (self.total, self.done);
-        (action.is_cancelled, action.pace) = (self.cancelled, self.pace.clone());
+        action.counted = self.total;
+        action.changed = self.done;
+        action.is_cancelled = self.cancelled;
+        action.pace = self.pace.clone();
         if self.finished && !self.cancelled {
             action.skip_rest();
         }

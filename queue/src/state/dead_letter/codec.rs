@@ -39,7 +39,8 @@ impl Row for DeadLetter {
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
-        let (source_topic, subscription) = (shared_text(input.text()?), shared_text(input.text()?));
+        let source_topic = shared_text(input.text()?);
+        let subscription = shared_text(input.text()?);
         let (source, subscription_id, body_topic, reason) = input.value()?;
         let (failures, deliveries, releases, redrives) = input.value()?;
         let (overrides, settled, delivery, session, code) = input.value()?;
@@ -49,12 +50,14 @@ impl Row for DeadLetter {
             errors.push(input.text_after(errors.last())?);
         }
         let dead_at = input.fixed()?;
-        let (index, record) = (LogIndex(input.number()?), input.number()?);
+        let index = LogIndex(input.number()?);
+        let record = input.number()?;
         let first_attempt_at = match input.value()? {
             true => Some(Timestamp(input.difference(dead_at)?)),
             false => None,
         };
-        let (body_distance, source_offset) = (input.difference(0)?, input.fixed()?);
+        let body_distance = input.difference(0)?;
+        let source_offset = input.fixed()?;
         Some(Self {
             source,
             source_offset: Offset(source_offset),

@@ -33,7 +33,8 @@ impl Mask {
 
     /// Counts the selected offsets in a range that lies within the chunk.
     pub fn count(&self, offsets: Range<u64>) -> u64 {
-        let (mut at, mut count) = (offsets.start, 0);
+        let mut at = offsets.start;
+        let mut count = 0;
         while at < offsets.end {
             let bits = (64 - at % 64).min(offsets.end - at);
             let word = self.0[(at % CHUNK / 64) as usize] >> (at % 64);

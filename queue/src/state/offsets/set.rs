@@ -44,7 +44,8 @@ impl OffsetSet {
         let mut added = 0;
         let mut at = first;
         while at < end {
-            let (key, from) = (at / CHUNK, at % CHUNK);
+            let key = at / CHUNK;
+            let from = at % CHUNK;
             let stop = if from == 0 && key < end / CHUNK {
                 added += self.fill_chunks(key, end / CHUNK);
                 end / CHUNK * CHUNK
@@ -153,7 +154,8 @@ impl OffsetSet {
 
     /// Removes the members of `other`.
     pub fn remove_all(&mut self, other: &OffsetSet) {
-        let (bounds, mut kept) = (other.bounds(), Self::default());
+        let bounds = other.bounds();
+        let mut kept = Self::default();
         kept.insert_difference(self, other, bounds.clone());
         self.remove_range(bounds);
         self.insert_all(&kept, 0);
@@ -338,7 +340,8 @@ impl OffsetSet {
             #[cfg(test)]
             CHUNKS_COUNTED.set(CHUNKS_COUNTED.get() + 1);
             let base = chunk.first(*last) * CHUNK;
-            let (from, to) = (first.max(base) - base, end.min((last + 1) * CHUNK) - base);
+            let from = first.max(base) - base;
+            let to = end.min((last + 1) * CHUNK) - base;
             match chunk {
                 Chunk::Full(_) => to - from,
                 Chunk::Bits(bits) if to - from == CHUNK => u64::from(bits.count),
@@ -552,7 +555,8 @@ fn bit(offset: u64) -> (usize, u64) {
 
 /// Calls `each` with the index and bit mask of every word that overlaps the `count` bits starting at `from`.
 fn for_words(from: u64, count: u64, mut each: impl FnMut(usize, u64)) {
-    let (mut at, end) = (from, from + count);
+    let mut at = from;
+    let end = from + count;
     while at < end {
         let stop = end.min((at / 64 + 1) * 64);
         let mask = (u64::MAX >> (64 - (stop - at))) << (at % 64);

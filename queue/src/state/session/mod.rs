@@ -164,7 +164,8 @@ impl Live {
 
     /// Removes a delivery that the consumer will never receive, and renumbers later ones as if it had not been made.
     pub fn drop_unsent(&mut self, range: &LeaseRange) {
-        let (first, count) = (range.offset.0, u64::from(range.count));
+        let first = range.offset.0;
+        let count = u64::from(range.count);
         self.dispatched = self.dispatched.saturating_sub(count);
         let holds = |sent: &SentRange| {
             sent.delivery == range.delivery.0

@@ -45,7 +45,8 @@ impl FilterHistory {
             earlier.remove(0);
             earlier[0].filter = Filter::default();
         }
-        (self.earlier, self.retest) = (earlier, retest);
+        self.earlier = earlier;
+        self.retest = retest;
     }
 
     /// Has the `current` filter test what a seek to `target` replays. Replaced filters apply only from `untested_from` on.

@@ -95,7 +95,8 @@ impl Leases {
         debug_assert!(run.first < run.end);
         self.count += run.end - run.first;
         // No key lies within the new run, so one search finds the runs that may touch it on either side.
-        let (mut before, mut is_absorbed) = (None, false);
+        let mut before = None;
+        let mut is_absorbed = false;
         let neighbors = self.runs.range_mut(run.first.saturating_sub(1)..);
         for (last, Slot { run: other, .. }) in neighbors {
             if *last >= run.end {
@@ -106,7 +107,8 @@ impl Leases {
                 break;
             }
             if other.is_like(&run) {
-                (run.first, before) = (other.first, Some(*last));
+                run.first = other.first;
+                before = Some(*last);
             }
         }
         if let Some(last) = before {
@@ -119,7 +121,8 @@ impl Leases {
 
     fn put(&mut self, run: LeaseRun) {
         let keys = self.by_session.entry(run.session).or_default();
-        let (last, position) = (run.end - 1, keys.len());
+        let last = run.end - 1;
+        let position = keys.len();
         keys.push(last);
         if let Some((term, deadline)) = run.term.zip(self.grace.deadline(&run)) {
             self.by_deadline.insert((deadline, last));
@@ -178,7 +181,8 @@ impl Leases {
         if run.first > first || run.end < end || first >= end {
             return None;
         }
-        let (last, mut rest) = (*last, *run);
+        let last = *last;
+        let mut rest = *run;
         let taken = LeaseRun { first, end, ..rest };
         if run.end > end {
             run.first = end;

@@ -354,7 +354,8 @@ impl Subscription {
 
     /// Yields an offset for each row of the history that finishing these messages would write or read.
     pub fn history_rows(&self, offsets: Range<u64>) -> impl Iterator<Item = u64> {
-        let (first, end) = (offsets.start.max(self.ack_floor), offsets.end);
+        let first = offsets.start.max(self.ack_floor);
+        let end = offsets.end;
         let next = move |run: &Range<u64>| self.next_unfinished_run(run.end..end);
         let runs = std::iter::successors(self.next_unfinished_run(first..end), next);
         runs.map(|run| run.start).chain(self.history.retained.ends(first..end))
@@ -362,7 +363,8 @@ impl Subscription {
 
     /// Marks offsets as finished, and returns how many were unfinished. Only `Queue::finish` may call it.
     pub fn mark_finished(&mut self, offsets: Range<u64>, dirty: &mut Dirty) -> u64 {
-        let (first, end) = (offsets.start, offsets.end);
+        let first = offsets.start;
+        let end = offsets.end;
         // The ack floor can pass a long range without changing its chunks, so each change below marks its own.
         dirty.mark(dirty::sets(self.id, first));
         self.unmark_overtaken(offsets.clone());
@@ -496,7 +498,8 @@ impl Subscription {
     /// Leases never-delivered messages at or after the cursor, stopping at the first unavailable one. Returns the end
     /// of the leased range, which is `run.first` if nothing was leased.
     pub fn lease_at_cursor(&mut self, run: LeaseRun, topic: &Topic, dirty: &mut Dirty) -> u64 {
-        let (first, end) = (run.first, run.end);
+        let first = run.first;
+        let end = run.end;
         let is_next = first >= self.cursor
             && end <= topic.next
             && run.delivery == self.delivery_base + 1
@@ -576,7 +579,8 @@ impl Subscription {
     /// Leases due retries, or one message from `ready_set`, starting at `run.first`. Returns the end of the leased
     /// range. More messages may be ready after it.
     pub fn lease_out_of_order(&mut self, run: LeaseRun, now: Timestamp, dirty: &mut Dirty) -> u64 {
-        let (first, base) = (run.first, self.delivery_base);
+        let first = run.first;
+        let base = self.delivery_base;
         let can_lease = |retry: &Retry| {
             let is_due = retry.due().is_some_and(|due| due <= due_by(now));
             is_due && run.delivery == retry.delivery.max(base) + 1

@@ -38,7 +38,8 @@ impl Arrivals {
 
     pub fn remove(&mut self, offsets: Range<u64>) {
         // Redriven messages are usually adjacent, so search only after a miss.
-        let (mut offset, end) = (offsets.start, offsets.end);
+        let mut offset = offsets.start;
+        let end = offsets.end;
         while offset < end {
             offset = match self.by_offset.remove(offset) {
                 Some(at) => {

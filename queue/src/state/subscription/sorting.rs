@@ -50,7 +50,8 @@ impl Subscription {
     /// Returns the redriven messages below the frontier whose lane is not known yet, in order.
     pub fn stragglers(&self) -> impl Iterator<Item = u64> {
         self.lanes.iter().flat_map(|lanes| {
-            let (listed, first) = (&lanes.stragglers, self.first_unlisted());
+            let listed = &lanes.stragglers;
+            let first = self.first_unlisted();
             let unlisted = std::iter::successors(first, |at| self.reopened.next_present(at + 1));
             // The listed ones after those are above the ack floor.
             let later = first.into_iter().flat_map(|first| listed.keys(first..));
@@ -84,7 +85,8 @@ impl Subscription {
     /// Returns those of `offsets` that are unfinished, and that the filter has yet to pass.
     pub fn untested(&self, Range { start, end }: Range<u64>) -> OffsetSet {
         let offsets = start.max(self.untested_from().unwrap_or(end))..end;
-        let (mut exempt, mut untested) = (OffsetSet::default(), OffsetSet::default());
+        let mut exempt = OffsetSet::default();
+        let mut untested = OffsetSet::default();
         for set in [&self.done, &self.spared, self.arrivals.offsets()] {
             exempt.insert_within(set, offsets.clone());
         }
@@ -153,7 +155,8 @@ impl Subscription {
     /// Returns those of these unsorted messages that the filter tests. It does not take back one that has been
     /// delivered or redriven, or has passed an earlier filter.
     pub fn subject_to_filter(&self, span: Span) -> Span {
-        let (bounds, sorting) = (span.bounds(), self.sorting.unwrap_or_default());
+        let bounds = span.bounds();
+        let sorting = self.sorting.unwrap_or_default();
         let mut tested = span.without_range(0..sorting.filtered_to).without_set(&self.spared);
         for run in self.leases.between(bounds.start, bounds.end) {
             tested = tested.without_range(run.first..run.end);

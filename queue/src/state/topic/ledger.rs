@@ -40,7 +40,8 @@ impl TopicLedger {
     /// Starts the ledger of a topic that ends at `next`.
     pub fn new(since: Timestamp, unhandled: &OffsetSet, next: u64) -> Self {
         let floor = unhandled.next_present(0).unwrap_or(next);
-        let (mut others, mut handled) = (OffsetSet::default(), SavedSet::default());
+        let mut others = OffsetSet::default();
+        let mut handled = SavedSet::default();
         others.insert_gaps(unhandled, floor..next);
         handled.insert_all(&others, floor);
         let head = LedgerHead {

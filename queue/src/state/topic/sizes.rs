@@ -115,7 +115,8 @@ impl Sizes {
     /// Changes a block, which begins at `first` if it is new, and keeps the totals in step.
     fn edit(&mut self, key: u64, first: u64, change: impl FnOnce(&mut Block)) {
         let block = self.blocks.entry(key).or_insert_with(|| Block::new(first));
-        let (total, runs_before) = (block.total, block.runs.len());
+        let total = block.total;
+        let runs_before = block.runs.len();
         change(block);
         self.total = self.total - total + block.total;
         let mut runs = block.runs.len();
@@ -191,7 +192,8 @@ impl Block {
 
     fn remove(&mut self, offsets: Range<u64>) {
         // Find the runs that overlap the range, and the gaps beside them, so that gaps merge.
-        let (mut from, mut start) = (0, self.first);
+        let mut from = 0;
+        let mut start = self.first;
         while let Some(run) = self.runs.get(from)
             && start + run.count() <= offsets.start
         {
@@ -203,7 +205,8 @@ impl Block {
             start -= self.runs[from].count();
         }
         // Write them again, with size 0 for the part of each that is removed.
-        let (mut to, mut rewritten) = (from, Vec::new());
+        let mut to = from;
+        let mut rewritten = Vec::new();
         while let Some(run) = self.runs.get(to)
             && (start < offsets.end || run.size() == 0)
         {
@@ -213,7 +216,8 @@ impl Block {
             push_runs(&mut rewritten, cut.end - cut.start, 0);
             push_runs(&mut rewritten, end - cut.end, run.size());
             self.total = self.total - Usage::of(cut.end - cut.start, run.size());
-            (start, to) = (end, to + 1);
+            start = end;
+            to = to + 1;
         }
         // A block never begins with a gap.
         let gaps = rewritten.iter().take_while(|run| from == 0 && run.size() == 0);
@@ -346,7 +350,8 @@ mod tests {
         fn the_table_agrees_with_a_map(steps in prop::collection::vec((0..4, 0..3_000_u64, 0..3_000_u64), 1..30)) {
             let counter = RunCounter::default();
             let mut sizes = Sizes::new(counter.clone());
-            let (mut map, mut next) = (BTreeMap::new(), 0);
+            let mut map = BTreeMap::new();
+            let mut next = 0;
             for (step, a, b) in steps {
                 match step {
                     0 => {

@@ -122,7 +122,8 @@ impl TaskIndex {
         if label == Label::NONE {
             return;
         }
-        let (number, slot) = (offset / BLOCK_OFFSETS, (offset % BLOCK_OFFSETS) as usize);
+        let number = offset / BLOCK_OFFSETS;
+        let slot = (offset % BLOCK_OFFSETS) as usize;
         let is_new_label = self.blocks.edit(number, |block| block.set(slot, label));
         if is_new_label.is_none() {
             let mut block = Block::default();

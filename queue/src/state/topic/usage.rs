@@ -111,7 +111,8 @@ impl UsageCache {
         let appended = std::mem::replace(&mut self.measured_end, next)..next;
         self.invalidate(appended);
         let stale = std::mem::take(&mut self.stale);
-        let (mut ranges, mut end) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut end = 0;
         while let Some(first) = stale.next_present(end) {
             end = stale.next_absent(first);
             while let Some((&key, _)) = self.blocks.range(first..end).next() {

@@ -67,7 +67,8 @@ impl FailureRate {
 
     pub fn note_failures(&mut self, count: u64, now: Timestamp) {
         if self.is_silent(now) {
-            (self.since, self.streak) = (None, None);
+            self.since = None;
+            self.streak = None;
         }
         self.minute_at(now).failed += count;
         let (start, failures) = self.streak.unwrap_or((now, 0));
@@ -104,7 +105,8 @@ impl FailureRate {
     /// Returns the failed attempts and all attempts of the minutes that count.
     fn judged(&self) -> (u64, u64) {
         let last = self.minutes.back().map_or(0, |it| it.number);
-        let (mut failed, mut attempts) = (0, 0);
+        let mut failed = 0;
+        let mut attempts = 0;
         for minute in self.minutes.iter().rev() {
             if minute.number + JUDGED_MINUTES <= last && attempts >= JUDGED_ATTEMPTS_MIN {
                 break;
@@ -122,7 +124,8 @@ impl FailureRate {
         let is_known = |it: &Minute| it.number < current || it.failed >= EARLY_FAILURES_MIN;
         let is_bad = |it: &&Minute| it.failed > it.acked && is_known(it);
         let bad = || self.minutes.iter().filter(is_bad);
-        let (first, last) = (bad().next()?.number, bad().next_back()?.number);
+        let first = bad().next()?.number;
+        let last = bad().next_back()?.number;
         let holds = failed >= FAILURES_MIN
             && failed * 2 > attempts
             && bad().count() >= BAD_MINUTES_MIN
@@ -138,7 +141,9 @@ mod tests {
     /// Plays phases of minutes, each with its attempts: `x` fails and `.` succeeds. Returns the minutes at whose end the
     /// verdict has changed.
     fn changes(phases: &[(u64, &str)]) -> Vec<u64> {
-        let (mut rate, mut minute, mut changes) = (FailureRate::default(), 0, Vec::new());
+        let mut rate = FailureRate::default();
+        let mut minute = 0;
+        let mut changes = Vec::new();
         for &(minutes, attempts) in phases {
             for _ in 0..minutes {
                 let now = Timestamp(0).plus_ms((1_000 + minute) * MINUTE_MS);

@@ -115,7 +115,8 @@ mod tests {
         ];
         for shape in shapes {
             let shuffled = Vec::from_iter((0..1_000).map(|nth| shape(nth * 377 % 1_000)));
-            let (whole, exact_us) = (histogram(&shuffled), shape(949) * 1_000);
+            let whole = histogram(&shuffled);
+            let exact_us = shape(949) * 1_000;
             let allowed = exact_us..=exact_us * 126 / 100;
             assert!(allowed.contains(&whole.p95_us()), "{exact_us}: {whole:?}");
 

@@ -25,16 +25,19 @@ impl LentDeadLetters {
     }
 
     pub(crate) fn lend(&self, key: (TopicId, Offset), letter: &DeadLetter) -> &DeadLetter {
-        let (mut tree, mut bits) = (self, key.1.0);
+        let mut tree = self;
+        let mut bits = key.1.0;
         loop {
             let lent = tree.0.get_or_init(|| {
-                let (letter, below) = (letter.clone(), Default::default());
+                let letter = letter.clone();
+                let below = Default::default();
                 Box::new(Lent { key, letter, below })
             });
             if lent.key == key {
                 return &lent.letter;
             }
-            (tree, bits) = (&lent.below[bits as usize % 2], bits >> 1);
+            tree = &lent.below[bits as usize % 2];
+            bits = bits >> 1;
         }
     }
 }

@@ -36,7 +36,8 @@ impl Tally {
         topic: &Topic,
         now: Timestamp,
     ) {
-        let (retries, ended) = (retries.offset_set(), &topic.delays.ended);
+        let retries = retries.offset_set();
+        let ended = &topic.delays.ended;
         while start < end {
             let others = [retries, ended.offsets()].map(|set| set.next_present(start));
             let other = others.into_iter().flatten().fold(end, u64::min);
@@ -85,7 +86,8 @@ impl Tally {
         figures.acked = counters.acked.saturating_sub(before.counted.acked);
         figures.failed = counters.failed.saturating_sub(before.counted.failed);
         figures.dead = counters.dead.saturating_sub(before.counted.dead);
-        (figures.waiting, figures.running) = (before.waiting, before.running);
+        figures.waiting = before.waiting;
+        figures.running = before.running;
         (figures, before.histograms)
     }
 }

@@ -22,7 +22,8 @@ impl Case {
     /// Creates a queue whose job 0 is dead.
     fn new(level: Level) -> Self {
         let mut rig = Rig::at(level);
-        let (topic, patch) = (rig.topic("t"), Default::default());
+        let topic = rig.topic("t");
+        let patch = Default::default();
         let history = Rules::Topic(TopicRules::new().history_ms(3_600_000));
         let update = Record::TopicUpdate { topic, patch }.with_rules(history);
         rig.apply(&update.unwrap());
@@ -45,11 +46,14 @@ impl Case {
     fn with_dead_values(level: Level) -> Self {
         let mut case = Self::new(level);
         case.send();
-        let (rig, sub) = (&mut case.rig, case.sub);
+        let rig = &mut case.rig;
+        let sub = case.sub;
         let lease = rig.take_granted(sub, 1)[0];
         let values = vec![SavedValue::new("price", "10")];
         rig.save(sub, lease, values).unwrap();
-        let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+        let kind = RejectKind::Rejected;
+        let code = 0;
+        let reason = String::new();
         let rejection = Action::Reject { kind, code, reason };
         rig.act(sub, lease, rejection).unwrap();
         case
@@ -73,7 +77,9 @@ impl Case {
     }
 
     fn kill(&mut self, offset: u64) {
-        let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+        let kind = RejectKind::Rejected;
+        let code = 0;
+        let reason = String::new();
         self.run(offset, Action::Reject { kind, code, reason });
     }
 
@@ -298,7 +304,8 @@ fn a_seek_to_a_time_keeps_an_old_job_only_for_a_later_repeat() {
         case.send();
         case.rig.wait(BACKOFF_MS);
         case.rig.restart_from_snapshot();
-        let (to, keep) = (StartPosition::At(Offset(2)), Keep::DueFrom(time));
+        let to = StartPosition::At(Offset(2));
+        let keep = Keep::DueFrom(time);
         case.rig.apply(&BulkOperation::Rewind(case.sub, to, keep).record());
         assert_eq!(case.rig.work_off(case.sub), kept);
     }

@@ -70,7 +70,8 @@ impl Rig {
         name: &str,
         rules: SubscriptionRules,
     ) -> SubscriptionId {
-        let (config, start) = (plain(), StartPosition::Earliest);
+        let config = plain();
+        let start = StartPosition::Earliest;
         let mut record = Record::SubscriptionCreate { topic, name, config, start };
         if !rules.is_empty() {
             record = record.with_rules(Rules::Subscription(rules)).unwrap();
@@ -252,7 +253,8 @@ fn a_job_does_not_start_while_its_replacement_is_being_logged() {
     rig.append_keyed(topic, &[debounced(), other]);
     rig.wait(4_999);
     let bytes = batch(&[debounced()], 1..);
-    let (record, admitted_at) = (rig.admit_coalescing(topic, &bytes), rig.now);
+    let record = rig.admit_coalescing(topic, &bytes);
+    let admitted_at = rig.now;
     rig.wait(2);
     let proposals = rig.dispatch();
     assert!(proposals.iter().all(|it| matches!(it, Proposal::Log(_))));
@@ -324,7 +326,8 @@ fn reclaimed_messages_leave_the_set_of_replaced_ones() {
         assert_eq!(replaced(&rig), left);
     }
 
-    let (subscription, to) = (sub, StartPosition::Earliest);
+    let subscription = sub;
+    let to = StartPosition::Earliest;
     rig.apply(&Record::SubscriptionSeek { subscription, to });
     let later = rig.sub(topic, "later");
     rig.wait(5_000);

@@ -105,7 +105,8 @@ impl Sent {
 
     /// Returns whether a job has its coalesce key and its place.
     fn is_placed_at(&self, offset: u64, jobs: &[Sent], rules: &SubscriptionRules) -> bool {
-        let (own, job) = (self.wishes, jobs[offset as usize].wishes);
+        let own = self.wishes;
+        let job = jobs[offset as usize].wishes;
         let between = &jobs[offset.min(self.position) as usize..offset.max(self.position) as usize];
         let intervenes = |it: &Sent| {
             it.wishes.ordering_key == own.ordering_key && it.wishes.coalesce_key != own.coalesce_key
@@ -132,7 +133,8 @@ impl History {
             let sub = rig.ruled_sub(topic, name, rules.clone());
             (sub, rules.clone(), Account::default())
         });
-        let (subs, jobs) = (subs.collect(), Vec::new());
+        let subs = subs.collect();
+        let jobs = Vec::new();
         Self { rig, topic, subs, jobs }
     }
 
@@ -166,7 +168,8 @@ impl History {
         let encode =
             |all: &Vec<Wishes>| batch(&Vec::from_iter(all.iter().map(|it| it.message())), 1..);
         let encoded = Vec::from_iter(batches.iter().map(encode));
-        let (admitted_at, mut records) = (self.rig.now, Vec::new());
+        let admitted_at = self.rig.now;
+        let mut records = Vec::new();
         for (wishes, bytes) in batches.iter().zip(&encoded) {
             let publish = PublishRecord::without_producer(self.topic, wishes.len() as u32, bytes);
             records.push(self.rig.queue.admit_keyed(publish, admitted_at).unwrap());
@@ -189,11 +192,13 @@ impl History {
     fn take(&mut self, index: usize, count: u32) -> usize {
         let (sub, rules, account) = &mut self.subs[index];
         let asked_at = self.rig.now;
-        let (leases, jobs) = (self.rig.take_granted(*sub, count), &self.jobs);
-        let (now, key_of) =
-            (self.rig.now, |it: &LeaseName| jobs[it.offset.0 as usize].wishes.coalesce_key);
+        let leases = self.rig.take_granted(*sub, count);
+        let jobs = &self.jobs;
+        let now = self.rig.now;
+        let key_of = |it: &LeaseName| jobs[it.offset.0 as usize].wishes.coalesce_key;
         for lease in leases.iter().copied() {
-            let (offset, key) = (lease.offset.0, key_of(&lease));
+            let offset = lease.offset.0;
+            let key = key_of(&lease);
             assert!(
                 key.is_none() || account.running.iter().all(|it| key_of(it) != key),
                 "runs of one key overlap: {offset} and {:?}",
@@ -230,7 +235,9 @@ impl History {
             return;
         }
         let lease = account.running.remove(nth % account.running.len());
-        let (offset, is_success, jobs) = (lease.offset.0, action == Action::Ack, &self.jobs);
+        let offset = lease.offset.0;
+        let is_success = action == Action::Ack;
+        let jobs = &self.jobs;
         assert_eq!(self.rig.act(*sub, lease, action), Ok(()));
         let Some(key) = jobs[offset as usize].wishes.coalesce_key else {
             return;
@@ -255,7 +262,8 @@ impl History {
 
     /// Checks that an unfinished job stands for each send that has neither succeeded, died nor expired.
     fn check_debts(&mut self, index: usize) {
-        let ((id, rules, account), now) = (&mut self.subs[index], self.rig.now);
+        let (id, rules, account) = &mut self.subs[index];
+        let now = self.rig.now;
         let (sub, topic) = self.rig.queue.subscription_and_topic(*id).unwrap();
         account.debts.retain(|debt| debt.sent.expires_at() > now);
         for Debt { sent, .. } in &account.debts {

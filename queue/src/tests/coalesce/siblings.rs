@@ -158,7 +158,8 @@ fn a_key_that_keeps_changing_behind_a_backlog_runs_in_its_turn_with_its_newest_m
             // The others have the same delay, so that the update has no advantage.
             let other = Message::new("x").delay(Duration::from_millis(update.delay_ms));
             rig.publish_messages(topic, &vec![other.clone(); 4]);
-            let (mut sent, mut runs) = (Vec::new(), Vec::new());
+            let mut sent = Vec::new();
+            let mut runs = Vec::new();
             for round in 0..16 {
                 sent.push(rig.send_coalescing(topic, update.clone()).0);
                 rig.publish_messages(topic, &[other.clone(), other.clone()]);
@@ -195,7 +196,8 @@ fn each_subscription_merges_and_runs_at_its_own_pace() {
 fn updates_before_the_first_subscription_leave_one_job() {
     for update in updates() {
         let mut rig = Rig::new();
-        let (topic, mut last) = (rig.topic("t"), 0);
+        let topic = rig.topic("t");
+        let mut last = 0;
         for _ in 0..10 {
             last = rig.send_coalescing(topic, update.clone().key("7")).0;
             rig.run_for(6_000);

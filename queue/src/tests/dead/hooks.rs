@@ -51,7 +51,8 @@ fn the_code_keeps_a_dead_letter_whatever_the_reason() {
         let mut rig = Rig::at(level);
         let (_, hook) = running_hook(&mut rig);
         for (offset, code) in [(0, KEEP_CODE), (1, 7)] {
-            let (kind, reason) = (RejectKind::Rejected, "done".to_owned());
+            let kind = RejectKind::Rejected;
+            let reason = "done".to_owned();
             rig.settle(hook, 2, offset, 1, Settlement::Reject { kind, code, reason });
         }
         assert_eq!(counted(&rig, hook), (kept, 2 - kept, 2 - kept));

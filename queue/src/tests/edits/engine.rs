@@ -64,7 +64,8 @@ fn a_step_is_proposed_after_the_leases_of_its_round() {
 fn a_step_that_tests_contents_waits_for_the_owner_of_the_log_and_keeps_its_rate() {
     let mut rig = Rig::new();
     let (_, sub, dead) = rig.with_dead_letters(2);
-    let (rate, selection) = (BulkActionRate::PerSecond(1), Selection::all().search("x"));
+    let rate = BulkActionRate::PerSecond(1);
+    let selection = Selection::all().search("x");
     let bulk_action = rig
         .bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
             rate,

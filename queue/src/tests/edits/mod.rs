@@ -251,7 +251,8 @@ fn a_topics_cancel_holds_for_later_subscriptions_and_seeks_but_not_for_streams()
 fn a_topics_reschedule_also_moves_a_subscriptions_own_due_time() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let (early, other) = (rig.sub(topic, "early"), rig.sub(topic, "other"));
+    let early = rig.sub(topic, "early");
+    let other = rig.sub(topic, "other");
     rig.publish_delayed(topic, 2);
     rig.edit(&Collection::Subscription(early), Change::RunNow, &[0, 1]);
     rig.consumer(early, 1, 1);
@@ -507,7 +508,8 @@ fn an_edit_of_delayed_messages_is_limited_by_the_number_of_subscriptions() {
 #[test]
 fn edits_that_make_no_sense_are_refused() {
     let rig = Rig::new();
-    let (delayed, month) = (Collection::Delayed(TopicId(1)), 30 * 24 * HOUR_MS);
+    let delayed = Collection::Delayed(TopicId(1));
+    let month = 30 * 24 * HOUR_MS;
     let resolve = |edit: Edit| {
         rig.queue.resolve_change(&delayed, &edit, "ops", rig.now).map_err(|error| error.code)
     };

@@ -36,7 +36,8 @@ impl Rig {
         ms: u64,
         succeeds: impl Fn(u64) -> bool,
     ) -> Vec<(u64, u64)> {
-        let (start, mut seen) = (self.now, Vec::new());
+        let start = self.now;
+        let mut seen = Vec::new();
         let end = start.plus_ms(ms);
         loop {
             self.queue.renew(SessionId(1), self.now);
@@ -185,7 +186,8 @@ fn nacks_that_follow_the_acks_of_their_batch_do_not_open_the_breaker() {
 #[test]
 fn a_suspect_that_fails_as_a_probe_does_not_take_the_next_probes() {
     let (mut rig, sub) = with_rules(plain(), SubscriptionRules::new().breaker_codes([DOWN]), 3);
-    let (offset, count) = (Offset(0), 2);
+    let offset = Offset(0);
+    let count = 2;
     for delivery in [1, 2] {
         rig.run();
         if delivery == 2 {
@@ -284,7 +286,8 @@ fn an_explanation_gives_every_reason_that_holds() {
 fn a_late_delete_finishes_a_message_whose_timeout_an_outage_left_uncounted() {
     use crate::internal::{LeaseKind, Settlement};
 
-    let (mut rig, sub) = (Rig::new(), SubscriptionId(1));
+    let mut rig = Rig::new();
+    let sub = SubscriptionId(1);
     let topic = rig.topic("t");
     rig.sub(topic, "s");
     rig.set_rules(sub, SubscriptionRules::new().breaker_codes([DOWN]));

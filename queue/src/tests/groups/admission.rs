@@ -24,7 +24,8 @@ fn keys_and_delays_that_could_change_when_a_job_runs_are_refused() {
     let mut flows = Flows::new();
     let rules = SubscriptionRules::new().order_by_key(true);
     let ordered = flows.line("ordered", TopicConfig::default(), rules);
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let of_part = |change: fn(Message) -> Message| after(home, vec![with(job(work), change)]);
     let of_follow_up = |line, change: fn(Message) -> Message| with(after(line, vec![]), change);
     let delayed = |message| Message { delay_ms: 5, ..message };
@@ -54,7 +55,8 @@ fn a_member_needs_a_queue_that_will_run_it() {
     let rules = SubscriptionRules::new().filter(Filter::new(["kind=a"]).unwrap());
     let filtered = flows.line("filtered", TopicConfig::default(), rules);
     let stream = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.rig.sub_with(work.topic, "stream", stream);
     let dead = flows.rig.queue.dead_topic("work", "run").unwrap();
     flows.rig.sub(dead, "run");
@@ -98,7 +100,8 @@ fn one_full_topic_refuses_the_whole_group() {
 #[test]
 fn the_key_of_a_follow_up_deduplicates_its_whole_group() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let tree = after(home, vec![job(work), after(work, vec![job(work)])]);
     let tree = with(tree, |it| it.with_idempotency_key("k"));
     let dropped = (NOT_STORED.0, true);
@@ -114,13 +117,16 @@ fn the_key_of_a_follow_up_deduplicates_its_whole_group() {
 #[test]
 fn of_two_requests_with_one_key_in_a_log_entry_only_the_first_has_parts() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let tree = with(after(home, vec![job(work)]), |it| it.with_unique_key("k"));
     let request = GroupOutputs::encode([tree]).unwrap();
     let topics = request.outputs.topics.iter();
     let topics = topics.map(|(name, n)| (flows.rig.queue.topic_id(name).unwrap(), *n));
-    let (topics, now) = (Vec::from_iter(topics), flows.rig.now);
-    let (messages, roles) = (&request.outputs.messages, &request.roles);
+    let topics = Vec::from_iter(topics);
+    let now = flows.rig.now;
+    let messages = &request.outputs.messages;
+    let roles = &request.roles;
     let records = [(); 2].map(|()| {
         let queue = &mut flows.rig.queue;
         queue.admit_group(None, &topics, messages, roles, &Default::default(), now)
@@ -149,7 +155,8 @@ fn a_follow_up_keeps_its_unique_key_until_its_deadline() {
 #[test]
 fn nesting_has_a_limit() {
     let mut flows = Flows::on(Rig::large());
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(1);
     let mut levels = 1;
     let error = loop {
@@ -202,7 +209,8 @@ fn the_bytes_of_the_records_never_change_and_a_part_needs_its_follow_up() {
 #[test]
 fn a_repeated_request_for_a_group_gets_the_first_result_for_its_follow_up() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     for (id, is_repeat) in [("a", false), ("a", false), ("b", true)] {
         let tree = with(after(home, vec![job(work)]), |it| {
             it.with_unique_key("k").header(SEND_ID_HEADER, id)

@@ -64,7 +64,8 @@ fn no_new_due_time_starts_a_waiting_follow_up() {
 #[test]
 fn at_level_5_no_seek_returns_a_follow_up_that_has_been_skipped() {
     let mut flows = Flows::on(Rig::at(Level::Outages));
-    let (home, work) = (flows.line("kept", retaining(), SubscriptionRules::new()), flows.work);
+    let home = flows.line("kept", retaining(), SubscriptionRules::new());
+    let work = flows.work;
     flows.start(after(home, vec![]));
     flows.start(after(home, vec![job(work)]));
     assert_eq!(flows.work_off(home, &[]), [0]);
@@ -82,7 +83,8 @@ fn at_level_5_no_seek_returns_a_follow_up_that_has_been_skipped() {
 #[test]
 fn no_other_subscription_gets_a_waiting_follow_up() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.line("kept", retaining(), SubscriptionRules::new()), flows.work);
+    let home = flows.line("kept", retaining(), SubscriptionRules::new());
+    let work = flows.work;
     let beside = |flows: &mut Flows, name| Line { sub: flows.rig.sub(home.topic, name), ..home };
     let earlier = beside(&mut flows, "earlier");
     flows.start(after(home, vec![job(work), job(home)]));
@@ -96,7 +98,8 @@ fn no_other_subscription_gets_a_waiting_follow_up() {
     assert_eq!(flows.edit(earlier, Change::RunAgain, 0), WaitsForParts);
     flows.delete(home);
     flows.seek(earlier, StartPosition::Earliest);
-    let (other, again) = (beside(&mut flows, "other"), flows.recreate(home));
+    let other = beside(&mut flows, "other");
+    let again = flows.recreate(home);
     for line in [again, earlier, other] {
         assert_eq!(flows.work_off(line, &[]), [1]);
     }
@@ -118,7 +121,8 @@ fn at_level_5_deleting_the_queue_of_a_redriven_follow_up_leaves_no_copy_to_run()
 #[test]
 fn a_replayed_part_is_unfinished_again_before_its_follow_up_is_judged() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let kept = flows.line("kept", retaining(), SubscriptionRules::new());
     let parts = [vec![job(kept); 40], vec![job(work)]].concat();
     flows.start(partial(after(home, parts)));
@@ -136,7 +140,8 @@ fn a_replayed_part_is_unfinished_again_before_its_follow_up_is_judged() {
 #[test]
 fn at_level_5_the_dead_letters_of_an_open_group_are_not_copied() {
     let mut flows = Flows::on(Rig::at(Level::Outages));
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(1);
     flows.work_off(work, &[0]);
     assert!(flows.rig.queue.is_unreleased((home.topic, Offset(0))));
@@ -154,7 +159,8 @@ fn at_level_5_the_dead_letters_of_an_open_group_are_not_copied() {
 #[test]
 fn redriving_a_follow_up_repeats_only_what_failed_at_every_level() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let inner = after(home, vec![job(work); 20]);
     flows.start(within(DAY_MS, after(home, vec![inner, job(work), job(work)])));
     let failing = Vec::from_iter((3..15).chain([21]));
@@ -175,7 +181,8 @@ fn redriving_a_follow_up_repeats_only_what_failed_at_every_level() {
 #[test]
 fn at_level_5_a_redriven_follow_up_dies_again_if_a_part_cannot_return() {
     let mut flows = Flows::on(Rig::at(Level::Outages));
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(1);
     flows.work_off(work, &[0]);
     flows.edit_dead(work, Change::Purge, 0);
@@ -186,7 +193,8 @@ fn at_level_5_a_redriven_follow_up_dies_again_if_a_part_cannot_return() {
 #[test]
 fn the_redrive_of_parts_waits_for_room_in_their_topic() {
     let mut flows = Flows::new();
-    let (home, small) = (flows.home, flows.line("small", holding(2), SubscriptionRules::new()));
+    let home = flows.home;
+    let small = flows.line("small", holding(2), SubscriptionRules::new());
     flows.start(after(home, vec![job(small); 2]));
     flows.work_off(small, &[0, 1]);
     flows.rig.append(small.topic, &[Message::new("x")]).unwrap();
@@ -202,7 +210,8 @@ fn the_redrive_of_parts_waits_for_room_in_their_topic() {
 #[test]
 fn cancelling_a_follow_up_cancels_its_unfinished_parts_at_every_level() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let parts =
         vec![after(home, vec![job(work); 20]), within(1, after(home, vec![job(work)])), job(work)];
     flows.start(after(home, parts));
@@ -226,11 +235,14 @@ fn cancelling_a_follow_up_cancels_its_unfinished_parts_at_every_level() {
 #[test]
 fn a_cancel_needs_the_right_to_every_topic_that_it_reaches() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start(after(home, vec![after(home, vec![job(work)])]));
     flows.start(after(home, vec![job(home)]));
-    let (limited, full) = (token(&["admin:home", "read:work"]), token(&["admin:*"]));
-    let (collection, queue) = (Collection::Subscription(home.sub), &flows.rig.queue);
+    let limited = token(&["admin:home", "read:work"]);
+    let full = token(&["admin:*"]);
+    let collection = Collection::Subscription(home.sub);
+    let queue = &flows.rig.queue;
     let check = |at, limits| queue.check_reach(&collection, &Change::Cancel, &[Offset(at)], limits);
     let error = check(0, &limited).unwrap_err();
     assert!(error.code == ErrorCode::Unauthorized && error.message.contains("\"work\""));
@@ -254,10 +266,12 @@ fn a_cancel_needs_the_right_to_every_topic_that_it_reaches() {
 #[test]
 fn a_cancel_leaves_a_part_that_joins_in_a_topic_beyond_its_rights() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start(after(home, vec![job(home)]));
     let lease = flows.take(home)[0];
-    let (collection, now) = (Collection::Subscription(home.sub), flows.rig.now);
+    let collection = Collection::Subscription(home.sub);
+    let now = flows.rig.now;
     let cancel = (flows.rig.queue).edit_record(collection, Change::Cancel, &[Offset(0)], now);
     flows.operate(&cancel.unwrap(), &token(&["admin:home"]));
     let joins = vec![joining(job(work)), joining(job(home))];
@@ -269,7 +283,8 @@ fn a_cancel_leaves_a_part_that_joins_in_a_topic_beyond_its_rights() {
 #[test]
 fn a_bulk_redrive_skips_a_follow_up_whose_parts_it_may_not_reach() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(1);
     flows.work_off(work, &[0]);
     flows.redrive_all(home, &token(&["admin:home"]));

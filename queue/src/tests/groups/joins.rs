@@ -6,7 +6,8 @@ use crate::internal::{Loss, NOT_STORED};
 #[test]
 fn a_follow_up_waits_for_the_parts_that_its_last_part_adds() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(1);
     let lease = Some((work, flows.take(work)[0]));
     let outputs = vec![joining(job(work)), job(work), joining(after(work, vec![job(home)]))];
@@ -22,7 +23,8 @@ fn a_follow_up_waits_for_the_parts_that_its_last_part_adds() {
 #[test]
 fn an_ordinary_job_may_start_a_group_with_its_ack_but_not_join_one() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(0);
     let lease = Some((home, flows.take(home)[0]));
     let error = flows.send(lease, vec![joining(job(work))]).unwrap_err();
@@ -35,7 +37,8 @@ fn an_ordinary_job_may_start_a_group_with_its_ack_but_not_join_one() {
 #[test]
 fn a_part_key_is_held_for_the_life_of_its_own_group() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let part = |key| with_key(key, job(work));
     let tree = after(home, vec![part("a"), part("a"), part("b")]);
     let sent = flows.send(None, vec![tree.clone()]).unwrap();
@@ -55,7 +58,8 @@ fn a_part_key_is_held_for_the_life_of_its_own_group() {
 #[test]
 fn joins_may_overshoot_their_own_full_topic_like_any_output_of_an_ack() {
     let mut flows = Flows::new();
-    let (home, small) = (flows.home, flows.line("small", holding(2), SubscriptionRules::new()));
+    let home = flows.home;
+    let small = flows.line("small", holding(2), SubscriptionRules::new());
     flows.start(after(home, vec![job(small); 2]));
     let leases = flows.take(small);
     let joins = vec![joining(job(small)); 2];
@@ -67,11 +71,13 @@ fn joins_may_overshoot_their_own_full_topic_like_any_output_of_an_ack() {
 fn a_crawl_visits_each_page_once_although_workers_and_the_broker_die() {
     const PAGES: u64 = 40;
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let page = |number: u64| with_key(&number.to_string(), job(work));
     flows.start(after(home, vec![page(0)]));
     // The page of each job, by offset.
-    let (mut pages, mut deliveries) = (vec![0], 0);
+    let mut pages = vec![0];
+    let mut deliveries = 0;
     while flows.is_waiting(home, 0) {
         for lease in flows.take(work) {
             deliveries += 1;
@@ -97,7 +103,8 @@ fn a_crawl_visits_each_page_once_although_workers_and_the_broker_die() {
 #[test]
 fn a_join_gets_the_same_offsets_after_the_entry_of_its_group_is_lost() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let lost = flows.rig.log.len();
     flows.start(after(home, vec![with_key("a", job(work))]));
     let lease = flows.take(work)[0];

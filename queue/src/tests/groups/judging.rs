@@ -11,7 +11,8 @@ use crate::internal::{BulkOperation, BulkRecord, TaskView};
 fn a_follow_up_runs_once_after_its_last_part() {
     for has_tasks in [false, true] {
         let mut flows = Flows::new();
-        let (home, work) = (flows.home, flows.work);
+        let home = flows.home;
+        let work = flows.work;
         if has_tasks {
             flows.register(home);
             flows.register(work);
@@ -37,14 +38,16 @@ fn a_follow_up_without_parts_runs_at_once() {
 #[test]
 fn a_waiting_follow_up_is_delayed_until_its_deadline_and_holds_up_no_other_job() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.register(home);
     flows.rig.set_rules(home.sub, SubscriptionRules::new().max_retrying(1));
     let sent = flows.rig.now.next();
     flows.start(within(DAY_MS, after(home, vec![job(work)])));
     flows.start_with(1);
     flows.pass(HOUR_MS);
-    let (queue, now) = (&flows.rig.queue, flows.rig.now);
+    let queue = &flows.rig.queue;
+    let now = flows.rig.now;
     let counts = queue.state_counts(home.topic, Some(home.sub), now);
     assert_eq!((counts.ready, counts.delayed, counts.retrying), (0, 2, 0));
     let view = flows.rig.view(home.sub);
@@ -68,7 +71,8 @@ fn a_waiting_follow_up_is_delayed_until_its_deadline_and_holds_up_no_other_job()
 #[test]
 fn retries_and_late_acks_count_a_part_once() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(2);
     let [first, second] = flows.take(work)[..] else {
         panic!("both parts are ready");
@@ -80,7 +84,9 @@ fn retries_and_late_acks_count_a_part_once() {
     flows.pass(HOUR_MS);
     let retried = flows.take(work)[0];
     assert!(flows.rig.act(work.sub, second, Action::Ack).is_err());
-    let (delay_ms, code, reason) = (Some(0), 1, "again".to_owned());
+    let delay_ms = Some(0);
+    let code = 1;
+    let reason = "again".to_owned();
     let nack = Action::Nack { delay_ms, code, reason };
     flows.rig.act(work.sub, retried, nack).unwrap();
     assert_eq!(flows.edit(work, Change::RunAgain, 0), EditResult::Changed);
@@ -97,7 +103,8 @@ fn retries_and_late_acks_count_a_part_once() {
 #[test]
 fn a_failed_part_makes_the_follow_up_a_dead_letter_that_a_hook_gets() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let topic = flows.rig.queue.dead_topic("home", "run").unwrap();
     let sub = flows.rig.sub(topic, "on_dead");
     flows.start_with(4);
@@ -118,7 +125,8 @@ fn a_failed_part_makes_the_follow_up_a_dead_letter_that_a_hook_gets() {
 #[test]
 fn at_its_deadline_a_follow_up_dies_and_its_parts_go_on() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start(within(2 * HOUR_MS, after(home, vec![job(work); 3])));
     flows.rig.run_for(2 * HOUR_MS - 1_000);
     assert!(flows.is_waiting(home, 0));
@@ -134,7 +142,8 @@ fn at_its_deadline_a_follow_up_dies_and_its_parts_go_on() {
 #[test]
 fn a_partial_follow_up_runs_after_a_failure_or_at_its_deadline() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let tree = partial(within(HOUR_MS, after(home, vec![job(work)])));
     flows.start(tree.clone());
     flows.work_off(work, &[0]);
@@ -151,7 +160,8 @@ fn a_follow_up_learns_of_every_way_in_which_its_parts_can_go() {
     for way in 0..8 {
         let mut flows = Flows::new();
         let Line { topic, sub, .. } = flows.work;
-        let (subscription, to) = (sub, StartPosition::Latest);
+        let subscription = sub;
+        let to = StartPosition::Latest;
         flows.start_with(9);
         flows.rig.apply(&match way {
             0 => Record::TopicPurge { topic },
@@ -191,7 +201,8 @@ fn a_follow_up_learns_of_every_way_in_which_its_parts_can_go() {
 #[test]
 fn a_follow_up_that_outlives_its_max_age_dies_and_waits_again_when_redriven() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let patch =
         SubscriptionPatch { max_age_ms: Some(Some(HOUR_MS)), ..SubscriptionPatch::default() };
     let subscription = home.sub;
@@ -208,7 +219,8 @@ fn a_follow_up_that_outlives_its_max_age_dies_and_waits_again_when_redriven() {
 #[test]
 fn nested_follow_ups_run_once_each_from_the_inside_out() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let inner = after(home, vec![job(work); 2]);
     flows.start(after(home, vec![inner.clone(), job(work), inner]));
     assert!(flows.take(home).is_empty());
@@ -224,7 +236,8 @@ fn nested_follow_ups_run_once_each_from_the_inside_out() {
 #[test]
 fn a_restart_at_any_point_neither_starts_nor_strands_a_follow_up() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.send(None, vec![after(home, vec![job(work); 2])]).unwrap();
     flows.start(within(DAY_MS, after(home, vec![after(home, vec![])])));
     flows.rig.restart_from_snapshot();

@@ -80,7 +80,8 @@ impl Flows {
     }
 
     fn set_history(&mut self, line: Line, ms: u64) {
-        let (topic, patch) = (line.topic, TopicPatch::default());
+        let topic = line.topic;
+        let patch = TopicPatch::default();
         let rules = Rules::Topic(TopicRules::new().history_ms(ms));
         let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
         self.rig.apply(&update.unwrap());
@@ -94,7 +95,8 @@ impl Flows {
             default_attempts: Some(3),
             policies: [("task".to_owned(), Default::default())].into(),
         };
-        let (queue, now) = (&mut self.rig.queue, self.rig.now);
+        let queue = &mut self.rig.queue;
+        let now = self.rig.now;
         let registered = queue.register_worker(line.sub, registration, statement, now);
         registered.unwrap();
         let record = queue.stated_policies(line.sub, now).unwrap();
@@ -105,7 +107,9 @@ impl Flows {
     /// Sends messages, with the ack of this lease if there is one. It takes no step.
     fn send(&mut self, lease: Option<(Line, LeaseName)>, trees: Vec<GroupMessage>) -> Sent {
         let request = GroupOutputs::encode(trees)?;
-        let (outputs, queue, now) = (&request.outputs, &mut self.rig.queue, self.rig.now);
+        let outputs = &request.outputs;
+        let queue = &mut self.rig.queue;
+        let now = self.rig.now;
         let topics = outputs.topics.iter();
         let topics = Vec::from_iter(topics.map(|(name, n)| (queue.topic_id(name).unwrap(), *n)));
         let ack = lease.map(|(line, lease)| PublishingAck {
@@ -117,7 +121,8 @@ impl Flows {
         let result = match ack.and_then(|ack| queue.known_ack_result(ack, count, now)) {
             Some(result) => result,
             None => {
-                let (messages, roles) = (&outputs.messages, &request.roles);
+                let messages = &outputs.messages;
+                let roles = &request.roles;
                 let record =
                     queue.admit_group(ack, &topics, messages, roles, &Default::default(), now)?;
                 match self.rig.apply(&record) {
@@ -184,7 +189,8 @@ impl Flows {
 
     fn ack_with(&mut self, line: Line, lease: LeaseName, json: &str) {
         let reports = [(lease, Report::Result(json.to_owned()))].into_iter();
-        let (queue, now) = (&mut self.rig.queue, self.rig.now);
+        let queue = &mut self.rig.queue;
+        let now = self.rig.now;
         if let Some(record) = queue.admit_reports(line.sub, reports, ReportShortage::default(), now)
         {
             self.rig.apply(&record);
@@ -223,7 +229,8 @@ impl Flows {
     }
 
     fn edit_in(&mut self, collection: Collection, change: Change, offset: u64) -> EditResult {
-        let (queue, now) = (&self.rig.queue, self.rig.now);
+        let queue = &self.rig.queue;
+        let now = self.rig.now;
         let record = queue.edit_record(collection, change, &[Offset(offset)], now);
         match self.operate(&record.unwrap(), &TokenLimits::default()) {
             Outcome::Edited(results) => results[0].result,
@@ -324,7 +331,8 @@ impl Flows {
 
     /// Returns the number of rows that all groups have.
     fn rows(&self) -> u64 {
-        let (groups, subs) = (&self.rig.queue.groups, self.rig.queue.subscriptions.values());
+        let groups = &self.rig.queue.groups;
+        let subs = self.rig.queue.subscriptions.values();
         let of_subs = subs.map(|sub| sub.groups.all.len() + sub.groups.unreleased.len());
         let of_parts = groups.parts.len() + groups.results.len() + groups.keys.len();
         let of_returns = groups.copies.len() + groups.deleted.len();

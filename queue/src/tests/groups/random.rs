@@ -105,7 +105,8 @@ impl World {
     }
 
     fn is_unfinished(&self, job: Job) -> bool {
-        let (queue, now) = (&self.flows.rig.queue, self.flows.rig.now);
+        let queue = &self.flows.rig.queue;
+        let now = self.flows.rig.now;
         let status = queue.message_status(self.lines[job.0].sub, Offset(job.1), now);
         let state = status.and_then(|it| it.state);
         matches!(state, Some(Ready | Scheduled | Leased))
@@ -289,7 +290,8 @@ impl World {
     /// Deletes a subscription, and creates it again. The jobs that had returned to it may have been left as copies.
     fn replace(&mut self, index: usize, deletion: &Record<'_>) {
         self.settle();
-        let (line, queue) = (self.lines[index], &self.flows.rig.queue);
+        let line = self.lines[index];
+        let queue = &self.flows.rig.queue;
         let body = |queue: &Queue, at| queue.body_of(line.topic, Offset(at));
         let is_member = |queue: &Queue, sub, at| {
             queue.part_of(sub, Offset(at)).is_some() || queue.part_counts(sub, Offset(at)).is_some()
@@ -338,7 +340,8 @@ impl World {
             }
             4..9 => self.take(index),
             9..19 if !self.leases.is_empty() => {
-                let (nth, how) = (self.roll(self.leases.len()), self.roll(7));
+                let nth = self.roll(self.leases.len());
+                let how = self.roll(7);
                 self.finish(nth, how);
             }
             9..22 => self.edit(index),

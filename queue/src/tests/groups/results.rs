@@ -39,7 +39,8 @@ fn returned(json: &str) -> Result<Option<String>, String> {
 #[test]
 fn parts_are_listed_in_the_order_of_adding_by_page_and_by_state() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start(after(home, [work, home, work, work].map(job).into()));
     flows.edit(work, Change::Cancel, 2);
     flows.work_off(work, &[1]);
@@ -58,7 +59,8 @@ fn parts_are_listed_in_the_order_of_adding_by_page_and_by_state() {
     assert_eq!(page.parts[2].id, id.to_string());
     assert_eq!(page.parts[2].task.as_deref(), Some("task"));
 
-    (call.limit, call.state) = (1, Some(PartFilter::Failed));
+    call.limit = 1;
+    call.state = Some(PartFilter::Failed);
     for (from, index, next) in [(0, 2, Some(3)), (3, 3, None)] {
         call.from = from;
         let page = flows.list(home, 0, &call).unwrap();
@@ -77,7 +79,8 @@ fn parts_are_listed_in_the_order_of_adding_by_page_and_by_state() {
 fn a_listing_needs_the_right_to_read_every_topic_in_it() {
     let mut flows = Flows::new();
     flows.start_with(1);
-    let (id, call) = ((flows.home.topic, Offset(0)), ListParts::new(""));
+    let id = (flows.home.topic, Offset(0));
+    let call = ListParts::new("");
     let list = |scopes: &[&str]| flows.rig.queue.list_parts(id, &call, &token(scopes));
     assert!(list(&["read:home", "read:work"]).is_ok());
     for (scope, missing) in [("admin:home", "\"work\""), ("read:work", "\"home\"")] {
@@ -89,7 +92,8 @@ fn a_listing_needs_the_right_to_read_every_topic_in_it() {
 #[test]
 fn a_page_of_large_results_ends_at_about_a_mebibyte() {
     let mut flows = Flows::on(Rig::large());
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(30);
     for _ in 0..3 {
         for lease in flows.take(work) {
@@ -106,7 +110,8 @@ fn a_page_of_large_results_ends_at_about_a_mebibyte() {
 fn results_outlast_the_history_of_their_parts() {
     for history_ms in [0, HOUR_MS] {
         let mut flows = Flows::new();
-        let (home, work) = (flows.home, flows.work);
+        let home = flows.home;
+        let work = flows.work;
         flows.set_history(work, history_ms);
         flows.start(after(home, vec![job(work), job(work), job(home)]));
         flows.return_offsets(work);
@@ -165,7 +170,8 @@ fn an_erasure_finds_the_results_that_have_outlasted_their_history() {
 #[test]
 fn a_group_is_kept_while_its_follow_up_is_dead_or_in_the_history() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     let parts = (0..40).map(|key| with_key(&key.to_string(), job(work)));
     flows.start(after(home, parts.collect()));
     flows.return_offsets(work);
@@ -218,7 +224,8 @@ fn a_group_goes_with_its_erased_follow_up() {
 #[test]
 fn the_group_of_a_deleted_follow_up_goes_with_its_last_part() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(1);
     flows.rig.apply(&Record::TopicDelete { topic: home.topic });
     let lease = flows.take(work)[0];
@@ -230,7 +237,8 @@ fn the_group_of_a_deleted_follow_up_goes_with_its_last_part() {
 #[test]
 fn a_removed_part_cannot_be_read_in_a_topic_without_a_history() {
     let mut flows = Flows::new();
-    let (work, patch) = (flows.work, Default::default());
+    let work = flows.work;
+    let patch = Default::default();
     let rules = Rules::Topic(millpond_protocol::rules::TopicRules::new().history_ms(0));
     let topic = work.topic;
     let update = Record::TopicUpdate { topic, patch }.with_rules(rules);

@@ -52,7 +52,8 @@ fn a_replayed_follow_up_waits_for_the_parts_that_return_with_it() {
 #[test]
 fn the_latest_successful_result_is_read() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(1);
     flows.ack_all_with(work, "1");
     flows.edit(work, Change::RunAgain, 0);
@@ -81,7 +82,8 @@ fn copies_take_the_places_of_a_dead_part_and_of_its_follow_up() {
     ];
     for (nth, copy) in ways.into_iter().enumerate() {
         let mut flows = Flows::new();
-        let (home, work) = (flows.home, flows.work);
+        let home = flows.home;
+        let work = flows.work;
         let sub = flows.rig.sub(home.topic, "other");
         flows.start_with(2);
         flows.work_off(work, &[0, 1]);
@@ -111,7 +113,8 @@ fn copies_take_the_places_of_a_dead_part_and_of_its_follow_up() {
 #[test]
 fn a_subscription_that_is_created_again_takes_over_its_groups() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start(partial(after(home, vec![job(work); 3])));
     let leases = flows.take(work);
     flows.ack_with(work, leases[0], "1");
@@ -123,7 +126,8 @@ fn a_subscription_that_is_created_again_takes_over_its_groups() {
     assert!(flows.is_waiting(home, 0));
     flows.delete(home);
     flows.pass(30 * DAY_MS);
-    let (home, work) = (flows.recreate(home), flows.recreate(work));
+    let home = flows.recreate(home);
+    let work = flows.recreate(work);
     flows.rig.restart_from_snapshot();
     assert!(flows.is_waiting(home, 0));
     let leases = flows.take(work);
@@ -219,7 +223,8 @@ fn a_dead_part_can_join_for_as_long_as_it_has_its_dead_letter() {
     // The second group is older than the upgrade.
     for level in [Level::Failures, Level::Outages] {
         let mut flows = Flows::on(Rig::at(level));
-        let (home, work) = (flows.home, flows.work);
+        let home = flows.home;
+        let work = flows.work;
         flows.start(partial(after(home, vec![job(work); 30])));
         flows.work_off(work, &[28, 29]);
         flows.work_off(home, &[]);
@@ -237,7 +242,8 @@ fn a_dead_part_can_join_for_as_long_as_it_has_its_dead_letter() {
 #[test]
 fn a_cancel_reaches_the_parts_of_a_follow_up_that_has_ended() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start(after(home, vec![within(1, after(home, vec![job(work)]))]));
     flows.start(partial(within(1, after(home, vec![job(work)]))));
     flows.pass(1);
@@ -253,12 +259,14 @@ fn a_cancel_reaches_the_parts_of_a_follow_up_that_has_ended() {
 #[test]
 fn a_retry_reaches_the_dead_parts_of_a_follow_up_that_is_not_dead() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start(partial(after(home, vec![job(work); 2])));
     assert_eq!(flows.edit(home, Change::RunAgain, 0), Unfinished);
     let leases = flows.take(work);
     flows.reject(work, leases[0]);
-    let (collection, now) = (Collection::Subscription(home.sub), flows.rig.now);
+    let collection = Collection::Subscription(home.sub);
+    let now = flows.rig.now;
     let record = (flows.rig.queue).edit_record(collection, Change::RunAgain, &[Offset(0)], now);
     let outcome = flows.operate(&record.unwrap(), &token(&["admin:home"]));
     assert!(matches!(outcome, Outcome::Edited(it) if it[0].result == PartsForbidden));
@@ -275,7 +283,8 @@ fn a_retry_reaches_the_dead_parts_of_a_follow_up_that_is_not_dead() {
 #[test]
 fn a_retry_leaves_out_a_part_that_an_operator_has_removed() {
     let mut flows = Flows::new();
-    let (home, work) = (flows.home, flows.work);
+    let home = flows.home;
+    let work = flows.work;
     flows.start_with(3);
     let leases = flows.take(work);
     flows.reject(work, leases[0]);

@@ -15,7 +15,8 @@ fn acks_can_send_to_a_topic_that_follow_ups_have_filled() {
     let by_bytes = TopicConfig { max_bytes: Some(100), ..TopicConfig::default() };
     for config in [holding(2), by_bytes] {
         let mut flows = Flows::new();
-        let ((small, count), work) = (filled(&mut flows, config, 3), flows.work);
+        let (small, count) = filled(&mut flows, config, 3);
+        let work = flows.work;
         let mut leases = flows.take(work).into_iter();
         for lease in leases.by_ref().take(count as usize) {
             flows.send(Some((work, lease)), vec![job(small)]).unwrap();
@@ -32,10 +33,13 @@ fn acks_can_send_to_a_topic_that_follow_ups_have_filled() {
 #[test]
 fn only_a_part_may_add_follow_ups_to_such_a_topic_and_it_fails_at_the_bound() {
     let mut flows = Flows::new();
-    let ((small, _), home, work) = (filled(&mut flows, holding(1), 2), flows.home, flows.work);
+    let (small, _) = filled(&mut flows, holding(1), 2);
+    let home = flows.home;
+    let work = flows.work;
     let group = after(small, vec![job(work)]);
     flows.send(None, vec![job(home)]).unwrap();
-    let (other, parts) = (flows.take(home)[0], flows.take(work));
+    let other = flows.take(home)[0];
+    let parts = flows.take(work);
     let mut send = |lease| {
         let sent = flows.send(Some(lease), vec![group.clone()]);
         sent.err().map(|error| error.code)

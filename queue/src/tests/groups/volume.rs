@@ -60,7 +60,8 @@ impl Stored {
 
     /// Grows one group by this many pages of 1,000 parts with keys, and runs it.
     fn run_large_group(mut self, pages: u64) {
-        let (home, work) = (self.flows.home, self.flows.work);
+        let home = self.flows.home;
+        let work = self.flows.work;
         self.start(vec![job(home)]);
         for page in 0..pages {
             let pager = self.flows.take(home)[0];
@@ -77,7 +78,8 @@ impl Stored {
     }
 
     fn run_many_groups(mut self, groups: u64, parts: usize) {
-        let (home, work) = (self.flows.home, self.flows.work);
+        let home = self.flows.home;
+        let work = self.flows.work;
         for _ in 0..groups {
             self.start(vec![job(work); parts]);
         }
@@ -117,7 +119,8 @@ fn groups_at_full_scale_fit_the_tables_of_the_smallest_broker() {
 fn no_record_visits_all_parts_of_a_cancelled_or_purged_group() {
     for is_purge in [false, true] {
         let mut stored = Stored::new(64 << 20);
-        let (home, work) = (stored.flows.home, stored.flows.work);
+        let home = stored.flows.home;
+        let work = stored.flows.work;
         stored.start(vec![job(work); 999]);
         let before = stored.flows.rig.queue.work();
         match is_purge {

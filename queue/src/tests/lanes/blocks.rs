@@ -73,7 +73,8 @@ fn a_backlog_takes_far_fewer_rows_and_searches_than_at_the_first_level() {
 #[test]
 fn raising_the_level_keeps_holders_and_blocked_keys_and_rewrites_no_row() {
     let mut lanes = in_use(ordered().block_key_on_dead(true));
-    let (before, work) = (rows(&lanes), lanes.rig.queue.work());
+    let before = rows(&lanes);
+    let work = lanes.rig.queue.work();
     lanes.rig.is_large = true;
     lanes.rig.apply(&Record::Level(Level::Accounting.number()));
     assert!(lanes.rig.queue.work() - work < 10);
@@ -150,7 +151,9 @@ fn the_next_message_of_a_key_is_proposed_with_the_ack_of_its_holder() {
     lanes.publish(&["a", "b", "a", "b"]);
     assert_eq!(lanes.get(100), [0, 1]);
     let expect = |lanes: &mut Lanes, offset, delivery| {
-        let (offset, delivery, run) = (Offset(offset), Delivery(delivery), 1);
+        let offset = Offset(offset);
+        let delivery = Delivery(delivery);
+        let run = 1;
         let ack = AckRun { offset, delivery, run };
         lanes.rig.queue.expect_acks(lanes.sub, SessionId(1), &[ack]);
         lanes.rig.dispatch()

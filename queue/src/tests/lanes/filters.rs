@@ -31,7 +31,8 @@ fn route(rig: &mut Rig, topic: TopicId, nth: u64, rules: SubscriptionRules) -> S
 /// Runs up to `steps` steps of the sorter, and returns the number of bodies that it has read.
 fn sort_steps(rig: &mut Rig, messages: &[Message], steps: usize) -> usize {
     let encode = |message| batch(std::slice::from_ref(message), 1..);
-    let (bodies, mut reads) = (Vec::from_iter(messages.iter().map(encode)), 0);
+    let bodies = Vec::from_iter(messages.iter().map(encode));
+    let mut reads = 0;
     for _ in 0..steps {
         let Some(mut step) = rig.queue.sort_step() else {
             break;
@@ -72,7 +73,8 @@ fn a_publish_is_sorted_for_a_hundred_filters_at_once_and_makes_no_rows() {
 #[test]
 fn a_backlog_is_read_once_for_a_hundred_filters_and_logs_a_fraction_of_its_size() {
     for rules in [SubscriptionRules::new(), ordered()] {
-        let (mut rig, messages) = (Rig::large(), routed(3_000));
+        let mut rig = Rig::large();
+        let messages = routed(3_000);
         let topic = rig.topic("t");
         rig.publish_messages(topic, &messages);
         let create = |nth| route(&mut rig, topic, nth, rules.clone());
@@ -87,7 +89,8 @@ fn a_backlog_is_read_once_for_a_hundred_filters_and_logs_a_fraction_of_its_size(
 
 #[test]
 fn a_subscription_that_starts_sorting_later_catches_up_and_then_shares_the_reads() {
-    let (mut rig, messages) = (Rig::large(), routed(40_000));
+    let mut rig = Rig::large();
+    let messages = routed(40_000);
     let topic = rig.topic("t");
     rig.publish_messages(topic, &messages);
     let first = route(&mut rig, topic, 0, SubscriptionRules::new());
@@ -162,7 +165,8 @@ fn no_unsorted_message_is_delivered_even_if_it_is_due_or_a_record_asks_for_it() 
 fn retries_that_a_sweep_has_found_unsorted_are_delivered_once_they_are_sorted() {
     let mut lanes = Lanes::with(TopicConfig::default(), &["a"; 600], only("@key=a"));
     lanes.rig.is_large = true;
-    let (all, soon) = (Vec::from_iter(0..600), lanes.rig.now.plus_ms(5));
+    let all = Vec::from_iter(0..600);
+    let soon = lanes.rig.now.plus_ms(5);
     let collection = Collection::Subscription(lanes.sub);
     lanes.rig.edit(&collection, Change::Reschedule(soon), &all);
     lanes.rig.wait(10);

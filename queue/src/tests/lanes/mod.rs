@@ -104,7 +104,9 @@ impl Lanes {
     }
 
     fn reject(&mut self, offset: u64) {
-        let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+        let kind = RejectKind::Rejected;
+        let code = 0;
+        let reason = String::new();
         self.settle(offset, Some(Settlement::Reject { kind, code, reason }));
     }
 
@@ -120,7 +122,8 @@ impl Lanes {
     }
 
     fn seek(&mut self) {
-        let (subscription, to) = (self.sub, StartPosition::Earliest);
+        let subscription = self.sub;
+        let to = StartPosition::Earliest;
         self.rig.apply(&Record::SubscriptionSeek { subscription, to });
     }
 
@@ -238,7 +241,8 @@ fn a_dead_letter_blocks_its_key_through_a_seek_until_it_is_redriven() {
 fn a_visibility_take_gets_a_run_of_one_key_and_an_ended_lease_deletes_nothing() {
     let mut lanes = Lanes::new(ordered());
     lanes.publish(&["a", "b", "a", "a"]);
-    let (rig, sub) = (&mut lanes.rig, lanes.sub);
+    let rig = &mut lanes.rig;
+    let sub = lanes.sub;
     let offsets = |leases: &[LeaseName]| Vec::from_iter(leases.iter().map(|lease| lease.offset.0));
     let first = rig.take_leases(sub, LeaseKind::Visibility, 30_000);
     assert_eq!(offsets(&first), [0, 2, 3, 1]);
@@ -431,7 +435,9 @@ fn a_bad_message_of_a_high_priority_does_not_keep_the_breaker_open() {
     let mut lanes = Lanes::new(SubscriptionRules::new().priorities(true).breaker_codes([503]));
     lanes.publish(&["/9", "", "", ""]);
     assert_eq!(lanes.get(1), [0]);
-    let (delay_ms, code, reason) = (None, 503, String::new());
+    let delay_ms = None;
+    let code = 503;
+    let reason = String::new();
     lanes.settle(0, Some(Settlement::Nack { delay_ms, code, reason }));
     lanes.rig.wait(5_001);
     for probe in 1..=3 {
@@ -481,8 +487,8 @@ fn a_lower_limit_drops_sorted_messages_in_steps() {
     let config = TopicConfig { on_limit: OnLimit::Drop, ..TopicConfig::default() };
     let mut lanes = Lanes::with(config, &["a"; 2_000], ordered());
     lanes.sort();
-    let (topic, patch) =
-        (lanes.topic, TopicPatch { max_messages: Some(Some(10)), ..TopicPatch::default() });
+    let topic = lanes.topic;
+    let patch = TopicPatch { max_messages: Some(Some(10)), ..TopicPatch::default() };
     lanes.rig.apply(&Record::TopicUpdate { topic, patch });
     assert_eq!(lanes.get(0), NONE);
     assert_eq!(lanes.get(1), [1_990]);
@@ -499,7 +505,8 @@ fn a_suspect_is_delivered_although_its_key_keeps_reaching_its_limit() {
         lanes.rig.consumer(lanes.sub, session, 1);
         lanes.rig.run();
     }
-    let (session, begun) = (SessionId(1), vec![OffsetRun { offset: Offset(0), count: 2 }]);
+    let session = SessionId(1);
+    let begun = vec![OffsetRun { offset: Offset(0), count: 2 }];
     lanes.rig.apply(&Record::SessionEnd { session, clean: false, begun, story: None });
     lanes.rig.edit(&Collection::Subscription(lanes.sub), Change::Cancel, &[1]);
     [2, 3].into_iter().for_each(|session| lanes.rig.grant(session, 10));

@@ -94,7 +94,8 @@ fn no_restart_seek_or_other_rule_grants_a_new_burst() {
     lanes.update(SubscriptionRules::new().priorities(true));
     lanes.sort();
     assert_eq!(lanes.rig.offsets(), NONE);
-    let (subscription, to) = (lanes.sub, StartPosition::Latest);
+    let subscription = lanes.sub;
+    let to = StartPosition::Latest;
     lanes.rig.apply(&Record::SubscriptionSeek { subscription, to });
     lanes.publish(&["a"]);
     assert_eq!(lanes.timeline(2_000), [(2, 1)]);
@@ -190,7 +191,8 @@ fn a_lower_rate_grants_a_new_burst_only_below_level_4() {
 
 #[test]
 fn a_rate_per_day_is_rounded_or_refused_below_level_4() {
-    let (rig, none) = (Rig::at(Level::Causes), SubscriptionRules::new);
+    let rig = Rig::at(Level::Causes);
+    let none = SubscriptionRules::new;
     let logged = |rules| rig.queue.loggable_subscription_rules(rules).ok();
     let daily = none().rate_per_day(47).rate_per_key_per_day(1_000);
     assert_eq!(logged(daily), Some(none().rate_per_hour(1).rate_per_key_per_hour(41)));
@@ -247,7 +249,8 @@ fn limit_keys(keys: u64, budget: u64) {
     const BATCH: u64 = 100;
     let mut rig = Rig::with(Options { retry_bytes_max: budget, ..Options::default() });
     rig.is_large = true;
-    let (topic, disk) = (rig.topic("t"), Disk::default());
+    let topic = rig.topic("t");
+    let disk = Disk::default();
     let rules = SubscriptionRules::new().rate_per_key_per_hour(1);
     let Outcome::SubscriptionCreated(sub) = create(&mut rig, topic, SubscriptionMode::Queue, rules)
     else {

@@ -229,7 +229,8 @@ fn a_running_message_of_another_key_is_not_replayed() {
 fn a_seek_that_replays_nothing_before_a_running_message_does_not_replay_it() {
     for kind in kinds() {
         let mut lanes = Lanes::running_third(Level::NEWEST, kind.clone());
-        let (subscription, to) = (lanes.sub, StartPosition::At(Offset(2)));
+        let subscription = lanes.sub;
+        let to = StartPosition::At(Offset(2));
         lanes.rig.apply(&Record::SubscriptionSeek { subscription, to });
         lanes.ack(2);
         assert_eq!(lanes.work(), [], "{kind:?}");

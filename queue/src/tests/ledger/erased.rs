@@ -36,7 +36,8 @@ fn an_erased_message_frees_its_body_and_leaves_its_neighbors_and_the_ledger() {
     let mut case = Case::with_history();
     case.publish("abc");
     case.consume(3, None);
-    let (disk, ledger) = (Disk::default(), case.rig.queue.ledger(case.sub));
+    let disk = Disk::default();
+    let ledger = case.rig.queue.ledger(case.sub);
     disk.write(&mut case.rig.queue);
     let mut erasure = case.erasure(&[Acked]);
     erasure.offsets = vec![Offset(1), Offset(1), Offset(99)];
@@ -79,7 +80,8 @@ fn neither_a_seek_nor_an_edit_brings_back_an_erased_cancelled_message() {
     assert_eq!(case.edit_own(Change::RunAgain, &[0, 1]), [EditResult::NotRetained; 2]);
 
     // The retention still promises a replay of the acked one.
-    let (subscription, to) = (case.sub, StartPosition::Earliest);
+    let subscription = case.sub;
+    let to = StartPosition::Earliest;
     case.rig.apply(&Record::SubscriptionSeek { subscription, to });
     assert!(case.rig.queue.subscriptions[&case.sub].is_finished(1));
     assert_eq!(case.consume(1, None), [0]);
@@ -117,12 +119,14 @@ fn another_subscription_keeps_its_history_of_an_erased_message() {
 
 #[test]
 fn a_long_run_is_erased_in_steps_and_leaves_no_row() {
-    let (mut case, step) = (Case::with_history(), STEP_ROWS_MAX as u64);
+    let mut case = Case::with_history();
+    let step = STEP_ROWS_MAX as u64;
     case.rig.is_large = true;
     case.rig.publish(case.topic, step + 10);
     case.rig.lease(case.sub, 1, 0, step as u32 + 10);
     case.rig.acks(case.sub, 1, &[(0, 1, step as u32 + 10)]);
-    let (topic, keep) = (case.topic, step + 7);
+    let topic = case.topic;
+    let keep = step + 7;
     case.rig.apply(&Record::ForgetFinished { topic, keep });
     for expected in [(Some(Offset(step + 3)), step), (None, 7)] {
         let erasure = case.erasure(&[Acked]);

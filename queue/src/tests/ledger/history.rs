@@ -28,7 +28,8 @@ impl Case {
     }
 
     fn explain(&self, offset: u64) -> Explanation {
-        let (queue, now) = (&self.rig.queue, self.rig.now);
+        let queue = &self.rig.queue;
+        let now = self.rig.now;
         queue.explain(self.sub, Offset(offset), now).unwrap()
     }
 
@@ -59,14 +60,17 @@ impl Case {
     }
 
     pub(super) fn fail(&mut self, error: &str) {
-        let (delay_ms, code, reason) = (Some(0), 5, error.into());
+        let delay_ms = Some(0);
+        let code = 5;
+        let reason = error.into();
         let nack = Settlement::Nack { delay_ms, code, reason };
         self.consume(1, Some(nack));
     }
 
     /// Lists all finished messages in pages of two.
     pub(super) fn finished(&self, outcome: Option<MessageOutcome>) -> Vec<u64> {
-        let (mut offsets, mut next) = (Vec::new(), Some(Offset(u64::MAX)));
+        let mut offsets = Vec::new();
+        let mut next = Some(Offset(u64::MAX));
         while let Some(before) = next {
             let window = FinishedWindow { outcome, before, messages_max: 2, bytes_max: u64::MAX };
             let page = self.rig.queue.finished_messages(self.sub, window).unwrap();
@@ -118,7 +122,8 @@ fn each_way_to_finish_has_its_own_outcome() {
     case.publish("aa");
     case.rig.wait(2_000);
     case.settle_down();
-    let (queue, all) = (&case.rig.queue, Collection::Subscription(case.sub));
+    let queue = &case.rig.queue;
+    let all = Collection::Subscription(case.sub);
     let cancel = queue.edit_record(all, Change::Cancel, &[Offset(2)], case.rig.now);
     case.by_operator(&cancel.unwrap());
     case.seek(0);
@@ -268,11 +273,13 @@ fn the_history_goes_when_its_messages_are_trimmed_or_reclaimed_behind_a_stuck_on
     case.rig.end(1);
     case.rig.wait(HOUR_MS + 2_000);
     // Dispatch would reclaim all the others at once.
-    let (topic, first) = (case.topic, Offset(1));
+    let topic = case.topic;
+    let first = Offset(1);
     case.rig.apply(&Record::Trim { topic, first });
     assert_eq!((case.story(0), case.runs()), ("not_retained".into(), 1));
     for (offset, count, runs) in [(4, 1, 1), (2, 2, 1), (5, 1, 0)] {
-        let (topic, offset) = (case.topic, Offset(offset));
+        let topic = case.topic;
+        let offset = Offset(offset);
         let ranges = vec![OffsetRun { offset, count }];
         case.rig.apply(&Record::LetGo { topic, ranges });
         assert_eq!(case.story(offset.0), "not_retained");
@@ -300,7 +307,8 @@ fn the_operator_of_a_bulk_action_is_named_by_each_of_its_steps_and_by_nothing_el
     };
     case.rig.edit(&collection, Change::Cancel, &[1]);
     for offset in [Offset(0), Offset(2)] {
-        let (queue, now) = (&case.rig.queue, case.rig.now);
+        let queue = &case.rig.queue;
+        let now = case.rig.now;
         let step = queue.step_record(status.job, &[offset], offset.next(), now);
         case.rig.apply(&step.unwrap());
     }
@@ -333,7 +341,9 @@ fn dropping_a_long_history_reads_only_its_ends() {
     let odd = Vec::from_iter((1..count - 2).step_by(2).map(|offset| (offset, 1, 1)));
     case.rig.acks(case.sub, 1, &odd);
     Disk::default().write(&mut case.rig.queue);
-    let (topic, first, before) = (case.topic, Offset(count - 3), case.rig.queue.work());
+    let topic = case.topic;
+    let first = Offset(count - 3);
+    let before = case.rig.queue.work();
     case.rig.apply(&Record::Trim { topic, first });
     let work = case.rig.queue.work() - before;
     assert!(work <= count / 2, "{work}");

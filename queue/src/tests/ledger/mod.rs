@@ -117,7 +117,8 @@ impl Case {
 
     fn limit(&mut self, messages: u64, on_limit: OnLimit) {
         self.update_topic(self.topic, |patch| {
-            (patch.max_messages, patch.on_limit) = (Some(Some(messages)), Some(on_limit));
+            patch.max_messages = Some(Some(messages));
+            patch.on_limit = Some(on_limit);
         });
     }
 
@@ -126,7 +127,8 @@ impl Case {
     }
 
     fn seek(&mut self, offset: u64) {
-        let (subscription, to) = (self.sub, StartPosition::At(Offset(offset)));
+        let subscription = self.sub;
+        let to = StartPosition::At(Offset(offset));
         self.rig.apply(&Record::SubscriptionSeek { subscription, to });
     }
 

@@ -67,7 +67,8 @@ fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
         }
         case.publish("a");
         case.consume(1, None);
-        let (subscription, all) = (case.sub, Collection::Subscription(case.sub));
+        let subscription = case.sub;
+        let all = Collection::Subscription(case.sub);
         case.rig.edit(&all, Change::RunAgain, &[0]);
         case.consume(1, Some(reject()));
         assert_eq!(case.rig.edit(&all, Change::RunAgain, &[place]), [EditResult::Dead]);
@@ -164,7 +165,8 @@ fn at_level_2_a_limit_makes_no_dead_letter_of_a_parked_message() {
     case.start_parking();
     case.publish_dead("a");
     case.overflow_to_dead_letters();
-    let (topic, first) = (case.topic, Offset(1));
+    let topic = case.topic;
+    let first = Offset(1);
     case.rig.apply(&Record::Trim { topic, first });
     assert_eq!(case.rig.queue.first_kept(topic), Offset(0));
     assert!(case.rig.dead_letters("t", "s").is_empty());

@@ -111,7 +111,8 @@ fn an_oversized_dead_letter_evicts_nothing() {
     let topic = case.dead_topic();
     let bytes = case.rig.queue.topic_usage(topic).bytes;
     case.update_topic(topic, |patch| {
-        (patch.max_bytes, patch.on_limit) = (Some(Some(bytes)), Some(OnLimit::Drop));
+        patch.max_bytes = Some(Some(bytes));
+        patch.on_limit = Some(OnLimit::Drop);
     });
     case.send(Message::new(vec![0; 1_000]));
     case.consume(1, Some(reject()));

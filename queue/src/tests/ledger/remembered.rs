@@ -18,7 +18,8 @@ impl Case {
     }
 
     pub(super) fn set_history(&mut self, ms: u64) {
-        let (topic, patch) = (self.topic, TopicPatch::default());
+        let topic = self.topic;
+        let patch = TopicPatch::default();
         let rules = Rules::Topic(TopicRules::new().history_ms(ms));
         let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
         assert_eq!(self.rig.apply(&update.unwrap()), Outcome::Done);
@@ -33,7 +34,8 @@ impl Case {
     /// Returns the offsets that a search examines.
     fn searched(&self) -> Vec<u64> {
         let queue = &self.rig.queue;
-        let (mut offsets, mut rest) = (Vec::new(), queue.stored_by(self.topic, self.rig.now));
+        let mut offsets = Vec::new();
+        let mut rest = queue.stored_by(self.topic, self.rig.now);
         while let Some(part) = rest {
             let slice = queue.stored_slice(self.topic, part.last, 2);
             offsets.extend(slice.messages.iter().rev().map(|it| it.offset.0));
@@ -43,7 +45,9 @@ impl Case {
     }
 
     pub(super) fn keeps_body(&self, offset: u64) -> bool {
-        let (queue, first, end) = (&self.rig.queue, Offset(offset), Offset(offset + 1));
+        let queue = &self.rig.queue;
+        let first = Offset(offset);
+        let end = Offset(offset + 1);
         let is_live = queue.live_between(self.topic, first, end) > 0;
         assert!(!is_live || !queue.is_reclaimed(self.topic, first, end));
         let spared = queue.unreclaimed_runs(self.topic, 0..offset + 1);
@@ -214,7 +218,8 @@ fn a_history_that_replaces_a_retention_keeps_what_was_remembered() {
     case.publish("a");
     case.pass(HOUR_MS / 2);
     case.consume(1, None);
-    let (topic, retention_ms) = (case.topic, Some(0));
+    let topic = case.topic;
+    let retention_ms = Some(0);
     let patch = TopicPatch { retention_ms, ..TopicPatch::default() };
     let rules = Rules::Topic(TopicRules::new().history_ms(HOUR_MS));
     let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
@@ -299,7 +304,8 @@ fn the_references_of_remembered_messages_are_released_in_steps() {
     assert!(case.keeps_body(0), "the copy refers to it");
 
     case.rig.wait(HOUR_MS);
-    let (topic, keep) = (case.topic, u64::MAX);
+    let topic = case.topic;
+    let keep = u64::MAX;
     case.rig.apply(&Record::ForgetFinished { topic, keep });
     assert_eq!(case.rig.queue.remembered().messages, 10);
     case.settle_down();
@@ -329,7 +335,8 @@ fn a_dead_letter_that_is_read_late_has_a_history() {
 #[test]
 fn the_rule_is_kept_out_of_the_log_until_the_level_is_raised() {
     let rules = |ms| TopicRules::new().history_ms(ms);
-    let (old, new) = (Rig::at(Level::Accounting), Rig::new());
+    let old = Rig::at(Level::Accounting);
+    let new = Rig::new();
     assert!(old.queue.loggable_topic_rules(rules(1)).is_err());
     let without = old.queue.loggable_topic_rules(rules(0));
     assert_eq!(without, Ok(TopicRules::new()));

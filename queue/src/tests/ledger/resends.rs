@@ -12,7 +12,8 @@ impl Case {
     fn resend(&mut self) {
         let first = self.rig.dead_letters("t", "s")[0].0;
         let letter = (self.dead_topic(), Offset(first));
-        let (topic, target) = (self.topic, RedriveTarget::Subscription);
+        let topic = self.topic;
+        let target = RedriveTarget::Subscription;
         if let Some(address) = self.rig.queue.address_record(letter, target) {
             self.rig.apply(&address);
         }

@@ -30,7 +30,8 @@ fn a_seek_leaves_running_waiting_and_cancelled_messages_as_they_are() {
         case.consume(1, None);
         case.rig.grant(1, 1);
         assert_eq!(case.rig.offsets(), [3]);
-        let (own, later) = (Collection::Subscription(case.sub), case.rig.now.plus_ms(60_000));
+        let own = Collection::Subscription(case.sub);
+        let later = case.rig.now.plus_ms(60_000);
         case.rig.edit(&own, Change::Cancel, &[4]);
         case.rig.edit(&own, Change::Reschedule(later), &[5]);
         case.seek(1);

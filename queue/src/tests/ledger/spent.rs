@@ -39,7 +39,8 @@ impl Case {
 
     /// Does the queue's part of a pass of erasure.
     fn search_spent(&mut self) {
-        let (mut search, began) = (SpentSearch::default(), self.rig.now);
+        let mut search = SpentSearch::default();
+        let began = self.rig.now;
         while !search.is_done {
             for (topic, ranges) in self.rig.queue.search_spent(&mut search, began) {
                 let record = Record::LetGo { topic, ranges: ranges.clone() };
@@ -85,7 +86,8 @@ fn a_message_is_gone_when_its_history_ends_but_stays_in_a_topic_without_one() {
 #[test]
 fn the_error_that_has_opened_a_breaker_goes_once_that_has_closed() {
     let mut case = Case::with(Level::NEWEST, SubscriptionRules::new().breaker_codes([5]));
-    let (topic, ranges) = (case.topic, Vec::new());
+    let topic = case.topic;
+    let ranges = Vec::new();
     let has_error_after_pass = |case: &mut Case| {
         let ranges = ranges.clone();
         case.rig.apply(&Record::LetGo { topic, ranges });

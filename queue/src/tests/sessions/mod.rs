@@ -394,7 +394,8 @@ fn a_slow_consumer_does_not_push_unstarted_messages_to_max_deliveries() {
     let sub = rig.sub_with(topic, "s", config);
     rig.publish(topic, 30);
     rig.consumer(sub, 1, 1_000);
-    let (mut received, mut buffer) = (0, Vec::new());
+    let mut received = 0;
+    let mut buffer = Vec::new();
     while rig.view(sub).backlog > 0 {
         let got = rig.run();
         buffer.extend((received..).zip(got.iter().map(|got| lease(got.offset, got.delivery))));

@@ -55,7 +55,8 @@ fn suspects_need_two_losses_and_run_one_at_a_time_beside_other_messages() {
 
 #[test]
 fn a_suspect_is_charged_even_if_its_session_ends_in_steps() {
-    let (mut rig, many) = (Rig::large(), crate::limits::LEASE_ENDINGS_MAX + 10);
+    let mut rig = Rig::large();
+    let many = crate::limits::LEASE_ENDINGS_MAX + 10;
     let topic = rig.topic("t");
     let sub = rig.sub_with(topic, "s", SubscriptionConfig { max_in_flight: 10_000, ..plain() });
     rig.publish_messages(

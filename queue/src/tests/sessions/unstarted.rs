@@ -17,7 +17,8 @@ fn backlog(rig: &mut Rig, count: u64, hold_max_ms: u64) -> SubscriptionId {
 /// That gets the number of messages so far, and the offset.
 fn live(rig: &mut Rig, sub: SubscriptionId, session: u64, crashes: impl Fn(usize, u64) -> bool) {
     rig.consumer(sub, session, 1_000);
-    let (mut received, mut done) = (rig.run(), 0);
+    let mut received = rig.run();
+    let mut done = 0;
     while let Some(&Got { offset, delivery, .. }) = received.get(done)
         && !crashes(done, offset)
     {

@@ -7,7 +7,8 @@ use crate::record::{DigestItem, DigestOwner};
 
 /// Returns the hash and the start of each slice of a whole pass.
 pub fn pass(queue: &Queue, cost_max: u32) -> Vec<(u64, DigestPosition)> {
-    let (mut slices, mut next) = (Vec::new(), Some(DigestPosition::START));
+    let mut slices = Vec::new();
+    let mut next = Some(DigestPosition::START);
     while let Some(from) = next {
         let digest = queue.digest(&DigestRecord { from, cost_max });
         assert!(digest.next.is_none_or(|next| next > from));
@@ -63,7 +64,8 @@ fn a_slice_reads_few_pages_and_its_hash_does_not_depend_on_where_the_rows_are() 
     assert_eq!(pass(&rig.queue, 1_024), in_memory);
     assert!(in_memory.len() > 5, "{in_memory:?}");
     for (hash, from) in in_memory {
-        let (cold, cost_max) = (disk.restore(), 1_024);
+        let cold = disk.restore();
+        let cost_max = 1_024;
         let before = cold.table_usage().page_reads;
         assert_eq!(cold.digest(&DigestRecord { from, cost_max }).hash, hash);
         assert!(cold.table_usage().page_reads - before <= 8);
@@ -77,7 +79,8 @@ fn one_other_value_in_one_row_changes_exactly_its_slice() {
         waits(&mut rig, 4 * PAGE, |offset| 60_000 + odd_ms * u64::from(offset == 800));
         pass(&rig.queue, 1)
     };
-    let (usual, odd) = (slices(0), slices(1));
+    let usual = slices(0);
+    let odd = slices(1);
     let differing = Vec::from_iter(odd.iter().filter(|slice| !usual.contains(slice)));
     assert_eq!(differing.len(), 2, "the retry and its due time: {differing:?}");
 }

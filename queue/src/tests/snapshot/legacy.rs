@@ -60,7 +60,8 @@ fn check_migration(mut chunks: BTreeMap<u64, Bytes>, want: &Queue) {
 fn retries_of_every_format_migrate_unchanged() {
     let (rig, sub) = retries_of_all_kinds();
     let chunk = chunk_id(8, sub.0);
-    let (list, deltas) = (include_str!("retries_format_1.txt"), include_str!("retries.txt"));
+    let list = include_str!("retries_format_1.txt");
+    let deltas = include_str!("retries.txt");
     for (format, hex) in [(1, list), (2, deltas), (3, deltas)] {
         let restore = |chunks: &BTreeMap<_, _>| {
             Queue::restore(Options::default(), chunks.clone().into_iter()).map(drop)
@@ -82,10 +83,13 @@ fn delays_overrides_dead_letters_and_aliases_migrate_unchanged() {
     let topic = rig.topic("t");
     rig.sub(topic, "s");
     let mut message = Message::new("m");
-    (message.delay_ms, message.ttl_ms, message.max_attempts) = (60_000, 90_000, 7);
+    message.delay_ms = 60_000;
+    message.ttl_ms = 90_000;
+    message.max_attempts = 7;
     rig.publish(topic, 2);
     rig.publish_messages(topic, &[message]);
-    let (offset, count) = (Offset(0), 2);
+    let offset = Offset(0);
+    let count = 2;
     let ranges = vec![crate::internal::OffsetRun { offset, count }];
     rig.apply(&Record::Damaged { topic, ranges });
     let filter = millpond_protocol::control::DeadFilter { limit: Some(1), ..Default::default() };

@@ -224,7 +224,8 @@ fn the_first_snapshot_after_a_restore_removes_obsolete_chunks() {
 fn old_messages_of_a_slow_topic_share_rows_and_their_age_is_known_to_a_thousandth() {
     let mut rig = Rig::large();
     let id = rig.topic("t");
-    let (mut kept, mut came) = (BTreeMap::new(), Vec::new());
+    let mut kept = BTreeMap::new();
+    let mut came = Vec::new();
     for step in 0..20_000 {
         rig.wait(ROW_MS);
         let queue = &mut rig.queue;
@@ -252,7 +253,8 @@ fn a_lookup_by_time_skips_a_much_older_redriven_message() {
     let topic = rig.topic("t");
     rig.sub(topic, "s");
     rig.publish(topic, 1);
-    let (offset, count) = (Offset(0), 1);
+    let offset = Offset(0);
+    let count = 1;
     let ranges = vec![crate::internal::OffsetRun { offset, count }];
     rig.apply(&Record::Damaged { topic, ranges });
     let before = rig.now;
@@ -455,7 +457,8 @@ fn one_waiting_then_finished(count: u64) -> (Rig, TopicId, SubscriptionId) {
 
 /// Skips `messages_max` offsets, as after lost log entries.
 fn skip_offsets(rig: &mut Rig, messages_max: u64) {
-    let (from, to) = (LogIndex(1), LogIndex(1));
+    let from = LogIndex(1);
+    let to = LogIndex(1);
     rig.queue.skip_lost_entries(&crate::internal::Loss { from, to, appended: None, messages_max });
     rig.apply(&Record::Skip { from, to, messages_max });
 }

@@ -75,7 +75,8 @@ fn an_unreadable_page_is_reported_and_applying_records_still_ends() {
 fn with_full_tables(config: SubscriptionConfig) -> (Rig, SubscriptionId) {
     let mut rig = Rig::large();
     rig.queue = Queue::new(Options { retry_bytes_max: 0, ..Options::default() });
-    let (other, topic) = (rig.topic("other"), rig.topic("t"));
+    let other = rig.topic("other");
+    let topic = rig.topic("t");
     let sub = rig.sub_with(topic, "s", config);
     let mut delayed = Message::new("m");
     delayed.delay_ms = 3_600_000;
@@ -198,7 +199,8 @@ fn each_attempts_error_is_kept_and_cut_at_a_character() {
     rig.consumer(sub, 1, 10);
     for (delivery, reason) in (1..).zip(["refused".to_owned(), String::new(), "€".repeat(100)]) {
         assert_eq!(rig.offsets(), [0]);
-        let (delay_ms, code) = (Some(0), delivery);
+        let delay_ms = Some(0);
+        let code = delivery;
         rig.settle(sub, 1, 0, delivery, Settlement::Nack { delay_ms, code, reason });
         rig.wait(100);
     }
@@ -250,10 +252,12 @@ fn expired_retries_do_not_hide_restored_ones() {
 
 #[test]
 fn a_snapshot_counts_each_change_as_work_and_spreads_it_over_steps() {
-    let (mut rig, retries) = (Rig::large(), 8 * PAGE);
+    let mut rig = Rig::large();
+    let retries = 8 * PAGE;
     waits(&mut rig, 8 * retries, |offset| 1_000 + offset);
     rig.queue.begin_snapshot();
-    let (before, mut steps) = (rig.queue.work(), 1);
+    let before = rig.queue.work();
+    let mut steps = 1;
     while rig.queue.continue_snapshot(1).is_none() {
         steps += 1;
     }

@@ -14,7 +14,8 @@ impl Rig {
     /// Surveys the rows for a record in steps, which must be many and short.
     #[track_caller]
     fn survey_in_steps(&mut self, record: &Record<'_>) -> Survey {
-        let (mut survey, mut steps) = (self.queue.survey(record).unwrap(), Vec::new());
+        let mut survey = self.queue.survey(record).unwrap();
+        let mut steps = Vec::new();
         while !survey.is_complete() {
             steps.push(
                 self.work_of(|rig| rig.queue.continue_survey(&mut survey, STEP_ROWS_MAX, rig.now)),
@@ -140,7 +141,8 @@ fn dead_letters_that_no_subscription_has_read_are_counted_without_reading_them()
 fn the_check_for_orphans_reads_few_of_many_dead_letters() {
     let (mut rig, subscription, dead) = with_dead_letters(0);
     rig.apply(&Record::SubscriptionDelete { subscription });
-    let (before, all) = (rig.queue.work(), DeadFilter::default());
+    let before = rig.queue.work();
+    let all = DeadFilter::default();
     let are_orphans = |target| rig.queue.are_orphans(dead, "t", "s", &all, target);
     assert!(are_orphans(RedriveTarget::Subscription) && !are_orphans(RedriveTarget::Topic));
     assert!(rig.queue.work() - before < 100);

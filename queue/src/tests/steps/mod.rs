@@ -27,7 +27,8 @@ impl Rig {
 
     /// Runs rounds of one `dispatch` call each until there is nothing to do. Returns their work, and the deliveries.
     fn rounds(&mut self) -> (Vec<u64>, Vec<Got>) {
-        let (mut rounds, mut got) = (Vec::new(), Vec::new());
+        let mut rounds = Vec::new();
+        let mut got = Vec::new();
         while self.queue.next_wakeup(self.now).is_some_and(|at| at <= self.now) {
             rounds.push(self.work_of(|rig| {
                 let mut proposals = Vec::new();
@@ -58,7 +59,8 @@ impl Rig {
 /// Asserts that the work was spread over rounds of which none did more than a few operations for each row of a step.
 #[track_caller]
 fn assert_spread(rounds: &[u64]) {
-    let (max, total) = (rounds.iter().max().unwrap(), rounds.iter().sum::<u64>());
+    let max = rounds.iter().max().unwrap();
+    let total = rounds.iter().sum::<u64>();
     assert!(*max <= 16 * STEP_ROWS_MAX as u64 && 3 * max < total, "{rounds:?}");
 }
 
@@ -86,7 +88,8 @@ fn with_retries(mut rig: Rig, count: u64) -> (Rig, TopicId, SubscriptionId) {
 
 #[test]
 fn seeks_purges_and_deletions_among_many_retries_take_bounded_steps() {
-    let (topic, subscription) = (TopicId(1), SubscriptionId(1));
+    let topic = TopicId(1);
+    let subscription = SubscriptionId(1);
     let seek = |to| Record::SubscriptionSeek { subscription, to };
     let delete_queue = Box::new(SqsQueueRecord::Delete { subscription });
     for (record, ready) in [
@@ -188,7 +191,8 @@ fn a_small_operation_and_any_at_the_first_level_take_one_record() {
 fn with_ended_delays(level: Level) -> (Rig, SubscriptionId, TopicId) {
     let mut rig = Rig::at(level);
     rig.is_large = true;
-    let (topic, other) = (rig.topic("t"), rig.topic("other"));
+    let topic = rig.topic("t");
+    let other = rig.topic("other");
     let sub = rig.sub(topic, "s");
     rig.publish(other, 1);
     rig.publish_like(topic, MANY, |message| message.delay_ms = 1_000);
@@ -278,8 +282,11 @@ fn one_dispatch_ends_after_a_bounded_amount_of_work() {
 
 #[test]
 fn the_bytes_of_the_records_are_fixed_for_ever() {
-    let (topic, sub) = (TopicId(3), SubscriptionId(5));
-    let (id, low, high) = (Timestamp(7), Offset(8), Offset(9));
+    let topic = TopicId(3);
+    let sub = SubscriptionId(5);
+    let id = Timestamp(7);
+    let low = Offset(8);
+    let high = Offset(9);
     let begin = BulkRecord::Begin;
     let range = |offset| LeaseRange { offset, count: 2, delivery: Delivery(1) };
     let leases = EndedLeases {

@@ -22,9 +22,11 @@ fn with_runs(run: u64) -> (Rig, SubscriptionId, Vec<LeaseName>) {
 
 /// Resumes session 1, and calls `between` after each step but the last. Returns the work of the steps, and the leases.
 fn resume(rig: &mut Rig, mut between: impl FnMut(&mut Rig)) -> (Vec<u64>, Vec<LeaseName>) {
-    let (mut steps, mut before) = (Vec::new(), rig.queue.work());
+    let mut steps = Vec::new();
+    let mut before = rig.queue.work();
     let attached = rig.queue.begin_attach(SESSION, 101, rig.now);
-    let (mut leases, mut listed) = (attached.unwrap().leases, 0);
+    let mut leases = attached.unwrap().leases;
+    let mut listed = 0;
     loop {
         let is_done = rig.queue.list_leases(SESSION, &mut leases, rig.now);
         steps.push(rig.queue.work() - before);
@@ -33,7 +35,8 @@ fn resume(rig: &mut Rig, mut between: impl FnMut(&mut Rig)) -> (Vec<u64>, Vec<Le
             return (steps, leases);
         }
         between(rig);
-        (before, listed) = (rig.queue.work(), leases.len());
+        before = rig.queue.work();
+        listed = leases.len();
     }
 }
 

@@ -19,7 +19,8 @@ fn with_leases(level: Level, of_retries: bool) -> (Rig, TopicId, SubscriptionId)
 
 /// Applies a record. Returns its work, and adds the offsets of the leases that it reports as lost.
 fn step(rig: &mut Rig, record: &Record<'_>, lost: &mut Vec<u64>) -> u64 {
-    let (work, before) = (rig.work_of(|rig| drop(rig.apply(record))), lost.len());
+    let work = rig.work_of(|rig| drop(rig.apply(record)));
+    let before = lost.len();
     for effect in rig.take_effects() {
         if let Effect::LeasesLost { leases, .. } = effect {
             lost.extend(leases.iter().map(|lease| lease.offset.0));
@@ -31,7 +32,8 @@ fn step(rig: &mut Rig, record: &Record<'_>, lost: &mut Vec<u64>) -> u64 {
 
 #[test]
 fn very_many_revoked_leases_are_reported_in_steps() {
-    let (topic, subscription) = (TopicId(1), SubscriptionId(1));
+    let topic = TopicId(1);
+    let subscription = SubscriptionId(1);
     let to = StartPosition::Latest;
     let seek = Record::SubscriptionSeek { subscription, to };
     for (record, of_retries, ready) in [
@@ -41,7 +43,8 @@ fn very_many_revoked_leases_are_reported_in_steps() {
         (Record::SubscriptionDelete { subscription }, false, None),
     ] {
         let (mut rig, ..) = with_leases(Level::NEWEST, of_retries);
-        let (begin, mut lost) = (rig.queue.plan_bulk(&record).unwrap(), Vec::new());
+        let begin = rig.queue.plan_bulk(&record).unwrap();
+        let mut lost = Vec::new();
         let mut steps = vec![step(&mut rig, &begin, &mut lost)];
         // A seek ends each lease in the step that skips its message.
         assert_eq!(rig.view(subscription).in_flight == 0, record != seek);

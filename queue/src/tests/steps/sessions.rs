@@ -24,8 +24,8 @@ fn lose_session(rig: &mut Rig) {
 fn blamed(rig: &Rig, sub: SubscriptionId) -> (u64, u64) {
     let retries = rig.queue.subscriptions[&sub].retries.iter();
     retries.fold((0, 0), |(failed, interrupted), (_, retry)| {
-        let (has_failed, was_interrupted) =
-            (u64::from(retry.failures), u64::from(retry.was_interrupted));
+        let has_failed = u64::from(retry.failures);
+        let was_interrupted = u64::from(retry.was_interrupted);
         (failed + has_failed, interrupted + was_interrupted)
     })
 }

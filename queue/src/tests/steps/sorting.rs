@@ -135,7 +135,8 @@ fn a_stream_passes_very_many_unseen_dead_letters_without_visiting_each() {
         let unseen = |rig: &Rig| rig.queue.topics[&dead].dead_letters.unseen.len();
         assert_eq!(unseen(&rig), LETTERS);
         rig.open(subscription, 2);
-        let (session, next) = (SessionId(2), Offset(LETTERS - 7));
+        let session = SessionId(2);
+        let next = Offset(LETTERS - 7);
         let to = StartPosition::At(next);
         let record = match is_commit {
             true => Record::Commit { subscription, session, next },

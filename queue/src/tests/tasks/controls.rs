@@ -120,7 +120,8 @@ fn a_cancelled_job_keeps_its_place_until_its_handler_has_stopped() {
         shop.control("a", |it| it.max_in_flight = Some(1));
         shop.send("a:1 a:2");
         assert_eq!(shop.take(2), [0]);
-        let (lease, jobs) = (shop.lease(0), Collection::Subscription(shop.sub));
+        let lease = shop.lease(0);
+        let jobs = Collection::Subscription(shop.sub);
         shop.rig.edit(&jobs, Change::CancelRunning, &[0]);
         assert_eq!((shop.take(1), shop.runnable()), (vec![], 0));
         let items = [(lease, Action::Ack)];
@@ -174,7 +175,8 @@ fn controls_outlast_deployments_seeks_purges_and_new_rules() {
     shop.update(SubscriptionPatch::default(), rules().fair(true));
     assert_eq!((shop.take(1).len(), shop.counts("a")[0]), (0, 2));
     shop.update(SubscriptionPatch::default(), rules().fair(false));
-    let (subscription, to) = (shop.sub, StartPosition::Latest);
+    let subscription = shop.sub;
+    let to = StartPosition::Latest;
     shop.rig.apply(&Record::SubscriptionSeek { subscription, to });
     shop.send("a");
     shop.rig.apply(&Record::TopicPurge { topic: shop.topic });
@@ -199,7 +201,8 @@ fn random_histories_respect_the_controls_and_drain() {
         let policy = attempts(2).breaker_codes(vec![DOWN]);
         shop.send("a:1 b:1 c:2");
         shop.register("w", 16, &TASKS.map(|name| (name, policy.clone())));
-        let (mut running, mut paused) = (Vec::new(), [false; 3]);
+        let mut running = Vec::new();
+        let mut paused = [false; 3];
         for _ in 0..150 {
             let task = draw(3);
             match draw(12) {

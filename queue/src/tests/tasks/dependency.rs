@@ -39,7 +39,8 @@ impl Shop {
         ms: u64,
         sends: impl Fn(u64) -> String,
     ) -> Results {
-        let (mut results, mut at) = (Results::default(), 0);
+        let mut results = Results::default();
+        let mut at = 0;
         while at < ms {
             if at % 1_000 == 0 && !sends(at).is_empty() {
                 self.send(&sends(at));

@@ -6,7 +6,9 @@ use super::*;
 use crate::internal::Collection;
 
 fn give_up(shop: &mut Shop, offset: u64) -> Result<(), millpond_protocol::WireError> {
-    let (queue, now, jobs) = (&shop.rig.queue, shop.rig.now, Collection::Subscription(shop.sub));
+    let queue = &shop.rig.queue;
+    let now = shop.rig.now;
+    let jobs = Collection::Subscription(shop.sub);
     let change = queue.resolve_change(&jobs, &Edit::dead_letter_running(), "ops", now)?;
     let record = queue.edit_record(jobs, change, &[Offset(offset)], now)?;
     shop.rig.apply(&record);

@@ -66,7 +66,9 @@ fn the_failed_jobs_of_another_task_change_nothing_for_a_bad_job() {
 
 #[test]
 fn a_bad_job_dies_among_slow_ones() {
-    let (mut shop, mut running, mut runs) = (shop(rules(), 3), Vec::new(), 0);
+    let mut shop = shop(rules(), 3);
+    let mut running = Vec::new();
+    let mut runs = 0;
     shop.send("call");
     for second in 0..60 {
         shop.send("call");
@@ -115,7 +117,8 @@ fn the_bad_jobs_of_a_quiet_task_wait_for_one_success() {
 fn generated_bad_jobs_leave_the_others_half_of_the_workers_rate() {
     const JOBS: u64 = 600;
     for seed in 0..12 {
-        let (cluster, one_in) = ([1, 5, 20, 60][seed as usize % 4], 5 + mix(seed) % 10);
+        let cluster = [1, 5, 20, 60][seed as usize % 4];
+        let one_in = 5 + mix(seed) % 10;
         let is_bad = |offset: &u64| {
             offset / cluster == 0 || mix(mix(seed) + offset / cluster).is_multiple_of(one_in)
         };

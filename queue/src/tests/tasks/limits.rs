@@ -19,7 +19,8 @@ impl Shop {
     }
 
     fn cancel(&mut self, offset: u64) -> LeaseName {
-        let (lease, jobs) = (self.lease(offset), Collection::Subscription(self.sub));
+        let lease = self.lease(offset);
+        let jobs = Collection::Subscription(self.sub);
         self.rig.edit(&jobs, Change::CancelRunning, &[offset]);
         lease
     }

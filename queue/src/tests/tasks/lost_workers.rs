@@ -15,7 +15,8 @@ impl Shop {
 
 #[test]
 fn the_latest_hundred_are_listed_for_an_hour_and_the_others_are_forgotten() {
-    let (mut shop, tasks) = (Shop::new(rules()), [("mail", attempts(16))]);
+    let mut shop = Shop::new(rules());
+    let tasks = [("mail", attempts(16))];
     for number in 0..120 {
         shop.register(number.to_string().leak(), 1, &tasks);
     }

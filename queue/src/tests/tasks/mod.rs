@@ -86,7 +86,8 @@ impl Shop {
         let policies = tasks.iter().map(|(name, it)| (name.to_string(), it.clone()));
         let statement = Statement { default_attempts: Some(16), policies: policies.collect() };
         self.rig.wait(1);
-        let (queue, now) = (&mut self.rig.queue, self.rig.now);
+        let queue = &mut self.rig.queue;
+        let now = self.rig.now;
         queue.register_worker(self.sub, registration, statement, now).unwrap();
         self.heartbeat(id);
     }
@@ -184,7 +185,8 @@ impl Shop {
     }
 
     fn fail(&mut self, offset: u64, code: u32) {
-        let (delay_ms, reason) = (None, "Refused: no".to_owned());
+        let delay_ms = None;
+        let reason = "Refused: no".to_owned();
         self.settle(offset, Action::Nack { delay_ms, code, reason });
     }
 
@@ -271,7 +273,9 @@ impl Shop {
 
 fn job(word: &str) -> Message {
     let mut parts = word.split(':').map(str::to_owned);
-    let (task, key, priority) = (parts.next(), parts.next(), parts.next());
+    let task = parts.next();
+    let key = parts.next();
+    let priority = parts.next();
     let headers = [("millpond-task", task), ("mp-priority", priority)].into_iter();
     let headers = headers.filter_map(|(name, value)| Some((name.into(), value?.into())));
     Message { key: key.unwrap_or_default().into(), headers: headers.collect(), ..Message::new("x") }
@@ -332,7 +336,8 @@ fn sending_order_holds_where_an_earlier_release_promised_it() {
         shop.update(SubscriptionPatch::default(), rules);
         shop
     };
-    let (sent, fair) = ([0, 1, 2, 3, 4], [0, 2, 1, 4, 3]);
+    let sent = [0, 1, 2, 3, 4];
+    let fair = [0, 2, 1, 4, 3];
     assert_eq!(order(Shop::new(rules()), 16), fair);
     assert_eq!(order(Shop::new(rules()), 1), sent);
     assert_eq!(order(Shop::new(rules().task_order(TaskOrder::Fair)), 1), fair);
@@ -365,7 +370,8 @@ fn a_delay_that_ends_does_not_hide_the_age_of_a_backlog() {
 #[test]
 fn tasks_need_their_feature_level() {
     let mut shop = Shop::on(Rig::at(Level::Causes), rules());
-    let (queue, now) = (&mut shop.rig.queue, shop.rig.now);
+    let queue = &mut shop.rig.queue;
+    let now = shop.rig.now;
     let registered =
         queue.register_worker(shop.sub, Registration::default(), Statement::default(), now);
     assert!(registered.unwrap_err().message.contains("level 4"));

@@ -68,13 +68,16 @@ fn generated_outages_kill_no_job() {
         let mut draws = (0..).map(|nth| mix(mix(seed) + nth));
         let mut draw =
             |range: Range<u64>| range.start + draws.next().unwrap() % (range.end - range.start);
-        let (mut outages, mut at) = (Vec::new(), 0);
+        let mut outages = Vec::new();
+        let mut at = 0;
         while at < 200_000 {
-            let (up, length) = (draw(100..8_000), draw(200..60_000));
+            let up = draw(100..8_000);
+            let length = draw(200..60_000);
             outages.push(at + up..at + up + length);
             at += up + length;
         }
-        let (mut shop, period) = (shop(rules(), 1), 1_000 * draw(1..10));
+        let mut shop = shop(rules(), 1);
+        let period = 1_000 * draw(1..10);
         shop.send(&"call ".repeat(draw(1..200) as usize));
         let sends = |now| if now % period == 0 && now < at { "call" } else { "" }.to_owned();
         let results = shop.work(&down(outages), at + 120_000, sends);
@@ -102,7 +105,9 @@ impl Shop {
 
     /// Fails a job with an outage error that asks for a delay.
     fn fail_with_delay(&mut self, offset: u64, delay_ms: u64) {
-        let (delay_ms, code, reason) = (Some(delay_ms), DOWN, String::new());
+        let delay_ms = Some(delay_ms);
+        let code = DOWN;
+        let reason = String::new();
         self.settle(offset, Action::Nack { delay_ms, code, reason });
     }
 
@@ -206,7 +211,8 @@ fn a_total_outage_gets_few_calls_whatever_the_backlog_and_ends_soon() {
 
 #[test]
 fn a_hopeless_job_makes_few_calls_before_it_dies() {
-    let (mut shop, mut calls) = (shop(rules(), 1), 1);
+    let mut shop = shop(rules(), 1);
+    let mut calls = 1;
     let start = shop.rig.now;
     shop.send("call");
     while shop.fail_all(DOWN) == 1 && shop.status("call").dead == 0 {
@@ -242,7 +248,8 @@ fn failing_tasks_take_turns_in_half_of_each_workers_slots() {
             shop.publish((0..6).map(|key| job(&format!("{name}:{name}{key}"))).collect());
         }
         assert_eq!(shop.fail_all(DOWN), 36);
-        let (mut probed, mut hanging) = (std::collections::BTreeSet::new(), Vec::new());
+        let mut probed = std::collections::BTreeSet::new();
+        let mut hanging = Vec::new();
         for _ in 0..8 {
             hanging.drain(..).for_each(|offset| shop.fail(offset, DOWN));
             for _ in 0..3 {

@@ -45,15 +45,20 @@ fn a_changed_rate_keeps_its_tokens_and_gains_none() {
             choices[(state % choices.len() as u64) as usize]
         };
         let mut shop = Shop::with(rules(), &["a"]);
-        let (mut per_day, mut burst, mut waiting) = (14_400, 10, 0);
+        let mut per_day = 14_400;
+        let mut burst = 10;
+        let mut waiting = 0;
         shop.set_rate(scope, per_day, burst as u32);
-        let (mut tokens, mut since) = (burst as f64, shop.rig.now);
+        let mut tokens = burst as f64;
+        let mut since = shop.rig.now;
         for step in 0..60 {
             shop.rig.run_for(pick(&[0, 700, 7_000, 130_000, 18_000_000]));
             tokens += (shop.rig.now.0 - since.0) as f64 * per_day as f64 / 86_400e6;
-            (tokens, since) = (tokens.min(burst as f64), shop.rig.now);
+            tokens = tokens.min(burst as f64);
+            since = shop.rig.now;
             for _ in 0..pick(&[0, 1, 1, 3]) {
-                (per_day, burst) = (pick(&[3, 47, 1_440, 14_400, 86_400]), pick(&[1, 3, 10, 10]));
+                per_day = pick(&[3, 47, 1_440, 14_400, 86_400]);
+                burst = pick(&[1, 3, 10, 10]);
                 shop.set_rate(scope, per_day, burst as u32);
                 tokens = tokens.min(burst as f64);
             }
@@ -73,7 +78,8 @@ fn a_changed_rate_keeps_its_tokens_and_gains_none() {
                 (least..=most).contains(&count),
                 "{scope:?}, seed {seed}, step {step}: {count} of {waiting} jobs for {tokens} tokens"
             );
-            (tokens, waiting) = (tokens - count as f64, waiting - count);
+            tokens = tokens - count as f64;
+            waiting = waiting - count;
         }
     }
 }

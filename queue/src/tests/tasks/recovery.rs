@@ -28,7 +28,8 @@ impl Shop {
 
     /// Repeats a run of job 0 until the time is over or the job is dead. Returns the number of runs.
     fn repeat_for(&mut self, ms: u64, mut run: impl FnMut(&mut Self)) -> u64 {
-        let (end, mut runs) = (self.rig.now.plus_ms(ms), 0);
+        let end = self.rig.now.plus_ms(ms);
+        let mut runs = 0;
         while self.rig.now < end && !self.has_dead() {
             self.start_when_due();
             run(self);
@@ -57,7 +58,8 @@ impl Shop {
 
     /// Returns whether job 0 is a listed problem, and checks that `give-up` selects it exactly then.
     fn is_listed(&self) -> bool {
-        let (sub, now) = (&self.rig.queue.subscriptions[&self.sub], self.rig.now);
+        let sub = &self.rig.queue.subscriptions[&self.sub];
+        let now = self.rig.now;
         let since = sub.failing_since(0, Level::NEWEST, now);
         let is_selected = since.is_some_and(|at| now.ms_since(at) >= 10 * MINUTE_MS);
         assert_eq!(self.problems("call").contains(&"failing_jobs"), is_selected);
@@ -97,7 +99,8 @@ fn a_drain_is_no_sign_of_work() {
 
 #[test]
 fn a_job_that_saves_a_counter_and_fails_is_listed_and_makes_few_calls() {
-    let (mut shop, mut count) = (shop(Level::NEWEST, rules()), 0);
+    let mut shop = shop(Level::NEWEST, rules());
+    let mut count = 0;
     shop.send("call");
     let runs = shop.repeat_for(120 * MINUTE_MS, |shop| {
         count += 1;

@@ -9,7 +9,9 @@ fn a_backlog_and_its_dead_letters_get_their_tasks_when_a_worker_first_registers(
         let mut shop = Shop::new(layout);
         shop.send("a:1 b:2 b:3");
         assert_eq!(shop.take(3), [0, 1, 2]);
-        let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+        let kind = RejectKind::Rejected;
+        let code = 0;
+        let reason = String::new();
         shop.settle(0, Action::Reject { kind, code, reason });
         shop.fail(1, 0);
         let later = Message { delay_ms: 60_000, ..job("b:4") };
@@ -30,7 +32,9 @@ fn a_dead_letter_still_blocks_its_key_once_its_queue_has_tasks() {
     let mut shop = Shop::new(rules().order_by_key(true).block_key_on_dead(true));
     shop.send("a:k a:k");
     assert_eq!(shop.take(2), [0]);
-    let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+    let kind = RejectKind::Rejected;
+    let code = 0;
+    let reason = String::new();
     shop.settle(0, Action::Reject { kind, code, reason });
     shop.register("w", 16, &[("a", attempts(1))]);
     assert_eq!(shop.take(1), NONE);
@@ -171,7 +175,8 @@ fn a_worker_whose_tasks_do_not_fit_is_refused_before_anything_is_logged() {
         default_attempts: None,
         policies: [("one_more".to_owned(), attempts(1))].into(),
     };
-    let (queue, now) = (&mut shop.rig.queue, shop.rig.now);
+    let queue = &mut shop.rig.queue;
+    let now = shop.rig.now;
     let refused = queue.register_worker(shop.sub, Registration::default(), statement, now);
     assert!(refused.unwrap_err().message.contains("no room"));
     assert!(queue.stated_policies(shop.sub, now).is_none());
@@ -181,7 +186,8 @@ fn a_worker_whose_tasks_do_not_fit_is_refused_before_anything_is_logged() {
 fn state_in_other_queues(shop: &mut Shop, queues: usize) -> usize {
     let names = (0..1_000).map(|number| (format!("task{number}"), attempts(1)));
     let statement = Statement { default_attempts: None, policies: names.collect() };
-    let (rig, topic) = (&mut shop.rig, shop.topic);
+    let rig = &mut shop.rig;
+    let topic = shop.topic;
     let has_room = |number: &usize| {
         let id = rig.sub(topic, &format!("other{number}"));
         let worker = Registration::default();
@@ -214,7 +220,8 @@ fn a_worker_without_a_task_does_not_change_its_limit() {
         policies: [("b".to_owned(), TaskRules::new())].into(),
     };
     shop.rig.wait(1);
-    let (queue, now) = (&mut shop.rig.queue, shop.rig.now);
+    let queue = &mut shop.rig.queue;
+    let now = shop.rig.now;
     let registered = queue.register_worker(shop.sub, Registration::default(), statement, now);
     registered.unwrap();
     shop.heartbeat("w");

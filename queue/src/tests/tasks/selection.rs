@@ -64,7 +64,8 @@ impl Shop {
         let tasks = task.map(|task| vec![task.to_owned()]);
         let with_body = |at: Offset| (at.0, queue.body_of(self.topic, at).1.0);
         let filter = Filter::new(task.map(|task| format!("millpond-task={task}"))).unwrap();
-        let (mut found, mut selection) = (Vec::new(), Selection::all().filter(filter));
+        let mut found = Vec::new();
+        let mut selection = Selection::all().filter(filter);
         let collection = match list {
             List::Unfinished(state) => {
                 selection.state = state;
@@ -89,8 +90,8 @@ impl Shop {
                 return found;
             }
             List::Erasable(outcome) => {
-                let (mut call, mut next) =
-                    (PurgeFinished::new("t", "s", &[outcome]), Some(Offset(0)));
+                let mut call = PurgeFinished::new("t", "s", &[outcome]);
+                let mut next = Some(Offset(0));
                 call.tasks = tasks.clone();
                 // With a period, a count names its messages.
                 call.finished_since = Some(Timestamp(0));
@@ -134,7 +135,8 @@ impl Shop {
 
     /// Counts the candidates that have an outcome, with the index if that can.
     fn count_finished(&self, queue: &Queue, outcome: MessageOutcome, task: Option<&str>) -> u64 {
-        let (mut call, mut count) = (PurgeFinished::new("t", "s", &[outcome]), 0);
+        let mut call = PurgeFinished::new("t", "s", &[outcome]);
+        let mut count = 0;
         call.tasks = task.map(|task| vec![task.to_owned()]);
         loop {
             let slice = queue.finished_to_count(self.sub, &call).unwrap();
@@ -203,7 +205,8 @@ impl Shop {
 
     /// Applies an edit if the queue accepts it.
     fn try_edit(&mut self, collection: Collection, change: Change, offset: u64) {
-        let (queue, now) = (&self.rig.queue, self.rig.now);
+        let queue = &self.rig.queue;
+        let now = self.rig.now;
         if let Ok(record) = queue.edit_record(collection, change, &[Offset(offset)], now) {
             self.rig.apply(&record);
         }
@@ -228,8 +231,10 @@ impl Shop {
     }
 
     fn act_at_random(&mut self, draw: &mut impl FnMut(u64) -> u64) {
-        let (own, next) = (Collection::Subscription(self.sub), self.published.len() as u64);
-        let (recent, now) = (next.saturating_sub(1 + draw(20)), self.rig.now);
+        let own = Collection::Subscription(self.sub);
+        let next = self.published.len() as u64;
+        let recent = next.saturating_sub(1 + draw(20));
+        let now = self.rig.now;
         let dead = self.candidates(&self.rig.queue, List::Dead, None);
         let dead = dead.get(draw(dead.len().max(1) as u64) as usize).map_or(0, |it| it.0);
         match draw(40) {
@@ -249,7 +254,8 @@ impl Shop {
                 self.take(1 + draw(2) as u32);
                 let leased = List::Unfinished(Some(PendingState::Leased));
                 for (offset, _) in self.candidates(&self.rig.queue, leased, None) {
-                    let (kind, reason) = (RejectKind::Rejected, String::new());
+                    let kind = RejectKind::Rejected;
+                    let reason = String::new();
                     match draw(8) {
                         0..3 => self.ack(offset),
                         3 => self.fail(offset, [0, DOWN][draw(2) as usize]),
@@ -271,16 +277,19 @@ impl Shop {
             30 => self.try_edit(self.dead_letters(), Change::Redrive(RedriveTarget::Topic), dead),
             31 => self.try_edit(self.dead_letters(), Change::Purge, dead),
             32 => {
-                let (subscription, to) = (self.sub, StartPosition::At(Offset(recent)));
+                let subscription = self.sub;
+                let to = StartPosition::At(Offset(recent));
                 self.rig.apply(&Record::SubscriptionSeek { subscription, to });
             }
             33 if draw(4) == 0 => _ = self.rig.apply(&Record::TopicPurge { topic: self.topic }),
             34 => {
-                let (subscription, offsets) = (self.sub, vec![Offset(recent)]);
+                let subscription = self.sub;
+                let offsets = vec![Offset(recent)];
                 self.rig.apply(&Record::EraseFinished { subscription, offsets, before: now });
             }
             35 if !self.rig.queue.subscriptions[&self.sub].is_ordered() => {
-                let (subscription, patch) = (self.sub, SubscriptionPatch::default());
+                let subscription = self.sub;
+                let patch = SubscriptionPatch::default();
                 let update = Record::SubscriptionUpdate { subscription, patch };
                 let rules = Rules::Subscription(rules().priorities(draw(2) == 0));
                 self.rig.apply(&update.with_rules(rules).unwrap());
@@ -470,6 +479,7 @@ fn a_page_or_a_count_of_one_outcome_does_not_read_the_others() {
         assert!(!shop.rig.queue.subscriptions[&shop.sub].history.has_retained());
         rare
     };
-    let (few, many) = (work(10), work(1_000));
+    let few = work(10);
+    let many = work(1_000);
     assert!(many < few + 50, "{few}, then {many}");
 }

@@ -11,7 +11,8 @@ const RELEASE: Action = Action::Release { delay_ms: Some(MINUTE_MS) };
 impl Shop {
     /// Returns the state of the only job, which is not due, once its handle, its listing and its counts agree on it.
     fn agreed_state(&self) -> PendingState {
-        let (queue, now) = (&self.rig.queue, self.rig.now);
+        let queue = &self.rig.queue;
+        let now = self.rig.now;
         let is_retrying = queue.explain(self.sub, Offset(0), now).unwrap().is_retrying();
         let state = [PendingState::Delayed, PendingState::Retrying][usize::from(is_retrying)];
         let search = Search {
@@ -63,7 +64,8 @@ fn a_job_is_retrying_after_a_failure_and_delayed_after_a_release() {
         shop.fail(0, 0);
         assert_eq!(shop.agreed_state(), Retrying);
 
-        let (own, now) = (Collection::Subscription(shop.sub), shop.rig.now);
+        let own = Collection::Subscription(shop.sub);
+        let now = shop.rig.now;
         let later = Change::Reschedule(now.plus_ms(MINUTE_MS));
         let edit = shop.rig.queue.edit_record(own, later, &[Offset(0)], now);
         shop.rig.apply(&edit.unwrap());

@@ -69,7 +69,8 @@ impl Queue {
         let mut page = PartPage::default();
         page.counts = counts_of(&group);
         let from = u32::try_from(call.from).unwrap_or(u32::MAX);
-        let (mut ids, mut bytes) = (self.id_maker(), 0);
+        let mut ids = self.id_maker();
+        let mut bytes = 0;
         for (nth, (key, part)) in self.groups.parts.range(parts_from(id, from)).enumerate() {
             if nth == STEP_ROWS_MAX
                 || bytes >= PART_PAGE_BYTES_MAX
@@ -113,7 +114,8 @@ impl Queue {
     /// Describes a part, except for its ID and its queue.
     fn listed_part(&self, key: PartId, part: &Part, call: &ListParts) -> call::Part {
         let mut listed = call::Part::default();
-        (listed.index, listed.state) = (key.index.into(), shown(part.state));
+        listed.index = key.index.into();
+        listed.state = shown(part.state);
         listed.task = (!part.task.is_empty()).then(|| part.task.to_string());
         let sub = self.runner(part.subscription);
         match part.state {
@@ -156,12 +158,15 @@ fn check_readable(group: &Group, limits: &TokenLimits) -> Result<(), WireError> 
 }
 
 fn counts_of(group: &Group) -> PartCounts {
-    let (counts, mut shown) = (group.counts, PartCounts::default());
+    let counts = group.counts;
+    let mut shown = PartCounts::default();
     shown.total = (counts.total() - counts.left_out).into();
     shown.succeeded = (counts.succeeded + counts.repeating).into();
-    (shown.unfinished, shown.dead) = (counts.unfinished.into(), counts.dead.into());
+    shown.unfinished = counts.unfinished.into();
+    shown.dead = counts.dead.into();
     shown.removed = counts.removed.into();
-    (shown.deadline, shown.partial) = (group.deadline, group.wait.is_partial);
+    shown.deadline = group.deadline;
+    shown.partial = group.wait.is_partial;
     shown
 }
 

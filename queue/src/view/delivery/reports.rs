@@ -42,7 +42,8 @@ impl Queue {
         }
         let stack = |(text, failed_at): (Box<str>, _)| {
             let mut stack = Stack::default();
-            (stack.text, stack.failed_at) = (text.into(), failed_at);
+            stack.text = text.into();
+            stack.failed_at = failed_at;
             stack
         };
         explanation.stacks = self.stacks(sub, offset.0).0.into_iter().map(stack).collect();
@@ -68,7 +69,8 @@ impl Queue {
     /// Estimates the space that the results take in each topic that has some, and that of all stack traces.
     #[must_use]
     pub fn report_bytes(&self) -> (BTreeMap<TopicId, u64>, u64) {
-        let (mut by_topic, mut all_stacks) = (BTreeMap::new(), 0);
+        let mut by_topic = BTreeMap::new();
+        let mut all_stacks = 0;
         for sub in self.subscriptions.values() {
             let (results, stacks) = sub.history.reports.bytes();
             if results > 0 {

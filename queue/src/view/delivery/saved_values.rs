@@ -28,7 +28,8 @@ impl Queue {
     #[must_use]
     pub fn saved_values(&self, id: SubscriptionId, lease: LeaseName) -> Option<Vec<SavedValue>> {
         self.timed_lease(id, lease)?;
-        let (saved, offset) = (&self.subscriptions.get(&id)?.saved_values, lease.offset.0);
+        let saved = &self.subscriptions.get(&id)?.saved_values;
+        let offset = lease.offset.0;
         let value = |name: SavedName| {
             let json = saved.json(offset, &name)?;
             let mut value = SavedValue::new(name.name, json);
@@ -54,8 +55,10 @@ impl SavedValues {
             if name.json_bytes as usize <= SAVED_VALUE_SHOWN_BYTES_MAX {
                 summary.json = self.json(offset, &name);
             }
-            (summary.is_step, summary.bytes) = (name.is_step, name.json_bytes);
-            (summary.name, summary.at) = (name.name.into(), name.at);
+            summary.is_step = name.is_step;
+            summary.bytes = name.json_bytes;
+            summary.name = name.name.into();
+            summary.at = name.at;
             summary
         };
         self.names(offset).into_iter().map(summary).collect()

@@ -72,7 +72,8 @@ impl Queue {
     #[must_use]
     pub fn is_last_without_task(&self, id: SubscriptionId, offset: Offset) -> bool {
         self.subscriptions.get(&id).is_some_and(|sub| {
-            let (retry, first) = (sub.retries.get(offset.0), Retry::default());
+            let retry = sub.retries.get(offset.0);
+            let first = Retry::default();
             let retry = retry.as_deref().unwrap_or(&first);
             self.overrides(sub, offset.0, retry).max_attempts > 0
                 || retry.failures + 1 >= sub.config.max_attempts

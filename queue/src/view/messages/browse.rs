@@ -39,7 +39,8 @@ impl Queue {
             }
             if let Some(attempt) = next_attempt(sub, topic, at, now) {
                 let mut message = ReadyMessage::default();
-                (message.offset, message.attempt) = (Offset(at), attempt);
+                message.offset = Offset(at);
+                message.attempt = attempt;
                 page.messages.push(message);
             }
             at += 1;

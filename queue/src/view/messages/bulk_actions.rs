@@ -56,7 +56,8 @@ impl Queue {
     /// Returns the redrives that match the filter, oldest first.
     #[must_use]
     pub fn list_redrives(&self, filter: &ListRedrives) -> Vec<RedriveStatus> {
-        let (topic, subscription) = (filter.topic.clone(), filter.subscription.clone());
+        let topic = filter.topic.clone();
+        let subscription = filter.subscription.clone();
         let bulk_actions = self.list_bulk_actions(&ListBulkActions { topic, subscription });
         bulk_actions.into_iter().filter_map(as_redrive).collect()
     }
@@ -81,12 +82,16 @@ impl Queue {
 }
 
 fn as_redrive(status: BulkActionStatus) -> Option<RedriveStatus> {
-    let (mut redrive, view) = (RedriveStatus::default(), status.redrive_view());
+    let mut redrive = RedriveStatus::default();
+    let view = status.redrive_view();
     (redrive.job, redrive.target) = (status.job, status.edit.action.redrive_target()?);
     (redrive.topic, redrive.subscription) = (status.topic, status.subscription?);
-    (redrive.rate_per_s, redrive.rate_per_hour) = (status.rate_per_s, status.rate_per_hour);
+    redrive.rate_per_s = status.rate_per_s;
+    redrive.rate_per_hour = status.rate_per_hour;
     redrive.rate_per_day = status.rate_per_day;
-    (redrive.total, redrive.done) = (view.total, view.done);
-    (redrive.finished, redrive.cancelled) = (view.finished, view.cancelled);
+    redrive.total = view.total;
+    redrive.done = view.done;
+    redrive.finished = view.finished;
+    redrive.cancelled = view.cancelled;
     Some(redrive)
 }

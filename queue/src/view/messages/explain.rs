@@ -25,7 +25,8 @@ impl Queue {
         let status = self.message_status(id, offset, now)?;
         let sub = self.subscriptions.get(&id)?;
         let topic = self.topics.get(&sub.topic)?;
-        let (retry, lease) = (sub.retries.get(offset.0), sub.leases.get(offset.0));
+        let retry = sub.retries.get(offset.0);
+        let lease = sub.leases.get(offset.0);
         let retry = retry.as_deref();
         let mut explanation = Explanation::default();
         explanation.state = status.state;
@@ -245,8 +246,9 @@ fn is_evicted(sub: &Subscription, topic: &Topic, offset: u64) -> bool {
 
 pub(super) fn failed_attempt(failure: &Failure) -> FailedAttempt {
     let mut attempt = FailedAttempt::default();
-    (attempt.at, attempt.duration_ms, attempt.code) =
-        (failure.at, failure.duration_ms, failure.code);
+    attempt.at = failure.at;
+    attempt.duration_ms = failure.duration_ms;
+    attempt.code = failure.code;
     attempt.consumer = failure.consumer.to_string();
     attempt.error = failure.error.to_string();
     attempt.outcome = failure.kind.as_str().to_owned();

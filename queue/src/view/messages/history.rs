@@ -62,14 +62,18 @@ impl Queue {
         period: impl RangeBounds<Timestamp>,
     ) -> Option<(FinishedPage, BTreeSet<Offset>)> {
         let (sub, topic) = self.queue_subscription(id)?;
-        let (mut page, mut unread) = (FinishedPage::default(), BTreeSet::new());
+        let mut page = FinishedPage::default();
+        let mut unread = BTreeSet::new();
         page.no_history = why_not_kept(sub, topic);
         let is_wanted = |outcome| window.outcome.is_none_or(|wanted| wanted == outcome);
-        let (lowest, mut end) = (topic.first_remembered(), window.before.0.min(topic.next));
-        let (tasks, outcomes) =
-            (task.map(std::slice::from_ref), window.outcome.as_ref().map(std::slice::from_ref));
-        let mut jobs = self.finished_cursor((sub, topic), tasks, outcomes);
-        let (mut steps, mut bytes, is_spent) = (0, 0, self.task_slice_limit());
+        let lowest = topic.first_remembered();
+        let mut end = window.before.0.min(topic.next);
+        let tasks = task.map(std::slice::from_ref);
+        let outcomes = window.outcome.as_ref().map(std::slice::from_ref);
+        let mut jobs = self.finished_cursor(sub, topic, tasks, outcomes);
+        let mut steps = 0;
+        let mut bytes = 0;
+        let is_spent = self.task_slice_limit();
         let mut runs = sub.history.retained.descending(end);
         // Where every message is a candidate, reading the runs in turn is quicker than looking up each.
         let reads_all = jobs.finds_all_below(end);
@@ -144,7 +148,8 @@ impl Queue {
         explanation.earlier = outcomes;
         if let Some(last) = last {
             explanation.outcome = Some(last.outcome);
-            (explanation.finished_at, explanation.finished_by) = (Some(last.at), last.by);
+            explanation.finished_at = Some(last.at);
+            explanation.finished_by = last.by;
             // A dead letter has its own counts, and the log has its failures.
             if explanation.dead_letter.is_none() {
                 (explanation.failures, explanation.deliveries, explanation.redrives) =
@@ -175,7 +180,8 @@ impl Queue {
 
 /// Returns `last` and at least half of the unfinished offsets directly below it, which a page then skips in one step.
 fn backlog_up_to(sub: &Subscription, last: u64) -> Range<u64> {
-    let (end, mut count) = (last + 1, 1);
+    let end = last + 1;
+    let mut count = 1;
     while let Some(first) = end.checked_sub(2 * count)
         && sub.next_unfinished_run(first..end) == Some(first..end)
     {
@@ -192,8 +198,10 @@ fn finished_message(sub: &Subscription, topic: &Topic, offset: u64) -> Option<Fi
     let attempts = sub.history.attempts(offset, topic).unwrap_or_default();
     let mut last = outcomes(&endings, &attempts).pop()?;
     let mut message = FinishedMessage::default();
-    (message.offset, message.outcome) = (Offset(offset), last.outcome);
-    (message.finished_at, message.finished_by) = (last.at, last.by);
+    message.offset = Offset(offset);
+    message.outcome = last.outcome;
+    message.finished_at = last.at;
+    message.finished_by = last.by;
     (message.failures, ..) = counts(&endings, &attempts);
     message.outage_failures = outage_failures(&endings, &attempts);
     let counted = last.history.pop().unwrap_or_default();
@@ -212,7 +220,8 @@ fn outcomes(endings: &[Ending], attempts: &Attempts) -> Vec<EarlierOutcome> {
         let mut history: Vec<FailedAttempt> = own.map(failed_attempt).collect();
         history.drain(..history.len().saturating_sub(HISTORY_MAX));
         let mut outcome = EarlierOutcome::default();
-        (outcome.outcome, outcome.at) = (ending.cause.outcome(), ending.at);
+        outcome.outcome = ending.cause.outcome();
+        outcome.at = ending.at;
         outcome.by = (!ending.by.is_empty()).then(|| ending.by.to_string());
         outcome.history = history;
         outcome
@@ -223,7 +232,8 @@ fn outcomes(endings: &[Ending], attempts: &Attempts) -> Vec<EarlierOutcome> {
 /// Returns the failures, deliveries and redrives that led up to the last ending.
 fn counts(endings: &[Ending], attempts: &Attempts) -> (u32, u32, u32) {
     let mut latest = endings.iter().rev();
-    let (last, before) = (latest.next(), latest.next());
+    let last = latest.next();
+    let before = latest.next();
     let is_acked = last.is_some_and(|ending| ending.cause == Cause::Acked);
     if attempts.at <= before.map_or(Timestamp(0), |ending| ending.at) {
         return (0, is_acked.into(), 0);
@@ -236,7 +246,8 @@ fn counts(endings: &[Ending], attempts: &Attempts) -> (u32, u32, u32) {
 
 /// Returns the outage errors that led up to the last ending.
 fn outage_failures(endings: &[Ending], attempts: &Attempts) -> Option<OutageFailures> {
-    let (outage, before) = (attempts.outage.as_ref()?, endings.iter().nth_back(1));
+    let outage = attempts.outage.as_ref()?;
+    let before = endings.iter().nth_back(1);
     before.is_none_or(|it| it.at < attempts.at).then(|| outage.view())
 }
 

@@ -76,7 +76,8 @@ impl Queue {
     #[must_use]
     pub fn place_of(&self, id: MessageId) -> Option<(TopicId, Offset)> {
         let (identity, topic, offset) = id.parts();
-        let (identity, place) = (Identity(identity), (topic, offset));
+        let identity = Identity(identity);
+        let place = (topic, offset);
         (identity.id(place) == id && self.identities.names(identity, place)).then_some(place)
     }
 

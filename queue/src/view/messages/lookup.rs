@@ -140,7 +140,8 @@ impl Queue {
 
     /// Returns whether a subscription or a topic has come or gone since the last call.
     pub fn report_new_shape(&mut self) -> bool {
-        let (subscriptions, topics) = (self.subscriptions.len(), self.topics.len());
+        let subscriptions = self.subscriptions.len();
+        let topics = self.topics.len();
         let shape = (self.next_subscription, subscriptions, topics);
         std::mem::replace(&mut self.scheduler.finishes.shape, shape) != shape
     }

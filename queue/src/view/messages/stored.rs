@@ -71,7 +71,8 @@ impl Queue {
             let source = sub.and_then(|sub| self.topics.get(&sub.topic));
             source.is_some_and(|source| may_read(&source.name))
         };
-        let (mut parts, mut work) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut work = 0;
         for (id, topic) in self.topics.range(from..) {
             if work >= STORED_SLICE_MAX {
                 return (parts, Some(*id));
@@ -122,7 +123,8 @@ impl Queue {
         if end <= jobs.indexed_from {
             return self.stored_slice(id, last, max);
         }
-        let (holders, is_spent) = (self.holders(topic), self.task_slice_limit());
+        let holders = self.holders(topic);
+        let is_spent = self.task_slice_limit();
         let mut messages = Vec::new();
         for _ in 0..STORED_SLICE_MAX {
             let Some(at) = jobs.last_below(end).filter(|at| *at >= jobs.indexed_from) else {

@@ -99,10 +99,11 @@ fn breakers_of_tasks(sub: &Subscription) -> BreakerStatus {
     status.next_probe_at = open.iter().map(|(outage, _)| outage.probe_at).min();
     status.opened_by = first.and_then(|(_, task)| task.last_failure.as_ref()).map(|failure| {
         let mut attempt = FailedAttempt::default();
-        (attempt.at, attempt.code, attempt.error) =
-            (failure.at, failure.code, failure.error.clone());
-        (attempt.outcome, attempt.consumer) =
-            (failure.kind.as_str().to_owned(), failure.consumer.clone());
+        attempt.at = failure.at;
+        attempt.code = failure.code;
+        attempt.error = failure.error.clone();
+        attempt.outcome = failure.kind.as_str().to_owned();
+        attempt.consumer = failure.consumer.clone();
         attempt
     });
     status
@@ -110,8 +111,11 @@ fn breakers_of_tasks(sub: &Subscription) -> BreakerStatus {
 
 fn failed_attempt(failure: &OpeningFailure) -> FailedAttempt {
     let mut attempt = FailedAttempt::default();
-    (attempt.at, attempt.duration_ms) = (failure.at, failure.duration_ms);
-    (attempt.consumer, attempt.error) = (failure.consumer.clone(), failure.error.clone());
-    (attempt.outcome, attempt.code) = (failure.kind.as_str().to_owned(), failure.code);
+    attempt.at = failure.at;
+    attempt.duration_ms = failure.duration_ms;
+    attempt.consumer = failure.consumer.clone();
+    attempt.error = failure.error.clone();
+    attempt.outcome = failure.kind.as_str().to_owned();
+    attempt.code = failure.code;
     attempt
 }

@@ -68,8 +68,10 @@ impl Queue {
     #[must_use]
     pub fn lane_status(&self, id: SubscriptionId) -> Option<LaneStatus> {
         let sub = self.subscriptions.get(&id)?;
-        let (sorting, end) = (sub.sorting?, self.topics.get(&sub.topic)?.next);
-        let (frontier, backlog) = (sub.frontier()?.min(end), sub.backlog(end));
+        let sorting = sub.sorting?;
+        let end = self.topics.get(&sub.topic)?.next;
+        let frontier = sub.frontier()?.min(end);
+        let backlog = sub.backlog(end);
         let mut priorities = [0; PRIORITIES];
         match &sub.lanes {
             Some(lanes) => priorities = lanes.progress.members,
@@ -104,7 +106,8 @@ impl Queue {
             let blocked = lanes.blockers.first_in((KeyHash(from), 0)..).map(|(key, _)| key);
             lanes.keys.first_in(KeyHash(from)..).into_iter().chain(blocked).min()
         };
-        let (mut page, mut unnamed) = (KeyPage::default(), BTreeMap::new());
+        let mut page = KeyPage::default();
+        let mut unnamed = BTreeMap::new();
         let keys = std::iter::successors(next_key(from), |key| next_key(key.0.checked_add(1)?));
         for (scanned, key) in keys.enumerate() {
             if scanned == KEY_SCAN_MAX || page.keys.len() >= max.max(1) {

@@ -36,7 +36,8 @@ impl Queue {
 
     #[must_use]
     pub fn queue_info(&self, id: SubscriptionId, now: Timestamp) -> Option<QueueInfo> {
-        let (sub, view) = (self.subscriptions.get(&id)?, self.subscription_view(id, now)?);
+        let sub = self.subscriptions.get(&id)?;
+        let view = self.subscription_view(id, now)?;
         let backing_off = (sub.retries.waiting() - sub.retries.ready(now)).min(view.scheduled);
         // A take would get these messages, even though the record that ends their leases is not durable yet.
         let overdue: u64 = sub.leases.overdue(now).map(|run| run.end - run.first).sum();

@@ -50,7 +50,8 @@ impl Queue {
         now: Timestamp,
         limit: usize,
     ) -> Vec<SubscriptionView> {
-        let (mut views, mut budget) = (Vec::new(), ScanBudget::default());
+        let mut views = Vec::new();
+        let mut budget = ScanBudget::default();
         for topic in topics {
             let capacity = limit - views.len();
             let Some(topic) = self.topics.get(&topic).filter(|_| capacity > 0) else {
@@ -140,7 +141,8 @@ impl Queue {
                 session.live.isolated.is_some() || session.left_to_hold() == 0
             });
         let waits = |ack: &AckRun| {
-            let (first, end) = (ack.offset.0, ack.offset.0.saturating_add(ack.run.into()));
+            let first = ack.offset.0;
+            let end = ack.offset.0.saturating_add(ack.run.into());
             let mut retries = sub.retries.range(first, end);
             retries.any(|(_, retry)| retry.due().is_some() || retry.suspect)
         };

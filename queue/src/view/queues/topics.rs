@@ -41,7 +41,8 @@ impl Queue {
     /// Counts a topic's delayed messages that are unfinished and not yet due.
     #[must_use]
     pub fn delayed_count(&self, topic: TopicId, now: Timestamp) -> u64 {
-        let (topic, mut budget) = (self.topics.get(&topic), ScanBudget::default());
+        let topic = self.topics.get(&topic);
+        let mut budget = ScanBudget::default();
         topic.map_or(0, |topic| self.count_delayed(topic, now, &mut budget))
     }
 

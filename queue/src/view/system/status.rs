@@ -75,7 +75,8 @@ impl Queue {
         let last = rows.last.clone();
         let after = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut names = self.topic_names.range::<str, _>((after, Bound::Unbounded));
-        let (started, mut own_work) = (self.work(), 0);
+        let started = self.work();
+        let mut own_work = 0;
         while own_work + (self.work() - started) < SLICE_WORK_MAX {
             if let Some(id) = rows.pending.pop_front() {
                 // A scrape counts the runnable messages in the same slice.
@@ -88,14 +89,16 @@ impl Queue {
                 return true;
             };
             let Some(topic) = self.topics.get(id).filter(|_| is_visible(name)) else {
-                (rows.last, own_work) = (Some(name.clone()), own_work + 1);
+                rows.last = Some(name.clone());
+                own_work = own_work + 1;
                 continue;
             };
             if rows.topics.len() == rows.rows_max {
                 rows.is_truncated = true;
                 return true;
             }
-            (rows.last, own_work) = (Some(name.clone()), own_work + ROW_WORK);
+            rows.last = Some(name.clone());
+            own_work = own_work + ROW_WORK;
             let view = self.budgeted_topic_view(*id, now, &mut rows.topic_budget);
             rows.topics.extend(view);
             let capacity = rows.rows_max - rows.subscriptions.len();

@@ -118,10 +118,13 @@ impl Queue {
             && tasks.row(TaskId::OTHER).jobs.is_empty()
             && self.unindexed(topic).is_none();
         let count = |(id, task): (TaskId, &Task)| {
-            let (jobs, mut count) = (survey.listed_jobs(id), TaskCount::default());
+            let jobs = survey.listed_jobs(id);
+            let mut count = TaskCount::default();
             count.task = Some(task.name.clone());
-            (count.ready, count.leased) = (jobs.ready, jobs.running);
-            (count.delayed, count.retrying) = (jobs.delayed, jobs.retrying);
+            count.ready = jobs.ready;
+            count.leased = jobs.running;
+            count.delayed = jobs.delayed;
+            count.retrying = jobs.retrying;
             count
         };
         let rows = tasks.rows_by_name().filter(|(_, it)| !it.jobs.is_empty());
@@ -149,8 +152,10 @@ impl Queue {
     /// Returns `None` unless the subscription is a queue of tasks.
     pub(super) fn task_survey(&self, id: SubscriptionId, now: Timestamp) -> Option<TaskSurvey<'_>> {
         let (sub, topic) = self.subscription_and_topic(id)?;
-        let (lanes, tasks) = (sub.lanes.as_deref()?, sub.tasks()?);
-        let (mut came_due, mut is_current) = (BTreeMap::<_, Vec<_>>::new(), true);
+        let lanes = sub.lanes.as_deref()?;
+        let tasks = sub.tasks()?;
+        let mut came_due = BTreeMap::<_, Vec<_>>::new();
+        let mut is_current = true;
         let mut read = |stage, due: &mut dyn Iterator<Item = (Timestamp, u64)>| {
             for (at, offset) in (&mut *due).take(CAME_DUE_READ_MAX) {
                 if let Some(member) = lanes.members.get(offset).filter(|it| it.stage() == stage) {
@@ -190,7 +195,8 @@ impl TaskSurvey<'_> {
     /// Returns how many jobs could start now as far as their tasks are concerned, and the share of each task that holds
     /// some of its ready jobs back.
     pub(super) fn runnable(&self) -> (u64, BTreeMap<TaskId, u64>) {
-        let (mut sum, mut limited) = (0, BTreeMap::new());
+        let mut sum = 0;
+        let mut limited = BTreeMap::new();
         for (id, _) in self.tasks.rows() {
             let count = self.runnable_of(id);
             sum += count;
@@ -200,14 +206,18 @@ impl TaskSurvey<'_> {
     }
 
     fn status(&self, id: TaskId, oldest: Option<Timestamp>, view: &TaskView<'_>) -> TaskStatus {
-        let (task, jobs, now) = (self.tasks.row(id), self.jobs(id), self.now);
+        let task = self.tasks.row(id);
+        let jobs = self.jobs(id);
+        let now = self.now;
         let mut status = TaskStatus::default();
-        (status.topic, status.subscription) =
-            (self.topic.name.to_string(), self.sub.name.to_string());
+        status.topic = self.topic.name.to_string();
+        status.subscription = self.sub.name.to_string();
         status.task = (id != TaskId::OTHER).then(|| task.name.clone());
-        (status.ready, status.running) = (jobs.ready, jobs.running);
-        (status.delayed, status.retrying, status.dead) =
-            (jobs.delayed, jobs.retrying, self.dead(id));
+        status.ready = jobs.ready;
+        status.running = jobs.running;
+        status.delayed = jobs.delayed;
+        status.retrying = jobs.retrying;
+        status.dead = self.dead(id);
         let free = self.sub.free_leases_after(self.sub.dispatch.count);
         status.runnable = self.runnable_of(id).min(free);
         status.workers = self.registered_workers(id) + self.plain_consumers;
@@ -219,14 +229,18 @@ impl TaskSurvey<'_> {
             self.sub.task_outage(id).filter(|_| !self.sub.has_outlasted_outage(id, now));
         status.failing_since = task.streak.map(|(since, _)| since);
         status.failures_in_a_row = task.streak.map_or(0, |(_, count)| count);
-        (status.last_success_at, status.last_dead_at) = (task.last_success_at, task.last_dead_at);
+        status.last_success_at = task.last_success_at;
+        status.last_dead_at = task.last_dead_at;
         status.last_failure = task.last_failure.as_ref().map(|last| {
             let mut failure = TaskFailure::default();
-            (failure.at, failure.offset) = (last.at, Offset(last.offset));
-            (failure.code, failure.error) = (last.code, last.error.clone());
+            failure.at = last.at;
+            failure.offset = Offset(last.offset);
+            failure.code = last.code;
+            failure.error = last.error.clone();
             failure
         });
-        (status.totals, status.counted_since) = (task.activity.totals, self.counted_since);
+        status.totals = task.activity.totals;
+        status.counted_since = self.counted_since;
         status.recent = task.activity.recent(view.span, now);
         if view.with_points {
             status.points.extend(task.activity.points(view.span, now));
@@ -234,12 +248,14 @@ impl TaskSurvey<'_> {
         // For its problems, a postponed job counts as a retry: a worker may have released it because it cannot run it.
         status.problems = self.problems(id, &status, view.late_after_ms);
         let listed = self.listed_jobs(id);
-        (status.delayed, status.retrying) = (listed.delayed, listed.retrying);
+        status.delayed = listed.delayed;
+        status.retrying = listed.retrying;
         status
     }
 
     fn describe_settings(&self, id: TaskId, status: &mut TaskStatus) {
-        let (task, cap) = (self.tasks.row(id), self.sub.config.max_attempts);
+        let task = self.tasks.row(id);
+        let cap = self.sub.config.max_attempts;
         let mut rules = task.overrides.clone().or(task.policy.clone().unwrap_or_default());
         rules.max_attempts = self.tasks.stated_attempts(id).map(|it| it.min(cap));
         (rules.backoff_initial_ms, rules.backoff_max_ms) = rules.backoff_ms().unzip();
@@ -274,7 +290,8 @@ impl TaskSurvey<'_> {
 
     /// Like [`Self::jobs`], but the postponed ones are delayed, as they are in a listing.
     fn listed_jobs(&self, id: TaskId) -> JobCounts {
-        let (mut jobs, came_due) = (self.jobs(id), self.came_due.get(&id).into_iter().flatten());
+        let mut jobs = self.jobs(id);
+        let came_due = self.came_due.get(&id).into_iter().flatten();
         let ready = came_due.filter(|(.., offset)| self.tasks.is_postponed(id, *offset));
         let postponed = self.tasks.postponed_count(id).saturating_sub(ready.count() as u64);
         jobs.retrying = jobs.retrying.saturating_sub(postponed);
@@ -298,7 +315,8 @@ impl TaskSurvey<'_> {
 
     /// The jobs count whether or not a live worker has their task, because the figure decides how many workers start.
     fn runnable_of(&self, id: TaskId) -> u64 {
-        let (task, mut jobs) = (self.tasks.row(id), self.jobs(id));
+        let task = self.tasks.row(id);
+        let mut jobs = self.jobs(id);
         // These wait for the run of another job with their coalesce key.
         let came_due = self.came_due.get(&id).into_iter().flatten();
         let waiting = came_due.filter(|(.., offset)| self.sub.retries.is_held(*offset));
@@ -329,7 +347,8 @@ impl TaskSurvey<'_> {
         let row = self.lanes.keys.get(id.key());
         let row = row.filter(|_| self.lanes.layout.is_by_task());
         let heads = row.iter().flat_map(|row| row.lines().filter_map(|line| line.first()));
-        let (aside, all) = (&self.tasks.aside, AsideKey::of_task(id));
+        let aside = &self.tasks.aside;
+        let all = AsideKey::of_task(id);
         let first_from = |from| aside.first_in(from..).filter(|key| all.contains(key));
         let next = |key: &AsideKey| first_from(key.group().end().next());
         let groups = std::iter::successors(first_from(*all.start()), next);
@@ -342,7 +361,8 @@ impl TaskSurvey<'_> {
 
     /// Returns since when tasks have had a ready job, for those jobs that need not be the first in a line of their task.
     fn oldest_in_backlog(&self) -> BTreeMap<TaskId, Timestamp> {
-        let (lanes, mut oldest) = (self.lanes, BTreeMap::new());
+        let lanes = self.lanes;
+        let mut oldest = BTreeMap::new();
         let read_max = if lanes.layout.uses_keys { KEYS_READ_MAX } else { 0 };
         let earliest = lanes.members.starting_at(0).take(read_max);
         // Delayed jobs may fill the start of the backlog, but the keys that have a turn begin with a ready one.

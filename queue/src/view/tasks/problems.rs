@@ -27,7 +27,8 @@ impl Queue {
     /// Returns whether a job waits although workers are alive, because they lack its task or have found that it does not fit.
     #[must_use]
     pub fn is_unrunnable(&self, id: SubscriptionId, offset: Offset, now: Timestamp) -> bool {
-        let (sub, offset) = (self.subscriptions.get(&id), offset.0);
+        let sub = self.subscriptions.get(&id);
+        let offset = offset.0;
         sub.is_some_and(|sub| {
             let is_waiting = !sub.is_finished(offset) && sub.leases.get(offset).is_none();
             let is_missing = |task| sub.lacks_worker(task, now);
@@ -88,7 +89,8 @@ impl TaskSurvey<'_> {
         status: &TaskStatus,
         late_after_ms: Option<u64>,
     ) -> Vec<TaskProblem> {
-        let (task, now) = (self.tasks.row(id), self.now);
+        let task = self.tasks.row(id);
+        let now = self.now;
         let found = [
             outage(status, now),
             failing(task, status, now).filter(|_| !self.sub.has_outlasted_outage(id, now)),
@@ -120,7 +122,8 @@ impl TaskSurvey<'_> {
     }
 
     fn no_handler(&self, id: TaskId, status: &TaskStatus) -> Option<TaskProblem> {
-        let (kind, now) = (TaskProblemKind::NoHandler, self.now);
+        let kind = TaskProblemKind::NoHandler;
+        let now = self.now;
         if status.ready > 0 && self.is_missing(id) {
             let summary = format!(
                 "has {}, but the code of the live workers has no task of this name",
@@ -164,7 +167,8 @@ fn failing(task: &Task, status: &TaskStatus, now: Timestamp) -> Option<TaskProbl
     let of = |summary, since| problem(TaskProblemKind::Failing, summary, Some(since));
     // This shares the kind of a streak and outlasts an outage, because those come and go while some attempts succeed.
     if let Some(rate) = task.activity.failure_rate.mostly_failing(now) {
-        let (failed, attempts) = (rate.failed, rate.attempts);
+        let failed = rate.failed;
+        let attempts = rate.attempts;
         let summary = format!("has failed on {failed} of its last {attempts} attempts");
         return Some(with_error(of(summary, rate.since), status));
     }
@@ -222,8 +226,10 @@ fn late(status: &TaskStatus, late_after_ms: Option<u64>) -> Option<TaskProblem> 
 
 fn problem(kind: TaskProblemKind, summary: String, since: Option<Timestamp>) -> TaskProblem {
     let mut problem = TaskProblem::default();
-    (problem.kind, problem.since) = (kind, since);
-    (problem.text, problem.summary) = (summary.clone(), summary);
+    problem.kind = kind;
+    problem.since = since;
+    problem.text = summary.clone();
+    problem.summary = summary;
     problem
 }
 

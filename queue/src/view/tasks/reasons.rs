@@ -37,7 +37,8 @@ pub(in crate::view) fn task_reasons(
     if task.paused_at.is_some() {
         reasons.push(reason("task_paused", "its task is paused", command("resume", "")));
     }
-    let (kind, rules) = (sub.job_kind(offset), BreakerRules::of(&sub.rules));
+    let kind = sub.job_kind(offset);
+    let rules = BreakerRules::of(&sub.rules);
     let is_probed = sub.is_probed((id, sub.fair_key(offset)), kind);
     if is_probed || task.breaker.probe_allowance(kind, rules, now).is_some() {
         let error = task.last_failure.as_ref().map_or("", |it| &it.error);

@@ -25,7 +25,8 @@ impl Queue {
         now: Timestamp,
     ) -> Option<(usize, impl Iterator<Item = WorkerStatus>)> {
         let (sub, topic) = self.subscription_and_topic(id)?;
-        let (workers, task) = (&sub.dispatch.workers, call.task.as_deref());
+        let workers = &sub.dispatch.workers;
+        let task = call.task.as_deref();
         let registered = match call.lost {
             true => workers.lost(now),
             false => workers.alive(now).collect(),
@@ -50,16 +51,21 @@ impl Queue {
             }
             running
         });
-        let (total, rest) = (all.len(), all.into_iter().skip(skip));
+        let total = all.len();
+        let rest = all.into_iter().skip(skip);
         let described = rest.map(move |(name, seen_at, worker)| {
             let mut status = WorkerStatus::default();
-            (status.topic, status.subscription) = (topic.name.to_string(), sub.name.to_string());
-            (status.name, status.seen_at) = (name.to_owned(), seen_at);
+            status.topic = topic.name.to_string();
+            status.subscription = sub.name.to_string();
+            status.name = name.to_owned();
+            status.seen_at = seen_at;
             status.running = running.get(name).copied().unwrap_or(0);
             if let Some(worker) = worker {
                 let own = &worker.registration;
-                (status.version, status.library) = (own.version.clone(), own.library.clone());
-                (status.started_at, status.slots) = (Some(worker.started_at), own.slots);
+                status.version = own.version.clone();
+                status.library = own.library.clone();
+                status.started_at = Some(worker.started_at);
+                status.slots = own.slots;
                 status.draining = worker.is_draining;
                 status.tasks = worker.statement.policies.keys().cloned().collect();
             }
@@ -92,14 +98,18 @@ impl Queue {
         let own = leases.filter(|(offset, _)| wanted.is_none() || sub.task_id(*offset) == wanted);
         let describe = |(offset, run): (u64, &LeaseRun)| {
             let name = self.task_of(id, Offset(offset));
-            let (retry, first) = (sub.retries.get(offset), Retry::default());
+            let retry = sub.retries.get(offset);
+            let first = Retry::default();
             let retry = retry.as_deref().unwrap_or(&first);
             let mut job = RunningJob::default();
-            (job.topic, job.subscription) = (topic.name.to_string(), sub.name.to_string());
-            (job.offset, job.task) = (Offset(offset), name.map(str::to_owned));
-            (job.worker, job.started_at) = (self.holder_name(sub, run).to_owned(), run.start());
-            (job.attempt, job.max_attempts) =
-                (retry.failures + 1, self.max_attempts(sub, offset, retry));
+            job.topic = topic.name.to_string();
+            job.subscription = sub.name.to_string();
+            job.offset = Offset(offset);
+            job.task = name.map(str::to_owned);
+            job.worker = self.holder_name(sub, run).to_owned();
+            job.started_at = run.start();
+            job.attempt = retry.failures + 1;
+            job.max_attempts = self.max_attempts(sub, offset, retry);
             job
         };
         (total, own.take(limit.min(total)).map(describe).collect())

@@ -171,8 +171,8 @@ impl Sub {
         let message = &self.messages[offset as usize];
         let key = self.key(message);
         let is_next = || {
-            let (has_holder, is_idle) =
-                (self.holders.contains_key(&key), *self.leases(key).end() == 0);
+            let has_holder = self.holders.contains_key(&key);
+            let is_idle = *self.leases(key).end() == 0;
             self.next_in_order(key) == Some(offset)
                 && (is_idle || has_holder && self.may_holder_pass)
                 && (has_holder || self.blockers(key) == 0)
@@ -270,7 +270,8 @@ impl Sub {
         self.may_holder_pass = core.has_level(Level::Accounting);
         for offset in in_record_order(record, self.messages.len() as u64) {
             if self.messages[offset as usize].state != State::Finished || runs_again(record) {
-                let (before, filtered) = (self.messages[offset as usize], self.filtered);
+                let before = self.messages[offset as usize];
+                let filtered = self.filtered;
                 self.observe_message(core, record, is_sort, offset, reached);
                 self.end_holding(offset);
                 self.follow_replay(offset, before, is_sort && self.filtered == filtered, reached);
@@ -358,7 +359,8 @@ impl Sub {
             self.served.clear();
             for message in &mut self.messages {
                 message.has_passed &= layout(rules).is_some();
-                (message.is_sorted, message.free_since) = (false, None);
+                message.is_sorted = false;
+                message.free_since = None;
             }
         }
         if !is_new && self.rules.filter != rules.filter {
@@ -374,7 +376,9 @@ impl Sub {
 
     /// Takes over the messages that a seek has replayed, which the current filter must test.
     fn follow_seek(&mut self, core: &Queue, to: StartPosition) {
-        let (filter, now, sorts) = (self.filter(), core.last_timestamp(), self.sorts());
+        let filter = self.filter();
+        let now = core.last_timestamp();
+        let sorts = self.sorts();
         let target = match to {
             StartPosition::Earliest => 0,
             StartPosition::At(offset) => offset.0,
@@ -396,14 +400,18 @@ impl Sub {
                 message.is_behind_replay = sorts;
                 message.is_overtaken |= has_replayed;
             } else if matches!(state, Some(MessageState::Ready | MessageState::Scheduled)) {
-                (has_replayed, message.is_overtaken) = (true, false);
+                has_replayed = true;
+                message.is_overtaken = false;
                 let mut filters = replaced.iter().copied().chain([message.filter]);
                 message.matches_replaced_filter = untested.contains(&offset)
                     && filters.any(|it| it.is_none_or(|at| FILTERS[at].1(message.label)));
-                (message.state, message.filter, message.second_filter) =
-                    (State::Waiting, filter, None);
-                (message.is_sorted, message.has_passed) = (false, false);
-                (message.was_handed_out, message.died_unsorted) = (false, false);
+                message.state = State::Waiting;
+                message.filter = filter;
+                message.second_filter = None;
+                message.is_sorted = false;
+                message.has_passed = false;
+                message.was_handed_out = false;
+                message.died_unsorted = false;
             }
         }
     }
@@ -419,8 +427,10 @@ impl Sub {
             }
             let is_spared = message.has_passed || (offset as u64) < self.filter_from;
             message.has_passed = message.is_unfinished() && is_spared && filter.is_some();
-            (message.is_sorted, message.was_handed_out) = (false, false);
-            (message.state, message.died_unsorted) = (State::Waiting, false);
+            message.is_sorted = false;
+            message.was_handed_out = false;
+            message.state = State::Waiting;
+            message.died_unsorted = false;
             message.filter = filter;
         }
         let last_spared = self.messages.iter().rposition(|message| message.has_passed);
@@ -434,7 +444,8 @@ impl Sub {
         };
         let mut previous = None;
         for lease in leases {
-            let (offset, message) = (lease.offset.0, self.messages[lease.offset.0 as usize]);
+            let offset = lease.offset.0;
+            let message = self.messages[lease.offset.0 as usize];
             if message.state != State::Waiting
                 || !core.holds_lease(self.id, lease.offset, lease.delivery)
             {
@@ -485,7 +496,8 @@ impl Sub {
         self.leases_granted += 1;
         self.served.insert((key, self.priority(&message)), self.leases_granted);
         let message = &mut self.messages[offset as usize];
-        (message.state, message.was_handed_out) = (State::Leased, true);
+        message.state = State::Leased;
+        message.was_handed_out = true;
         message.is_overtaken = false;
     }
 
@@ -516,11 +528,13 @@ impl Sub {
         message.is_behind_replay &=
             state == State::Leased || reasons(core, self.id, offset, now).contains("unsorted");
         if before.state == State::Dead {
-            (message.is_sorted, message.was_handed_out) = (false, true);
+            message.is_sorted = false;
+            message.was_handed_out = true;
         }
         // A message that runs again has no place in its key until its body has been read once more.
         if before.state == State::Finished && state == State::Waiting {
-            (message.is_sorted, message.was_handed_out) = (false, true);
+            message.is_sorted = false;
+            message.was_handed_out = true;
             message.died_unsorted = self.sorts();
         }
         if self.sorts() && !message.is_sorted {
@@ -541,7 +555,7 @@ impl Sub {
                 _ => false,
             };
             if before.is_unfinished() {
-                self.check_sorting(record, is_sort, (offset, before), &mut message, reached);
+                self.check_sorting(record, is_sort, offset, before, &mut message, reached);
             }
         }
         self.messages[offset as usize] = message;
@@ -552,7 +566,8 @@ impl Sub {
         &mut self,
         record: &Record<'_>,
         is_sort: bool,
-        (offset, before): (u64, Message),
+        offset: u64,
+        before: Message,
         after: &mut Message,
         reached: &mut BTreeSet<Case>,
     ) {

@@ -128,7 +128,8 @@ impl World {
             Act::Subscription => self.step_subscription(id, a, b, c),
             Act::Topic => self.step_topic(id, a, b, c),
             Act::Damaged => {
-                let (offset, count) = (self.offset_in(id, b), 1 + u32::from(c % 2));
+                let offset = self.offset_in(id, b);
+                let count = 1 + u32::from(c % 2);
                 let ranges = vec![OffsetRun { offset, count }];
                 self.commit(&Record::Damaged { topic: self.topic, ranges });
             }
@@ -299,7 +300,8 @@ impl World {
         (subscription, session, lease): Lease,
         verdict: Option<Verdict>,
     ) {
-        let (LeaseName { offset, delivery }, run) = (lease, 1);
+        let LeaseName { offset, delivery } = lease;
+        let run = 1;
         let acks = Vec::from_iter(verdict.is_none().then_some(AckRun { offset, delivery, run }));
         let mut items = Vec::from_iter(verdict.map(|outcome| SettleEntry {
             lease,
@@ -373,7 +375,8 @@ impl World {
     }
 
     fn step_dead_letters(&mut self, id: SubscriptionId, b: u8, c: u8) {
-        let (source_topic, subscription) = (TOPIC, self.subs[&id].name);
+        let source_topic = TOPIC;
+        let subscription = self.subs[&id].name;
         let Some(topic) = self.core.dead_topic(source_topic, subscription) else {
             return;
         };
@@ -384,7 +387,8 @@ impl World {
         let target = if b % 8 == 7 { RedriveTarget::Topic } else { RedriveTarget::Subscription };
         let change = match b % 8 {
             0 => {
-                let (filter, rate_per_s) = (DeadFilter::default(), (c < 64).then_some(1));
+                let filter = DeadFilter::default();
+                let rate_per_s = (c < 64).then_some(1);
                 return drop(self.commit(&Record::Redrive {
                     topic,
                     source_topic,
@@ -395,7 +399,8 @@ impl World {
                 }));
             }
             1 => {
-                let (letter, topic) = ((topic, letter), self.topic);
+                let letter = (topic, letter);
+                let topic = self.topic;
                 if self.publish(1, [b, c, b]) {
                     self.commit(&EditRecord::Resent { topic, letter, target }.into());
                 }

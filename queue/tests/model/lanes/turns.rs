@@ -41,7 +41,8 @@ impl Sub {
             .filter(|at| self.is_free(*at) && self.messages[*at as usize].due <= Some(horizon))
             .filter(|at| !has_any(*at, &["expired", "suspect", "max_retrying"]))
             .collect();
-        let (mut given, mut served) = (BTreeMap::<Key, u64>::new(), self.served.clone());
+        let mut given = BTreeMap::<Key, u64>::new();
+        let mut served = self.served.clone();
         for &offset in proposed.iter().filter(|at| !has_any(**at, &["suspect"])) {
             let chosen = &self.messages[offset as usize];
             let lane = (self.key(chosen), self.priority(chosen));

@@ -14,9 +14,10 @@ impl Sub {
         let waiting =
             (0..).zip(&self.messages).filter(|(_, message)| message.state == State::Waiting);
         for (offset, message) in waiting {
-            let (key, reasons) = (self.key(message), reasons(core, self.id, offset, now));
-            let (leases, is_sorted) =
-                (self.leases(key), message.is_sorted && !message.is_behind_replay);
+            let key = self.key(message);
+            let reasons = reasons(core, self.id, offset, now);
+            let leases = self.leases(key);
+            let is_sorted = message.is_sorted && !message.is_behind_replay;
             let is_holder = self.holders.get(&key) == Some(&offset);
             let awaits_lease = *leases.end() > 0 && !(is_holder && self.may_holder_pass);
             let is_behind = self.next_in_order(key) != Some(offset) || awaits_lease;
@@ -73,7 +74,8 @@ impl Sub {
         });
         let expected: BTreeMap<_, _> =
             expected.filter(|(_, counts)| *counts != (0, 0, 0)).collect();
-        let (mut listed, mut from) = (BTreeMap::new(), Some(0));
+        let mut listed = BTreeMap::new();
+        let mut from = Some(0);
         while let Some(page) = from.and_then(|from| core.keys(self.id, from, false, 2, now)) {
             for view in page.keys {
                 assert!(

@@ -76,7 +76,8 @@ impl World {
         if !shape.is_multiple_of(3) {
             world.raise_level();
         }
-        let (name, config) = (TOPIC, TopicConfig::default());
+        let name = TOPIC;
+        let config = TopicConfig::default();
         world.commit(&Record::TopicCreate { name, config });
         world.topic = world.core.topic_id(TOPIC).unwrap();
         world.subscribe(world.topic, "work", kind, shape);
@@ -238,7 +239,8 @@ impl World {
         {
             self.chunks.extend(delta.dirty);
             self.chunks.retain(|id, _| !delta.removed.contains(id));
-            (self.covered, self.serializing) = (covered, None);
+            self.covered = covered;
+            self.serializing = None;
         }
     }
 
@@ -253,7 +255,8 @@ impl World {
             restored.apply(place_of(number), *at, &record, &mut Vec::new());
         }
         assert!(restored.chunks() == self.core.chunks(), "a restart changes the state");
-        (self.core, self.serializing) = (restored, None);
+        self.core = restored;
+        self.serializing = None;
         for (id, sub) in &mut self.subs {
             sub.filtered = self.core.subscription_counters(*id).unwrap().filtered;
         }

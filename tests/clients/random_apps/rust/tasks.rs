@@ -235,7 +235,8 @@ async fn handle(
         scope.list_parts().await?;
         scope.all(&plan.body).await
     };
-    let (result, id) = (result.await, run.id.clone());
+    let result = result.await;
+    let id = run.id.clone();
     run.end(result).map(|()| id)
 }
 

@@ -19,7 +19,8 @@ pub async fn run(client: &Client, shutdown: &Shutdown) -> Result<(), JoinError> 
     let mut running = Vec::new();
     write(json!({ "kind": "ready" }));
     for plan in &PLAN.topics {
-        let (client, shutdown) = (client.clone(), shutdown.clone());
+        let client = client.clone();
+        let shutdown = shutdown.clone();
         let app = Application { plan, client, shutdown };
         running.push(tokio::spawn(app.clone().produce()));
         running.push(tokio::spawn(app.consume()));
@@ -143,7 +144,8 @@ impl Application {
     }
 
     async fn consume_until_shutdown(&self) -> Result<(), Error> {
-        let (topic, shutdown) = (self.plan.topic.as_str(), &self.shutdown);
+        let topic = self.plan.topic.as_str();
+        let shutdown = &self.shutdown;
         let subscribe = self.client.subscribe(topic, "run");
         match self.plan.consumer {
             ConsumerPlan::Worker { concurrency, forwards } => {

@@ -11,7 +11,8 @@ pub fn check(input: &[u8]) {
     let mut repaired = input.to_vec();
     if repaired.len() >= 8 {
         let word = u32::from_le_bytes([repaired[0], repaired[1], repaired[2], repaired[3]]);
-        let (length, is_plain) = (word as usize & !PLAIN, word as usize & PLAIN != 0);
+        let length = word as usize & !PLAIN;
+        let is_plain = word as usize & PLAIN != 0;
         let end = length.clamp(8, repaired.len());
         let crc = crc32fast::hash(&repaired[8..end]);
         let crc = if is_plain { !crc } else { crc };
@@ -28,7 +29,8 @@ fn walk(input: &[u8]) {
     while let Ok((view, remainder)) = MessageView::split(rest) {
         assert_eq!(view.bytes().len() + remainder.len(), rest.len());
         if view.verify().is_ok() {
-            let (again, bytes) = (again(&view), view.bytes());
+            let again = again(&view);
+            let bytes = view.bytes();
             let is_old = view.fixed_bytes() == FIXED_BYTES
                 && bytes.len() - again.len() == FIXED_BYTES - PLAIN_BYTES;
             assert!(is_old || again[..] == *bytes);

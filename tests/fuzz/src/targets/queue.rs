@@ -100,7 +100,8 @@ impl World {
 
     fn publish(&mut self, input: &mut Input<'_>) {
         let mut messages = BytesMut::new();
-        let (count, previous) = (u32::from(input.u8() % 16) + 1, self.sequence);
+        let count = u32::from(input.u8() % 16) + 1;
+        let previous = self.sequence;
         for _ in 0..count {
             self.sequence += 1;
             let mut message = Message::new("m");

@@ -13,7 +13,8 @@ pub fn check(input: &[u8]) {
     let original = original.expect("the store has this file");
     let number = snapshot::number_of(&original.name).expect("it has a snapshot's name");
     let repaired = input.u8() % 2 == 1;
-    let (mut bytes, mut length) = (original.bytes.clone(), original.length);
+    let mut bytes = original.bytes.clone();
+    let mut length = original.length;
     while !input.is_empty() {
         let at = usize::from(input.u16());
         let count = input.u8();

@@ -20,7 +20,8 @@ impl Checker {
 
     pub(super) fn replaced(&mut self, no: JobNo, by: JobNo) -> Checked {
         self.counts.replaced += 1;
-        let (old, new) = (&self.jobs[no], &self.jobs[by]);
+        let old = &self.jobs[no];
+        let new = &self.jobs[by];
         let text = || format!("job {no} was replaced by job {by}: {old:?} by {new:?}");
         require!(Tried, are_siblings(old.options, new.options) && !old.is_requested, "{}", text());
         require!(SendOrder, new.original >= old.original, "{}", text());
@@ -61,7 +62,8 @@ impl Checker {
 
     /// Notes a success for the earlier sends that wait for a retry, or have saved values.
     pub(super) fn outdate_siblings(&mut self, no: JobNo) {
-        let (options, original) = (self.jobs[no].options, self.jobs[no].original);
+        let options = self.jobs[no].options;
+        let original = self.jobs[no].original;
         // Excuse: late ack.
         let running = Vec::from_iter(self.running().map(|(no, ..)| no));
         for (other, job) in self.jobs.iter_mut().enumerate() {

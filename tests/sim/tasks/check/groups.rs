@@ -114,7 +114,8 @@ impl Groups {
 
     /// Gives the roles of a dead letter to its copy. A follow-up is retried by that.
     pub(super) fn copied(&mut self, from: JobNo, to: JobNo, now: u64) {
-        let (old, new) = (Place::Job(from), Place::Job(to));
+        let old = Place::Job(from);
+        let new = Place::Job(to);
         self.repay(old);
         if let Some(part) = self.parts.remove(&old) {
             let places = self.all.get_mut(&part.follow_up).into_iter().flat_map(|it| &mut it.parts);
@@ -177,7 +178,8 @@ impl Groups {
 
     pub(super) fn wait_again(&mut self, job: JobNo, now: u64) {
         if let Some(group) = self.all.get_mut(&job) {
-            (group.deadline, group.may_start) = (now + group.wait.timeout_ms * 1_000, false);
+            group.deadline = now + group.wait.timeout_ms * 1_000;
+            group.may_start = false;
         }
     }
 
@@ -293,7 +295,8 @@ impl Checker {
 
     /// Checks every group at the end of a record.
     pub(super) fn check_groups(&mut self) -> Checked {
-        let (groups, now) = (&mut self.groups, self.now);
+        let groups = &mut self.groups;
+        let now = self.now;
         // A step that returns a nested follow-up may also change its parts, and their events can come first.
         for job in std::mem::take(&mut groups.moved) {
             groups.repay(Place::Job(job));

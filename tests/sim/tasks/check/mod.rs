@@ -237,7 +237,8 @@ impl Checker {
             }
             Event::Renewed { lease, until } => {
                 if let Some(run) = self.runs.get_mut(&lease).filter(|run| !run.is_cancelled) {
-                    (run.until, run.spans_restart) = (until, false);
+                    run.until = until;
+                    run.spans_restart = false;
                 }
             }
             Event::Settled(lease) => self.runs.retain(|of, run| {

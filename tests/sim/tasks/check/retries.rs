@@ -44,7 +44,8 @@ impl Checker {
             "job {no} started attempt {attempt} after {job:?}"
         );
         require!(Backoff, self.now >= job.due, "job {no} started {} µs early", job.due - self.now);
-        (job.has_started, job.deliveries) = (true, job.deliveries + 1);
+        job.has_started = true;
+        job.deliveries = job.deliveries + 1;
         job.started_at = self.now;
         Ok(())
     }
@@ -71,8 +72,10 @@ impl Checker {
     }
 
     pub(super) fn failed(&mut self, lease: LeaseName, failure: Failure) -> Checked {
-        let (no, run) = (job_of(lease), self.runs.remove(&lease));
-        let (options, used) = (self.jobs[no].options, self.jobs[no].attempts.used);
+        let no = job_of(lease);
+        let run = self.runs.remove(&lease);
+        let options = self.jobs[no].options;
+        let used = self.jobs[no].attempts.used;
         let is_free = failure.attempts_used == used;
         let is_own = run.as_ref().is_some_and(|run| {
             failure.error != Error::Timeout || (run.until <= self.now && !run.spans_restart)
@@ -90,9 +93,12 @@ impl Checker {
         self.skip_working_time(no);
         self.check_cost(no, failure)?;
 
-        let (wait_us, attempts) = (self.least_wait_us(no, failure), self.attempts_of(options));
+        let wait_us = self.least_wait_us(no, failure);
+        let attempts = self.attempts_of(options);
         let job = &mut self.jobs[no].attempts;
-        (job.used, job.due, job.has_failed) = (failure.attempts_used, self.now + wait_us, true);
+        job.used = failure.attempts_used;
+        job.due = self.now + wait_us;
+        job.has_failed = true;
         job.deliveries -= u32::from(is_free);
         job.doom = match failure.error {
             Error::Rejected => Some(DeadReason::Rejected),
@@ -184,7 +190,8 @@ impl Checker {
         if let Some(delay_ms) = failure.delay_ms {
             return delay_ms * 1_000;
         }
-        let (job, (first_ms, longest_ms)) = (&self.jobs[no], self.policy_of(no).backoff_ms);
+        let job = &self.jobs[no];
+        let (first_ms, longest_ms) = self.policy_of(no).backoff_ms;
         let is_free = failure.attempts_used == job.attempts.used;
         let wait_ms = match job.options.backoff_ms {
             // Excuse: level 4.

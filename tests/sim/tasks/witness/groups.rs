@@ -96,7 +96,8 @@ impl Witness {
     /// Returns all parts of a follow-up with their results, unless its group is forgotten.
     pub fn list_in(&self, queue: &Queue, follow_up: JobNo) -> Option<PartPage> {
         let mut all = ListParts::new("");
-        (all.limit, all.results) = (1_000, true);
+        all.limit = 1_000;
+        all.results = true;
         let id = (self.ids()?.0, Offset(follow_up as u64));
         queue.list_parts(id, &all, &TokenLimits::default()).ok()
     }
@@ -169,7 +170,8 @@ impl Witness {
         else {
             return;
         };
-        let (mut rest, mut stored) = (record.messages, Vec::new());
+        let mut rest = record.messages;
+        let mut stored = Vec::new();
         for (run, nth) in runs.iter().flat_map(|run| (0..run.count).map(move |nth| (run, nth))) {
             let (message, others) = MessageView::split(rest).expect("the message is intact");
             let offset = (!run.is_repeat).then(|| Offset(run.offset.0 + u64::from(nth)));

@@ -146,7 +146,8 @@ impl Witness {
 
     /// Returns the state of each job.
     pub fn states(&self) -> Vec<MessageState> {
-        let (ids, now) = (self.ids(), self.queue.last_timestamp());
+        let ids = self.ids();
+        let now = self.queue.last_timestamp();
         let state = |job| self.queue.message_status(ids?.1, Offset(job), now)?.state;
         (0..self.jobs.len() as u64).filter_map(state).collect()
     }
@@ -282,7 +283,8 @@ impl Witness {
         let own = self.ids().map(|(_, id)| id);
         let journal = self.queue.take_journal().0.into_iter();
         for entry in journal.filter(|entry| Some(entry.subscription) == own) {
-            let (job, offset) = (entry.offsets.start as JobNo, Offset(entry.offsets.start));
+            let job = entry.offsets.start as JobNo;
+            let offset = Offset(entry.offsets.start);
             if let JournalEvent::DeadLettered { .. } = entry.kind {
                 // One step can redrive a nested follow-up, and find that it has failed again.
                 if self.jobs[job].is_finished {
@@ -341,7 +343,8 @@ impl Witness {
     /// Reports the jobs that have returned, or have finished without a success or a death.
     fn follow_jobs(&mut self, record: &Record<'_>, asked: Option<&Asked>, events: &mut Vec<Event>) {
         for (job, state) in self.states().into_iter().enumerate() {
-            let (is_finished, has_letter) = (is_finished(state), state == MessageState::Dead);
+            let is_finished = is_finished(state);
+            let has_letter = state == MessageState::Dead;
             if std::mem::replace(&mut self.jobs[job].has_letter, has_letter)
                 && is_finished
                 && !has_letter
@@ -351,8 +354,9 @@ impl Witness {
             if std::mem::replace(&mut self.jobs[job].is_finished, is_finished) == is_finished {
                 continue;
             }
-            let (found, edit, is_seek) =
-                (self.explain(job), change_of(asked, job), !self.seeks.is_empty());
+            let found = self.explain(job);
+            let edit = change_of(asked, job);
+            let is_seek = !self.seeks.is_empty();
             events.push(match (found.outcome, found.replaced_by) {
                 _ if !is_finished => {
                     let is_redrive = matches!(asked, Some(Asked(Change::Redrive(_), ..))) || edit == Some(&Change::RunAgain);

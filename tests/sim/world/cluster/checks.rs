@@ -23,7 +23,8 @@ impl World {
     /// Compares the recovered log with what the member had stored, and lets the member take part again.
     pub(in crate::world) fn member_started(&mut self) {
         self.on_member(self.machine.selected, |world, shard| {
-            let (purged, log) = (purged(shard), shard.log());
+            let purged = purged(shard);
+            let log = shard.log();
             let mut terms = world.cluster.committed[..purged as usize].to_vec();
             for index in purged + 1..=log.durable().0 {
                 terms.push(world.read_entry(shard, index)?.id.term);
@@ -44,7 +45,8 @@ impl World {
                 );
                 return Err(world.unavailable(&why));
             }
-            (member.term, member.terms) = (term, terms);
+            member.term = term;
+            member.terms = terms;
             member.process.committed = log.applied().0;
             world.check_state(shard)
         });
@@ -90,7 +92,8 @@ impl World {
                 [own.cloned().collect(), other.cloned().collect()];
             format!("it has the chunks {own:x?} instead of {other:x?}")
         };
-        let (member, index) = (self.machine.selected, index.0);
+        let member = self.machine.selected;
+        let index = index.0;
         Err(self.violation(Event::Diverged { member, index, how }))
     }
 
@@ -161,8 +164,8 @@ impl World {
         if replicated.check_publish(&publish).is_err() {
             return Ok(());
         }
-        let (member, why) =
-            (self.machine.selected, format!("the refusal {error:?} comes from stale state"));
+        let member = self.machine.selected;
+        let why = format!("the refusal {error:?} comes from stale state");
         Err(self.violation(Event::ResponseWithoutMajority { member, why }))
     }
 

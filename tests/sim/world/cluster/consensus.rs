@@ -157,7 +157,8 @@ impl World {
     /// Adds an entry to the leader's log, and returns its index.
     pub(super) fn append(&mut self, payload: Payload) -> u64 {
         let member = self.member_mut();
-        let (term, index) = (member.term, LogIndex(member.last_index() + 1));
+        let term = member.term;
+        let index = LogIndex(member.last_index() + 1);
         let id = EntryId { term, index };
         member.process.unwritten.push_back(Entry { id, payload });
         self.trace_line(|| format!("appends {id:?}"));
@@ -212,8 +213,10 @@ impl World {
         if !self.reaches(leader, follower) || !self.heartbeat(follower) {
             return;
         }
-        let (own, other) = (self.member(), &self.cluster.members[follower]);
-        let (last, committed) = (own.last_index(), own.process.committed);
+        let own = self.member();
+        let other = &self.cluster.members[follower];
+        let last = own.last_index();
+        let committed = own.process.committed;
         let mut indexes = (1..=last.min(other.last_index())).rev();
         let common = indexes.find(|&index| own.id_at(index) == other.id_at(index));
         let common = common.unwrap_or(0);
@@ -256,7 +259,8 @@ impl World {
         if term < vote.term && !self.save_vote(follower, vote) {
             return false;
         }
-        let (time, slowest) = (self.member().cluster_time(self.now), self.process().slowest);
+        let time = self.member().cluster_time(self.now);
+        let slowest = self.process().slowest;
         let other = &mut self.cluster.members[follower].process;
         other.slowest = slowest;
         if let Some(time) = time {
@@ -316,7 +320,8 @@ impl World {
 
     /// Commits the entries of the leader's term that a majority has stored, and with them all earlier ones.
     fn advance_commit(&mut self) {
-        let (no, majority) = (self.machine.selected, self.majority());
+        let no = self.machine.selected;
+        let majority = self.majority();
         let member = &mut self.cluster.members[no];
         let Some(leadership) = &mut member.process.leadership else {
             return;
@@ -367,7 +372,8 @@ impl World {
     }
 
     fn purge(&mut self, shard: &mut SimShard) -> Result<(), Abort> {
-        let (log, purged) = (shard.log(), purged(shard));
+        let log = shard.log();
+        let purged = purged(shard);
         if purged < log.durable().0 {
             // Another member may ask for any entry that is not purged.
             self.read_entry(shard, purged + 1)?;

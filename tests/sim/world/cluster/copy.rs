@@ -68,7 +68,8 @@ impl World {
     /// Reads the files on the selected leader, and stages them on the receiver.
     pub(super) fn receive_copy(&mut self, transfer: Transfer) {
         let Transfer { to, term, export, last, membership } = transfer;
-        let (from, is_same_term) = (self.machine.selected, self.member().term == term);
+        let from = self.machine.selected;
+        let is_same_term = self.member().term == term;
         let Some(leadership) = self.leadership().filter(|_| is_same_term) else {
             return;
         };

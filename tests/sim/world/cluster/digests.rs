@@ -37,7 +37,8 @@ impl World {
         };
         if *first != digests {
             let how = format!("it has the digests {digests:x?} instead of {first:x?}");
-            let (member, index) = (self.machine.selected, index.0);
+            let member = self.machine.selected;
+            let index = index.0;
             return Err(self.violation(Event::Diverged { member, index, how }));
         }
         self.stats.cluster.logged_digest_checks += u64::from(logged.is_some());

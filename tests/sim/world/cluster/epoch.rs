@@ -73,7 +73,8 @@ impl World {
     }
 
     fn begin_epoch(&mut self, shard: &mut SimShard) {
-        let (term, is_inherited) = (self.member().term, self.process().clock.is_some());
+        let term = self.member().term;
+        let is_inherited = self.process().clock.is_some();
         shard.lead(term);
         self.record(Event::LeaderClock { at: shard.now().0, real_us: self.now, is_inherited });
         self.cluster.epochs += 1;
@@ -99,7 +100,8 @@ impl World {
         let Some(epoch) = self.epoch() else {
             return Ok(());
         };
-        let (term, is_serving) = (epoch.term, epoch.is_serving);
+        let term = epoch.term;
+        let is_serving = epoch.is_serving;
         if !is_serving && shard.serving_epoch().is_some() && !self.is_superseded() {
             self.begin_serving(shard);
         }

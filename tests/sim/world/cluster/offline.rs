@@ -46,7 +46,8 @@ impl World {
             }
         }
         self.maybe_lose_power_within(50);
-        let (disk, options) = (self.machine.disk.clone(), self.plan.log.log.clone());
+        let disk = self.machine.disk.clone();
+        let options = self.plan.log.log.clone();
         let install = || -> Result<(), Box<dyn Error>> {
             let mut log = Log::open(disk.clone(), options)?.log;
             let mut state: MemberState =
@@ -100,8 +101,9 @@ impl World {
     fn found_on_survivor(&mut self) -> Result<SimShard, Box<dyn Error>> {
         let state =
             MemberState { cluster: ClusterId(2), ..new_member_state(self.cluster.members.len()) };
-        let (disk, clock, options) =
-            (self.machine.disk.clone(), self.machine.clock.clone(), self.plan.log.clone());
+        let disk = self.machine.disk.clone();
+        let clock = self.machine.clock.clone();
+        let options = self.plan.log.clone();
         let open = || {
             Shard::open(disk.clone(), clock.clone(), None, options.clone()).map(|(shard, _)| shard)
         };

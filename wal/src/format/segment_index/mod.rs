@@ -160,7 +160,8 @@ impl OpenIndex {
     pub fn spans(&self) -> Vec<TopicSpan> {
         let mut first_row = 0;
         let span = |(&topic, rows): (&u32, &Vec<Row>)| {
-            let (first, last) = (rows.first()?, rows.last()?);
+            let first = rows.first()?;
+            let last = rows.last()?;
             let span = TopicSpan {
                 topic,
                 rows: rows.len() as u32,
@@ -303,12 +304,15 @@ impl<'a, R: FnMut(u64, &mut [u8; BLOCK_BYTES]) -> io::Result<()>> SealedIndex<'a
     ) -> Result<u64, IndexError> {
         // Move from the guess towards the result in growing steps. Once a step has passed the
         // result, the next probe falls outside `from..to`, and a binary search finishes the job.
-        let (mut probe, mut step) = (guess.min(to.saturating_sub(1)), 1_u64);
+        let mut probe = guess.min(to.saturating_sub(1));
+        let mut step = 1_u64;
         while (from..to).contains(&probe) {
             if before(&self.item::<T>(probe)?) {
-                (from, probe) = (probe + 1, probe.saturating_add(step));
+                from = probe + 1;
+                probe = probe.saturating_add(step);
             } else {
-                (to, probe) = (probe, probe.saturating_sub(step));
+                to = probe;
+                probe = probe.saturating_sub(step);
             }
             step = step.saturating_mul(4);
         }
@@ -491,7 +495,8 @@ mod tests {
     fn a_lookup_among_even_rows_reads_one_block() {
         let (footer, file) = sealed(&open_index(5_000));
         let spans = SealedIndex::new(&footer, reader(&file)).spans().unwrap();
-        let (mut read, mut blocks) = (reader(&file), 0);
+        let mut read = reader(&file);
+        let mut blocks = 0;
         let mut segment_index = SealedIndex::new(&footer, |at, block| {
             blocks += 1;
             read(at, block)

@@ -167,8 +167,8 @@ impl Inode {
                 }
             }
         }
-        let (low, high) =
-            (self.durable_len.min(self.cached_len), self.durable_len.max(self.cached_len));
+        let low = self.durable_len.min(self.cached_len);
+        let high = self.durable_len.max(self.cached_len);
         self.durable_len = match rng.below(3) {
             0 => self.durable_len,
             1 => self.cached_len,

@@ -95,7 +95,8 @@ pub async fn wait_for_correction(node: &Node) {
 
 /// Keeps the offset of the wall clock current, and saves the kept time.
 pub async fn maintain(node: Arc<Node>) {
-    let (time, mut saved) = (&node.time, node.time.state.lock().kept);
+    let time = &node.time;
+    let mut saved = node.time.state.lock().kept;
     loop {
         sleep(CHECK_INTERVAL).await;
         keep_time_of_old_leader(&node);
@@ -141,7 +142,8 @@ fn keep_time_of_old_leader(node: &Node) {
 
 /// Returns the members' current readings, with this one's first, and whether a majority of the voters has been heard.
 fn readings(node: &Node) -> (Vec<ClockReading>, bool) {
-    let (members, mut readings) = (node.metrics().membership_config, vec![reading(node)]);
+    let members = node.metrics().membership_config;
+    let mut readings = vec![reading(node)];
     let mut state = node.time.state.lock();
     let now_us = node.time.clock.boottime_us();
     state.heard.retain(|id, (_, at_us)| {

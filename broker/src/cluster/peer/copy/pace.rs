@@ -97,9 +97,13 @@ mod tests {
     /// Sends for 10 s over a link with an unlimited queue. Returns the bytes that arrived, and the longest wait.
     fn transfer(bytes_per_second: u64, round_trip: Duration) -> (u64, Duration) {
         let transmission = Duration::from_secs_f64(PIECE_BYTES as f64 / bytes_per_second as f64);
-        let (mut window, began) = (Window::default(), Instant::now());
-        let (mut now, mut idle_at, mut reports) = (began, began, VecDeque::new());
-        let (mut received, mut longest) = (0, Duration::ZERO);
+        let mut window = Window::default();
+        let began = Instant::now();
+        let mut now = began;
+        let mut idle_at = began;
+        let mut reports = VecDeque::new();
+        let mut received = 0;
+        let mut longest = Duration::ZERO;
         while now - began < Duration::from_secs(10) {
             while window.has_room() {
                 window.on_sent(PIECE_BYTES, now);
@@ -126,7 +130,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_copies_share_the_rate() {
-        let (rate, began) = (Rate::new(1 << 20), Instant::now());
+        let rate = Rate::new(1 << 20);
+        let began = Instant::now();
         let copy = async || {
             for _ in 0..(2 << 20) / PIECE_BYTES {
                 rate.take(PIECE_BYTES).await;

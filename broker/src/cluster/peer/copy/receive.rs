@@ -76,9 +76,11 @@ impl Receiver {
     /// Compares an offer with the staged files, and changes none of them.
     pub async fn plan(&self, offer: &CopyOffer, send: &mut SendStream) -> io::Result<Plan> {
         let in_use = self.in_use.clone().lock_owned().await;
-        let (staging, header, activity) =
-            (self.staging.clone(), &offer.header, Activity::default());
-        let (storage, description) = (staging.0.clone(), header.description.clone());
+        let staging = self.staging.clone();
+        let header = &offer.header;
+        let activity = Activity::default();
+        let storage = staging.0.clone();
+        let description = header.description.clone();
         let import = spawn_blocking(move || Import::resume(storage, &description)).await??;
         let names = import.file_names();
         if names.len() != header.file_bytes.len() || import.index() != header.last.index {
@@ -144,7 +146,8 @@ impl Receiver {
 
     /// Deletes the staged files, once no copy uses them.
     pub async fn clear(&self) {
-        let (staging, in_use) = (self.staging.clone(), self.in_use.clone().lock_owned().await);
+        let staging = self.staging.clone();
+        let in_use = self.in_use.clone().lock_owned().await;
         let cleared = spawn_blocking(move || {
             let _in_use = in_use;
             staging.clear()
@@ -160,8 +163,10 @@ impl Receiver {
         inflow: &mut Inflow<'_>,
         source: &str,
     ) -> io::Result<()> {
-        let (staging, activity) = (self.staging.clone(), Activity::default());
-        let (stale, needed_bytes) = (std::mem::take(&mut plan.stale), plan.needed_bytes());
+        let staging = self.staging.clone();
+        let activity = Activity::default();
+        let stale = std::mem::take(&mut plan.stale);
+        let needed_bytes = plan.needed_bytes();
         let noted = activity.clone();
         let making_room = spawn_blocking(move || {
             for (name, _) in stale {
@@ -176,7 +181,8 @@ impl Receiver {
         let send = inflow.send.as_deref_mut();
         activity.report(send, making_room).await??;
 
-        let (bytes, kept_bytes) = (plan.total_bytes(), plan.held_bytes());
+        let bytes = plan.total_bytes();
+        let kept_bytes = plan.held_bytes();
         let index = plan.copy.import.as_ref().map(|import| import.index().0);
         tracing::info!(index, bytes, kept_bytes, "receiving a copy of {source}");
         let report = |arrived: u64| {
@@ -204,7 +210,8 @@ impl Receiver {
         inflow: &mut Inflow<'_>,
         report: &(impl Fn(u64) + Sync),
     ) -> io::Result<()> {
-        let (staging, opened) = (self.staging.clone(), file.clone());
+        let staging = self.staging.clone();
+        let opened = file.clone();
         let mut part = spawn_blocking(move || Part::open(staging, opened)).await??;
         let mut sync_at = Instant::now() + SYNC_INTERVAL;
         while file.held < file.bytes {
@@ -225,7 +232,8 @@ impl Receiver {
             });
             part = writing.await??;
             if is_due {
-                (file.held, sync_at) = (part.file.held, Instant::now() + SYNC_INTERVAL);
+                file.held = part.file.held;
+                sync_at = Instant::now() + SYNC_INTERVAL;
             }
             report(inflow.received);
             read?;
@@ -234,7 +242,8 @@ impl Receiver {
     }
 
     async fn verify(&self, copy: Received) -> Result<Received, ReceiveError> {
-        let (staging, state) = (self.staging.clone(), self.state.clone());
+        let staging = self.staging.clone();
+        let state = self.state.clone();
         let verifying = spawn_blocking(move || {
             let import = copy.import.as_ref().expect("it is not installed yet");
             let cause = match import.verify() {
@@ -306,7 +315,8 @@ impl Received {
 impl Inflow<'_> {
     /// Reads `length` bytes, or fewer if `until` passes or the stream fails.
     async fn read(&mut self, length: usize, until: Instant) -> (Vec<u8>, io::Result<()>) {
-        let (mut chunk, mut filled) = (vec![0; length], 0);
+        let mut chunk = vec![0; length];
+        let mut filled = 0;
         let filling = async {
             while filled == 0 || filled < length && Instant::now() < until {
                 let read = unless_stalled(self.recv.read(&mut chunk[filled..])).await?;

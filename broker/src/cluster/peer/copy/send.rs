@@ -58,7 +58,8 @@ impl<'a> Source<'a> {
     /// receiver has ended the exchange earlier.
     pub async fn send_wanted(
         self,
-        (send, recv): (&mut SendStream, &mut RecvStream),
+        send: &mut SendStream,
+        recv: &mut RecvStream,
         report: impl Fn(CopyState) + Send + Sync,
     ) -> io::Result<Option<Reply>> {
         let starts = match next_reply(recv).await? {

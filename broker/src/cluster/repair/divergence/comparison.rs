@@ -62,7 +62,8 @@ impl Comparison {
         let diverged = view.peers.iter().filter(|peer| peer.has_diverged);
         let mut diverged = BTreeSet::from_iter(diverged.map(|peer| peer.id));
         for slice in &own.recent {
-            let (agreed, others) = (view.agreed_hash(slice), view.differing(slice));
+            let agreed = view.agreed_hash(slice);
+            let others = view.differing(slice);
             diverged.extend(
                 agreed.iter().flat_map(|&hash| view.contradicting(slice, hash)).map(|peer| peer.id),
             );
@@ -181,7 +182,9 @@ mod tests {
             let found = settled(&mut Comparison::default(), &[7], &view(voters, peers));
             (found.diverged_at.is_some(), found.dispute.is_some())
         };
-        let (agrees, diverged, disputed) = ((false, false), (true, false), (false, true));
+        let agrees = (false, false);
+        let diverged = (true, false);
+        let disputed = (false, true);
         assert_eq!(judge(&[&[0, 1, 2]], &[&[8], &[8]]), diverged);
         assert_eq!(judge(&[&[1, 2, 3]], &[&[8], &[8]]), diverged, "a learner");
         assert_eq!(judge(&[&[0, 1, 2]], &[&[8], &[7]]), agrees);
@@ -236,7 +239,8 @@ mod tests {
     #[test]
     fn a_dispute_lasts_until_a_majority_has_matched_a_whole_pass() {
         let mut comparison = Comparison::default();
-        let (own, odd) = ([7; 6], [8, 7, 7, 7, 7, 7]);
+        let own = [7; 6];
+        let odd = [8, 7, 7, 7, 7, 7];
         let disputes = [1, 2, 3, 4].map(|slices| {
             let view = view(&[&[0, 1, 2]], &[&odd[..slices], &[]]);
             settled(&mut comparison, &own[..slices], &view).dispute.is_some()

@@ -56,7 +56,8 @@ pub fn reset(data: &Path) -> io::Result<()> {
 pub async fn run(node: Arc<Node>) {
     publish_fingerprints(&node).await;
     let mut comparison = Comparison::default();
-    let (mut repeated_at, mut logged_at) = (None, None);
+    let mut repeated_at = None;
+    let mut logged_at = None;
     let mut saved = diverged_at(&node);
     while let Ok(own) = node.context.ask(ReplicaRequest::Digests).await {
         // The mark ends when a copy from the leader has replaced the log.

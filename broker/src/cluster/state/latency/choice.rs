@@ -228,7 +228,8 @@ mod tests {
         let mut new = leader(300);
         let mut others = voters(&[2, 2, 2, 2]);
         assert_eq!(successor(new, &others), Some(1));
-        (others[0].slow_commit, new.inherited) = (Some(300 * MS), Some(300 * MS));
+        others[0].slow_commit = Some(300 * MS);
+        new.inherited = Some(300 * MS);
         assert_eq!(successor(new, &others), None);
         new.write = 290 * MS;
         assert_eq!(successor(new, &others), Some(2));

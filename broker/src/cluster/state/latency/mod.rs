@@ -54,7 +54,8 @@ impl Latencies {
     pub fn begin_leading(&self, term: u64) {
         let mut state = self.0.lock();
         if std::mem::replace(&mut state.term, term) != term {
-            (state.commits, state.has_been_fast) = (Window::default(), false);
+            state.commits = Window::default();
+            state.has_been_fast = false;
             state.inherited = None;
         }
     }
@@ -180,10 +181,12 @@ mod tests {
             };
             voter(MemberId(id), &latency)
         };
-        let (mut id, mut minutes) = (0, Vec::new());
+        let mut id = 0;
+        let mut minutes = Vec::new();
         for second in (0..4 * 3_600).step_by(2) {
             tokio::time::advance(2_000 * MS).await;
-            let (own, (commit, write)) = (&members[id as usize], leading_ms(second / 60));
+            let own = &members[id as usize];
+            let (commit, write) = leading_ms(second / 60);
             own.begin_leading(minutes.len() as u64 + 1);
             own.record_shard_wait(MS);
             own.record_commit(0, commit * MS);

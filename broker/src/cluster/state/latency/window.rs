@@ -93,7 +93,8 @@ mod tests {
 
     /// Runs operations of these lengths with a pause before each, and returns the time at which the last one ends.
     fn run(pause_ms: u32, lengths_ms: &[u32]) -> (Window, Instant) {
-        let (mut window, mut now) = (Window::default(), Instant::now());
+        let mut window = Window::default();
+        let mut now = Instant::now();
         for &ms in lengths_ms {
             now += (pause_ms + ms) * MS;
             window.record(ms * MS, now);

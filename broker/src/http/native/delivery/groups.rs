@@ -41,7 +41,9 @@ pub(crate) async fn parts(mut request: ApiRequest) -> Handled {
     let given: PartQuery = request.query()?;
     let mut call = ListParts::new(given.id);
     call.limit = request.query::<query::Limit>()?.limit;
-    (call.from, call.state, call.results) = (given.from, given.state, given.results);
+    call.from = given.from;
+    call.state = given.state;
+    call.results = given.results;
     let page = request.run(call).await?;
     ok_text(PartPage::text(&page))
 }
@@ -99,7 +101,8 @@ impl TreeReader {
         fields.finish()?;
         message.check().map_err(refusal)?;
         let mut tree = GroupMessage::new(given.topic, message);
-        (tree.subscription, tree.part_key) = (given.subscription, given.part_key);
+        tree.subscription = given.subscription;
+        tree.part_key = given.part_key;
         tree.join = given.join;
         tree.after = given.after.map(|it| self.after(it, depth)).transpose()?;
         Ok(tree)
@@ -110,7 +113,8 @@ impl TreeReader {
             return Err(too_deep());
         }
         let mut after = After::new(Vec::new());
-        (after.timeout_ms, after.partial) = (given.timeout_ms, given.partial);
+        after.timeout_ms = given.timeout_ms;
+        after.partial = given.partial;
         for (index, item) in given.parts.enumerate() {
             let fields = Fields::of_unread(item, Source::Body)
                 .map_err(|_| WireError::new(ErrorCode::Malformed, "a part must be a JSON object"));

@@ -118,7 +118,8 @@ pub(crate) async fn batches(mut request: ApiRequest) -> Handled {
 }
 
 async fn publish_batch(request: &ApiRequest, batch: Batch) -> Result<Published, Refusal> {
-    let (context, permits) = (&request.context, request.permits.if_any());
+    let context = &request.context;
+    let permits = request.permits.if_any();
     let published = match batch {
         Ok((topic, messages)) => publish(context, &request.caller, topic, messages, permits).await,
         Err(error) => Err(error),
@@ -215,7 +216,8 @@ fn with_options(
         idempotency_key,
         unique,
     } = options;
-    let (delay_ms, ttl_ms) = (delay_ms.unwrap_or(0), ttl_ms.unwrap_or(0));
+    let delay_ms = delay_ms.unwrap_or(0);
+    let ttl_ms = ttl_ms.unwrap_or(0);
     if ttl_ms > 0 && ttl_ms <= delay_ms {
         let delay = duration::format_exact(delay_ms);
         let problem = format!("must be longer than the delay of {delay}, which counts towards it");

@@ -146,7 +146,9 @@ fn sequence(
 fn settlements(
     items: UnreadItems,
 ) -> (Vec<SettleItem>, Vec<(usize, Report)>, ReceiptReports, Saves) {
-    let (mut reports, mut handler_reports, mut saves) = (Vec::new(), Vec::new(), Vec::new());
+    let mut reports = Vec::new();
+    let mut handler_reports = Vec::new();
+    let mut saves = Vec::new();
     let mut previous: Option<Arc<Target>> = None;
     let read = |(index, item)| {
         let mut fields = Fields::of_unread(item, Source::Item(index))?;

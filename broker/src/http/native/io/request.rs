@@ -52,7 +52,8 @@ impl ApiRequest {
         path: impl Iterator<Item = (&'a str, Cow<'a, str>)>,
         uri: &Uri,
     ) -> Result<Self, Refusal> {
-        let (mut topic, mut subscription) = (String::new(), String::new());
+        let mut topic = String::new();
+        let mut subscription = String::new();
         let mut values = Map::new();
         for (parameter, value) in path {
             match parameter {

@@ -68,7 +68,9 @@ pub(crate) async fn groups(mut request: ApiRequest) -> Handled {
 pub(crate) async fn resend(mut request: ApiRequest) -> Handled {
     let Resend { payload, key, headers, target } = request.read_with_payloads(1)?;
     let mut replacement = Replacement::new();
-    (replacement.key, replacement.headers, replacement.payload) = (key, headers, payload);
+    replacement.key = key;
+    replacement.headers = headers;
+    replacement.payload = payload;
     let (topic, subscription) = request.names();
     let offset = Offset(request.path_number("offset")?);
     let resent = request
@@ -173,11 +175,13 @@ async fn purge_matches(
         impact.removed = request.run(PurgeMatches { bulk_action }).await?.value;
         return Ok(Change::done(&impact));
     }
-    let (mut next, limit) = (Some(Offset(0)), bulk_action.limit.unwrap_or(u64::MAX));
+    let mut next = Some(Offset(0));
+    let limit = bulk_action.limit.unwrap_or(u64::MAX);
     while let Some(from) = next.filter(|_| impact.removed < limit) {
         let count = CountMatches { job: bulk_action.clone(), from };
         let part = request.run(count).await?;
-        (impact.removed, next) = (limit.min(impact.removed + part.matched), part.next);
+        impact.removed = limit.min(impact.removed + part.matched);
+        next = part.next;
     }
     Ok(Change::preview(&impact))
 }

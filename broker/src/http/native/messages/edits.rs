@@ -94,7 +94,8 @@ pub(super) fn bulk_action_of(
     options: JobOptions,
     rate_per_day: Option<u64>,
 ) -> Result<BulkEdit, Refusal> {
-    let (edit, selection) = (options.arguments.edit(action), options.selection.try_into()?);
+    let edit = options.arguments.edit(action);
+    let selection = options.selection.try_into()?;
     let mut bulk_action = BulkEdit::new(&request.topic, subscription(request), edit, selection);
     (bulk_action.limit, bulk_action.selection.offsets) = (options.limit, named_offsets(offsets)?);
     if let Some(rate) = rate_per_day {

@@ -12,7 +12,8 @@ use crate::http::native::io::response::{Handled, ok};
 pub(crate) async fn run(mut request: ApiRequest) -> Handled {
     let query::Find { topic, key, idempotency_key, from } = request.query()?;
     let mut query = MessageQuery::all();
-    (query.topic, query.key) = (topic, key.map(Bytes::from));
+    query.topic = topic;
+    query.key = key.map(Bytes::from);
     query.idempotency_key = idempotency_key.map(Bytes::from);
     query.id = request.query::<FindById>()?.id;
     query.selection = request.query::<Selection>()?.try_into()?;

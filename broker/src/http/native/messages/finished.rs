@@ -27,7 +27,8 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
     let found = match request.query::<OfTask>()?.task {
         Some(task) => {
             let mut call = ListFinishedJobs::new(call, task);
-            (call.since, call.until) = (since, until);
+            call.since = since;
+            call.until = until;
             request.run(call).await?.value
         }
         None if since.or(until).is_some() => {
@@ -50,7 +51,8 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
 pub(crate) async fn count(mut request: ApiRequest) -> Handled {
     let of = selection(&mut request)?;
     let counted = request.run(CountFinished { of }).await?.value;
-    let (count, next) = (counted.count, counted.next.map(|offset| offset.0));
+    let count = counted.count;
+    let next = counted.next.map(|offset| offset.0);
     ok(&FinishedCount { count, next })
 }
 
@@ -59,7 +61,8 @@ pub(crate) async fn purge(mut request: ApiRequest) -> Handled {
     call.dry_run = request.query::<query::Preview>()?.preview;
     let done = !call.dry_run;
     let step = request.run(call).await?.value;
-    let (purged, next) = (step.count, step.next.map(|offset| offset.0));
+    let purged = step.count;
+    let next = step.next.map(|offset| offset.0);
     ok(&FinishedPurged { done, purged, next })
 }
 
@@ -70,8 +73,11 @@ fn selection(request: &mut ApiRequest) -> Result<PurgeFinished, Refusal> {
     let outcome = |name: &String| MessageOutcome::from_name(name).unwrap_or_default();
     let outcomes = Vec::from_iter(filter.outcomes.iter().map(outcome));
     let mut call = PurgeFinished::new(&topic, &subscription, &outcomes);
-    (call.tasks, call.finished_before) = (filter.tasks, filter.finished_before);
-    (call.finished_since, call.offset) = (filter.finished_since, filter.offset.map(Offset));
-    (call.limit, call.from) = (filter.limit, Offset(filter.from));
+    call.tasks = filter.tasks;
+    call.finished_before = filter.finished_before;
+    call.finished_since = filter.finished_since;
+    call.offset = filter.offset.map(Offset);
+    call.limit = filter.limit;
+    call.from = Offset(filter.from);
     Ok(call)
 }

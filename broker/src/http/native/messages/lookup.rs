@@ -17,7 +17,8 @@ use crate::service::admin::lookup::{self, Found, Lookup, MessageName, Outcome, R
 pub(crate) async fn state(mut request: ApiRequest) -> Handled {
     let query: StateQuery = request.query()?;
     let wait = Duration::from_millis(query.wait_ms);
-    let (lookup, room) = (lookup_of(query.message)?, room_of(&request));
+    let lookup = lookup_of(query.message)?;
+    let room = room_of(&request);
     match lookup::look_up(&request.context, &request.caller, lookup, wait, room).await? {
         Some(found) => {
             let text = summary_of(&found).text(&found.explanation);
@@ -32,7 +33,8 @@ pub(crate) async fn state(mut request: ApiRequest) -> Handled {
 
 pub(crate) async fn states(mut request: ApiRequest) -> Handled {
     let given: SoughtMessages = request.read()?;
-    let (mut lookups, mut outcomes) = (Vec::new(), Vec::new());
+    let mut lookups = Vec::new();
+    let mut outcomes = Vec::new();
     for (index, item) in given.messages.into_iter().enumerate() {
         let item = Fields::of(item, Source::Item(index)).and_then(SoughtMessage::read_all);
         match item.map_err(Refusal::from).and_then(lookup_of) {
@@ -89,7 +91,8 @@ fn result_text((index, outcome): (usize, Outcome)) -> String {
         Outcome::Identified(id) => result.id = Some(id.to_string()),
         Outcome::Refused(error) => {
             let Refusal { status, error } = error.clone().into();
-            (result.status, result.error) = (Some(status.as_u16()), Some(error.into()));
+            result.status = Some(status.as_u16());
+            result.error = Some(error.into());
         }
     }
     result.text(explanation)

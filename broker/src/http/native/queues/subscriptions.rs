@@ -38,7 +38,8 @@ pub(crate) async fn show(request: ApiRequest) -> Handled {
 pub(crate) async fn create(mut request: ApiRequest) -> Handled {
     let mut fields = request.object()?;
     let start = Position.read(&mut fields, "from")?.unwrap_or_default();
-    let (at, change) = (request.target(), fields.change()?);
+    let at = request.target();
+    let change = fields.change()?;
     fields.finish()?;
     check_position(&request, start).await?;
     let create = CreateSubscription { at, change, start };
@@ -57,7 +58,8 @@ pub(crate) async fn create(mut request: ApiRequest) -> Handled {
 
 pub(crate) async fn update(mut request: ApiRequest) -> Handled {
     let mut fields = request.object()?;
-    let (at, change) = (request.target(), fields.change()?);
+    let at = request.target();
+    let change = fields.change()?;
     fields.finish()?;
     let (updated, effects) = request.run_or_preview(UpdateSubscription { at, change }).await?;
     let subscription = updated.as_ref().map(|one| Subscription::from(&one.view));
@@ -84,14 +86,16 @@ pub(crate) async fn resume(request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn replay(mut request: ApiRequest) -> Handled {
-    let (at, Replay { from }) = (request.target(), request.read()?);
+    let at = request.target();
+    let Replay { from } = request.read()?;
     check_position(&request, from).await?;
     let change: Change<ReplayCounts> = request.change(RewindSubscription::replay(at, from)).await?;
     ok(&change)
 }
 
 pub(crate) async fn seek(mut request: ApiRequest) -> Handled {
-    let (at, Seek { to }) = (request.target(), request.read()?);
+    let at = request.target();
+    let Seek { to } = request.read()?;
     check_position(&request, to).await?;
     let change: Change<SeekCounts> = request.change(SeekSubscription { at, to }).await?;
     ok(&change)

@@ -32,7 +32,8 @@ pub(crate) async fn show(request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn create(mut request: ApiRequest) -> Handled {
-    let (name, change) = (request.topic.clone(), change(&mut request)?);
+    let name = request.topic.clone();
+    let change = change(&mut request)?;
     let create = CreateTopic { name, change };
     let topic = match request.run(create.clone()).await {
         Err(error) if error.code == ErrorCode::AlreadyExists => {
@@ -48,7 +49,8 @@ pub(crate) async fn create(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn update(mut request: ApiRequest) -> Handled {
-    let (name, change) = (request.topic.clone(), change(&mut request)?);
+    let name = request.topic.clone();
+    let change = change(&mut request)?;
     let (updated, effects) = request.run_or_preview(UpdateTopic { name, change }).await?;
     let topic = updated.as_ref().map(|topic| Topic::from(&topic.view));
     ok(&Update::new(topic, &effects.impact, effects.warnings))
@@ -61,14 +63,16 @@ pub(crate) async fn purge(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn delete(mut request: ApiRequest) -> Handled {
-    let (name, query::Force { force }) = (request.topic.clone(), request.query()?);
+    let name = request.topic.clone();
+    let query::Force { force } = request.query()?;
     let change: Change<TopicDeletionCounts> = request.change(DeleteTopic { name, force }).await?;
     ok(&Deletion::from(change))
 }
 
 pub(crate) async fn peek(mut request: ApiRequest) -> Handled {
     let query::Peek { from, limit } = request.query()?;
-    let (topic, from) = (request.topic.clone(), Offset(from));
+    let topic = request.topic.clone();
+    let from = Offset(from);
     let peeked = request.run(Peek { topic, from, limit }).await?;
     let bytes = peeked.items.iter().map(|one| one.message.len()).sum();
     let respond = || {

@@ -32,7 +32,8 @@ struct Window {
 
 pub(crate) async fn show(mut request: ApiRequest) -> Handled {
     let query::Overview { window, with_dead, sort } = request.query()?;
-    let (window, sort) = (Window::new(window), sort.unwrap_or_default());
+    let window = Window::new(window);
+    let sort = sort.unwrap_or_default();
     let reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
     let Overview { status, rows, topic_problems } = &reply.value;
     let topic_problems = problems::list(&[], topic_problems);

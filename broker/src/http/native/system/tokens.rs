@@ -61,7 +61,8 @@ pub(crate) async fn sqs_key(request: ApiRequest) -> Handled {
 
 /// Describes the caller. A caller without a token has full rights.
 pub(crate) async fn whoami(request: ApiRequest) -> Handled {
-    let (caller, context) = (&request.caller, &request.context);
+    let caller = &request.caller;
+    let context = &request.context;
     let limits = caller.limits().cloned().unwrap_or_default();
     // The newest level also promises rules of the queue, which a cluster applies only once its upgrade is finished.
     let is_upgraded = context.cluster.members().is_none() || {

@@ -41,7 +41,8 @@ pub(crate) async fn run(mut request: ApiRequest) -> Handled {
         None => remember(&request, lists)?,
     };
     let is_repeat = body.repeat == Some(true);
-    let (context, caller) = (&request.context, &request.caller);
+    let context = &request.context;
+    let caller = &request.caller;
     let worker = worker.map(|it| read_worker(it, caller));
     let running = declare::run(context, caller, &declaration, worker, is_repeat);
     let mut result = Box::pin(running).await?;
@@ -68,7 +69,8 @@ fn remember(
 ) -> Result<(Arc<Declaration>, Option<String>), Refusal> {
     let text = serde_json::to_vec(&lists).expect("a JSON value has only string keys");
     let digest = URL_SAFE_NO_PAD.encode(digest(&SHA256, &text));
-    let (digests, key) = (&request.context.digests, (request.caller.token.clone(), digest.clone()));
+    let digests = &request.context.digests;
+    let key = (request.caller.token.clone(), digest.clone());
     if let Some(known) = digests.get(&key) {
         return Ok((known, Some(digest)));
     }
@@ -83,16 +85,18 @@ fn read_wishes([topics, subscriptions, schedules]: [Vec<Value>; 3]) -> Result<Wi
     let lists: [(_, Namer); 3] = [
         (topics, |fields| Ok(Name::Topic(topic(fields)?))),
         (subscriptions, |fields| {
-            let (topic, name) =
-                (topic(fields)?, named(fields, "subscription", name::check_subscription)?);
+            let topic = topic(fields)?;
+            let name = named(fields, "subscription", name::check_subscription)?;
             Ok(Name::Subscription { topic, name })
         }),
         (schedules, |fields| {
-            let (topic, name) = (topic(fields)?, named(fields, "name", name::check_topic)?);
+            let topic = topic(fields)?;
+            let name = named(fields, "name", name::check_topic)?;
             Ok(Name::Schedule { topic, name })
         }),
     ];
-    let (mut wishes, mut names) = (Vec::new(), HashSet::new());
+    let mut wishes = Vec::new();
+    let mut names = HashSet::new();
     for (items, namer) in lists {
         for (index, item) in items.into_iter().enumerate() {
             let mut fields = Fields::of(item, Source::Item(index))?;
@@ -108,7 +112,8 @@ fn read_wishes([topics, subscriptions, schedules]: [Vec<Value>; 3]) -> Result<Wi
 }
 
 fn read_queues(items: Vec<Value>) -> Queues {
-    let (is_stopping, declares) = (false, true);
+    let is_stopping = false;
+    let declares = true;
     let read = |(index, item): (usize, Value)| {
         let [topic, name] =
             ["topic", "subscription"].map(|it| item[it].as_str().unwrap_or_default().to_owned());

@@ -17,11 +17,18 @@ const TASK_BYTES: usize = 1_024;
 const POINT_BYTES: usize = 256;
 
 pub(crate) async fn list(mut request: ApiRequest) -> Handled {
-    let (scope, window) = (request.query::<TaskScope>()?, request.query::<TaskWindow>()?);
-    let (options, mut call) = (request.query::<TaskOptions>()?, ListTasks::default());
-    (call.topic, call.subscription, call.task) = (scope.topic, scope.subscription, scope.task);
-    (call.span, call.with_points) = (options.span, options.points);
-    (call.skip, call.limit, call.problems_only) = (window.skip, window.limit, options.problems);
+    let scope = request.query::<TaskScope>()?;
+    let window = request.query::<TaskWindow>()?;
+    let options = request.query::<TaskOptions>()?;
+    let mut call = ListTasks::default();
+    call.topic = scope.topic;
+    call.subscription = scope.subscription;
+    call.task = scope.task;
+    call.span = options.span;
+    call.with_points = options.points;
+    call.skip = window.skip;
+    call.limit = window.limit;
+    call.problems_only = options.problems;
     let page = request.run(call).await?;
     let tasks = page.tasks.iter();
     let bytes = tasks.map(|task| TASK_BYTES + POINT_BYTES * task.points.len());
@@ -29,25 +36,35 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn workers(mut request: ApiRequest) -> Handled {
-    let (scope, window) = (request.query::<TaskScope>()?, request.query::<TaskWindow>()?);
+    let scope = request.query::<TaskScope>()?;
+    let window = request.query::<TaskWindow>()?;
     let mut call = ListWorkers::default();
-    (call.topic, call.subscription, call.task) = (scope.topic, scope.subscription, scope.task);
-    (call.skip, call.limit) = (window.skip, window.limit);
+    call.topic = scope.topic;
+    call.subscription = scope.subscription;
+    call.task = scope.task;
+    call.skip = window.skip;
+    call.limit = window.limit;
     call.lost = request.query::<WorkerOptions>()?.lost;
     ok(&WorkerPage::from(&*request.run(call).await?))
 }
 
 pub(crate) async fn running(mut request: ApiRequest) -> Handled {
-    let (scope, mut call) = (request.query::<TaskScope>()?, ListRunning::default());
-    (call.topic, call.subscription, call.task) = (scope.topic, scope.subscription, scope.task);
+    let scope = request.query::<TaskScope>()?;
+    let mut call = ListRunning::default();
+    call.topic = scope.topic;
+    call.subscription = scope.subscription;
+    call.task = scope.task;
     call.limit = request.query::<query::Limit>()?.limit;
     ok(&RunningPage::from(&*request.run(call).await?))
 }
 
 pub(crate) async fn control(mut request: ApiRequest) -> Handled {
-    let (given, mut call) = (request.read::<TaskControl>()?, ControlTask::default());
+    let given = request.read::<TaskControl>()?;
+    let mut call = ControlTask::default();
     (call.topic, call.subscription) = request.names();
-    (call.task, call.paused, call.reset) = (given.task, given.paused, given.reset);
+    call.task = given.task;
+    call.paused = given.paused;
+    call.reset = given.reset;
     call.set_rules(given.overrides);
     let task = request.run(call).await?;
     let mut response = TaskStatus::from(&*task);
@@ -70,7 +87,8 @@ pub(crate) async fn count(mut request: ApiRequest) -> Handled {
     (call.topic, call.subscription) = request.names();
     call.from = Offset(request.query::<query::Start>()?.from);
     let TaskQuery { dead, filter } = request.query()?;
-    (call.dead, call.filter) = (dead, filter);
+    call.dead = dead;
+    call.filter = filter;
     let counted = request.run(call).await?;
     ok(&TaskCounts {
         tasks: counted.tasks.iter().map(TaskCount::from).collect(),

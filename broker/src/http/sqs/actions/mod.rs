@@ -97,7 +97,8 @@ impl Call<'_> {
             _ => return Err(unknown(action)),
         };
         if action.starts_with("List") || action == "GetQueueAttributes" {
-            let (memory, share) = (&self.context.memory, &self.caller.share);
+            let memory = &self.context.memory;
+            let share = &self.caller.share;
             self.permits.reserve_response(memory, share, LISTING_BYTES).await?;
         }
         running.await
@@ -137,7 +138,8 @@ impl Call<'_> {
 
     /// Like `describe`, but also returns the labels with the values that are in force.
     async fn describe_in_force(&self, queue: &str) -> Result<(QueueInfo, Labels), SqsError> {
-        let (at, audited_as) = (target(queue), self.audited_as);
+        let at = target(queue);
+        let audited_as = self.audited_as;
         let (info, config) = self.administer(DescribeQueue { at, audited_as }).await?;
         let mut labels = Labels::clone(&info.labels);
         settings::refresh(&mut labels, &config, |name| self.arn(name));

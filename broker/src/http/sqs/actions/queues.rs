@@ -89,7 +89,8 @@ impl Call<'_> {
         }
         // In the other order, a message sent between the two steps would stay and could be sent again.
         self.forget_deduplication(&queue, &info).await?;
-        let (at, to) = (target(&queue), StartAt::Latest);
+        let at = target(&queue);
+        let to = StartAt::Latest;
         self.administer(SeekSubscription { at, to }).await?;
         // The time is stored last, so that a purge that failed can be repeated at once.
         let labels = vec![(PURGED_AT.to_owned(), Some(now_ms.to_string()))];

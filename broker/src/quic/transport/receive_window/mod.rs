@@ -175,7 +175,8 @@ impl ReceiveWindow {
     /// Reserves memory to raise the peer's credit towards `wanted`, and returns the bytes added. Skips steps below an
     /// eighth, because each costs a packet.
     fn reserve(&mut self, wanted: u64) -> u64 {
-        let (credit, max) = (self.credit(), self.credit_max());
+        let credit = self.credit();
+        let max = self.credit_max();
         let wanted = wanted.min(max);
         if wanted <= credit {
             return 0;

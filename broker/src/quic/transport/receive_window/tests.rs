@@ -63,7 +63,8 @@ impl Peer {
 
     /// Sends one frame, and returns the round trips that it took.
     fn send_frame(&mut self, length: u64) -> u32 {
-        let (mut missing, mut trips) = (length - self.send(length), 1);
+        let mut missing = length - self.send(length);
+        let mut trips = 1;
         while missing > 0 {
             self.window.on_partial_frame(&self.link, length, missing, self.now);
             missing -= self.send(missing);

@@ -49,7 +49,8 @@ fn fill_all(budget: &MemoryBudget) -> Vec<Permit> {
 #[test]
 fn permits_are_charged_and_released() {
     let budget = budget();
-    let (one, two) = (budget.connection(None), budget.connection(None));
+    let one = budget.connection(None);
+    let two = budget.connection(None);
     let first = try_mib(&budget, 16, &one).unwrap();
     let second = budget.try_acquire(7, Class::Outbound, &two).unwrap();
     assert_eq!(second.bytes(), 7);
@@ -170,7 +171,8 @@ async fn waiting_on_the_connection_limit_holds_no_global_memory() {
 #[tokio::test]
 async fn only_waiters_on_shared_limits_count_as_contention() {
     let budget = budget();
-    let (one, two) = (budget.connection(None), budget.connection(None));
+    let one = budget.connection(None);
+    let two = budget.connection(None);
     let own = try_mib(&budget, 16, &one).unwrap();
     {
         let waiting = budget.acquire(16 << 20, Class::Inbound, &one);

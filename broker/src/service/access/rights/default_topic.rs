@@ -17,7 +17,8 @@ use crate::shard::admin::properties::DefaultLink;
 pub async fn authorize_default_link(
     context: &Context,
     caller: &Caller,
-    (topic, subscription): (&str, &str),
+    topic: &str,
+    subscription: &str,
     link: DefaultLink,
 ) -> Result<(), WireError> {
     let default = default_dead_letter(topic, subscription);
@@ -27,10 +28,11 @@ pub async fn authorize_default_link(
     // With a dot in the name, the response would tell whether another topic's subscription has a dead-letter topic.
     check_subscription(subscription)
         .map_err(|error| WireError::new(ErrorCode::InvalidName, error.to_string()))?;
-    let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+    let topic = topic.to_owned();
+    let subscription = subscription.to_owned();
     let found = context.shard.inspect(move |shard| {
         let now = shard.now();
-        links_foreign_topic(shard.engine(), (&topic, &subscription), link, now)
+        links_foreign_topic(shard.engine(), &topic, &subscription, link, now)
     });
     match found.await.map_err(|_| stopped())? {
         false => Ok(()),
@@ -43,7 +45,8 @@ pub async fn authorize_default_link(
 
 fn links_foreign_topic(
     queue: &Queue,
-    (topic, subscription): (&str, &str),
+    topic: &str,
+    subscription: &str,
     link: DefaultLink,
     now: Timestamp,
 ) -> bool {

@@ -57,10 +57,10 @@ pub(in crate::service) async fn check(
             link,
         } => {
             caller.authorize(action, Some(topic))?;
-            match (unless_default((topic, name), dead_letter), link) {
+            match (unless_default(topic, name, dead_letter), link) {
                 (Some(chosen), _) => caller.authorize(Action::Admin, Some(chosen)),
                 (None, Some(link)) => {
-                    authorize_default_link(context, caller, (topic, name), link).await
+                    authorize_default_link(context, caller, topic, name, link).await
                 }
                 (None, None) => Ok(()),
             }
@@ -77,7 +77,7 @@ pub(in crate::service) async fn check(
             })?;
             match link {
                 Some(link) => {
-                    authorize_default_link(context, caller, (&at.topic, &at.subscription), link)
+                    authorize_default_link(context, caller, &at.topic, &at.subscription, link)
                         .await
                 }
                 None => Ok(()),
@@ -97,7 +97,7 @@ pub(in crate::service) async fn check(
             caller.authorize(action, Some(topic))?;
             let dead_letter = dead_letter_topic(context, topic, name).await?;
             // These operations reach only the subscription's own dead letters, so its default topic needs no rights.
-            let chosen = unless_default((topic, name), dead_letter.as_deref());
+            let chosen = unless_default(topic, name, dead_letter.as_deref());
             chosen.map_or(Ok(()), |chosen| caller.authorize(action, Some(chosen)))
         }
         Need::BulkAction(action, _) if limits.allows(action, None) => Ok(()),
@@ -137,7 +137,8 @@ pub(in crate::service) async fn check_parts(
     let Some(limits) = limits.filter(|it| !it.allows(Action::Admin, None)).cloned() else {
         return Ok(());
     };
-    let (topic, subscription) = (named.topic.to_owned(), named.subscription.map(str::to_owned));
+    let topic = named.topic.to_owned();
+    let subscription = named.subscription.map(str::to_owned);
     // The shard refuses a longer list.
     let offsets = Vec::from_iter(named.offsets.iter().copied().take(EDIT_OFFSETS_MAX));
     let edit = named.edit.clone();
@@ -198,7 +199,8 @@ async fn foreign_source(
     limits: &TokenLimits,
     topic: &str,
 ) -> Result<Option<String>, Stopped> {
-    let (limits, topic) = (limits.clone(), topic.to_owned());
+    let limits = limits.clone();
+    let topic = topic.to_owned();
     let found = context.shard.inspect(move |shard| {
         let queue = shard.engine();
         let mut sources = queue.dead_letter_sources(queue.topic_id(&topic)?).into_iter();
@@ -210,7 +212,8 @@ async fn foreign_source(
 
 /// Returns the name of a subscription's dead-letter topic, unless it is the default one.
 fn unless_default<'a>(
-    (topic, subscription): (&str, &str),
+    topic: &str,
+    subscription: &str,
     dead_letter: Option<&'a str>,
 ) -> Option<&'a str> {
     dead_letter.filter(|name| *name != default_dead_letter(topic, subscription))
@@ -231,7 +234,8 @@ async fn dead_letter_topic(
     topic: &str,
     subscription: &str,
 ) -> Result<Option<String>, ServiceError> {
-    let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+    let topic = topic.to_owned();
+    let subscription = subscription.to_owned();
     let found = context.shard.inspect(move |shard| {
         let queue = shard.engine();
         Some(queue.topic_view(queue.dead_topic(&topic, &subscription)?)?.name)

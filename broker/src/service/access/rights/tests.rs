@@ -169,7 +169,8 @@ fn calls() -> Vec<(Call, Allowed)> {
         let allowed_if = |is_carried| if is_carried { allowed } else { Allowed::Always };
         let is_creation = matches!(request, Request::TopicCreate { .. } | Request::SubscriptionCreate { .. });
         let is_update = matches!(request, Request::TopicUpdate { .. } | Request::SubscriptionUpdate { .. });
-        let (counted, request) = (allowed_if(has_impact(&request)), || Some(request.clone()));
+        let counted = allowed_if(has_impact(&request));
+        let request = || Some(request.clone());
         calls.push((Call::Preview(Preview { request: request() }), counted));
         calls.push((Call::Execute(Execute { request: request() }), counted));
         calls.push((Call::Configure(Configure { request: request(), ..any() }), allowed_if(is_creation || is_update)));
@@ -183,12 +184,19 @@ fn numbered_calls() -> Vec<(WireRequest, Allowed)> {
     fn of<M: Method>(call: &M) -> WireRequest {
         WireRequest::decode_call(M::NUMBER, &call.encode())
     }
-    let (mut tasks, mut workers, mut running) = (ListTasks::default(), ListWorkers::default(), ListRunning::default());
+    let mut tasks = ListTasks::default();
+    let mut workers = ListWorkers::default();
+    let mut running = ListRunning::default();
     let mut calls = Vec::from([of(&ShowLogSpace {}), of(&tasks), of(&workers), of(&running)].map(|call| (call, Allowed::Always)));
-    (tasks.topic, workers.topic, running.topic) = (Some(t()), Some(t()), Some(t()));
+    tasks.topic = Some(t());
+    workers.topic = Some(t());
+    running.topic = Some(t());
     calls.extend([of(&tasks), of(&workers), of(&running)].map(|call| (call, BROWSE)));
     let mut control = ControlTask::default();
-    (control.topic, control.subscription, control.task, control.paused) = (t(), s(), s(), Some(true));
+    control.topic = t();
+    control.subscription = s();
+    control.task = s();
+    control.paused = Some(true);
     let dead = FindDeadLettersWithIds::from(FindDeadLetters { topic: t(), subscription: s(), ..any() });
     let id = ShowMessageId { topic: t(), offset: Offset(0) };
     calls.extend([(of(&control), ADMIN), (of(&dead), READ), (of(&id), SEE)]);
@@ -251,7 +259,8 @@ async fn try_everything(context: &Context, caller: &Caller, expected: impl Fn(Al
 #[tokio::test]
 async fn every_request_is_allowed_by_exactly_the_documented_scopes() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
+    let context = embedded.broker().context();
+    let client = embedded.client().await.unwrap();
     for action in ["publish", "consume", "read", "admin"] {
         for (number, topics) in ["t", "t*", "t.*", "u", "*"].into_iter().enumerate() {
             let scope = format!("{action}:{topics}").parse().unwrap();
@@ -270,7 +279,8 @@ async fn every_request_is_allowed_by_exactly_the_documented_scopes() {
 #[tokio::test]
 async fn a_token_and_its_key_pair_work_from_creation_to_revocation_and_share_one_rate() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
+    let context = embedded.broker().context();
+    let client = embedded.client().await.unwrap();
     let options = millpond_client::TokenOptions::new().publish_rate(1);
     let created = client.new_token_with("app", options).await.unwrap();
     let pair = created.sqs.unwrap();
@@ -297,7 +307,8 @@ async fn a_token_and_its_key_pair_work_from_creation_to_revocation_and_share_one
 async fn an_action_is_audited_even_if_its_client_leaves_before_the_response() {
     let embedded = EmbeddedBroker::start().await.unwrap();
     let context = embedded.broker().context();
-    let (caller, registration) = (Caller::anonymous(context), context.register().await.unwrap());
+    let caller = Caller::anonymous(context);
+    let registration = context.register().await.unwrap();
     let session = AdminSession::new(context, &caller, registration.id);
     let request = WireRequest::of_request(Request::TopicPurge { name: t() });
     let slot = session.admit(&request).await;
@@ -312,7 +323,8 @@ async fn an_action_is_audited_even_if_its_client_leaves_before_the_response() {
 }
 
 fn queue(topic: &str) -> Target {
-    let (topic, subscription) = (topic.to_owned(), s());
+    let topic = topic.to_owned();
+    let subscription = s();
     Target { topic, subscription }
 }
 
@@ -322,14 +334,16 @@ async fn create_queue(
     name: &str,
     change: QueueChange,
 ) -> Result<(), WireError> {
-    let (at, rules) = (queue(name), any());
+    let at = queue(name);
+    let rules = any();
     admin::run(context, caller, CreateQueue { at, change, rules }).await.map(drop)
 }
 
 #[tokio::test]
 async fn an_sqs_queue_is_no_way_around_the_scopes_of_another_topic() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
+    let context = embedded.broker().context();
+    let client = embedded.client().await.unwrap();
     let operator = Caller::anonymous(context);
     create_queue(context, &operator, "dead", any()).await.unwrap();
     let link = DeadLetterLink { topic: "dead".to_owned(), max_deliveries: 1 };
@@ -358,7 +372,8 @@ async fn an_sqs_queue_is_no_way_around_the_scopes_of_another_topic() {
 #[tokio::test]
 async fn an_sqs_queue_does_not_take_a_foreign_topic_as_its_default() {
     let embedded = EmbeddedBroker::start().await.unwrap();
-    let (context, client) = (embedded.broker().context(), embedded.client().await.unwrap());
+    let context = embedded.broker().context();
+    let client = embedded.client().await.unwrap();
     let options = millpond_client::TokenOptions::new().allow("admin:t".parse().unwrap());
     let token = client.new_token_with("narrow", options).await.unwrap().token;
     let caller = bearer(context, Some(&token)).unwrap();

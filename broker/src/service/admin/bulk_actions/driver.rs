@@ -73,7 +73,8 @@ async fn step(context: &Context, ask: &Ask<'_>, bulk_action: u64) -> Result<(), 
     let end = Offset(step.search.offsets.end);
     let share = context.memory.connection(None);
     let permit = context.memory.acquire(FRAME_BYTES_MAX as u64, Class::Outbound, &share).await?;
-    let (mut offsets, mut excluded) = (Vec::new(), Vec::new());
+    let mut offsets = Vec::new();
+    let mut excluded = Vec::new();
     let mut scan = Scan::new(context, step.search, step.offsets_max).lasting(STEP_SCAN_TIME);
     while offsets.len() + excluded.len() < step.offsets_max
         && let Some(candidate) = scan.next_match().await?

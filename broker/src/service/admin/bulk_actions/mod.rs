@@ -40,7 +40,8 @@ impl Handler for CountMatches {
             _ => None,
         };
         let mut scan = Scan::new(context, search, usize::MAX);
-        let (mut count, mut first_matches) = (MatchCount::default(), Vec::new());
+        let mut count = MatchCount::default();
+        let mut first_matches = Vec::new();
         while let Some(mut candidate) = scan.next_match().await? {
             candidate.is_blocked |= scan.would_be_discarded(&candidate).await?;
             count.matched += u64::from(!candidate.is_blocked);
@@ -55,7 +56,8 @@ impl Handler for CountMatches {
             let room = move |queue: &Queue, _| Ok(queue.redrive_room(dead, &first_matches, target));
             count.room = query(context, room).await?.filter(|room| *room < limit);
             let excess = count.matched.saturating_sub(count.room.unwrap_or(u64::MAX));
-            (count.matched, count.skipped) = (count.matched - excess, count.skipped + excess);
+            count.matched = count.matched - excess;
+            count.skipped = count.skipped + excess;
         }
         Ok(count)
     }

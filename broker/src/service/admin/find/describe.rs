@@ -46,8 +46,8 @@ pub(super) async fn describe(
         let found = run.map(|run| {
             let mut found = FoundMessage::default();
             // Copied, so that the page does not keep whole records in memory.
-            (found.published_at, found.message) =
-                (run.stamp, Bytes::copy_from_slice(&run.messages));
+            found.published_at = run.stamp;
+            found.message = Bytes::copy_from_slice(&run.messages);
             found
         });
         rising.push((batch[nth].0, bodies[nth], found));
@@ -55,7 +55,9 @@ pub(super) async fn describe(
 
     let origins = context.push_origins.clone();
     let rows = query(context, move |queue, now| {
-        let (mut rows, mut explained, mut ids) = (Vec::new(), 0, queue.id_maker());
+        let mut rows = Vec::new();
+        let mut explained = 0;
+        let mut ids = queue.id_maker();
         while explained < BATCH_MAX
             && let Some((at, body, found)) = rising.pop()
         {
@@ -92,7 +94,8 @@ impl Drafted {
         let Some((topic, mut names)) = queue.entered_by(at.topic, at.offset) else {
             return Ok(None);
         };
-        let (job, mut drafts) = (Job::of(&found.message), Vec::new());
+        let job = Job::of(&found.message);
+        let mut drafts = Vec::new();
         for name in names.by_ref().take(FATES_MAX) {
             let call = Explain {
                 topic: topic.to_owned(),
@@ -105,7 +108,8 @@ impl Drafted {
             }
             drafts.push((call.subscription, draft));
         }
-        (found.topic, found.offset) = (topic.to_owned(), at.offset);
+        found.topic = topic.to_owned();
+        found.offset = at.offset;
         found.more_subscriptions = names.count() as u32;
         Ok(Some(Self { found, drafts }))
     }

@@ -165,7 +165,8 @@ impl<'a> Search<'a> {
             });
             return Ok(Vec::from_iter(part.await?));
         }
-        let (mut parts, mut next) = (Vec::new(), Some(TopicId(0)));
+        let mut parts = Vec::new();
+        let mut next = Some(TopicId(0));
         while let Some(from) = next {
             let limits = caller.limits().cloned().unwrap_or_default();
             let listed = query(self.context, move |queue, _| {
@@ -200,7 +201,9 @@ impl<'a> Search<'a> {
     }
 
     async fn fill_page(&mut self) -> Result<FoundPage, WireError> {
-        let (mut page, mut bytes, mut taken) = (FoundPage::default(), 0, 0);
+        let mut page = FoundPage::default();
+        let mut bytes = 0;
+        let mut taken = 0;
         let started = Instant::now();
         'page: while let Some(top) = self.top() {
             // A page that has not passed its cursor would be asked for again and again.
@@ -232,7 +235,8 @@ impl<'a> Search<'a> {
 
     /// Returns the highest position that is neither reported nor ruled out.
     fn top(&self) -> Option<Position> {
-        let (topic, found) = (self.topics.keys().next_back(), self.matches.keys().next_back());
+        let topic = self.topics.keys().next_back();
+        let found = self.matches.keys().next_back();
         topic.max(found).copied()
     }
 
@@ -270,7 +274,9 @@ impl<'a> Search<'a> {
         }
 
         // Step 1: read the bodies, which the log serves best by rising offset.
-        let (mut tested, mut keys, mut bytes) = (Vec::with_capacity(messages.len()), Vec::new(), 0);
+        let mut tested = Vec::with_capacity(messages.len());
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         for (nth, message) in messages.iter().enumerate() {
             let following = messages[nth + 1..].iter().zip(&may_match[nth + 1..]);
             let following = following.map_while(|(next, may)| may.then_some(next.body));
@@ -282,7 +288,8 @@ impl<'a> Search<'a> {
                 body: message.body,
                 bytes: run.as_ref().map_or(0, |run| run.messages.len()),
             };
-            let (mut time, mut is_match) = (message.arrived_by, false);
+            let mut time = message.arrived_by;
+            let mut is_match = false;
             if let Some(run) = run
                 && let Ok((view, _)) = MessageView::split(&run.messages)
             {
@@ -303,7 +310,8 @@ impl<'a> Search<'a> {
         // Step 2: go back down. Each time also bounds those of all earlier messages.
         let mut at = top;
         for (message, time, found) in tested.into_iter().rev() {
-            (at.time, at.offset) = (at.time.min(time), message.offset);
+            at.time = at.time.min(time);
+            at.offset = message.offset;
             if let Some(found) = found.filter(|_| at <= self.from) {
                 self.matches.insert(at, found);
             }
@@ -313,7 +321,8 @@ impl<'a> Search<'a> {
         }
 
         if let Some(part) = rest {
-            (at.time, at.offset) = (at.time.min(part.arrived_by), part.last);
+            at.time = at.time.min(part.arrived_by);
+            at.offset = part.last;
             let rest = Rest {
                 count: part.count,
                 previous_slice: match bytes < SLICE_BYTES_TARGET {
@@ -330,7 +339,8 @@ impl<'a> Search<'a> {
     /// Returns the highest matches above every waiting topic: the first, and as many more as may fit into a page.
     fn next_batch(&self, max: usize) -> Vec<(Position, Match)> {
         let waiting = self.topics.keys().next_back();
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for (at, found) in self.matches.iter().rev().take(max.min(BATCH_MAX)) {
             bytes += found.bytes;
             if !batch.is_empty() && (bytes > PAGE_BYTES || Some(at) <= waiting) {

@@ -11,14 +11,18 @@ const MESSAGES: u64 = 3_000;
 async fn search(embedded: &EmbeddedBroker, query: MessageQuery) -> (Vec<u64>, u64) {
     let context = embedded.broker().context();
     let caller = Caller::anonymous(context);
-    let (mut offsets, mut bodies_read, mut from) = (Vec::new(), 0, None);
+    let mut offsets = Vec::new();
+    let mut bodies_read = 0;
+    let mut from = None;
     loop {
-        let (query, limit) = (query.clone(), PAGE_ROWS_MAX);
+        let query = query.clone();
+        let limit = PAGE_ROWS_MAX;
         let call = FindMessages { query, from, limit };
         let mut search = Search::start(context, &caller, call).await.unwrap();
         let page = search.fill_page().await.unwrap();
         offsets.extend(page.messages.iter().map(|found| found.offset.0));
-        (bodies_read, from) = (bodies_read + search.bodies_read, page.next);
+        bodies_read = bodies_read + search.bodies_read;
+        from = page.next;
         if from.is_none() {
             return (offsets, bodies_read);
         }
@@ -38,7 +42,9 @@ async fn assert_slices_start_short(embedded: &EmbeddedBroker) {
     let caller = Caller::anonymous(context);
     // The first search teaches the index the newest slice, which the second then rules out.
     for slices in [1, 2] {
-        let (query, from, limit) = (MessageQuery::all().key("nobody"), None, 1);
+        let query = MessageQuery::all().key("nobody");
+        let from = None;
+        let limit = 1;
         let call = FindMessages { query, from, limit };
         let mut search = Search::start(context, &caller, call).await.unwrap();
         for _ in 0..slices {

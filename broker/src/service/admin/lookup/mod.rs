@@ -185,7 +185,7 @@ pub(crate) async fn count(
 ) -> Result<(StateCounts, Option<Ledger>), WireError> {
     let allowed = caller.authorize_seeing(&at.topic);
     allowed.inspect_err(|error| {
-        audit_denial(context, caller, ("subscription.show", &at.topic), error)
+        audit_denial(context, caller, "subscription.show", &at.topic, error)
     })?;
     let counted = query(context, move |queue, now| {
         let counts = queue.topic_id(&at.topic).map(|topic| {
@@ -316,7 +316,8 @@ async fn look(
 
 /// Completes the explanations of a survey, and confirms that this broker still leads.
 async fn conclude(context: &Context, survey: Survey) -> Result<Vec<(usize, Outcome)>, WireError> {
-    let (mut outcomes, mut denied) = (Vec::new(), HashSet::new());
+    let mut outcomes = Vec::new();
+    let mut denied = HashSet::new();
     let watched = survey.watched.into_iter().map(|(item, _)| item);
     for item in watched.chain(survey.unwatched).chain(survey.due) {
         if let (true, MessageName::Id(id)) = (item.had_key, item.lookup.name) {
@@ -330,7 +331,7 @@ async fn conclude(context: &Context, survey: Survey) -> Result<Vec<(usize, Outco
             Err(error) => {
                 let topic = item.lookup.topic.unwrap_or_default();
                 if is_forbidden(&error) && denied.insert(topic.clone()) {
-                    audit_denial(context, &survey.caller, ("message.state", &topic), &error);
+                    audit_denial(context, &survey.caller, "message.state", &topic, &error);
                 }
                 Outcome::Refused(error)
             }
@@ -358,7 +359,8 @@ async fn complete(context: &Context, found: Found<Draft>) -> Outcome {
 pub(super) fn audit_denial(
     context: &Context,
     caller: &Caller,
-    (action, target): (&'static str, &str),
+    action: &'static str,
+    target: &str,
     error: &WireError,
 ) {
     if is_forbidden(error) {

@@ -119,7 +119,7 @@ impl Survey {
             return Err(self.caller.forbidden("may not read the topic of this message"));
         }
         let wanted = lookup.subscription.as_deref();
-        let subscription = choose_subscription(queue, (topic, name), wanted)?;
+        let subscription = choose_subscription(queue, topic, name, wanted)?;
         let replacement = |at| queue.replacement_in(topic, wanted, at);
         let offset = replacement(offset).unwrap_or(offset);
         // A copy that was redriven to the topic may have been replaced in turn.
@@ -129,7 +129,7 @@ impl Survey {
         let id = queue.message_id((topic, offset));
         let offset = queue.present_offset((topic, offset), subscription);
         if let Some(waiters) = &self.waiters
-            && is_unfinished(queue, (topic, offset), subscription, now)
+            && is_unfinished(queue, topic, offset, subscription, now)
         {
             // Its key may pass to a newer message as soon as it is finished.
             lookup.name = MessageName::Id(id);
@@ -174,7 +174,8 @@ fn place_of(queue: &Queue, lookup: &Lookup) -> Option<(TopicId, Offset)> {
 /// Returns the subscription that a lookup means, or `None` if that does not exist.
 fn choose_subscription<'a>(
     queue: &'a Queue,
-    (topic, name): (TopicId, &str),
+    topic: TopicId,
+    name: &str,
     wanted: Option<&'a str>,
 ) -> Result<Option<&'a str>, WireError> {
     if let Some(wanted) = wanted {
@@ -193,7 +194,8 @@ fn choose_subscription<'a>(
 
 fn is_unfinished(
     queue: &Queue,
-    (topic, offset): (TopicId, Offset),
+    topic: TopicId,
+    offset: Offset,
     subscription: Option<&str>,
     now: Timestamp,
 ) -> bool {

@@ -49,14 +49,16 @@ pub(in crate::service) async fn read(
         Reader { context, caller, ahead: Vec::new(), permits: Vec::new(), spare_bytes: 0 };
     let places: Vec<Place> = places(leased).collect();
     let mut failures = FailureReader::new(&context.bodies);
-    let (mut taken, mut total) = (Taken::default(), earlier_bytes);
+    let mut taken = Taken::default();
+    let mut total = earlier_bytes;
     let expected = places.len().min(READ_MESSAGES_MAX);
     taken.messages.reserve_exact(expected);
     reader.permits.reserve_exact(expected);
     let mut saved = leased.saved.iter().peekable();
     for (index, (message, reference)) in leased.messages.iter().enumerate() {
         let offset = message.lease.offset;
-        let ((topic, _), (id, identity)) = (places[index], leased.ids[index]);
+        let (topic, _) = places[index];
+        let (id, identity) = leased.ids[index];
         let letter = reference.as_ref().and_then(|body| body.letter.as_ref());
         let group = leased.groups.get(&offset);
         let size = saved.next_if(|(of, _)| *of == offset).map(|(_, size)| *size);
@@ -68,7 +70,9 @@ pub(in crate::service) async fn read(
             Ok(Some(read)) => read,
             Ok(None) => break,
             Err(Unread::Body(BodyError::Damaged { .. })) => {
-                let (topic, first, next) = (leased.topic, offset, offset.next());
+                let topic = leased.topic;
+                let first = offset;
+                let next = offset.next();
                 // If the shard has stopped, the next reader reports the corruption.
                 let _ = context.shard.input(Input::Damaged { topic, first, next }).await;
                 continue;
@@ -240,7 +244,8 @@ impl Reader<'_> {
     /// Raises the spare memory to `bytes`. Returns false if that is not free.
     fn try_reserve(&mut self, bytes: u64) -> bool {
         if bytes > self.spare_bytes {
-            let (memory, share) = (&self.context.memory, &self.caller.share);
+            let memory = &self.context.memory;
+            let share = &self.caller.share;
             let Some(permit) = memory.try_acquire(bytes - self.spare_bytes, Class::Outbound, share)
             else {
                 return false;

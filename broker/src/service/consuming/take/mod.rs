@@ -244,7 +244,8 @@ pub async fn exchange(
 
 /// Ends a worker's takes up to this one, and gives back the messages that it will never see.
 pub fn cancel(context: &Arc<Context>, caller: &Caller, sequence: Sequence) {
-    let (lost, own) = (context.workers.cancel(caller, sequence), Arc::clone(context));
+    let lost = context.workers.cancel(caller, sequence);
+    let own = Arc::clone(context);
     if !lost.is_empty() {
         context.tasks.spawn(async move { give_back_all(&own, lost).await });
     }
@@ -386,7 +387,8 @@ async fn read_all(
     serving: &Serving,
     leased: &PerSubscription<Leased>,
 ) -> PerSubscription<Taken> {
-    let (mut all, mut bytes) = (Vec::with_capacity(leased.len()), 0);
+    let mut all = Vec::with_capacity(leased.len());
+    let mut bytes = 0;
     for (target, leased) in leased {
         let taken = match leased {
             Ok(_) if bytes >= TAKE_BYTES_MAX => Ok(Taken::default()),
@@ -409,7 +411,8 @@ fn split_leases(
     leased: &PerSubscription<Leased>,
     taken: &PerSubscription<Taken>,
 ) -> (Vec<Leases>, Vec<Leases>) {
-    let (mut read, mut unread) = (Vec::new(), Vec::new());
+    let mut read = Vec::new();
+    let mut unread = Vec::new();
     for (index, (target, leased)) in leased.iter().enumerate() {
         let Ok(leased) = leased else {
             continue;

@@ -46,7 +46,8 @@ pub(super) fn response_bytes(size: SavedSize) -> usize {
 /// Reads the values of a take's jobs, whose memory the take has reserved.
 pub async fn load(context: &Context, taken: &mut Taken) -> Result<(), WireError> {
     let leases = Vec::from_iter(taken.messages.iter().filter_map(|job| {
-        let (offset, delivery) = (job.offset, job.delivery);
+        let offset = job.offset;
+        let delivery = job.delivery;
         Some((job.saved.as_ref()?.subscription, LeaseName { offset, delivery }))
     }));
     if leases.is_empty() {
@@ -130,7 +131,9 @@ pub(super) async fn store(
     (ask, receipts): (&Ask<'_>, &Receipts),
     request: &mut Request,
 ) -> BTreeMap<usize, ItemResult> {
-    let (mut results, mut saves, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+    let mut results = BTreeMap::new();
+    let mut saves = Vec::new();
+    let mut bytes = 0;
     for (index, values) in std::mem::take(&mut request.saves) {
         let Some(Ok((target, receipt, Settlement::Extend { lease_ms }))) =
             request.settlements.get(index)

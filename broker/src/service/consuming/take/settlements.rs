@@ -80,7 +80,8 @@ pub(super) fn group(
     items: Vec<SettleItem>,
     mut done: BTreeMap<usize, ItemResult>,
 ) -> (Vec<(Target, Items)>, Vec<Position>) {
-    let (mut groups, mut indexes) = (Vec::<(Target, Items)>::new(), HashMap::new());
+    let mut groups = Vec::<(Target, Items)>::new();
+    let mut indexes = HashMap::new();
     // Most requests have one subscription.
     let count = items.len();
     let positions = items.into_iter().enumerate().map(|(nth, item)| -> Position {

@@ -82,8 +82,9 @@ impl Workers {
                 };
             }
             let lost = entry.end_up_to(number, received);
-            (entry.current, entry.cancel, entry.sent) =
-                (number, Some(turn.cancel.clone()), Vec::new());
+            entry.current = number;
+            entry.cancel = Some(turn.cancel.clone());
+            entry.sent = Vec::new();
             turn.name = Some((key, number));
             lost
         });
@@ -120,7 +121,8 @@ impl Entry {
         if received.is_none_or(|received| received >= self.current) {
             return Vec::new();
         }
-        (self.current, self.cancel) = (0, None);
+        self.current = 0;
+        self.cancel = None;
         std::mem::take(&mut self.sent)
     }
 
@@ -145,7 +147,8 @@ impl Turn<'_> {
         self.name.take().is_none_or(|(key, number)| {
             self.workers.change(key, |entry| {
                 if entry.current == number {
-                    (entry.cancel, entry.sent) = (None, sent.to_vec());
+                    entry.cancel = None;
+                    entry.sent = sent.to_vec();
                 }
                 entry.current == number
             })

@@ -239,7 +239,8 @@ fn outcome(target: &str, sent: Result<(), SendError>) -> AlertRequest {
     let mut request = AlertRequest::default();
     target.clone_into(&mut request.target);
     if let Err(error) = sent {
-        (request.error, request.is_retriable) = (Some(error.text), error.is_retriable);
+        request.error = Some(error.text);
+        request.is_retriable = error.is_retriable;
     }
     request
 }

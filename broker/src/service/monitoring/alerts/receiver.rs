@@ -54,7 +54,8 @@ pub(super) struct SendError {
 impl Receivers {
     /// Reads the files that the settings name, without connecting.
     pub fn load(config: &AlertsConfig) -> Result<Self, ConfigError> {
-        let (webhook, heartbeat) = (config.webhook().load()?, config.heartbeat().load()?);
+        let webhook = config.webhook().load()?;
+        let heartbeat = config.heartbeat().load()?;
         if webhook.is_none() && heartbeat.is_none() {
             return Ok(Self::default());
         }

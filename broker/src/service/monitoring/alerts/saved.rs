@@ -23,7 +23,8 @@ pub(super) fn load(data: &Path) -> Vec<OpenAlert> {
 /// Writes each change to the file.
 pub(super) async fn keep(data: PathBuf, mut open: watch::Receiver<Vec<OpenAlert>>) {
     while open.changed().await.is_ok() {
-        let (path, alerts) = (data.join(FILE), open.borrow_and_update().clone());
+        let path = data.join(FILE);
+        let alerts = open.borrow_and_update().clone();
         let written = tokio::task::spawn_blocking(move || match alerts.is_empty() {
             true => small_file::remove_if_exists(&path),
             false => small_file::replace(&path, &serde_json::to_vec(&alerts)?, Readers::Owner),

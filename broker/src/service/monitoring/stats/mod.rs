@@ -78,7 +78,9 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
     if end.ms_since(start) == 0 {
         return Ok(start);
     }
-    let (mut rows, mut from, mut is_first) = (Vec::new(), None, false);
+    let mut rows = Vec::new();
+    let mut from = None;
+    let mut is_first = false;
     let mut histograms = BTreeMap::new();
     loop {
         let slice = context.shard.inspect(move |shard| shard.collect_stats(from, end));
@@ -86,7 +88,8 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
         let room = context.stats.rows_max - rows.len();
         rows.extend(slice.rows.into_iter().take(room));
         histograms.append(&mut slice.histograms);
-        (from, is_first) = (slice.next, is_first || slice.is_first);
+        from = slice.next;
+        is_first = is_first || slice.is_first;
         if from.is_none() {
             break;
         }
@@ -111,7 +114,8 @@ pub(in crate::service) async fn show(
     caller: &Caller,
     call: ShowStats,
 ) -> Result<Stats, WireError> {
-    let (span, limits) = (call.span, caller.limits().cloned().unwrap_or_default());
+    let span = call.span;
+    let limits = caller.limits().cloned().unwrap_or_default();
     let found = context.shard.inspect(move |shard| {
         let queue = shard.engine();
         Wanted::of(queue, &call, &limits).map(|wanted| (wanted, queue.counted_since()))

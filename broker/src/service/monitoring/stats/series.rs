@@ -59,7 +59,8 @@ impl Series {
     pub fn points(&self, is_wanted: impl Fn(&StatsSource) -> bool) -> Vec<StatsPoint> {
         let point = |interval: &Interval| {
             let mut point = StatsPoint::default();
-            (point.start, point.end) = (interval.start, interval.end);
+            point.start = interval.start;
+            point.end = interval.end;
             let mut sum = Histograms::default();
             for (_, figures, histograms) in interval.rows.iter().filter(|row| is_wanted(&row.0)) {
                 point.figures.merge(figures);
@@ -80,7 +81,8 @@ impl Series {
     fn coarsen(&mut self) {
         let all = &mut self.intervals;
         let shortest = (1..all.len()).min_by_key(|at| {
-            let (earlier, later) = (&all[at - 1], &all[*at]);
+            let earlier = &all[at - 1];
+            let later = &all[*at];
             (earlier.end != later.start, later.end.ms_since(earlier.start))
         });
         if let Some(at) = shortest
@@ -125,7 +127,8 @@ mod tests {
         let mut series = Series::new(60_000, 10_000, rows_max);
         for number in 1..=collections {
             let mut figures = Figures::default();
-            (figures.acked, figures.backlog) = (1, number);
+            figures.acked = 1;
+            figures.backlog = number;
             let row = |id| ((TopicId(1), Some(SubscriptionId(id))), figures, Histograms::default());
             series.push(Interval {
                 start: Timestamp(0).plus_ms((number - 1) * 2_000),

@@ -33,7 +33,8 @@ impl Flakiness {
     /// Notes the success of a message that had failed this many times.
     pub fn recovered(&mut self, failures: u32, now: Instant) {
         if !self.is_flaky(now) {
-            (self.retries, self.count) = (0, 0);
+            self.retries = 0;
+            self.count = 0;
         }
         for nth in (0..failures.min(u64::BITS)).rev() {
             self.retries = self.retries << 1 | u64::from(nth > 0);

@@ -252,7 +252,8 @@ impl Controller {
 
     /// Learns from the result of a request, and decides how to settle its message.
     pub fn finish(&mut self, mut report: Report, now: Instant) -> Decision {
-        let (ticket, took) = (report.ticket, now - report.ticket.started);
+        let ticket = report.ticket;
+        let took = now - report.ticket.started;
         self.answered += u64::from(took < self.limits.timeout);
         if report.signal == Signal::TimedOut
             && took < GATEWAY_TIMEOUT_MIN.min(self.limits.timeout / 2)
@@ -294,7 +295,8 @@ impl Controller {
         if suspect.accepted != self.accepted {
             suspect.failing_since = now;
         }
-        (suspect.failed_at, suspect.failures) = (now, suspect.failures.saturating_add(1));
+        suspect.failed_at = now;
+        suspect.failures = suspect.failures.saturating_add(1);
         if suspect.blame < BLAME_MAX {
             self.learn_from_failure(&report, &suspect, now);
         }
@@ -348,7 +350,8 @@ impl Controller {
         let took = now - ticket.started;
         let answered = self.answered - ticket.answered_before;
         self.window.accepted(ticket, answered, took, self.limits.timeout);
-        let (limits, floor) = (self.limits, self.window.natural_interval());
+        let limits = self.limits;
+        let floor = self.window.natural_interval();
         self.parties_mut(ticket).for_each(|party| party.accepted(ticket, &limits, floor, now));
         let Some(earlier) = earlier else {
             return;
@@ -593,7 +596,8 @@ impl Suspect {
     /// have already ended without its success.
     fn excuse(&mut self) {
         if self.failures > 0 && self.outages < OUTAGES_EXCUSED {
-            (self.failures, self.blame) = (0, 0.0);
+            self.failures = 0;
+            self.blame = 0.0;
             self.outages += 1;
             self.was_excused = true;
         }

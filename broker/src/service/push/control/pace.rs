@@ -82,7 +82,8 @@ impl Pace {
         self.proven = Some(self.interval);
         let resumed = floor.max(self.mark.mul_f64(STEP));
         if self.interval > resumed {
-            (self.streak, self.changed_at) = (0, now);
+            self.streak = 0;
+            self.changed_at = now;
             self.shorten(resumed.max(self.interval / 2), floor);
         } else if now >= self.probe_from {
             let share = PROBE_MAX.min(PROBE * f64::from(self.streak).powi(2));
@@ -118,8 +119,10 @@ impl Pace {
 
     /// Searches again from a shorter interval.
     pub fn return_to(&mut self, interval: Duration, floor: Duration) {
-        (self.interval, self.mark) = (floor.max(interval), interval);
-        (self.proven, self.trial) = (None, (self.interval, 0));
+        self.interval = floor.max(interval);
+        self.mark = interval;
+        self.proven = None;
+        self.trial = (self.interval, 0);
     }
 
     pub fn reset(&mut self) {
@@ -162,7 +165,9 @@ impl Pace {
 
     fn lengthen(&mut self, factor: f64, floor: Duration, now: Instant) {
         if !self.is_slowed() {
-            (self.interval, self.mark, self.proven) = (floor, Duration::ZERO, None);
+            self.interval = floor;
+            self.mark = Duration::ZERO;
+            self.proven = None;
             self.trial = (floor, 0);
         }
         // The limit lies between the interval that was last accepted and this one.
@@ -171,7 +176,8 @@ impl Pace {
             self.mark = Duration::from_secs_f64(product.sqrt());
         }
         self.interval = INTERVAL_MAX.min(self.interval.mul_f64(factor));
-        (self.streak, self.changed_at) = (0, now);
+        self.streak = 0;
+        self.changed_at = now;
         self.trial.1 -= 1;
         // If most requests succeeded while the pace slowed down this far, but refusals continue,
         // then the pace is not their cause.

@@ -77,7 +77,9 @@ impl Party {
         }
         self.recent <<= 1;
         self.accepted_start = self.accepted_start.max(Some(ticket.started));
-        (self.failing, self.heard_at, self.latency) = (None, now, now - ticket.started);
+        self.failing = None;
+        self.heard_at = now;
+        self.latency = now - ticket.started;
         self.asked.accepted(ticket.started, floor, now);
         self.tentative.accepted(ticket.started, floor, now);
     }
@@ -90,12 +92,15 @@ impl Party {
 
     pub fn failed(&mut self, report: &Report, suspect: &Suspect, situation: Situation) {
         let Situation { floor, now, .. } = situation;
-        let (signal, started) = (report.signal, report.ticket.started);
+        let signal = report.signal;
+        let started = report.ticket.started;
         if now >= std::mem::replace(&mut self.heard_at, now) + MEMORY {
-            (self.recent, self.failing) = (0, None);
+            self.recent = 0;
+            self.failing = None;
         }
         self.failure_latency = now - started;
-        let (is_first, is_overtaken) = (suspect.failures == 1, self.has_overtaken(&suspect.first));
+        let is_first = suspect.failures == 1;
+        let is_overtaken = self.has_overtaken(&suspect.first);
         let is_news = is_first || situation.is_flaky;
         self.recent = self.recent << 1 | u16::from(is_news || self.asked.is_slowed());
         // The late success of an earlier request does not end an outage. Messages that started

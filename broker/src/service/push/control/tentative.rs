@@ -90,14 +90,16 @@ impl TentativePace {
     pub fn start(&mut self, now: Instant) {
         self.pace.start(now);
         if let Some(check) = self.check.as_mut().filter(|it| it.starts_left > 0) {
-            (check.starts.1, check.starts_left) = (now, check.starts_left - 1);
+            check.starts.1 = now;
+            check.starts_left = check.starts_left - 1;
         }
     }
 
     /// Notes a response that no limiter would give.
     pub fn accepted(&mut self, started: Instant, floor: Duration, now: Instant) {
         self.accepted = (now, GAP_MAX.min(now - self.accepted.0));
-        (self.failures_in_a_row, self.rest) = (0, self.rest.saturating_sub(1));
+        self.failures_in_a_row = 0;
+        self.rest = self.rest.saturating_sub(1);
         self.pace.set_brake(Duration::ZERO);
         let Some(check) = self.check.as_mut().filter(|it| it.includes(started)) else {
             self.succeeded = self.succeeded.saturating_add(1);
@@ -172,8 +174,12 @@ impl TentativePace {
 
     fn slow(&mut self, floor: Duration, now: Instant) {
         if !self.is_slowed() {
-            (self.succeeded, self.failed, self.checked_interval) = (0, 0, floor);
-            (self.slowed_at, self.first_gap, self.gain) = (now, None, Gain::default());
+            self.succeeded = 0;
+            self.failed = 0;
+            self.checked_interval = floor;
+            self.slowed_at = now;
+            self.first_gap = None;
+            self.gain = Gain::default();
         }
         self.pace.refused(floor, now);
     }
@@ -190,14 +196,18 @@ impl TentativePace {
             let succeeded = f64::from(self.succeeded);
             let share = succeeded / (succeeded + f64::from(self.failed));
             self.check = Some(Check::new(share, now));
-            (self.succeeded, self.failed, self.checked_interval) = (0, 0, interval);
+            self.succeeded = 0;
+            self.failed = 0;
+            self.checked_interval = interval;
             self.check_every = CHECK_EVERY_MAX.min(self.check_every * 2);
         }
     }
 
     fn undo(&mut self) {
         self.pace.reset();
-        (self.check, self.check_every, self.rest) = (None, CHECK_EVERY_MIN, REST);
+        self.check = None;
+        self.check_every = CHECK_EVERY_MIN;
+        self.rest = REST;
     }
 }
 

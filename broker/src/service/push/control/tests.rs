@@ -47,10 +47,12 @@ impl Scenario {
 
     /// Pushes until every message is accepted or dead. Retries go first, and an outage stops all requests for 5 s.
     fn run(&self, mut receiver: impl FnMut(Call) -> Reply) -> Outcome {
-        let (zero, seconds) = (Instant::now(), Duration::from_secs_f64);
-        let (mut controller, mut outcome) =
-            (Controller::new(self.limits, 0, zero), Outcome::default());
-        let (mut now, mut open_until) = (zero, zero);
+        let zero = Instant::now();
+        let seconds = Duration::from_secs_f64;
+        let mut controller = Controller::new(self.limits, 0, zero);
+        let mut outcome = Outcome::default();
+        let mut now = zero;
+        let mut open_until = zero;
         // Each tenant's messages and retries, as (due time, offset).
         let mut lines =
             vec![[BTreeSet::new(), BTreeSet::new()]; self.tenants.unwrap_or(1) as usize];
@@ -93,7 +95,8 @@ impl Scenario {
                 return outcome;
             };
             now = now.max(end);
-            let (retry_after, others) = (retry_after.map(seconds), running.len());
+            let retry_after = retry_after.map(seconds);
+            let others = running.len();
             let report = Report {
                 ticket,
                 signal,
@@ -254,14 +257,16 @@ fn a_short_backlog_does_not_flood_a_limiter_however_busy_its_machine_is() {
             (0..60).zip([0.000_1, 0.000_5, 0.001, 0.002, 0.004, 0.008].repeat(10))
         {
             let mut limited = limiter(50.0, 0.0, 0.0, after(0.0, signal));
-            let (mut at, mut draws) = (0.0_f64, (seed << 20..).map(random));
+            let mut at = 0.0_f64;
+            let mut draws = (seed << 20..).map(random);
             // The machine serves one request at a time, and now and then stalls.
             let outcome = Scenario::backlog(100).run(|call| {
                 let draw = draws.next().unwrap();
                 at = at.max(call.at) + service * if draw < 0.02 { 12.0 } else { 2.0 * draw };
                 after(at - call.at, limited(Call { at, ..call }).0)
             });
-            let (requests, charged) = (outcome.requests, outcome.charged);
+            let requests = outcome.requests;
+            let charged = outcome.charged;
             assert!(
                 requests < 320 && charged.is_empty(),
                 "{signal:?}, {service} s, seed {seed}: {requests} requests, {charged:?}"

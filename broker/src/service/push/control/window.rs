@@ -78,7 +78,8 @@ impl Window {
             false => SUCCESSES_PER_TRIAL,
         };
         if self.successes >= needed {
-            (self.limit, self.successes) = (self.concurrency.min(self.limit + 1), 0);
+            self.limit = self.concurrency.min(self.limit + 1);
+            self.successes = 0;
         }
     }
 
@@ -117,7 +118,8 @@ impl Window {
     /// saw, so several requests that end together do not lower it repeatedly.
     fn reduce(&mut self, ticket: &Ticket, limit: usize) {
         if self.quick_start <= Some(ticket.started) {
-            (self.limit, self.successes) = (limit.clamp(1, self.limit), 0);
+            self.limit = limit.clamp(1, self.limit);
+            self.successes = 0;
         }
     }
 }

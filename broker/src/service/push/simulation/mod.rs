@@ -44,9 +44,11 @@ struct Call {
 
 /// Runs until `end_s`, or until `is_done`.
 fn run<S: Sender>(receiver: &Receiver, end_s: f64, is_done: impl Fn(&Run) -> bool) -> Run {
-    let ((mut sender, mut world), mut server) = (S::new(receiver), receiver.start());
+    let (mut sender, mut world) = S::new(receiver);
+    let mut server = receiver.start();
     // The requests in flight, by their end in microseconds and their offset.
-    let (mut run, mut running) = (Run::default(), BTreeMap::<(u64, u64), _>::new());
+    let mut run = Run::default();
+    let mut running = BTreeMap::<(u64, u64), _>::new();
     let published_at = |offset: u64| offset as f64 * receiver.gap_s;
     while world.now_s() < end_s && !is_done(&run) {
         let now = world.now_s();
@@ -126,7 +128,8 @@ fn check_push(receiver: &Receiver) -> Result<(), String> {
 
 /// Fails if a job dies that had only outage errors. No run lasts for `outage_max`.
 fn check_task(receiver: &Receiver) -> Result<(), String> {
-    let (seed, healthy) = (receiver.seed, receiver.healthy_messages());
+    let seed = receiver.seed;
+    let healthy = receiver.healthy_messages();
     let deadline_s = receiver.deadline_s(0.5, DETECTION_S, 2.0)
         + receiver.heals_at_s.unwrap_or(0.0)
         + DETECTION_S
@@ -153,8 +156,8 @@ fn timeline(receiver: &Receiver, run: &Run, end_s: f64) -> String {
     let mut text = "  from s  accepted  failed healthy  failed bad  probes  offsets\n".to_owned();
     for calls in run.calls.chunk_by(|one, other| row_of(one) == row_of(other)) {
         let count = |test: &dyn Fn(&Call) -> bool| calls.iter().filter(|call| test(call)).count();
-        let (accepted, bad) =
-            (count(&|it| !it.has_failed), count(&|it| receiver.is_bad(it.offset)));
+        let accepted = count(&|it| !it.has_failed);
+        let bad = count(&|it| receiver.is_bad(it.offset));
         let offsets = || calls.iter().map(|call| call.offset);
         let _ = writeln!(
             text,
@@ -201,7 +204,8 @@ fn limiters_dead_servers_and_crowds_of_bad_jobs_kill_no_job() {
 #[test]
 fn a_batch_of_bad_messages_or_a_dead_server_stops_no_others() {
     let batch = |length| {
-        let (first, period) = (50, u64::MAX);
+        let first = 50;
+        let period = u64::MAX;
         let bad = Bad { first, length, period };
         Receiver { bad: Some((bad, Fault::Late(502))), ..Receiver::healthy(length + 400, 0.2) }
     };
@@ -211,7 +215,9 @@ fn a_batch_of_bad_messages_or_a_dead_server_stops_no_others() {
         max_attempts: 1,
         ..Receiver::healthy(1_000, 0.2)
     };
-    let (first, length, period) = (2, 1, 5);
+    let first = 2;
+    let length = 1;
+    let period = 5;
     let bad = Bad { first, length, period };
     let scattered =
         Receiver { bad: Some((bad, Fault::Prompt(502))), ..Receiver::healthy(1_000, 0.2) };

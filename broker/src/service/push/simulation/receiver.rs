@@ -115,7 +115,8 @@ impl Receiver {
     pub fn generate(seed: u64) -> Self {
         use Fault::{Hang, Late, Prompt, Unreachable};
         let mut dice = Dice { seed, rolls: 0 };
-        let (messages, latency_s) = (1_000, dice.pick(&[0.02, 0.2, 0.2, 1.0, 4.0]));
+        let messages = 1_000;
+        let latency_s = dice.pick(&[0.02, 0.2, 0.2, 1.0, 4.0]);
         let mut it = Self {
             seed,
             gap_s: dice.pick(&[0.0, 0.0, 0.0, 0.1, 2.0]),
@@ -125,7 +126,8 @@ impl Receiver {
         };
         if dice.below(3) == 0 {
             let per_s = SLOTS as f64 / latency_s * dice.pick(&[0.1, 0.5]);
-            let (burst, status) = (dice.pick(&[1.0, 20.0]), dice.pick(&[429, 503]));
+            let burst = dice.pick(&[1.0, 20.0]);
+            let status = dice.pick(&[429, 503]);
             let max = dice.pick(&[2, 8]);
             it.capacity = dice.pick(&[
                 Capacity::Rate { per_s, burst, status },
@@ -150,7 +152,8 @@ impl Receiver {
             let servers = Servers { all, dead, take_turns };
             it.dead = Some((servers, dice.pick(&faults)));
         }
-        let (mut at, span_s) = (0.0, it.deadline_s(1.0, 0.0, 1.0));
+        let mut at = 0.0;
+        let span_s = it.deadline_s(1.0, 0.0, 1.0);
         for _ in 0..dice.pick(&[0, 0, 1, 4]) {
             let start = at + span_s * dice.pick(&[0.0, 0.01, 0.2]);
             at = start + dice.pick(&[2.0, 8.0, 40.0, 600.0]);

@@ -51,7 +51,8 @@ impl Push {
 impl Sender for Push {
     fn new(receiver: &Receiver) -> (Self, World) {
         let rules = SubscriptionRules::new().push_url("https://a.example/hook");
-        let (rules, zero) = (rules.breaker_codes(PUSH_BREAKER_CODES), Instant::now());
+        let rules = rules.breaker_codes(PUSH_BREAKER_CODES);
+        let zero = Instant::now();
         let push = Self {
             controller: Controller::new(excuses::limits(&rules), receiver.seed, zero),
             rules: rules.clone(),
@@ -66,14 +67,16 @@ impl Sender for Push {
     }
 
     fn room(&self, running: usize, now: f64) -> (usize, f64) {
-        let (controller, now) = (&self.controller, self.instant(now));
+        let controller = &self.controller;
+        let now = self.instant(now);
         let free = controller.concurrency().saturating_sub(running);
         let next_start = (controller.next_start() - self.zero).as_secs_f64();
         (free.min(controller.starts_until(now, now)), next_start)
     }
 
     fn start(&mut self, offset: u64, running: usize, now: f64) -> Option<Settlement> {
-        let (tenant, now) = (self.tenants.map(|count| offset % count), self.instant(now));
+        let tenant = self.tenants.map(|count| offset % count);
+        let now = self.instant(now);
         if let Some(turn) = tenant.and_then(|key| self.controller.tenant_turn(key, 0, now)) {
             return Some(excuses::key_held(turn - now));
         }

@@ -43,7 +43,8 @@ impl World {
             published: 0,
         };
         world.apply(&Record::Level(Level::NEWEST.number()));
-        let (name, config) = ("t", TopicConfig::default());
+        let name = "t";
+        let config = TopicConfig::default();
         let Outcome::TopicCreated(topic) = world.apply(&Record::TopicCreate { name, config })
         else {
             panic!("the topic was refused");
@@ -67,7 +68,8 @@ impl World {
         else {
             panic!("the subscription was refused");
         };
-        (world.topic, world.sub) = (topic, sub);
+        world.topic = topic;
+        world.sub = sub;
         world
     }
 
@@ -120,7 +122,8 @@ impl World {
         };
         let added = self.queue.add_taker(self.sub, taker, self.now);
         added.expect("the take is valid");
-        let (mut taken, mut proposals) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut proposals = Vec::new();
         while self.queue.dispatch(self.now, 1_000, &mut proposals) || !proposals.is_empty() {
             for proposal in proposals.drain(..) {
                 if let Proposal::Take { record, .. } | Proposal::Log(record) = proposal
@@ -183,7 +186,8 @@ impl World {
     }
 
     fn apply(&mut self, record: &Record<'_>) -> Outcome {
-        (self.now, self.records) = (self.now.next(), self.records + 1);
+        self.now = self.now.next();
+        self.records = self.records + 1;
         let id = RecordId { index: LogIndex(self.records), record: 0 };
         self.queue.apply(id, self.now, record, &mut Vec::new())
     }

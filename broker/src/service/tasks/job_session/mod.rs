@@ -121,7 +121,8 @@ pub(crate) async fn describe(
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
     caller.authorize(Action::Consume, Some(&open.topic))?;
-    let (topic, name) = (open.topic.clone(), open.subscription.clone());
+    let topic = open.topic.clone();
+    let name = open.subscription.clone();
     let worker = scoped_id(caller, &open.worker);
     let described = context.shard.inspect(move |shard| {
         let queue = shard.engine();
@@ -174,7 +175,8 @@ impl JobSession {
             let token = session_secret();
             (SessionResume { session, token }, BTreeMap::new())
         });
-        (opened.session, opened.token) = (name.session, name.token);
+        opened.session = name.session;
+        opened.token = name.token;
         let (events, mailbox) = mailbox::mailbox();
         let session = Arc::new(Self {
             context: Arc::clone(context),
@@ -374,7 +376,8 @@ impl JobSession {
     /// Ends leases at no cost to their jobs, in the background.
     fn give_back_later(&self, leases: Vec<LeaseName>) {
         if !leases.is_empty() {
-            let (context, target) = (Arc::clone(&self.context), Target::clone(&self.target));
+            let context = Arc::clone(&self.context);
+            let target = Target::clone(&self.target);
             let id = self.subscription;
             let giving = async move { take::give_back(&context, target, id, leases).await };
             self.context.tasks.spawn(giving);

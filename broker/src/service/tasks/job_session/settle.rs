@@ -97,11 +97,13 @@ impl JobSession {
         &self,
         items: impl Iterator<Item = JobSettlement>,
     ) -> Result<(take::Request, Vec<LeaseName>), WireError> {
-        let (mut request, mut ended) = (take::Request::default(), Vec::new());
+        let mut request = take::Request::default();
+        let mut ended = Vec::new();
         request.consumer = Some(self.consumer.clone());
         let jobs = self.open_jobs()?;
         for (index, item) in items.enumerate() {
-            let (offset, delivery) = (item.offset, Delivery(item.delivery));
+            let offset = item.offset;
+            let delivery = Delivery(item.delivery);
             let lease = LeaseName { offset, delivery };
             // An unknown lease gets an invalid receipt, so that its result keeps its place.
             let receipt = jobs.get(&lease).map(|job| job.receipt.clone());
@@ -122,7 +124,8 @@ impl JobSession {
                         task: item.unrunnable_task,
                         reason: item.unrunnable_reason,
                     };
-                    let (target, delay) = ((*self.target).clone(), delay_ms.unwrap_or(0));
+                    let target = (*self.target).clone();
+                    let delay = delay_ms.unwrap_or(0);
                     let report = waiting_tasks::Report::new(target, missing, delay);
                     request.reports.extend(report.map(|it| (index, it)));
                     (Settlement::Release { delay_ms }, None)

@@ -104,7 +104,8 @@ pub fn observe(queue: &Queue, name: &Name, now: Timestamp) -> Option<Observed> {
             (DeclaredObject::Subscription(id), Current::Subscription(Box::new(settings)))
         }
         Name::Schedule { topic, name } => {
-            let (name, topic) = (name.clone(), Some(topic.clone()));
+            let name = name.clone();
+            let topic = Some(topic.clone());
             let target = ScheduleName { name, topic };
             let current = Current::of_schedule(schedules::show(queue, &target, now).ok()?);
             (DeclaredObject::Schedule(target.name), current)
@@ -127,7 +128,8 @@ pub(super) fn report_schedules(queue: &Queue, topic: &str) -> Vec<call::Declared
     let own = names.filter(|name| queue.schedule_topic(name) == Some(topic));
     let row = |name| {
         let mut row = call::DeclaredSetting::default();
-        (row.name, row.state) = (format!("schedules.{name}"), "in_force".to_owned());
+        row.name = format!("schedules.{name}");
+        row.state = "in_force".to_owned();
         row
     };
     own.take(REPORTED_SCHEDULES_MAX).map(row).collect()
@@ -142,7 +144,8 @@ pub(super) fn report(queue: &Queue, name: &Name, now: Timestamp) -> Vec<call::De
     };
     let current = observed.current.values(|name| observed.declared.settings.contains_key(name));
     let rows = observed.declared.settings.into_iter().filter_map(|(name, setting)| {
-        let (stated, current) = (setting.stated?, current.get(&name)?);
+        let stated = setting.stated?;
+        let current = current.get(&name)?;
         let mut row = call::DeclaredSetting::default();
         row.state = match (*current == stated, *current == setting.expected) {
             (true, _) => "in_force",
@@ -150,7 +153,8 @@ pub(super) fn report(queue: &Queue, name: &Name, now: Timestamp) -> Vec<call::De
             (false, false) => "overridden",
         }
         .to_owned();
-        (row.value, row.name) = (values::shown(&stated), name);
+        row.value = values::shown(&stated);
+        row.name = name;
         Some(row)
     });
     rows.collect()

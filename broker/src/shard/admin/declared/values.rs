@@ -40,13 +40,18 @@ pub enum Current {
 
 impl Current {
     pub(super) fn of_schedule(details: ScheduleDetails) -> Self {
-        let (mut settings, message) =
-            (ScheduleSettings::new(), details.message.unwrap_or_default());
-        (settings.cron, settings.time_zone) = (details.cron, details.time_zone);
-        (settings.every_ms, settings.paused) = (details.every_ms, Some(details.paused));
-        (settings.missed, settings.overlap) = (Some(details.missed), Some(details.overlap));
-        (settings.payload, settings.key) = (Some(message.payload), Some(message.key));
-        (settings.headers, settings.priority) = (Some(message.headers), Some(message.priority));
+        let mut settings = ScheduleSettings::new();
+        let message = details.message.unwrap_or_default();
+        settings.cron = details.cron;
+        settings.time_zone = details.time_zone;
+        settings.every_ms = details.every_ms;
+        settings.paused = Some(details.paused);
+        settings.missed = Some(details.missed);
+        settings.overlap = Some(details.overlap);
+        settings.payload = Some(message.payload);
+        settings.key = Some(message.key);
+        settings.headers = Some(message.headers);
+        settings.priority = Some(message.priority);
         Self::Schedule(of_schedule(&settings))
     }
 
@@ -141,7 +146,8 @@ pub fn table_change<S: Settings>(current: &S, wanted: &Values) -> Result<Change<
     let mut change = Change::default();
     give(&mut change, wanted)?;
     if let Ok(resolved) = resolve(Some(current), &change) {
-        let (after, mut moved) = (of_table(&resolved.settings), of_table(current));
+        let after = of_table(&resolved.settings);
+        let mut moved = of_table(current);
         moved.retain(|name, value| !wanted.contains_key(name) && after.get(name) != Some(value));
         give(&mut change, &moved)?;
     }
@@ -189,7 +195,8 @@ pub fn schedule_change(
     if is_chosen(TIMING) {
         let utc = new.cron.as_ref().map(|_| "UTC".to_owned());
         change.time_zone = new.time_zone.clone().or(utc);
-        (change.cron, change.every_ms) = (new.cron.clone(), new.every_ms);
+        change.cron = new.cron.clone();
+        change.every_ms = new.every_ms;
     }
     if is_chosen(MESSAGE) {
         change.payload = Some(new.payload.clone().unwrap_or_default());

@@ -149,8 +149,8 @@ impl Erasure {
     /// pass still needs one and `may_erase` is true.
     pub fn note_snapshot_begun(&mut self, may_erase: bool) {
         if let Some(snapshots) = self.snapshots() {
-            (snapshots.is_wanted, snapshots.is_erasing) =
-                (false, may_erase && snapshots.written < 2);
+            snapshots.is_wanted = false;
+            snapshots.is_erasing = may_erase && snapshots.written < 2;
         }
     }
 
@@ -215,7 +215,8 @@ impl Erasure {
     }
 
     fn fail(&mut self, obstacle: Obstacle, now: Timestamp) {
-        (self.pass, self.obstacle) = (None, Some(obstacle));
+        self.pass = None;
+        self.obstacle = Some(obstacle);
         self.due = now.plus_ms(self.within_ms / RETRY_DIVISOR);
     }
 }
@@ -251,12 +252,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// therefore due within an eighth of the deadline, and this is saved so that it also holds
     /// after a restart.
     pub(in crate::shard) fn restart_erasure(&mut self) {
-        let (erasure, now) = (&mut self.maintenance.erasure, self.timestamper.peek());
+        let erasure = &mut self.maintenance.erasure;
+        let now = self.timestamper.peek();
         if erasure.within_ms == 0 {
             return;
         }
         let erased = erasure.erased.min(before(now, erasure.within_ms / 8 * 3));
-        (erasure.pass, erasure.erased) = (None, erased);
+        erasure.pass = None;
+        erasure.erased = erased;
         erasure.due = erased.plus_ms(erasure.period_ms());
         self.save_erased(erased);
     }
@@ -269,14 +272,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns the longest time for which a removed message may have remained in the files, and the
     /// part of that time which exceeds the deadline. Both are in milliseconds.
     pub(crate) fn erasure_lag_ms(&self) -> (u64, u64) {
-        let (erasure, now) = (&self.maintenance.erasure, self.timestamper.peek());
+        let erasure = &self.maintenance.erasure;
+        let now = self.timestamper.peek();
         (now.ms_since(erasure.erased), erasure.overdue_ms(now))
     }
 
     /// Returns the entry up to which erasure needs the log to be purged, even if lagging members
     /// still need it. Those members then get a copy instead.
     pub(crate) fn erasure_purge_index(&self) -> LogIndex {
-        let (erasure, now) = (&self.maintenance.erasure, self.timestamper.peek());
+        let erasure = &self.maintenance.erasure;
+        let now = self.timestamper.peek();
         match erasure.pass.as_ref().map(|pass| &pass.stage) {
             Some(Stage::Segments(_)) if !erasure.has_time_to_wait(now) => self.log.purgeable(),
             _ => LogIndex::NONE,
@@ -343,7 +348,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         clock_us: u64,
         out: &mut Outbox<S>,
     ) -> Result<(), Fatal> {
-        let (erasure, is_manual) = (&mut self.maintenance.erasure, self.timestamper.is_manual());
+        let erasure = &mut self.maintenance.erasure;
+        let is_manual = self.timestamper.is_manual();
         if erasure.within_ms == 0 || (clock_us < erasure.next_us && !is_manual) {
             return Ok(());
         }
@@ -388,7 +394,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 erasure.due = pass.began.plus_ms(erasure.period_ms());
                 erasure.obstacle = pass.skipped;
                 if pass.skipped.is_none() {
-                    (erasure.erased, erasure.overdue_since_us) = (pass.began, None);
+                    erasure.erased = pass.began;
+                    erasure.overdue_since_us = None;
                     self.save_erased(pass.began);
                     tracing::info!("removed messages have been erased from the log's files");
                 }
@@ -462,7 +469,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.is_blocked_on_disk() {
             return Step::Blocked(Obstacle::Space);
         }
-        let (queue, awaited) = (&self.queue, &mut marking.awaited);
+        let queue = &self.queue;
+        let awaited = &mut marking.awaited;
         if self.replica.is_some() && queue.last_timestamp() < began {
             // A member knows of every removal before `began` only once it has applied a later
             // record. An idle cluster logs no records, so request one that reclaims nothing.
@@ -471,7 +479,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             awaited.retain(|(topic, runs)| queue.awaits_reclaim(*topic, runs, began));
         }
         if awaited.is_empty() && !marking.search.is_done {
-            (*awaited, marking.repeat_us) = (queue.search_spent(&mut marking.search, began), 0);
+            *awaited = queue.search_spent(&mut marking.search, began);
+            marking.repeat_us = 0;
             marking.since_us = clock_us;
         }
         if awaited.is_empty() {

@@ -120,7 +120,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 PackOutcome::Corrupt(..) => *skipped = Some(Obstacle::Corruption),
             }
             if needed_bytes == 0 {
-                (segments.from, segments.work) = (work.last.next(), None);
+                segments.from = work.last.next();
+                segments.work = None;
             }
         }
         // 2. Find the segment for the next one.
@@ -137,7 +138,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         if segment.stage == Stage::Lost || segment.damaged {
             *skipped = Some(Obstacle::Corruption);
-            (segments.from, segments.work) = (segment.last.next(), None);
+            segments.from = segment.last.next();
+            segments.work = None;
             return Ok(Step::After(STEP_PAUSE_US));
         }
         let file = (segment.id, segment.generation);

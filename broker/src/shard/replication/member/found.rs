@@ -29,7 +29,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             members: [(state.id, state.addresses.clone())].into(),
         };
         state.vote = Some(Vote { term: term + 1, candidate: state.id, is_elected: false });
-        (state.purged, state.memberships) = (Some(last), vec![(last, membership)]);
+        state.purged = Some(last);
+        state.memberships = vec![(last, membership)];
         self.replica = Some(Box::new(Replica::new(state)));
         // Drop any record that maintenance has added meanwhile. A member logs nothing on its own.
         self.step_down();
@@ -102,8 +103,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let id = EntryId { term, index };
             self.apply_committed(&Entry { id, payload }, &mut Outbox::default())?;
         }
-        let (last, purged) =
-            (self.log.durable(), self.member_state().map(MemberState::purged_index));
+        let last = self.log.durable();
+        let purged = self.member_state().map(MemberState::purged_index);
         Ok((Some(last) > purged).then(|| read(last)).transpose()?.map(|(term, _)| term))
     }
 

@@ -121,7 +121,8 @@ impl MemberState {
     /// that term as if it were a candidate that has lost, so that it refuses the leaders of earlier
     /// terms.
     pub fn adopt_copy(&mut self, last: EntryId, membership: (EntryId, Membership)) {
-        (self.purged, self.memberships) = (Some(last), vec![membership]);
+        self.purged = Some(last);
+        self.memberships = vec![membership];
         self.corruption = None;
         if self.vote.map_or(0, |vote| vote.term) < last.term {
             self.vote = Some(Vote { term: last.term, candidate: self.id, is_elected: false });

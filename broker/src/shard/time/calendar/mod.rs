@@ -66,7 +66,8 @@ impl Calendar for CronCalendar {
         let mut count = 0;
         while let Some(slot) = self.next(at).filter(|slot| *slot <= until) {
             let (more, last) = self.rest_of_day(slot, until).unwrap_or((0, slot));
-            (count, at) = (count + 1 + more, last);
+            count = count + 1 + more;
+            at = last;
         }
         (count, timestamp(at).filter(|_| count > 0))
     }
@@ -136,7 +137,8 @@ impl CronCalendar {
         let end = offset.to_datetime(change.map_or(until, |change| change.min(until)));
         let end = end.min(local.end_of_day());
         let up_to = |minute: i8| (2_u64 << minute) - 1;
-        let (mut count, mut last) = (0, None);
+        let mut count = 0;
+        let mut last = None;
         for hour in (local.hour()..=end.hour()).filter(|hour| self.hours >> hour & 1 == 1) {
             let mut minutes = self.minutes;
             if hour == local.hour() {

@@ -134,7 +134,8 @@ fn watched(calendar: &CronCalendar, after: Instant, minutes: i64) -> Vec<Timesta
     let matches = |local| calendar.cron.is_time_matching(&Local(local)).unwrap();
     let mut highest = calendar.zone.to_datetime(after);
     let mut is_slot = |now| {
-        let (local, mut is_reached) = (calendar.zone.to_datetime(now), false);
+        let local = calendar.zone.to_datetime(now);
+        let mut is_reached = false;
         while highest < local {
             highest += minute;
             is_reached |= matches(highest);

@@ -98,10 +98,10 @@ impl Evidence {
         if let Some(queue) = queue.filter(|_| settle(purged, own, others).0 == Fate::Unknown) {
             let at = (name.as_str(), queue.name.as_str());
             let keep = |fate| evidence.fates.push(fate);
-            own = ask(client, at, (offsets(old), jobs), format, keep).await?;
+            own = ask(client, at, offsets(old), jobs, format, keep).await?;
             if own.purged < purged {
                 let later = later.map(|offset| Ok(Offset(offset)));
-                others = ask(client, at, (later, others.unknown), format, drop).await?;
+                others = ask(client, at, later, others.unknown, format, drop).await?;
             }
         }
         (evidence.unnamed, evidence.beyond_backups) = settle(purged, own, others);
@@ -149,7 +149,8 @@ fn offsets(old: &PurgedTopic) -> impl Iterator<Item = Result<Offset, Failure>> {
 async fn ask(
     client: &Client,
     (topic, subscription): (&str, &str),
-    (offsets, total): (impl Iterator<Item = Result<Offset, Failure>>, u64),
+    offsets: impl Iterator<Item = Result<Offset, Failure>>,
+    total: u64,
     format: Format,
     mut keep: impl FnMut(Fate),
 ) -> Result<Tally, Failure> {
@@ -163,7 +164,8 @@ async fn ask(
         })
     };
     let mut answers = Box::pin(stream::iter(offsets).map(question).buffered(QUESTIONS_MAX));
-    let (mut tally, mut done) = (Tally::default(), 0);
+    let mut tally = Tally::default();
+    let mut done = 0;
     while let Some(fate) = answers.try_next().await? {
         tally.purged += u64::from(fate == Fate::Purged);
         tally.unknown += u64::from(fate == Fate::Unknown);

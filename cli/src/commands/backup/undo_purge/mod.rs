@@ -170,7 +170,8 @@ impl Undo<'_> {
     async fn count(&mut self) -> Result<Report, Failure> {
         let mut report = Report::new(&self.purged);
         let meter = Meter::new(self.format, "checking jobs", |count| count.to_string());
-        let (mut from, mut index) = (Offset(0), 0);
+        let mut from = Offset(0);
+        let mut index = 0;
         while let Some(offset) = self.purged.next(from)? {
             let has_state = self.purged.has_job_state(offset);
             if !self.evidence.may_be_purged(index) {
@@ -200,7 +201,8 @@ impl Undo<'_> {
             } else {
                 report.corrupt += 1;
             }
-            (from, index) = (offset.next(), index + 1);
+            from = offset.next();
+            index = index + 1;
             step(&meter, index, self.evidence.jobs).await;
         }
         if self.args.at.and(self.purged.end_at_moment).is_some() {
@@ -273,7 +275,8 @@ impl Undo<'_> {
         let sent = self.send_all(producers, &mut receipts, report.returned).await;
         // The jobs that were counted and not sent have expired meanwhile.
         report.expired += (report.returned).saturating_sub(receipts.stored + receipts.merged);
-        (report.returned, report.merged) = (receipts.stored, receipts.merged);
+        report.returned = receipts.stored;
+        report.merged = receipts.merged;
         sent.map_err(|cause| Failure::PartlyReturned {
             returned: receipts.stored,
             cause: Box::new(cause),
@@ -315,7 +318,9 @@ impl Undo<'_> {
         total: u64,
     ) -> Result<(), Failure> {
         let meter = Meter::new(self.format, "returning jobs", |count| count.to_string());
-        let (mut from, mut index, mut last) = (Offset(0), 0, 0);
+        let mut from = Offset(0);
+        let mut index = 0;
+        let mut last = 0;
         let mut sent = receipts.stored + receipts.merged;
         while let Some(offset) = self.purged.next(from)?.filter(|offset| *offset < self.end) {
             let has_state = self.purged.has_job_state(offset);
@@ -335,7 +340,8 @@ impl Undo<'_> {
                 sent += 1;
                 step(&meter, sent, total).await;
             }
-            (from, index) = (offset.next(), index + 1);
+            from = offset.next();
+            index = index + 1;
         }
         Ok(())
     }

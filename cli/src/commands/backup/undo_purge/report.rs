@@ -146,7 +146,8 @@ impl Report {
             true => "the purge at",
             false => "the backups up to",
         };
-        let (jobs, Self { topic, as_of, .. }) = (counted(self.returned, "job"), self);
+        let jobs = counted(self.returned, "job");
+        let Self { topic, as_of, .. } = self;
         let mut text = format!("{jobs} to {topic}, from {source} {as_of}");
         let tasks = self.tasks.iter();
         let tasks = tasks.map(|(task, count)| (*count, format!("of task {task}")));

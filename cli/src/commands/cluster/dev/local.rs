@@ -107,7 +107,8 @@ impl LocalCluster {
         let format = self.global.output;
         let founded = found::with_progress(builder, BrokerBuilder::found_cluster, format).await?;
         // A token in the environment belongs to some other broker.
-        (self.global.token, self.global.token_file) = (founded.first_token.clone(), None);
+        self.global.token = founded.first_token.clone();
+        self.global.token_file = None;
         self.first_token = founded.first_token;
         Ok(())
     }

@@ -81,7 +81,8 @@ impl Story {
         let after = self
             .read_when(|now| now.charge.outage.is_none() && now.unfinished_charges() == 0)
             .await?;
-        let (before, after) = (before.charge.totals, after.charge.totals);
+        let before = before.charge.totals;
+        let after = after.charge.totals;
         say(&format!(
             "`charge` has caught up: {} succeeded, with {} spent and {}.\n",
             counted(after.acked.saturating_sub(before.acked), "job"),
@@ -103,8 +104,10 @@ impl Story {
     }
 
     async fn read(&self) -> Result<Reading, Error> {
-        let (mut query, mut reading) = (ListTasks::default(), Reading::default());
-        (query.topic, query.subscription) = (Some(TOPIC.into()), Some(SUBSCRIPTION.into()));
+        let mut query = ListTasks::default();
+        let mut reading = Reading::default();
+        query.topic = Some(TOPIC.into());
+        query.subscription = Some(SUBSCRIPTION.into());
         for task in self.client.tasks(&query).await?.tasks {
             match task.task.as_deref() {
                 Some(CHARGE) => reading.charge = task,

@@ -137,7 +137,8 @@ impl Worker {
             .header(CONTENT_TYPE, "application/json")
             .body(body.to_string());
         let response = request.send().await.ok()?;
-        let (status, bytes) = (response.status(), response.bytes().await.ok()?);
+        let status = response.status();
+        let bytes = response.bytes().await.ok()?;
         if !status.is_success() {
             return Some(Err((status.as_u16(), serde_json::from_slice(&bytes).ok()?)));
         }

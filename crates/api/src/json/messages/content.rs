@@ -119,7 +119,8 @@ impl<'a> Content<'a> {
         if let Some(Some(text)) = self.payload
             && has_many_escapes(text)
         {
-            (self.payload, self.payload_base64) = (None, Some(Base64(text.as_bytes())));
+            self.payload = None;
+            self.payload_base64 = Some(Base64(text.as_bytes()));
         }
     }
 }

@@ -138,7 +138,8 @@ impl Fields {
     pub(super) fn read_or<T: Copy>(
         &mut self,
         name: &str,
-        (other, number): (&str, Option<T>),
+        other: &str,
+        number: Option<T>,
         rule: impl FnOnce(Value) -> Result<T, String>,
     ) -> Result<Option<T>, WireError> {
         let alone = |value| number.map_or_else(|| rule(value), |_| Err(together_with(other)));
@@ -224,7 +225,7 @@ impl Fields {
         }
         let ms_name = [name, "_ms"].concat();
         let ms = self.number(&ms_name, 0..=max_ms)?;
-        self.read_or(name, (&ms_name, ms), |value| {
+        self.read_or(name, &ms_name, ms, |value| {
             let ms = read::duration(&value, Some(&ms_name))?;
             (ms <= max_ms).then_some(ms).ok_or_else(|| {
                 let [found, limit] = [ms, max_ms].map(duration::format_exact);
@@ -251,7 +252,8 @@ impl Fields {
 
     /// Returns the refusal of a field. `problem` continues the sentence.
     pub fn invalid(&self, name: &str, problem: impl Display) -> WireError {
-        let (name, problem) = (shortened(name), shortened(&problem.to_string()));
+        let name = shortened(name);
+        let problem = shortened(&problem.to_string());
         malformed(match self.source {
             Source::Body => format!("the field {name:?} {problem}"),
             Source::Item(index) => format!("the field {name:?} of item {index} {problem}"),

@@ -254,7 +254,8 @@ impl<T: Named> Kind for OneOf<T> {
 
     fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
         fields.read(name, |value| {
-            let (text, mut variants) = (value.as_str().unwrap_or_default(), self.0.iter());
+            let text = value.as_str().unwrap_or_default();
+            let mut variants = self.0.iter();
             let found = variants.find(|variant| spells(text, variant.name()));
             found.copied().ok_or_else(|| self.missing())
         })
@@ -319,7 +320,7 @@ pub(super) fn read_rate<T: Copy, E: std::fmt::Display>(
     from_per_s: fn(u32) -> T,
 ) -> Result<Option<T>, WireError> {
     let number = fields.count(name, 1, u32::MAX)?.map(from_per_s);
-    fields.read_or(without_per_s(name), (name, number), |value| {
+    fields.read_or(without_per_s(name), name, number, |value| {
         let problem = || format!("must be a rate such as \"100/s\"; for a number, use {name:?}");
         parse(value.as_str().ok_or_else(problem)?).map_err(not_valid)
     })

@@ -310,7 +310,8 @@ pub fn differences(object: &Value, requested: &Value) -> Vec<(String, String)> {
     ["config", "rules"]
         .into_iter()
         .flat_map(|group| {
-            let (existing, requested) = (&object[group], requested[group].as_object());
+            let existing = &object[group];
+            let requested = requested[group].as_object();
             let requested = requested.into_iter().flatten();
             requested.map(move |(name, wanted)| (name, &existing[name], wanted))
         })

@@ -370,7 +370,8 @@ impl Consumed {
     }
 
     fn delivered(&mut self, now: usize, delivery: Delivery, violations: &mut Violations) {
-        let (process, left) = (self.process, &self.left);
+        let process = self.process;
+        let left = &self.left;
         let sub = &mut self.subs[delivery.sub];
         violations.check(delivery.digest.is_some(), I1, || {
             format!("event {now}: delivered without a body: {delivery:?}")
@@ -583,7 +584,8 @@ impl SubState {
         new: Delivery,
         violations: &mut Violations,
     ) {
-        let (old, attempt) = (before.delivery, new.attempt);
+        let old = before.delivery;
+        let attempt = new.attempt;
         let is_reject = |sent: &SentSettlement| sent.is_confirmed && sent.how == SettleKind::Reject;
         violations.check(!before.settlements.iter().any(is_reject), I6, || {
             format!("event {now}: rejected and delivered again: {before:?}, {new:?}")

@@ -185,7 +185,8 @@ impl Consumed {
         receives: u32,
         violations: &mut Violations,
     ) {
-        let (process, sub) = (self.process, &mut self.subs[new.sub]);
+        let process = self.process;
+        let sub = &mut self.subs[new.sub];
         violations.check(new.digest.is_some() && !sub.is_paused, I1, || {
             format!("event {now}: taken without a body or while paused: {new:?}")
         });
@@ -208,7 +209,8 @@ impl Consumed {
                 format!("event {now}: {new:?} is receive {receives} after {before:?}")
             });
         }
-        let (last_admin, exclusivity) = (sub.last_admin, sub.exclusivity);
+        let last_admin = sub.last_admin;
+        let exclusivity = sub.exclusivity;
         let message = sub.messages.entry(new.offset).or_default();
         violations.check(message.ack != Ack::Done, I7, || {
             format!("event {now}: acknowledged and taken again: {new:?}")
@@ -246,7 +248,8 @@ impl SubState {
         violations: &mut Violations,
     ) -> Option<TimedLease> {
         let message = self.messages.get_mut(&new.offset)?;
-        let (deleted, before) = (message.deleted, message.timed.take());
+        let deleted = message.deleted;
+        let before = message.timed.take();
         let due_changed = message.due_changed;
         let is_deleted = deleted.is_some_and(|event| self.is_undisturbed_since(event));
         violations.check(!is_deleted, I7, || {
@@ -254,7 +257,8 @@ impl SubState {
         });
         let before = before.filter(|before| self.is_undisturbed_since(before.event))?;
         before.check_end(now, &self.rules, due_changed, new, violations);
-        let (old, failures) = (before.delivery, before.failures(process, &self.rules));
+        let old = before.delivery;
+        let failures = before.failures(process, &self.rules);
         let unseen = new.delivery.saturating_sub(old.delivery + 1);
         let attempts = old.attempt + failures.start()..=old.attempt + failures.end() + unseen;
         violations.check(attempts.contains(&new.attempt), I6, || {

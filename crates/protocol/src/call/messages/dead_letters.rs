@@ -234,10 +234,13 @@ impl GroupCounter {
         };
         let mut key = (group.reason, group.code, text);
         if self.groups.len() >= TEXT_GROUPS_MAX && !self.groups.contains_key(&key) {
-            (key.2, group.error, group.shape) = (None, None, None);
+            key.2 = None;
+            group.error = None;
+            group.shape = None;
         }
         if self.groups.len() >= CODE_GROUPS_MAX && !self.groups.contains_key(&key) {
-            (key.1, group.code) = (None, None);
+            key.1 = None;
+            group.code = None;
         }
         let Some(sum) = self.groups.get_mut(&key) else {
             self.groups.insert(key, group);

@@ -373,7 +373,8 @@ impl BulkEdit {
     /// Limits the changes per second.
     #[must_use]
     pub fn rate_per_s(mut self, rate: u32) -> Self {
-        (self.rate_per_s, self.rate_per_hour) = (Some(rate), None);
+        self.rate_per_s = Some(rate);
+        self.rate_per_hour = None;
         self.rate_per_day = None;
         self
     }
@@ -384,7 +385,8 @@ impl BulkEdit {
         match u32::try_from(rate / 3_600) {
             Ok(per_s) if rate.is_multiple_of(3_600) => self.rate_per_s(per_s),
             _ => {
-                (self.rate_per_s, self.rate_per_hour) = (None, Some(rate));
+                self.rate_per_s = None;
+                self.rate_per_hour = Some(rate);
                 self.rate_per_day = None;
                 self
             }
@@ -397,7 +399,8 @@ impl BulkEdit {
         if rate.is_multiple_of(24) {
             return self.rate_per_hour(rate / 24);
         }
-        (self.rate_per_hour, self.rate_per_day) = ((rate / 24).max(1).into(), Some(rate));
+        self.rate_per_hour = (rate / 24).max(1).into();
+        self.rate_per_day = Some(rate);
         self.rate_per_s = None;
         self
     }

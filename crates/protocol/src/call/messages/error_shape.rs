@@ -23,7 +23,9 @@ const BEFORE_CODES: [&str; 7] = ["code", "errno", "error", "http", "returned", "
 #[must_use]
 pub fn error_shape(error: &str) -> String {
     let error = compared_error(error);
-    let (mut shape, mut rest, mut previous) = (String::new(), error, "");
+    let mut shape = String::new();
+    let mut rest = error;
+    let mut previous = "";
     while let Some(start) = rest.find(|c: char| c.is_ascii_alphanumeric()) {
         shape.push_str(&rest[..start]);
         rest = &rest[start..];
@@ -33,7 +35,8 @@ pub fn error_shape(error: &str) -> String {
             true => shape.push_str(word),
             false => push_masked(&mut shape, word),
         }
-        (previous, rest) = (word, &rest[word.len()..]);
+        previous = word;
+        rest = &rest[word.len()..];
     }
     shape.push_str(rest);
     // A cut between characters may have left up to three bytes less than the limit.
@@ -60,7 +63,8 @@ fn push_masked(shape: &mut String, word: &str) {
     let is_hex = |part: &str| {
         part.len() >= hex_bytes_min && part.bytes().all(|byte| byte.is_ascii_hexdigit())
     };
-    let (mut joiner, mut is_masking) = ("", false);
+    let mut joiner = "";
+    let mut is_masking = false;
     for piece in word.split_inclusive(JOINERS) {
         let part = piece.trim_end_matches(JOINERS);
         let varies = has_digit(part) || is_hex(part) || (part.is_empty() && is_masking);
@@ -68,7 +72,8 @@ fn push_masked(shape: &mut String, word: &str) {
             shape.push_str(joiner);
             shape.push_str(if varies { "*" } else { part });
         }
-        (joiner, is_masking) = (&piece[part.len()..], varies);
+        joiner = &piece[part.len()..];
+        is_masking = varies;
     }
 }
 

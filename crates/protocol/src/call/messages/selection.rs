@@ -259,7 +259,8 @@ impl Selection {
     #[must_use]
     pub fn matches_content_with(&self, message: &MessageView<'_>, added: &[u8]) -> bool {
         let is_found = |text: &str| {
-            let (text, payload) = (text.to_lowercase(), message.payload());
+            let text = text.to_lowercase();
+            let payload = message.payload();
             let payload = &payload[..payload.len().min(SEARCHED_PAYLOAD_BYTES_MAX)];
             let mut headers = message.headers().flatten();
             headers.any(|(name, value)| header_contains(name, value, &text))
@@ -310,7 +311,8 @@ mod tests {
     #[test]
     fn a_short_text_is_not_found_in_generated_headers() {
         let finds = |name: &str, value: &str, text: &str| {
-            let (mut message, mut bytes) = (Message::new(""), BytesMut::new());
+            let mut message = Message::new("");
+            let mut bytes = BytesMut::new();
             message.headers.push((name.into(), value.to_owned().into()));
             message.encode(Sequence(1), &mut bytes);
             let (view, _) = MessageView::split(&bytes).unwrap();

@@ -75,7 +75,8 @@ const BARE_BYTES: &[u8] = b"{}[],:\"+-.E true false null NaN Infinity";
 /// log line that starts with `[INFO]`, because its words must not be joined.
 fn respaced(json: &[u8], spacing: Spacing) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len());
-    let (mut in_string, mut is_escaped) = (false, false);
+    let mut in_string = false;
+    let mut is_escaped = false;
     for &byte in json {
         if in_string {
             in_string = is_escaped || byte != b'"';
@@ -101,9 +102,11 @@ fn respaced(json: &[u8], spacing: Spacing) -> Vec<u8> {
 
 /// Shortens the white space to one space wherever indented JSON has a line break.
 fn on_one_line(text: &str) -> String {
-    let (mut line, mut rest) = (String::new(), text);
+    let mut line = String::new();
+    let mut rest = text;
     while let Some(start) = rest.find(char::is_whitespace) {
-        let (word, after) = (&rest[..start], rest[start..].trim_start());
+        let word = &rest[..start];
+        let after = rest[start..].trim_start();
         let is_break = word.ends_with(['{', '[', ',']) || after.starts_with(['}', ']']);
         let space = &rest[start..rest.len() - after.len()];
         line.extend([word, if is_break { " " } else { space }]);

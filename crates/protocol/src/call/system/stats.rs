@@ -103,7 +103,8 @@ impl Figures {
 
     /// Forgets the state at the end of the interval, so that the figures of a later one can be added.
     pub fn clear_state(&mut self) {
-        (self.backlog, self.oldest_ready_ms) = (0, 0);
+        self.backlog = 0;
+        self.oldest_ready_ms = 0;
     }
 }
 

@@ -142,7 +142,8 @@ pub(crate) fn refusal_text(name: &str) -> String {
 
 #[inline]
 fn has_reserved_prefix(name: &str) -> bool {
-    let (name, prefix) = (name.as_bytes(), RESERVED_PREFIX.as_bytes());
+    let name = name.as_bytes();
+    let prefix = RESERVED_PREFIX.as_bytes();
     name.len() >= prefix.len() && name[..prefix.len()].eq_ignore_ascii_case(prefix)
 }
 

@@ -285,7 +285,8 @@ impl<'a> MessageView<'a> {
     }
 
     fn verify_headers(&self, count: usize) -> Result<(), MessageError> {
-        let (mut found, mut check) = (0, HeaderCheck::default());
+        let mut found = 0;
+        let mut check = HeaderCheck::default();
         for header in self.headers() {
             let (name, value) = header?;
             check.next(name, value)?;
@@ -534,7 +535,8 @@ mod tests {
             let (view, _) = MessageView::split(&out).unwrap();
             assert_eq!((view.verify(), view.payload()), (Ok(()), &b"hello"[..]));
             let times = (view.delay_ms(), view.ttl_ms(), view.backoff_initial_ms());
-            let (attempts, key) = (view.max_attempts(), view.key().len());
+            let attempts = view.max_attempts();
+            let key = view.key().len();
             let others = (attempts, key, view.headers().count());
             assert_ne!((times, others), ((0, 0, 0), (0, 0, 0)));
         }

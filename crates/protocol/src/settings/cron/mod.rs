@@ -116,7 +116,8 @@ impl Field {
 
     fn outside(&self, entry: &str) -> Option<String> {
         // Sunday is both 0 and 7.
-        let (first, last) = (self.first, self.last + u32::from(self.period == "week"));
+        let first = self.first;
+        let last = self.last + u32::from(self.period == "week");
         let ends = entry.split(['/', '#']).next()?.split('-');
         let mut numbers = ends.filter_map(|end| end.parse::<u32>().ok());
         let number = numbers.find(|number| !(first..=last).contains(number))?;
@@ -136,7 +137,8 @@ impl Field {
     fn split_backwards(&self, entry: &str) -> Option<String> {
         let (range, step) = entry.split_once('/').unwrap_or((entry, "1"));
         let (from, to) = range.split_once('-').filter(|(_, to)| *to != "SUN")?;
-        let (start, end) = (self.value(from)?, self.value(to)?);
+        let start = self.value(from)?;
+        let end = self.value(to)?;
         let step = step.parse().ok().filter(|step| *step > 0 && start > end)?;
         let is_named = from.parse::<u8>().is_err();
         let spell = |value: u32| match self.names.get((value - self.first) as usize) {

@@ -103,7 +103,8 @@ impl Filter {
 
     /// Parses conditions without looking for slips. A stored filter keeps its meaning, even if that is probably a mistake.
     fn literally(conditions: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, FilterError> {
-        let (mut parsed, mut bytes) = (Vec::new(), 0);
+        let mut parsed = Vec::new();
+        let mut bytes = 0;
         for text in conditions {
             let text = text.as_ref();
             if parsed.len() == FILTER_CONDITIONS_MAX || text.len() > QUOTED_BYTES_MAX {

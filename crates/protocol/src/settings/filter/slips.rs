@@ -99,7 +99,8 @@ fn in_values(condition: &Condition) -> [Slip; 9] {
     let values = condition.test.values();
     let text = values.join(",");
     let any = |is_slip: fn(&str) -> bool| values.iter().any(|value| is_slip(value));
-    let (is_list, is_prefix) = (values.len() > 1, matches!(condition.test, Test::Prefix(_)));
+    let is_list = values.len() > 1;
+    let is_prefix = matches!(condition.test, Test::Prefix(_));
     let is_padded =
         text.ends_with(char::is_control) || (!is_prefix && any(|value| value.trim() != value));
     let is_bracketed = !is_prefix && any(|value| value.starts_with(['[', '(', '{']));

@@ -61,7 +61,8 @@ impl Condition {
 
     /// Returns the same condition without quotes, if it can be written that way.
     pub(super) fn plain(&self) -> Option<Self> {
-        let (name, operator) = (&self.name, self.test.operator());
+        let name = &self.name;
+        let operator = self.test.operator();
         let text = match self.test.values() {
             [] => format!("{operator}{name}"),
             values => format!("{name}{operator}{}", values.join(",")),

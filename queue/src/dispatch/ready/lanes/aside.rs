@@ -33,7 +33,7 @@ impl Dispatcher<'_> {
             return true;
         };
         let kind = self.sub.job_kind(offset);
-        if self.accepts(id) && self.allows_job(&mut walk.tasks, tasks, (id, offset), kind) {
+        if self.accepts(id) && self.allows_job(&mut walk.tasks, tasks, id, offset, kind) {
             self.count_job(&mut walk.tasks, id, offset, kind);
             return true;
         }
@@ -47,7 +47,8 @@ impl Dispatcher<'_> {
         &self,
         walk: &mut Walk,
         lanes: &Lanes,
-        (share, rank_end): (u64, u8),
+        share: u64,
+        rank_end: u8,
         offsets: &mut Vec<u64>,
     ) {
         let tasks = lanes.tasks.as_deref();
@@ -67,7 +68,7 @@ impl Dispatcher<'_> {
                 let wanted = share.saturating_sub(offsets.len() as u64);
                 if wanted > 0 && self.accepts(first.task()) {
                     let room = self.room_of(&mut walk.tasks, tasks, first.task(), first.kind());
-                    self.take_aside(walk, tasks, *first, (wanted.min(room), per_group), offsets);
+                    self.take_aside(walk, tasks, *first, wanted.min(room), per_group, offsets);
                 } else if wanted > 0 {
                     walk.tasks.has_declined = true;
                 }
@@ -102,10 +103,12 @@ impl Dispatcher<'_> {
         walk: &mut Walk,
         tasks: &Tasks,
         first: AsideKey,
-        (max, per_group): (u64, u64),
+        max: u64,
+        per_group: u64,
         offsets: &mut Vec<u64>,
     ) {
-        let (all, end) = (first.of_same_kind(), offsets.len() as u64 + max);
+        let all = first.of_same_kind();
+        let end = offsets.len() as u64 + max;
         let stored = self.sub.dispatch.lanes.aside_turns.get(all.start());
         let turn = *walk.aside.turns.get(all.start()).or(stored).unwrap_or(all.start());
         let groups_from = |from: AsideKey| {

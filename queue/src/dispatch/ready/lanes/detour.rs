@@ -22,7 +22,8 @@ pub(super) fn next_near(
     if oldest.is_some() && is_out_of_turn(draw) {
         return cursor.take(Kind::New, lanes);
     }
-    let (row, (number, _)) = (lanes.keys.get(cursor.id.key)?, cursor.id.lines());
+    let row = lanes.keys.get(cursor.id.key)?;
+    let (number, _) = cursor.id.lines();
     let line = &row.lane(cursor.id.priority)?.main;
     let first_from = |from| Some(line.starting_at(number, from, &lanes.tails).next()?.1);
     let before = || Some(last_below(oldest?, passed.start, first_from));

@@ -129,7 +129,8 @@ impl Dispatcher<'_> {
         let Some(lanes) = self.sub.lanes.as_deref() else {
             return Vec::new();
         };
-        let (turns, unordered) = (lanes.turn_count(), lanes.progress.unordered_ready);
+        let turns = lanes.turn_count();
+        let unordered = lanes.progress.unordered_ready;
         let ready = match lanes.layout.is_ordered {
             true => turns + unordered,
             false => unordered.min(turns.saturating_mul(self.sub.key_leases_max().into())),
@@ -194,8 +195,8 @@ impl Dispatcher<'_> {
         {
             let is_next = self.sub.dispatch.lanes.is_aside_next != self.swaps_turn(0);
             let half = (share + u64::from(is_next)) / 2;
-            self.choose_aside(walk, lanes, (share, rank), &mut offsets);
-            self.choose_aside(walk, lanes, (half, rank + 1), &mut offsets);
+            self.choose_aside(walk, lanes, share, rank, &mut offsets);
+            self.choose_aside(walk, lanes, half, rank + 1, &mut offsets);
         }
         while (offsets.len() as u64) < share
             && let Some((key, offset)) = self.next_from_lanes(walk, lanes, &offsets)
@@ -207,7 +208,7 @@ impl Dispatcher<'_> {
             }
             self.add_with_followers(key, offset, share, &mut offsets);
         }
-        self.choose_aside(walk, lanes, (share, u8::MAX), &mut offsets);
+        self.choose_aside(walk, lanes, share, u8::MAX, &mut offsets);
         offsets
     }
 
@@ -272,7 +273,8 @@ impl Dispatcher<'_> {
                 (turn, Offer::Lane(index)) => (turn, index),
             };
             let cursor = &mut walk.cursors[index];
-            let (key, has_outage) = (cursor.id.key, self.sub.has_key_outage(cursor.id.key));
+            let key = cursor.id.key;
+            let has_outage = self.sub.has_key_outage(cursor.id.key);
             if self.sub.dispatch.held_keys.contains_key(&key)
                 || self.room_beside_hidden_runs(key, share) == 0
             {

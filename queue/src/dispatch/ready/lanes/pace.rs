@@ -57,8 +57,8 @@ impl Dispatcher<'_> {
         let runs = self.sub.dispatch.watch.doubtful.iter().chain(&pass.doubtful);
         let probes = self.sub.probe_allowance(scope, kind, runs, self.now);
         pass.wake_at(probes.and_then(|it| it.more_at));
-        let (allowed, slots) =
-            (probes.map_or(u64::MAX, |it| it.count), self.free_doubtful_slots(pass));
+        let allowed = probes.map_or(u64::MAX, |it| it.count);
+        let slots = self.free_doubtful_slots(pass);
         pass.has_declined |= allowed > 0 && slots == 0;
         allowed.min(slots)
     }

@@ -82,7 +82,8 @@ impl Dispatcher<'_> {
         });
         open.iter_mut().for_each(|lane| lane.is_declined = false);
         let has_held = open.iter().any(|lane| lane.is_held);
-        let (is_fair, mut offsets) = (self.is_fair_to_tasks(tasks), Vec::new());
+        let is_fair = self.is_fair_to_tasks(tasks);
+        let mut offsets = Vec::new();
         let mut first_kind = Kind::first(!self.sub.dispatch.new_first);
         while (offsets.len() as u64) < share && !walk.is_stopped() {
             // Step 1: find the lane that is next, and the line that it would rather give from.
@@ -166,7 +167,7 @@ impl Dispatcher<'_> {
     /// the suspects behind it.
     pub(in crate::dispatch::ready) fn may_isolate(&self, pass: &mut TaskPass, offset: u64) -> bool {
         self.sub.tasks().zip(self.sub.task_id(offset)).is_none_or(|(tasks, id)| {
-            self.allows_job(pass, tasks, (id, offset), JobKind::Tried)
+            self.allows_job(pass, tasks, id, offset, JobKind::Tried)
                 && (!self.sub.sessions.is_empty() || self.is_wanted_by_takers(id))
         })
     }
@@ -176,7 +177,8 @@ impl Dispatcher<'_> {
         &self,
         pass: &mut TaskPass,
         tasks: &Tasks,
-        (id, offset): (TaskId, u64),
+        id: TaskId,
+        offset: u64,
         kind: JobKind,
     ) -> bool {
         self.room_of(pass, tasks, id, kind) > 0
@@ -290,7 +292,8 @@ impl Dispatcher<'_> {
         lane: &mut TaskLane,
         first: Option<Kind>,
     ) -> Option<(u64, Kind)> {
-        let (tasks, id) = (lanes.tasks.as_deref()?, lane.task);
+        let tasks = lanes.tasks.as_deref()?;
+        let id = lane.task;
         if tasks.row(id).paused_at.is_some() {
             return None;
         }

@@ -127,7 +127,8 @@ impl Walk {
             if turn.leases >= leases_max {
                 // The other keys of this priority have at least as many leases.
                 self.ahead.clear();
-                (self.from, self.is_exhausted) = (Turn::first_of(turn.rank + 1), false);
+                self.from = Turn::first_of(turn.rank + 1);
+                self.is_exhausted = false;
                 continue;
             }
             self.ahead.pop_front();
@@ -176,7 +177,8 @@ impl Walk {
     }
 
     fn reach(&mut self, lanes: &Lanes, turn: Turn, key: KeyHash) -> Option<Offer> {
-        let (row, priority) = (lanes.keys.get(key)?, turn.priority());
+        let row = lanes.keys.get(key)?;
+        let priority = turn.priority();
         if lanes.layout.orders(key) {
             return Some(Offer::InOrder(key, row.next_in_order()?));
         }
@@ -212,7 +214,8 @@ impl Cursor {
 
     /// Returns the feed of a line, with a head unless it is at its end.
     fn filled(&mut self, kind: Kind, lanes: &Lanes) -> Option<&mut Feed> {
-        let (id, (main, retries)) = (self.id, self.id.lines());
+        let id = self.id;
+        let (main, retries) = self.id.lines();
         let feed = match kind {
             Kind::New => &mut self.main,
             Kind::Retry => &mut self.retries,
@@ -227,7 +230,8 @@ impl Cursor {
             let entries = line.starting_at(number, feed.from, &lanes.tails);
             for (position, offset) in entries.take(READ_AHEAD) {
                 feed.ahead.push_back(offset);
-                (feed.from, feed.unread) = (position + 1, feed.unread.saturating_sub(1));
+                feed.from = position + 1;
+                feed.unread = feed.unread.saturating_sub(1);
             }
         }
         feed.head = feed.head.or_else(|| feed.ahead.pop_front());

@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn an_ack_overtakes_what_was_delivered_before_it_whatever_the_offsets() {
-        let (mut order, leases) = (DeliveryOrder::default(), Leases::default());
+        let mut order = DeliveryOrder::default();
+        let leases = Leases::default();
         order.deliver(20..23, &leases);
         order.deliver(10..15, &leases);
         order.deliver(0..2, &leases);
@@ -99,7 +100,8 @@ mod tests {
 
     #[test]
     fn revoked_leases_are_forgotten() {
-        let (mut order, leases) = (DeliveryOrder::default(), Leases::default());
+        let mut order = DeliveryOrder::default();
+        let leases = Leases::default();
         for offset in 0..1_000 {
             order.deliver(offset..offset + 1, &leases);
             assert!(order.runs.len() as u64 <= STALE_RUNS_MAX);

@@ -51,12 +51,14 @@ impl Row for Attempts {
     fn encode(&self, out: &mut Vec<u8>) {
         out.value(&(self.failures, self.deliveries, self.redrives));
         out.number(self.history.len() as u64);
-        let (mut consumer, mut error) = ("", "");
+        let mut consumer = "";
+        let mut error = "";
         for failure in &self.history {
             out.value(&(failure.kind, failure.code));
             out.text_after(&failure.consumer, consumer);
             out.text_after(&failure.error, error);
-            (consumer, error) = (&failure.consumer, &failure.error);
+            consumer = &failure.consumer;
+            error = &failure.error;
         }
         out.fixed(self.at.0);
         for failure in &self.history {

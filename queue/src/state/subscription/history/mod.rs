@@ -238,7 +238,8 @@ impl Subscription {
 
     /// Checks the index of outcomes against the endings and the topic's labels.
     pub fn check_outcomes(&self, topic: &Topic) {
-        let (history, index) = (&self.history, &self.history.outcomes);
+        let history = &self.history;
+        let index = &self.history.outcomes;
         if !index.has_begun() {
             return;
         }

@@ -132,7 +132,8 @@ impl Outcomes {
         let (read, labels) = &mut self.recent;
         let label_of = |labels: &[Option<Label>], slot: usize| labels.get(slot).copied().flatten();
         if *read != number || slots.iter().any(|slot| label_of(labels, slot).is_none()) {
-            (*read, *labels) = (number, tasks.labels_of_block(number));
+            *read = number;
+            *labels = tasks.labels_of_block(number);
         }
         for (slot, label) in slots.iter().filter_map(|slot| Some((slot, label_of(labels, slot)?))) {
             let place = by_label.iter().position(|(known, _)| *known == label);
@@ -148,7 +149,8 @@ impl Outcomes {
     /// Removes messages, from at most `blocks_max` blocks of each cause. Returns the number of rows that it has visited, and
     /// the offset from which some may be left.
     pub(super) fn remove(&mut self, offsets: Range<u64>, blocks_max: usize) -> (u64, u64) {
-        let (mut visited, mut done_to) = (0, offsets.end);
+        let mut visited = 0;
+        let mut done_to = offsets.end;
         if self.rows.is_empty() || offsets.is_empty() {
             return (visited, done_to);
         }
@@ -257,7 +259,8 @@ impl Slots {
     pub fn of(number: u64, offsets: &Range<u64>) -> Self {
         let base = number * BLOCK_OFFSETS;
         let slot = |offset: u64| offset.saturating_sub(base).min(BLOCK_OFFSETS);
-        let (start, end) = (slot(offsets.start), slot(offsets.end));
+        let start = slot(offsets.start);
+        let end = slot(offsets.end);
         Self(std::array::from_fn(|word| {
             let below =
                 |slot: u64| ((1_u128 << slot.saturating_sub(64 * word as u64).min(64)) - 1) as u64;
@@ -327,7 +330,8 @@ impl Row for Ended {
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
-        let (all, mut slots) = (Slots::of(0, &(0..BLOCK_OFFSETS)), Slots::default());
+        let all = Slots::of(0, &(0..BLOCK_OFFSETS));
+        let mut slots = Slots::default();
         match input.number()? {
             BLOCK_OFFSETS => slots = all,
             count if count <= LISTED_SLOTS_MAX => {

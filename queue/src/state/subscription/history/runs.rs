@@ -43,7 +43,8 @@ pub struct Runs {
 impl Ending {
     /// Returns the tombstone that replaces the endings of an erased message. No real ending has its cause.
     pub fn tombstone(at: Timestamp) -> Self {
-        let (cause, by) = (Cause::NotAddressed, Arc::default());
+        let cause = Cause::NotAddressed;
+        let by = Arc::default();
         Self { cause, at, by }
     }
 
@@ -246,7 +247,8 @@ mod tests {
         let mut runs = Runs::new(TableId(Owner::Queue, 0), &Store::new(1 << 20));
         let mut rows = Vec::new();
         for at in [1, 2].map(Timestamp) {
-            let (cause, by) = (Cause::Acked, "worker".into());
+            let cause = Cause::Acked;
+            let by = "worker".into();
             let ending = Ending { cause, at, by };
             for range in ranges {
                 runs.add(range.clone(), &ending);

@@ -26,7 +26,8 @@ impl Subscription {
         let Some(lanes) = &self.lanes else {
             return;
         };
-        let (mut sorted, mut offset) = (0, self.next_unfinished(0));
+        let mut sorted = 0;
+        let mut offset = self.next_unfinished(0);
         while offset < topic.next {
             if !self.is_unsorted(offset) {
                 self.check_member(lanes, topic, offset);
@@ -93,7 +94,9 @@ impl Lanes {
         assert_eq!(by_key.len() as u64, self.keys.len(), "a key has a row while it has members");
         let all_turns = BTreeMap::from_iter(self.turns_from(Turn::default()));
         assert_eq!(all_turns.len() as u64, self.turn_count(), "turns are counted");
-        let (mut turns, mut tails, mut unordered) = (0, 0, 0);
+        let mut turns = 0;
+        let mut tails = 0;
+        let mut unordered = 0;
         for (key, members) in by_key {
             let row = self.keys.get(key).expect("a key with members has a row");
             let is_ordered = self.layout.orders(key);

@@ -41,7 +41,8 @@ pub fn merged<K: Ord, V>(
     packed: impl Iterator<Item = (K, V)>,
     rows: impl Iterator<Item = (K, V)>,
 ) -> impl Iterator<Item = (K, V)> {
-    let (mut packed, mut rows) = (packed.peekable(), rows.peekable());
+    let mut packed = packed.peekable();
+    let mut rows = rows.peekable();
     std::iter::from_fn(move || {
         let is_first = |(key, _): &(K, V)| packed.peek().is_none_or(|(other, _)| key < other);
         rows.next_if(is_first).or_else(|| packed.next())

@@ -196,7 +196,8 @@ impl Line {
     /// Removes and returns the entry that follows the head.
     fn pop_second(&mut self, line: u64, tails: &mut Tails) -> Option<Entry> {
         // Starting at the head avoids stepping over the rows that were deleted before it.
-        let (from, has_rows) = (self.head.0, self.legacy_len() > 0);
+        let from = self.head.0;
+        let has_rows = self.legacy_len() > 0;
         let rest = self.rest.as_mut();
         let packed = rest.and_then(|rest| rest.load_first(line, from, &mut tails.blocks));
         let to = packed.unwrap_or(u64::MAX);
@@ -301,7 +302,8 @@ impl Rest {
         let stored = has_stored.then_some(blocks).into_iter();
         let stored = stored.flat_map(move |blocks| blocks.range(Slot::starting_at(line, from)));
         let stored = stored.flat_map(|(_, block)| (0..block.0.len()).map(move |nth| block.0[nth]));
-        let (front, back) = (self.front.0.iter().copied(), self.back.0.iter().copied());
+        let front = self.front.0.iter().copied();
+        let back = self.back.0.iter().copied();
         let all = front.chain(stored).chain(back);
         all.skip_while(move |(position, _)| *position < from)
     }
@@ -372,7 +374,8 @@ impl Row for Block {
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
         let len = input.number::<usize>().filter(|len| *len <= 2 * BLOCK_ENTRIES)?;
-        let (mut entries, mut position) = (VecDeque::with_capacity(len), 0_u64);
+        let mut entries = VecDeque::with_capacity(len);
+        let mut position = 0_u64;
         for _ in 0..len {
             position = position.checked_add(input.number()?)?;
             entries.push_back((position, input.number()?));
@@ -400,9 +403,11 @@ mod tests {
             steps in proptest::collection::vec((0..8_u8, 0..200_u64), 0..300),
             legacy_steps in 0..60_usize,
         ) {
-            let (store, id) = (Store::new(8 << 10), |number| TableId(Owner::Queue, number));
+            let store = Store::new(8 << 10);
+            let id = |number| TableId(Owner::Queue, number);
             let mut tails = Tails::new(id(0), id(1), &store);
-            let (mut line, mut model) = (Line::default(), BTreeMap::new());
+            let mut line = Line::default();
+            let mut model = BTreeMap::new();
             for (nth, (action, at)) in steps.into_iter().enumerate() {
                 let format = if nth < legacy_steps { Format::Rows } else { Format::Blocks };
                 let position = match action {
@@ -422,7 +427,8 @@ mod tests {
                 prop_assert_eq!(line.first(), model.values().next().copied());
                 prop_assert_eq!((line.len(), line.stored_len()), (model.len() as u64, tails.count()));
 
-                let (mut bytes, mut copy) = (Vec::new(), Line { rest: None, ..line });
+                let mut bytes = Vec::new();
+                let mut copy = Line { rest: None, ..line };
                 line.encode_blocks(&mut bytes);
                 prop_assert!(copy.decode_blocks(&mut Decoder(&bytes)).is_some());
                 prop_assert_eq!(&copy, &line);

@@ -142,7 +142,8 @@ impl Lanes {
         self.rates = old.rates;
         self.rates.end_all_rests();
         if self.layout.is_ordered {
-            (self.dead, self.blockers) = (old.dead, old.blockers);
+            self.dead = old.dead;
+            self.blockers = old.blockers;
         }
         if let Some(mut tasks) = old.tasks {
             tasks.forget_members();
@@ -322,7 +323,8 @@ impl Lanes {
         let Some(member) = self.members.get(offset) else {
             return false;
         };
-        let (key, stage) = (member.lane().key, member.stage());
+        let key = member.lane().key;
+        let stage = member.stage();
         let is_listed_elsewhere = matches!(stage, Stage::Isolated | Stage::Aside(_));
         if !stage.is_ready() && !is_listed_elsewhere || self.rates.is_resting(key) {
             return false;
@@ -429,7 +431,8 @@ impl Lanes {
         }
         self.update_key(offset, member.lane(), before, after);
         // A key without jobs has nothing to probe with.
-        let (task, key) = (member.task(), member.lane().key);
+        let task = member.task();
+        let key = member.lane().key;
         if let Some(tasks) = self.tasks.as_mut().filter(|_| after.is_none())
             && tasks.outages().streaks.contains_key(&(task, Some(key)))
             && !self.keys.contains(key)
@@ -441,12 +444,14 @@ impl Lanes {
     /// Brings a key's row, lines and turns up to date after one message has gone from the stage `before` to `after`.
     /// `None` means that it is no member. `members` must already have the change.
     fn update_key(&mut self, offset: u64, id: LaneId, before: Option<Stage>, after: Option<Stage>) {
-        let (format, stores_turns) = (self.format, self.stores_turns());
+        let format = self.format;
+        let stores_turns = self.stores_turns();
         let Self { keys, tails, turns, members, blockers, progress, layout, rates, .. } = self;
         let is_ordered = layout.orders(id.key);
         let mut update = |row: &mut KeyRow| {
             // Step 1: count the message and its lease.
-            let (leases_before, next_before) = (row.leases, row.next_in_order());
+            let leases_before = row.leases;
+            let next_before = row.next_in_order();
             let [was_leased, is_leased] = [before, after].map(|stage| stage == Some(Stage::Leased));
             row.leases = (row.leases + u32::from(is_leased)).saturating_sub(was_leased.into());
             row.members =

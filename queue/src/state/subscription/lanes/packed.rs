@@ -42,7 +42,8 @@ impl<K: Key, V: Row + Copy> Packed<K, V> {
             block.present |= bit;
         };
         if self.blocks.edit(number, insert).is_none() {
-            let (present, values) = (bit, vec![value]);
+            let present = bit;
+            let values = vec![value];
             self.blocks.insert_new(number, Block { present, values });
         }
         self.packed_len += 1;

@@ -30,7 +30,8 @@ impl Member {
             Stage::Aside(None) => 6,
             Stage::Aside(Some(ticket)) => ticket << 3 | ASIDE_RETRY,
         };
-        let (line, stage) = (lane.lines().0, stage | u64::from(task.0) << TASK_SHIFT);
+        let line = lane.lines().0;
+        let stage = stage | u64::from(task.0) << TASK_SHIFT;
         Self { line, stage }
     }
 

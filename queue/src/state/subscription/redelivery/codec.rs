@@ -71,13 +71,15 @@ impl Row for Retry {
             out.difference(session.0, self.session.0);
         }
         out.number(self.history().count() as u64);
-        let (mut consumer, mut error) = ("", "");
+        let mut consumer = "";
+        let mut error = "";
         for failure in self.history() {
             out.value(&failure.kind);
             out.number(failure.code);
             out.text_after(&failure.consumer, consumer);
             out.text_after(&failure.error, error);
-            (consumer, error) = (&failure.consumer, &failure.error);
+            consumer = &failure.consumer;
+            error = &failure.error;
         }
         if let Some(record_id) = self.record_id() {
             out.fixed(record_id.index.0);
@@ -107,8 +109,12 @@ impl Row for Retry {
             MISFIT_NUMBER => Some(Wait::Misfit { waited_s: input.number()? }),
             number => *WAITS_BY_NUMBER.get(number)?,
         };
-        let (failures, deliveries, releases) = (input.number()?, input.number()?, input.number()?);
-        let (redrives, delivery, session) = (input.number()?, input.number()?, input.number()?);
+        let failures = input.number()?;
+        let deliveries = input.number()?;
+        let releases = input.number()?;
+        let redrives = input.number()?;
+        let delivery = input.number()?;
+        let session = input.number()?;
         let overrides: Option<Overrides> = match has(HAS_OVERRIDES) {
             true => Some(input.value()?),
             false => None,
@@ -144,7 +150,8 @@ impl Row for Retry {
             retry.remember(failure);
         }
         if has(HAS_RECORD_ID) {
-            let (index, record) = (LogIndex(input.fixed()?), input.number()?);
+            let index = LogIndex(input.fixed()?);
+            let record = input.number()?;
             retry.set_record_id(Some(RecordId { index, record }));
         }
         let mut base = None;

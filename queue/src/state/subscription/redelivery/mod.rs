@@ -206,7 +206,8 @@ impl Retry {
     pub fn set_record_id(&mut self, record_id: Option<RecordId>) {
         self.has_record_id = record_id.is_some();
         let record_id = record_id.unwrap_or_default();
-        (self.index, self.record) = (record_id.index, record_id.record);
+        self.index = record_id.index;
+        self.record = record_id.record;
     }
 
     /// Returns when the message may be delivered again, or `None` if it is leased.
@@ -220,7 +221,8 @@ impl Retry {
 
     /// Returns the position of the record that logged the last failure.
     pub fn record_id(&self) -> Option<RecordId> {
-        let (index, record) = (self.index, self.record);
+        let index = self.index;
+        let record = self.record;
         self.has_record_id.then_some(RecordId { index, record })
     }
 
@@ -392,7 +394,9 @@ mod tests {
         let mut full = Retry::redriven(2, Some(Overrides::default()));
         full.was_interrupted = true;
         full.inherits_backoff = true;
-        (full.suspect, full.lost, full.releases) = (true, true, 9);
+        full.suspect = true;
+        full.lost = true;
+        full.releases = 9;
         full.settled = Some(SettlementKind::Reject);
         full.set_wait(Wait::Misfit { waited_s: 300 });
         full.set_due(Some(Timestamp(u64::MAX)));

@@ -71,8 +71,11 @@ impl OutageFailures {
     /// Returns the summary as users see it.
     pub(crate) fn view(&self) -> call::OutageFailures {
         let mut view = call::OutageFailures::default();
-        (view.count, view.first_at, view.last_at) = (self.count, self.first_at, self.last_at);
-        (view.code, view.error) = (self.code, self.error.to_string());
+        view.count = self.count;
+        view.first_at = self.first_at;
+        view.last_at = self.last_at;
+        view.code = self.code;
+        view.error = self.error.to_string();
         view
     }
 
@@ -93,8 +96,10 @@ impl OutageFailures {
         if input.0.is_empty() {
             return Some(None);
         }
-        let (code, error) = (input.number()?, shared_text(input.text()?));
-        let (count, first) = (input.number()?, input.fixed()?);
+        let code = input.number()?;
+        let error = shared_text(input.text()?);
+        let count = input.number()?;
+        let first = input.fixed()?;
         Some(Some(Box::new(Self {
             count,
             first_at: Timestamp(first),

@@ -305,7 +305,9 @@ impl Retries {
             self.keys.iter().all(|offset| self.contains(offset)),
             "the set has only offsets of entries"
         );
-        let (mut waiting, mut lost, mut delayed) = (0, 0, 0);
+        let mut waiting = 0;
+        let mut lost = 0;
+        let mut delayed = 0;
         for (offset, retry) in self.iter() {
             assert_eq!(self.lost.contains(offset), retry.lost, "`lost` lists its entries");
             lost += u64::from(retry.lost);

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_misfit_waits_ever_longer_for_an_hour_in_all() {
-        let (mut wait, mut delays_s) = (Wait::Released, Vec::new());
+        let mut wait = Wait::Released;
+        let mut delays_s = Vec::new();
         while let delay_ms @ 1.. = wait.next_misfit_delay_ms() {
             delays_s.push(delay_ms / 1_000);
             wait = wait.after_misfit(delay_ms.into());

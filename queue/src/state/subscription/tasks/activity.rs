@@ -67,7 +67,8 @@ impl Activity {
 
     /// Returns the sum of the last hour or day.
     pub fn recent(&self, span: StatsSpan, now: Timestamp) -> Figures {
-        let (mut figures, mut histograms) = (Figures::default(), Histograms::default());
+        let mut figures = Figures::default();
+        let mut histograms = Histograms::default();
         for (period, _) in self.periods(span, now) {
             figures.merge(&period.figures());
             histograms.merge(&period.histograms);
@@ -80,7 +81,8 @@ impl Activity {
         self.periods(span, now).map(|(period, ms)| {
             let mut point = StatsPoint::default();
             point.start = Timestamp(0).plus_ms(u64::from(period.number) * ms);
-            (point.end, point.figures) = (point.start.plus_ms(ms), period.figures());
+            point.end = point.start.plus_ms(ms);
+            point.figures = period.figures();
             period.histograms.set_percentiles(&mut point.figures);
             point
         })
@@ -122,8 +124,10 @@ impl Period {
 
     fn figures(&self) -> Figures {
         let mut figures = Figures::default();
-        (figures.acked, figures.failed) = (self.acked.into(), self.failed.into());
-        (figures.waiting, figures.running) = (self.waiting, self.running);
+        figures.acked = self.acked.into();
+        figures.failed = self.failed.into();
+        figures.waiting = self.waiting;
+        figures.running = self.running;
         figures.dead = self.dead.into();
         figures
     }

@@ -164,7 +164,8 @@ impl Subscription {
         given: u64,
         now: Timestamp,
     ) -> Allowance {
-        let (own, rules) = (task.allowance(given, now), BreakerRules::of(&self.rules));
+        let own = task.allowance(given, now);
+        let rules = BreakerRules::of(&self.rules);
         match task.breaker.probe_allowance(kind, rules, now) {
             Some(probe) if own.count > 0 => {
                 Allowance { count: probe.count.saturating_sub(given), ..probe }
@@ -181,7 +182,8 @@ impl Subscription {
 
     /// Notes a new lease of a job that has been ready since `ready_at`, if that is known.
     pub fn note_task_lease(&mut self, offset: u64, ready_at: Option<Timestamp>, now: Timestamp) {
-        let (kind, rules) = (self.job_kind(offset), BreakerRules::of(&self.rules));
+        let kind = self.job_kind(offset);
+        let rules = BreakerRules::of(&self.rules);
         let is_legacy = self.tasks().is_some_and(|it| it.is_legacy);
         let Some(task) = self.task_mut(offset) else {
             return;
@@ -218,7 +220,9 @@ impl Subscription {
                 tasks.row_mut(id).breaker.succeed(mark, started_at, rules, now);
             }
             let task = tasks.row_mut(id);
-            (task.last_success_at, task.streak, task.active_at) = (Some(now), None, now);
+            task.last_success_at = Some(now);
+            task.streak = None;
+            task.active_at = now;
             task.released_since = None;
             task.activity.note(Event::Acked(running), now);
         }
@@ -245,7 +249,8 @@ impl Subscription {
     /// Notes that a job which is still a member dies.
     pub fn note_task_death(&mut self, offset: u64, now: Timestamp) {
         if let Some(task) = self.task_mut(offset) {
-            (task.last_dead_at, task.active_at) = (Some(now), now);
+            task.last_dead_at = Some(now);
+            task.active_at = now;
             task.activity.note(Event::Died, now);
         }
     }

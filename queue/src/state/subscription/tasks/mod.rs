@@ -144,7 +144,8 @@ impl Tasks {
 
     /// Takes over the contents of a snapshot. Returns false if they are invalid.
     pub fn restore(&mut self, stored: Stored) -> bool {
-        (self.stored, self.is_changed) = (stored, false);
+        self.stored = stored;
+        self.is_changed = false;
         self.count_stated();
         self.running = self.rows().fold(0, |sum, (_, it)| it.jobs.running.saturating_add(sum));
         let named = self.rows().skip(1);
@@ -325,7 +326,9 @@ impl Tasks {
     /// Panics if an invariant is violated.
     pub fn check(&self, members: impl Iterator<Item = (u64, Member)>) {
         let mut expected = vec![Task::default(); self.stored.rows.len()];
-        let (mut aside, mut postponed, mut ids) = (0, 0, BTreeMap::new());
+        let mut aside = 0;
+        let mut postponed = 0;
+        let mut ids = BTreeMap::new();
         for (offset, member) in members {
             ids.insert(offset, member.task());
             assert!(!self.unsorted.contains(offset), "a member is sorted");

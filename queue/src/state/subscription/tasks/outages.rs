@@ -150,7 +150,8 @@ impl Tasks {
 
     /// Replaces the breakers of level 4. An outage goes on, and every job's clock starts at its next outage error.
     pub fn upgrade(&mut self, now: Timestamp) {
-        (self.is_legacy, self.is_changed) = (false, true);
+        self.is_legacy = false;
+        self.is_changed = true;
         self.marks.clear();
         for (id, task) in (0..).map(TaskId).zip(&mut self.stored.rows) {
             task.marked = 0;
@@ -161,7 +162,8 @@ impl Tasks {
                     streak.held = HeldJobs::All;
                 }
                 // The least that opened such a breaker.
-                (streak.errors, streak.jobs) = (2, 1);
+                streak.errors = 2;
+                streak.jobs = 1;
             }
         }
     }

@@ -94,7 +94,8 @@ impl Subscription {
     /// Returns whether a job of this scope and kind is doubtful, which means likely to fail.
     pub fn is_doubtful(&self, scope: Scope, kind: JobKind) -> bool {
         self.tasks().is_some_and(|tasks| {
-            let (task, outages) = (tasks.row(scope.0), tasks.outages());
+            let task = tasks.row(scope.0);
+            let outages = tasks.outages();
             // After the longest wait has passed, a job that still fails would have failed again.
             let last = task.last_success_at.zip(task.last_failure.as_ref());
             let has_recovered =
@@ -157,7 +158,8 @@ impl Subscription {
 
     /// Describes a task's outage, if it has one.
     pub fn task_outage(&self, id: TaskId) -> Option<TaskOutage> {
-        let (tasks, mut outage) = (self.tasks()?, TaskOutage::default());
+        let tasks = self.tasks()?;
+        let mut outage = TaskOutage::default();
         (outage.since, outage.probe_at) = match tasks.row(id).breaker.outage() {
             Some(legacy) => (legacy.since, legacy.probe_at),
             None => {

@@ -32,7 +32,8 @@ impl Stored {
     pub fn with_rules(mut self, all: Vec<RowRules>) -> Option<Self> {
         for rules in all {
             let task = self.rows.get_mut(usize::from(rules.row))?;
-            (task.policy, task.overrides) = (rules.policy.map(|it| it.0), rules.overrides.0);
+            task.policy = rules.policy.map(|it| it.0);
+            task.overrides = rules.overrides.0;
         }
         Some(self)
     }

@@ -104,7 +104,8 @@ impl Task {
 
     pub(super) fn forget_members(&mut self) {
         self.paused_at.take_if(|_| TaskBug::ReorderEndsPause.is_injected());
-        (self.jobs, self.marked) = (JobCounts::default(), 0);
+        self.jobs = JobCounts::default();
+        self.marked = 0;
         self.breaker.end_probe(|_| true);
     }
 

@@ -71,7 +71,8 @@ impl Subscription {
     /// enough. Returns the time at which the next one will have run for that long.
     pub fn review_runs(&mut self, now: Timestamp) -> Option<Timestamp> {
         let mut watch = std::mem::take(&mut self.dispatch.watch);
-        let (outages, mut next) = (self.tasks().map(|it| it.outages()), None);
+        let outages = self.tasks().map(|it| it.outages());
+        let mut next = None;
         watch.doubtful.retain(|run| {
             let is_running = self.leases.get(run.offset).is_some()
                 || self.dispatch.proposed_until(run.offset).is_some();

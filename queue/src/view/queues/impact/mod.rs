@@ -87,19 +87,19 @@ impl Queue {
                 self.topic_update_impact(*topic, patch, &facts, now)
             }
             Record::SubscriptionUpdate { subscription, patch } => {
-                self.subscription_update_impact(*subscription, (patch, record), &facts, now)
+                self.subscription_update_impact(*subscription, patch, record, &facts, now)
             }
             Record::SubscriptionSeek { subscription, to } => {
-                self.seek_impact(*subscription, (*to, Keep::Nothing), &facts, now)
+                self.seek_impact(*subscription, *to, Keep::Nothing, &facts, now)
             }
             Record::SubscriptionRewind { subscription, to, keep } => {
-                self.seek_impact(*subscription, (*to, *keep), &facts, now)
+                self.seek_impact(*subscription, *to, *keep, &facts, now)
             }
             Record::SubscriptionDelete { subscription } => {
                 self.unsubscribe_impact(*subscription, now)
             }
             Record::DeadPurge { topic, source_topic, subscription, filter } => {
-                self.dead_purge_impact(*topic, (source_topic, subscription), filter, &facts)
+                self.dead_purge_impact(*topic, source_topic, subscription, filter, &facts)
             }
             _ => None,
         };
@@ -135,7 +135,8 @@ impl Queue {
         let mut impact = Impact::default();
         impact.dropped = sub.backlog(topic.next);
         if let Some(ledger) = &topic.ledger {
-            let (backlog, mut kept) = (sub.unfinished(0..topic.next), sub.reopened.clone());
+            let backlog = sub.unfinished(0..topic.next);
+            let mut kept = sub.reopened.clone();
             kept.insert_all(sub.arrivals.offsets(), 0);
             kept.insert_difference(&backlog, &ledger.handled, ledger.head.floor..topic.next);
             impact.kept = kept.len();
@@ -155,7 +156,8 @@ impl Queue {
     fn dead_purge_impact(
         &self,
         dead: TopicId,
-        (topic, subscription): (&str, &str),
+        topic: &str,
+        subscription: &str,
         filter: &DeadFilter,
         facts: &Facts,
     ) -> Option<Impact> {
@@ -172,7 +174,8 @@ impl Queue {
     fn subscription_update_impact(
         &self,
         id: SubscriptionId,
-        (patch, record): (&SubscriptionPatch, &Record<'_>),
+        patch: &SubscriptionPatch,
+        record: &Record<'_>,
         facts: &Facts,
         now: Timestamp,
     ) -> Option<Impact> {
@@ -183,7 +186,7 @@ impl Queue {
         let mut affected = Affected::default();
         if let Some(lifetime) = Lifetime::of_subscription(&sub.config, &config) {
             let expired = 0..topic.index.older_end(now, lifetime.ms, topic.next);
-            affected.expire((sub, &rules), expired.clone(), facts);
+            affected.expire(sub, &rules, expired.clone(), facts);
             affected.expire_waiting(expired, facts);
         }
         // Until a cluster has been upgraded, a new filter also tests the backlog that is not sorted yet.
@@ -228,7 +231,7 @@ impl Queue {
         for sub in self.subscriptions_of(topic) {
             affected.evict(sub, topic, &eviction);
             if let Some(expired) = expired.clone() {
-                affected.expire((sub, &sub.rules), expired, facts);
+                affected.expire(sub, &sub.rules, expired, facts);
             }
         }
         if let Some(expired) = expired.clone() {
@@ -347,7 +350,8 @@ impl Affected {
     /// subscription's after the update.
     fn expire(
         &mut self,
-        (sub, rules): (&Subscription, &SubscriptionRules),
+        sub: &Subscription,
+        rules: &SubscriptionRules,
         expired: Range<u64>,
         facts: &Facts,
     ) {
@@ -393,13 +397,15 @@ impl Affected {
 impl Lifetime {
     /// Returns a topic's new TTL, if it is shorter than the old one.
     fn of_topic(old: &TopicConfig, new: &TopicConfig) -> Option<Self> {
-        let (ms, spares_own_ttl) = (shortened(old.ttl_ms, new.ttl_ms)?, true);
+        let ms = shortened(old.ttl_ms, new.ttl_ms)?;
+        let spares_own_ttl = true;
         Some(Self { ms, spares_own_ttl })
     }
 
     /// Returns a subscription's new max age, if it is shorter than the old one.
     fn of_subscription(old: &SubscriptionConfig, new: &SubscriptionConfig) -> Option<Self> {
-        let (ms, spares_own_ttl) = (shortened(old.max_age_ms, new.max_age_ms)?, false);
+        let ms = shortened(old.max_age_ms, new.max_age_ms)?;
+        let spares_own_ttl = false;
         Some(Self { ms, spares_own_ttl })
     }
 

@@ -31,14 +31,16 @@ impl Queue {
     pub(super) fn seek_impact(
         &mut self,
         id: SubscriptionId,
-        (to, keep): (StartPosition, Keep),
+        to: StartPosition,
+        keep: Keep,
         facts: &Facts,
         now: Timestamp,
     ) -> Option<Impact> {
         let (sub, topic) = self.subscription_and_topic(id)?;
         let target = topic.start_offset(to);
         let closed = self.finished_after_seek(sub, target..topic.next, &facts.dead);
-        let (before, mut after) = (sub.unfinished(0..topic.next), OffsetSet::default());
+        let before = sub.unfinished(0..topic.next);
+        let mut after = OffsetSet::default();
         after.insert_gaps(&closed, target..topic.next);
         if self.has_level(Level::Causes) {
             let seek = Seek::new(topic, to, keep, now);
@@ -55,14 +57,16 @@ impl Queue {
         let mut scheduled = OffsetSet::default();
         scheduled.insert_common(&after, &difference(&facts.due_later, sub.arrivals.offsets()));
         let mut expired = expired_on_replay(sub, topic, &replayed, facts, now);
-        let (from, drops_expired) = (sub.position(), sub.drops_expired());
+        let from = sub.position();
+        let drops_expired = sub.drops_expired();
         affected.depends_on_filter = sub.rules.filter.is_some() && !replayed.is_empty();
         if let Some(first) = replayed.next_present(0)
             && topic.config.on_limit != OnLimit::RefusePublish
             && topic.stored().exceeds(&topic.config)
         {
             let ack_floor = target.min(sub.ack_floor);
-            let (mut done, mut reopened) = (OffsetSet::default(), OffsetSet::default());
+            let mut done = OffsetSet::default();
+            let mut reopened = OffsetSet::default();
             done.insert_gaps(&after, ack_floor..topic.next);
             reopened.insert_within(&after, 0..ack_floor);
             // Skipping a message handles it.
@@ -86,7 +90,8 @@ impl Queue {
             false => affected.dead_lettered.insert_all(&expired, 0),
         }
         let mut impact = affected.impact();
-        (impact.from, impact.to) = (Some(from), Some(Offset(target)));
+        impact.from = Some(from);
+        impact.to = Some(Offset(target));
         impact.replayed = replayed.len();
         if keep != Keep::All {
             impact.scheduled_kept = scheduled.count_between(0, target);

@@ -142,7 +142,7 @@ impl Queue {
         let offsets = std::mem::replace(&mut left.start, end)..end;
         self.read_facts(needs, topic, offsets.clone(), now, facts);
         if let Some(lifetime) = needs.lifetime {
-            self.read_waiting(needs, topic, offsets, (lifetime, now), facts);
+            self.read_waiting(needs, topic, offsets, lifetime, now, facts);
         }
     }
 
@@ -152,22 +152,26 @@ impl Queue {
             Record::TopicUpdate { topic, patch } => {
                 let old = &self.topics.get(topic)?.config;
                 let config = old.patched(patch);
-                (needs.topic, needs.returned) = (*topic, evicts(&config));
+                needs.topic = *topic;
+                needs.returned = evicts(&config);
                 needs.lifetime = Lifetime::of_topic(old, &config);
                 needs.own_ttls = needs.lifetime.is_some();
             }
             Record::SubscriptionUpdate { subscription, patch } => {
                 let sub = self.subscriptions.get(subscription)?;
                 let drops = updated_rules(sub, record).drop_expired == Some(true);
-                (needs.topic, needs.only) = (sub.topic, Some((sub.id, drops)));
+                needs.topic = sub.topic;
+                needs.only = Some((sub.id, drops));
                 let config = sub.config.patched(patch);
                 needs.lifetime = Some(Lifetime::of_subscription(&sub.config, &config)?);
             }
             Record::SubscriptionSeek { subscription, .. }
             | Record::SubscriptionRewind { subscription, .. } => {
                 let (sub, topic) = self.subscription_and_topic(*subscription)?;
-                (needs.topic, needs.seek) = (topic.id, record.as_seek());
-                (needs.own_ttls, needs.returned) = (sub.is_queue(), evicts(&topic.config));
+                needs.topic = topic.id;
+                needs.seek = record.as_seek();
+                needs.own_ttls = sub.is_queue();
+                needs.returned = evicts(&topic.config);
             }
             Record::DeadPurge { topic, source_topic, subscription, filter }
             | Record::Redrive { topic, source_topic, subscription, filter, .. } => {
@@ -184,7 +188,8 @@ impl Queue {
                     subscription.to_string(),
                     Selection::of_dead_filter(filter),
                 );
-                (needs.topic, needs.letters) = (*topic, Some(letters));
+                needs.topic = *topic;
+                needs.letters = Some(letters);
             }
             Record::Steer(edit) if self.has_level(Level::Causes) => {
                 let EditRecord::StartBulkAction(plan) = &**edit else {
@@ -294,7 +299,8 @@ impl Queue {
         needs: &Needs,
         topic: &Topic,
         Range { start, end }: Range<u64>,
-        (lifetime, now): (Lifetime, Timestamp),
+        lifetime: Lifetime,
+        now: Timestamp,
         facts: &mut Facts,
     ) {
         let subs = self.expiring(needs, topic);

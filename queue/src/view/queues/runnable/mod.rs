@@ -199,7 +199,8 @@ impl KeyCount<'_> {
         let next_task = |it: &AsideKey| aside.first_in(AsideKey::of_task(it.task()).end().next()..);
         let firsts = std::iter::successors(aside.first_in(..), next_task);
         let firsts = Vec::from_iter(firsts.filter(|it| self.places.limit(it.task()) != Some(0)));
-        let (share, mut unread) = (ROWS_READ_MAX.div_ceil(firsts.len().max(1)), 0);
+        let share = ROWS_READ_MAX.div_ceil(firsts.len().max(1));
+        let mut unread = 0;
         for first in firsts {
             let last = *AsideKey::of_task(first.task()).end();
             let next =
@@ -216,7 +217,8 @@ impl KeyCount<'_> {
 
     /// Returns how many more messages could be delivered with those of a key.
     fn of_key(&mut self, key: KeyHash, row: &KeyRow, unlined: &Unlined) -> u64 {
-        let (sub, lanes) = (self.sub, self.lanes);
+        let sub = self.sub;
+        let lanes = self.lanes;
         let outage = sub.flow.keys.outages.get(&key);
         let probes = outage.map_or(u64::MAX, |it| u64::from(!sub.has_probe(it)));
         let allowed = probes.min(lanes.rates.allowance(key, self.now));
@@ -259,13 +261,17 @@ impl KeyCount<'_> {
         count: u64,
         room: u64,
     ) -> u64 {
-        let (sub, topic) = (self.sub, self.topic);
-        let (mut free, mut unread, mut limited) = (0, count, BTreeMap::new());
+        let sub = self.sub;
+        let topic = self.topic;
+        let mut free = 0;
+        let mut unread = count;
+        let mut limited = BTreeMap::new();
         while free < room
             && self.reads_left > 0
             && let Some(offset) = jobs.next()
         {
-            (self.reads_left, unread) = (self.reads_left - 1, unread.saturating_sub(1));
+            self.reads_left = self.reads_left - 1;
+            unread = unread.saturating_sub(1);
             let coalesce_key = sub.coalesce_key(offset, topic);
             if sub.awaits_run(offset, topic, self.now)
                 || coalesce_key.is_some_and(|it| !self.coalesce_keys.insert((key, it)))

@@ -33,7 +33,8 @@ impl Places {
 
     /// Adds a key with its jobs of limited tasks, and returns how many more jobs can start with it, up to `room`.
     pub fn add_key(&mut self, jobs: BTreeMap<TaskId, u64>, room: u64) -> u64 {
-        let (key, mut placed) = (self.waiting.len(), 0);
+        let key = self.waiting.len();
+        let mut placed = 0;
         self.waiting.push(jobs);
         while placed < room {
             let mut tried = BTreeSet::new();

@@ -58,7 +58,9 @@ fn a_durable_write_makes_its_own_bytes_durable_and_no_others() {
 
 #[test]
 fn sectors_are_old_or_new_and_never_mixed() {
-    let (mut torn, mut holes, mut whole) = (0, 0, 0);
+    let mut torn = 0;
+    let mut holes = 0;
+    let mut whole = 0;
     for seed in 0..SEEDS {
         let (storage, file) = with_file(seed, 2);
         file.write_at(0, &[9; 8192]).unwrap();
@@ -99,7 +101,8 @@ fn an_older_version_of_a_rewritten_sector_may_remain() {
 
 #[test]
 fn unsynced_new_blocks_may_show_stale_bytes_of_another_file() {
-    let (mut stale, mut zero) = (0, 0);
+    let mut stale = 0;
+    let mut zero = 0;
     for seed in 0..SEEDS {
         let storage = SimStorage::new(seed);
         let old = storage.create("old").unwrap();
@@ -135,7 +138,8 @@ fn an_unsynced_length_may_be_lost_and_a_synced_one_not() {
 
 #[test]
 fn a_lost_truncation_brings_the_old_bytes_back() {
-    let (mut back, mut cut) = (0, 0);
+    let mut back = 0;
+    let mut cut = 0;
     for seed in 0..SEEDS {
         let (storage, file) = with_file(seed, 2);
         file.set_len(4096).unwrap();
@@ -256,7 +260,9 @@ fn a_short_write_leaves_a_prefix() {
 
 #[test]
 fn power_fails_in_the_middle_of_the_planned_call() {
-    let (mut before, mut torn, mut after) = (0, 0, 0);
+    let mut before = 0;
+    let mut torn = 0;
+    let mut after = 0;
     for seed in 0..SEEDS {
         let (storage, file) = with_file(seed, 1);
         storage.crash_after(1);
@@ -329,7 +335,8 @@ fn a_full_disk_refuses_only_writes_that_allocate() {
 fn corrupt_bytes_are_wrong_in_the_cache_and_on_the_disk() {
     let (storage, file) = with_file(1, 1);
     storage.corrupt("a", 10, 5).unwrap();
-    let (mut cached, mut disk) = (block(0), block(0));
+    let mut cached = block(0);
+    let mut disk = block(0);
     file.read_at(0, &mut cached).unwrap();
     file.read_uncached_at(0, &mut disk).unwrap();
     assert_eq!(cached, disk);

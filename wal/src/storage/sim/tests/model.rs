@@ -15,7 +15,8 @@ fn without_failures_it_behaves_like_a_real_directory() {
         let mut rng = Rng::new(seed);
         for number in 0..60 {
             let step = Step::draw(&mut rng);
-            let (real, simulated) = (step.run(&real_dir), step.run(&sim));
+            let real = step.run(&real_dir);
+            let simulated = step.run(&sim);
             assert!(real == simulated, "seed {seed}, step {number}: {step}");
         }
         assert_eq!(summary(&real_dir), summary(&sim), "seed {seed}");
@@ -74,13 +75,14 @@ impl CrashModel {
         let fill = rng.next() as u8;
         match rng.below(8) {
             0..=3 => {
-                let (offset, bytes) = (rng.below(14_000) as usize, 1 + rng.below(6000) as usize);
+                let offset = rng.below(14_000) as usize;
+                let bytes = 1 + rng.below(6000) as usize;
                 file.write_at(offset as u64, &vec![fill; bytes]).unwrap();
                 self.wrote(offset, &vec![fill; bytes]);
             }
             4 => {
-                let (offset, bytes) =
-                    (rng.below(4) as usize * 4096, 4096 * (1 + rng.below(2) as usize));
+                let offset = rng.below(4) as usize * 4096;
+                let bytes = 4096 * (1 + rng.below(2) as usize);
                 file.write_durable_at(offset as u64, &vec![fill; bytes]).unwrap();
                 self.wrote(offset, &vec![fill; bytes]);
                 for sector in offset / 512..(offset + bytes) / 512 {

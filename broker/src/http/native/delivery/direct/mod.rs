@@ -164,7 +164,8 @@ fn subscription_taken<'a>(
         topic: Option<&'a str>,
     }
     let refusal = result.err().map(|error| refused(&error.clone().into()));
-    let ((error, status), taken) = (refusal.unzip(), result.ok());
+    let (error, status) = refusal.unzip();
+    let taken = result.ok();
     let messages = taken.map_or(&[][..], |taken| &taken.messages[..]);
     Taken {
         error,

@@ -32,7 +32,8 @@ fn error() -> WireError {
 
 fn leased(message: Bytes, extra: Bytes, is_last: bool) -> service::TakenMessage {
     let mut flags = AttemptFlags::default();
-    (flags.is_last, flags.is_suspect) = (is_last, !is_last);
+    flags.is_last = is_last;
+    flags.is_suspect = !is_last;
     flags.misfit_wait_ms = is_last.then_some(4_000);
     service::TakenMessage {
         offset: Offset(u64::MAX),
@@ -199,7 +200,8 @@ fn settlements_have_their_documented_text() {
 
 #[test]
 fn publishes_have_their_documented_text() {
-    let (outcomes, at) = ([(8, false), (2, true)], Timestamp(1_700_000_000_000_001));
+    let outcomes = [(8, false), (2, true)];
+    let at = Timestamp(1_700_000_000_000_001);
     let stored = outcomes.map(|(offset, is_repeat)| Stored { offset: Offset(offset), is_repeat });
     let durable = Published::new(stored.into(), at, vec![message_id(8), message_id(2)]);
     let messages = || {

@@ -101,7 +101,8 @@ fn chat_text(format: Format, sender: &Sender, groups: &[Vec<&News>], lines_max: 
 }
 
 fn group_text(format: Format, sender: &Sender, group: &[&News], lines_max: usize) -> String {
-    let (alert, has_ended) = (&group[0].alert, group[0].ended_at.is_some());
+    let alert = &group[0].alert;
+    let has_ended = group[0].ended_at.is_some();
     let state = format.bold(match (has_ended, alert.is_critical) {
         (true, _) => "Ended",
         (false, true) => "Critical",
@@ -137,7 +138,8 @@ fn group_text(format: Format, sender: &Sender, group: &[&News], lines_max: usize
 }
 
 fn alert_json(sender: &Sender, news: &News) -> Value {
-    let (alert, key) = (&news.alert, &news.alert.key);
+    let alert = &news.alert;
+    let key = &news.alert.key;
     let own = sender.member.as_ref().filter(|_| key.is_own);
     json!({
         "state": if news.ended_at.is_some() { "ended" } else { "began" },
@@ -190,7 +192,8 @@ impl Sender {
 impl Format {
     /// Returns the configured format, or else that of the service whose webhooks have such URLs.
     pub fn choose(configured: AlertFormat, url: &Url) -> Self {
-        let (host, path) = (url.host_str().unwrap_or_default(), url.path());
+        let host = url.host_str().unwrap_or_default();
+        let path = url.path();
         let is_under = |domain: &str| format!(".{host}").ends_with(&format!(".{domain}"));
         let is_discord = is_under("discord.com") || is_under("discordapp.com");
         // Mattermost runs on any host, and its keys have 26 letters and digits.

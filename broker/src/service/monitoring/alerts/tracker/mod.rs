@@ -113,7 +113,8 @@ impl Tracker {
 
     /// Takes in a check, which stands for the time `step`. Returns the number of alerts that were dropped unposted.
     pub fn update(&mut self, check: Check, step: Duration, now: Timestamp) -> u64 {
-        let (delay, mut present) = (self.delay, BTreeSet::new());
+        let delay = self.delay;
+        let mut present = BTreeSet::new();
         for (rank, alert) in check.alerts.into_iter().enumerate() {
             let key = alert.key.clone();
             let has_room = key.is_own || self.entries.len() < ENTRIES_MAX;
@@ -127,7 +128,8 @@ impl Tracker {
             // Of several findings with one key, the first whose remedy is news speaks.
             let is_first = present.insert(key);
             if is_first || entry.remedies.contains(&entry.alert.remedy) {
-                (entry.alert, entry.rank) = (alert, rank);
+                entry.alert = alert;
+                entry.rank = rank;
             }
         }
         let undecided = BTreeSet::from_iter(check.undecided);
@@ -236,7 +238,8 @@ impl Tracker {
             let mut alert = Alert::of_key(one.key.clone());
             alert.is_critical = one.is_critical;
             let mut entry = Entry::new(alert, one.began_at, self.delay * QUIET_AFTER_GAP);
-            (entry.is_announced, entry.is_inherited) = (true, true);
+            entry.is_announced = true;
+            entry.is_inherited = true;
             self.entries.insert(one.key, entry);
         }
     }
@@ -269,7 +272,9 @@ impl Entry {
         } else if self.phase == Phase::Ended {
             self.phase = Phase::Begun;
         }
-        (self.absent, self.missed_at, self.is_inherited) = (Duration::ZERO, None, false);
+        self.absent = Duration::ZERO;
+        self.missed_at = None;
+        self.is_inherited = false;
     }
 
     /// Notes that it has lasted for `step` without a cause, which may make it news.
@@ -294,7 +299,8 @@ impl Entry {
 
     /// Notes that a check lacks it, but does not show that it has ended.
     fn stay_open(&mut self, delay: Duration) {
-        (self.absent, self.missed_at) = (Duration::ZERO, None);
+        self.absent = Duration::ZERO;
+        self.missed_at = None;
         self.quiet = self.quiet.max(delay * QUIET_AFTER_GAP);
     }
 

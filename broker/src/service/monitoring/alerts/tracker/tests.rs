@@ -110,7 +110,8 @@ fn a_successor_repeats_a_problem_that_lasts_and_ends_one_that_is_gone() {
 #[test]
 fn each_remedy_of_findings_with_one_key_is_posted_once() {
     let with = |remedy: &str| Alert { remedy: remedy.to_owned(), ..alert("unclaimed") };
-    let (mut tracker, mut posted) = (tracker(), Vec::new());
+    let mut tracker = tracker();
+    let mut posted = Vec::new();
     for _ in 0..20 {
         update(&mut tracker, vec![with("a"), with("b")], true);
         let news = tracker.news();
@@ -145,14 +146,16 @@ fn consequence(code: &str, cause: &str) -> Alert {
 
 #[test]
 fn a_consequence_is_posted_only_once_it_has_outlasted_its_cause() {
-    let (mut tracker, both) = (tracker(), [alert("a"), consequence("b", "a")]);
+    let mut tracker = tracker();
+    let both = [alert("a"), consequence("b", "a")];
     assert_eq!(run(&mut tracker, 500, &both), ["2+a"]);
     assert_eq!(run(&mut tracker, 100, &[alert("b")]), ["5-a", "89+b"]);
 }
 
 #[test]
 fn a_consequence_stands_for_a_cause_that_is_no_longer_listed() {
-    let (mut tracker, alone) = (tracker(), [consequence("b", "a")]);
+    let mut tracker = tracker();
+    let alone = [consequence("b", "a")];
     assert_eq!(run(&mut tracker, 3, &[alert("a")]), ["2+a"]);
     assert_eq!(run(&mut tracker, 500, &alone), [""; 0]);
     assert_eq!(run(&mut tracker, 20, &[]), ["17-a"]);
@@ -182,7 +185,8 @@ fn a_problem_is_posted_again_whenever_it_has_grown_tenfold() {
 fn a_full_tracker_still_takes_the_brokers_own_problems() {
     let mut alerts = Vec::from_iter((0..=ENTRIES_MAX).map(|n| alert(&n.to_string())));
     let mut own = alert("disk_full");
-    (own.key.is_own, own.is_critical) = (true, true);
+    own.key.is_own = true;
+    own.is_critical = true;
     alerts.push(own.clone());
     let mut tracker = tracker();
     for _ in 0..3 {

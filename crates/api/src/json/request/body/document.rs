@@ -138,7 +138,8 @@ impl Part {
     }
 
     pub(super) fn value_of(&self, field: Field) -> Self {
-        let (document, index) = (Arc::clone(&self.document), field.value);
+        let document = Arc::clone(&self.document);
+        let index = field.value;
         Self { document, index }
     }
 
@@ -192,7 +193,8 @@ impl Document {
     }
 
     fn fields_at(&self, index: u32) -> impl Iterator<Item = Field> {
-        let (mut next, end) = (index + 1, self.after(index));
+        let mut next = index + 1;
+        let end = self.after(index);
         std::iter::from_fn(move || {
             let Node::Text(name) = *self.nodes[..end as usize].get(next as usize)? else {
                 unreachable!("a field's name is a string");
@@ -269,7 +271,8 @@ impl<'a> Parser<'a> {
         last: u8,
         mut item: impl FnMut(&mut Self) -> Option<()>,
     ) -> Option<()> {
-        let (index, mut length) = (self.nodes.len(), 0);
+        let index = self.nodes.len();
+        let mut length = 0;
         self.nodes.push(Node::Null);
         self.at += 1;
         self.count()?;
@@ -336,13 +339,15 @@ impl<'a> Parser<'a> {
 
 /// Replaces the escapes of a valid string, and returns its new length. No character is longer than its escape.
 fn unescape(text: &mut [u8]) -> usize {
-    let (mut read, mut written) = (0, 0);
+    let mut read = 0;
+    let mut written = 0;
     loop {
         let plain = memchr(b'\\', &text[read..]).unwrap_or(text.len() - read);
         if written < read {
             text.copy_within(read..read + plain, written);
         }
-        (read, written) = (read + plain, written + plain);
+        read = read + plain;
+        written = written + plain;
         let Some(letter) = text.get(read + 1) else {
             return written;
         };

@@ -43,8 +43,10 @@ fn quote<'a>(
     is_searched: impl Fn(usize) -> bool,
     except: &[u8],
 ) -> Cow<'a, [u8]> {
-    let (mut quoted, mut copied) = (Vec::new(), 0);
-    let (mut at, mut level) = (0, 0_usize);
+    let mut quoted = Vec::new();
+    let mut copied = 0;
+    let mut at = 0;
+    let mut level = 0_usize;
     let mut last_string = &text[..0];
     while let Some(&byte) = text.get(at) {
         at += 1;

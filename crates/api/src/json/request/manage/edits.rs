@@ -134,7 +134,9 @@ impl EditArguments {
     #[must_use]
     pub fn edit(self, action: EditAction) -> call::Edit {
         let mut edit = call::Edit::from(action);
-        (edit.at, edit.delay_ms, edit.running) = (self.at, self.delay_ms, self.running);
+        edit.at = self.at;
+        edit.delay_ms = self.delay_ms;
+        edit.running = self.running;
         edit
     }
 }

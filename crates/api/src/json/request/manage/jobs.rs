@@ -74,6 +74,7 @@ request! {
 impl Period {
     /// Adds these conditions to a selection.
     pub fn narrow(&self, selection: &mut call::Selection) {
-        (selection.since, selection.until) = (self.since, self.until);
+        selection.since = self.since;
+        selection.until = self.until;
     }
 }

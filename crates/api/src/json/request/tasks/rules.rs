@@ -51,7 +51,8 @@ fn read(
     fields: &mut Fields,
     rules: &mut TaskRules,
 ) -> Result<(), WireError> {
-    let (name, (min, max)) = (setting.name, setting.range());
+    let name = setting.name;
+    let (min, max) = setting.range();
     let value = match setting.kind {
         TaskSettingKind::Count | TaskSettingKind::Limit => {
             fields.number(name, min..=max)?.map(Value::Number)

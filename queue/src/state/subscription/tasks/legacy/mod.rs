@@ -190,7 +190,8 @@ impl Recent {
     }
 
     fn set(&mut self, number: u32, now: Timestamp) {
-        (self.number, self.until) = (number, now.plus_ms(MEMORY_MS));
+        self.number = number;
+        self.until = now.plus_ms(MEMORY_MS);
     }
 }
 
@@ -241,7 +242,7 @@ impl Breaker {
                 let is_strike = self.outage.is_none() && !self.may_crowd_be_down(attempt);
                 let strikes = strikes.saturating_add(is_strike.into());
                 mark.iter_mut().for_each(|it| it.strikes = strikes);
-                return self.fail_convicted((offset, strikes), attempt, rules, now);
+                return self.fail_convicted(offset, strikes, attempt, rules, now);
             }
             FailureClass::Suspicious(attempt) => {
                 let is_first = is_new || standing == Standing::Ordinary;
@@ -324,7 +325,8 @@ impl Breaker {
         let (since, end) = self.last_outage;
         if (since..end).contains(&mark.at) && end.ms_since(since) >= rules.probe_ms {
             if mark.standing == Standing::Excused {
-                (self.forgiven_to, self.false_alarms) = (end, Recent::default());
+                self.forgiven_to = end;
+                self.false_alarms = Recent::default();
             }
         } else if mark.at >= self.forgiven_to {
             let survived = self.survived.get(now).max(mark.strikes.saturating_add(1));
@@ -334,7 +336,9 @@ impl Breaker {
 
     /// Closes the breaker without a success, which proves nothing about any job.
     pub fn close(&mut self) {
-        (self.streak, self.outage, self.ramp) = (None, None, None);
+        self.streak = None;
+        self.outage = None;
+        self.ramp = None;
     }
 
     /// Closes the breaker, and forgets how the dependency has behaved.
@@ -351,7 +355,8 @@ impl Breaker {
         let search_ms = self.search_wait_ms(rules, now);
         match (&mut self.outage, kind) {
             (Some(outage), JobKind::Tried) => {
-                (outage.probe, outage.probe_at) = (Some(offset), now.plus_ms(outage.wait_ms));
+                outage.probe = Some(offset);
+                outage.probe_at = now.plus_ms(outage.wait_ms);
             }
             (Some(outage), JobKind::Untried) if outage.is_holding => {
                 // A shorter wait uses only part of a token, so it also lengthens the burst.
@@ -441,7 +446,8 @@ impl Breaker {
     /// Judges a convicted job's failure with a breaker code, which `strikes` includes.
     fn fail_convicted(
         &mut self,
-        (offset, strikes): (u64, u32),
+        offset: u64,
+        strikes: u32,
         attempt: FailedAttempt,
         rules: BreakerRules,
         now: Timestamp,

@@ -34,7 +34,7 @@ const types = await openapiTS(
   },
 );
 
-process.stdout.write(`// Generated from openapi.json by \`.ci/generated --write\`. Do not edit.
+process.stdout.write(`// Generated from openapi.json by \`.ci/clients --lint\`. Do not edit.
 
 /** A 64-bit number. \`lib/json.js\` reads it as a string of digits if it exceeds 2^53. */
 export type Int = number | string;

@@ -1,7 +1,6 @@
-//! Programs and scripts written against version 0.1.0 keep working.
+//! Scripts written against the latest release keep working.
 //!
-//! `surface.rs` covers flags, exit codes, JSON fields, metrics and configuration keys, and `types.rs` the closed Rust
-//! types. The bytes of wire protocol 1 are pinned in the protocol crate, and stored data in `tests/damage/released.rs`.
+//! `surface.rs` covers flags, exit codes, JSON fields, metrics and configuration keys. The bytes of the wire protocol
+//! are pinned in the protocol crate, and stored data in `tests/damage/released.rs`.
 
 mod surface;
-mod types;

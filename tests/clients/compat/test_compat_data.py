@@ -1,4 +1,4 @@
-"""What a release has stored keeps working: its data directory, its outbox table and its cluster.
+"""Every release's data directory and outbox table keep working, and the latest release's cluster upgrades.
 
 The files in `released/` never change. `released_data.py` has written the data directories.
 """
@@ -25,7 +25,7 @@ from released_flows import FLOW_QUEUES, REMOVED, Studio, report_flows
 from released_jobs import QUEUES, STATES, Invoice, Shop, report_queue, work_until
 from released_messages import ORIGIN, TARGET, TOPICS, fill, path, report, report_all
 from released_tasks import NOTICES, TASK_QUEUES, Office, report_tasks
-from releases import RELEASED_BINARY, TESTED, has_groups, has_tasks, knows_tasks
+from releases import RELEASED_BINARY, RELEASES, since
 from sdk_support import stored
 from test_sdk_outbox import DRIVERS, transact
 
@@ -50,7 +50,7 @@ def archived(release, tmp_path):
     broker.kill()
 
 
-@pytest.mark.parametrize("release", TESTED)
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_directory_keeps_its_history_ledgers_and_secrets_and_finishes_its_seek(release, archived, tmp_path, receiver):
     broker, expected = archived, json.loads((tmp_path / "report.json").read_text())
     broker.args += allowing(ORIGIN, receiver.origin)
@@ -96,7 +96,7 @@ def finish(shop, ids, succeeded, **results):
     assert (counts.succeeded, counts.ready, counts.dead) == (succeeded, 0, 1)
 
 
-@pytest.mark.parametrize("release", [release for release in TESTED if has_tasks(release)])
+@pytest.mark.parametrize("release", since("0.3.0"))
 def test_a_directory_keeps_its_jobs_and_declarations_and_a_worker_finishes_them(archived, tmp_path):
     ids, expected = (json.loads((tmp_path / f"job-{name}.json").read_text()) for name in ("ids", "report"))
     # The clock passes 40 days, in which the default deadline would rewrite the files eleven times.
@@ -195,7 +195,7 @@ def check_outage_and_controls(office, ids):
     assert states("bad") == {"dead"}
 
 
-@pytest.mark.parametrize("release", list(filter(knows_tasks, TESTED)))
+@pytest.mark.parametrize("release", since("0.4.0"))
 def test_a_directory_keeps_its_outage_its_bad_job_and_its_overrides(archived, tmp_path):
     ids, expected = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("job-ids", "task-report"))
     archived.args += ["--manual-clock", *allowing(ORIGIN)]
@@ -212,7 +212,7 @@ def test_a_directory_keeps_its_outage_its_bad_job_and_its_overrides(archived, tm
         check_outage_and_controls(Office(archived, name), ids[name])
 
 
-@pytest.mark.parametrize("release", list(filter(knows_tasks, TESTED)))
+@pytest.mark.parametrize("release", since("0.4.0"))
 def test_a_directory_keeps_celerys_results_and_a_worker_finishes_its_jobs(archived, tmp_path):
     ids = json.loads((tmp_path / "job-ids.json").read_text())
     archived.args += ["--manual-clock", *allowing(ORIGIN)]
@@ -236,7 +236,7 @@ def test_a_directory_keeps_celerys_results_and_a_worker_finishes_its_jobs(archiv
         wait_until(as_time_passes(api, lambda: results() == [expected] * 2), 60)
 
 
-@pytest.mark.parametrize("release", list(filter(has_groups, TESTED)))
+@pytest.mark.parametrize("release", since("0.5.0"))
 def test_a_directory_keeps_its_group_its_saved_values_its_outage_and_what_its_hook_has_seen(archived, tmp_path):
     ids, expected = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("job-ids", "flow-report"))
     archived.args += ["--manual-clock", *allowing(ORIGIN)]
@@ -272,7 +272,7 @@ def test_a_directory_keeps_its_group_its_saved_values_its_outage_and_what_its_ho
         finish_flows(studio, {job: studio.app.handle(job_id) for job, job_id in ids[name].items()})
 
 
-@pytest.mark.parametrize("release", list(filter(has_groups, TESTED)))
+@pytest.mark.parametrize("release", since("0.5.0"))
 def test_a_job_that_the_release_has_removed_is_erased_by_its_deadline(archived):
     def is_erased():
         # The status is 2 if a file vanishes meanwhile.

@@ -5,9 +5,8 @@ import sys
 
 import pytest
 
-from harness import Broker, free_address, wait_until
+from harness import wait_until
 from http_support import BILLING, ORDERS, Api, Declarer
-from releases import RELEASED_BINARY, version_of
 from sdk_support import SCENARIOS, Proxy, environment
 
 SHIPPING = f"{ORDERS}/subscriptions/shipping"
@@ -148,67 +147,6 @@ def test_invalid_tasks_or_settings_leave_everything_as_it_is(api):
         "max_messages": "refused",
     }
     assert (limits(api), settings(api, ORDERS)["max_messages"]) == ((1, 2), None)
-
-
-@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
-def test_below_level_4_a_queue_keeps_a_limit_that_its_task_cannot_take_over(tmp_path, only_loopback, request):
-    peer = free_address()
-    broker = Broker(tmp_path / "broker", args=["--peer-listen", peer])
-    request.addfinalizer(broker.kill)
-    today, broker.binary = broker.binary, RELEASED_BINARY
-    broker.cli(
-        "cluster", "init", "--config", str(broker.config), "--advertise", broker.listen, "--peer-advertise", peer
-    )
-    broker.start()
-    wait_until(lambda: broker.run("topic", "create", "first").returncode == 0)
-    broker.stop()
-    broker.binary = today
-    broker.start()
-    if broker.cli("cluster", "status")["level"] != 3:
-        pytest.skip("this binary founds its cluster at another level than 0.3.0")
-    api = Api(broker).with_billing()
-    old = Worker(api, {"rate": "1000/day"})
-    assert (old.declare(), old.declare(), settings(api)["rate_per_hour"]) == ({"rate": "changed"}, {}, 41)
-    new = Worker(api, {"lease": "5s"}, {"rate": "1000/day"})
-    assert new.declare() == {"rate": "refused", "lease": "changed"}
-    assert new.declare() == {"rate": "refused"}
-    assert broker.run("cluster", "upgrade").returncode == 0
-    assert (new.declare(), task_of(api)["rate"]) == ({"rate": "changed"}, "1000/d")
-
-
-@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_an_older_broker_gets_rates_per_hour(is_upgraded, tmp_path, only_loopback, request):
-    if version_of(RELEASED_BINARY) != "0.3.0":
-        pytest.skip("only 0.3.0 has every rate per hour, and none per day")
-    peer = free_address()
-    broker = Broker(tmp_path / "broker", args=["--peer-listen", peer])
-    request.addfinalizer(broker.kill)
-    today, broker.binary = broker.binary, RELEASED_BINARY
-    broker.cli(
-        "cluster", "init", "--config", str(broker.config), "--advertise", broker.listen, "--peer-advertise", peer
-    )
-    broker.start()
-    wait_until(lambda: broker.run("topic", "create", "orders").returncode == 0)
-    broker.binary = today
-    if is_upgraded:
-        broker.stop()
-        broker.start()
-    file = tmp_path / "topics.toml"
-    file.write_text('[topics.orders.subscriptions.shipping]\nrate = "1/7s"\n')
-    for command in [
-        ["subscription", "create", "orders", "billing", "--rate", "1/7s"],
-        ["subscription", "update", "orders", "billing", "--rate-per-key", "1/7s"],
-        ["dead-letters", "redrive", "orders", "billing", "--all", "--rate", "1/7s"],
-        ["message", "run-now", "orders", "--all", "--rate", "1/7s"],
-        ["apply", "--file", str(file)],
-    ]:
-        done = broker.run(*command)
-        assert (done.returncode, "rounded down to 514/h" in done.stderr) == (0, True), done
-    rules = settings(Api(broker))
-    assert (rules["rate_per_hour"], rules["rate_per_key_per_hour"]) == (514, 514)
-    assert broker.cli("apply", "--file", str(file), "--dry-run")["changes"] == []
-    assert broker.run("subscription", "update", "orders", "billing", "--rate", "3/day").returncode != 0
 
 
 def test_a_refused_queue_blocks_no_other(api):

@@ -8,9 +8,8 @@ import subprocess
 
 import pytest
 
-from harness import CLIENTS, Broker, wait_until
+from harness import CLIENTS, wait_until
 from http_support import Api
-from releases import RELEASED_BINARY, has_groups, version_of
 from sdk_support import environment, lose_response, proxy_page, refuse
 
 RUN = "/v1/topics/tasks/subscriptions/run"
@@ -117,26 +116,6 @@ def test_a_broker_without_the_route_is_named_as_too_old(proxy, start):
     proxy.hidden.add("/v1/groups")
     [failed] = start(proxy, "group").wait_for("failed")
     assert failed["class"] == "version" and "0.5.0" in failed["message"]
-
-
-def test_the_released_broker_refuses_groups_and_saves(start, tmp_path, request):
-    if not RELEASED_BINARY or has_groups(version_of(RELEASED_BINARY)):
-        pytest.skip("run .ci/released for a release without groups")
-    broker = Broker(tmp_path / "broker")
-    request.addfinalizer(broker.kill)
-    broker.binary = RELEASED_BINARY
-    broker.start()
-    [failed] = start(broker, "group").wait_for("failed")
-    assert failed["class"] == "version" and "0.5.0" in failed["message"]
-
-    api = Api(broker)
-    api.ok("PUT", "/v1/topics/tasks")
-    api.ok("POST", "/v1/topics/tasks/messages?header=millpond-task=convert", b"{}")
-    worker = start(broker, "work")
-    worker.wait_for("step")
-    [letter] = wait_until(lambda: api.ok("GET", f"{RUN}/dead"))
-    assert "upgrade the broker to Millpond 0.5.0" in letter["error"]
-    assert steps_of(worker) == ["ocr"]
 
 
 ONLY_VIDEOS = """

@@ -7,9 +7,8 @@ from datetime import timedelta
 import millpond
 import pytest
 
-from harness import CLIENTS, Broker, wait_until
+from harness import CLIENTS, wait_until
 from http_support import Api
-from releases import RELEASED_BINARY
 from sdk_support import environment
 
 RUN = "/v1/topics/tasks/subscriptions/run"
@@ -84,27 +83,6 @@ def test_an_older_broker_gets_outage_max_after_its_upgrade_and_each_warning_is_l
     proxy.faults["whoami"] = changing(lambda caller: caller.update(api_level=5))
     wait_until(lambda: policy(broker) == (1, 72 * HOUR_MS), 60)
     assert worker.log.count("upgrade the broker to Millpond 0.5.0") == worker.log.count("tasks/run: a remark") == 1
-
-
-@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
-def test_outage_max_costs_no_other_setting_on_the_released_broker(work, tmp_path, only_loopback, request):
-    broker = Broker(tmp_path / "broker")
-    request.addfinalizer(broker.kill)
-    today, broker.binary = broker.binary, RELEASED_BINARY
-    broker.start()
-    api = Api(broker)
-    if api.ok("GET", "/v1/whoami").get("api_level") != 4:
-        pytest.skip("only 0.4.0 knows tasks and no outage_max")
-    api.ok("PUT", "/v1/topics/tasks")
-    api.ok("PUT", RUN, {})
-    worker = work(broker)
-    wait_until(lambda: "upgrade the broker to Millpond 0.5.0" in worker.log, 60)
-    assert (policy(broker), api.ok("GET", RUN)["config"]["lease_ms"]) == ((1, None), 40_000)
-
-    broker.stop()
-    broker.binary = today
-    broker.start()
-    wait_until(lambda: policy(broker) == (1, 72 * HOUR_MS), 60)
 
 
 def test_a_job_shows_its_outage_failures_and_its_hooks_see_one_death_after_outage_max(millpond_broker):

@@ -12,7 +12,6 @@ from millpond.testing import Broker, Recorder
 
 from harness import wait_until
 from http_support import BILLING, Api
-from releases import RELEASED_BINARY, has_tasks, knows_tasks, version_of
 from sdk_support import SCENARIOS, environment
 
 TASKS = "/v1/topics/tasks"
@@ -88,23 +87,6 @@ def test_a_firewall_that_refuses_a_result_costs_only_the_result(library, program
     found = app.end_of(refused)
     assert (found["outcome"], found["deliveries"]) == ("acked", 1) and "refused" in found["result_error"]
     assert app.end_of(allowed)["result"] == "xx"
-
-
-@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
-def test_jobs_succeed_on_the_released_broker(library, programs, start_broker, monkeypatch, tmp_path):
-    monkeypatch.setenv("MILLPOND_BINARY", RELEASED_BINARY)
-    app = Application(library, programs, start_broker())
-    busy, chain = app.send("busy", until=str(tmp_path / "done")), app.send("chain")
-    assert app.end_of(chain)["state"] == "acked" and app.end_of(chain + 1)["state"] == "acked"
-    assert app.end_of(chain).get("result") == (7 if has_tasks(version_of(RELEASED_BINARY)) else None)
-    # A broker that does not know tasks leaves the last attempt to the library.
-    outcome = "nack" if knows_tasks(version_of(RELEASED_BINARY)) else "reject"
-    failed = app.end_of(app.send("failing"))
-    assert (failed["state"], failed["history"][0]["outcome"]) == ("dead", outcome)
-    (tmp_path / "done").touch()
-    assert app.end_of(busy)["state"] == "acked"
-    counters = app.api.ok("GET", f"{RUN}/activity")["counters"]
-    assert (counters["delivered"], counters["acked"]) == (4, 3) and "lost its lease" not in app.worker.log
 
 
 @dataclass

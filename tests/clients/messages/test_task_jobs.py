@@ -6,7 +6,6 @@ import pty
 import subprocess
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +13,6 @@ import pytest
 from console_deployment import Deployment
 from console_tasks import RUN, Shop
 from harness import Broker
-from releases import RELEASED_BINARY, version_of
 
 
 @pytest.fixture
@@ -182,30 +180,6 @@ def test_a_bulk_action_keeps_its_period_through_a_restart(broker: Broker) -> Non
         shop.advance("1m")
     assert broker.cli("bulk", "wait", str(started["job"])).items() >= {"changed": 2, "until": time}.items()
     assert shop.status("charge")["dead"] == 2
-
-
-def test_the_released_broker_ignores_no_time(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    if not RELEASED_BINARY or version_of(RELEASED_BINARY) != "0.4.0":
-        pytest.skip("only 0.4.0 knows tasks and cannot select their jobs by time")
-    broker = Broker(tmp_path / "broker")
-    request.addfinalizer(broker.kill)
-    today, broker.binary = broker.binary, RELEASED_BINARY
-    broker.start()
-    broker.binary = today
-    shop = Shop(broker, ["charge"])
-    shop.run("charge", "reject")
-    for command in ("retry", "remove-jobs"):
-        done = broker.run("task", command, "charge", "--state", "dead", "--until", "1h")
-        assert done.returncode == 1 and "upgrade the broker" in done.stderr, done
-    assert shop.status("charge")["dead"] == 1
-    # It lists the dead job before it fails at the succeeded ones.
-    done = broker.run("task", "jobs", "charge")
-    assert done.returncode == 1 and "upgrade the broker" in done.stderr, done
-    assert [line.split()[1] for line in done.stdout.splitlines()] == ["STATE", "dead"]
-    # It redrives the dead job, and then cannot list the cancelled ones.
-    done = broker.run("task", "retry", "charge", "--state", "dead,cancelled")
-    assert done.returncode == 5 and "upgrade the broker" in done.stderr, done
-    assert shop.status("charge")["dead"] == 0
 
 
 def test_a_sent_job_has_its_options_and_the_keys_of_the_libraries(broker: Broker) -> None:

@@ -4,7 +4,7 @@ import type { Data } from "./bytes.js";
 import { checkClusters, type ClusterOptions, Clusters, DEFAULT_CLUSTER, type Placement } from "./clusters.js";
 import { checkArrival, type DataCodec } from "./codec.js";
 import { Combiner } from "./combiner.js";
-import { predatesTasks } from "./compat.js";
+import { predatesTasks } from "./unregistered.js";
 import type { Connection } from "./connection.js";
 import type { TraceContext } from "./content.js";
 import type { TaskControl } from "./controls.js";

@@ -8,7 +8,7 @@ import { toBytes, toText } from "./bytes.js";
 import type { Client } from "./client.js";
 import { now, setTimeout } from "./clock.js";
 import { codecOf, type DataCodec, decodeNullable, type StandardSchema, untypedCodec, withoutTypes } from "./codec.js";
-import { overriddenOptions } from "./compat.js";
+import { overriddenOptions } from "./unregistered.js";
 import { TASK_HEADER, type TraceContext } from "./content.js";
 import { type LimitOptions, limitsJson, type LimitsJson, sendControl, type TaskControl } from "./controls.js";
 import type { DeadLetter, DeadLetterConditions, RedriveOptions } from "./dead-letters.js";

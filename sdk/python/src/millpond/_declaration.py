@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from ._clock import now
 from ._codec import to_json
-from ._compat import TASKS_API_LEVEL, UPGRADE, api_level
+from ._unregistered import TASKS_API_LEVEL, UPGRADE, api_level
 from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec, without_task_order
 from ._digests import DeclareRoute
 from ._errors import Error, Refused

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from ._batches import BATCH_MESSAGES_MAX, BATCH_VALUES_MAX, Outgoing, as_json, as_query, batches
 from ._clock import now
 from ._codec import to_json
-from ._compat import check_attempts_of_sends
+from ._unregistered import check_attempts_of_sends
 from ._crew import Crew, Work
 from ._declaration import Declared, Declarer
 from ._declare import TopicSpec

@@ -19,7 +19,7 @@ from ._app import App
 from ._client import Client, Redirect
 from ._clock import now
 from ._codec import to_json
-from ._compat import within_limits
+from ._unregistered import within_limits
 from ._declaration import Declared
 from ._declare import SubscriptionSpec
 from ._drain import JOBS_MAX, Run, adrain, drain

@@ -5,7 +5,7 @@
 
 import { isCopyDue } from "../churn.js";
 import { sleep } from "../clock.js";
-import { type AfterFailure, withinLimits } from "../compat.js";
+import { type AfterFailure, withinLimits } from "../unregistered.js";
 import { attemptTimeoutMs, backoffMs } from "../connection.js";
 import { taskOf } from "../content.js";
 import { subscriptionPath } from "../declare.js";

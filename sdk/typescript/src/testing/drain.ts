@@ -1,7 +1,7 @@
 // Runs an application's handlers one job at a time, and moves a broker's manual clock from timer to timer.
 
 import { clearTimeout, setTimeout } from "../clock.js";
-import { withinLimits } from "../compat.js";
+import { withinLimits } from "../unregistered.js";
 import { ATTEMPT_TIMEOUT_MS, type Connection, type ErrorJson, errorOf } from "../connection.js";
 import { Declared, Declarer } from "../declaration.js";
 import { checkVersion, declareConsumed, holdsDeadLetters, subscriptionPath } from "../declare.js";

@@ -5,7 +5,7 @@ import { performance } from "node:perf_hooks";
 import type { Client } from "../client.js";
 import { now, setTimeout } from "../clock.js";
 import type { Clusters } from "../clusters.js";
-import type { AfterFailure } from "../compat.js";
+import type { AfterFailure } from "../unregistered.js";
 import { type Content, ReceivedContent } from "../content.js";
 import { type MillpondError, messageOf } from "../errors.js";
 import { type AckOptions, checkHome } from "../groups.js";

@@ -3,7 +3,7 @@
 // The supervisor takes, renews and settles; the worker runs handlers. The worker decides whether a handler ended in
 // time, so that the broker gets the outcome that the hook has seen.
 
-import type { AfterFailure } from "../compat.js";
+import type { AfterFailure } from "../unregistered.js";
 import type { ContentJson } from "../content.js";
 import type { LimitsJson } from "../controls.js";
 import type { DeclarationJson } from "../declaration.js";
@@ -142,7 +142,7 @@ export interface ConsumerConfig extends WorkerLimits {
 /** What holds for all jobs of one take from a subscription. */
 export interface Terms {
   timeoutMs: number;
-  /** The broker applies the policies of the queue's tasks. Otherwise the worker follows `compat.ts`. */
+  /** The broker applies the policies of the queue's tasks. Otherwise the worker follows `unregistered.ts`. */
   isRegistered: boolean;
 }
 

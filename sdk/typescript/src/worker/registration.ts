@@ -1,12 +1,12 @@
 // Registers a worker's tasks with one broker or cluster, which then decides their retries and applies their limits.
 //
 // A queue stays registered while requests fail, because the broker has logged its policies. Only a refusal, or a broker
-// without the route, makes the worker follow `compat.ts` for it. Every later round tries again.
+// without the route, makes the worker follow `unregistered.ts` for it. Every later round tries again.
 
 import { randomUUID } from "node:crypto";
 
 import { now } from "../clock.js";
-import { unappliedOptions } from "../compat.js";
+import { unappliedOptions } from "../unregistered.js";
 import { ATTEMPT_TIMEOUT_MS, type Connection, type ErrorJson, errorOf } from "../connection.js";
 import { apiLevel } from "../declare.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";

@@ -4,7 +4,7 @@
 // delay, which costs no attempt, and soon reaches a newer worker.
 
 import { now } from "../clock.js";
-import { MISFIT_WAIT_MS_MAX, misfitWaitMs } from "../compat.js";
+import { MISFIT_WAIT_MS_MAX, misfitWaitMs } from "../unregistered.js";
 import { TASK_HEADER, taskOf } from "../content.js";
 import { OUTAGE_CODE } from "../outage.js";
 import type { TaskLimits } from "../task.js";

@@ -7,7 +7,7 @@ import type { Client } from "../client.js";
 import { now } from "../clock.js";
 import type { Clusters } from "../clusters.js";
 import { type DataCodec, isPromise, Mismatch, withoutTypes } from "../codec.js";
-import { afterFailureOf, exhaustionOf } from "../compat.js";
+import { afterFailureOf, exhaustionOf } from "../unregistered.js";
 import { payloadOf, type TraceContext, usedPayloadOf } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
 import { messageOf } from "../errors.js";

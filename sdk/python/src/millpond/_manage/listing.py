@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 from .._client import Client
 from .._codec import to_json
-from .._compat import TASKS_API_LEVEL, UPGRADE
+from .._unregistered import TASKS_API_LEVEL, UPGRADE
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Error, Refused
 from .._job_record import JobRecord, record_of
 from .._listing_ends import present_dead_letters, present_messages

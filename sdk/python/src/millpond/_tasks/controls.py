@@ -7,7 +7,7 @@ from fractions import Fraction
 
 from .._client import Client
 from .._codec import to_json
-from .._compat import UPGRADE
+from .._unregistered import UPGRADE
 from .._declare import SubscriptionSpec
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
 from .._handle import Scope

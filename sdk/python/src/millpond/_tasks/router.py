@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from .._clock import now
-from .._compat import MISFIT_WAIT_MS_MAX, misfit_wait_ms, reject_if_used_up
+from .._unregistered import MISFIT_WAIT_MS_MAX, misfit_wait_ms, reject_if_used_up
 from .._declare import SubscriptionSpec, TaskLimits, TopicSpec
 from .._handler import Handler, HomeOn, Hook, Result
 from .._http import log

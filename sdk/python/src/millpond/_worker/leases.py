@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from .._clock import now
 from .._codec import to_json
-from .._compat import within_limits
+from .._unregistered import within_limits
 from .._errors import Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log, may_concern_body
 from .._messages import Fields, job_label

@@ -1,7 +1,7 @@
 """Tells a broker a worker's tasks and their policies, and that the worker is alive.
 
 The broker logs the policies, so it applies them even while it has forgotten the worker, as after a restart. Only a
-refusal therefore returns a queue to the rules of `_compat.py`. No failure here reaches the worker.
+refusal therefore returns a queue to the rules of `_unregistered.py`. No failure here reaches the worker.
 """
 
 import logging
@@ -13,7 +13,7 @@ from uuid import uuid4
 
 from .._clock import now
 from .._codec import to_json
-from .._compat import UPGRADE, api_level, apply_limits, unapplied_settings
+from .._unregistered import UPGRADE, api_level, apply_limits, unapplied_settings
 from .._declare import SubscriptionSpec, TaskLimits
 from .._errors import Error, Refused
 from .._http import Transport, log

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from functools import partial
 
 from .._clock import now
-from .._compat import api_level
+from .._unregistered import api_level
 from .._errors import Refused, Unavailable
 from .._http import Backoff, may_concern_body
 from .._messages import Fields

@@ -4,7 +4,6 @@ import type { Data } from "./bytes.js";
 import { checkClusters, type ClusterOptions, Clusters, DEFAULT_CLUSTER, type Placement } from "./clusters.js";
 import { checkArrival, type DataCodec } from "./codec.js";
 import { Combiner } from "./combiner.js";
-import { predatesTasks } from "./unregistered.js";
 import type { Connection } from "./connection.js";
 import type { TraceContext } from "./content.js";
 import type { TaskControl } from "./controls.js";
@@ -126,7 +125,6 @@ export class Client {
   /** The calls of `sendMany` in progress, and the publishers that get no further message. None rejects. */
   readonly #finishing = new Set<Promise<unknown>>();
   readonly #waits = new Shared(() => new Waits(this.connection));
-  readonly #levelChecks = new Map<string, Promise<void>>();
   #connection: Connection | undefined;
   #recording: Recording | undefined;
   #isClosed = false;
@@ -286,19 +284,6 @@ export class Client {
     // This comes first, because a logger may itself send to the topic.
     this.#sendWarnings.set(sender, logged.add(withoutIndexes));
     this.warn(`${sender}: ${withoutIndexes}`);
-  }
-
-  /** @internal Logs an error once if the broker is too old for what a task's send has chosen. Never rejects. */
-  checkKnowsTasks(problem: string): Promise<void> {
-    if (this.recording) return Promise.resolve();
-    const check =
-      this.#levelChecks.get(problem) ??
-      predatesTasks(this.connection).then((isOlder) => {
-        if (isOlder) this.logError(`${problem}, because the broker is older than Millpond 0.4.0; upgrade it`);
-        else if (isOlder === undefined) this.#levelChecks.delete(problem);
-      });
-    this.#levelChecks.set(problem, ISOLATES_REQUESTS ? Promise.resolve() : check);
-    return check;
   }
 
   /** @internal Notes that a schedule is declared on `home`. A client that can have workers may yet create it. */

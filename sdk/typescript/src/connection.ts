@@ -2,7 +2,7 @@
 
 import type { Data } from "./bytes.js";
 import { now, sleep } from "./clock.js";
-import { detailsOf, type ErrorClass, ErrorCode, MillpondError, messageOf } from "./errors.js";
+import { detailsOf, type ErrorClass, ErrorCode, MillpondError, messageOf, UPGRADE } from "./errors.js";
 import type { Parse } from "./integers.js";
 import { type Member, Members } from "./members.js";
 import { type HttpResponse, type Lane, NotSent, type Transport } from "./transport.js";
@@ -54,6 +54,7 @@ const SILENCE_MS_MIN = 2500;
 const FOREIGN_TEXT_MAX = 200;
 const FOREIGN_PAGE_MAX = 8192;
 const JOB_ROUTES = /^\/v1\/messages\/(state|parts)/;
+const UNKNOWN_TO_BROKER = /^there is no such route|" .*is not known(;| here)/;
 const MARKUP = /<head>.*?<\/head>|<[^<>]*>/gis;
 
 /** The errors that occur before any of the request is sent. */
@@ -198,14 +199,9 @@ export function errorOf(
   status?: number,
 ): MillpondError {
   const retryAfterMs = retry_after_ms ?? undefined;
-  if (/"delay(_ms)?".* (2592000000|30d)$/.test(message)) {
-    message += "; for up to 366 days, upgrade the broker to Millpond 0.3.0 or later";
-  }
-  if (/"coalesce_key".* not known/.test(message)) {
-    message += "; for coalesceKey and debounce, upgrade the broker to Millpond 0.3.0 or later";
-  }
-  if (/"(after|join|part_key|save)".* not known/.test(message)) {
-    message += "; for groups and steps, upgrade the broker to Millpond 0.5.0 or later";
+  // A broker that is new enough knows every route and field that the library uses.
+  if (code === ErrorCode.Malformed && UNKNOWN_TO_BROKER.test(message)) {
+    return new MillpondError(`${message}; ${UPGRADE}`, { status, code, class: "version" });
   }
   return new MillpondError(message, { status, code, retryAfterMs, class: status === 408 ? "retriable" : errorClass });
 }
@@ -252,7 +248,7 @@ function classOfStatus(status: number): ErrorClass {
   return status >= 300 && status < 500 ? "retriable" : "ambiguous";
 }
 
-/** Returns true if an older broker or a proxy has refused a shared request, whose parts may succeed one by one. */
+/** Returns true if the broker or a proxy has refused a shared request, whose parts may succeed one by one. */
 export function lacksRoute({ code, status }: MillpondError): boolean {
   if (status === undefined || OUTAGE_STATUSES.includes(status)) return false;
   return code === undefined || (status < 500 && status !== 401);

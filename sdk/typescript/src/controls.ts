@@ -1,8 +1,8 @@
 // A task's rate and concurrency: their checks, and the request that pauses or limits a task.
 
 import type { Connection } from "./connection.js";
-import { apiLevel, subscriptionPath, TASKS_API_LEVEL } from "./declare.js";
-import { MillpondError, toMillpondError } from "./errors.js";
+import { subscriptionPath } from "./declare.js";
+import { toMillpondError } from "./errors.js";
 
 /** The limits of a task over all workers. In `limit`, null removes one, and one that is omitted stays. */
 export interface LimitOptions {
@@ -69,10 +69,6 @@ export async function sendControl(
     await post();
   } catch (error) {
     if (toMillpondError(error).status !== 404) throw error;
-    if ((await apiLevel(connection)) < TASKS_API_LEVEL) {
-      const problem = `the broker cannot pause or limit the task ${task}; upgrade it to Millpond 0.4.0 or later`;
-      throw new MillpondError(problem, { class: "version", cause: error });
-    }
     await create();
     await post();
   }

@@ -11,7 +11,7 @@ export type DeadReason =
   "max_attempts" | "rejected" | "max_deliveries" | "max_age" | "expired" | "undecodable" | "damaged";
 
 export interface DeadLetter<T> extends Content {
-  /** The ID that its send returned. A broker of 0.3.0 does not report it. */
+  /** The ID that its send returned. */
   readonly id?: string | undefined;
   /** The cluster that has it, and to which its offsets belong. */
   readonly cluster?: string;

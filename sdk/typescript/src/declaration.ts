@@ -6,15 +6,7 @@
 
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
-import {
-  apiLevel,
-  type Declaration,
-  declareTopic,
-  HISTORY_DEFAULT,
-  TASKS_API_LEVEL,
-  topicPath,
-  type Warn,
-} from "./declare.js";
+import { type Declaration, declareTopic, HISTORY_DEFAULT, topicPath, type Warn } from "./declare.js";
 import { DigestSender } from "./digest.js";
 import { toMs } from "./duration.js";
 import { isVerdict, messageOf, MillpondError, toMillpondError } from "./errors.js";
@@ -34,7 +26,7 @@ export interface DeclarationJson {
 export interface Registrant {
   /** The broker gets it with the declarations. */
   declares: boolean;
-  body(): Promise<object | undefined>;
+  body(): object | undefined;
 }
 
 interface NoticeJson {
@@ -47,7 +39,7 @@ interface NoticeJson {
 
 interface TopicJson {
   config: { retention_ms: number | null };
-  rules?: { history_ms?: number | null };
+  rules: { history_ms: number | null };
 }
 
 interface ResultJson {
@@ -139,8 +131,6 @@ export class Declarer {
   readonly #sender: DigestSender;
   #isComplete = false;
   #hasFallenBack = false;
-  /** The last request left `task_order` out. */
-  #omitsOrder = false;
   #logged = new Set<string>();
   #invalid: string[] = [];
   #misnamed: string[] = [];
@@ -181,27 +171,25 @@ export class Declarer {
     this.#isComplete = this.#hasFallenBack = false;
   }
 
-  /** Makes one attempt, and never rejects. `compare` returns the warnings for a broker that cannot declare. */
+  /** Makes one attempt, and never rejects. `compare` returns the warnings in case it is refused. */
   async send(timeoutMs: number, compare: () => string[] | Promise<string[]>): Promise<void> {
     const body = this.#body;
     this.dueAt = now() + RETRY_MS;
     try {
       await this.#createStandby(timeoutMs);
       await this.#addHistories(timeoutMs);
-      const [subscriptions, omissions] = await this.#fitting(body.subscriptions, timeoutMs);
-      const result = await this.#post({ ...body, subscriptions, repeat: this.#isComplete }, timeoutMs);
+      const result = await this.#post({ ...body, repeat: this.#isComplete }, timeoutMs);
       this.#isComplete ||= result.complete && body === this.#body;
       this.dueAt = now() + result.repeat_ms;
       this.#invalid = result.notices
         .filter(({ kind, object }) => kind === "invalid" && object.startsWith("schedule "))
         .map(({ message }) => message);
       const notices = result.notices.filter(({ kind }) => kind !== "changed").map((notice) => this.#textOf(notice));
-      this.#log([...this.#misnamed, ...omissions, ...notices]);
+      this.#log([...this.#misnamed, ...notices]);
     } catch (thrown) {
       const { code, status = 500, message } = toMillpondError(thrown);
-      // An older broker checks the size of a body before its route.
-      if (code === undefined ? status < 500 && !this.#isComplete : status === 404 || status === 413) {
-        const need = code === undefined ? "a proxy that lets POST /v1/declare through" : "Millpond 0.3.0 or later";
+      if (code === undefined ? status < 500 && !this.#isComplete : status === 413) {
+        const need = code === undefined ? "a proxy that lets POST /v1/declare through" : "a larger api.max_body_bytes";
         await this.#fallBack(need, compare);
       } else if (!this.#isComplete && body.subscriptions.length > 0) {
         this.#log([`cannot declare the settings, and will keep trying: ${message}`]);
@@ -215,7 +203,7 @@ export class Declarer {
     throw new MillpondError(this.#invalid.join("; "), { class: "request_fatal", status: 400, code: INVALID_POLICY });
   }
 
-  /** Leaves the registration out if it is refused, as by an older broker or for the size of the request. */
+  /** Leaves the registration out if it is refused, as for the size of the request. */
   async #post(request: object, timeoutMs: number): Promise<ResultJson> {
     const options = { retryMs: 0, timeoutMs, expects: "notices" };
     const post = async (worker?: object) => {
@@ -223,7 +211,7 @@ export class Declarer {
       if (this.#worker) this.#worker.declares = worker !== undefined;
       return result;
     };
-    const registration = await this.#worker?.body();
+    const registration = this.#worker?.body();
     try {
       return await post(registration);
     } catch (error) {
@@ -231,25 +219,6 @@ export class Declarer {
       if (registration && (status === 400 || status === 413)) return post();
       throw error;
     }
-  }
-
-  /**
-   * Returns the subscriptions as this broker takes them, and a warning for each omission. For one unknown field, it would
-   * ignore all of a subscription's settings.
-   */
-  async #fitting(
-    subscriptions: DeclarationJson["subscriptions"],
-    timeoutMs: number,
-  ): Promise<[DeclarationJson["subscriptions"], string[]]> {
-    const ordered = subscriptions.filter(({ task_order }) => task_order !== undefined);
-    const omitsOrder =
-      ordered.length > 0 && (await apiLevel(this.#connection, { retryMs: 0, timeoutMs })) < TASKS_API_LEVEL;
-    if (omitsOrder !== this.#omitsOrder) [this.#omitsOrder, this.#isComplete] = [omitsOrder, false];
-    if (!omitsOrder) return [subscriptions, []];
-    return [
-      subscriptions.map((one) => ({ ...one, task_order: undefined })),
-      ordered.map(({ topic }) => `the queue ${topic} ignores taskOrder, which needs Millpond 0.4.0 or later`),
-    ];
   }
 
   /**
@@ -286,7 +255,7 @@ export class Declarer {
           undefined,
           options,
         );
-        const isDefault = rules?.history_ms === null || rules?.history_ms === HISTORY_DEFAULT_MS;
+        const isDefault = rules.history_ms === null || rules.history_ms === HISTORY_DEFAULT_MS;
         if (isDefault && !config.retention_ms) topic.history = HISTORY_DEFAULT;
       } catch (error) {
         if (!isVerdict(toMillpondError(error))) throw error;

@@ -1,9 +1,9 @@
 // Creates missing topics and subscriptions. `declaration.ts` makes existing ones follow the code.
 //
-// The warnings about settings that could not be applied here are for a broker that is too old for that.
+// The warnings about settings that could not be applied here are for the case that a proxy blocks declarations.
 
-import { ATTEMPT_TIMEOUT_MS, type Call, type Connection } from "./connection.js";
-import { detailsOf, ErrorCode, isVerdict, MillpondError, toMillpondError } from "./errors.js";
+import { ATTEMPT_TIMEOUT_MS, type Connection } from "./connection.js";
+import { detailsOf, ErrorCode, isVerdict, MillpondError, toMillpondError, UPGRADE } from "./errors.js";
 import type { SettingsJson } from "./settings.js";
 
 export interface Declaration {
@@ -23,11 +23,8 @@ export interface Target {
 
 export type Warn = (message: string) => void;
 
-/** The level of the HTTP API that workers need, and the first version of the broker that has it. */
-const API_LEVEL = 2;
-const BROKER_VERSION = "0.2.0";
-/** The level from which the broker knows tasks. */
-export const TASKS_API_LEVEL = 4;
+/** That of version 0.6.0. A cluster of that version reports one less until its feature level is raised. */
+const API_LEVEL = 6;
 export const HISTORY_DEFAULT = "1d";
 
 export function topicPath(topic: string): string {
@@ -43,23 +40,12 @@ export function holdsDeadLetters(topic: Declaration): boolean {
   return /.\..+\.dead$/.test(topic.name);
 }
 
-/** Asks the broker for the level of its HTTP API. */
-export async function apiLevel(
-  connection: Connection,
-  { timeoutMs = ATTEMPT_TIMEOUT_MS, ...call }: Pick<Call, "retryMs" | "timeoutMs" | "lane"> = {},
-): Promise<number> {
-  const options = { ...call, timeoutMs, expects: "allow" };
-  return (await connection.json<{ api_level?: number }>("GET", "/v1/whoami", undefined, options)).api_level ?? 1;
-}
-
-/** Returns the level of the broker's HTTP API, and throws if it is too old for workers. */
-export async function checkVersion(connection: Connection, retryMs?: number): Promise<number> {
-  const level = await apiLevel(connection, { retryMs });
-  if (level < API_LEVEL) {
-    const problem = `the broker's HTTP API has level ${level}, but workers need level ${API_LEVEL}`;
-    throw new MillpondError(`${problem}; upgrade the broker to ${BROKER_VERSION} or later`, { class: "version" });
-  }
-  return level;
+/** Throws if the broker is older than the library supports. */
+export async function checkVersion(connection: Connection, retryMs?: number): Promise<void> {
+  type Caller = { api_level?: number; cluster?: boolean };
+  const options = { retryMs, timeoutMs: ATTEMPT_TIMEOUT_MS, expects: "allow" };
+  const { api_level = 1, cluster } = await connection.json<Caller>("GET", "/v1/whoami", undefined, options);
+  if (api_level < API_LEVEL - (cluster ? 1 : 0)) throw new MillpondError(UPGRADE, { class: "version" });
 }
 
 /** Declares what a worker consumes. */
@@ -138,12 +124,12 @@ async function declare(
   // On an object that exists, a PUT only compares the settings.
   const put = async (body: SettingsJson): Promise<MillpondError | undefined> => {
     const refusal = await refusalOf(connection.json("PUT", path, body, options));
-    // Only an upgraded broker or cluster takes that setting. The worker's declaration warns of it.
+    // A cluster below feature level 4 refuses that setting. The worker's declaration warns of it.
     const mayBeOrder = refusal && refusal.code !== ErrorCode.AlreadyExists && body.task_order !== undefined;
     return mayBeOrder ? put({ ...body, task_order: undefined }) : refusal;
   };
   let refusal = await put(missing ? { ...defaults, ...settings } : settings);
-  // A broker or a cluster that is not upgraded refuses the defaults, and another process may have been faster.
+  // A cluster below feature level 3 refuses the defaults, and another process may have been faster.
   const mayBeDefaults = refusal?.status === 400 || refusal?.code === ErrorCode.AlreadyExists;
   if (missing && defaults && mayBeDefaults) refusal = await put(settings);
   if (!refusal) return;

@@ -27,7 +27,7 @@ export class DigestSender {
       try {
         return await post({ digest, repeat: true, worker: worker && { ...worker, subscriptions: undefined } });
       } catch (error) {
-        // A broker forgets its digests in a restart, and an older one has none.
+        // A broker forgets its digests in a restart.
         if ((toMillpondError(error).status ?? 500) >= 500) throw error;
         this.#last = undefined;
       }

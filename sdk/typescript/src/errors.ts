@@ -11,9 +11,12 @@ export const ErrorCode = {
   UnknownTopic: 40,
   UnknownSubscription: 41,
   AlreadyExists: 42,
+  Malformed: 48,
   UnknownSchedule: 50,
   LeaseLost: 60,
 } as const;
+
+export const UPGRADE = "this library needs Millpond 0.6.0 or later; upgrade the broker";
 
 export interface ErrorDetails {
   class: ErrorClass;

@@ -7,7 +7,6 @@ import { DEFAULT_CLUSTER } from "./clusters.js";
 import type { DataCodec } from "./codec.js";
 import type { Target } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
-import { detailsOf, isVerdict, MillpondError } from "./errors.js";
 import { BATCH_MAX, type EncodedMessage, REQUEST_BYTES_MAX, type SendOptions } from "./message.js";
 
 /** The options that make a job a follow-up, which runs after its parts. */
@@ -73,7 +72,6 @@ export const PAGING =
 const LEVELS_MAX = 4;
 const PART_KEY_BYTES_MAX = 1024;
 const TIMEOUT_MS_MAX = 366 * 86_400_000;
-const MALFORMED = 48;
 
 /** @internal Returns true if the options name any of a group, even as undefined. */
 export function hasGroupOptions(options: object): boolean {
@@ -168,13 +166,6 @@ export function checkHome(targets: readonly Target[], cluster: string): void {
     const problem = `a group stays on one cluster, here ${cluster}, but ${topic.name} is on ${home}`;
     throw new TypeError(`${problem}; put all its queues on one cluster`);
   }
-}
-
-/** @internal Returns the error of a route for groups, as one of the class `version` if the broker lacks the route. */
-export function unlessTooOld(error: MillpondError): MillpondError {
-  if (!isVerdict(error) || error.code !== MALFORMED || !/^there is no such route/.test(error.message)) return error;
-  const problem = "groups need a broker of Millpond 0.5.0 or later; upgrade it";
-  return new MillpondError(problem, { ...detailsOf(error), class: "version", cause: error });
 }
 
 function treesOf(after: unknown): Tree[] {

@@ -7,7 +7,7 @@ import { ATTEMPT_TIMEOUT_MS, type Call } from "./connection.js";
 import { TASK_HEADER } from "./content.js";
 import { subscriptionPath } from "./declare.js";
 import { delayMsOf, type Duration, toMs } from "./duration.js";
-import { detailsOf, ErrorCode, MillpondError, messageOf, toMillpondError } from "./errors.js";
+import { ErrorCode, MillpondError, messageOf, toMillpondError, UPGRADE } from "./errors.js";
 import { gather } from "./homes.js";
 import { warnOfOptions } from "./ignored.js";
 import { editJob, type JobEdit } from "./job-edits.js";
@@ -161,9 +161,7 @@ const LONG_POLL_MS = 20_000;
 const LAST_LOOK_MS = 2000;
 const UNLOCATED_POLL_MS = 1000;
 const CANCEL_TRIES_MAX = 8;
-const MALFORMED = 48;
 const ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
-const TOO_OLD = "handles and counts need a broker that is newer than version 0.2.0; upgrade it";
 
 /** An outage concerns all waits of a client, and one of them reports it. */
 const nextWarningAt = new WeakMap<Client, number>();
@@ -328,7 +326,7 @@ export class Handle<R = unknown> {
   async #lookUp(name: Lookup, options: Partial<Call> = {}): Promise<SummaryJson> {
     const { client, candidates, topic, subscription, task } = this.#scope;
     if (name.id === undefined && name.idempotency_key === undefined) {
-      throw new MillpondError(TOO_OLD, { class: "version" });
+      throw new MillpondError(UPGRADE, { class: "version" });
     }
     const lookup = { topic, subscription, ...name };
     if (client.recording) return client.recording.summary({ ...lookup, task });
@@ -466,7 +464,7 @@ export class SentJob<R = unknown> extends Handle<R> implements SendResult {
   readonly offset: number;
   /** The job was not stored, because its key was claimed. */
   readonly duplicate: boolean;
-  /** Gives a handle in any process. Throws if the broker has version 0.2.0, which returns none. */
+  /** Gives a handle in any process. */
   declare readonly id: string;
 
   /** @internal */
@@ -474,11 +472,7 @@ export class SentJob<R = unknown> extends Handle<R> implements SendResult {
     super({ ...scope, task: undefined }, sent);
     this.offset = sent.offset;
     this.duplicate = sent.duplicate;
-    const refuse = () => {
-      throw new MillpondError(TOO_OLD, { class: "version" });
-    };
-    if (sent.id === undefined) Object.defineProperty(this, "id", { get: refuse });
-    else this.id = sent.id;
+    this.id = sent.id as string;
   }
 }
 
@@ -509,13 +503,8 @@ function unknown(reason: string): SummaryJson {
   return { id: null, state: "unknown", finished: false, reason };
 }
 
-async function get<T>(client: Client, path: string, options: Partial<Call>): Promise<T> {
-  try {
-    return await client.connection.json<T>("GET", path, undefined, options);
-  } catch (error) {
-    if (!(error instanceof MillpondError) || error.status !== 404 || error.code !== MALFORMED) throw error;
-    throw new MillpondError(TOO_OLD, { ...detailsOf(error), class: "version", cause: error });
-  }
+function get<T>(client: Client, path: string, options: Partial<Call>): Promise<T> {
+  return client.connection.json<T>("GET", path, undefined, options);
 }
 
 function lookupOf(name: JobName, task: string | undefined): Lookup {

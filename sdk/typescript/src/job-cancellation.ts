@@ -3,7 +3,7 @@
 import type { Client } from "./client.js";
 import { subscriptionPath } from "./declare.js";
 import { ErrorCode, toMillpondError } from "./errors.js";
-import { checkListsJobs, homesOf, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
+import { checkBrokers, homesOf, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
 import type { ListedState, Selected } from "./job-selection.js";
 
 export type UnfinishedState = "delayed" | "retrying" | "ready" | "running";
@@ -17,7 +17,7 @@ export async function cancelJobs(place: Place, { tasks, states = WAITING, limit 
   if (!states.every((state) => UNFINISHED.includes(state)))
     throw new RangeError(`state must be one or more of ${UNFINISHED.join(", ")}; for finished jobs, use removeJobs`);
   if (limit === 0) return 0;
-  await checkListsJobs(homesOf(place), "cancel jobs by task");
+  await checkBrokers(homesOf(place));
   const edit = { action: "cancel", running: states.includes("running") } as const;
   let cancelled = 0;
   for (const state of UNFINISHED.filter((one) => states.includes(one))) {

@@ -4,16 +4,7 @@ import type { Client } from "./client.js";
 import { taskOf } from "./content.js";
 import { subscriptionPath } from "./declare.js";
 import { type Counts, queryOf } from "./handle.js";
-import {
-  checkListsJobs,
-  homesOf,
-  isMissingQueue,
-  OUTCOMES,
-  paged,
-  type Place,
-  rowsOf,
-  selectsByTask,
-} from "./job-list.js";
+import { checkBrokers, homesOf, isMissingQueue, OUTCOMES, paged, type Place, rowsOf } from "./job-list.js";
 import { filterGroups, type ListedState, LIVE_STATES, type Selected, STATES, taskFilter } from "./job-selection.js";
 
 /** The unfinished and the dead jobs of one task. */
@@ -28,7 +19,7 @@ const COUNTED_TASKS_MAX = 1000;
 /** @internal */
 export async function countJobs(place: Place, { tasks, states = STATES, limit }: Selected): Promise<number> {
   if (limit === 0) return 0;
-  await checkListsJobs(homesOf(place));
+  await checkBrokers(homesOf(place));
   const live: ListedState[] = LIVE_STATES.filter((state) => states.includes(state));
   let total = 0;
   for (const home of homesOf(place)) {
@@ -45,7 +36,7 @@ export async function countJobs(place: Place, { tasks, states = STATES, limit }:
 
 /** @internal */
 export async function countByTask(place: Place): Promise<Map<string, TaskCounts>> {
-  await checkListsJobs(homesOf(place));
+  await checkBrokers(homesOf(place));
   const all = new Map<string, TaskCounts>();
   for (const home of homesOf(place)) {
     for await (const tally of tallies(place, home, LIVE_STATES, undefined)) {
@@ -67,7 +58,7 @@ async function countHistory(
   limit: number,
 ): Promise<number> {
   let count = 0;
-  if (states.length === 0 || !(await selectsByTask(home))) {
+  if (states.length === 0 || home.recording) {
     for (const state of states) {
       const rows = rowsOf(place, home, state, tasks);
       while (count < limit && !(await rows.next()).done) count++;
@@ -110,7 +101,7 @@ async function* tallies(place: Place, home: Client, states: readonly ListedState
     return;
   }
   const path = `${subscriptionPath(place.queue, place.subscription)}/tasks`;
-  const filters = tasks && (await selectsByTask(home)) ? filterGroups(tasks).map(taskFilter) : [undefined];
+  const filters = tasks ? filterGroups(tasks).map(taskFilter) : [undefined];
   for (const filter of filters) {
     for (const dead of new Set(states.map((state) => String(state === "dead")))) {
       for await (const part of paged<Tally & { leased: number }>(home, path, { dead, filter }, { field: "tasks" })) {

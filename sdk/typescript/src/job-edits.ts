@@ -24,8 +24,8 @@ export interface RedriveJson extends Redrive {
 export const DEAD_SUBSCRIPTION = "on_dead";
 
 const POLL_MS = 100;
-/** The codes with which a cluster below feature level 4, and a broker before version 0.5, refuse to erase dead jobs. */
-const CANNOT_ERASE: unknown[] = [47, 48];
+/** The code with which a cluster below feature level 4 refuses to erase jobs. */
+const CANNOT_ERASE = 47;
 
 /** @internal Edits a job of the subscription at `path`, and returns a result in the words of the broker's edits. */
 export async function editJob(home: Client, path: string, offset: number, edit: JobEdit): Promise<string | undefined> {
@@ -96,12 +96,12 @@ export async function erase(home: Client, path: string, conditions: object, limi
   return removed;
 }
 
-/** @internal Is `erase` for the dead jobs that have no dead letter any more. An older broker keeps their history. */
+/** @internal Is `erase` for the dead jobs that have no dead letter any more. Below level 4, their history stays. */
 export async function eraseDead(home: Client, path: string, conditions: object, limit: number): Promise<number> {
   try {
     return await erase(home, path, { ...conditions, outcomes: ["dead"] }, limit);
   } catch (error) {
-    if (CANNOT_ERASE.includes(toMillpondError(error).code)) return 0;
+    if (toMillpondError(error).code === CANNOT_ERASE) return 0;
     throw error;
   }
 }

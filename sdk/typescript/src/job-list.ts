@@ -7,8 +7,8 @@ import type { Client } from "./client.js";
 import type { DataCodec } from "./codec.js";
 import { type ErrorJson, errorOf } from "./connection.js";
 import { taskOf } from "./content.js";
-import { apiLevel, subscriptionPath, TASKS_API_LEVEL } from "./declare.js";
-import { ErrorCode, MillpondError, toMillpondError } from "./errors.js";
+import { checkVersion, subscriptionPath } from "./declare.js";
+import { ErrorCode, toMillpondError } from "./errors.js";
 import { type JobState, queryOf, statusOf, type SummaryJson } from "./handle.js";
 import { type JobRecord, recordOf, type RowJson } from "./job-record.js";
 import { filterGroups, type ListedState, type Selected, taskFilter } from "./job-selection.js";
@@ -35,7 +35,6 @@ export interface Row extends RowJson {
 export const PAGE_MAX = 1000;
 const [PAGE_MIN, PAGE_DEFAULT] = [20, 200];
 const BATCH_CHARACTERS_MAX = 4 << 20;
-const TASK_INDEX_API_LEVEL = 5;
 const SEPARATE_HISTORIES_MAX = 3;
 export const OUTCOMES: Partial<Record<ListedState, string[]>> = {
   succeeded: ["acked"],
@@ -48,7 +47,7 @@ export async function* listJobs<T>(place: Place<T>, selected: Selected): AsyncGe
   let { skip, limit } = selected;
   if (limit === 0) return;
   const homes = homesOf(place);
-  await checkListsJobs(homes);
+  await checkBrokers(homes);
   const size = Math.max(PAGE_MIN, Math.min(skip + Math.min(limit, PAGE_DEFAULT), PAGE_MAX));
   for (const state of selected.states ?? [undefined]) {
     const sign = state && !OUTCOMES[state] ? 1 : -1;
@@ -68,18 +67,9 @@ export function homesOf({ client, queue }: Place): Client[] {
   return client.recording ? [client] : client.clusters.homes(queue);
 }
 
-/** @internal An older broker's listings have no IDs. */
-export async function checkListsJobs(homes: Client[], purpose = "list or count jobs by task"): Promise<void> {
-  for (const home of homes) {
-    if (home.recording || (await apiLevel(home.connection)) >= TASKS_API_LEVEL) continue;
-    const problem = `the broker cannot ${purpose}; upgrade it to Millpond 0.4.0 or later`;
-    throw new MillpondError(problem, { class: "version" });
-  }
-}
-
-/** @internal Resolves with whether the broker finds and counts a task's jobs without reading those of others. */
-export async function selectsByTask(home: Client): Promise<boolean> {
-  return !home.recording && (await apiLevel(home.connection)) >= TASK_INDEX_API_LEVEL;
+/** @internal Throws if a broker is too old. Its listings could lack fields, with no error. */
+export async function checkBrokers(homes: Client[]): Promise<void> {
+  for (const home of homes) if (!home.recording) await checkVersion(home.connection);
 }
 
 /** @internal Yields the jobs of one home that have a state, or all of them. */
@@ -167,10 +157,10 @@ function inState(place: Place, home: Client, state: ListedState, tasks: Selected
   return finished(home, `${path}/finished`, outcomes, tasks, limit);
 }
 
-/** The route selects only one task, for which a broker below feature level 5 reads the jobs of all. */
+/** The route selects only one task. */
 async function* finished(home: Client, path: string, outcomes: string[], tasks: Selected["tasks"], limit: string) {
   let queries: Record<string, string>[] = tasks?.map((task) => ({ limit, task })) ?? [{ limit }];
-  const readsAll = queries.length > SEPARATE_HISTORIES_MAX || (queries.length > 1 && !(await selectsByTask(home)));
+  const readsAll = queries.length > SEPARATE_HISTORIES_MAX;
   if (readsAll) queries = [{ limit: String(PAGE_MAX) }];
   const lists = queries.flatMap((query) =>
     outcomes.map((outcome) => paged<RowJson>(home, path, { ...query, outcome }, { cursor: "before" })),
@@ -230,7 +220,7 @@ async function lookUp({ subscription }: Place, rows: Row[]): Promise<[Row, Summa
   return pairs;
 }
 
-/** A job may change between its listing and its lookup. Before 0.6.0, a released one reads as retrying. */
+/** A job may change between its listing and its lookup. Below level 6, a released one reads as retrying. */
 function isStill(state: JobState, listed: ListedState | undefined): boolean {
   if (!listed) return state !== "unknown" && state !== "forgotten";
   return state === listed || (state === "retrying" && listed === "delayed");

@@ -3,7 +3,7 @@
 import type { Client } from "./client.js";
 import { subscriptionPath } from "./declare.js";
 import { erase, eraseDead, purge } from "./job-edits.js";
-import { checkListsJobs, homesOf, isMissingQueue, OUTCOMES, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
+import { checkBrokers, homesOf, isMissingQueue, OUTCOMES, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
 import type { ListedState, Selected } from "./job-selection.js";
 
 export type FinishedState = "succeeded" | "cancelled" | "removed" | "dead";
@@ -28,7 +28,7 @@ export async function removeJobs(place: Place, selected: Selected, before: Date 
   let removed = 0;
   // The history goes first, because a cluster that is not upgraded yet refuses only that.
   if (outcomes.length > 0) {
-    await checkListsJobs(homesOf(place), "remove finished jobs other than dead ones");
+    await checkBrokers(homesOf(place));
     for (const home of homesOf(place))
       removed += await erase(home, path, { ...conditions, outcomes }, limit - removed).catch(noneIfMissing);
   }

@@ -34,17 +34,6 @@ export function isUnreachable(error: unknown): boolean {
   return withCauses(error, isRefusal).some((one) => lacksConnection(Object(one) as Fields));
 }
 
-/**
- * Returns true if an error or one of its causes is a failed `fetch`, the end of an `AbortSignal.timeout`, or a system
- * error of a connection, such as ECONNREFUSED. {@link isUnreachable} also knows the errors of database and mail clients.
- */
-export function isConnectionError(error: unknown): boolean {
-  return withCauses(error).some((one) => {
-    const fields = Object(one) as Fields;
-    return isSystemError(fields) || (fields.name === "TypeError" && fields.message === "fetch failed");
-  });
-}
-
 /** @internal Returns the option `outageFor` as one function, or undefined if it names no error. */
 export function outagePredicate(given: OutageFor | undefined): ((error: unknown) => boolean) | undefined {
   const tests = (given === undefined ? [] : [given].flat()).map((test) => {

@@ -2,8 +2,7 @@
 
 import type { Client } from "./client.js";
 import { type DataCodec, decodeNullable } from "./codec.js";
-import { messageOf, toMillpondError } from "./errors.js";
-import { unlessTooOld } from "./groups.js";
+import { messageOf } from "./errors.js";
 import type { JobStatus } from "./handle.js";
 import { JobError } from "./job-error.js";
 import { checkSelection } from "./job-selection.js";
@@ -92,9 +91,9 @@ export async function* listParts(home: Client, id: string, selection: PartSelect
   if (selection.state !== undefined) query.set("state", selection.state);
   for (let from: number | null = 0; from !== null;) {
     const path: string = `/v1/messages/parts?${query.toString()}&from=${from}`;
-    const page = await home.connection
-      .json<{ parts: PartJson[]; next: number | null }>("GET", path, undefined, { expects: "parts" })
-      .catch((error: unknown) => Promise.reject(unlessTooOld(toMillpondError(error))));
+    const page = await home.connection.json<{ parts: PartJson[]; next: number | null }>("GET", path, undefined, {
+      expects: "parts",
+    });
     yield* page.parts.map((json) => new ListedPart(json));
     from = page.next;
   }

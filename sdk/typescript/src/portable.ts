@@ -34,7 +34,7 @@ export type { JobRecord } from "./job-record.js";
 export type { JobSelection, ListedState, TaskSelection } from "./job-selection.js";
 export type { CancelOptions, ListOptions, RemoveOptions } from "./manage.js";
 export type { SendOptions } from "./message.js";
-export { isConnectionError, isUnreachable, type OutageTest } from "./outage.js";
+export { isUnreachable, type OutageTest } from "./outage.js";
 export type { OutboxClient, OutboxOptions, OutboxTarget } from "./outbox.js";
 export type { Part, PartCounts, PartOf, PartSelection, PartState } from "./parts.js";
 export type { SendResult } from "./publisher.js";

@@ -16,7 +16,7 @@ export interface SendResult {
   offset: number;
   /** The message was not stored again, because its `idempotencyKey` was claimed. */
   duplicate: boolean;
-  /** The ID that its handler sees. A broker of version 0.2.0 returns none. It is not enumerable. */
+  /** The ID that its handler sees. It is not enumerable. */
   readonly id?: string | undefined;
 }
 

@@ -19,7 +19,7 @@ export interface QueueOptions extends Omit<WorkOptions, "filter"> {
   maxAttempts?: number;
   /**
    * Which task's job starts next. With `"fair"` it is that of the task with the fewest running jobs, and with `"sent"` the
-   * oldest. Default: `"auto"`, which is fair unless the queue is older than Millpond 0.4.0 or runs one job at a time.
+   * oldest. Default: `"auto"`, which is fair unless the queue already has another order, or runs one job at a time.
    */
   taskOrder?: "auto" | "fair" | "sent";
   /** The settings of the queue's topic. */

@@ -59,7 +59,7 @@ export function withoutReports<T extends object>(item: T): T {
   return Object.fromEntries(Object.entries(item).filter(([name]) => !NAMES.includes(name))) as T;
 }
 
-/** Returns whether an error may be about such a text. Broker 0.2.0 knows none of their fields. */
+/** Returns whether an error may be about such a text. */
 export function mayConcernReports(code: number | undefined): boolean {
   const [tooLarge, malformed] = [43, 48];
   return code === tooLarge || code === malformed;

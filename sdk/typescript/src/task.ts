@@ -8,7 +8,6 @@ import { toBytes, toText } from "./bytes.js";
 import type { Client } from "./client.js";
 import { now, setTimeout } from "./clock.js";
 import { codecOf, type DataCodec, decodeNullable, type StandardSchema, untypedCodec, withoutTypes } from "./codec.js";
-import { overriddenOptions } from "./unregistered.js";
 import { TASK_HEADER, type TraceContext } from "./content.js";
 import { type LimitOptions, limitsJson, type LimitsJson, sendControl, type TaskControl } from "./controls.js";
 import type { DeadLetter, DeadLetterConditions, RedriveOptions } from "./dead-letters.js";
@@ -361,7 +360,7 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
     }
     const sent = await this.#topic.send(data as T, this.#named(options));
     if ("outbox" in options) return undefined;
-    await this.checkOverrides(options);
+    this.checkOverrides(options);
     return new SentJob(this.#scope, sent);
   }
 
@@ -388,8 +387,7 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
     let overriding: TaskOptions = {};
     const name = (one: TaskOptions) => {
       const named = this.#named(one);
-      if (overriddenOptions(named, this.limits) || named.priority !== undefined)
-        overriding = { ...overriding, ...named };
+      if (named.priority !== undefined) overriding = { ...overriding, ...named };
       return named;
     };
     const named =
@@ -397,7 +395,7 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
     if (target) return this.#topic.sendMany(values, named as OutboxOptions, target);
     const sent = await this.#topic.sendMany(values, named);
     if ("outbox" in named) return undefined;
-    await this.checkOverrides(overriding);
+    this.checkOverrides(overriding);
     return sent.map((one) => new SentJob(this.#scope, one));
   }
 
@@ -407,7 +405,7 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   message(data: T, options?: MessageOptions): Message;
   message(data: T | Short, options: MessageOptions = {}): Message {
     const message = this.#topic.message(data as T, this.#named(options));
-    void this.checkOverrides(options);
+    this.checkOverrides(options);
     return message;
   }
 
@@ -474,11 +472,9 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
     return this.#topic.output(data, this.#named(options), jobTrace);
   }
 
-  /** @internal Logs the options of a send that the broker or the queue does not apply. Never rejects. */
-  checkOverrides(options: SendOptions): Promise<void> | undefined {
+  /** @internal Logs the options of a send that the queue does not apply. */
+  checkOverrides(options: SendOptions): void {
     this.#priorityCheck.note(this.#client, this.queue, SUBSCRIPTION, options);
-    const problem = overriddenOptions(options, this.limits);
-    return problem === undefined ? undefined : this.#client.checkKnowsTasks(problem);
   }
 
   async #control(fields: Omit<TaskControl, "topic" | "task">): Promise<void> {

@@ -26,7 +26,6 @@ import {
   type SubscriptionChoice,
   type Tree,
   treeOf,
-  unlessTooOld,
 } from "./groups.js";
 import { count, type Counts, Handle, type JobName } from "./handle.js";
 import { warnOfOptions } from "./ignored.js";
@@ -282,7 +281,7 @@ export class SendingTopic<T, Short = never> {
       });
     const response = await post().catch(async (thrown: unknown) => {
       const error = toMillpondError(thrown);
-      if (!lacksTarget(error)) throw unlessTooOld(error);
+      if (!lacksTarget(error)) throw error;
       for (const { topic, subscription } of targets) {
         await client.declarer(topic).create();
         if (subscription) await declareSibling(connection, topic.name, subscription, client.warn);

@@ -1,11 +1,8 @@
-// The rules for a broker that does not know tasks: one before 0.4.0, or one that has refused a worker's registration.
+// The rules for a worker that is not registered, because the broker or a proxy refuses that or does not respond.
 //
-// The worker then counts a task's attempts and computes its backoff, as that of 0.3.0 did. It cannot apply a task's
-// rate, its concurrency or its outages, nor see what a send has chosen.
+// The worker then counts a task's attempts and computes its backoff. It cannot apply a task's rate, its concurrency or
+// its outages, nor see what a send has chosen.
 
-import type { Connection } from "./connection.js";
-import { apiLevel, TASKS_API_LEVEL } from "./declare.js";
-import type { SendOptions } from "./message.js";
 import type { TaskLimits } from "./task.js";
 import type { PolicyJson, Settlement, TakenMessageJson } from "./worker/protocol.js";
 
@@ -24,7 +21,6 @@ interface Retries extends Pick<TaskLimits, "backoff"> {
 /** They take 1 ms beyond the longest backoff. */
 const DOUBLINGS_MAX = 32;
 const NAMED_TASKS_MAX = 10;
-const LEVEL_TIMEOUT_MS = 1000;
 
 /** Returns undefined if the subscription's own rules give the right result. */
 export function afterFailureOf(task: Retries, { attempt, last_attempt }: TakenMessageJson): AfterFailure | undefined {
@@ -62,22 +58,6 @@ export function unappliedOptions(tasks: readonly PolicyJson[]): string | undefin
   if (clauses.length === 0) return undefined;
   const rest = clauses.splice(NAMED_TASKS_MAX).length;
   return `cannot apply ${clauses.join(", ")}${rest > 0 ? `, nor those of ${rest} more tasks` : ""}`;
-}
-
-/** Returns a clause about the options of a send that the worker's own rules would override, if it has any. */
-export function overriddenOptions(options: SendOptions, { backoff }: TaskLimits): string | undefined {
-  if (options.maxAttempts !== undefined) return "a send's maxAttempts cannot exceed that of its task";
-  return options.backoffInitial !== undefined && backoff
-    ? "a task's backoff overrides a send's backoffInitial"
-    : undefined;
-}
-
-/** Resolves with undefined if the broker does not say. */
-export function predatesTasks(connection: Connection): Promise<boolean | undefined> {
-  return apiLevel(connection, { retryMs: 0, timeoutMs: LEVEL_TIMEOUT_MS }).then(
-    (level) => level < TASKS_API_LEVEL,
-    () => undefined,
-  );
 }
 
 export const MISFIT_WAIT_MS_MAX = 30_000;

@@ -216,7 +216,7 @@ def test_async_code_sends_groups_among_other_jobs_and_pages_through_parts(broker
 
 def test_a_broker_without_groups_is_named_as_the_cause(proxy):
     proxy.hidden.add("/v1/groups")
-    with pytest.raises(millpond.SendError, match=r"was not stored: this broker has no groups; .* upgrade"):
+    with pytest.raises(millpond.SendError, match=r"was not stored: .* upgrade the broker"):
         album(Tasks(proxy.url), 1).send("a")
 
 

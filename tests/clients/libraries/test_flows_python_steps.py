@@ -178,10 +178,10 @@ def test_a_save_restarts_the_timeout_and_waits_out_lost_responses_and_a_lack_of_
 
 
 def test_a_save_that_no_retry_would_help_makes_a_dead_letter(programs, proxy, tasks):
-    on_saves(proxy, refuse_item(48, "request_fatal", 'the field "save" of item 0 is not known here'))
+    on_saves(proxy, refuse_item(48, "request_fatal", "the value is malformed"))
     sent = tasks.count.options(max_attempts=5).send(1, 0)
     worker = start_worker(programs, proxy)
-    assert "upgrade the broker" in sent.wait(WAIT_S).error and worker.wait_for("settled", outcome="reject")
+    assert "the value is malformed" in sent.wait(WAIT_S).error and worker.wait_for("settled", outcome="reject")
 
 
 def test_a_value_that_a_firewall_refuses_fails_the_attempt(programs, proxy, tasks):

@@ -115,7 +115,7 @@ def test_a_follow_up_gives_no_right_to_the_queues_of_its_parts(secured):
 def test_a_broker_without_the_route_is_named_as_too_old(proxy, start):
     proxy.hidden.add("/v1/groups")
     [failed] = start(proxy, "group").wait_for("failed")
-    assert failed["class"] == "version" and "0.5.0" in failed["message"]
+    assert failed["class"] == "version" and "upgrade the broker" in failed["message"]
 
 
 ONLY_VIDEOS = """

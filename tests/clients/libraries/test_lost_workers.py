@@ -1,6 +1,5 @@
 """Workers that drain or are lost: in the list of workers, and as the cause of a job's failure."""
 
-import json
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,7 +11,7 @@ from celery_support import Site
 from console_tasks import QUEUE, RUN, Shop
 from harness import CLIENTS, Broker, wait_until
 from http_support import Api
-from sdk_support import Program, Programs, Proxy, Reply, environment, refuse
+from sdk_support import Program, Programs, Proxy, environment
 
 LOST = "the worker was lost while it ran the job: it was killed, frozen or disconnected"
 NODE = {"NODE_PATH": str(CLIENTS / "node_modules")}
@@ -173,20 +172,3 @@ def test_a_worker_of_celery_says_that_it_drains(
     site.hold.delay(str(tmp_path / "go"))
     site.work().wait_for("holding")
     check_drain(broker, site.worker, tmp_path / "go")
-
-
-@pytest.mark.parametrize("language", ["python", "typescript"])
-def test_an_older_broker_refuses_only_the_word_of_a_drain(
-    language: str, broker: Broker, proxy: Proxy, programs: Programs, tmp_path: Path
-) -> None:
-    def older(forward: Callable[[], tuple[int, bytes]]) -> Reply:
-        return refuse(400, 1)(forward) if "draining" in json.dumps(proxy.bodies("workers")[-1]) else forward()
-
-    proxy.faults["workers"] = [older] * 100
-    worker = start_holding(language, broker, proxy, programs)
-    worker.process.terminate()
-    wait_until(lambda: any("draining" in body for body in proxy.bodies("workers")))
-    assert [is_draining for _, is_draining in listed(broker)] == [False]
-    (tmp_path / "go").touch()
-    assert worker.wait() == 0 and listed(broker) == []
-    assert "injected" not in worker.log and Api(broker).ok("GET", RUN)["backlog"] == 0

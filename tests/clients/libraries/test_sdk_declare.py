@@ -107,15 +107,15 @@ def test_a_worker_whose_token_may_change_nothing_warns_and_runs(application, sec
         assert text in worker.log
 
 
-def test_with_an_older_broker_the_worker_says_what_it_cannot_apply(application, broker, proxy):
+def test_behind_a_proxy_that_blocks_declarations_the_worker_says_what_it_cannot_apply(application, broker, proxy):
     api = Api(broker).with_billing()
-    proxy.hidden.add("/v1/declare")
+    proxy.blocked.add("/v1/declare")
     api.ok("PUT", "/v1/topics/audit")
     api.ok("PUT", "/v1/topics/tasks")
     api.ok("POST", "/v1/topics/tasks/messages?header=millpond-task=clean", b"{}")
     worker = application.work(proxy, 2)
     worker.wait_for("clean")
-    for text in ["max_attempts is 16, not 2", "the schedule tasks.clean is not declared", "needs Millpond 0.3.0"]:
+    for text in ["max_attempts is 16, not 2", "the schedule tasks.clean is not declared", "needs a proxy that lets"]:
         assert text in worker.log
     assert "max_messages is not set" in application.send(proxy, 2).log
 

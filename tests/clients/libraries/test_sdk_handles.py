@@ -167,7 +167,7 @@ def test_waits_and_cancels_outlast_faults_and_name_an_old_broker(broker, proxy):
     no_route = json.dumps({"code": 48, "class": "request_fatal", "message": "there is no such route"}).encode()
     proxy.faults["state"] = proxy.faults["counts"] = [lambda forward: (404, no_route)] * 2
     for call in (job.status, shop.queue.counts):
-        with pytest.raises(millpond.Error, match="newer than version"):
+        with pytest.raises(millpond.Error, match="upgrade the broker"):
             call()
 
 

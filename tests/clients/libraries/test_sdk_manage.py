@@ -244,7 +244,7 @@ REMOVALS = {
 
 
 @pytest.mark.parametrize("language", REMOVALS)
-@pytest.mark.parametrize("refusal", [None, 47, 48], ids=["erased", "below_level_4", "version_0_4"])
+@pytest.mark.parametrize("refusal", [None, 47], ids=["erased", "below_level_4"])
 def test_dead_jobs_are_removed_even_if_the_broker_cannot_erase_them(broker, proxy, language, refusal):
     api = Api(broker)
     api.ok("PUT", "/v1/topics/tasks", {"history": "1d"})

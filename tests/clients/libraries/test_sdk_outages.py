@@ -72,17 +72,11 @@ def test_the_timeout_of_a_stuck_handler_is_an_outage_error_only_if_it_is_listed_
     assert listed.status().failures == 0
 
 
-def test_an_older_broker_gets_outage_max_after_its_upgrade_and_each_warning_is_logged_once(work, broker, proxy):
-    proxy.faults["whoami"] = changing(lambda caller: caller.update(api_level=4))
+def test_each_warning_of_a_registration_is_logged_once(work, broker, proxy):
     proxy.faults["workers"] = changing(lambda results: results["subscriptions"][0].update(warnings=["a remark"]))
     worker = work(proxy)
     wait_until(lambda: len(proxy.bodies("workers")) > 2, 60)
-    assert policy(broker) == (1, 6 * HOUR_MS)
-    assert "outage_max" not in json.dumps(proxy.bodies("workers") + proxy.bodies("declare"))
-
-    proxy.faults["whoami"] = changing(lambda caller: caller.update(api_level=5))
-    wait_until(lambda: policy(broker) == (1, 72 * HOUR_MS), 60)
-    assert worker.log.count("upgrade the broker to Millpond 0.5.0") == worker.log.count("tasks/run: a remark") == 1
+    assert worker.log.count("tasks/run: a remark") == 1
 
 
 def test_a_job_shows_its_outage_failures_and_its_hooks_see_one_death_after_outage_max(millpond_broker):

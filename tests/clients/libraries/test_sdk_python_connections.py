@@ -1,4 +1,4 @@
-"""The Python library's connections: shared requests, their limits, silent members, interruptions and upgrades."""
+"""The Python library's connections: shared requests, their limits, silent members and interruptions."""
 
 import asyncio
 import functools
@@ -66,7 +66,9 @@ def payloads(api, topic="orders"):
     return [json.loads(message["payload"]) for message in stored(api, topic)]
 
 
-@pytest.mark.parametrize(("count", "hidden"), [(1_200, set()), (30, {"/v1/messages/state"})], ids=["shared", "older"])
+@pytest.mark.parametrize(
+    ("count", "hidden"), [(1_200, set()), (30, {"/v1/messages/state"})], ids=["shared", "unshared"]
+)
 def test_many_waits_need_few_connections_and_threads(broker, proxy, opened, patient, count, hidden):
     api, orders, proxy.hidden = with_history(broker), millpond.App(proxy.url).topic("orders"), hidden
     late = [orders.handle(sent.id) for sent in orders.send_many([millpond.Message(0, delay=3600)] * 12)]
@@ -375,30 +377,6 @@ def test_a_wait_needs_no_other_thread(broker, programs, setup):
     assert program.wait() == 0, program.log
 
 
-def test_a_running_worker_uses_an_upgraded_broker(broker, proxy, monkeypatch):
-    for interval in ("_declaration._PROBE_S", "_worker.registration._PROBE_S", "_worker.routes._PROBE_INTERVAL_S"):
-        monkeypatch.setattr(f"millpond.{interval}", 3600)
-    api, app = Api(broker), millpond.App(proxy.url)
-    double = app.task(name="double")(lambda number: 2 * number)
-    api.ok("PUT", "/v1/topics/tasks")
-
-    def without_history(forward):
-        status, body = forward()
-        return status, body.replace(b'"history_ms"', b'"other"')
-
-    proxy.hidden = {"/v1/declare", "/v1/workers", "/v1/take", "/v1/settle"}
-    proxy.faults["tasks"] = [without_history] * 100
-
-    def check():
-        wait_until(lambda: len(proxy.bodies("take")) > 1)
-        proxy.hidden, proxy.faults = set(), {"take": [lambda forward: None]}
-        wait_until(lambda: api.ok("GET", "/v1/topics/tasks")["rules"]["history_ms"])
-        assert double.send(2).result(60) == 4
-        wait_until(lambda: double.send(0) and "registered_as" in proxy.bodies("take")[-1])
-
-    work_during(app, check)
-
-
 def test_a_declaration_is_repeated_as_a_digest_until_the_broker_forgets_that(broker, proxy, caplog):
     def repeat_soon(forward):
         status, body = forward()
@@ -430,3 +408,11 @@ def test_a_function_may_replace_the_connection_class(broker, monkeypatch):
 
     monkeypatch.setattr(http.client, "HTTPConnection", connect)
     assert millpond.App(broker.url).topic("orders").send(1).offset == 0 and made
+
+
+@pytest.mark.parametrize("variable", ["MILLPOND_TOKEN_FILE", "MILLPOND_CA"])
+def test_a_file_in_utf_16_is_named_as_the_cause(variable, tmp_path, monkeypatch):
+    (tmp_path / "file").write_text("mp_token\n", encoding="utf-16")
+    monkeypatch.setenv(variable, str(tmp_path / "file"))
+    with pytest.raises(millpond.Error, match=r"cannot read .* as UTF-8,? and not as UTF-16"):
+        millpond.App("https://127.0.0.1:1").request("GET", "/v1/whoami")

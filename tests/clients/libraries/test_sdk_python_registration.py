@@ -1,7 +1,6 @@
-"""What the Python library tells the broker of its tasks, its slots for each, and its rules for older brokers."""
+"""What the Python library tells the broker of its tasks, its slots for each, and its rules without them."""
 
 import asyncio
-import json
 import logging
 import socket
 import sys
@@ -88,11 +87,6 @@ def workers(broker):
 
 def logged(caplog, level):
     return [record.getMessage() for record in caplog.records if record.levelno == level]
-
-
-def as_level_3(forward):
-    status, body = forward()
-    return status, json.dumps(json.loads(body) | {"api_level": 3}).encode()
 
 
 def test_a_supervisor_registers_before_its_first_take_and_says_when_it_ends(supervise, broker, proxy):
@@ -500,12 +494,11 @@ def test_mistaken_limits_are_refused_where_they_are_stated(millpond_recorder):
     assert millpond_recorder.controls == []
 
 
-def test_on_an_older_broker_the_worker_counts_attempts_until_that_is_upgraded(broker, proxy, caplog, monkeypatch):
+def test_the_worker_counts_attempts_while_a_proxy_blocks_its_registration(broker, proxy, caplog, monkeypatch):
     monkeypatch.setattr("millpond._worker.registration._PROBE_S", 0)
-    proxy.hidden |= {"/v1/workers", f"{RUN}/tasks/control"}
-    proxy.faults["whoami"] = [as_level_3] * 100
+    proxy.blocked |= {"/v1/workers", "/v1/declare"}
     app = millpond.App(proxy.url)
-    queue = app.queue("tasks", task_order="fair", backoff_fixed=3600)
+    queue = app.queue("tasks", backoff_fixed=3600)
     fail = queue.task(name="fail", max_attempts=2, backoff_initial=0.01, rate="100/s", outage_for=OSError)(
         lambda: 1 / 0
     )
@@ -519,22 +512,18 @@ def test_on_an_older_broker_the_worker_counts_attempts_until_that_is_upgraded(br
         for _ in range(2):
             fail.options(max_attempts=3).send()
         assert deaths(2) == [("rejected", 2)] * 2
-        with pytest.raises(millpond.Refused, match="upgrade the broker"):
-            fail.pause()
-        assert "task_order" not in proxy.bodies("declare")[0]["subscriptions"][0]
         assert not any("registered_as" in take for take in proxy.bodies("take"))
 
         caplog.set_level(logging.INFO, "millpond")
-        proxy.hidden.clear()
+        proxy.blocked.clear()
         wait_until(lambda: "the broker now applies" in caplog.text)
         fail.options(max_attempts=3).send()
         assert deaths(3)[2] == ("max_attempts", 3)
-    of_worker, of_sender = [text for text in logged(caplog, logging.ERROR) if "upgrade the broker" in text]
-    assert "outage_for of fail, rate of fail" in of_worker and "a send's max_attempts" in of_sender
-    assert sum("task_order is not applied" in text for text in logged(caplog, logging.WARNING)) == 1
+    [error] = [text for text in logged(caplog, logging.ERROR) if "a proxy must let" in text]
+    assert "outage_for of fail, rate of fail" in error
 
 
-def test_a_queue_that_the_broker_refuses_keeps_the_older_rules_beside_one_that_it_accepts(broker, caplog):
+def test_a_queue_that_the_broker_refuses_has_its_attempts_counted_beside_one_that_it_accepts(broker, caplog):
     app = millpond.App(broker.url)
     crowded = [app.task(name=f"task-{number}", max_attempts=1)(lambda: 1 / 0) for number in range(1_001)]
     other = app.queue("other").task(name="other", max_attempts=1)(lambda: 1 / 0)
@@ -545,13 +534,3 @@ def test_a_queue_that_the_broker_refuses_keeps_the_older_rules_beside_one_that_i
                 task.send().result(30)
     assert [dead.reason for task in tasks for dead in task.dead_letters()] == ["rejected", "max_attempts"]
     assert sum("does not know its tasks" in text for text in logged(caplog, logging.WARNING)) == 1
-
-
-def test_a_worker_goes_on_if_an_older_broker_takes_over(proxy):
-    app = millpond.App(proxy.url)
-    task = app.task(name="task")(lambda: "done")
-    unknown = json.dumps({"code": 48, "class": "request_fatal", "message": '"registered_as" is not known'}).encode()
-    proxy.faults["take"] = [lambda forward: (400, unknown)]
-    with working(app):
-        assert task.send().result(30) == "done"
-    assert ["registered_as" in take for take in proxy.bodies("take")[:2]] == [True, False]

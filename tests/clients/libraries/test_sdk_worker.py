@@ -180,19 +180,6 @@ def test_suspects_run_one_at_a_time_beside_the_other_jobs(library, broker, tmp_p
     wait_until(lambda: len(worker.events("end", id="suspect")) == 2, 20)
 
 
-def test_over_the_older_routes_no_second_suspect_is_taken_while_one_runs(library, broker, proxy, tmp_path):
-    api = Api(broker).with_billing(backoff="10ms")
-    publish(api, *holding(tmp_path / "go", "suspect", 2))
-    make_two_suspects(api)
-    proxy.hidden = {"/v1/take", "/v1/settle"}
-    worker = library.work(proxy)
-    worker.wait_for("start")
-    time.sleep(1)
-    assert activity(api)["counters"]["delivered"] == 5
-    (tmp_path / "go").touch()
-    worker.wait_for("end", 2)
-
-
 def test_the_jobs_of_a_killed_worker_run_again_together_and_lose_no_attempt(library, broker, tmp_path):
     api = Api(broker).with_billing(lease="2s", max_attempts=1)
     publish(api, *holding(tmp_path / "never", "video", 4))
@@ -273,44 +260,19 @@ def test_the_page_of_a_proxy_is_logged_as_one_line_of_text(library, broker, prox
     assert "status 502: Bad Gateway nginx" in worker.log
 
 
-def test_a_worker_runs_on_a_broker_that_serves_one_subscription_per_request(library, broker, proxy):
-    api = Api(broker).with_billing(lease=LEASE)
-    publish(api, {"id": "renewed", "do": "sleep", "ms": 400 * LEASE_S})
-    for kind in range(3):
-        publish_kind(api, kind, *[{"id": kind}] * 10)
-    proxy.hidden = {"/v1/take", "/v1/settle"}
-    worker = library.work(proxy, kinds=3, worker_concurrency=4)
-    worker.wait_for("end", 31)
-    publish_kind(api, 1, {"id": "later"})
-    worker.wait_for("end", id="later")
-    assert worker.stop() == 0
-    assert len(worker.events("start")) == 32 and activity(api)["counters"]["acked"] == 1
-
-
-def test_a_worker_uses_the_older_routes_if_a_proxy_allows_no_others(library, broker, proxy):
-    api = Api(broker).with_billing()
-    publish(api, {"id": 0})
-    proxy.blocked = {"/v1/take", "/v1/settle"}
-    worker = library.work(proxy)
-    assert wait_until_finished(api)["acked"] == 1
-    assert worker.stop() == 0
-
-
-def test_a_worker_avoids_the_older_routes_if_a_proxy_briefly_has_no_route_at_all(library, broker, proxy):
+def test_a_worker_goes_on_if_a_proxy_briefly_has_no_route_at_all(library, broker, proxy):
     api = Api(broker).with_billing()
     publish(api, {"id": 0})
     missing = [proxy_page(404)] * 3
     proxy.faults = {"whoami": [lambda forward: forward(), *missing], "take": missing}
     library.work(proxy)
     assert wait_until_finished(api)["acked"] == 1
-    assert all("subscriptions" in take for take in proxy.bodies("take"))
 
 
-@pytest.mark.parametrize("hidden", [set(), {"/v1/take", "/v1/settle"}], ids=["new_routes", "older_routes"])
-def test_a_reason_that_a_proxy_forbids_is_left_out(library, broker, proxy, hidden):
+def test_a_reason_that_a_proxy_forbids_is_left_out(library, broker, proxy):
     api = Api(broker).with_billing(lease="1h", max_attempts=1)
     publish(api, {"id": 0, "do": "fail"}, {"id": 1, "do": "reject"}, {"id": 2, "do": "sleep", "ms": 200})
-    proxy.forbidden_text, proxy.hidden = b"card declined", hidden
+    proxy.forbidden_text = b"card declined"
     library.work(proxy).wait_for("start", 3)
     assert wait_until_finished(api, 20)["acked"] == 1
     errors = {letter["source_offset"]: letter["error"] for letter in api.ok("GET", f"{BILLING}/dead")}
@@ -575,15 +537,32 @@ def test_differing_settings_and_a_token_that_may_only_consume_do_not_stop_a_work
 
 
 def test_a_worker_exits_with_the_cause_if_it_cannot_work(library, secured, proxy):
-    proxy.faults["whoami"] = [lambda forward: (200, b'{"allow": ["admin:*"], "token": null}')]
+    proxy.faults["whoami"] = [lambda forward: (200, b'{"allow": ["admin:*"], "cluster": false, "api_level": 5}')]
     workers = {
         "requires a token": library.start("work", {"MILLPOND_API": secured.url}),
-        "level 2": library.work(proxy),
+        "0.6.0 or later; upgrade the broker": library.work(proxy),
         "max_attempts": library.work(secured, settings={"max_attempts": 0}),
     }
     for cause, worker in workers.items():
         assert worker.wait() == 1
         assert cause in worker.output + worker.log
+
+
+def test_a_worker_runs_on_a_cluster_whose_feature_level_is_not_raised_yet(library, broker, proxy):
+    proxy.faults["whoami"] = [lambda forward: (200, b'{"allow": ["admin:*"], "cluster": true, "api_level": 5}')] * 100
+    publish(Api(broker).with_billing(), {"id": 1})
+    library.work(proxy).wait_for("end", id=1)
+
+
+def test_a_settlement_that_exceeds_the_limit_of_the_broker_goes_without_its_text(library, broker, proxy):
+    too_large = json.dumps({"code": 43, "class": "request_fatal", "message": "the body is too large"}).encode()
+    limited = [lambda forward: (413, too_large) if b"card declined" in proxy.last_body else forward()]
+    proxy.faults = {"take": limited * 1_000, "settle": limited * 1_000}
+    api = Api(broker).with_billing(lease="1h", max_attempts=1)
+    publish(api, {"id": 0, "do": "fail"}, {"id": 1})
+    worker = library.work(proxy)
+    assert wait_until_finished(api, 20)["acked"] == 1
+    assert worker.stop() == 0 and len(worker.events("start")) == 2
 
 
 def test_a_worker_exits_if_tls_fails_at_its_start_unless_another_url_works(library, broker, start_broker):

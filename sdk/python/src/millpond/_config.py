@@ -119,7 +119,9 @@ class Config:
         if path:
             try:
                 token = Path(path).read_text(encoding="utf-8-sig")
-            except (OSError, UnicodeError) as error:
+            except UnicodeError as error:
+                raise Error(f"cannot read the token file {path}: save it as UTF-8, and not as UTF-16") from error
+            except OSError as error:
                 raise Error(f"cannot read the token file {path}: {error}") from error
         token = (token or "").strip()
         if not re.fullmatch("[!-~]*", token):

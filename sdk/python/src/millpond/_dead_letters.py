@@ -35,7 +35,7 @@ class DeadLetter(Content, Generic[T]):
         super().__init__(fields)
         self._codec = codec
         self.id: str | None = fields.get("id")
-        """The ID that its send returned. A broker of 0.3.0 does not report it."""
+        """The ID that its send returned."""
         self.cluster = cluster
         """The cluster that has it, and to which its offsets belong."""
         self.offset: int = fields["offset"]

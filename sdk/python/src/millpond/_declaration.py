@@ -16,8 +16,7 @@ from urllib.parse import urlencode
 
 from ._clock import now
 from ._codec import to_json
-from ._unregistered import TASKS_API_LEVEL, UPGRADE, api_level
-from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec, without_task_order
+from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec
 from ._digests import DeclareRoute
 from ._errors import Error, Refused
 from ._http import Transport, log, topic_path
@@ -29,7 +28,6 @@ from ._pages import list_all
 _TOPICS_MAX = 500
 _SCHEDULES_MAX = 1_000
 _RETRY_S, _PROBE_S = 5.0, 10.0
-_HURRY_S = 0.25
 _INVALID_POLICY = 47
 _NAME_RULE = "a name has 1 to 200 letters, digits, '-', '_' and '.'"
 _LONGEST_INTERVAL = "3650d"
@@ -113,33 +111,27 @@ class Declarer:
         self._unchecked = [
             one for one in self._body["topics"] if one["topic"] in queues and not one.keys() & {"history", "retention"}
         ]
-        self._subscriptions = self._body["subscriptions"]
-        self._ordered = [spec for spec in subscriptions if "task_order" in spec.settings]
-        """The queues that state a `task_order`, until the broker is known to have that setting."""
         self._is_complete = False
-        self._has_fallen_back = self._is_route_refused = False
+        self._has_fallen_back = False
         self._logged: set[str] = set()
         self._invalid: list[str] = []
         self.due_at = 0.0
 
     def send(self, timeout_s: float, compare: Callable[[], Iterable[str]] = tuple) -> None:
-        """Makes one attempt, and raises no `Error`. `compare` returns the warnings for a broker that cannot declare."""
+        """Makes one attempt, and raises no `Error`. `compare` returns the warnings in case it is refused."""
         self.due_at = now() + _RETRY_S
         try:
             self._create_standby(timeout_s)
             self._add_histories(timeout_s)
-            self._fit_task_orders(timeout_s)
             response = self._post(self._body | {"repeat": self._is_complete}, timeout_s)
         except Error as error:
-            # An older broker checks the size of a body before its route.
-            if isinstance(error, Refused) and (error.code is None or error.status in (404, 413)):
+            if isinstance(error, Refused) and (error.code is None or error.status == 413):
                 self._fall_back(error, compare)
             elif not self._is_complete and self._body["subscriptions"]:
                 self._log({f"cannot declare the settings, and will keep trying: {error}": logging.WARNING})
             return
         if not isinstance(response, dict) or "notices" not in response:
             return
-        self._is_route_refused = False
         self._is_complete |= response["complete"]
         self.due_at = now() + response["repeat_ms"] / 1000
         notices, levels = response["notices"], {"changed": logging.INFO, "invalid": logging.ERROR}
@@ -154,21 +146,11 @@ class Declarer:
             raise Refused("; ".join(self._invalid), 400, _INVALID_POLICY)
 
     def repeat_until(self, stop: threading.Event, timeout_s: float) -> None:
-        while not stop.wait(_HURRY_S if self._awaits_upgrade else max(self.due_at - now(), 0)):
-            if now() >= self.due_at:
-                self.send(timeout_s)
-
-    def look_for_upgrade(self) -> None:
-        """Brings the next declaration forward if the broker was too old for some of it. Any thread may call it."""
-        if self._awaits_upgrade:
-            self.due_at = 0.0
-
-    @property
-    def _awaits_upgrade(self) -> bool:
-        return bool(self._is_route_refused or self._unchecked or self._ordered)
+        while not stop.wait(max(self.due_at - now(), 0)):
+            self.send(timeout_s)
 
     def _post(self, body: Fields, timeout_s: float) -> object:
-        """Leaves the registration out if it is refused, as by an older broker or for the size of the request."""
+        """Leaves the registration out if it is refused, as for the size of the request."""
         if self._worker and (registration := self._worker.body()):
             try:
                 response = self._route.post(body | {"worker": registration}, timeout_s)
@@ -202,27 +184,13 @@ class Declarer:
 
     def _add_histories(self, timeout_s: float) -> None:
         """Declares the default history, which results need, for each queue that has that or none."""
-        too_old = []
         for topic in self._unchecked:
             with suppress(Refused):
                 path = topic_path(topic["topic"])
                 shown = self._transport.request("GET", path, timeout_s=timeout_s, retry=False, expect="config").json()
-                if "history_ms" not in (rules := shown.get("rules", {})):
-                    too_old.append(topic)
-                elif rules["history_ms"] in (None, HISTORY_DEFAULT_MS) and not shown["config"]["retention_ms"]:
+                if shown["rules"]["history_ms"] in (None, HISTORY_DEFAULT_MS) and not shown["config"]["retention_ms"]:
                     topic["history"], self._is_complete = HISTORY_DEFAULT, False
-        self._unchecked = too_old
-
-    def _fit_task_orders(self, timeout_s: float) -> None:
-        """Leaves the setting out for an older broker, which would ignore all the settings of its subscription."""
-        if not self._ordered:
-            return
-        if api_level(self._transport, timeout_s) >= TASKS_API_LEVEL:
-            self._body["subscriptions"], self._ordered, self._is_complete = self._subscriptions, [], False
-        elif self._body["subscriptions"] is self._subscriptions:
-            self._body["subscriptions"] = list(map(without_task_order, self._subscriptions))
-            for spec in self._ordered:
-                log.warning("%s: task_order is not applied, so jobs start in the order of sends; %s", spec, UPGRADE)
+        self._unchecked = []
 
     def _text_of(self, notice: Fields) -> str:
         """The broker takes a queue's `max_attempts` for the code's, although the code has those of its tasks."""
@@ -238,13 +206,13 @@ class Declarer:
     def _fall_back(self, error: Refused, compare: Callable[[], Iterable[str]]) -> None:
         if self._is_complete and error.code is None:
             return
-        self.due_at, self._is_route_refused = now() + _PROBE_S, True
+        self.due_at = now() + _PROBE_S
         if self._worker:
             self._worker.declares = False
         if self._has_fallen_back:
             return
         self._has_fallen_back = True
-        need = "Millpond 0.3.0 or later" if error.code else "a proxy that lets POST /v1/declare through"
+        need = "a larger api.max_body_bytes" if error.code else "a proxy that lets POST /v1/declare through"
         try:
             problems = list(dict.fromkeys(compare()))
         except Error as failure:

@@ -1,6 +1,6 @@
 """Creates missing topics and subscriptions. `_declaration.py` makes existing ones follow the code.
 
-Each `declare` returns the warnings about settings that it could not apply, for a broker that is too old for that.
+Each `declare` returns the warnings about settings that it could not apply, in case a proxy blocks declarations.
 """
 
 import re
@@ -57,7 +57,7 @@ class TopicSpec(NamedTuple):
                 transport.request("PUT", path, body, deadline=deadline, stop=stop)
                 return []
             except Refused as error:
-                # The topic may exist with another history, and a broker or cluster that is not upgraded has none.
+                # The topic may exist with another history, and a cluster below feature level 3 has none.
                 if error.status == 403:
                     return _unapplied(path, self.settings, error)
                 if error.status != 400 and error.code != _ALREADY_EXISTS:
@@ -99,8 +99,8 @@ class SubscriptionSpec(NamedTuple):
     """Those of a task that states none."""
     initial_task_order: str | None = None
     """The `task_order` of a new queue. An existing one keeps its own."""
-    is_for_older_broker: bool = False
-    """Whether a broker since 0.6.0 gets only its topic."""
+    needs_only_topic: bool = False
+    """Whether the worker creates only its topic, and deletes the subscription."""
 
     def __str__(self) -> str:
         return f"{self.topic.name}/{self.name}"
@@ -143,14 +143,11 @@ class SubscriptionSpec(NamedTuple):
         try:
             return of_topic + _create(transport, self.path, self.settings, deadline, stop)
         except Refused as error:
-            # The declaration warns of a broker, or a cluster's feature level, that is too old for the setting.
-            if "task_order" not in self.settings or not re.search('"task_order".* not known|feature level', str(error)):
+            # The declaration warns if a cluster's feature level is too low for the setting.
+            if "task_order" not in self.settings or "feature level" not in str(error):
                 raise
-        return of_topic + _create(transport, self.path, without_task_order(self.settings), deadline, stop)
-
-
-def without_task_order(settings: Fields) -> Fields:
-    return {name: value for name, value in settings.items() if name != "task_order"}
+        settings = {name: value for name, value in self.settings.items() if name != "task_order"}
+        return of_topic + _create(transport, self.path, settings, deadline, stop)
 
 
 def checked_concurrency(concurrency: int | None) -> int | None:

@@ -7,6 +7,7 @@ from ._messages import Sent
 
 UNKNOWN_TOPIC, UNKNOWN_SUBSCRIPTION = 40, 41
 MALFORMED = 48
+UPGRADE = "this library needs Millpond 0.6.0 or later; upgrade the broker"
 
 
 class Error(Exception):
@@ -68,8 +69,3 @@ class SendManyError(Error):
         errors = [result for result in results if isinstance(result, SendError)]
         super().__init__(f"{len(errors)} of {len(results)} messages failed; the first: {errors[0]}")
         self.results = results
-
-
-def lacks_route(error: Refused) -> bool:
-    """Returns whether the broker is too old to know the request's path."""
-    return (error.status, error.code) == (404, MALFORMED)

@@ -9,9 +9,9 @@ from ._background import submit
 from ._batches import BATCH_VALUES_MAX, Outgoing
 from ._client import Client
 from ._clock import now
-from ._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused, Unavailable, lacks_route
+from ._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused, Unavailable
 from ._groups import Group
-from ._http import UPGRADE_FOR_FLOWS, Transport
+from ._http import Transport
 from ._messages import Fields
 
 _MISSING = (UNKNOWN_TOPIC, UNKNOWN_SUBSCRIPTION)
@@ -73,8 +73,6 @@ class OutgoingGroup(Outgoing):
 
 
 def _explained(error: Refused) -> Refused:
-    if lacks_route(error):
-        error.args = (f"this broker has no groups; {UPGRADE_FOR_FLOWS}",)
-    elif error.code == UNKNOWN_SUBSCRIPTION:
+    if error.code == UNKNOWN_SUBSCRIPTION:
         error.args = (f"{error}; a group needs its subscriptions, so start their workers first",)
     return error

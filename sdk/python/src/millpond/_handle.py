@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from copy import copy
 from datetime import datetime
 from functools import partial
@@ -19,7 +19,7 @@ from ._codec import Codec
 from ._crew import NoThread, blocks_greenlets
 from ._declare import SubscriptionSpec
 from ._durations import Duration, delay_milliseconds, milliseconds_until, seconds
-from ._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable, lacks_route
+from ._errors import UNKNOWN_TOPIC, UPGRADE, Error, Refused, Unavailable
 from ._homes import Homes
 from ._http import RESPONSE_TIMEOUT_S, log, subscription_path
 from ._job_edits import edit_job
@@ -276,7 +276,7 @@ class Handle(Generic[R]):
         client, topic, subscription = self._scope[:3]
         query = {"topic": topic, "subscription": subscription, **(name or self._name)}
         if query.get("id", "") is None:
-            raise _too_old()
+            raise Error(UPGRADE)
         query = {parameter: value for parameter, value in query.items() if value is not None}
         if recording := client.recording:
             return recording._summary(query | {"task": self._scope.task})
@@ -353,8 +353,7 @@ class Handle(Generic[R]):
         # Nothing happens to a recorded job until the test runs it, and a malformed ID needs no request.
         if self._scope.client.recording or ("id" in self._name and not _ID.fullmatch(self._name["id"] or "")):
             return self._finished(self._look_up())
-        with _needing_new_broker():
-            summary = (yield from self._search(deadline)) or (yield from self._follow(deadline))
+        summary = (yield from self._search(deadline)) or (yield from self._follow(deadline))
         return self._finished(summary)
 
     def _search(self, deadline: float) -> Steps[Fields]:
@@ -505,8 +504,7 @@ def restored(client: Any, place: Fields, sent: Sent) -> SentJob[Any]:
 
 def count(homes: Homes, topic: str, subscription: str) -> Counts:
     path = f"{subscription_path(topic, subscription)}/counts"
-    with _needing_new_broker():
-        return Counts._of(homes.gather(lambda client: client.transport.request("GET", path, expect="ready").json()))
+    return Counts._of(homes.gather(lambda client: client.transport.request("GET", path, expect="ready").json()))
 
 
 def _has_job(query: Fields, client: Client, options: Fields) -> bool:
@@ -514,23 +512,8 @@ def _has_job(query: Fields, client: Client, options: Fields) -> bool:
 
 
 def _get(client: Client, path: str, query: Fields, expect: str, options: Fields) -> Fields:
-    with _needing_new_broker():
-        return dict(client.transport.request("GET", f"{path}?{urlencode(query)}", expect=expect, **options).json())
+    return dict(client.transport.request("GET", f"{path}?{urlencode(query)}", expect=expect, **options).json())
 
 
 def _unknown(reason: str) -> Fields:
     return {"id": None, "state": "unknown", "finished": False, "reason": reason}
-
-
-@contextmanager
-def _needing_new_broker() -> Iterator[None]:
-    try:
-        yield
-    except Refused as error:
-        if lacks_route(error):
-            raise _too_old() from error
-        raise
-
-
-def _too_old() -> Error:
-    return Error("handles and counts need a broker that is newer than version 0.2.0; upgrade it")

@@ -18,14 +18,13 @@ from urllib.parse import quote
 from . import _clock
 from ._config import Config
 from ._connection import Patience
-from ._errors import Error, Refused, Unavailable
+from ._errors import MALFORMED, UPGRADE, Error, Refused, Unavailable
 from ._members import Member, Members, is_tls_refusal
 
 log = logging.getLogger("millpond")
 
 RESPONSE_TIMEOUT_S = 10.0
-UPGRADE_FOR_FLOWS = "for groups and steps, upgrade the broker to Millpond 0.5.0 or later"
-_FIELD_OF_FLOWS = re.compile(r'"(after|join|part_key|save)".* is not known')
+_UNKNOWN_TO_BROKER = re.compile(r'^there is no such route|" .*is not known(;| here)')
 _CALLS_MAX = 32
 _SILENCE_S_MIN = 2.5  # A shorter timeout does not show that a member has frozen.
 _ROUTE_RETRY_S = 60.0
@@ -81,11 +80,6 @@ class Transport:
         self._token = config.read_token()
         if config.ignores_ca():
             _warn_of_unused_ca(config.cluster)
-
-    @property
-    def disconnected_at(self) -> float:
-        """When a connection last broke. The broker may have been upgraded since."""
-        return max(member.disconnected_at for member in self._members.all)
 
     def request(
         self,
@@ -223,7 +217,7 @@ class Backoff:
 
 
 class SharedRoute:
-    """A route that does the work of several requests, and that an older broker or a proxy may refuse."""
+    """A route that does the work of several requests, and that a proxy may refuse."""
 
     def __init__(self, transport: Transport, path: str, expect: str) -> None:
         self._transport = transport
@@ -243,7 +237,6 @@ class SharedRoute:
                 "POST", self._path, body, deadline=deadline, timeout_s=timeout_s, **options
             )
         except (Refused, Unavailable) as error:
-            # An older broker checks the size of a body before its route.
             if error.status in (404, 405, 413) or may_concern_body(error):
                 self._retry_at = _clock.now() + _ROUTE_RETRY_S
             raise
@@ -259,23 +252,15 @@ def error_of_part(part: dict[str, Any]) -> Refused | Unavailable:
     """Returns the exception for the broker's `status` and `error`, of a request or of its part of a shared one."""
     status, message, code = part["status"], part["error"]["message"], part["error"]["code"]
     if status not in _NOT_DONE + _MAYBE_DONE:
-        if '"delay"' in message and message.endswith("the limit is 30d"):
-            message += "; for up to 366 days, upgrade the broker to Millpond 0.3.0 or later"
-        if '"coalesce_key"' in message and "not known" in message:
-            message += "; for coalesce_key and debounce, upgrade the broker to Millpond 0.3.0 or later"
-        return Refused(with_upgrade_for_flows(message), status, code)
+        # A broker that is new enough knows every route and field that the library uses.
+        is_too_old = code == MALFORMED and _UNKNOWN_TO_BROKER.search(message)
+        return Refused(f"{message}; {UPGRADE}" if is_too_old else message, status, code)
     error = Unavailable(message, status, code)
     error.ambiguous = status in _MAYBE_DONE
     # After any other status, another member may be able to serve at once.
     if status == 429:
         error._retry_after_s = min((part["error"].get("retry_after_ms") or 0) / 1000, _RETRY_AFTER_S_MAX)
     return error
-
-
-def with_upgrade_for_flows(message: str) -> str:
-    """Adds the remedy to an older broker's refusal of a field of groups or steps."""
-    needs_remedy = _FIELD_OF_FLOWS.search(message) and UPGRADE_FOR_FLOWS not in message
-    return f"{message}; {UPGRADE_FOR_FLOWS}" if needs_remedy else message
 
 
 def _check(response: Response, url: str, expect: str | None, *, retry_proxy: bool) -> None:

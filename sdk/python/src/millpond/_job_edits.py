@@ -16,8 +16,8 @@ from ._http import log, subscription_path
 from ._messages import Fields
 
 _POLL_S = 0.1
-_CANNOT_ERASE = (47, 48)
-"""The codes with which a cluster below feature level 4, and a broker before version 0.5, refuse to erase dead jobs."""
+_CANNOT_ERASE = 47
+"""The code with which a cluster below feature level 4 refuses to erase jobs."""
 
 
 def edit_job(home: Client, path: str, offset: int, edit: Fields) -> str:
@@ -81,10 +81,10 @@ def erase(home: Client, path: str, conditions: Fields, limit: int) -> int:
 
 
 def erase_dead(home: Client, path: str, conditions: Fields, limit: int) -> int:
-    """Is `erase` for the dead jobs that have no dead letter any more. An older broker keeps their history."""
+    """Is `erase` for the dead jobs that have no dead letter any more. Below level 4, their history stays."""
     try:
         return erase(home, path, conditions | {"outcomes": ["dead"]}, limit)
     except Refused as error:
-        if error.code not in _CANNOT_ERASE:
+        if error.code != _CANNOT_ERASE:
             raise
         return 0

@@ -47,8 +47,6 @@ class Member:
         self._generation = 0
         self.url = endpoint.url
         self.responded_at = self.found_silent_at = -math.inf
-        self.disconnected_at = -math.inf
-        """When a connection last broke or was found closed, as after a restart."""
         self._endpoint = endpoint
         self._host = host_header(endpoint)
         self._headers = config.request_headers()
@@ -85,7 +83,6 @@ class Member:
         """Closes the idle connections now, and the others after their responses."""
         self._generation += 1
         self.close()
-        self.disconnected_at = now()
 
     def _send(self, method: str, body: bytes | None, patience: Patience, request: bytes) -> Received:
         (timeout_s, check), generation = patience, self._generation
@@ -123,7 +120,6 @@ class Member:
             if max(now() - since, wall_time() - wall_since) < _IDLE_S_MAX and connection.is_open():
                 return connection
             connection.close()
-            self.disconnected_at = now()
 
     def _connect(self, patience: Patience) -> Connection:
         try:
@@ -131,7 +127,6 @@ class Member:
         except OSError as cause:
             if is_interruption(cause):
                 raise
-            self.disconnected_at = now()
             problem = f"cannot connect to {self.url}: {cause}"
             if isinstance(cause, ssl.SSLCertVerificationError):
                 problem += f"; set {self._ca_variable} to the certificate of the broker's CA"
@@ -146,7 +141,9 @@ class Member:
             return ssl.create_default_context(cafile=self._ca_file, cadata=self._ca_text)
         except OSError as error:
             source = f"{self._ca_variable}_PEM" if self._ca_text else f"the CA file {self._ca_file}"
-            raise Error(f"cannot read {source}: {error}") from error
+            is_unparsed = isinstance(error, ssl.SSLError) and not self._ca_text
+            remedy = "; it must hold certificates in PEM, saved as UTF-8 and not as UTF-16" if is_unparsed else ""
+            raise Error(f"cannot read {source}: {error}{remedy}") from error
 
 
 class Members:

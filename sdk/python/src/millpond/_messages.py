@@ -168,7 +168,7 @@ class Sent:
     def id(self) -> str:
         """The ID that its handler sees, and that gives a handle in any process."""
         if self._id is None:
-            raise AttributeError("a send has an ID only with a broker that is newer than version 0.2.0; upgrade it")
+            raise AttributeError("this value has no ID: a program has built it, or you must upgrade the broker")
         return self._id
 
     @property

@@ -17,7 +17,6 @@ from typing import NamedTuple
 from ._batches import BATCH_MESSAGES_MAX, BATCH_VALUES_MAX, Outgoing, as_json, as_query, batches
 from ._clock import now
 from ._codec import to_json
-from ._unregistered import check_attempts_of_sends
 from ._crew import Crew, Work
 from ._declaration import Declared, Declarer
 from ._declare import TopicSpec
@@ -91,7 +90,6 @@ class Publisher:
         self._declarers: dict[tuple[str, bytes], Declarer] = {}
         self._outages: dict[str | None, float] = {}
         """When a send last timed out: by topic if it was full, and otherwise under None."""
-        self._has_checked_attempts = False
 
     def submit(self, topic: TopicSpec, messages: list[Outgoing]) -> None:
         """Queues `messages` and starts their send timeout. Cancelling a result withdraws a message that still waits."""
@@ -251,9 +249,6 @@ class Publisher:
         backlog.backoff = None
         for scope in (None, backlog.topic.name) if self._outages else ():
             self._outages.pop(scope, None)
-        if not self._has_checked_attempts and any(one.task and "max_attempts" in one.fields for one in batch):
-            self._has_checked_attempts = True
-            check_attempts_of_sends(self._transport)
         for message, entry in zip(batch, entries, strict=True):
             message.succeed(entry)
 

@@ -12,8 +12,9 @@ from ._messages import Fields
 RESULT_BYTES_MAX = 64 * 1024
 PROGRESS_BYTES_MAX = 1024
 NAMES = frozenset(["result", "result_error", "progress", "stack"])
-"""Their fields in a settlement. Version 0.2 of the broker refuses them with one of `REFUSALS`."""
+"""Their fields in a settlement."""
 REFUSALS = (43, 48)
+"""The error codes with which the broker may refuse a request for one of them: too large, and malformed."""
 
 _STACK_BYTES_MAX = 16 * 1024
 _OMISSION = "\n[...]\n"

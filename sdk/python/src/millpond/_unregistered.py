@@ -1,21 +1,15 @@
-"""Runs tasks on a broker that does not know them: one of version 0.3, or one that has refused their registration.
+"""Runs the tasks of a worker that is not registered, because the broker or a proxy refuses that or does not respond.
 
-Such a broker applies only the subscription's policy. So the worker gives each nack its task's backoff, and rejects the
+The broker applies only the subscription's policy. So the worker gives each nack its task's backoff, and rejects the
 last attempt. The rules for a job are chosen when it is taken, and travel with its message as marks.
 """
 
 import random
-from contextlib import suppress
 
 from ._declare import SubscriptionSpec, TaskLimits
-from ._errors import Error
-from ._http import Transport, log
 from ._messages import Fields, job_label
 from ._monitors import log_death
 from ._outcomes import IS_UNREGISTERED, Outcome, reject
-
-TASKS_API_LEVEL = 4
-UPGRADE = "upgrade the broker to Millpond 0.4.0 or later"
 
 _USED_UP = "used_up_attempts_of_task"
 _ENDS_HERE = "is_last_attempt_of_task"
@@ -24,7 +18,6 @@ MISFIT_WAIT_MS_MAX = 30_000
 _RETRY_DELAY = "retry_delay_ms_of_task"
 _DOUBLINGS_MAX = 32  # They take 1 ms beyond the longest backoff.
 _NAMES_SHOWN_MAX = 10
-_CHECK_TIMEOUT_S = 1.0
 
 # An application that seeds the module's generator would give all its workers the same jitter.
 _jitter = random.SystemRandom()
@@ -82,18 +75,6 @@ def unapplied_settings(spec: SubscriptionSpec) -> str:
     found = [f"{setting} of {name}" for name, limits in tasks for setting in _needing_broker(limits)]
     more = len(found) - _NAMES_SHOWN_MAX
     return ", ".join(found[:_NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
-
-
-def check_attempts_of_sends(transport: Transport) -> None:
-    """Logs an error if a send cannot raise its task's attempts. The worker, which then counts them, cannot tell."""
-    with suppress(Error):
-        if api_level(transport, _CHECK_TIMEOUT_S) < TASKS_API_LEVEL:
-            log.error("with this broker, a send's max_attempts can only lower those of its task; %s", UPGRADE)
-
-
-def api_level(transport: Transport, timeout_s: float, *, reserved: bool = False) -> int:
-    caller = transport.request("GET", "/v1/whoami", timeout_s=timeout_s, retry=False, expect="allow", reserved=reserved)
-    return int(caller.json().get("api_level", 1))
 
 
 def _needing_broker(limits: TaskLimits) -> list[str]:

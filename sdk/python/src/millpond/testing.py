@@ -19,7 +19,6 @@ from ._app import App
 from ._client import Client, Redirect
 from ._clock import now
 from ._codec import to_json
-from ._unregistered import within_limits
 from ._declaration import Declared
 from ._declare import SubscriptionSpec
 from ._drain import JOBS_MAX, Run, adrain, drain
@@ -30,8 +29,8 @@ from ._lifecycle import RunCoroutine
 from ._messages import Content, Fields
 from ._outcomes import GIVE_BACK, STOPPED, Outcome, name_for_hooks
 from ._recorder import Recorded, Recorder
-from ._reports import NAMES, REFUSALS, without_reports
 from ._saved_values import Refusal
+from ._unregistered import within_limits
 from ._worker.registration import Registrar, Registration
 from ._worker.requests import ack_and_publish, is_temporary, prepare, refusal_of_save
 
@@ -174,21 +173,10 @@ class _Drain:
         return list(self._transport.request("POST", f"{spec.path}/take", to_json(request)).json()["messages"])
 
     def _post(self, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> Fields:
-        """Returns the result of a registered queue's settlement, which says whether the job has died."""
+        """Returns the result of a settlement, which says whether the job has died."""
         item = {"receipt": message["receipt"], **outcome.fields}
-        if (queue := self._queues.get(spec.path)) and queue.is_applied:
-            body = to_json({"consumer": _CONSUMER, "settlements": [spec.address | item]})
-            return dict(self._transport.request("POST", "/v1/settle", body).json()["results"][0])
-        if item["outcome"] == "release":
-            # Only the workers' route takes the report of a missing handler.
-            item = {name: value for name, value in item.items() if name not in ("task", "reason")}
-        try:
-            self._transport.request("POST", f"{spec.path}/settle", to_json([item]))
-        except Refused as error:
-            if error.code not in REFUSALS or NAMES.isdisjoint(item):
-                raise
-            self._post(spec, message, Outcome(without_reports(outcome.fields)))
-        return {}
+        body = to_json({"consumer": _CONSUMER, "settlements": [spec.address | item]})
+        return dict(self._transport.request("POST", "/v1/settle", body).json()["results"][0])
 
 
 def _find_binary() -> str:

@@ -439,10 +439,7 @@ export class Consumer implements Claimant, Holder, Served {
   async finish(): Promise<void> {
     const error = this.#error && { message: this.#error.message, details: detailsOf(this.#error) };
     this.state = "finishing";
-    await Promise.all([
-      Promise.race([this.#link.leave(this.key), sleep(FINAL_SETTLE_MS)]),
-      Promise.race([this.#link.heartbeat.leave(this), sleep(UNREGISTER_WAIT_MS)]),
-    ]);
+    await Promise.race([this.#link.heartbeat.leave(this), sleep(UNREGISTER_WAIT_MS)]);
     this.state = "stopped";
     this.#host.post({ type: "stopped", worker: this.id, error });
     this.#host.advance();

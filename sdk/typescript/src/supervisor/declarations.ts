@@ -1,19 +1,16 @@
 // Creates the subscriptions of a client's workers on one cluster, declares them, and repeats the declaration.
 //
-// It sends one request at a time, so that a starting worker needs one connection. It also notices the upgrade of an
-// older broker, and then declares afresh, because what it had to leave out may now apply.
+// It sends one request at a time, so that a starting worker needs one connection.
 
-import { now, sleepInBackground } from "../clock.js";
+import { now } from "../clock.js";
 import { ATTEMPT_TIMEOUT_MS, type Connection } from "../connection.js";
 import { type DeclarationJson, Declarer, type Registrant } from "../declaration.js";
 import {
-  apiLevel,
   checkVersion,
   type Declaration,
   declareConsumed,
   declareSibling,
   declareTopic,
-  TASKS_API_LEVEL,
   type Warn,
 } from "../declare.js";
 import type { ConsumerConfig } from "../worker/protocol.js";
@@ -23,20 +20,17 @@ export class Declarations {
   pending = 0;
   readonly #connection: Connection;
   readonly #declarer: Declarer;
-  readonly #onUpgrade: () => void;
-  /** The differences that creating has found. They matter only if the broker cannot declare. */
+  /** The differences that creating has found. They matter only if the declaration is refused. */
   readonly #problems = new Set<string>();
   /** The topics that only schedules need. */
   #topics: Declaration[] = [];
-  #body: DeclarationJson | undefined;
   #isVersionChecked = false;
   #hasChanged = false;
   #isClosed = false;
   #last: Promise<unknown> = Promise.resolve();
   #timer: NodeJS.Timeout | undefined;
 
-  constructor(connection: Connection, warn: Warn, worker: Registrant, onUpgrade: () => void) {
-    this.#onUpgrade = onUpgrade;
+  constructor(connection: Connection, warn: Warn, worker: Registrant) {
     this.#connection = connection;
     this.#declarer = new Declarer(connection, warn, worker);
   }
@@ -48,7 +42,6 @@ export class Declarations {
     this.#topics = body.topics
       .filter(({ topic }) => needed.has(topic))
       .map(({ topic, ...settings }) => ({ name: topic, settings }));
-    this.#body = body;
     this.#declarer.replace(body);
     if (this.#timer) this.#repeatIn(0);
   }
@@ -59,7 +52,7 @@ export class Declarations {
     const note = (problem: string) => this.#problems.add(problem);
     return this.#inTurn(async () => {
       try {
-        if (!this.#isVersionChecked) void this.#followLevel(await checkVersion(this.#connection, 0));
+        if (!this.#isVersionChecked) await checkVersion(this.#connection, 0);
         this.#isVersionChecked = true;
         await declareConsumed(this.#connection, topic, subscription, note, 0);
         for (const sibling of siblings) await declareSibling(this.#connection, topic.name, sibling, warn, note);
@@ -83,23 +76,6 @@ export class Declarations {
     return done;
   }
 
-  /** Asks for the broker's level until it is the newest. A new leader behind a follower breaks no connection. */
-  async #followLevel(known: number): Promise<void> {
-    while (!this.#isClosed && known < TASKS_API_LEVEL) {
-      await sleepInBackground(LEVEL_INTERVAL_MS);
-      const level = await apiLevel(this.#connection, { retryMs: 0 }).catch(() => known);
-      if (level > known) await this.#inTurn(() => this.#redeclare());
-      known = level;
-    }
-  }
-
-  async #redeclare(): Promise<void> {
-    this.#onUpgrade();
-    if (this.#body) this.#declarer.replace(this.#body);
-    // A worker that is starting declares when its subscription exists.
-    if (this.#timer && this.pending === 0) await this.#send();
-  }
-
   async #send(): Promise<void> {
     this.#hasChanged = false;
     for (const topic of this.#topics.splice(0)) {
@@ -120,4 +96,3 @@ export class Declarations {
 }
 
 const RECHECK_MS = 100;
-const LEVEL_INTERVAL_MS = 3000;

@@ -5,12 +5,12 @@
 
 import { isCopyDue } from "../churn.js";
 import { sleep } from "../clock.js";
-import { type AfterFailure, withinLimits } from "../unregistered.js";
 import { attemptTimeoutMs, backoffMs } from "../connection.js";
 import { taskOf } from "../content.js";
 import { subscriptionPath } from "../declare.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import { hasReports, REFUSED_RESULT, withoutReports } from "../reports.js";
+import { type AfterFailure, withinLimits } from "../unregistered.js";
 import { type JobName, labelOf } from "../worker/label.js";
 import type {
   LogLevel,
@@ -249,8 +249,7 @@ export class Leases {
       lease.renewAt = nextRenewal(now, lease.leaseMs);
       if (sent[index] !== undefined) lease.reports = (lease.reports ?? 0) + 1;
       // A firewall may take progress for an attack. The renewal matters more.
-      if (outcome instanceof Error ? mayConcernBody(outcome) : outcome[index]?.mayConcernBody)
-        lease.progress = undefined;
+      if (outcome instanceof Error && mayConcernTexts(outcome)) lease.progress = undefined;
       else if (lease.progress !== sent[index]) this.setProgress(lease, lease.progress);
       if (!error) {
         lease.confirmedAt = now;
@@ -283,11 +282,8 @@ export class Leases {
 
   /** A firewall may take an error's text for an attack. The outcome matters more, so it is then sent without it. */
   async #noteRefusals(batch: Queued[], outcome: SettlementResult[] | MillpondError): Promise<void> {
-    const refused = batch.filter(
-      ({ item }, index) =>
-        ("reason" in item || hasReports(item)) &&
-        (outcome instanceof Error ? mayConcernBody(outcome) : outcome[index]?.mayConcernBody),
-    );
+    if (!(outcome instanceof Error && mayConcernTexts(outcome))) return;
+    const refused = batch.filter(({ item }) => "reason" in item || hasReports(item));
     if (refused.length === 0 || !(await this.#link.isOpen())) return;
     for (const queued of refused) {
       const { lease, item } = queued;
@@ -323,8 +319,8 @@ export class Leases {
       const reason = "reason" in item ? `: ${item.reason}` : "";
       lease.holder.logDeath(lease.offset, `${labelOf(lease)} has reached a limit and becomes a dead letter${reason}`);
     }
-    const isDead = result?.state === "dead" || !this.#link.reportsDeaths;
-    if (lease.awaitsVerdict && item.outcome === "nack" && isDead) this.#remove(lease, "reject", item.reason);
+    if (lease.awaitsVerdict && item.outcome === "nack" && result?.state === "dead")
+      this.#remove(lease, "reject", item.reason);
     else this.#remove(lease, item.outcome);
     return false;
   }
@@ -402,6 +398,11 @@ export class Leases {
 function nextRenewal(now: number, leaseMs: number): number {
   const shared = Math.ceil((now + RENEWAL_AGE_MS_MIN) / RENEWAL_INTERVAL_MS) * RENEWAL_INTERVAL_MS;
   return Math.min(shared, now + leaseMs / RENEWALS_PER_LEASE);
+}
+
+/** The broker's own limit on a request may also be below the size of a result. */
+function mayConcernTexts(error: MillpondError): boolean {
+  return error.status === 413 || mayConcernBody(error);
 }
 
 function itemOf({ holder, receipt }: Lease, settlement: Action): SettlementItem {

@@ -40,8 +40,8 @@ export interface TakeResponse {
   results: SettlementResult[];
   /** Some queue of tasks does not know the worker. */
   unregistered?: boolean;
-  /** The whole response as it has arrived, unless the library has made it from those of an older broker. */
-  text?: string;
+  /** The whole response as it has arrived. */
+  text: string;
 }
 
 export function keyOf({ topic, subscription }: Address): string {

@@ -204,7 +204,7 @@ export class Taker {
     this.#events.onTaken(
       response.subscriptions.map((one) => [flight.listed.get(keyOf(one)) as Claim, one]),
       this.#share?.conclude(taken, flight.isProbe || taken >= count || response.subscriptions.some(isFull)) ?? taken,
-      response.text ?? JSON.stringify(response),
+      response.text,
     );
     // A broker that is stopping, or has too many waiting requests, ends a take early.
     return response.subscriptions.length > 0 || flight.abortTimer !== undefined || elapsedMs >= request.wait_ms / 2;

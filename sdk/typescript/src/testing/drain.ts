@@ -1,11 +1,11 @@
 // Runs an application's handlers one job at a time, and moves a broker's manual clock from timer to timer.
 
 import { clearTimeout, setTimeout } from "../clock.js";
-import { withinLimits } from "../unregistered.js";
 import { ATTEMPT_TIMEOUT_MS, type Connection, type ErrorJson, errorOf } from "../connection.js";
 import { Declared, Declarer } from "../declaration.js";
 import { checkVersion, declareConsumed, holdsDeadLetters, subscriptionPath } from "../declare.js";
 import { type Duration, toMs } from "../duration.js";
+import { withinLimits } from "../unregistered.js";
 import type { JobStore, RunningJob } from "../worker/job.js";
 import {
   type Identity,
@@ -19,7 +19,7 @@ import {
 import { Registration, type Served } from "../worker/registration.js";
 import { Router } from "../worker/router.js";
 import type { JobResult, Runner } from "../worker/runner.js";
-import { ackAndPublish, save, settle, type SettlementResult } from "../worker/settle.js";
+import { ackAndPublish, save, type SettlementResult } from "../worker/settle.js";
 
 export interface DrainOptions {
   /** The span of broker time to run through. Default: none, so only the messages that are ready run. */
@@ -190,15 +190,8 @@ class DrainWorker {
     if (typeof published === "string") return { outcome: published === "acked" ? "ack" : "lost", reason: undefined };
 
     const settlement = withinLimits(published, job.afterFailure);
-    let result: SettlementResult | undefined;
-    // Only the workers' route reports a death, and takes the report of a missing handler.
-    if (job.isRegistered) {
-      const body = { consumer: this.#consumer, settlements: [{ topic, subscription, receipt, ...settlement }] };
-      [result] = (await connection.json<{ results: SettlementResult[] }>("POST", "/v1/settle", body)).results;
-    } else {
-      const unreported = settlement.outcome === "release" && { task: undefined, reason: undefined };
-      [result] = await settle(connection, path, [{ receipt, ...settlement, ...unreported }]);
-    }
+    const body = { consumer: this.#consumer, settlements: [{ topic, subscription, receipt, ...settlement }] };
+    const [result] = (await connection.json<{ results: SettlementResult[] }>("POST", "/v1/settle", body)).results;
     const outcome = result?.settled ? (settlement.outcome as Outcome) : "lost";
     const reason = "reason" in settlement ? settlement.reason : undefined;
     const hasDied = job.isRegistered && job.lastAttempt && outcome === "nack" && result?.state === "dead";

@@ -17,11 +17,11 @@ import type { Lookup, SummaryJson } from "../handle.js";
 import { WaitList } from "./list.js";
 import { ask, type OnFailure, type Question, QUESTIONS_MAX } from "./state.js";
 
-/** The long polls for single jobs, with a broker that has shared ones and with an older one. */
-const [OWN_POLLS_MAX, OLDER_OWN_POLLS_MAX] = [1, 32];
+/** The long polls for single jobs, with shared ones and behind a proxy that blocks those. */
+const [OWN_POLLS_MAX, UNSHARED_OWN_POLLS_MAX] = [1, 32];
 const LISTS_MAX = 16;
 /** The interval of a wait without a long poll grows with the number of waits, which limits the rate of lookups. */
-const [INTERVAL_MS_MIN, INTERVAL_MS_PER_WAIT, OLDER_INTERVAL_MS_PER_WAIT] = [100, 0.1, 2];
+const [INTERVAL_MS_MIN, INTERVAL_MS_PER_WAIT, UNSHARED_INTERVAL_MS_PER_WAIT] = [100, 0.1, 2];
 /** So does the pause after a failure, or their retries would occupy the event loop throughout an outage. */
 const [PAUSE_MS_PER_WAIT, PAUSE_MS_MAX] = [0.4, 2000];
 
@@ -58,7 +58,7 @@ export class Waits {
       for (;;) {
         signal?.throwIfAborted();
         const leftMs = Math.max(1, Math.ceil(deadline - now()));
-        if (this.#ownPolls < (this.#canShare ? OWN_POLLS_MAX : OLDER_OWN_POLLS_MAX)) {
+        if (this.#ownPolls < (this.#canShare ? OWN_POLLS_MAX : UNSHARED_OWN_POLLS_MAX)) {
           const poll = {
             ...options,
             timeoutMs: leftMs + options.timeoutMs,
@@ -95,7 +95,7 @@ export class Waits {
   get #intervalMs(): number {
     return Math.max(
       INTERVAL_MS_MIN,
-      this.#count * (this.#canShare ? INTERVAL_MS_PER_WAIT : OLDER_INTERVAL_MS_PER_WAIT),
+      this.#count * (this.#canShare ? INTERVAL_MS_PER_WAIT : UNSHARED_INTERVAL_MS_PER_WAIT),
     );
   }
 

@@ -5,7 +5,6 @@ import { performance } from "node:perf_hooks";
 import type { Client } from "../client.js";
 import { now, setTimeout } from "../clock.js";
 import type { Clusters } from "../clusters.js";
-import type { AfterFailure } from "../unregistered.js";
 import { type Content, ReceivedContent } from "../content.js";
 import { type MillpondError, messageOf } from "../errors.js";
 import { type AckOptions, checkHome } from "../groups.js";
@@ -22,6 +21,7 @@ import { toProgress } from "../reports.js";
 import type { Stored } from "../stored.js";
 import type { SendingTask } from "../task.js";
 import type { Output, SendingTopic } from "../topic.js";
+import type { AfterFailure } from "../unregistered.js";
 import { labelOf, nameOf } from "./label.js";
 import { Draining } from "./outcomes.js";
 import type { AbortReason, Origin, SavedJson, TakenMessageJson } from "./protocol.js";
@@ -315,7 +315,7 @@ export class RunningJob<T> extends ReceivedContent implements ActiveJob<T> {
       throw new TypeError(`${problem}; put both on one cluster, or call send with an idempotencyKey made from job.id`);
     }
     this.sends.add(output, codecs);
-    if ("queue" in topic) void topic.checkOverrides(options);
+    if ("queue" in topic) topic.checkOverrides(options);
     if (checked) (this.checks ??= []).push(checked);
   };
 

@@ -3,7 +3,6 @@
 // The supervisor takes, renews and settles; the worker runs handlers. The worker decides whether a handler ended in
 // time, so that the broker gets the outcome that the hook has seen.
 
-import type { AfterFailure } from "../unregistered.js";
 import type { ContentJson } from "../content.js";
 import type { LimitsJson } from "../controls.js";
 import type { DeclarationJson } from "../declaration.js";
@@ -14,6 +13,7 @@ import { OUTAGE_CODE } from "../outage.js";
 import type { PartCountsJson, PartOf } from "../parts.js";
 import type { ResultFields } from "../reports.js";
 import type { Output } from "../topic.js";
+import type { AfterFailure } from "../unregistered.js";
 
 /** A settlement as the HTTP API spells it, apart from `outputs`. */
 export type Settlement =

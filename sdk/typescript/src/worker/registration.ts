@@ -1,16 +1,15 @@
 // Registers a worker's tasks with one broker or cluster, which then decides their retries and applies their limits.
 //
-// A queue stays registered while requests fail, because the broker has logged its policies. Only a refusal, or a broker
-// without the route, makes the worker follow `unregistered.ts` for it. Every later round tries again.
+// A queue stays registered while requests fail, because the broker has logged its policies. Only a refusal makes the
+// worker follow `unregistered.ts` for it. Every later round tries again.
 
 import { randomUUID } from "node:crypto";
 
 import { now } from "../clock.js";
-import { unappliedOptions } from "../unregistered.js";
 import { ATTEMPT_TIMEOUT_MS, type Connection, type ErrorJson, errorOf } from "../connection.js";
-import { apiLevel } from "../declare.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import { BATCH_MAX } from "../message.js";
+import { unappliedOptions } from "../unregistered.js";
 import { VERSION } from "../version.js";
 import type { Identity, LogLevel, Roster } from "./protocol.js";
 import { mayConcernBody } from "./settle.js";
@@ -62,9 +61,6 @@ const REPEAT_MS = 3000;
 const HEARTBEAT_TIMEOUT_MS = 3000;
 /** Even with the longest names, this many tasks fit the 1 MiB at which many proxies refuse a body. */
 const TASKS_PER_REQUEST_MAX = 2000;
-const OUTAGE_MAX_API_LEVEL = 5;
-const NO_OUTAGE_MAX =
-  "outageMax is not applied, so outages follow the older rules and the queue's breakerMax; upgrade the broker to Millpond 0.5.0 or later";
 
 export class Registration {
   /** Rises whenever the broker has accepted tasks. A take that was sent before may not get all their jobs. */
@@ -82,7 +78,6 @@ export class Registration {
   /** The queues of which the broker must forget this worker. */
   readonly #leaving: Served[] = [];
   #isRouteRefused = false;
-  #omitsOutageMax = false;
 
   constructor(connection: Connection, identity: Identity) {
     this.#connection = connection;
@@ -110,10 +105,6 @@ export class Registration {
   async round(): Promise<boolean> {
     await this.#leave();
     const entries = [...this.#entries.values()];
-    if (this.#omitsOutageMax && (await this.#knowsOutageMax().catch(() => false))) {
-      this.#omitsOutageMax = false;
-      for (const entry of entries) entry.stated = undefined;
-    }
     // A heartbeat may show that the broker has forgotten the worker.
     const isComplete = (await this.#sendAll(entries)) && (await this.#sendAll(entries.filter(({ stated }) => !stated)));
     await this.#leave();
@@ -122,18 +113,16 @@ export class Registration {
   }
 
   /** Returns the registration for a declaration, unless the worker has none. */
-  async body(): Promise<object | undefined> {
+  body(): object | undefined {
     const items = new Map<string, ItemJson>();
     for (const queue of this.starting) if (queue.roster.tasks.length > 0) items.set(keyOf(queue), itemOf(queue));
     for (const [key, { queue, stated, isRegistered }] of this.#entries) {
       items.set(key, itemOf(queue, isRegistered ? stated : undefined));
     }
-    return items.size === 0 || this.#isRouteRefused
-      ? undefined
-      : this.#bodyOf(await this.#fitting([...items.values()]));
+    return items.size === 0 || this.#isRouteRefused ? undefined : this.#bodyOf([...items.values()]);
   }
 
-  /** Returns the value of `registered_as` for a take. An older broker would refuse that field. */
+  /** Returns the value of `registered_as` for a take. */
   get id(): string | undefined {
     for (const { isRegistered } of this.#entries.values()) if (isRegistered) return this.#id;
     return undefined;
@@ -147,11 +136,6 @@ export class Registration {
   /** Returns true if the broker has said that a take cannot leave out tasks of this queue. */
   ignoresExceptTasks(queue: Pick<Served, "topic" | "subscription">): boolean {
     return this.#entries.get(keyOf(queue))?.ignoresExceptTasks ?? false;
-  }
-
-  /** Notes that a broker has refused the fields of a registered worker's take, as after a rollback. */
-  suspend(): void {
-    for (const entry of this.#entries.values()) entry.isRegistered = false;
   }
 
   async #sendAll(entries: Entry[]): Promise<boolean> {
@@ -188,10 +172,8 @@ export class Registration {
       } else if (!error) {
         entry.stated = undefined;
       } else if (isVerdict(error) || (mayConcernBody(error) && !isSettled)) {
-        // An older broker checks the size of a body before its route.
-        const isOlder = error === response && isVerdict(error) && (error.status === 404 || error.status === 413);
         this.#isRouteRefused ||= error === response;
-        this.#refuse(entry, roster, isOlder ? undefined : error);
+        this.#refuse(entry, roster, error);
       } else {
         if (entry.stated !== roster)
           warnOnce(entry, `cannot register its tasks, and will keep trying: ${error.message}`);
@@ -210,29 +192,25 @@ export class Registration {
     entry.reported.clear();
   }
 
-  #logWarnings(entry: Entry, given: string[]): void {
-    const warnings = this.#omitsOutageMax && hasOutageMax(entry.queue.roster) ? [...given, NO_OUTAGE_MAX] : given;
+  #logWarnings(entry: Entry, warnings: string[]): void {
     for (const text of warnings) if (!entry.warnings?.includes(text)) entry.queue.log("warn", text);
     entry.warnings = warnings;
   }
 
-  /** `refusal` is undefined for a broker without the route. */
-  #refuse(entry: Entry, roster: Roster, refusal: MillpondError | undefined): void {
+  #refuse(entry: Entry, roster: Roster, refusal: MillpondError): void {
     // With its earlier registration, the worker would never get the jobs of the tasks that it has added since.
-    if (entry.isRegistered && refusal) this.#leaving.push(entry.queue);
+    if (entry.isRegistered) this.#leaving.push(entry.queue);
     [entry.stated, entry.isRegistered] = [roster, false];
-    const cause = refusal
-      ? `POST /v1/workers is refused: ${refusal.message}`
-      : "the broker is older than Millpond 0.4.0; upgrade it";
+    const cause = `POST /v1/workers is refused: ${refusal.message}`;
     const unreported = roster.tasks.filter(({ task }) => !entry.reported.has(task));
     for (const { task } of unreported) entry.reported.add(task);
     const unapplied = unappliedOptions(unreported);
     if (unapplied) entry.queue.log("error", `${unapplied}, because ${cause}`);
-    else if (refusal) warnOnce(entry, `the worker itself counts the attempts of its tasks, because ${cause}`);
+    else warnOnce(entry, `the worker itself counts the attempts of its tasks, because ${cause}`);
     entry.hasWarned = true;
   }
 
-  /** Follows each heartbeat, so that a new leader learns it too. An older broker refuses only these requests. */
+  /** Follows each heartbeat, so that a new leader learns it too. */
   async #announceDrains(entries: Entry[]): Promise<void> {
     for (const draining of [true, false]) {
       // A new worker of this process may have taken the place of one that drains.
@@ -259,30 +237,13 @@ export class Registration {
     }
   }
 
-  async #post(
-    items: ItemJson[],
+  #post(
+    subscriptions: ItemJson[],
     fields: object,
     timeoutMs: number,
   ): Promise<{ repeat_ms: number; subscriptions: ResultJson[] }> {
-    const subscriptions = await this.#fitting(items);
     const options = { retryMs: 0, timeoutMs, expects: "repeat_ms", lane: "urgent" } as const;
     return this.#connection.json("POST", "/v1/workers", { ...this.#bodyOf(subscriptions), ...fields }, options);
-  }
-
-  /** Leaves `outageMax` out for an older broker, which would refuse all the settings of its queue. */
-  async #fitting(items: ItemJson[]): Promise<object[]> {
-    if (!items.some(hasOutageMax) || (await this.#knowsOutageMax())) return items;
-    this.#omitsOutageMax = true;
-    return items.map((item) => ({
-      ...item,
-      tasks: item.tasks?.map((task) => ({ ...task, outage_max_ms: undefined })),
-    }));
-  }
-
-  /** Asks each time, because a broker may be upgraded or rolled back. */
-  async #knowsOutageMax(): Promise<boolean> {
-    const options = { retryMs: 0, timeoutMs: HEARTBEAT_TIMEOUT_MS, lane: "urgent" } as const;
-    return (await apiLevel(this.#connection, options)) >= OUTAGE_MAX_API_LEVEL;
   }
 
   #bodyOf(subscriptions: object[]): object {
@@ -295,10 +256,6 @@ export class Registration {
 /** Returns a queue's part of a request. It has the tasks unless they are the `stated` ones. */
 function itemOf({ topic, subscription, slots, roster }: Served, stated?: Roster): ItemJson {
   return { topic, subscription, ...(stated !== roster && { slots, ...roster }) };
-}
-
-function hasOutageMax({ tasks = [] }: Partial<Roster>): boolean {
-  return tasks.some(({ outage_max_ms }) => outage_max_ms !== undefined);
 }
 
 function warnOnce(entry: Entry, message: string): void {

@@ -4,10 +4,10 @@
 // delay, which costs no attempt, and soon reaches a newer worker.
 
 import { now } from "../clock.js";
-import { MISFIT_WAIT_MS_MAX, misfitWaitMs } from "../unregistered.js";
 import { TASK_HEADER, taskOf } from "../content.js";
 import { OUTAGE_CODE } from "../outage.js";
 import type { TaskLimits } from "../task.js";
+import { MISFIT_WAIT_MS_MAX, misfitWaitMs } from "../unregistered.js";
 import { labelOf, nameOf, SHOWN_NAME_MAX } from "./label.js";
 import { cut } from "./outcomes.js";
 import type { PolicyJson, Roster, Settlement, TakenMessageJson } from "./protocol.js";

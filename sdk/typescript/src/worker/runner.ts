@@ -7,12 +7,12 @@ import type { Client } from "../client.js";
 import { now } from "../clock.js";
 import type { Clusters } from "../clusters.js";
 import { type DataCodec, isPromise, Mismatch, withoutTypes } from "../codec.js";
-import { afterFailureOf, exhaustionOf } from "../unregistered.js";
 import { payloadOf, type TraceContext, usedPayloadOf } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
 import { messageOf } from "../errors.js";
 import { type ResultFields, toResult } from "../reports.js";
 import type { TaskLimits } from "../task.js";
+import { afterFailureOf, exhaustionOf } from "../unregistered.js";
 import { DroppedFields } from "./dropped.js";
 import { type ActiveJob, type Job, type JobAborted, RunningJob } from "./job.js";
 import {

@@ -1,17 +1,10 @@
 // The requests that settle and renew leases.
 
-import {
-  ATTEMPT_TIMEOUT_MS,
-  type Call,
-  type Connection,
-  type ErrorJson,
-  errorOf,
-  OUTAGE_STATUSES,
-} from "../connection.js";
+import { ATTEMPT_TIMEOUT_MS, type Connection, type ErrorJson, errorOf, OUTAGE_STATUSES } from "../connection.js";
 import { declareTargets, lacksTarget, type Warn } from "../declare.js";
 import { ErrorCode, type MillpondError, toMillpondError } from "../errors.js";
 import { withDelays } from "../message.js";
-import { hasReports, mayConcernReports, REFUSED_RESULT, type ResultFields, withoutReports } from "../reports.js";
+import { mayConcernReports, REFUSED_RESULT, type ResultFields } from "../reports.js";
 import type { Output } from "../topic.js";
 import type { SavedJson, Settlement } from "./protocol.js";
 
@@ -19,8 +12,6 @@ export interface SettlementResult {
   settled: boolean;
   state?: string | null;
   error?: ErrorJson;
-  /** Set by the library, for an error of the whole request. */
-  mayConcernBody?: boolean;
 }
 
 /** Returns whether a proxy may have refused a request for its content. */
@@ -31,33 +22,7 @@ export function mayConcernBody({ code, status }: MillpondError): boolean {
 /** The wait before a job runs again, after its messages could not be published for a temporary reason. */
 const PUBLISH_RETRY_MS = 1000;
 
-/**
- * Sends settlements to the subscription at `path`. Each succeeds or fails alone. Those whose result,
- * progress or stack broker 0.2.0 refuses are sent again without it.
- */
-export async function settle(
-  connection: Connection,
-  path: string,
-  items: ({ receipt: string } & (Settlement | { outcome: "extend" }))[],
-  options: Pick<Call, "retryMs" | "timeoutMs"> = {},
-): Promise<SettlementResult[]> {
-  const call = { expects: "results", lane: "urgent", ...options } as const;
-  const post = async (body: object[]) =>
-    (await connection.json<{ results: SettlementResult[] }>("POST", `${path}/settle`, body, call)).results;
-  const results = await post(items).catch((error: unknown) => {
-    if (!mayConcernReports(toMillpondError(error).code) || !items.some(hasReports)) throw error;
-    return post(items.map(withoutReports));
-  });
-  const refused = [...items.entries()].filter(
-    ([index, item]) => mayConcernReports(results[index]?.error?.code) && hasReports(item),
-  );
-  if (refused.length === 0) return results;
-  const again = await post(refused.map(([, item]) => withoutReports(item)));
-  refused.forEach(([index], position) => (results[index] = again[position] as SettlementResult));
-  return results;
-}
-
-/** Sends a save once. It has a request of its own, because an older broker refuses the whole of it. Never rejects. */
+/** Sends a save once. It has a request of its own, so its refusal holds up no settlement. Never rejects. */
 export async function save(
   connection: Connection,
   path: string,
@@ -102,7 +67,7 @@ export async function ackAndPublish(
       const error = toMillpondError(thrown);
       const hasReport = Object.values(report).some((value) => value !== undefined);
       if (!hasReport || !(mayConcernReports(error.code) || mayConcernBody(error))) throw thrown;
-      // The result may be what makes the request too large, and broker 0.2.0 knows neither field.
+      // The result may be what makes the request too large.
       if (!("result" in report) || result === undefined) return post({});
       warn(`acking without the result: ${error.message}`);
       return post({ result_error: REFUSED_RESULT });

@@ -85,7 +85,7 @@ async function isUnserved({ connection }: Client, topic: string): Promise<boolea
   const get = <T>(path: string) => connection.json<T>("GET", path, undefined, CALL);
   const { workers } = await get<{ workers: unknown[] }>(`/v1/workers?topic=${encodeURIComponent(topic)}`);
   if (workers.length > 0) return false;
-  // A worker of 0.3.0 does not register, but has running jobs while any are ready.
+  // A worker that cannot register still has running jobs while any are ready.
   const { ready, running } = await get<Counts>(`${subscriptionPath(topic, SUBSCRIPTION)}/counts`);
   return ready > 0 && running === 0;
 }

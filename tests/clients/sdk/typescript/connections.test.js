@@ -1,4 +1,4 @@
-// Shared requests, the limits on sockets, frozen members and upgrades, through a proxy in front of a real broker.
+// Shared requests, the limits on sockets and frozen members, through a proxy in front of a real broker.
 import assert from "node:assert/strict";
 import { once, setMaxListeners } from "node:events";
 import { createServer, request } from "node:http";
@@ -54,11 +54,11 @@ async function startProxy(t, broker, rule = (_, forward) => forward()) {
   return proxy;
 }
 
-for (const [kind, count] of Object.entries({ current: 1100, older: 100 })) {
+for (const [kind, count] of Object.entries({ current: 1100, unshared: 100 })) {
   test(`many waits need few sockets, and each ends by itself, with the ${kind} routes`, async (t) => {
     const { broker, app } = await setUp(t, "real");
     const proxy = await startProxy(t, broker);
-    if (kind === "older") proxy.rule = (route, forward) => (route === STATES ? refusal(405) : forward());
+    if (kind === "unshared") proxy.rule = (route, forward) => (route === STATES ? refusal(405) : forward());
     const client = broker.app({ api: proxy.api, logger: { warn() {} } });
     const [echo, stop] = [client.task("echo"), new AbortController()];
     const delayed = await echo.sendMany(
@@ -80,7 +80,7 @@ for (const [kind, count] of Object.entries({ current: 1100, older: 100 })) {
     assert.deepEqual(await Promise.all(results), range(count + 1));
     for (const job of delayed) await job.cancel();
     for (const { state } of await Promise.all(blockers)) assert.equal(state, "cancelled");
-    assert.ok(proxy.sockets < (kind === "older" ? 130 : 50), `${proxy.sockets} sockets`);
+    assert.ok(proxy.sockets < (kind === "unshared" ? 130 : 50), `${proxy.sockets} sockets`);
   });
 }
 
@@ -263,26 +263,5 @@ describe("over time", { concurrency: true }, () => {
         .slice(length)
         .some(({ schedules, repeat }) => schedules && repeat),
     );
-  });
-
-  test("a worker that has started on broker 0.2.0 keeps results after the upgrade", async (t) => {
-    const { broker, app } = await setUp(t, "real");
-    await app.request("PUT", "/v1/topics/tasks");
-    const proxy = await startProxy(t, broker, async (route, forward) => {
-      if (/^POST \/v1\/\w+$/.test(route)) return refusal(404);
-      const [status, reply] = await forward();
-      return [status, JSON.stringify({ ...JSON.parse(reply), api_level: 2, rules: {} })];
-    });
-    const worker = broker
-      .app({ api: proxy.api, startWorkers: true })
-      .task("five")
-      .work(() => 5);
-    await app.task("five").send({});
-    await until(() => worker.stats.acked === 1);
-    const takes = proxy.bodies("POST /v1/take").length;
-    proxy.rule = (_, forward) => forward();
-    await until(async () => Object(await app.request("GET", "/v1/topics/tasks")).rules.history_ms);
-    assert.equal(await (await app.task("five").send({})).result("1m"), 5);
-    await until(() => proxy.bodies("POST /v1/take").length > takes);
   });
 });

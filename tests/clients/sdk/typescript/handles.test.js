@@ -116,8 +116,8 @@ test("a wait outlasts faults, awaits a job's arrival, and ends with its signal",
   await assert.rejects(job.wait("1h", { signal: AbortSignal.timeout(100) }), { name: "TimeoutError" });
   work();
   assert.deepEqual([await result, faults], ["xxx", []]);
-  faults.push(refusal(404, 48, "request_fatal"));
-  await assert.rejects(handle.status(), { class: "version", message: /newer than version 0.2.0/ });
+  faults.push(Response.json({ code: 48, class: "request_fatal", message: "there is no such route" }, { status: 404 }));
+  await assert.rejects(handle.status(), { class: "version", message: /upgrade the broker/ });
 });
 
 test("a recorder gives handles and results", async () => {

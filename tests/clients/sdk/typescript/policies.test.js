@@ -7,7 +7,7 @@ import { buffer } from "node:stream/consumers";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { isConnectionError, Millpond, Reject, Retry } from "millpond";
+import { isUnreachable, Millpond, Reject, Retry } from "millpond";
 import { Millpond as Edge } from "millpond/fetch";
 import { record, startBroker } from "millpond/testing";
 
@@ -36,9 +36,9 @@ function collector() {
 }
 
 /**
- * Starts a broker, and a client that reaches it through a proxy. In the mode "older", that responds as 0.3.0 does.
+ * Starts a broker, and a client that reaches it through a proxy.
  * @param {TestContext} t
- * @param {"current" | "older" | "hanging" | "failing"} mode The last two concern only registrations and heartbeats.
+ * @param {"current" | "blocking" | "hanging" | "failing"} mode How the proxy treats registrations and heartbeats.
  * @param {MillpondOptions} options
  */
 async function behindProxy(t, mode, options = {}) {
@@ -48,16 +48,10 @@ async function behindProxy(t, mode, options = {}) {
     const [path, bytes] = [request.url ?? "", await buffer(request)];
     /** @type {(status: number, json: object) => void} */
     const respond = (status, json) => void response.writeHead(status).end(JSON.stringify(json));
-    /** @type {(status: number, message: string) => void} */
-    const refuse = (status, message) => respond(status, { code: 48, class: "request_fatal", message });
     proxy.requests.push({ path, body: JSON.parse(String(bytes) || "null") });
     if (path === "/v1/workers" && proxy.mode === "hanging") return;
     if (path === "/v1/workers" && proxy.mode === "failing") return respond(502, {});
-    if (proxy.mode === "older") {
-      if (path === "/v1/whoami") return respond(200, { allow: [], api_level: 3 });
-      if (/\/(workers|control)$/.test(path)) return refuse(404, "no such route");
-      if (/"(registered_as|except_tasks|task_order)"/.test(String(bytes))) return refuse(400, "a field is not known");
-    }
+    if (/^\/v1\/(workers|declare)$/.test(path) && proxy.mode === "blocking") return respond(403, {});
     const { method, headers } = request;
     const upstream = forward(broker.api + path, { method, headers }, (reply) =>
       reply.pipe(response.writeHead(reply.statusCode ?? 502, reply.headers)),
@@ -117,7 +111,7 @@ test("bad policies and limits are refused", async () => {
   for (const [message, mistake] of mistakes) await assert.rejects(async () => mistake(), message);
 });
 
-test("isConnectionError knows a failed fetch, a timeout and a wrapped system error", async () => {
+test("isUnreachable knows a failed fetch, a timeout and a wrapped system error", async () => {
   const server = createServer();
   await once(server.listen(0, "127.0.0.1"), "listening");
   const url = `http://127.0.0.1:${Object(server.address()).port}`;
@@ -125,9 +119,9 @@ test("isConnectionError knows a failed fetch, a timeout and a wrapped system err
   server.close().closeAllConnections();
   const [wrapped, cyclic] = [new Error("query", { cause: new AggregateError([refused()]) }), new Error("again")];
   cyclic.cause = cyclic;
-  assert.ok([timedOut, await fetch(url).catch((error) => error), wrapped].every(isConnectionError));
+  assert.ok([timedOut, await fetch(url).catch((error) => error), wrapped].every(isUnreachable));
   const others = [new TypeError("x is not a function"), { code: "ENOENT" }, cyclic, null, "ECONNREFUSED"];
-  assert.deepEqual(others.filter(isConnectionError), []);
+  assert.deepEqual(others.filter(isUnreachable), []);
 });
 
 test("outageFor takes classes and functions, and gives only their errors the code of an outage", async (t) => {
@@ -136,7 +130,7 @@ test("outageFor takes classes and functions, and gives only their errors the cod
   const outageFor = [
     RangeError,
     Down,
-    isConnectionError,
+    isUnreachable,
     function (/** @type {any} */ error) {
       return error.response.status === 503;
     },
@@ -171,7 +165,7 @@ for (const clock of /** @type {const} */ (["manual", "real"])) {
       onSettled: (job, outcome) => seen.push(`${job.task} ${outcome} ${job.lastAttempt}`),
     });
     const failures = [refused(), new Error("a bug")];
-    const call = app.task("call", { maxAttempts: 1, outageFor: isConnectionError });
+    const call = app.task("call", { maxAttempts: 1, outageFor: isUnreachable });
     const worker = call.work(() => failures.shift());
     await call.send({});
     if (clock === "manual") await broker.drain(app, { advance: "1m" });
@@ -188,7 +182,7 @@ test("a job shows its outage failures, and its hooks see one death after outageM
   const { broker, app } = await setUp(t);
   const deaths = /** @type {unknown[]} */ ([]);
   app.queue("tasks").onDead(({ reason, attempts, code }) => void deaths.push([reason, attempts, code]));
-  const outages = /** @type {const} */ ({ outageFor: [isConnectionError, "processingTimeout"], outageMax: "5m" });
+  const outages = /** @type {const} */ ({ outageFor: [isUnreachable, "processingTimeout"], outageMax: "5m" });
   const charge = app.task("charge", { maxAttempts: 2, processingTimeout: "1s", ...outages });
   const failures = [new Error("a bug"), new Promise(() => {})];
   charge.work(() => failures.shift() ?? refused());
@@ -203,7 +197,7 @@ test("a job shows its outage failures, and its hooks see one death after outageM
 });
 
 test("a send's attempts and backoff win over its task's", async (t) => {
-  const { broker, app, warnings } = await setUp(t);
+  const { broker, app } = await setUp(t);
   const fail = app.task("fail", { maxAttempts: 2, backoffInitial: 0 });
   fail.work(() => new Error("down"));
   await fail.send({}, { maxAttempts: 4 });
@@ -211,7 +205,6 @@ test("a send's attempts and backoff win over its task's", async (t) => {
   await fail.sendMany([{}], { backoffInitial: "1h" });
   assert.equal((await broker.drain(app, { advance: "29m" })).length, 1);
   assert.equal((await broker.drain(app, { advance: "32m" })).length, 1);
-  assert.doesNotMatch(warnings.join(), /older/);
 });
 
 test("code pauses and limits a task, even before its queue exists", async (t) => {
@@ -314,8 +307,8 @@ for (const mode of /** @type {const} */ (["hanging", "failing"])) {
   });
 }
 
-test("a worker counts attempts for an older broker, and follows an upgrade and a rollback", async (t) => {
-  const { app, admin, bodies, restartAs, warnings, errors } = await behindProxy(t, "older");
+test("a worker counts attempts while a proxy blocks its registration", async (t) => {
+  const { app, admin, bodies, restartAs, errors } = await behindProxy(t, "blocking");
   app.queue("tasks", { taskOrder: "fair", lease: "7s" });
   const fail = app.task("fail", { maxAttempts: 2, backoffInitial: 10, rate: 1000, outageFor: RangeError });
   const worker = fail.work(() => new Error("down"));
@@ -330,22 +323,15 @@ test("a worker counts attempts for an older broker, and follows an upgrade and a
   assert.equal(await lastDeath(), "rejected 2");
   assert.equal((await get(admin, RUN)).config.lease_ms, 7000);
   const count = (/** @type {RegExp} */ text) => errors.filter((one) => text.test(one)).length;
-  assert.equal(count(/cannot apply rate and outageFor of the task fail, because the broker is older/), 1);
-  assert.equal(count(/a send's maxAttempts cannot exceed/), 1);
-  assert.match(warnings.join(), /the queue tasks ignores taskOrder/);
-  await assert.rejects(fail.pause(), { class: "version", message: /upgrade it to Millpond 0.4.0/ });
+  assert.equal(count(/cannot apply rate and outageFor of the task fail, because POST \/v1\/workers is refused/), 1);
 
   restartAs("current");
   await until(() => bodies("/v1/take").at(-1).registered_as);
   assert.equal(await lastDeath(), "max_attempts 3");
-
-  restartAs("older");
-  await until(() => !bodies("/v1/take").at(-1).registered_as);
-  assert.equal(await lastDeath(), "rejected 2");
 });
 
-test("with an older broker, a drain rejects a last attempt, and a job that has used up its attempts", async (t) => {
-  const { broker, app } = await behindProxy(t, "older", { startWorkers: false });
+test("without a registration, a drain rejects a last attempt, and a job that has used up its attempts", async (t) => {
+  const { broker, app } = await behindProxy(t, "blocking", { startWorkers: false });
   const fail = app.task("fail", { maxAttempts: 2, backoffInitial: 0 });
   fail.work(() => new Error("down"));
   await fail.send({});
@@ -361,8 +347,8 @@ test("with an older broker, a drain rejects a last attempt, and a job that has u
 });
 
 test("a worker that is not registered reports no outage", async (t) => {
-  const { broker, app, proxy } = await behindProxy(t, "older", { startWorkers: false });
-  const call = app.task("call", { maxAttempts: 2, backoffInitial: 0, outageFor: isConnectionError, retryFor: [] });
+  const { broker, app, proxy } = await behindProxy(t, "blocking", { startWorkers: false });
+  const call = app.task("call", { maxAttempts: 2, backoffInitial: 0, outageFor: isUnreachable, retryFor: [] });
   call.work(refused);
   await call.send({});
   assert.deepEqual(outcomes(await broker.drain(app)), ["nack", "reject"]);

@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias, get_args
 from .._client import Client
 from .._codec import to_json
 from .._errors import UNKNOWN_SUBSCRIPTION
-from .listing import PAGE_MAX, Row, check_lists_jobs, rows_of
+from .listing import PAGE_MAX, Row, check_brokers, rows_of
 from .selection import Place, Selection, unless_missing
 
 # Jobs pass through the states in this order, so one that moves on meanwhile is still found.
@@ -21,7 +21,7 @@ def cancel_jobs(place: Place, selection: Selection) -> int:
     states = set(selection.states or set(unfinished) - {"running"})
     if not states <= set(unfinished):
         raise ValueError(f"state must be one or more of {', '.join(unfinished)}; for finished jobs, use remove_jobs")
-    check_lists_jobs(place, "cancel jobs by task")
+    check_brokers(place)
     left = selection.limit
     for state, home in product(sorted(states, key=unfinished.index), place.clients):
         rows = rows_of(place, home, state, selection.tasks)

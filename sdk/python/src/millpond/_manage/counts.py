@@ -8,7 +8,7 @@ from itertools import islice, product
 from .._client import Client
 from .._codec import to_json
 from .._messages import Content, Fields
-from .listing import OUTCOMES, check_lists_jobs, get, paged, rows_of, selects_by_task
+from .listing import OUTCOMES, check_brokers, get, paged, rows_of
 from .selection import STATES, Place, Selection, Tasks, filter_groups, task_filter, unless_missing
 
 _COUNTED_TASKS_MAX = 1000  # The broker's limit for one count of the history.
@@ -22,7 +22,7 @@ class TaskCounts:
     running: int = 0
     delayed: int = 0
     retrying: int = 0
-    """A broker before 0.5.0 includes those that were released with a delay, or rescheduled."""
+    """Below feature level 5, it includes those that were released with a delay, or rescheduled."""
     dead: int = 0
 
     @property
@@ -36,7 +36,7 @@ _LIVE_STATES = frozenset(field.name for field in fields(TaskCounts))
 def count_jobs(place: Place, selection: Selection) -> int:
     if not (limit := selection.limit):
         return 0
-    check_lists_jobs(place)
+    check_brokers(place)
     states, total = frozenset(selection.states or STATES), 0
     for home in place.clients:
         for tally in _tallies(place, home, live := states & _LIVE_STATES, selection.tasks):
@@ -48,7 +48,7 @@ def count_jobs(place: Place, selection: Selection) -> int:
 
 
 def count_by_task(place: Place) -> dict[str, TaskCounts]:
-    check_lists_jobs(place)
+    check_brokers(place)
     tasks = defaultdict[str, Counter[str]](Counter)
     for home in place.clients:
         for tally in _tallies(place, home, _LIVE_STATES, None):
@@ -57,7 +57,7 @@ def count_by_task(place: Place) -> dict[str, TaskCounts]:
 
 
 def _count_history(place: Place, home: Client, states: frozenset[str], tasks: Tasks, limit: int) -> int:
-    if not states or not selects_by_task(home):
+    if not states or home.recording:
         rows = (row for state in states for row in rows_of(place, home, state, tasks))
         return sum(1 for _ in islice(rows, limit))
     url, count = f"{place.spec.path}/finished/count", 0
@@ -84,7 +84,7 @@ def _tallies(place: Place, home: Client, states: frozenset[str], tasks: Tasks) -
     if kept and not (len(states & {"delayed", "retrying"}) == 1 and any(one["retrying"] for one in own)):
         yield from own
         return
-    groups = filter_groups(tasks) if tasks and selects_by_task(home) else []
+    groups = filter_groups(tasks) if tasks else []
     queries = [{"filter": task_filter(group)} for group in groups] or [{}]
     for query, dead in product(queries, {"true" if state == "dead" else "false" for state in states}):
         for part in paged(home, f"{place.spec.path}/tasks", query | {"dead": dead}, "tasks"):

@@ -10,10 +10,10 @@ from itertools import islice
 from typing import NamedTuple
 from urllib.parse import urlencode
 
+from .._api_level import check_version
 from .._client import Client
 from .._codec import to_json
-from .._unregistered import TASKS_API_LEVEL, UPGRADE
-from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Error, Refused
+from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
 from .._job_record import JobRecord, record_of
 from .._listing_ends import present_dead_letters, present_messages
 from .._messages import Content, Fields
@@ -22,7 +22,6 @@ from .selection import Place, Selection, Tasks, filter_groups, task_filter, unle
 PAGE_MAX = 1000
 _PAGE_MIN, _PAGE_DEFAULT = 20, 200
 _BATCH_CHARACTERS_MAX = 4 << 20
-_TASK_INDEX_API_LEVEL = 5
 _SEPARATE_HISTORIES_MAX = 3
 OUTCOMES = {
     "succeeded": ["acked"],
@@ -44,16 +43,11 @@ def list_jobs(place: Place, selection: Selection) -> Iterator[JobRecord]:
     return islice(_records(place, selection), selection.limit)
 
 
-def check_lists_jobs(place: Place, purpose: str = "list or count jobs by task") -> None:
-    """An older broker's listings have no IDs."""
+def check_brokers(place: Place) -> None:
+    """Raises if a broker is too old. Its listings could lack fields, with no error."""
     for home in place.clients:
-        if not home.recording and _api_level(home) < TASKS_API_LEVEL:
-            raise Error(f"this broker cannot {purpose}; {UPGRADE}")
-
-
-def selects_by_task(home: Client) -> bool:
-    """Returns whether the broker finds and counts a task's jobs without reading those of others."""
-    return not home.recording and _api_level(home) >= _TASK_INDEX_API_LEVEL
+        if not home.recording:
+            check_version(get(home, "/v1/whoami", {}, "allow"))
 
 
 def rows_of(place: Place, home: Client, state: str | None, tasks: Tasks, size: int = PAGE_MAX) -> Iterator[Row]:
@@ -87,12 +81,8 @@ def get(home: Client, path: str, query: Fields, expect: str) -> Fields:
     return dict(home.transport.request("GET", f"{path}?{urlencode(query)}" if query else path, expect=expect).json())
 
 
-def _api_level(home: Client) -> int:
-    return int(get(home, "/v1/whoami", {}, "allow").get("api_level", 1))
-
-
 def _records(place: Place, selection: Selection) -> Iterator[JobRecord]:
-    check_lists_jobs(place)
+    check_brokers(place)
     skip, wanted = selection.skip, min(selection.limit, _PAGE_DEFAULT)
     size = max(_PAGE_MIN, min(skip + wanted, PAGE_MAX))
     states: Iterable[str | None] = selection.states or (None,)
@@ -124,8 +114,8 @@ def _in_state(place: Place, home: Client, state: str, tasks: Tasks, size: int) -
     if state not in OUTCOMES:
         rows = paged(home, f"{path}/messages", query | {"state": "leased" if state == "running" else state})
         return _of_tasks(present_messages(home.transport, place.queue, rows), tasks)
-    # This route selects only one task, for which a broker below feature level 5 reads the jobs of all.
-    if tasks and (len(tasks) > _SEPARATE_HISTORIES_MAX or (tasks[1:] and not selects_by_task(home))):
+    # This route selects only one task.
+    if tasks and len(tasks) > _SEPARATE_HISTORIES_MAX:
         return _of_tasks(_finished(home, path, state, [{"limit": PAGE_MAX}]), tasks)
     # Only the broker knows the task of a corrupt job, so its selection is not checked.
     return _finished(home, path, state, [{"limit": size, "task": task} for task in tasks] if tasks else [query])
@@ -177,7 +167,7 @@ def _look_up(place: Place, rows: list[Row]) -> Iterator[tuple[Row, Fields]]:
 
 
 def _is_still(state: str, listed: str | None) -> bool:
-    """A job may change between its listing and its lookup. Before 0.6.0, a released one reads as retrying."""
+    """A job may change between its listing and its lookup. Below level 6, a released one reads as retrying."""
     if listed is None:
         return state not in ("unknown", "forgotten")
     return state == listed or (state, listed) == ("retrying", "delayed")

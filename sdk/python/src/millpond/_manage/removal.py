@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias, get_args
 from .._client import Client
 from .._job_edits import erase, erase_dead, purge
 from .._messages import Fields
-from .listing import OUTCOMES, PAGE_MAX, check_lists_jobs, rows_of
+from .listing import OUTCOMES, PAGE_MAX, check_brokers, rows_of
 from .selection import Place, Selection, unless_missing
 
 FinishedState: TypeAlias = Literal["succeeded", "cancelled", "removed", "dead"]
@@ -31,7 +31,7 @@ def remove_jobs(place: Place, selection: Selection, before: datetime | None) -> 
     conditions = {"tasks": selection.tasks, "finished_before": before and before.astimezone(UTC).isoformat()}
     # The history goes first, because a cluster that is not upgraded yet refuses only that.
     if outcomes:
-        check_lists_jobs(place, "remove finished jobs other than dead ones")
+        check_brokers(place)
         for home in place.clients:
             with unless_missing():
                 left -= erase(home, path, conditions | {"outcomes": outcomes}, left)

@@ -7,7 +7,6 @@ from fractions import Fraction
 
 from .._client import Client
 from .._codec import to_json
-from .._unregistered import UPGRADE
 from .._declare import SubscriptionSpec
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
 from .._handle import Scope
@@ -25,7 +24,6 @@ _UNITS_MS = {
     **dict.fromkeys(["h", "hr", "hrs", "hour", "hours"], 3_600_000),
     **dict.fromkeys(["d", "day", "days"], _DAY_MS),
 }
-_MALFORMED = 48
 
 
 class _Omitted(Enum):
@@ -110,8 +108,6 @@ class Controls:
         try:
             client.transport.change("POST", path, body)
         except Refused as error:
-            if (error.status, error.code) == (404, _MALFORMED):
-                raise Refused(f"this broker cannot pause or limit a task; {UPGRADE}", 404, error.code) from error
             if error.code not in (UNKNOWN_TOPIC, UNKNOWN_SUBSCRIPTION):
                 raise
             # No worker has run yet, and the first must already find the control in force.

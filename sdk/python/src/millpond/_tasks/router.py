@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from .._clock import now
-from .._unregistered import MISFIT_WAIT_MS_MAX, misfit_wait_ms, reject_if_used_up
 from .._declare import SubscriptionSpec, TaskLimits, TopicSpec
 from .._handler import Handler, HomeOn, Hook, Result
 from .._http import log
@@ -17,6 +16,7 @@ from .._messages import TASK_HEADER, Content, Fields, job_label
 from .._outages import Unreachable, is_unreachable, outage_errors
 from .._outcomes import missing_task, summarize, wait_for_handler
 from .._signal import Signal
+from .._unregistered import MISFIT_WAIT_MS_MAX, misfit_wait_ms, reject_if_used_up
 from .arguments import Arguments
 from .results import Results
 

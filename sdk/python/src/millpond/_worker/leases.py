@@ -15,13 +15,13 @@ from typing import Any, NamedTuple, Protocol
 
 from .._clock import now
 from .._codec import to_json
-from .._unregistered import within_limits
 from .._errors import Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log, may_concern_body
 from .._messages import Fields, job_label
 from .._monitors import log_error
 from .._outcomes import GIVE_BACK, Outcome, name_for_hooks
 from .._reports import NAMES, without_reports
+from .._unregistered import within_limits
 from .access import RETRY_PAUSE_S
 from .budget import Subscription
 from .requests import REFUSED_RESULT, ack_and_publish, is_temporary, is_verdict
@@ -297,9 +297,9 @@ class Leases:
         try:
             return self._routes.settle(request, timeout_s, None if has_text else self.closed)
         except (Refused, Unavailable) as error:
-            if has_text and not is_verdict(error):
+            if has_text and (error.status == 413 or not is_verdict(error)):
                 self._routes.wait_for_broker(timeout_s, self.closed)
-                if may_concern_body(error) and not self.closed.is_set():
+                if (error.status == 413 or may_concern_body(error)) and not self.closed.is_set():
                     return self._post_refused(batch, cancel, refusals + 1)
                 if cancel:
                     self._post([], cancel)

@@ -6,7 +6,7 @@ from functools import partial
 
 from .._clock import now
 from .._config import DEFAULT_CLUSTER
-from .._declaration import Declared, Declarer
+from .._declaration import Declared
 from .._declare import SubscriptionSpec
 from .._errors import Error, Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log
@@ -38,9 +38,6 @@ class Link:
         self._takers = [Taker(share, dispatcher, routes, self._registrar, stop) for share in shares]
         self._dispatcher = dispatcher
         self._transport = routes.transport
-        self._routes = routes
-        self._declarer: Declarer | None = None
-        self._connected_at = now()
         self._access = routes.access
         self._leases = dispatcher.leases[self.cluster]
         self._is_alone = len(dispatcher.leases) == 1
@@ -58,10 +55,6 @@ class Link:
         self._registrar.hurry_if_outdated()
         if self._stop.is_set() and not self._dispatcher.is_idle():
             self._registrar.drain()
-        if self._declarer and self._connected_at < self._transport.disconnected_at < self._transport.succeeded_at:
-            self._connected_at = now()
-            for part in (self._declarer, self._registrar, self._routes):
-                part.look_for_upgrade()
         if not self._leases.unsettled:
             self._settled_at = now()
         if (refusal := self._refusal_of_all()) and not self._access.survives(refusal):
@@ -120,7 +113,6 @@ class Link:
             try:
                 declarer = prepare(self._transport, specs, declared, math.inf, self._stop, self._registrar)
                 self._threads.start("declarer", partial(declarer.repeat_until, self._stop, RESPONSE_TIMEOUT_S))
-                self._declarer = declarer
                 return True
             except Unavailable:
                 return False

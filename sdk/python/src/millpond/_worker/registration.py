@@ -11,14 +11,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from uuid import uuid4
 
+from .._api_level import API_LEVEL, whoami
 from .._clock import now
 from .._codec import to_json
-from .._unregistered import UPGRADE, api_level, apply_limits, unapplied_settings
 from .._declare import SubscriptionSpec, TaskLimits
 from .._errors import Error, Refused
 from .._http import Transport, log
 from .._messages import Content, Fields
 from .._outcomes import MAY_BE_EXCUSED, OUTAGE_CODE, TIMEOUT_IS_OUTAGE, missing_task
+from .._unregistered import apply_limits, unapplied_settings
 from .requests import MISSING, is_temporary
 
 _TIMEOUT_S = 5.0  # A member that hangs must be left within the 10 s for which a worker counts as alive.
@@ -27,12 +28,7 @@ _PAUSE_S_MIN = 1.0
 _PROBE_S = 10.0
 _WARNING_INTERVAL_S = 60.0
 _START_S, _START_PAUSE_S = 3.0, 0.2
-_OUTAGE_MAX_API_LEVEL, _IDLE_NAMES_API_LEVEL = 5, 6
 _STATED_MAX = 1_000
-_NO_OUTAGE_MAX = (
-    "outage_max is not applied, so outages follow the older rules and the queue's breaker_max; "
-    "upgrade the broker to Millpond 0.5.0 or later"
-)
 
 
 @dataclass(eq=False, slots=True)
@@ -64,10 +60,6 @@ class Registration:
         """Whether it has changed since the broker accepted it."""
         return self.stated is not None and (self.stated is not self.spec.tasks or self.stated_slots != self.slots)
 
-    @property
-    def has_outage_max(self) -> bool:
-        return any(one.outage_max_ms and not one.is_on_demand for one in (self.spec.tasks or {}).values())
-
     def demand(self, names: list[str]) -> None:
         """Has the next heartbeat state those of these tasks that were on demand."""
         tasks = self.spec.tasks or {}
@@ -97,7 +89,7 @@ class Registrar:
         self.declares = declares
         """Whether the declarations have `body`, and so decide when the policies change."""
         self.id: str | None = None
-        """What takes send as `registered_as`. It is None while no queue is registered, as with an older broker."""
+        """What takes send as `registered_as`. It is None while no queue is registered."""
         self.due_at = 0.0
         self._transport = transport
         self._queues = queues
@@ -114,19 +106,18 @@ class Registrar:
         self._warn_at: dict[tuple[Registration, str], float] = {}
         self._warnings: dict[Registration, list[str]] = {}
         """Those of each queue's last result. Every heartbeat repeats them."""
-        self._omits_outage_max = False
         self._is_draining = False
         self._wake, self._closed = threading.Event(), threading.Event()
 
     def start(self, stop: threading.Event) -> None:
-        """Registers, and briefly waits out a failure. Under the older rules, an outage would kill the first jobs."""
+        """Registers, and briefly waits out a failure. While unregistered, an outage would kill the first jobs."""
         deadline = now() + _START_S
         self.send()
         while pending := [queue for queue in self._queues if not queue.is_applied and queue not in self._logged]:
             if now() >= deadline:
                 for queue in pending if self._failure else ():
                     cause = f"it cannot register them, and will keep trying: {self._failure}"
-                    self._fall_back(queue, cause, logging.WARNING)
+                    self._fall_back(queue, cause)
                 return
             if stop.wait(_START_PAUSE_S):
                 return
@@ -167,9 +158,7 @@ class Registrar:
         if not self._queues or self._is_route_refused or self._closed.is_set():
             return None
         self._state_all_if_possible()
-        items = [_item(queue, queue.spec, queue.slots) for queue in self._queues]
-        self._fit(items)
-        return self._body(items)
+        return self._body([_item(queue, queue.spec, queue.slots) for queue in self._queues])
 
     def hurry(self) -> None:
         """Brings the next heartbeat forward. It does not block."""
@@ -180,22 +169,11 @@ class Registrar:
         if any(queue.is_outdated for queue in self._queues):
             self.hurry()
 
-    def look_for_upgrade(self) -> None:
-        if self._is_route_refused:
-            self.hurry()
-
     def drain(self) -> None:
         """Has the broker told that the worker drains. It does not block."""
         if not self._is_draining:
             self._is_draining = True
             self.hurry()
-
-    def retract(self) -> None:
-        """Returns to the older rules, because an older broker has taken the place of the one that had the tasks."""
-        self.id = None
-        for queue in self._queues:
-            queue.is_applied, queue.stated = False, None
-        self.hurry()
 
     def close(self) -> None:
         """Ends the heartbeats, and tells the broker, which would otherwise count on this worker for a while."""
@@ -205,7 +183,7 @@ class Registrar:
             self._leave(self._queues, _LEAVE_TIMEOUT_S)
 
     def _announce_drain(self) -> None:
-        """Follows each heartbeat, so that a new leader learns it too. An older broker refuses only this request."""
+        """Follows each heartbeat, so that a new leader learns it too."""
         if self._is_draining and self.id and not self._closed.is_set():
             addresses = [queue.spec.address for queue in self._queues]
             with suppress(Error):
@@ -218,13 +196,9 @@ class Registrar:
 
     def _post(self) -> bool:
         """Returns whether the broker has forgotten some tasks, or has yet to learn of them."""
-        if self._omits_outage_max and self._knows_outage_max():
-            self._omits_outage_max = False
-            for queue in self._queues:
-                queue.stated = None
         self._state_all_if_possible()
         sent = [(queue, queue.spec, queue.slots) for queue in self._queues]
-        self._fit(items := [_item(*one) for one in sent])
+        items = [_item(*one) for one in sent]
         response = self._request(items, _TIMEOUT_S, {"declares": True} if self.declares else {})
         self._is_route_refused = False
         self.due_at = now() + response["repeat_ms"] / 1000
@@ -253,31 +227,17 @@ class Registrar:
                 log.warning(text, spec, error["message"])
                 queue.states_all, queue.stated, has_forgotten = False, None, True
             else:
-                self._fall_back(queue, error["message"], logging.WARNING)
+                self._fall_back(queue, error["message"])
         return has_forgotten
 
     def _state_all_if_possible(self) -> None:
-        """In an older broker, names that never have a job would use up the room of those that do."""
+        """Below feature level 6, names that never have a job would use up the room of those that do."""
         undecided = [queue for queue in self._queues if queue.states_all is None and queue.has_unstated]
-        if undecided and api_level(self._transport, _TIMEOUT_S, reserved=True) >= _IDLE_NAMES_API_LEVEL:
+        if undecided and whoami(self._transport, _TIMEOUT_S)["api_level"] >= API_LEVEL:
             for queue in undecided:
                 queue.states_all, queue.stated = len(queue.spec.tasks or ()) <= _STATED_MAX, None
 
-    def _fit(self, items: list[Fields]) -> None:
-        """Leaves `outage_max` out for an older broker, which would refuse all the settings of its queue."""
-        policies = [policy for item in items for policy in item.get("tasks", ()) if "outage_max_ms" in policy]
-        if policies and not self._knows_outage_max():
-            self._omits_outage_max = True
-            for policy in policies:
-                del policy["outage_max_ms"]
-
-    def _knows_outage_max(self) -> bool:
-        """Asks each time, because a broker may be upgraded or rolled back."""
-        return api_level(self._transport, _TIMEOUT_S, reserved=True) >= _OUTAGE_MAX_API_LEVEL
-
     def _warn_once(self, queue: Registration, warnings: list[str]) -> None:
-        if self._omits_outage_max and queue.has_outage_max:
-            warnings = [*warnings, _NO_OUTAGE_MAX]
         for text in warnings:
             if text not in self._warnings.get(queue, ()):
                 log.warning("%s: %s", queue.spec, text)
@@ -308,21 +268,17 @@ class Registrar:
         if error.status == 401 or error.status >= 500 or (error.code is None and has_passed):
             return
         self.due_at, self._is_route_refused = now() + _PROBE_S, True
-        if error.code is None:
-            cause, level = f"a proxy must let POST /v1/workers through: {error}", logging.WARNING
-        elif error.status == 404:
-            cause, level = UPGRADE, logging.INFO
-        else:
-            cause, level = str(error), logging.WARNING
+        cause = f"a proxy must let POST /v1/workers through: {error}" if error.code is None else str(error)
         for queue in self._queues:
-            self._fall_back(queue, cause, level)
+            self._fall_back(queue, cause)
 
-    def _fall_back(self, queue: Registration, cause: str, level: int) -> None:
+    def _fall_back(self, queue: Registration, cause: str) -> None:
         if queue.is_applied:
             # With its earlier registration, the worker would never get the jobs of the tasks that it has added since.
             self._leaving.append(queue)
         queue.is_applied, queue.stated = False, None
         text = "the broker does not know its tasks, so this worker counts their attempts"
+        level = logging.WARNING
         if unapplied := unapplied_settings(queue.spec):
             text, level = f"{text}, and nothing applies {unapplied}", logging.ERROR
         if self._logged.get(queue) != text:

@@ -1,28 +1,26 @@
 """The requests that a worker shares with the test fixture."""
 
 import threading
-from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 
+from .._api_level import check_version
 from .._codec import to_json
 from .._declaration import Declared, Declarer, Registrant
 from .._declare import SubscriptionSpec
-from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Error, Refused, Unavailable
-from .._http import RESPONSE_TIMEOUT_S, Transport, log, may_concern_body, with_upgrade_for_flows
+from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused, Unavailable
+from .._http import RESPONSE_TIMEOUT_S, Transport, log, may_concern_body
 from .._limits import is_topic_name
 from .._messages import Fields, job_label
 from .._outcomes import Outcome, failure_level, nack
 from .._pending_sends import as_of_now
-from .._reports import NAMES, REFUSALS, without_reports
+from .._reports import NAMES, REFUSALS
 from .._saved_values import Refusal
 
-API_LEVEL = 2
 MISSING = (UNKNOWN_TOPIC, UNKNOWN_SUBSCRIPTION, 34)
 """The error codes for a topic or subscription that does not exist, or has just been deleted."""
 REFUSED_RESULT = "a proxy or the broker refused the request with this result"
 _LEASE_LOST = 60
-_UNREAD_TOPICS_API_LEVEL = 6
 
 
 def prepare(
@@ -38,16 +36,10 @@ def prepare(
     Call it before the first take. A message that one subscription has finished may be gone before the next is created.
     """
     # At startup, a refused handshake means wrong settings. Later it may be a change of certificates, which passes.
-    caller = transport.request(
-        "GET", "/v1/whoami", deadline=deadline, stop=stop, retry_tls=False, expect="allow"
-    ).json()
-    if (level := caller.get("api_level", 1)) < API_LEVEL:
-        raise Error(
-            f"the broker's HTTP API is at level {level}, but workers need level {API_LEVEL}; "
-            "upgrade the broker to Millpond 0.2.0 or later"
-        )
+    caller = transport.request("GET", "/v1/whoami", deadline=deadline, stop=stop, retry_tls=False, expect="allow")
+    check_version(caller.json())
     specs, problems = [spec.with_task_order(transport, deadline, stop) for spec in specs], []
-    needless = [spec for spec in specs if spec.is_for_older_broker and level >= _UNREAD_TOPICS_API_LEVEL]
+    needless = [spec for spec in specs if spec.needs_only_topic]
     specs = [spec for spec in specs if spec not in needless]
     for spec in needless:
         problems += spec.topic.declare(transport, deadline, stop)
@@ -80,23 +72,7 @@ def refusal_of_save(error: Fields) -> Refusal:
     if error.get("code") in (_LEASE_LOST, *MISSING) or error.get("class") == "lease_lost":
         return Refusal("lease_lost")
     # A retry would only repeat the step's effects.
-    return Refusal("fails_job", with_upgrade_for_flows(error["message"]))
-
-
-def settle_on_any_broker(items: list[Fields], post: Callable[[list[Fields]], list[Fields]]) -> list[Fields]:
-    """Has `post` settle `items`. Those whose result, progress or stack a broker of version 0.2 refuses go without."""
-    results = post(items)
-    refused = [
-        index
-        for index, (item, result) in enumerate(zip(items, results, strict=True))
-        if not result["settled"] and result["error"].get("code") in REFUSALS and not NAMES.isdisjoint(item)
-    ]
-    if refused:
-        if any("result" in items[index] for index in refused):
-            _warn_of_old_broker()
-        for index, result in zip(refused, post([without_reports(items[index]) for index in refused]), strict=True):
-            results[index] = result
-    return results
+    return Refusal("fails_job", error["message"])
 
 
 def ack_and_publish(transport: Transport, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> Outcome | str:
@@ -112,7 +88,7 @@ def ack_and_publish(transport: Transport, spec: SubscriptionSpec, message: Field
         except (Refused, Unavailable) as error:
             if not report or not (error.code in REFUSALS or may_concern_body(error)):
                 raise
-            # The result may be what makes the request too large, and a broker of version 0.2 knows neither field.
+            # The result may be what makes the request too large.
             if "result" in report:
                 log.warning("%s: %s is acked without its result: %s", spec, job_label(message), error)
             post({"result_error": REFUSED_RESULT} if "result" in report else {})
@@ -135,8 +111,3 @@ def ack_and_publish(transport: Transport, spec: SubscriptionSpec, message: Field
         log.log(failure_level(message), "%s: %s could not publish its messages: %s", spec, job_label(message), error)
         return "lost" if error.code == _LEASE_LOST else nack(f"cannot publish with the ack: {error}")
     return "ack"
-
-
-@cache
-def _warn_of_old_broker() -> None:
-    log.warning("the results of tasks are not kept, because that needs a broker newer than Millpond 0.2")

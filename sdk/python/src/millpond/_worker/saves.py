@@ -2,7 +2,7 @@
 
     handler -> SaveRelay (in the handler's process) -> dispatcher -> Saver -> broker
 
-Each save has its own request, because an older broker refuses the whole request that has one.
+Each save has its own request, so that its refusal holds up no settlement.
 """
 
 import itertools
@@ -10,8 +10,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 
+from .._api_level import whoami
 from .._clock import now
-from .._unregistered import api_level
 from .._errors import Refused, Unavailable
 from .._http import Backoff, may_concern_body
 from .._messages import Fields
@@ -113,7 +113,7 @@ class Saver:
 
     def _reaches_broker(self, timeout_s: float) -> bool:
         try:
-            api_level(self._routes.transport, timeout_s, reserved=True)
+            whoami(self._routes.transport, timeout_s)
         except (Refused, Unavailable):
             return False
         return True

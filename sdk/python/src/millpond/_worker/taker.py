@@ -86,11 +86,9 @@ class Taker:
         except (Refused, Unavailable) as error:
             self._leases.put_back(settlements)
             self._dispatcher.accept(demand, [])
-            if not is_verdict(error):
+            # Settlements that were too large for a take get requests of their own.
+            if not is_verdict(error) or error.status == 413:
                 self._note_failure(error, now() - started_at)
-            elif error.status == 400 and "registered_as" in request:
-                self._registrar.retract()
-                self._dispatcher.follow_registrations()
             elif not self._routes.access.survives(error):
                 raise
             return False

@@ -10,12 +10,9 @@ SUBSCRIPTION, HEADER = "keep", "celery-never"
 
 
 def keep_unread(app: App, topic: Topic[Any], *, must_finish: bool = False) -> None:
-    """Has the worker create it, and where necessary a subscription whose filter finishes each message at once.
-
-    A broker before 0.6.0 would otherwise report the messages as unclaimed.
-    """
+    """Has the worker create it. With `must_finish`, a subscription's filter finishes each message at once."""
     description = "Finishes each message at once. Celery reads them within the topic's retention."
     topic.handler(SUBSCRIPTION, filter=[HEADER], drop_expired=True, description=description)(lambda job: None)
     handler = app._handlers[-1]
     assert isinstance(handler, Handler), "it was added above"
-    handler.spec = handler.spec._replace(is_for_older_broker=not must_finish)
+    handler.spec = handler.spec._replace(needs_only_topic=not must_finish)

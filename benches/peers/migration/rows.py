@@ -12,7 +12,8 @@ NOT_RUN = ["delay_on_commit", "Flower", "Pro's group, with limit and concurrency
 
 def untested() -> list[str]:
     missing, source = [], ""
-    for cell in re.findall(r"^\| (.+?) \|", (HERE / "../../../docs/use/celery-and-bullmq.md").read_text(), re.MULTILINE):
+    page = (HERE / "../../../docs/use/celery-and-bullmq.md").read_text()
+    for cell in re.findall(r"^\| (.+?) \|", page, re.MULTILINE):
         name = cell.replace("`", "")
         if name in TESTS:
             source = (HERE / TESTS[name]).read_text()

@@ -16,7 +16,7 @@ from unittest import mock
 import millpond.celery
 from celery import Celery, chord, group
 
-from harness import Broker, wait_until
+from harness import CLIENTS, Broker, wait_until
 
 # Each queue has the same jobs: in the newest snapshot, and in the log after it.
 CELERY_QUEUES = ["snapshotted-celery", "logged-celery"]
@@ -63,7 +63,9 @@ def celery_worker(broker: Broker, queues: list[str], prelude: str = "pass", **en
     """Runs a worker in a process that begins with the statement `prelude`."""
     code = f"{prelude}; import released_celery, sys; released_celery.work(*sys.argv[1:])"
     command = [sys.executable, "-c", code, broker.api, *queues]
-    with subprocess.Popen(command, cwd=Path(__file__).parent, env=os.environ | env | {"C_FORCE_ROOT": "1"}) as worker:
+    path = os.pathsep.join(filter(None, [str(CLIENTS / "support"), os.environ.get("PYTHONPATH")]))
+    variables = os.environ | env | {"C_FORCE_ROOT": "1", "PYTHONPATH": path}
+    with subprocess.Popen(command, cwd=Path(__file__).parent, env=variables) as worker:
         try:
             yield
         finally:

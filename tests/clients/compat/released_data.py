@@ -1,10 +1,10 @@
 """Archives a data directory that a release's binary and Python library write, and what it reports after a restart.
 
 The archive has `data/`, the jobs' IDs in `job-ids.json`, and the reports `report.json`, `job-report.json`,
-`task-report.json` and `flow-report.json`. Its timestamps lie a century ahead. A broker's time never goes back, so one
-that opens it continues from the last record, and no delay or history has ended, whatever the date.
+`task-report.json`, `flow-report.json` and `send-report.json`. Its timestamps lie a century ahead. A broker's time never
+goes back, so one that opens it continues from the last record, and no delay or history has ended, whatever the date.
 
-Usage: MILLPOND_BINARY=FILE PYTHONPATH=RELEASE/sdk/python/src python released_data.py released/data-VERSION.tar.xz
+docs/internals/releasing.md has the command.
 """
 
 import json
@@ -33,6 +33,7 @@ from released_celery import CELERY_QUEUES, charge, fill_celery
 from released_flows import FLOW_QUEUES, fill_flows, report_flows
 from released_jobs import QUEUES, bill, fill_queue, report_queue
 from released_messages import FOREVER, ORIGIN, SOUGHT, TARGET, TOPICS, fill, path, report_all
+from released_sends import SEND_QUEUES, fill_sends, report_sends
 from released_tasks import TASK_QUEUES, fill_tasks, report_tasks
 from releases import source_of, version_of
 
@@ -106,12 +107,14 @@ def write(broker: Broker, delay_s: float) -> JobIds | None:
     ids[TASK_QUEUES[0]] = fill_tasks(broker, TASK_QUEUES[0])
     ids[CELERY_QUEUES[0]] = fill_celery(broker, CELERY_QUEUES[0])
     ids[FLOW_QUEUES[0]] = fill_flows(broker, FLOW_QUEUES[0])
+    ids[SEND_QUEUES[0]] = fill_sends(broker, SEND_QUEUES[0])
     during_seek(broker, TOPICS[0], delay_s / 4, lambda: start_snapshot(broker))
     fill(broker, TOPICS[1])
     ids[logged] = fill_queue(broker, logged)
     ids[TASK_QUEUES[1]] = fill_tasks(broker, TASK_QUEUES[1])
     ids[CELERY_QUEUES[1]] = fill_celery(broker, CELERY_QUEUES[1])
     ids[FLOW_QUEUES[1]] = fill_flows(broker, FLOW_QUEUES[1])
+    ids[SEND_QUEUES[1]] = fill_sends(broker, SEND_QUEUES[1])
     during_seek(broker, TOPICS[1], delay_s, broker.kill)
 
     steps = re.findall(
@@ -168,6 +171,7 @@ def try_to_archive(directory: Path, delay_s: float, file: str) -> bool:
         tasks = {name: report_tasks(broker, name, ids[name]) for name in TASK_QUEUES}
         reports = {"report": report_all(broker), "job-ids": ids, "job-report": jobs, "task-report": tasks}
         reports["flow-report"] = {name: report_flows(broker, name, ids[name]) for name in FLOW_QUEUES}
+        reports["send-report"] = {name: report_sends(broker, name, ids[name]) for name in SEND_QUEUES}
         for name, content in reports.items():
             (kept / f"{name}.json").write_text(json.dumps(content, indent=2))
     finally:

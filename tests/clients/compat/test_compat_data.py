@@ -24,6 +24,7 @@ from released_celery import CELERY_QUEUES, CELERY_STATES, PRICE, celery_worker, 
 from released_flows import FLOW_QUEUES, REMOVED, Studio, report_flows
 from released_jobs import QUEUES, STATES, Invoice, Shop, report_queue, work_until
 from released_messages import ORIGIN, TARGET, TOPICS, fill, path, report, report_all
+from released_sends import COALESCED, HEALTHY, HOPELESS, PAGES, SEND_QUEUES, Mailroom, report_sends
 from released_tasks import NOTICES, TASK_QUEUES, Office, report_tasks
 from releases import RELEASED_BINARY, RELEASES, since
 from sdk_support import stored
@@ -282,6 +283,53 @@ def test_a_job_that_the_release_has_removed_is_erased_by_its_deadline(archived):
     assert not is_erased()
     Api(archived).ok("POST", "/v1/clock/advance", {"by": "7d"})
     wait_until(is_erased, 60)
+
+
+def finish_sends(room, jobs):
+    def states(texts):
+        return {jobs[text].status().state for text in texts}
+
+    def work(condition):
+        work_until(room.app, as_time_passes(room.api, condition))
+
+    # The time without workers has not counted, so the next probes cost no job its only attempt.
+    room.failing.remove("page 2")
+    work(lambda: set(HEALTHY) & set(room.calls) and set(HOPELESS) & set(room.calls))
+    assert "dead" not in states(HEALTHY + HOPELESS)
+    room.failing -= set(HEALTHY)
+    work(lambda: states(["export", *HEALTHY, *COALESCED]) == {"succeeded"} and states(HOPELESS) == {"dead"})
+    sent = ["opening", "cover", *(f"letter {page}" for page in range(PAGES)), "closing"]
+    work(lambda: set(sent) <= set(room.calls))
+
+    payloads = [json.loads(message["payload"]) for message in stored(room.api, room.name)]
+    texts = [payload.get("text") for payload in payloads]
+    assert texts[texts.index("fourth") + 1 :] == sent
+    pages = [f"page {page}" for page in range(2, PAGES)]
+    assert sorted(text for text in room.calls if text not in HEALTHY + HOPELESS) == sorted(["fourth", *pages, *sent])
+    assert {jobs[text].result(0) for text in COALESCED} == {"fourth"}
+
+
+@pytest.mark.parametrize("release", since("0.6.0"))
+def test_a_directory_keeps_its_stored_sends_its_held_tasks_and_its_coalesced_job(archived, tmp_path):
+    ids, expected = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("job-ids", "send-report"))
+    archived.args += ["--manual-clock", *allowing(ORIGIN)]
+
+    def start():
+        archived.kill()
+        archived.start()
+        found = {name: report_sends(archived, name, ids[name]) for name in SEND_QUEUES}
+        assert without_new_fields(found, expected) == expected
+
+    start()
+    cause_snapshot(archived)
+    start()
+    rooms = [Mailroom(archived, name) for name in SEND_QUEUES]
+    for room in rooms:
+        # After a restart, a send replaces the waiting job of its key.
+        room.coalescing.send("fourth")
+    Api(archived).ok("POST", "/v1/clock/advance", {"by": "2h"})
+    for room in rooms:
+        finish_sends(room, {job: room.app.handle(job_id) for job, job_id in ids[room.name].items()})
 
 
 @pytest.mark.parametrize("file", sorted(file.name for file in RELEASED.glob("outbox-*.sql")))

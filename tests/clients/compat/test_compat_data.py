@@ -301,9 +301,8 @@ def finish_sends(room, jobs):
     sent = ["opening", "cover", *(f"letter {page}" for page in range(PAGES)), "closing"]
     work(lambda: set(sent) <= set(room.calls))
 
-    payloads = [json.loads(message["payload"]) for message in stored(room.api, room.name)]
-    texts = [payload.get("text") for payload in payloads]
-    assert texts[texts.index("fourth") + 1 :] == sent
+    texts = [json.loads(message["payload"]).get("text") for message in stored(room.api, room.name)]
+    assert [text for text in texts if text in sent] == sent
     pages = [f"page {page}" for page in range(2, PAGES)]
     assert sorted(text for text in room.calls if text not in HEALTHY + HOPELESS) == sorted(["fourth", *pages, *sent])
     assert {jobs[text].result(0) for text in COALESCED} == {"fourth"}

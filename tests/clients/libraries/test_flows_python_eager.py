@@ -267,7 +267,6 @@ def test_a_misused_step_raises_an_error():
         ("await job.astep", lambda: job.step("async", ascan)),
         ("takes a function", lambda: job.step("called", scan())),
         ("1 to 200 bytes", lambda: job.step("", scan)),
-        ("would lose its send_on_ack", lambda: job.step("s", lambda: job.send_on_ack(millpond.App().topic("t"), 1))),
     ]
     for problem, call in cases:
         with pytest.raises((ValueError, TypeError, millpond.Error), match=problem):

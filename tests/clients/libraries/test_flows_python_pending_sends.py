@@ -1,14 +1,27 @@
 """The messages that a Python job sends with its ack, when it resumes, with a broker and with a recorder."""
 
+import asyncio
+import json
 import sys
 import time
+from collections import defaultdict
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import count
+from threading import Barrier
+from unittest.mock import Mock
 
 import millpond
 import pytest
 from millpond import current_job
+from millpond._outcomes import ACK
 from millpond.testing import Broker, Recorder
+
+from harness import CLIENTS
+
+PATTERNS = json.loads((CLIENTS / "sdk/ack-sends.json").read_text())["patterns"]
 
 
 class Shop:
@@ -49,6 +62,144 @@ def fail_once(failures, at):
     if at in failures:
         failures.remove(at)
         raise ConnectionError("the database has restarted")
+
+
+class Run:
+    """Makes the calls of one run of a pattern."""
+
+    def __init__(self, notes):
+        self._job = current_job()
+        self._notes = notes
+        self._events = defaultdict(asyncio.Event)
+
+    async def make(self, calls):
+        for call in calls:
+            await (self._make_simple(*call.split()) if isinstance(call, str) else self._make_nested(call))
+
+    async def _make_simple(self, verb, *words):
+        match verb:
+            case "send":
+                self._send(*words)
+            case "join":
+                self._job.send_on_ack(self._notes, words[0], join=True, part_key=words[0])
+            case "read":
+                self._job.saved(words[0])
+            case "save":
+                await self._job.asave(words[0], int(words[1]))
+            case "signal":
+                self._events[words[0]].set()
+            case "await":
+                await self._events[words[0]].wait()
+            case "hang":
+                self._events["hangs"].set()
+                await asyncio.Event().wait()
+            case _:
+                raise ConnectionError(verb)
+
+    async def _make_nested(self, call):
+        match call:
+            case {"step": name, "do": calls}:
+                await self._job.astep(name, partial(self.make, calls))
+            case {"catch": calls}:
+                with suppress(ConnectionError):
+                    await self.make(calls)
+            case {"together": lists}:
+                await asyncio.gather(*map(self.make, lists))
+            case {"cancel": calls}:
+                task = asyncio.create_task(self.make(calls))
+                await self._events["hangs"].wait()
+                task.cancel()
+                await asyncio.wait([task])
+            case {"thread": [send]}:
+                await asyncio.get_running_loop().run_in_executor(None, self._send, send.split()[1])
+            case _:
+                pytest.fail(f"{call} is unknown")
+
+    def _send(self, label, size=0):
+        self._job.send_on_ack(self._notes, f"{label} {'x' * int(size)}")
+
+
+@pytest.mark.parametrize("pattern", PATTERNS, ids=lambda pattern: pattern["name"])
+def test_each_pattern_of_the_table_sends_its_messages(shop, pattern, caplog):
+    runs, labels, notes = list(pattern["runs"]), [], shop.app.topic("notes", str)
+    notes.handler("run", concurrency=1)(lambda job: labels.append(job.data.split()[0]))
+
+    @shop.app.task
+    async def work() -> None:
+        await Run(notes).make(runs.pop(0))
+        if runs:
+            raise ConnectionError
+
+    done = shop.app.task(lambda: None, name="close").options(after=[work.message()]).send()
+    state = shop.finish(done, len(runs) - 1).state
+    assert (state, labels, runs) == ("dead" if pattern.get("dies") else "succeeded", pattern["sent"].split(), [])
+    assert ("ends without" in caplog.text) == pattern.get("warns", False)
+
+
+def test_threads_that_run_their_own_steps_keep_the_sends_between_them(shop):
+    failures, both = {0}, Barrier(2, timeout=30)
+
+    @shop.app.task
+    def work() -> None:
+        job, numbers = current_job(), shop.app.topic("numbers", int)
+
+        def fail():
+            both.wait()
+            both.wait()
+            raise ConnectionError
+
+        with ThreadPoolExecutor(2) as pool:
+            failing = pool.submit(job.step, "other", fail)
+            pool.submit(lambda: (both.wait(), job.send_on_ack(numbers, 1), both.wait())).result()
+            assert isinstance(failing.exception(), ConnectionError)
+        job.step("last", lambda: None)
+        fail_once(failures, 0)
+
+    shop.app.topic("numbers", int).handler("s")(lambda job: shop.billed.append(job.data))
+    assert shop.finish(work.send(), 1).state == "succeeded" and shop.billed == [1]
+
+
+def test_a_step_that_is_cancelled_during_its_save_and_called_again_sends_once():
+    job, numbers = millpond.Job.example(None), millpond.App().topic("numbers", int)
+    unanswered, stored = Future(), Future()
+    stored.set_result(None)
+    job._store = Mock(save=Mock(side_effect=[unanswered, stored]))
+
+    async def work():
+        first = asyncio.create_task(job.astep("s", lambda: job.send_on_ack(numbers, 1)))
+        await asyncio.sleep(0)
+        first.cancel()
+        await asyncio.wait([first])
+        await job.astep("s", lambda: job.send_on_ack(numbers, 2))
+
+    asyncio.run(work())
+    assert [json.loads(encoded)["payload"] for _, encoded in job._with_sends(ACK).outputs] == ["2"]
+
+
+def test_a_job_that_an_older_worker_has_begun_keeps_its_stored_sends(shop):
+    numbers, runs = shop.app.topic("numbers", int), count()
+    numbers.handler("s", concurrency=1)(lambda job: shop.billed.append(job.data))
+
+    @shop.app.task
+    def work() -> None:
+        job, run = current_job(), next(runs)
+        if run == 0:
+            job.save("millpond:sends:0", [{"topic": "numbers", "payload": text} for text in "12"])
+        else:
+            job.send_on_ack(numbers, 2)
+            job.step("last", lambda: job.send_on_ack(numbers, 3))
+        if run < 2:
+            raise ConnectionError
+
+    assert shop.finish(work.send(), 2).state == "succeeded" and shop.billed == [1, 2, 3]
+
+
+def test_an_example_lists_no_outputs_of_a_failed_step():
+    job, numbers = millpond.Job.example(None), millpond.App().topic("numbers", int)
+    with suppress(ZeroDivisionError):
+        job.step("s", lambda: (job.send_on_ack(numbers, 1), 1 / 0))
+    job.step("s", lambda: job.send_on_ack(numbers, 2))
+    assert [one.data for one in job.outputs] == [2]
 
 
 def test_a_resumed_loop_sends_each_message_once_and_in_order(shop):

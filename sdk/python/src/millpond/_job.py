@@ -16,7 +16,7 @@ from ._http import log
 from ._messages import Content, Fields, SendOptions, Sent, header_list, job_label, to_fields
 from ._outcomes import MAY_BE_EXCUSED, Outcome
 from ._parts import Home, Listing, Part, PartFilter
-from ._pending_sends import PendingSends
+from ._pending_sends import OUTSIDE_STEPS, PendingSends, Send
 from ._reports import PROGRESS_BYTES_MAX, checked
 from ._saved_values import ImmediateStore, SavedValues, Store
 from ._signal import Signal
@@ -57,12 +57,12 @@ class Job(Content, Generic[T]):
         "_on_death",
         "_on_progress",
         "_on_survival",
+        "_outputs",
         "_pending_sends",
         "_saved_values",
         "_store",
         "data",
         "last_progress",
-        "outputs",
         "returned",
         "signal",
         "subscription",
@@ -77,8 +77,7 @@ class Job(Content, Generic[T]):
         self.topic = topic
         self.subscription = subscription
         self.signal = signal
-        self.outputs: list[Output] = []
-        """The messages given to `send_on_ack`, for tests to inspect."""
+        self._outputs: list[tuple[Output, Send]] = []
         self.last_progress: Any = None
         """The JSON form of the last value given to `progress`, for tests to inspect."""
         self.returned: Any = None
@@ -135,6 +134,11 @@ class Job(Content, Generic[T]):
     def task(self) -> str | None:
         """The name of the task that is running. It is None in a topic's handler, even for a task's dead letter."""
         return super().task if self._is_task else None
+
+    @property
+    def outputs(self) -> list[Output]:
+        """The messages that this run has given to `send_on_ack`, except in steps that failed, for tests to inspect."""
+        return [output for output, send in self._outputs if not send.is_dropped]
 
     @property
     def offset(self) -> int:
@@ -207,7 +211,8 @@ class Job(Content, Generic[T]):
         its JSON form, but keeps UUIDs, dates, times, decimals and the handles of sends. One that has no such form, or
         does not fit its type, makes the job a dead letter.
 
-        A step runs at least once. Each needs its own name, and its save has the effects that `save` describes.
+        A step runs at least once. Each needs its own name, and its save has the effects that `save` describes. It keeps
+        the messages that `function` gives to `send_on_ack`, or drops them if it fails.
         """
         value: U = self._values().step(name, function, type)
         return value
@@ -221,6 +226,7 @@ class Job(Content, Generic[T]):
         """Stores a value for later runs of this job, returns when it is durable, and restarts the processing timeout.
 
         Once `signal` is set it stores nothing, and raises an exception that `except Exception` does not catch.
+        It also keeps the messages given to `send_on_ack` since this run first read `name`.
         A value has at most 64 KiB of JSON, and a job 1,000 names and 1 MiB.
         """
         self._values().save(name, value, type)
@@ -264,10 +270,9 @@ class Job(Content, Generic[T]):
     def send_on_ack(self, topic: Destination[U], data: U, **options: Unpack[SendOptions]) -> None:
         """Publishes a message atomically with this job's ack. An attempt that fails publishes nothing.
 
-        The job's next step or save stores the message, so the ack of a run that resumes from there has it too.
+        Code outside steps runs again in a retry, so its messages are not kept. A step keeps those that were made inside
+        it, and a save those since the run first read that name with `saved`.
         """
-        if self._saved_values and (step := self._saved_values.enclosing_step()):
-            raise Error(f'a retry skips step "{step}", and would lose its send_on_ack; call that after the step')
         spec = topic._spec
         is_plain = GROUP_OPTIONS.isdisjoint(options)
         fields = topic._prepare(data, options)[1] if is_plain else prepare_group(topic, data, options)
@@ -282,8 +287,9 @@ class Job(Content, Generic[T]):
             if "join" in fields and not self._fields.get("part_of"):
                 raise Error(f"{self!r} is no part of a group, so nothing can join it; send this job in after=[...]")
             fields.check_home(self._cluster)
-        self._sends().add(topic, fields)
-        self.outputs.append(Output(spec.name, data, options))
+        scope = self._saved_values.scope() if self._saved_values else OUTSIDE_STEPS
+        send = self._sends().add(topic, fields, scope)
+        self._outputs.append((Output(spec.name, data, options), send))
 
     def _sends(self) -> PendingSends:
         if self._pending_sends is None:
@@ -293,7 +299,16 @@ class Job(Content, Generic[T]):
         return self._pending_sends
 
     def _with_sends(self, ack: Outcome) -> Outcome:
-        return self._sends().added_to(ack) if self._pending_sends or self._fields.get("saved") else ack
+        if not self._pending_sends and not self._fields.get("saved"):
+            return ack
+        if count := self._sends().count_left_out():
+            log.warning(
+                "%r ends without %d of the messages that an earlier run gave to send_on_ack, because this run has not "
+                "made the same calls; to keep a message across runs, send it inside a step",
+                self,
+                count,
+            )
+        return self._sends().added_to(ack)
 
     def _check_sends(self) -> None:
         """Raises `Reject` if an ack would lack a message of an earlier run."""
@@ -318,7 +333,8 @@ class Job(Content, Generic[T]):
     def _values(self) -> SavedValues:
         if self._saved_values is None:
             forms = ValueForms(self._restore_handle)
-            new = SavedValues(self._fields.get("saved") or [], self._store, self.signal, self._sends(), forms)
+            saved = self._fields.get("saved") or []
+            new = SavedValues(saved, self._store, self.signal, self._sends(), forms, lambda: running_job.get() is self)
             with _first_use:
                 self._saved_values = self._saved_values or new
         if self._has_ended:

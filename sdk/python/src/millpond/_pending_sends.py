@@ -1,44 +1,102 @@
-"""The messages that a job sends with its ack, including those that its earlier runs have stored with their saves.
+"""The messages that a job sends with its ack, including those whose calls this run skips.
 
-    millpond:sends:0, :1, ...    arrays of messages as an ack has them, but with `at_ms` in place of the delay of `at`
-    millpond:sends:incomplete    {"count": 7, "digest": "..."}, if they did not fit; the arrays are then empty
+Code outside steps runs again, so its messages are not stored. A step stores those that were made inside it, and a save
+those since the run first read its name. That name is their *owner*, and every later ack has them. A save of a name that
+the run has not read stores all messages, but those go out only if a later run reads the name.
 
-There is one list: the stored messages, and then the new ones. A message that a run makes again takes the place of its
-stored twin. So the list only grows, and a save rewrites only its last chunk.
-
-Twins are equal and have the same `position`, which is a digest of the plain values that their run had read or saved.
-That tells the rounds of a loop apart.
+A stored message rejoins the order where the run reaches its owner. One that the run makes again takes the place of its
+stored twin. Twins are equal and have the same `position`, which is a digest of their step's name and of the plain
+values that their run had read or saved. That tells the rounds of a loop apart.
 """
 
 import hashlib
 import json
-import re
 import threading
-from collections import defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal, NamedTuple
 
 from ._codec import to_json
 from ._errors import Error
 from ._groups import Declaration, Group, Target, too_many_messages
-from ._http import log
-from ._limits import ACK_MESSAGES_MAX, VALUE_BYTES_MAX, check_together, check_totals
-from ._messages import SENDS_PREFIX, DelayUntil, Fields, tree_of
+from ._limits import ACK_MESSAGES_MAX, check_together, check_totals
+from ._messages import DelayUntil, Fields, tree_of
 from ._outcomes import Outcome, Reject
+from ._stored_sends import FINGERPRINT_DIGITS, StoredSends, ranges_of
 
-_MARK = f"{SENDS_PREFIX}incomplete"
-_CHUNK = re.compile(f"{SENDS_PREFIX}([0-9]+)")
-_CHUNK_BYTES = 16 << 10
 _TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "baggage")
+_NO_NAME = ""
+"""The owner of a stored message that the index does not mention."""
 
 
-class _Send(NamedTuple):
+@dataclass(eq=False)
+class StepCall:
+    """One call of a step's function. A step that has failed may have another."""
+
+    name: str
+    outer: "StepCall | None"
+    has_job_context: bool
+    began_at: int = 0
+    state: Literal["running", "finished", "failed"] = "running"
+
+
+class Scope(NamedTuple):
+    """The steps that a call is made for."""
+
+    inside: StepCall | None = None
+    beside: tuple[StepCall, ...] = ()
+    """The steps that a thread may be working for, if that is unclear. Each stores its messages, and none drops them."""
+
+    def has(self, step: StepCall) -> bool:
+        one = self.inside
+        while one and one is not step:
+            one = one.outer
+        return one is step or step in self.beside
+
+
+OUTSIDE_STEPS = Scope()
+
+
+@dataclass(eq=False)
+class Send:
+    """One call of `send_on_ack`. Its times are readings of its run's `_clock`."""
+
     encoded: bytes
     destinations: Sequence[Target]
     """That of each of its messages. A follow-up precedes its parts."""
     is_group: bool
+    part_key: str | None
     position: str
+    scope: Scope = OUTSIDE_STEPS
+    made_at: int = 0
+    """When this run has made or reached it, or else 0."""
+    owner: str | None = None
+    owner_reached_at: int = 0
+    stored_by: StepCall | None = None
+    is_checked: bool = False
 
+    @property
+    def is_dropped(self) -> bool:
+        step = self.scope.inside
+        return self.owner is None and step is not None and step.state == "failed"
+
+    @property
+    def open_step(self) -> StepCall | None:
+        """The step that it was made in, unless that has finished."""
+        step = self.scope.inside
+        return step if step and step.state != "finished" else None
+
+    @cached_property
+    def identity(self) -> bytes:
+        return _identity(json.loads(self.encoded), self.position)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        return _identity(json.loads(self.encoded), "").hex()[:FINGERPRINT_DIGITS]
+
+    @cached_property
     def stored(self) -> bytes:
         return b'%b,"position":%b}' % (self.encoded[:-1], to_json(self.position)) if self.position else self.encoded
 
@@ -47,40 +105,45 @@ class PendingSends:
     """Any of the job's threads may use it."""
 
     def __init__(self, saved: list[Fields], find_destination: Callable[[Fields], Target]) -> None:
-        own = {entry["name"]: entry["value"] for entry in saved if entry["name"].startswith(SENDS_PREFIX)}
         self._lock = threading.Lock()
+        self._stored = StoredSends(saved)
         self._earlier = {entry["name"]: entry["value"] for entry in saved if not entry.get("step")}
         self._position: dict[str, bytes] = {}
         """A digest of each plain value that this run has read or saved."""
-        self._sends: list[_Send] = []
-        self._messages = self._bytes = 0
-        self._topics: set[str] = set()
-        self._has_groups = False
-        self._part_keys: set[str] = set()
-        self._twins: defaultdict[bytes, deque[int]] = defaultdict(deque)
-        """By identity, the places of the stored sends that this run has not made again."""
-        self._texts = {name: to_json(value) for name, value in own.items()}
-        """The values of the reserved names, once every save so far has ended."""
-        self._unconfirmed: dict[str, bytes] = {}
-        self._missing: Any = next((value for value in own.values() if value and not isinstance(value, list)), None)
+        self._clock = 0
+        """Counts the run's sends, first reads and steps."""
+        self._read_at: dict[str, int] = {}
+        self._sends: list[Send] = []
+        self._waiting: list[Send] = []
+        """The stored messages that this run has neither reached nor made again."""
+        self._twins: defaultdict[bytes, list[Send]] = defaultdict(list)
+        """By identity, the stored messages that this run has not made again."""
+        self._by_part_key: defaultdict[str, list[Send]] = defaultdict(list)
+        self._if_read: dict[str, list[Send]] = {}
+        """For each name that was saved without a read, the messages that its read would add."""
+        self._lost_if_read: set[str] = set()
+        """Those of the names whose messages did not fit."""
+        self._unrepeated = Counter[str]()
+        """The fingerprints of the messages without an owner that earlier runs have made, and this one has not."""
+        self._missing = self._stored.mark
         """The mark of an earlier run, until this one has made all the sends that it stands for."""
-        self._is_incomplete = bool(self._missing)
-        self._digest = self._digested = 0
-        chunks = {int(found[1]): own[name] for name in own if (found := _CHUNK.fullmatch(name))}
-        for index in sorted(chunks) if not self._missing else ():
-            for fields in map(dict, chunks[index]):
-                position = fields.pop("position", "")
-                self._twins[_identity(fields, position)].append(len(self._sends))
-                destinations = [find_destination(one) for one in tree_of(fields)]
-                is_group = "after" in fields or "join" in fields
-                self._append(fields, _Send(to_json(fields), destinations, is_group, position))
-        self._last_chunk = max(chunks, default=0)
-        self._stored = self._checked = len(self._sends)
+        self._has_groups = False
+        self._messages_max = 0
+        """At least the number of the ack's messages. It saves counting them at each call."""
+        self._restore(find_destination)
 
-    def note_read(self, name: str) -> None:
+    def note_read(self, name: str, scope: Scope) -> None:
         with self._lock:
+            if name not in self._read_at:
+                self._read_at[name] = self._tick()
             if name in self._earlier and name not in self._position:
                 self._position[name] = _digest_of([name, self._earlier[name]])
+            for send in self._if_read.get(name, ()):
+                # The others were made by code that is running again.
+                if send.owner is None and (not send.made_at or send.is_dropped):
+                    send.owner = name
+                    self._note_repeat(send)
+            self._reach(name, scope)
 
     def note_save(self, name: str, value: object) -> None:
         """Takes the value through JSON, as a later run gets it."""
@@ -88,68 +151,90 @@ class PendingSends:
         with self._lock:
             self._position[name] = digest
 
-    def add(self, topic: Target, fields: Fields) -> None:
-        """Adds a message, unless it repeats the key of a part that joins the group."""
-        destinations = fields.destinations if isinstance(fields, Group) else [topic]
-        stored = _with_moments({"topic": topic._spec.name, **fields})
-        encoded = to_json(stored)
+    def skip_step(self, name: str, scope: Scope) -> None:
         with self._lock:
-            values = b"".join(sorted(self._position.values()))
-            position = hashlib.sha256(values).hexdigest()[:16] if values else ""
-            send = _Send(encoded, destinations, isinstance(fields, Group), position)
-            if self._twins and (places := self._twins.get(_identity(stored, position))):
-                self._sends[places.popleft()] = send
-            elif stored.get("part_key") not in self._part_keys:
-                if (send.is_group or self._has_groups) and self._messages + len(destinations) > ACK_MESSAGES_MAX:
-                    raise too_many_messages("one ack")
-                self._append(stored, send)
-                if self._missing and self._missing == self._mark():
-                    self._missing = None
+            self._reach(name, scope)
+
+    def begin_step(self, step: StepCall) -> None:
+        with self._lock:
+            step.began_at = self._tick()
+            # Until now, a thread that outlives a failed call could still have saved a position after them.
+            failed = {one for one in self._sends if one.is_dropped and _step_name(one) == step.name}
+            if failed:
+                failed.difference_update(*self._if_read.values())
+                self._sends = [one for one in self._sends if one not in failed]
+
+    def fail_step(self, step: StepCall) -> None:
+        """A step whose save has begun counts as finished, because the save cannot be withdrawn."""
+        with self._lock:
+            if step.state == "running":
+                step.state = "failed"
+
+    def add(self, topic: Target, fields: Fields, scope: Scope) -> Send:
+        """Adds a message, unless it repeats the key of a part that joins the group."""
+        is_group = isinstance(fields, Group)
+        destinations = fields.destinations if isinstance(fields, Group) else [topic]
+        encoded = to_json(_with_moments({"topic": topic._spec.name, **fields}))
+        send = Send(encoded, destinations, is_group, fields.get("part_key"), "", scope)
+        with self._lock:
+            step = send.open_step
+            values = b"".join(sorted(self._position.values())) + (step.name.encode() if step else b"")
+            send.position = hashlib.sha256(values).hexdigest()[:16] if values else ""
+            if twin := self._take_twin(send):
+                twin.encoded = encoded
+                twin.destinations = destinations
+                if twin in self._waiting:
+                    self._waiting.remove(twin)
+                    self._append(twin, scope)
+                return twin
+            if scope.inside and not step:
+                # The step has left a task running, which a later run does not start.
+                send.owner = scope.inside.name
+            if not self._repeats_part_key(send):
+                self._check_room_for(send)
+                self._append(send, scope)
+                self._match_mark()
+            return send
 
     def check_sendable(self) -> None:
         """Raises `Error` if every broker would refuse the ack. Once stored, such a list would fail all later runs."""
         with self._lock:
-            self._check_new_sends()
+            self._check_outgoing()
 
-    def entries(self, bytes_free: int, names_free: int) -> list[Fields]:
-        """Returns the entries that a save must add to its own, given the room that the job's values leave.
+    def entries(self, name: str, step: StepCall | None, scope: Scope, bytes_free: int) -> list[Fields]:
+        """Returns the entries that the save of a step or a value must add to its own, within the job's free room.
 
         Saves with such entries must reach the broker in the order of these calls. It raises like `check_sendable`.
         """
         with self._lock:
-            self._check_new_sends()
-            if not self._is_incomplete:
-                chunks = self._grown_chunks()
-                wanted = self._texts | chunks
-                has_names = len(wanted) <= max(names_free, len(self._texts))
-                sizes = [len(text) for text in wanted.values()]
-                if has_names and sum(sizes) <= bytes_free and max(sizes, default=0) <= VALUE_BYTES_MAX:
-                    self._change(chunks)
-                else:
-                    self._is_incomplete = True
-            if self._is_incomplete and not self._missing:
-                self._change(self._marked(bytes_free, names_free))
-            return [
-                {"name": name, "value": json.loads(text), "step": False} for name, text in self._unconfirmed.items()
-            ]
+            self._check_outgoing()
+            if step:
+                self._finish(step)
+            self._store_since_read(name, scope, is_step=step is not None)
+            if not self._missing:
+                self._write(bytes_free)
+            changed = self._stored.unconfirmed.items()
+            return [{"name": own, "value": json.loads(text), "step": False} for own, text in changed]
 
     def confirm(self, entries: list[Fields]) -> None:
         """Notes that the broker has stored a result of `entries`."""
         with self._lock:
-            for entry in entries:
-                if self._unconfirmed.get(entry["name"]) == to_json(entry["value"]):
-                    del self._unconfirmed[entry["name"]]
+            self._stored.confirm(entries)
 
     def check_complete(self) -> None:
-        if self._missing:
+        if self._missing or (self._unrepeated and not self._lost_if_read.isdisjoint(self._read_at)):
             raise Reject(
                 "this job has resumed, but the messages that an earlier run gave to send_on_ack did not fit beside its "
                 "saved values, so they would be lost; use send for large or many messages, and resend the job"
             )
 
+    def count_left_out(self) -> int:
+        """Returns how many messages the ack lacks, of those that earlier runs have made before their last save."""
+        return self._unrepeated.total()
+
     def added_to(self, ack: Outcome) -> Outcome:
         with self._lock:
-            sends = self._sends.copy()
+            sends = self._outgoing()
         queues = {one._spec.name: one for send in sends if send.is_group for one in send.destinations}
         declarations: tuple[Declaration, ...] = tuple(one._declaration() for one in queues.values())
         outputs = tuple((send.destinations[0]._spec, send.encoded) for send in sends)
@@ -157,58 +242,179 @@ class PendingSends:
 
     def destinations(self) -> Iterator[Target]:
         """Yields the destination of each message and of its parts."""
-        return (one for send in self._sends for one in send.destinations)
+        return (one for send in self._outgoing() for one in send.destinations)
 
-    def _append(self, fields: Fields, send: _Send) -> None:
+    def _restore(self, find_destination: Callable[[Fields], Target]) -> None:
+        sends = []
+        for fields in map(dict, self._stored.messages):
+            position = fields.pop("position", "")
+            destinations = [find_destination(one) for one in tree_of(fields)]
+            is_group = "after" in fields or "join" in fields
+            send = Send(to_json(fields), destinations, is_group, fields.get("part_key"), position, is_checked=True)
+            send.owner = _NO_NAME
+            sends.append(send)
+        for note in self._stored.notes:
+            if digits := note.get("unstored"):
+                starts = range(0, len(digits), FINGERPRINT_DIGITS)
+                self._unrepeated.update(digits[at : at + FINGERPRINT_DIGITS] for at in starts)
+            elif "sends" not in note:
+                self._lost_if_read.add(note["name"])
+            else:
+                named = [one for start, end in note["sends"] for one in sends[start:end]]
+                for send in named:
+                    send.owner = None if note.get("if_read") else note["name"]
+                if note.get("if_read"):
+                    self._if_read[note["name"]] = named
+        for send in sends:
+            self._twins[send.identity].append(send)
+            self._count(send)
+            (self._sends if send.owner == _NO_NAME else self._waiting).append(send)
+
+    def _tick(self) -> int:
+        self._clock += 1
+        return self._clock
+
+    def _append(self, send: Send, scope: Scope) -> None:
+        send.scope = scope
+        send.made_at = send.owner_reached_at = self._tick()
         self._sends.append(send)
-        self._messages += len(send.destinations)
-        self._bytes += len(send.encoded)
-        self._topics.update(one._spec.name for one in send.destinations)
-        self._has_groups |= send.is_group
-        if "part_key" in fields:
-            self._part_keys.add(fields["part_key"])
+        self._count(send)
 
-    def _check_new_sends(self) -> None:
+    def _count(self, send: Send) -> None:
+        self._messages_max += len(send.destinations)
+        self._has_groups |= send.is_group
+        if send.part_key is not None and (send.made_at or send.owner is not None):
+            self._by_part_key[send.part_key].append(send)
+
+    def _reach(self, name: str, scope: Scope) -> None:
+        if reached := [one for one in self._waiting if one.owner == name]:
+            self._waiting = [one for one in self._waiting if one.owner != name]
+            for send in reached:
+                self._append(send, scope)
+
+    def _take_twin(self, send: Send) -> Send | None:
+        """A call that repeats one without an owner must not take the place of an equal message that has one."""
+        is_repeat = self._note_repeat(send)
+        twins = self._twins.get(send.identity, []) if self._twins else []
+        if twin := next((one for one in twins if not (is_repeat and one.owner)), None):
+            twins.remove(twin)
+        return twin
+
+    def _note_repeat(self, send: Send) -> bool:
+        if not self._unrepeated or send.fingerprint not in self._unrepeated:
+            return False
+        self._unrepeated[send.fingerprint] -= 1
+        if not self._unrepeated[send.fingerprint]:
+            del self._unrepeated[send.fingerprint]
+        return True
+
+    def _repeats_part_key(self, send: Send) -> bool:
+        """A message of another step does not count before it is stored, because that step may still fail."""
+        others = self._by_part_key.get(send.part_key, []) if send.part_key is not None else []
+        return any(one.owner is not None or one.scope.inside is send.scope.inside for one in others)
+
+    def _check_room_for(self, send: Send) -> None:
+        if (send.is_group or self._has_groups) and self._messages_max + len(send.destinations) > ACK_MESSAGES_MAX:
+            sends = _without_repeated_keys([*self._outgoing(), send])
+            if sum(len(one.destinations) for one in sends) > ACK_MESSAGES_MAX:
+                raise too_many_messages("one ack")
+
+    def _match_mark(self) -> None:
+        if self._missing and _mark_of(latest := self._sends[-self._missing["count"] :]) == self._missing:
+            self._missing = None
+            for send in latest:
+                send.owner = _NO_NAME
+
+    def _finish(self, step: StepCall) -> None:
+        # An earlier call may have been cancelled during its save.
+        self._sends = [one for one in self._sends if not one.stored_by or one.stored_by.name != step.name]
+        for send in self._sends:
+            if send.scope.has(step) and (send.owner is not None or not send.open_step or send.open_step is step):
+                if send.owner is None and send.scope.inside is step:
+                    send.stored_by = step
+                _give_to(send, step.name, step.began_at)
+        step.state = "finished"
+
+    def _store_since_read(self, name: str, scope: Scope, *, is_step: bool) -> None:
+        # The messages of a step that runs beside this save are that step's to store or drop.
+        sends = [one for one in self._sends if one.owner or not (step := one.open_step) or scope.has(step)]
+        if read_at := self._read_at.get(name):
+            for send in sends:
+                if send.made_at > read_at:
+                    _give_to(send, name, read_at)
+        elif not is_step:
+            self._if_read[name] = [one for one in sends if one.owner is None]
+            self._lost_if_read.discard(name)
+
+    def _write(self, bytes_free: int) -> None:
+        """Stores as much as fits: all messages, or those that have an owner, or else a mark."""
+        known = self._waiting + self._sends
+        owned = set(_without_repeated_keys([one for one in known if one.owner is not None]))
+        if_read = {name: [one for one in sends if one.owner is None] for name, sends in self._if_read.items()}
+        if_read = {name: sends for name, sends in if_read.items() if sends}
+        unsure = {one for sends in if_read.values() for one in sends}
+        unstored = [one for one in self._sends if one.owner is None and (one in unsure or not one.open_step)]
+        fingerprints = [*self._unrepeated.elements(), *(one.fingerprint for one in unstored)][-ACK_MESSAGES_MAX:]
+        last_notes = [{"unstored": "".join(fingerprints)}] if fingerprints else []
+
+        def replace(sends: list[Send], if_read: dict[str, list[Send]], lost: set[str]) -> bool:
+            notes = _notes_on(sends, if_read) + [{"name": name, "if_read": True} for name in sorted(lost)]
+            return self._stored.replace([one.stored for one in sends], notes + last_notes, bytes_free)
+
+        kept = [one for one in known if one in owned or one in unsure]
+        if replace(kept, if_read, self._lost_if_read):
+            return
+        if not replace([one for one in kept if one in owned], {}, self._lost_if_read | if_read.keys()):
+            self._stored.replace_with_mark(_mark_of(kept))
+
+    def _outgoing(self) -> list[Send]:
+        unreached = [one for one in self._waiting if one.owner is not None]
+        return _without_repeated_keys(unreached + [one for one in self._sends if not one.is_dropped])
+
+    def _check_outgoing(self) -> None:
+        sends = self._outgoing()
+        topics = [one._spec.name for send in sends for one in send.destinations]
         try:
-            check_totals(self._messages, len(self._topics), self._bytes)
-            for send in self._sends[self._checked :]:
-                check_together([json.loads(as_of_now(send.encoded))], len(send.encoded))
+            check_totals(len(topics), len(set(topics)), sum(len(send.encoded) for send in sends))
+            for send in sends:
+                if not send.is_checked:
+                    check_together([json.loads(as_of_now(send.encoded))], len(send.encoded))
+                    send.is_checked = True
         except ValueError as problem:
             raise Error(f"cannot publish with the ack: {problem}") from None
-        self._checked = len(self._sends)
 
-    def _grown_chunks(self) -> dict[str, bytes]:
-        """Returns the chunks that the new sends change."""
-        chunks = {}
-        text = self._texts.get(f"{SENDS_PREFIX}{self._last_chunk}", b"[]")
-        for stored in map(_Send.stored, self._sends[self._stored :]):
-            if text != b"[]" and len(text) + len(stored) >= _CHUNK_BYTES:
-                self._last_chunk, text = self._last_chunk + 1, b"[]"
-            text = b"[%b]" % stored if text == b"[]" else b"%b,%b]" % (text[:-1], stored)
-            chunks[f"{SENDS_PREFIX}{self._last_chunk}"] = text
-        self._stored = len(self._sends)
-        return chunks
 
-    def _marked(self, bytes_free: int, names_free: int) -> dict[str, bytes]:
-        """Returns the empty chunks and the mark. No name can be deleted, so a job without a free one uses a chunk's."""
-        texts, has_name = dict.fromkeys(self._texts, b"[]"), _MARK in self._texts or len(self._texts) < names_free
-        name = _MARK if has_name else next(iter(texts), None)
-        marked = texts | ({name: to_json(self._mark())} if name else {})
-        if name and sum(map(len, marked.values())) <= bytes_free:
-            return marked
-        log.warning("a job's saved values leave no room for its send_on_ack, which is lost if a later run skips it")
-        return texts
+def _give_to(send: Send, name: str, reached_at: int) -> None:
+    """Of two owners it keeps the outer one, because a run that skips its work does not reach the inner one."""
+    if send.owner is None or (send.owner and reached_at < send.owner_reached_at):
+        send.owner = name
+        send.owner_reached_at = reached_at
 
-    def _mark(self) -> Fields:
-        """The digest is a sum, because threads and tasks may make the same sends in another order."""
-        for send in self._sends[self._digested :]:
-            self._digest += int.from_bytes(_identity(json.loads(send.encoded), send.position))
-        self._digested = len(self._sends)
-        return {"count": self._digested, "digest": f"{self._digest:x}"}
 
-    def _change(self, texts: dict[str, bytes]) -> None:
-        self._unconfirmed |= {name: text for name, text in texts.items() if self._texts.get(name) != text}
-        self._texts |= texts
+def _step_name(send: Send) -> str | None:
+    return send.scope.inside.name if send.scope.inside else None
+
+
+def _without_repeated_keys(sends: list[Send]) -> list[Send]:
+    first: dict[str, Send] = {}
+    return [one for one in sends if one.part_key is None or first.setdefault(one.part_key, one) is one]
+
+
+def _notes_on(sends: list[Send], if_read: dict[str, list[Send]]) -> list[Fields]:
+    places = {send: place for place, send in enumerate(sends)}
+    owned: defaultdict[str, list[int]] = defaultdict(list)
+    for send, place in places.items():
+        if send.owner:
+            owned[send.owner].append(place)
+    notes: list[Fields] = [{"name": name, "sends": ranges_of(some)} for name, some in owned.items()]
+    for name, unsure in if_read.items():
+        notes.append({"name": name, "sends": ranges_of(places[one] for one in unsure), "if_read": True})
+    return notes
+
+
+def _mark_of(sends: list[Send]) -> Fields:
+    """The digest is a sum, because threads and tasks may make the same sends in another order."""
+    return {"count": len(sends), "digest": f"{sum(int.from_bytes(one.identity) for one in sends):x}"}
 
 
 def as_of_now(encoded: bytes) -> bytes:

@@ -21,7 +21,7 @@ from ._hosts import warn_if_in_transaction
 from ._limits import VALUE_BYTES_MAX, VALUE_NAMES_MAX, VALUES_BYTES_MAX
 from ._messages import SENDS_PREFIX, Fields
 from ._outcomes import Reject
-from ._pending_sends import PendingSends
+from ._pending_sends import OUTSIDE_STEPS, PendingSends, Scope, StepCall
 from ._reports import checked
 from ._signal import Signal
 from ._value_forms import ValueForms, codec_of, codec_of_result
@@ -30,7 +30,7 @@ _NAME_BYTES_MAX = 200
 _FAILURES_MAX = 64
 _CAUSES_MAX = 1_000
 
-_running_step: ContextVar[tuple["SavedValues", str] | None] = ContextVar("millpond_step", default=None)
+_running_step: ContextVar[tuple["SavedValues", StepCall] | None] = ContextVar("millpond_step", default=None)
 
 
 class Refusal(NamedTuple):
@@ -73,7 +73,13 @@ class SavedValues:
     """Any of the job's threads and tasks may use it."""
 
     def __init__(
-        self, entries: list[Fields], store: Store | None, signal: Signal, sends: PendingSends, forms: ValueForms
+        self,
+        entries: list[Fields],
+        store: Store | None,
+        signal: Signal,
+        sends: PendingSends,
+        forms: ValueForms,
+        has_job_context: Callable[[], bool],
     ) -> None:
         self._texts = {
             one["name"]: to_json(one["value"]) for one in entries if not one["name"].startswith(SENDS_PREFIX)
@@ -84,12 +90,13 @@ class SavedValues:
         self._forms = forms
         self._store = store
         self._signal = signal
+        self._has_job_context = has_job_context
         self._lock = threading.Lock()
         self._steps: set[str] = set()
         """The steps that this run has finished, skipped or is in."""
         self._plain: set[str] = set()
         """The names that this run has given to `save`."""
-        self._running: list[str] = []
+        self._running: list[StepCall] = []
         self._calls: dict[Future[None], asyncio.Task[Any] | None] = {}
         """The end of each call of a step, including its save, and the task of an async one."""
         self._is_ending = False
@@ -98,24 +105,24 @@ class SavedValues:
         """The error of the first value that was not saved. No further step or save starts after it."""
 
     def step(self, name: str, function: Callable[[], Any], kind: object) -> Any:
-        with self._call(None), self._claim(name, function, kind) as codec:
-            if name not in self._texts:
-                with self._inside(name):
+        with self._call(None), self._claim(name, function, kind) as (codec, step):
+            if step:
+                with self._inside(step):
                     value = function()
                 if inspect.isawaitable(value):
                     if inspect.iscoroutine(value):
                         value.close()
                     raise TypeError(f'the function of step "{name}" is async; await job.astep(...) instead')
-                self._store_sync(self._entry(name, value, codec, is_step=True))
+                self._store_sync(self._entry(name, value, codec, is_step=True), step)
             return self._decoded(name, codec)
 
     async def astep(self, name: str, function: Callable[[], Any], kind: object) -> Any:
-        with self._call(asyncio.current_task()), self._claim(name, function, kind) as codec:
-            if name not in self._texts:
-                with self._inside(name):
+        with self._call(asyncio.current_task()), self._claim(name, function, kind) as (codec, step):
+            if step:
+                with self._inside(step):
                     if inspect.isawaitable(value := function()):
                         value = await value
-                await self._store_async(self._entry(name, value, codec, is_step=True))
+                await self._store_async(self._entry(name, value, codec, is_step=True), step)
             return self._decoded(name, codec)
 
     def save(self, name: str, value: object, kind: object) -> None:
@@ -127,9 +134,9 @@ class SavedValues:
     def saved(self, name: str, default: object, kind: object) -> Any:
         _check_name(name)
         codec = codec_of(kind)
+        self._sends.note_read(name, self.scope())
         if name not in self._texts:
             return default
-        self._sends.note_read(name)
         return self._decoded(name, codec)
 
     async def finish_steps(self) -> None:
@@ -151,10 +158,16 @@ class SavedValues:
         """Refuses further saves, such as those of a thread that has outlived the handler."""
         self._store = None
 
-    def enclosing_step(self) -> str | None:
-        """Returns the step of this job that the caller is in."""
-        step = _running_step.get()
-        return step[1] if step and step[0] is self else None
+    def scope(self) -> Scope:
+        """Returns the steps that the caller works for. A pool's thread lacks the context that would tell."""
+        if step := self._enclosing_step():
+            return Scope(step)
+        running = tuple(self._running)
+        if not running or self._has_job_context():
+            return OUTSIDE_STEPS
+        # A step without the context may belong to another thread of the caller's own pool.
+        latest = Scope(running[-1])
+        return latest if running[-1].has_job_context and all(map(latest.has, running)) else Scope(beside=running)
 
     def step_of(self, error: BaseException) -> str | None:
         """Returns the innermost step that `error` has left, or else one of its causes or members."""
@@ -168,6 +181,10 @@ class SavedValues:
             pending.extend(one.exceptions if isinstance(one, BaseExceptionGroup) else ())
             pending.extend([one.__cause__] if one.__cause__ is not None else ())
         return None
+
+    def _enclosing_step(self) -> StepCall | None:
+        step = _running_step.get()
+        return step[1] if step and step[0] is self else None
 
     async def _wait_for_calls(self) -> None:
         while ends := self._calls.copy():
@@ -184,7 +201,7 @@ class SavedValues:
     def _call(self, task: asyncio.Task[Any] | None) -> Iterator[None]:
         end = Future[None]()
         with self._lock:
-            if self._is_ending and not self.enclosing_step():
+            if self._is_ending and not self._enclosing_step():
                 self._stop_if_signalled()
                 raise Error("the job's handler has failed, so no further step starts in this run")
             self._calls[end] = task
@@ -195,8 +212,11 @@ class SavedValues:
             end.set_result(None)
 
     @contextmanager
-    def _claim(self, name: str, function: object, kind: object) -> Iterator[Codec[Fields]]:
-        """Makes every check that is possible before the step has any effect. A step that fails may be called again."""
+    def _claim(self, name: str, function: object, kind: object) -> Iterator[tuple[Codec[Fields], StepCall | None]]:
+        """Makes every check that is possible before the step has any effect. A step that fails may be called again.
+
+        It yields no call if the step is skipped.
+        """
         _check_name(name)
         if not callable(function):
             raise TypeError(f'step "{name}" takes a function, as in lambda: ocr(file), not {type(function).__name__}')
@@ -210,29 +230,36 @@ class SavedValues:
                 raise _repeated(name)
             self._check_room(name, 0)
             self._steps.add(name)
+        step = None if name in self._texts else StepCall(name, self.scope().inside, self._has_job_context())
+        if step:
+            self._sends.begin_step(step)
+        else:
+            self._sends.skip_step(name, self.scope())
         try:
-            yield codec
+            yield codec, step
         except BaseException:
+            if step:
+                self._sends.fail_step(step)
             self._steps.discard(name)
             raise
 
     @contextmanager
-    def _inside(self, name: str) -> Iterator[None]:
+    def _inside(self, step: StepCall) -> Iterator[None]:
         store, outer = self._checked_store(), _running_step.get()
         with self._lock:
-            self._running.append(name)
-            store.note_step(name)
-        _running_step.set((self, name))
+            self._running.append(step)
+            store.note_step(step.name)
+        _running_step.set((self, step))
         try:
             yield
         except BaseException as error:
-            self._failures.append((error, name))
+            self._failures.append((error, step.name))
             raise
         finally:
             _running_step.set(outer)
             with self._lock:
-                self._running.remove(name)
-                store.note_step(self._running[-1] if self._running else None)
+                self._running.remove(step)
+                store.note_step(self._running[-1].name if self._running else None)
 
     def _plain_entry(self, name: str, value: object, kind: object) -> Fields:
         _check_name(name)
@@ -268,12 +295,12 @@ class SavedValues:
             problem = f"the job's values would have {total} bytes, but the limit is {VALUES_BYTES_MAX}"
             raise self._unsaveable(name, problem)
 
-    def _store_sync(self, entry: Fields) -> None:
-        entries, saving = self._begin_save(entry)
+    def _store_sync(self, entry: Fields, step: StepCall | None = None) -> None:
+        entries, saving = self._begin_save(entry, step)
         self._conclude(entries, saving.result())
 
-    async def _store_async(self, entry: Fields) -> None:
-        entries, saving = self._begin_save(entry)
+    async def _store_async(self, entry: Fields, step: StepCall | None = None) -> None:
+        entries, saving = self._begin_save(entry, step)
         try:
             refusal = await asyncio.wrap_future(saving)
         except asyncio.CancelledError:
@@ -284,15 +311,15 @@ class SavedValues:
                 raise
         self._conclude(entries, refusal)
 
-    def _begin_save(self, entry: Fields) -> tuple[list[Fields], Future[Refusal | None]]:
-        """Stores the job's pending sends with the value, because a run that resumes from that may skip their calls."""
+    def _begin_save(self, entry: Fields, step: StepCall | None) -> tuple[list[Fields], Future[Refusal | None]]:
+        """Stores the value together with the sends whose calls a run that resumes from it may skip."""
         store, size = self._checked_store(), len(to_json(entry["value"]))
         warn_if_in_transaction()
         with self._lock:
             self._check_room(entry["name"], size)
             self._sizes[entry["name"]] = size
-            room = VALUES_BYTES_MAX - sum(self._sizes.values()), VALUE_NAMES_MAX - len(self._sizes)
-            entries = [entry, *self._sends.entries(*room)]
+            bytes_free = VALUES_BYTES_MAX - sum(self._sizes.values())
+            entries = [entry, *self._sends.entries(entry["name"], step, self.scope(), bytes_free)]
             return entries, store.save(entries)
 
     def _conclude(self, entries: list[Fields], refusal: Refusal | None) -> None:

@@ -27,8 +27,10 @@ class Mailroom:
         self.queue = self.app.queue(name, topic={"history": 365 * DAY_S})
         self.failing = {"page 2", *HEALTHY, *HOPELESS}
         self.calls: list[str] = []
+        self.offsets: dict[str, int] = {}
 
         def call(text: str) -> str:
+            self.offsets[text] = millpond.current_job().offset
             self.calls.append(text)
             if text in self.failing:
                 raise ConnectionError("no response")

@@ -301,11 +301,12 @@ def finish_sends(room, jobs):
     sent = ["opening", "cover", *(f"letter {page}" for page in range(PAGES)), "closing"]
     work(lambda: set(sent) <= set(room.calls))
 
-    texts = [json.loads(message["payload"]).get("text") for message in stored(room.api, room.name)]
-    assert [text for text in texts if text in sent] == sent
+    assert sorted(sent, key=room.offsets.get) == sent
+    # After a restart, the broker may drop a send of a waiting job's key, or replace the job with it.
+    (merged,) = {jobs[text].result(0) for text in [*COALESCED, "fourth"]}
+    assert merged in ("first", "fourth")
     pages = [f"page {page}" for page in range(2, PAGES)]
-    assert sorted(text for text in room.calls if text not in HEALTHY + HOPELESS) == sorted(["fourth", *pages, *sent])
-    assert {jobs[text].result(0) for text in COALESCED} == {"fourth"}
+    assert sorted(text for text in room.calls if text not in HEALTHY + HOPELESS) == sorted([merged, *pages, *sent])
 
 
 @pytest.mark.parametrize("release", since("0.6.0"))
@@ -324,8 +325,7 @@ def test_a_directory_keeps_its_stored_sends_its_held_tasks_and_its_coalesced_job
     start()
     rooms = [Mailroom(archived, name) for name in SEND_QUEUES]
     for room in rooms:
-        # After a restart, a send replaces the waiting job of its key.
-        room.coalescing.send("fourth")
+        ids[room.name]["fourth"] = room.coalescing.send("fourth").id
     Api(archived).ok("POST", "/v1/clock/advance", {"by": "2h"})
     for room in rooms:
         finish_sends(room, {job: room.app.handle(job_id) for job, job_id in ids[room.name].items()})

@@ -1,5 +1,6 @@
 """Whole programs, whose event loop, timers, module loader or other queues must not disturb their jobs."""
 
+import random
 import re
 import sys
 
@@ -106,6 +107,35 @@ cache.set(dict.fromkeys(range(50_000), [threading.Lock()]))
 @app.task(max_attempts=1)
 def look():
     return [len(one.get()) for one in (fields, prices, cache)]
+"""
+WITH_RENEWALS = """
+import contextvars, threading, millpond
+
+app = millpond.App()
+settings, alias, session = (contextvars.ContextVar(name, default=None) for name in ("settings", "alias", "session"))
+settings.set(SETTINGS := {"token": "first"}), alias.set([SETTINGS]), session.set(SESSION := {"token": "first"})
+
+@app.task(max_attempts=1)
+%s renew(token):
+    seen = [settings.get()["token"], session.get()["token"], alias.get()[0] is settings.get()]
+    settings.get()["token"] = session.get()["token"] = "of one job"
+    SETTINGS["token"] = SESSION["token"] = token
+    if token == "locked":
+        SESSION["lock"] = threading.Lock()
+    return seen
+"""
+WITH_SEQUENCES = """
+import contextvars, itertools, random, threading, types, millpond
+
+app = millpond.App()
+dice, ids = contextvars.ContextVar("dice"), contextvars.ContextVar("ids")
+client = contextvars.ContextVar("client", default=types.SimpleNamespace(region="default"))
+dice.set(random.Random(7)), ids.set({"next": itertools.count()})
+client.set(types.SimpleNamespace(region="eu", lock=threading.Lock()))
+
+@app.task(max_attempts=1)
+def draw():
+    return [dice.get().random(), next(ids.get()["next"]), client.get().region]
 """
 
 FAKE_TIMERS = """
@@ -225,6 +255,28 @@ def test_jobs_keep_the_read_only_and_the_large_tables_of_the_import(broker, prog
     assert millpond.App(broker.url).task(name="look")(lambda: None).send().result(60) == [1, 50_000, 0]
     warned = re.findall(r"variable '(\w+)'.*, so (each job|jobs)", worker.log)
     assert sorted(warned) == [("cache", "each job"), ("prices", "jobs")]
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_a_job_gets_the_imports_objects_as_they_are_at_its_start(broker, programs, tmp_path, kind):
+    (tmp_path / "shop.py").write_text(WITH_RENEWALS % kind)
+    worker = programs.start([sys.executable, "-m", "millpond", "work", "shop", "--processes=1"], environment(broker))
+    renew = millpond.App(broker.url).task(name="renew")(lambda token: None)
+    assert [renew.send(token).result(60) for token in ["second", "locked", "last", "unseen"]] == [
+        ["first", "first", True],
+        ["second", "second", True],
+        ["locked", "second", True],
+        ["last", "second", True],
+    ]
+    assert re.findall(r"variable '(\w+)'.*, so jobs get its last copy", worker.log) == ["session"]
+
+
+def test_jobs_share_sequences_and_a_client_whose_default_is_another_client(broker, programs, tmp_path):
+    (tmp_path / "shop.py").write_text(WITH_SEQUENCES)
+    worker = programs.start([sys.executable, "-m", "millpond", "work", "shop", "--processes=1"], environment(broker))
+    draw, dice = millpond.App(broker.url).task(name="draw")(lambda: None), random.Random(7)
+    assert [draw.send().result(60) for _ in range(3)] == [[dice.random(), number, "eu"] for number in range(3)]
+    assert re.findall(r"variable '(\w+)'.*, so (each job|jobs)", worker.log) == [("client", "jobs")]
 
 
 def test_a_worker_in_the_callers_process_keeps_its_context_and_warns_of_connections(broker, programs):

@@ -1,7 +1,8 @@
 """Gives each job its own context variables, which start with the values that the application has set up.
 
-A copy of a context shares its objects. So jobs that run at once get deep copies of what the import has left, and one
-job's rollback or change reaches no other. Nothing is copied that may own a resource, such as a connection.
+A copy of a context shares its objects. So each job gets deep copies of the import's objects, as they are at its start.
+One job's rollback or change then reaches no other, but a token that a thread renews reaches every later job. Nothing is
+copied that may own a resource, such as a connection.
 """
 
 import contextvars
@@ -9,6 +10,7 @@ import copy
 import decimal
 import gc
 import logging
+import random
 import sys
 import types
 from collections.abc import Iterable, Iterator
@@ -16,23 +18,35 @@ from contextvars import Context, ContextVar
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
+
+from .._http import log
 
 _UNSHARED = ("asgiref.local", "flask.app_ctx", "flask.request_ctx")
 # These tools give each job its own scope.
 _SELF_ISOLATING = ("sentry_sdk", "opentelemetry")
+# Copies of their generators and counters would give every job the same numbers.
+_SEQUENCES = ("itertools", "numpy.random")
 _SCALARS = (str, bytes, int, float, complex, types.NoneType, types.EllipsisType, decimal.Decimal, UUID)
 _CODE = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, logging.Logger)
-_CONSTANTS = (*_SCALARS, *_CODE, Enum, PurePath, date, time, timedelta, tzinfo)
+_CONSTANTS = (*_SCALARS, *_CODE, Enum, PurePath, date, time, timedelta, tzinfo, random.Random)
 _COPY_BYTES_MAX = 1 << 20
 """Each job pays for the copy."""
+_COPY_TRIES = 3
+"""A copy fails if a thread resizes a container meanwhile."""
 _SHARED = "jobs that run at once share it"
 _REMEDY = "set it in each job, or in an async on_startup hook if jobs may share it"
 
 
 class _TooLargeError(ValueError):
     """The value owns no resource, so jobs can share it."""
+
+
+class _Snapshot(NamedTuple):
+    value: Any
+    constants: dict[int, Any]
+    """The parts of the value that keep their identity, in the form of `deepcopy`'s memo."""
 
 
 def context_for_threads() -> Context:
@@ -44,7 +58,7 @@ def warnings_of_sharing() -> Iterator[str]:
     """Names the current values that jobs will share although they may be connections. It is for `App.work`."""
     for variable, value in context_for_threads().items():
         try:
-            _checked_copy(value, {})
+            _take_snapshot(value, {})
         except ValueError as problem:
             yield f"{_describe(variable, value, problem)}, so {_SHARED}; {_REMEDY}"
 
@@ -55,34 +69,58 @@ class JobContexts:
     def __init__(self, imported: Context | None = None) -> None:
         """Keeps jobs from sharing the values in `imported`. Others, such as a startup hook's pool, are for sharing."""
         self.warnings: list[str] = []
-        self._templates: dict[ContextVar[Any], Any] = {}
-        self._constants: dict[int, Any] = {}
-        """The parts of the templates that keep their identity, in the form of `deepcopy`'s memo."""
+        self._snapshots: dict[ContextVar[Any], _Snapshot] = {}
+        """The last copy of each value that has succeeded."""
+        self._outdated: set[ContextVar[Any]] = set()
         common = dict(contextvars.copy_context())
         for variable, value in (imported or Context()).items():
             if common.get(variable) is not value or _is_constant(value) or type(value) is decimal.Context:
                 continue
             try:
-                self._templates[variable] = _checked_copy(value, self._constants)
+                self._snapshots[variable] = _take_snapshot(value, {})
             except ValueError as problem:
-                if is_left_out := _has_default(variable) and not isinstance(problem, _TooLargeError):
+                if is_left_out := _has_empty_default(variable) and not isinstance(problem, _TooLargeError):
                     del common[variable]
                 effect = "each job starts with its default" if is_left_out else _SHARED
                 self.warnings.append(f"{_describe(variable, value, problem)}, so {effect}; {_REMEDY}")
         self._common = _context_of(common.items())
 
     def new(self) -> Context:
-        context, memo = self._common.copy(), self._constants.copy()
+        context = self._common.copy()
+        # With one memo for all variables, an object that two of them contain stays one object.
+        snapshot_memo: dict[int, Any] = {}
+        job_memo: dict[int, Any] = {}
         for variable, value in self._common.items():
-            if variable in self._templates:
-                context.run(variable.set, copy.deepcopy(self._templates[variable], memo))
+            if variable in self._snapshots:
+                snapshot = self._renew(variable, snapshot_memo)
+                job_memo.update(snapshot.constants)
+                context.run(variable.set, copy.deepcopy(snapshot.value, job_memo))
             elif type(value) is decimal.Context:
                 context.run(variable.set, value.copy())
         return context
 
+    def _renew(self, variable: ContextVar[Any], memo: dict[int, Any]) -> _Snapshot:
+        """Returns a snapshot of the present value, or the last one if the value cannot be copied now."""
+        value = self._common[variable]
+        finished = len(memo)
+        for _ in range(_COPY_TRIES):
+            try:
+                snapshot = self._snapshots[variable] = _take_snapshot(value, memo)
+                return snapshot
+            except ValueError as problem:
+                description = _describe(variable, value, problem)
+                # The newer entries are the unfinished parts of that copy.
+                while len(memo) > finished:
+                    memo.popitem()
+        if variable not in self._outdated:
+            self._outdated.add(variable)
+            log.warning("%s now, so jobs get its last copy meanwhile; %s", description, _REMEDY)
+        return self._snapshots[variable]
 
-def _checked_copy(value: object, constants: dict[int, Any]) -> Any:
-    """Returns a deep copy, or raises `ValueError`. It adds the parts that it has not copied to `constants`."""
+
+def _take_snapshot(value: object, memo: dict[int, Any]) -> _Snapshot:
+    """Makes a deep copy, or raises `ValueError`."""
+    constants: dict[int, Any] = {}
     # A trial would be too late for an object with a finalizer, because that of its copy could close the original.
     pending, seen, size = [value], set[int](), 0
     while pending:
@@ -96,13 +134,14 @@ def _checked_copy(value: object, constants: dict[int, Any]) -> Any:
         else:
             size += sys.getsizeof(part, 0)
             pending += gc.get_referents(part)
+    memo.update(constants)
     try:
-        copied = copy.deepcopy(value, constants.copy())
+        copied = copy.deepcopy(value, memo)
     except Exception as error:
         raise ValueError("cannot be copied") from error
     if size > _COPY_BYTES_MAX:
         raise _TooLargeError("is too large to copy for each job")
-    return copied
+    return _Snapshot(copied, constants)
 
 
 def _describe(variable: ContextVar[Any], value: object, problem: Exception) -> str:
@@ -115,15 +154,18 @@ def _is_constant(value: object) -> bool:
         return all(type(one) is not types.MappingProxyType and _is_constant(one) for one in value.values())
     kind = type(value)
     is_opaque = kind is object or kind.__name__ == "PyCapsule"
-    return is_opaque or issubclass(kind, _CONSTANTS) or str(kind.__module__).partition(".")[0] in _SELF_ISOLATING
+    module = str(kind.__module__)
+    is_shareable = module.partition(".")[0] in _SELF_ISOLATING or module.startswith(_SEQUENCES)
+    return is_opaque or is_shareable or issubclass(kind, _CONSTANTS)
 
 
-def _has_default(variable: ContextVar[Any]) -> bool:
+def _has_empty_default(variable: ContextVar[Any]) -> bool:
+    """Such a default means "not made yet". Any other is a real value, which must not replace the import's."""
     try:
-        Context().run(variable.get)
+        default = Context().run(variable.get)
     except LookupError:
         return False
-    return True
+    return type(default) is object or (type(default) in (*_SCALARS, bool, tuple, list, dict, set) and not default)
 
 
 def _context_of(values: Iterable[tuple[ContextVar[Any], Any]]) -> Context:

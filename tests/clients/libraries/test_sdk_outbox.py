@@ -324,6 +324,14 @@ def test_an_asynchronous_schema_inserts_in_order_and_nothing_that_is_refused_or_
     assert [int(payload) for (payload,) in rows] == [50, 2, 40, 5]
 
 
+def test_send_many_inserts_its_jobs_for_the_chosen_queue(database):
+    app = millpond.App(NO_BROKER)
+    notify = app.task(lambda user: None, name="notify", other_queues=[app.queue("urgent")])
+    with psycopg.connect(database.url) as connection:
+        notify.in_queue("urgent").send_many([notify.message(1)], outbox=connection)
+    assert database.execute("SELECT topic FROM millpond_outbox") == [("urgent",)]
+
+
 def test_the_guides_examples_place_their_orders(database):
     env = {"DATABASE_URL": database.url, "MILLPOND_API": NO_BROKER, "PYTHONPATH": str(EXAMPLES / "python")}
     database.execute("CREATE TABLE orders (id int, cents int)")

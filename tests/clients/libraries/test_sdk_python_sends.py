@@ -1,5 +1,6 @@
 """The Python library says what has become of each send, and its recorder refuses what a broker would."""
 
+import asyncio
 import json
 import sys
 from enum import Enum
@@ -93,6 +94,24 @@ def test_send_many_sends_each_message_to_its_own_queue_and_their_handles_differ(
         orders, refunds = app.topic("orders"), app.topic("refunds")
         sent = orders.send_many([1, refunds.message(2), orders.message(3)])
         assert [one.offset for one in sent] == [0, 0, 1] and sent[0] != sent[1]
+
+
+@KITS
+@pytest.mark.parametrize("is_async", [False, True], ids=["send_many", "asend_many"])
+def test_send_many_uses_the_chosen_queue_unless_a_message_has_chosen_another(kit, is_async):
+    app = millpond.App()
+    notify = app.task(lambda user: user, name="notify", other_queues=[app.queue("urgent"), app.queue("bulk")])
+    urgent, plain = notify.in_queue("urgent"), notify.message(0)
+    follow_up = notify.options(after=[part := notify.message(3)]).message(1)
+    messages = [plain, follow_up, notify.in_queue("bulk").message(2)]
+    with kit() as started:
+        jobs = asyncio.run(urgent.asend_many(messages)) if is_async else urgent.send_many(messages)
+        # The messages themselves are unchanged.
+        jobs += notify.send_many([plain, part])
+        run(started, app)
+        expected = [("urgent", 0), ("urgent", 1), ("bulk", 2), ("tasks", 0), ("tasks", 3)]
+        assert [(job.record().queue, job.result(0)) for job in jobs] == expected
+        assert (urgent.count_jobs(state="succeeded"), notify.count_jobs(state="succeeded")) == (2, 3)
 
 
 def test_a_send_with_the_callers_key_has_one_id_in_all_its_repeats(proxy):

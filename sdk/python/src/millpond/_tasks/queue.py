@@ -131,6 +131,8 @@ class Queue(ManagedQueue):
             task._declare_schedule(f"{self.name}.{name}", {}, timing)
         shared = {key: given[key] for key in given.keys() - Timing.__optional_keys__ - {"other_queues"}}
         task._twins = {one.name: one.task(function, **shared) for one in dict.fromkeys(others) if one is not self}
+        for twin in task._twins.values():
+            twin._default_queue = self.name
         if task._twins and (given.get("rate") or given.get("max_in_flight")):
             log.warning("each queue of the task %s applies its rate and max_in_flight separately", name)
         return task

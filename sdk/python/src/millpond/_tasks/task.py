@@ -1,6 +1,7 @@
 """A task as its senders see it."""
 
 import asyncio
+import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import update_wrapper
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
@@ -96,6 +97,8 @@ class Task(Sender[P, R], Controls, ManagedJobs):
     ) -> None:
         super().__init__(name, topic, arguments, scope._replace(codec=arguments, sender=name), {})
         self._twins: dict[str, Task[P, R]] = {}
+        self._default_queue = topic.name
+        """That of the task whose `in_queue` returns this one."""
         self.queue = topic.name
         self.function = function
         self._has_checked_priorities = False
@@ -141,7 +144,10 @@ class Task(Sender[P, R], Controls, ManagedJobs):
     def send_many(self, messages: Iterable[Message[Values]], *, outbox: Connection) -> None: ...
 
     def send_many(self, messages: Iterable[Message[Values]], *, outbox: Any = DIRECT) -> list[SentJob[R]] | None:
-        """Sends the results of `message` in order, in as few requests as possible, like `Topic.send_many`."""
+        """Sends the results of `message` in order, in as few requests as possible, like `Topic.send_many`.
+
+        They go to the queue that `in_queue` has chosen, unless a message has chosen one of `other_queues` itself.
+        """
         if outbox is DIRECT:
             own = list(map(self._own, messages))
             return self._handles(own, self._topic.send_many(own))
@@ -270,4 +276,7 @@ class Task(Sender[P, R], Controls, ManagedJobs):
     def _own(self, message: Message[Values]) -> Message[Values]:
         if not isinstance(message, Message) or (message.options.get("headers") or {}).get(TASK_HEADER) != self.name:
             raise TypeError(f"send_many takes the results of this task's method message, as in {self.name}.message(1)")
+        if message._topic and message._topic.name == self._default_queue != self.queue:
+            message = copy.copy(message)
+            message._topic = self._topic
         return message

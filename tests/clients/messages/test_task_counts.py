@@ -87,19 +87,12 @@ def test_the_names_of_tasks_need_the_right_to_their_messages(secured):
     worker.refused(403, "GET", f"{RUN}/tasks?dead=true")
 
 
-def test_the_console_leads_from_a_missing_handler_to_the_jobs_of_each_task(broker, tab):
+def test_the_console_leads_from_a_missing_handler_to_its_queue(broker, tab):
     filled(broker)
     console = tab(broker).open()
     finding = console.section("Needs attention").get_by_role("link").filter(has_text="No handler")
     expect(finding.locator(".subject")).to_have_text("invoice")
     finding.click()
-    expect(console.rows("Tasks")).to_have_count(4)
-    expect(console.rows("Tasks").first.get_by_role("cell")).to_have_text(["invoiceNo handler for 1", *"10200"])
-    assert console.accessibility_faults() == []
-
-    console.rows("Tasks").first.get_by_role("link", name="2", exact=True).click()
-    expect(console.rows("Messages")).to_contain_text(["No handler", "Delayed"])
-    expect(console.rows("Messages")).to_have_count(2)
-    console.page.go_back()
-    console.rows("Tasks").filter(has_text=AWKWARD).get_by_role("link", name="1", exact=True).click()
-    expect(console.rows("Dead letters")).to_have_count(1)
+    expect(console.main.locator(".notice", has_text="invoice: this worker has no task")).to_be_visible()
+    console.main.get_by_role("link", name="Messages").click()
+    expect(console.rows("Messages").first).to_contain_text("No handler")

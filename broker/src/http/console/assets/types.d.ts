@@ -34,7 +34,6 @@ export type {
   SubscriptionConfig as Policy,
   SubscriptionRow as Row,
   SubscriptionRules as Rules,
-  TaskCounts,
   TaskPage,
   TaskStatus as Task,
   TaskStatusProblem as TaskProblem,

@@ -124,7 +124,7 @@ export function sortTasks(tasks, order = "problems") {
 }
 
 /**
- * Writes a number of attempts with its limit, unless a worker of 0.3.0 keeps that to itself.
+ * Writes a number of attempts with its limit, unless no worker has stated one.
  * @type {(attempts: number, limit: number) => string}
  */
 export const ofLimit = (attempts, limit) =>

@@ -6,7 +6,6 @@ import { h } from "../lib/dom.js";
 import { count, plural, sentence, sinceStart } from "../lib/format.js";
 import { current, href, subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
-import { taskCounts } from "../lib/task-counts.js";
 import { loadPoints } from "../lib/task-points.js";
 import { ATTEMPTS_UNLIMITED, loadTasks, sortTasks } from "../lib/tasks.js";
 import { activityCharts, loadStats } from "../ui/chart.js";
@@ -18,7 +17,6 @@ import { loadActivity, subscriptionHeader } from "../ui/subscription-header.js";
 import { settingFacts } from "../ui/subscription-settings.js";
 import { table, tableFooter } from "../ui/table.js";
 import { taskTable } from "../ui/task-table.js";
-import { tallyCard } from "../ui/task-tally.js";
 import { badge, button, card, empty, errorBox, figure, muted, notice, stats, time } from "../ui/widgets.js";
 
 /** @import { Child } from "../lib/dom.js" */
@@ -43,8 +41,6 @@ export async function subscriptionPage(visit, topic, name) {
   ]);
   const mayBrowse = sub.mode === "queue" && (allows("read", topic) || allows("consume", topic));
   const tasks = mayBrowse ? await loadTasks(visit.signal, { topic, subscription: name }) : [];
-  // Workers of 0.3.0 do not register their tasks. Counting those reads every unfinished message.
-  const tally = tasks.length === 0 && name === TASK_RUNNER && mayBrowse && (await taskCounts(sub));
   const isByTask = tasks.length > 0 || (name === TASK_RUNNER && sub.config.max_attempts === ATTEMPTS_UNLIMITED);
   const removal =
     offers("admin", topic) && button("Delete subscription", () => deleteSubscription(sub), "small.danger");
@@ -63,7 +59,6 @@ export async function subscriptionPage(visit, topic, name) {
     unmatched(sub),
     counts(sub, countedSince),
     tasks.length > 0 && (await tasksCard(sub, tasks)),
-    tally && tallyCard(sub, tally),
     activityCharts(activity),
     h(
       "div.columns",

@@ -47,7 +47,7 @@ export async function taskPage(visit, topic, subscription, named) {
     loadJobs(visit, topic, subscription),
   ]);
   if (!task) {
-    // A worker of 0.3.0 has reported the task, and the queue's page explains why.
+    // A consumer that does not register has reported the task, and the queue's page explains why.
     if (sub.task_problems.some((problem) => problem.task === named)) location.replace(queueHref(name));
     const why = "A queue knows the tasks that its workers have registered, and those of its recent jobs.";
     return {

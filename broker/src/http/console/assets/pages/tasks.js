@@ -35,7 +35,7 @@ export async function tasksPage({ query, signal }) {
   ]);
   const queues = new Set(all.map(queueName));
   const showsQueue = queues.size > 1;
-  // The table lacks the queues that were not chosen, and those that only workers of 0.3.0 serve.
+  // The table lacks the queues that were not chosen, and those with which no worker has registered.
   const elsewhere = overview.attention.filter((sub) => !queues.has(subscriptionKey(sub)));
   const text = (query.search ?? "").toLowerCase();
   const isMatch = (/** @type {Task} */ task) =>

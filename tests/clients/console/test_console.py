@@ -465,17 +465,6 @@ def test_pages_fit_a_phone_and_follow_its_theme(broker, tab):
     expect(console.page.locator("body")).to_have_css("background-color", "rgb(245, 247, 248)")
 
 
-def test_an_outage_keeps_the_last_figures_until_the_broker_returns(broker, tab):
-    Api(broker).with_billing()
-    console = tab(broker).open()
-    expect(console.rows("Subscriptions")).to_have_count(1)
-    broker.kill()
-    expect(console.main.get_by_role("alert")).to_contain_text("The broker did not respond")
-    expect(console.rows("Subscriptions")).to_have_count(1)
-    broker.start()
-    expect(console.main.get_by_role("alert")).to_have_count(0)
-
-
 def test_a_follower_serves_the_console_and_reports_a_lost_member(cluster, tab):
     follower, other = cluster.followers()
     api = Api(follower).with_billing()

@@ -69,7 +69,7 @@ def test_a_follow_up_lists_its_parts_by_state_and_each_links_back(broker: Broker
     expect(parts.locator(".parts-summary strong")).to_have_text("197 of 200, 1 dead")
     expect(parts).to_contain_text(re.compile(r"Its deadline is .*, in (2h|1h 59m)\. It will become a dead letter"))
     expect(console.main.locator(".notice")).to_contain_text("It waits for its parts")
-    expect(buttons(console)).to_have_text(["Dead-letter", "Cancel"])
+    expect(buttons(console)).to_have_text(["Dead-letter", "Cancel", "Retry dead parts"])
     assert console.accessibility_faults() == []
 
     listed = [
@@ -114,11 +114,32 @@ def test_cancelling_a_follow_up_cancels_its_unfinished_parts(broker: Broker, api
     expect(console.section("Parts")).to_contain_text("It then runs, even if parts have failed or are unfinished.")
     console.press("Cancel")
     expect(console.dialog).to_contain_text("This also cancels its 2 unfinished parts")
-    console.confirm("Cancel 1 message")
+    console.confirm("Cancel 1 job")
     await_state(api, sent, "cancelled", removed=2)
     expect(console.section("Parts").locator(".parts-summary")).to_have_text("1 of 3, 2 removed")
     console.press("Run again")
     expect(console.dialog).to_contain_text("No part runs again.")
+
+
+def test_the_dead_tab_follows_its_parts_although_their_count_stays(broker: Broker, api: Api, tab: Tab) -> None:
+    sent = start_group(api, [job("resize") | {"payload": {"photo": name}} for name in "abc"])
+    first, second, _ = api.take(count=3, lease="12h")
+    api.settle(first, "reject", reason="too dark")
+    console = tab(broker).open(f"{SUBSCRIPTION}/messages/{sent['offset']}?state=dead", token=broker.token)
+    expect(console.rows("Parts")).to_have_text([re.compile('^0resizeDead.*"a"}too dark')])
+    api.ok("POST", f"{BILLING}/dead/jobs", {"action": "redrive"})
+    settle(api, 1, "ack")
+    api.settle(second, "reject", reason="too large")
+    expect(console.rows("Parts")).to_have_text([re.compile('^1resizeDead.*"b"}too large')])
+
+    console.press("Retry dead parts")
+    console.confirm("Retry 1 dead part")
+    await_state(api, sent, "delayed", succeeded=1, unfinished=2)
+    api.ok("POST", "/v1/clock/advance", {"by": "3h"})
+    await_state(api, sent, "dead")
+    console.press("Cancel parts")
+    console.confirm("Cancel 2 unfinished parts")
+    await_state(api, sent, "dead", removed=2)
 
 
 def test_a_token_without_the_right_to_a_parts_queue_sees_only_the_counts(broker: Broker, api: Api, tab: Tab) -> None:

@@ -70,6 +70,7 @@ class Console:
         if os.environ.get("CONSOLE_FROM_DISK"):
             self.page.route("**/console/**", _from_disk)
         self.main: Locator = self.page.get_by_role("main")
+        self.staleness: Locator = self.page.locator("#staleness")
         self.dialog: Locator = self.page.get_by_role("dialog")
 
     def open(self, path: str = "", token: str | None = None) -> "Console":

@@ -8,8 +8,10 @@ macro_rules! embed {
 
 /// The name and the content of each file.
 pub(super) static FILES: &[(&str, &str)] = embed![
+    "actions/counted-jobs.js",
     "actions/dead-letters.js",
     "actions/editor.js",
+    "actions/group.js",
     "actions/impact.js",
     "actions/matches.js",
     "actions/messages.js",
@@ -30,12 +32,14 @@ pub(super) static FILES: &[(&str, &str)] = embed![
     "lib/dead-groups.js",
     "lib/dom.js",
     "lib/format.js",
+    "lib/freshness.js",
     "lib/groups.js",
     "lib/json.js",
     "lib/location.js",
     "lib/search.js",
     "lib/session.js",
     "lib/settings.js",
+    "lib/story.js",
     "lib/task-jobs.js",
     "lib/task-points.js",
     "lib/tasks.js",
@@ -86,6 +90,7 @@ pub(super) static FILES: &[(&str, &str)] = embed![
     "ui/schedule-parts.js",
     "ui/selection.js",
     "ui/sparkline.js",
+    "ui/staleness.js",
     "ui/subscription-header.js",
     "ui/subscription-settings.js",
     "ui/subscription-table.js",

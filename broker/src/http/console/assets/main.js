@@ -1,67 +1,85 @@
 // Starts the console, shows the page that the URL names, and keeps it current.
 
-import { ApiError, get } from "./lib/api.js";
+import { ApiError, get, isOutage, longestWaitMs } from "./lib/api.js";
 import { h, patch } from "./lib/dom.js";
 import { errorText } from "./lib/format.js";
-import { current, events, reload } from "./lib/location.js";
+import { forgetValues, valueLoader } from "./lib/freshness.js";
+import { current, events, hrefWith, reload } from "./lib/location.js";
 import { forgetToken, session, storedToken } from "./lib/session.js";
 import { findsTasks } from "./lib/tasks.js";
 import { loginPage } from "./pages/login.js";
 import { route } from "./routes.js";
 import { applyTheme, frame } from "./ui/frame.js";
+import { showStaleness } from "./ui/staleness.js";
 import { button, link, notice, pageHeader } from "./ui/widgets.js";
 
 /** @import { Visit, View } from "./types.js" */
 
 const POLL_MS = 2_000;
+/** The page says that the broker is not responding once a request has waited this long. */
+const STALL_MS = 3_000;
 
 const app = /** @type {HTMLElement} */ (document.getElementById("app"));
-/** @type {Map<string, unknown>} The results that polling does not fetch again. */
-const kept = new Map();
-/** @type {{hash: string, path: string, view: View} | null} The last page that loaded. */
+/** @type {{list: string, values: Map<string, any>}} What the user has done in a list, such as ticking rows. */
+let remembered = { list: "", values: new Map() };
+/** @type {{hash: string, loadedAt: number, heldSince: number | null} | null} The last page that loaded. */
 let shown = null;
+/** @type {unknown} The error that keeps that page from loading again. */
+let outage = null;
+/** Whether the broker has stalled since the last poll, so that the times of the last loads say nothing of their cost. */
+let hasStalled = false;
 let loading = new AbortController();
 let timer = 0;
 
 /** Loads and draws the current page. A later call abandons an earlier one. */
-async function show() {
+async function show({ isPoll } = { isPoll: false }) {
   clearTimeout(timer);
   loading.abort();
   const { signal } = (loading = new AbortController());
-  const [{ path, query }, { hash }] = [current(), location];
+  const { path, query } = current();
+  const { latest, heldSince } = valueLoader({ isPoll, signal });
   try {
-    session.caller ??= await get("whoami", {}, signal);
-    const once = keeper(signal);
-    session.hasTasks ||= await once("tasks", () => findsTasks(signal));
+    // This also finds an outage or a revoked token on a page that has nothing else to ask.
+    if (isPoll || outage || !session.caller) session.caller = await get("whoami", {}, signal);
+    session.hasTasks ||= await latest("has tasks", findsTasks);
     signal.throwIfAborted();
-    if (session.hasTasks && path === "" && Object.keys(query).length === 0) return location.replace("#/tasks");
-    const view = await route(path, { query, signal, once });
+    const isStart = !isPoll && path === "" && Object.keys(query).length === 0;
+    if (session.hasTasks && isStart) return location.replace("#/tasks");
+    const view = await route(path, { query, signal, isPoll, latest, remember });
     signal.throwIfAborted();
     draw(path, view);
-    shown = { hash, path, view };
+    shown = { hash: location.hash, loadedAt: Date.now(), heldSince: heldSince() };
+    outage = null;
   } catch (error) {
     if (signal.aborted) return;
     if (error instanceof ApiError && error.status === 401) return askForToken(error);
     drawError(path, error);
-  } finally {
-    if (!signal.aborted && hash === location.hash) app.removeAttribute("aria-busy");
   }
+  app.removeAttribute("aria-busy");
+  reportStaleness();
   timer = setTimeout(poll, POLL_MS);
 }
 
 function poll() {
-  if (document.hidden || session.isPaused) timer = setTimeout(poll, POLL_MS);
-  else show();
+  if (document.hidden || session.isPaused) return void (timer = setTimeout(poll, POLL_MS));
+  if (hasStalled) forgetValues();
+  hasStalled = false;
+  show({ isPoll: true });
 }
 
-/** @type {(signal: AbortSignal) => Visit["once"]} */
-function keeper(signal) {
-  return async (name, load) => {
-    if (kept.has(name)) return /** @type {any} */ (kept.get(name));
-    const value = await load();
-    if (!signal.aborted) kept.set(name, value);
-    return value;
-  };
+function reportStaleness() {
+  const isStalled = longestWaitMs() >= STALL_MS;
+  hasStalled ||= isStalled;
+  const { loadedAt = 0, heldSince = null } = shown ?? {};
+  showStaleness({ outage, isStalled, isPaused: session.isPaused, loadedAt, heldSince });
+}
+
+/** @type {Visit["remember"]} */
+function remember(name, create) {
+  const list = hrefWith({ from: null });
+  if (remembered.list !== list) remembered = { list, values: new Map() };
+  if (!remembered.values.has(name)) remembered.values.set(name, create());
+  return remembered.values.get(name);
 }
 
 /** @type {(path: string, view: View) => void} */
@@ -81,17 +99,11 @@ function draw(path, { title, content, section }) {
  * @type {(path: string, error: unknown) => void}
  */
 function drawError(path, error) {
+  if (isOutage(error) && shown?.hash === location.hash) return void (outage = error);
+  shown = outage = null;
   const status = error instanceof ApiError ? error.status : 400;
-  const isOutage = status === 0 || status === 429 || status >= 500;
-  if (isOutage && shown?.path === path && shown.hash === location.hash) {
-    const banner = notice("bad", errorText(error), h("p", {}, "The figures below are out of date. Trying again…"));
-    const main = app.querySelector("main");
-    main?.querySelector("[role=alert]")?.remove();
-    return main?.prepend(h("div", { role: "alert", "data-key": "outage" }, banner));
-  }
-  shown = null;
   const title = { 403: "Not allowed", 404: "Not found" }[status] ?? "This page cannot be shown";
-  const next = isOutage ? button("Try again", reload) : link("#/overview", "Go to the overview");
+  const next = isOutage(error) ? button("Try again", reload) : link("#/overview", "Go to the overview");
   draw(path, { title, content: [pageHeader({ title }), notice("bad", errorText(error), h("p", {}, next))] });
 }
 
@@ -100,8 +112,9 @@ function askForToken(error) {
   const problem = storedToken() && errorText(error);
   forgetToken();
   closeDialogs();
-  shown = null;
-  kept.clear();
+  shown = outage = null;
+  forgetValues();
+  app.removeAttribute("aria-busy");
   document.title = "Sign in · Millpond";
   app.replaceChildren(loginPage(problem));
   app.querySelector("input")?.focus();
@@ -112,7 +125,8 @@ function closeDialogs() {
 }
 
 function showAfresh() {
-  kept.clear();
+  forgetValues();
+  if (remembered.list !== hrefWith({ from: null })) remembered.values.clear();
   app.setAttribute("aria-busy", "true");
   show();
 }
@@ -135,9 +149,11 @@ function onShortcut(event) {
 }
 
 applyTheme();
+events.addEventListener("reload", () => remembered.values.clear());
 events.addEventListener("reload", showAfresh);
-events.addEventListener("redraw", show);
+events.addEventListener("redraw", () => show());
 addEventListener("hashchange", closeDialogs);
 addEventListener("hashchange", showAfresh);
 addEventListener("keydown", onShortcut);
+setInterval(reportStaleness, 500);
 show();

@@ -2,14 +2,13 @@
 
 import { ApiError } from "./lib/api.js";
 import { clusterPage } from "./pages/cluster.js";
-import { deadLetterPage } from "./pages/dead-letter.js";
 import { deadLettersPage } from "./pages/dead-letters.js";
 import { deadOverviewPage } from "./pages/dead-overview.js";
 import { findPage } from "./pages/find.js";
 import { finishedPage } from "./pages/finished.js";
 import { jobsPage } from "./pages/jobs.js";
 import { keysPage } from "./pages/keys.js";
-import { messageByIdPage, messagePage } from "./pages/message.js";
+import { deadLetterPage, messageByIdPage, messagePage } from "./pages/message.js";
 import { messagesPage } from "./pages/messages.js";
 import { overviewPage } from "./pages/overview.js";
 import { schedulePage, schedulesPage } from "./pages/schedules.js";

@@ -49,8 +49,14 @@ export type Tone = "good" | "info" | "warn" | "bad";
 export interface Visit {
   query: Record<string, string>;
   signal: AbortSignal;
-  /** Loads a value once. Polling reuses it; navigation and actions discard it. */
-  once: <T>(name: string, load: () => Promise<T>) => Promise<T>;
+  isPoll: boolean;
+  /**
+   * Loads a value that may be costly, and keeps it current as `lib/freshness.js` describes. The load has a signal of
+   * its own, because it can outlast this drawing. It can call `showPart` with a value that it is still filling.
+   */
+  latest: <T>(name: string, load: (signal: AbortSignal, showPart: (value: T) => void) => Promise<T>) => Promise<T>;
+  /** Keeps a value that the broker cannot outdate, such as the ticked rows. Paging keeps it, and Refresh does not. */
+  remember: <T>(name: string, create: () => T) => T;
 }
 
 export interface View {

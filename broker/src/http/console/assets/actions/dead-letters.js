@@ -35,7 +35,7 @@ export function redrive(target, after) {
     async preview({ to, rate }, work) {
       // Only the plain spelling gets an estimate.
       const perSecond = Number(/^(\d+)(\/s)?$/.exec(rate ?? "")?.[1]);
-      const { matched, skipped } = await (to === "topic" ? countForAll : countForOne)(work);
+      const { matched, skipped, warnings } = await (to === "topic" ? countForAll : countForOne)(work);
       limit = matched;
       const letters = plural(limit, "dead letter");
       const rest =
@@ -48,6 +48,7 @@ export function redrive(target, after) {
         text: `${letters} will be delivered again, with attempts reset.${group}${time}${rest}`,
         confirm: `Redrive ${letters}`,
         isPointless: limit === 0,
+        warnings,
       };
     },
     async run({ to, rate }) {
@@ -74,9 +75,15 @@ export function purge(target, after) {
     isDestructive: true,
     command: () => commandOf("purge", target, {}),
     async preview(_, work) {
-      limit = (await countMatches(work)).matched;
+      const { matched, warnings } = await countMatches(work);
+      limit = matched;
       const letters = plural(limit, "dead letter");
-      return { text: `${letters} will be deleted for good.`, confirm: `Purge ${letters}`, isPointless: limit === 0 };
+      return {
+        text: `${letters} will be deleted for good.`,
+        confirm: `Purge ${letters}`,
+        isPointless: limit === 0,
+        warnings,
+      };
     },
     async run() {
       // The limit spares the messages that have died since the count was shown.

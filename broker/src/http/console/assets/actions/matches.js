@@ -7,12 +7,13 @@ import { count } from "../lib/format.js";
 /** @import { Work } from "../ui/dialog.js" */
 /** @import { Field } from "../ui/form.js" */
 /** @import { Conditions, Int, Parts } from "../types.js" */
-/** @typedef {{matched: number, skipped: number}} Matches */
+/** @typedef {{matched: number, skipped: number, warnings?: string[]}} Matches */
 /**
  * The rows that an action applies to: those at `offsets`, or without any, all that meet the conditions. The
- * offsets of dead letters differ from those of their `messages`, which the lists show. One follow-up has its `parts`.
+ * offsets of dead letters differ from those of their `messages`, which the lists show. One job has its `jobId`, and one
+ * follow-up its `parts`. `hasDied` says that a finished message among them ended as a dead letter.
  * @typedef {{sub: {topic: string, name: string}, offsets: Int[], messages?: Int[], conditions: Conditions,
- *   parts?: Parts | null}} Target
+ *   parts?: Parts | null, jobId?: string | null, hasDied?: boolean}} Target
  */
 
 /** @type {Field} */
@@ -23,6 +24,7 @@ export const RATE_FIELD = { name: "rate", label: "Rate", placeholder: "no limit;
  * @type {(path: string, body: object) => (work: Work) => Promise<Matches>}
  */
 export function matchCounter(path, body) {
+  /** @type {Matches} */
   const total = { matched: 0, skipped: 0 };
   /** @type {Int | null} */
   let from = 0;
@@ -36,6 +38,7 @@ export function matchCounter(path, body) {
       const fitting = Math.min(part.matched, room - total.matched);
       total.matched += fitting;
       total.skipped += part.skipped + part.matched - fitting;
+      total.warnings = part.warnings;
       from = part.next;
       if (from !== null) report(`Counting… ${count(total.matched)} so far`);
     }
@@ -44,8 +47,9 @@ export function matchCounter(path, body) {
 }
 
 /** @param {Target} target */
-export function scopeText({ sub, offsets, messages, conditions }) {
+export function scopeText({ sub, offsets, messages, conditions, jobId }) {
   const place = `${sub.topic}/${sub.name}`;
+  if (jobId) return `Job ${jobId} in ${place}.`;
   if (offsets.length > 0) {
     const s = offsets.length > 1 ? "s" : "";
     const aside = messages ? ` The command takes the dead-letter offset${s} instead.` : "";

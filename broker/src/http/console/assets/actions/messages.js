@@ -39,26 +39,32 @@ const EDITS = {
 /** @type {Record<string, (parts: Parts) => string>} What each edit of a follow-up does to its parts. */
 const GROUP_EFFECTS = { cancel: cancelEffect, run_again: retryEffect, dead_letter: () => "Its parts go on." };
 
+const DIED_WARNING =
+  "a message that died runs with its original body, even if an edited copy has replaced its dead letter and has already run";
+/** The count of a rescheduling does not depend on the time, but one that has passed would get a warning. */
+const ANY_DELAY_MS = 60_000;
+
 /** @type {(action: keyof typeof EDITS, target: Target, options?: {isRunning: boolean}) => void} */
 export function editMessages(action, target, options) {
-  const { sub, offsets, conditions, parts } = target;
+  const { sub, offsets, conditions, parts, jobId, hasDied } = target;
+  const noun = jobId ? "job" : "message";
   const { verb, done, effect, isDestructive } = EDITS[action];
   const isJob = offsets.length === 0;
   const path = subscriptionPath(sub, "messages", isJob ? "jobs" : "edit");
   const selection = { action, ...(isJob ? conditions : { offsets: offsets.map(BigInt) }) };
   const counter = (/** @type {true | undefined} */ running) => {
-    const body = { ...selection, running, delay_ms: action === "reschedule" ? 0 : undefined };
+    const body = { ...selection, running, delay_ms: action === "reschedule" ? ANY_DELAY_MS : undefined };
     if (isJob) return matchCounter(path, body);
     return async (/** @type {Work} */ { signal }) => {
       const { changed } = await call("POST", path, { query: { preview: true }, body, signal });
-      return { matched: Number(changed), skipped: offsets.length - changed };
+      return { matched: Number(changed), skipped: offsets.length - changed, warnings: [] };
     };
   };
   const [countWaiting, countWithRunning] = [counter(undefined), counter(true)];
   const adverb = action.startsWith("run_") ? action.replace("run_", " ") : "";
   let limit = 0;
   openAction({
-    title: `${verb} ${offsets.length === 1 ? `message ${offsets[0]}` : "messages"}${adverb}`,
+    title: `${verb} ${jobId ? "this job" : offsets.length === 1 ? `message ${offsets[0]}` : "messages"}${adverb}`,
     intro: scopeText(target),
     confirm: verb,
     isDestructive,
@@ -67,7 +73,7 @@ export function editMessages(action, target, options) {
       isJob && RATE_FIELD,
       action === "cancel" && {
         name: "running",
-        label: "Cancel a message even if it is running",
+        label: `Cancel a ${noun} even if it is running`,
         type: "checkbox",
         value: options?.isRunning ? "on" : "",
       },
@@ -82,25 +88,26 @@ export function editMessages(action, target, options) {
       });
     },
     async preview({ running }, work) {
-      const { matched, skipped } = await (running ? countWithRunning : countWaiting)(work);
+      const { matched, skipped, warnings } = await (running ? countWithRunning : countWaiting)(work);
       limit = matched;
       const waiting = running ? "already finished" : "in flight or finished";
       const why = action === "run_again" ? "unfinished, dead, no longer stored, or over the topic's limit" : waiting;
-      const rest = skipped > 0 ? ` This leaves out ${plural(skipped, "message")}: ${why}.` : "";
+      const rest = skipped > 0 ? ` This leaves out ${plural(skipped, noun)}: ${why}.` : "";
       const warning = running ? " A running handler loses its lease, but the work that it has done is not undone." : "";
-      const messages = plural(matched, "message");
+      const messages = plural(matched, noun);
       const group = parts && matched > 0 && action in GROUP_EFFECTS ? ` ${GROUP_EFFECTS[action](parts)}` : "";
       return {
         text: `${messages} ${effect}.${group}${warning}${rest}`,
         confirm: `${verb} ${messages}${action === "run_again" ? adverb : ""}`,
         isPointless: matched === 0,
+        warnings: hasDied && matched > 0 ? [DIED_WARNING] : warnings,
       };
     },
     async run({ delay, rate, running }) {
       // The limit keeps a job to the count that was confirmed, even if more have come to match since.
       const more = { delay, rate: rate || undefined, limit: isJob ? limit : undefined };
       const result = await call("POST", path, { body: { ...selection, ...more, running: running ? true : undefined } });
-      return isJob ? `Started bulk action ${result.job}.` : `${done}: ${plural(result.changed, "message")}.`;
+      return isJob ? `Started bulk action ${result.job}.` : `${done}: ${plural(result.changed, noun)}.`;
     },
   });
 }

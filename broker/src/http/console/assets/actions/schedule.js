@@ -9,6 +9,7 @@ import { editor } from "./editor.js";
 
 /** @import { Field, Values } from "../ui/form.js" */
 /** @import { Content, Schedule } from "../types.js" */
+/** @typedef {Record<string, string | number | null>} Settings The fields of a request. */
 
 export const MISSED = { latest: "Fire once, for the newest", skip: "Skip those over a minute old" };
 export const OVERLAP = { allow: "Fire anyway", skip: "Skip the occurrence" };
@@ -26,7 +27,7 @@ export function createSchedule(topic = "") {
       ...settingFields(),
       ...fields.map(shorter),
     ],
-    command: (values) => commandFor("create", [values.name, values.topic], values, () => changes(values)),
+    command: (values) => commandFor("create", [values.name, values.topic], settings(values), () => changes(values)),
     async run(values) {
       const body = { topic: values.topic, ...settings(values), ...changes(values) };
       await call("PUT", pathOf("schedules", values.name), { body });
@@ -39,14 +40,18 @@ export function createSchedule(topic = "") {
 /** @param {Schedule} schedule It must have its message. */
 export function editSchedule(schedule) {
   const { fields, changes } = editor(schedule.message ?? {});
+  const before = settings(Object.fromEntries(settingFields(schedule).map(({ name, value }) => [name, value ?? ""])));
+  /** Returns only what was edited, so that it never undoes another operator's edit. */
+  const edited = (/** @type {Values} */ values) =>
+    Object.fromEntries(Object.entries(settings(values)).filter(([name, value]) => value !== before[name]));
   openAction({
     title: `Edit ${schedule.name}`,
     intro: "Only a different timing moves the next occurrence.",
     confirm: "Save",
     fields: [...settingFields(schedule), ...fields.map(shorter)],
-    command: (values) => commandFor("update", [schedule.name], values, () => changes(values)),
+    command: (values) => commandFor("update", [schedule.name], edited(values), () => changes(values)),
     async run(values) {
-      await call("PATCH", pathOf("schedules", schedule.name), { body: { ...settings(values), ...changes(values) } });
+      await call("PATCH", pathOf("schedules", schedule.name), { body: { ...edited(values), ...changes(values) } });
       return `Saved ${schedule.name}.`;
     },
   });
@@ -111,7 +116,7 @@ function settingFields(schedule) {
   ];
 }
 
-/** @param {Values} values */
+/** @type {(values: Values) => Settings} */
 function settings({ when, zone, missed, overlap, priority }) {
   // An interval may have spaces too, as in `1h 30m`, but it starts with a number and a unit.
   const isInterval = /^([\d.]+ ?[a-z]|P)/i.test(when) || /^\d+$/.test(when);
@@ -128,9 +133,9 @@ function settings({ when, zone, missed, overlap, priority }) {
 
 /**
  * Returns no command if the headers are invalid, or if a key or a header is binary, because flags take only text.
- * @type {(verb: string, operands: string[], values: Values, edited: () => Content) => string}
+ * @type {(verb: string, operands: string[], given: Settings, edited: () => Content) => string}
  */
-function commandFor(verb, operands, values, edited) {
+function commandFor(verb, operands, given, edited) {
   let message;
   try {
     message = edited();
@@ -139,14 +144,14 @@ function commandFor(verb, operands, values, edited) {
   }
   const { payload, payload_base64: encoded, key, header_list: headers } = message;
   if (message.key_base64 !== undefined || headers?.some((one) => one.value === undefined)) return "";
-  const { cron, time_zone: tz, every, missed, overlap } = settings(values);
+  const { cron, time_zone: tz, every, missed, overlap, priority } = given;
   const text = command(`schedule ${verb}`, typeof payload === "string" ? [...operands, payload] : operands, {
     cron,
     tz,
     every,
     missed,
     overlap,
-    priority: values.priority,
+    priority: priority === null ? "none" : priority,
     key,
     header: headers?.map(({ name, value }) => `${name}=${value}`),
     "no-headers": verb === "update" && headers?.length === 0,

@@ -6,6 +6,7 @@ import { headerList } from "../lib/content.js";
 import { errorText, parseCount } from "../lib/format.js";
 import { stringify } from "../lib/json.js";
 import { go, subscriptionHref } from "../lib/location.js";
+import { taskOf } from "../lib/tasks.js";
 import { openAction } from "../ui/dialog.js";
 import { DESTINATIONS } from "./dead-letters.js";
 import { editor } from "./editor.js";
@@ -47,7 +48,7 @@ export function sendCopy(topic, original, sub) {
   const { fields, whole } = editor(original);
   const cancelCommand = sub && command("message cancel", [topic, sub.name], { offset: original.offset });
   openAction({
-    title: `Send an edited copy of message ${original.offset}`,
+    title: `Send an edited copy of ${taskOf(original) ? "this job" : `message ${original.offset}`}`,
     intro: `The copy is a new message, which every subscription of ${topic} receives.`,
     confirm: "Send copy",
     fields: [
@@ -75,7 +76,7 @@ export function sendCopy(topic, original, sub) {
 export function resendLetter(sub, letter) {
   const { fields, changes } = editor(letter);
   openAction({
-    title: `Send an edited copy of dead letter ${letter.offset}`,
+    title: "Send an edited copy of this dead letter",
     intro: "The copy is a new message, and replaces the dead letter.",
     confirm: "Send copy",
     fields: [...fields, { name: "to", label: "Deliver to", options: DESTINATIONS }],

@@ -1,35 +1,22 @@
 // Retries, cancels and removes the jobs of one task by state and time.
 
-import { call } from "../lib/api.js";
 import { command, unlessInvalid } from "../lib/command.js";
-import { count, now, plural } from "../lib/format.js";
-import {
-  OUTCOMES_OF,
-  awaitAction,
-  bulkAction,
-  countFinished,
-  eraseDead,
-  removeFinished,
-  runAgain,
-} from "../lib/task-jobs.js";
-import { queueName } from "../lib/tasks.js";
+import { count, plural } from "../lib/format.js";
+import { OUTCOMES_OF, bulkAction, eraseDead, removeFinished, runAgain } from "../lib/task-jobs.js";
+import { queueName, taskFilter } from "../lib/tasks.js";
 import { periodOf, periodPhrases, zoneName } from "../lib/times.js";
 import { openAction } from "../ui/dialog.js";
-import { RATE_FIELD, matchCounter } from "./matches.js";
+import { countAction, countDeadLetters, countHistory, runAll, sum } from "./counted-jobs.js";
+import { RATE_FIELD } from "./matches.js";
 
 /** @import { Flags } from "../lib/command.js" */
 /** @import { Period } from "../lib/times.js" */
-/** @import { Work } from "../ui/dialog.js" */
 /** @import { Field, Values } from "../ui/form.js" */
-/** @import { Task } from "../types.js" */
-/** @typedef {Task & {task: string}} NamedTask */
-/**
- * The counted jobs of one state. `run` changes no more than those, even if more have come to match since.
- * It returns the number that it has changed, or has left to a bulk action.
- * @typedef {{matched: number, skipped: number, run: (work: Work, rate?: string) => Promise<number>}} Part
- */
+/** @import { Part } from "./counted-jobs.js" */
+/** @import { NamedTask } from "./task.js" */
 
 const FINISHED = { dead: "Dead", succeeded: "Succeeded", cancelled: "Cancelled", removed: "Expired or replaced" };
+const RETRIABLE = { ...FINISHED, retrying: "Retrying, by the time they were sent" };
 const WAITING = "delayed,retrying,ready";
 const UNFINISHED = {
   [WAITING]: "Delayed, retrying or ready",
@@ -47,46 +34,49 @@ export function retryFailures(task, typed = {}) {
   let parts = [];
   openAction({
     title: `Retry the failures of ${task.task}`,
-    intro: "The jobs run again under the same IDs, with attempts reset. So do the dead parts of a follow-up.",
+    intro:
+      "Jobs that have ended run again under the same IDs, with attempts reset. So do the dead parts of a follow-up.",
     confirm: "Retry",
     fields: [
-      { name: "state", label: "Jobs that are", options: FINISHED, value: typed.state, isHalf: true },
+      { name: "state", label: "Jobs that are", options: RETRIABLE, value: typed.state, isHalf: true },
       RATE_FIELD,
       ...periodFields("Ended", typed),
       {
         name: "waiting",
         label,
         type: "checkbox",
-        value:
-          ((typed.state ?? "dead") === "dead" && Number(task.dead) === 0) || typed.state === "retrying" ? "on" : "",
+        value: (typed.state ?? "dead") === "dead" && Number(task.dead) === 0 ? "on" : "",
       },
     ],
     command: (entered) =>
-      commandOf("retry", task, entered, {
-        state: entered.state !== "dead" && entered.state,
-        waiting: Boolean(entered.waiting),
-        rate: entered.rate || null,
-      }),
+      entered.state === "retrying"
+        ? runNowCommand(task, entered)
+        : commandOf("retry", task, entered, {
+            state: entered.state !== "dead" && entered.state,
+            waiting: Boolean(entered.waiting),
+            rate: entered.rate || null,
+          }),
     async preview(entered, work) {
       const [{ state, waiting, rate }, period] = [entered, periodOf(entered)];
       const isDead = state === "dead";
       if (rate && !isDead) throw new Error("a rate applies only to dead jobs; limit the task instead");
       const runNow = bulkAction(task, "messages", { action: "run_now", state: "retrying" }, period);
-      const retrying = waiting ? [await countAction(runNow, work)] : [];
-      const ended = await (isDead
-        ? countAction(bulkAction(task, "dead", { action: "redrive" }, period), work)
-        : countHistory(task, state, period, runAgain, work));
+      const retrying = waiting || state === "retrying" ? [await countAction(runNow, work)] : [];
+      const ended = [];
+      if (isDead) ended.push(await countAction(bulkAction(task, "dead", { action: "redrive" }, period), work));
+      else if (state !== "retrying") ended.push(await countHistory(task, state, period, runAgain, work));
       work.signal.throwIfAborted();
       // The waiting jobs go first, so that a redriven job that fails again is not taken for one.
-      parts = [...retrying, ended];
+      parts = [...retrying, ...ended];
       const total = sum(parts);
+      const skipped = ended[0]?.skipped ?? 0;
       const kinds = [
-        plural(ended.matched, isDead ? "dead letter" : `${state} job`),
+        ...ended.map(({ matched }) => plural(matched, isDead ? "dead letter" : `${state} job`)),
         ...retrying.map(({ matched }) => plural(matched, "waiting job")),
       ];
       const sentences = [
         `${kinds.join(" and ")}${during(period)} will be retried.`,
-        ended.skipped > 0 && `${plural(ended.skipped, "other")} will stay dead: handled, or the topic is full.`,
+        skipped > 0 && `${plural(skipped, "other")} will stay dead: handled, or the topic is full.`,
         total > 0 && task.paused && "They wait until the task is resumed.",
         total > 0 && task.outage && "They wait until its outage ends.",
       ];
@@ -191,51 +181,13 @@ const during = (period) =>
 const commandOf = (verb, task, entered, flags) =>
   unlessInvalid(() => command(`task ${verb}`, [task.task], { queue: queueName(task), ...flags, ...periodOf(entered) }));
 
-/** @param {Part[]} parts */
-const sum = (parts) => parts.reduce((total, { matched }) => total + matched, 0);
-
-/** @type {(request: {path: string, body: object}, work: Work) => Promise<Part>} */
-async function countAction({ path, body }, work) {
-  const { matched, skipped } = await matchCounter(path, body)(work);
-  const run = (/** @type {Work} */ _, /** @type {string | undefined} */ rate) =>
-    call("POST", path, { body: { ...body, limit: matched, rate: rate || undefined } }).then(() => matched);
-  return { matched, skipped, run };
-}
-
-/**
- * Counts the task's dead letters. Its `run` purges them, and then erases their jobs.
- * @type {(task: NamedTask, period: Period, work: Work) => Promise<Part>}
- */
-async function countDeadLetters(task, period, work) {
-  const { path, body } = bulkAction(task, "dead", { action: "purge" }, period);
-  const { matched, skipped } = await matchCounter(path, body)(work);
-  const run = async (/** @type {Work} */ later) => {
-    const { job } = await call("POST", path, { body: { ...body, limit: matched } });
-    await awaitAction(task, job, later);
-    await eraseDead(task, "dead", period, matched, later);
-    return matched;
-  };
-  return { matched, skipped, run };
-}
-
-/** @type {(task: NamedTask, state: string, period: Period, change: typeof runAgain, work: Work) => Promise<Part>} */
-async function countHistory(task, state, { since, until }, change, work) {
-  // Jobs that finish after the count must not take the place of the counted ones.
-  const period = { since, until: new Date(Math.min(Date.parse(until ?? "") || Infinity, now() + 1)).toISOString() };
-  const matched = await countFinished(task, state, period, work);
-  return { matched, skipped: 0, run: (later) => change(task, state, period, matched, later) };
-}
-
-/**
- * Changes the counted jobs, and returns their number.
- * @type {(parts: Part[], work: Work, rate?: string) => Promise<number>}
- */
-async function runAll(parts, work, rate) {
-  let total = 0;
-  for (const part of parts.filter(({ matched }) => matched > 0)) {
-    total += await part.run(work, rate);
-    // If a later request fails, a second press must not repeat this one.
-    part.matched = 0;
-  }
-  return total;
-}
+/** @type {(task: NamedTask, entered: Values) => string} */
+const runNowCommand = ({ topic, subscription, task }, entered) =>
+  unlessInvalid(() =>
+    command("message run-now", [topic, subscription], {
+      all: true,
+      state: "retrying",
+      filter: taskFilter(task),
+      ...periodOf(entered),
+    }),
+  );

@@ -47,14 +47,18 @@ export function resumeTask(task) {
 
 /** @param {NamedTask} task */
 export function limitTask(task) {
-  const before = Object.fromEntries(
-    TASK.map((one) => [one.name, one.name === one.overriddenAs ? taskSettingText(one, task) : ""]),
-  );
+  const before = Object.fromEntries(TASK.map((one) => [one.name, taskSettingText(one, task)]));
+  // A burst of one second's worth goes on following the rate. Any other stays, and so does the cautious one of 1.
+  const followsRate = Number(task.burst) > 1 && Math.abs(Number(task.burst) - Number(task.rate_per_day) / 86_400) < 1;
+  if (followsRate) before.burst = "";
   /** Returns only what was edited, so that the other settings go on following the code. */
   const changes = (/** @type {Values} */ entered) => {
     const edited = TASK.filter(({ name }) => entered[name] !== before[name]).map((one) => one.overriddenAs);
     const given = TASK.filter((one) => edited.includes(one.overriddenAs) && (entered[one.name] || one.takesNone));
-    return given.map((one) => ({ ...one, text: entered[one.name] || "none" }));
+    // Without a rate, the burst that the field began with has no meaning.
+    const isOrphan = (/** @type {string} */ name) =>
+      name === "burst" && !entered.rate && entered.burst === before.burst;
+    return given.filter(({ name }) => !isOrphan(name)).map((one) => ({ ...one, text: entered[one.name] || "none" }));
   };
   openAction({
     title: `Limit ${task.task}`,
@@ -64,7 +68,7 @@ export function limitTask(task) {
       name,
       label,
       value: before[name],
-      placeholder: takesNone ? "no limit" : "",
+      placeholder: takesNone ? "no limit" : name === "burst" ? "one second's worth of the rate" : "",
       hint: help,
     })),
     command(entered) {

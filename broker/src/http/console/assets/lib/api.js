@@ -4,9 +4,12 @@ import { parse, stringify } from "./json.js";
 import { storedToken } from "./session.js";
 
 /** @typedef {Record<string, string | number | bigint | boolean | string[] | null | undefined>} Query */
-/** @typedef {{query?: Query, body?: unknown, signal?: AbortSignal, token?: string}} Options */
+/** @typedef {{query?: Query, body?: unknown, signal?: AbortSignal, token?: string, verbatim?: string[]}} Options */
 
 const TIMEOUT_MS = 30_000;
+
+/** @type {Set<{sentAt: number}>} The reads that have had no response yet. */
+const waiting = new Set();
 
 export class ApiError extends Error {
   /**
@@ -18,6 +21,16 @@ export class ApiError extends Error {
     this.status = status;
   }
 }
+
+/**
+ * Returns whether the same request may succeed later.
+ * @param {unknown} error
+ */
+export const isOutage = (error) =>
+  error instanceof ApiError && (error.status === 0 || error.status === 429 || error.status >= 500);
+
+/** Returns how long the oldest read has been waiting for the start of its response. */
+export const longestWaitMs = () => Math.max(0, ...Array.from(waiting, ({ sentAt }) => performance.now() - sentAt));
 
 /**
  * Sends a request and returns its JSON.
@@ -44,12 +57,13 @@ export async function getPage(path, query, signal) {
 }
 
 /**
- * Returns null in place of an error that says that something is missing or forbidden.
- * @type {<T>(response: Promise<T>) => Promise<T | null>}
+ * Returns null in place of an error with one of these statuses. By default, those say that something is forbidden or
+ * missing.
+ * @type {<T>(response: Promise<T>, statuses?: number[]) => Promise<T | null>}
  */
-export const optional = (response) =>
+export const optional = (response, statuses = [403, 404]) =>
   response.catch((error) => {
-    if (error instanceof ApiError && (error.status === 403 || error.status === 404)) return null;
+    if (error instanceof ApiError && statuses.includes(error.status)) return null;
     throw error;
   });
 
@@ -82,15 +96,17 @@ export function queryString(query = {}) {
  * @param {string} path
  * @param {Options} options
  */
-async function exchange(method, path, { query, body, signal, token = storedToken() }) {
+async function exchange(method, path, { query, body, signal, token = storedToken(), verbatim }) {
   let response, text;
+  const request = { sentAt: performance.now() };
+  if (method === "GET") waiting.add(request);
   try {
     response = await fetch(`v1/${path}${queryString(query)}`, {
       method,
       headers: token ? { authorization: `Bearer ${token}` } : {},
       body: body === undefined || body instanceof Blob ? body : stringify(body),
       signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),
-    });
+    }).finally(() => waiting.delete(request));
     text = await response.text();
   } catch {
     signal?.throwIfAborted();
@@ -104,7 +120,7 @@ async function exchange(method, path, { query, body, signal, token = storedToken
     const status = response.status === 401 ? 403 : response.status;
     throw new ApiError(status, `a proxy or another server responded with status ${response.status}`);
   }
-  const value = parse(text);
+  const value = parse(text, verbatim);
   if (!response.ok) throw new ApiError(response.status, value.message ?? `status ${response.status}`);
   return { value, headers: response.headers };
 }

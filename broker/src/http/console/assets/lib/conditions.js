@@ -12,7 +12,7 @@ import { periodOf, periodPhrases } from "./times.js";
  */
 export function conditionsOf(query) {
   const { state, reason, code, error, error_contains, error_shape, failing_for, filter, task, search } = query;
-  const filters = [...(task ? [taskFilter(task)] : []), ...(filter ? [filter] : [])];
+  const filters = [...(task === undefined ? [] : [taskFilter(task)]), ...(filter ? [filter] : [])];
   const conditions = {
     state,
     reason,

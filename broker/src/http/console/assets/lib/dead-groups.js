@@ -2,58 +2,47 @@
 // large count goes on in the background, and the page shows it as it grows.
 
 import { get, subscriptionPath } from "./api.js";
-import { redraw, subscriptionHref } from "./location.js";
 
-/** @import { DeadGroup, Int, Subscription } from "../types.js" */
-/** @typedef {{filter?: string[], since?: string, until?: string}} Scope */
+/** @import { Conditions, DeadGroup, Int, Visit } from "../types.js" */
 /** @typedef {{groups: Map<string, DeadGroup>, counted: number, isComplete: boolean}} Tally */
 
 /** The maximum number of groups with an error text. Further texts are counted together, as the broker does. */
 const GROUPS_MAX = 1_000;
-/** After a count, the next one waits this many times as long as it took, so that the broker is mostly left alone. */
-const REST_FACTOR = 10;
-
-/** @type {{key: string, tally: Tally, total: Int, restsUntil: number} | null} */
-let latest = null;
 
 /**
- * Returns the groups that are known so far, and counts again if the number of dead letters has changed.
- * @param {Subscription} sub
- * @param {Scope} [scope] Counts only the dead letters with these headers, such as those of one task, and of this period.
- * @returns {Promise<Tally>}
+ * Returns the conditions that narrow the groups. The others choose one of the groups.
+ * @param {Conditions} conditions
  */
-export async function deadGroups(sub, scope = {}) {
-  const page = subscriptionHref(sub, ["dead"]);
-  const key = JSON.stringify([page, scope]);
-  const isUsable = latest?.total === sub.dead || Date.now() < (latest?.restsUntil ?? 0);
-  if (latest?.key === key && isUsable) return latest.tally;
-  const started = Date.now();
-  const tally = { groups: new Map(), counted: 0, isComplete: false };
-  let next = await countPart(sub, tally, { from: 0, ...scope });
-  // A complete earlier count stays on the page until this one is complete too.
-  const isRecount = latest?.key === key && latest.tally.isComplete && next !== null;
-  const own = { key, tally: isRecount && latest ? latest.tally : tally, total: sub.dead, restsUntil: Infinity };
-  latest = own;
-  const finish = async () => {
-    while (next !== null) {
-      if (latest !== own || !location.hash.startsWith(page)) throw new Error("the page was left");
-      next = await countPart(sub, tally, { from: next, ...scope });
+export const scopeOf = ({ filter, search, error_contains, since, until }) => ({
+  filter,
+  search,
+  error_contains,
+  since,
+  until,
+});
+
+/**
+ * Returns the groups that are known so far.
+ * @type {(visit: Visit, sub: {topic: string, name: string}, conditions: Conditions) => Promise<Tally>}
+ */
+export const deadGroups = (visit, sub, conditions) =>
+  visit.latest("groups", async (signal, showPart) => {
+    /** @type {Tally} */
+    const tally = { groups: new Map(), counted: 0, isComplete: false };
+    for (let from = /** @type {Int | null} */ (0); from !== null;) {
+      const query = { ...scopeOf(conditions), from, by: "shape" };
+      /** @type {{groups: DeadGroup[], next: Int | null}} */
+      const { groups, next } = await get(subscriptionPath(sub, "dead", "groups"), query, signal);
+      add(tally, groups);
+      showPart(tally);
+      from = next;
     }
-    Object.assign(own, { tally, restsUntil: Date.now() + (Date.now() - started) * REST_FACTOR });
-  };
-  if (next === null) own.restsUntil = 0;
-  // After a failure the next poll starts again, and reports the error if it persists.
-  else finish().then(redraw, () => latest === own && (latest = null));
-  return own.tally;
-}
+    tally.isComplete = true;
+    return tally;
+  });
 
-/**
- * Adds one response to the tally. Returns the offset at which to continue.
- * @type {(sub: Subscription, tally: Tally, part: Scope & {from: Int}) => Promise<Int | null>}
- */
-async function countPart(sub, tally, part) {
-  /** @type {{groups: DeadGroup[], next: Int | null}} */
-  const { groups, next } = await get(subscriptionPath(sub, "dead", "groups"), { ...part, by: "shape" });
+/** @type {(tally: Tally, groups: DeadGroup[]) => void} */
+function add(tally, groups) {
   for (const group of groups) {
     if (tally.groups.size >= GROUPS_MAX && !tally.groups.has(groupKey(group))) group.error = group.shape = null;
     const known = tally.groups.get(groupKey(group));
@@ -62,8 +51,6 @@ async function countPart(sub, tally, part) {
     else tally.groups.set(groupKey(group), group);
     tally.counted += group.count;
   }
-  tally.isComplete = next === null;
-  return next;
 }
 
 /** @param {DeadGroup} group */

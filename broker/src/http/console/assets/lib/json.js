@@ -6,12 +6,23 @@ const INDENT_MAX = 24;
 /**
  * Parses JSON. An integer that a number cannot hold exactly becomes a string of its digits.
  * @param {string} text
+ * @param {string[]} verbatim The names of the fields whose values stay JSON text, because they are the user's.
  * @returns {any}
  */
-export function parse(text) {
-  if (!/\d{16}/.test(text)) return JSON.parse(text);
+export function parse(text, verbatim = []) {
+  if (verbatim.length === 0 && !/\d{16}/.test(text)) return JSON.parse(text);
+  const names = verbatim.map((name) => `"${name}"`);
   const isInexact = (/** @type {string} */ token) => /^-?\d{16,}$/.test(token) && !Number.isSafeInteger(Number(token));
-  return JSON.parse(Array.from(tokens(text), (token) => (isInexact(token) ? `"${token}"` : token)).join(""));
+  const all = [...tokens(text)];
+  let exact = "";
+  for (let at = 0; at < all.length;) {
+    const isVerbatim = all[at - 1] === ":" && names.includes(all[at - 2]);
+    const end = isVerbatim ? endOfValue(all, at) : at + 1;
+    const part = all.slice(at, end).join("");
+    exact += isVerbatim || isInexact(part) ? JSON.stringify(part) : part;
+    at = end;
+  }
+  return JSON.parse(exact);
 }
 
 /**
@@ -59,6 +70,20 @@ export function* indent(text) {
       yield { text: token, kind: all[at + 1] === ":" ? "name" : token[0] === '"' ? "string" : "literal" };
     }
   }
+}
+
+/**
+ * Returns the index after the last token of the value that starts at `at`.
+ * @type {(all: string[], at: number) => number}
+ */
+function endOfValue(all, at) {
+  let depth = 0;
+  do {
+    if (all[at] === "{" || all[at] === "[") depth += 1;
+    else if (all[at] === "}" || all[at] === "]") depth -= 1;
+    at += 1;
+  } while (depth > 0 && at < all.length);
+  return at;
 }
 
 /**

@@ -4,7 +4,7 @@ import { queryString } from "./api.js";
 
 /** @import { Query } from "./api.js" */
 
-/** The page listens here for `reload`, which fetches everything again, and `redraw`, which keeps lists as they are. */
+/** The page listens here for `reload`, which fetches everything again, and `redraw`, which keeps costly values. */
 export const events = new EventTarget();
 export const reload = () => void events.dispatchEvent(new Event("reload"));
 export const redraw = () => void events.dispatchEvent(new Event("redraw"));
@@ -28,6 +28,12 @@ export function hrefWith(changes) {
   const { path, query } = current();
   return `#/${path}${queryString({ ...query, ...changes })}`;
 }
+
+/**
+ * Adds parameters to the address of this page, without loading it again.
+ * @param {Query} changes
+ */
+export const amendAddress = (changes) => history.replaceState(history.state, "", hrefWith(changes));
 
 /** @param {string} target */
 export function go(target) {

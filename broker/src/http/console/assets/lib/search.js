@@ -1,16 +1,31 @@
 // Runs a search for messages in the background. The broker searches briefly for each request, and the page shows the
 // results as they come.
 
-import { get, optional, subscriptionPath } from "./api.js";
+import { get, optional } from "./api.js";
 import { events, redraw } from "./location.js";
+import { loadStory } from "./story.js";
 
 /** @import { Query } from "./api.js" */
 /** @import { FoundMessage, FoundPage } from "../types.js" */
 
 /** A search pauses after each this many results. */
 const BATCH = 20;
-/** The maximum number of unfinished results that one poll brings up to date. */
-const REFRESHED_MAX = 10;
+
+/** @type {Search | null} The last search. The entry of the browser's history that shows it has its key. */
+let last = null;
+events.addEventListener("reload", () => history.replaceState(null, ""));
+
+/**
+ * Starts a search, unless the user is still on its page or has come back to it.
+ * @param {Query} conditions
+ */
+export function searchFor(conditions) {
+  if (last && history.state === last.key) return last;
+  last = new Search(conditions);
+  history.replaceState(last.key, "");
+  last.resume();
+  return last;
+}
 
 export class Search {
   /** @type {FoundMessage[]} */
@@ -25,8 +40,8 @@ export class Search {
   error = null;
   /** @type {AbortController | null} Set while it runs. */
   running = null;
+  key = Math.random();
   #conditions;
-  #refreshed = 0;
 
   /** @param {Query} conditions */
   constructor(conditions) {
@@ -61,22 +76,14 @@ export class Search {
   }
 
   /**
-   * Asks again what has become of some of the results that can still change. They take turns.
+   * Asks again what has become of each result.
    * @param {AbortSignal} signal
    */
   async refresh(signal) {
-    const open = this.messages.flatMap((message) =>
-      message.subscriptions
-        .filter(({ state }) => ["ready", "scheduled", "leased"].includes(state))
-        .map((fate) => ({ message, fate })),
-    );
-    const start = this.#refreshed < open.length ? this.#refreshed : 0;
-    this.#refreshed = start + REFRESHED_MAX;
-    const requests = open.slice(start, this.#refreshed).map(async ({ message: { topic, offset }, fate }) => {
-      const path = subscriptionPath({ topic, name: fate.subscription }, "messages", offset, "explain");
-      Object.assign(fate, await optional(get(path, {}, signal)));
-    });
-    await Promise.all(requests);
+    for (const { topic, offset, subscriptions } of [...this.messages]) {
+      for (const fate of subscriptions)
+        Object.assign(fate, await optional(loadStory({ topic, name: fate.subscription }, offset, signal)));
+    }
   }
 
   /** @param {FoundPage} page */

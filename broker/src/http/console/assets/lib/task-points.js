@@ -6,7 +6,7 @@ import { redraw } from "./location.js";
 import { loadTask, span, taskKey } from "./tasks.js";
 
 /** @import { StatsPoint, Task } from "../types.js" */
-/** @typedef {{points: StatsPoint[], events: number, askedAt: number}} Entry */
+/** @typedef {{points: StatsPoint[], version: string, askedAt: number}} Entry */
 
 /** A busy task's points are loaded no more often than this. */
 const FRESH_MS = 15_000;
@@ -35,12 +35,14 @@ export async function loadPoints(tasks) {
   /** @type {{task: Task, entry: Entry}[]} */
   const due = [];
   for (const task of tasks) {
-    const entry = known.get(keyOf(task)) ?? { points: [], events: 0, askedAt: 0 };
+    const entry = known.get(keyOf(task)) ?? { points: [], version: "", askedAt: 0 };
     entries.set(keyOf(task), entry);
-    // The totals tell whether it has done more. The recent figures of a steady task stay the same.
+    // The totals only grow from `counted_since` on. The recent figures of a steady task stay the same.
     const [events, recent] = [task.totals, task.recent].map(({ acked, failed }) => Number(acked) + Number(failed));
-    if (recent === 0 || events === entry.events || Date.now() < entry.askedAt + FRESH_MS) continue;
-    Object.assign(entry, { events, askedAt: Date.now() });
+    const version = `${events} since ${task.counted_since}`;
+    if (recent === 0) Object.assign(entry, { points: [], version: "", askedAt: 0 });
+    if (recent === 0 || version === entry.version || Date.now() < entry.askedAt + FRESH_MS) continue;
+    Object.assign(entry, { version, askedAt: Date.now() });
     due.push({ task, entry });
   }
   const work = async () => {
@@ -49,7 +51,7 @@ export async function loadPoints(tasks) {
       if (entries.get(keyOf(task)) !== entry) continue;
       // After a failure a later poll asks again. The page's own requests report it.
       const loaded = await loadTask(task).catch(() => null);
-      Object.assign(entry, loaded ? { points: loaded.points } : { events: -1 });
+      Object.assign(entry, loaded ? { points: loaded.points } : { version: "" });
     }
     return true;
   };

@@ -3,19 +3,27 @@
 import { get } from "./api.js";
 import { headerList } from "./content.js";
 import { count, setClock } from "./format.js";
-import { current, events, href, subscriptionHref } from "./location.js";
+import { current, href, subscriptionHref } from "./location.js";
 import { hasAny } from "./session.js";
 
 /** @import { Query } from "./api.js" */
-/** @import { Content, Task, TaskPage } from "../types.js" */
+/** @import { Content, Task, TaskPage, Visit } from "../types.js" */
 /** @typedef {{topic: string, subscription: string}} Queue */
 /** @typedef {Queue & {task: string | null}} TaskName The name is null for the row that a queue's other jobs share. */
 
 export const TASK_HEADER = "millpond-task";
-/** After a list of several pages, the next one waits this many times as long as it took. */
-const REST_FACTOR = 10;
 /** The kinds of problem, from the most urgent. */
-const URGENCY = ["no_workers", "outage", "failing", "failing_jobs", "no_handler", "new_dead_letters", "paused", "late"];
+const URGENCY = [
+  "no_workers",
+  "outage",
+  "failing",
+  "failing_jobs",
+  "no_handler",
+  "new_dead_letters",
+  "paused",
+  "not_finishing",
+  "late",
+];
 /** The broker keeps 256 bytes of a task's last error, and cuts before a character, which has up to four. */
 const CUT_ERROR_BYTES_MIN = 253;
 /** The libraries give a queue this many attempts, so that only the limit of each task counts. */
@@ -41,10 +49,6 @@ const ORDERS = {
   name: () => [],
 };
 
-/** @type {{key: string, tasks: Task[], restsUntil: number} | null} */
-let latest = null;
-events.addEventListener("reload", () => (latest = null));
-
 /** Returns the period that the page's figures cover. */
 export const span = () => (current().query.span === "day" ? "day" : "hour");
 
@@ -62,16 +66,16 @@ export async function findsTasks(signal) {
 
 /**
  * Returns all tasks, or those of one queue, without their points.
- * @type {(signal: AbortSignal, queue?: Partial<Queue>) => Promise<Task[]>}
+ * @type {(visit: Visit, queue?: Partial<Queue>) => Promise<Task[]>}
  */
-export async function loadTasks(signal, queue = {}) {
-  const query = { topic: queue.topic, subscription: queue.subscription, span: span() };
-  const [key, started] = [JSON.stringify(query), Date.now()];
-  if (latest?.key === key && started < latest.restsUntil) return latest.tasks;
+export const loadTasks = (visit, { topic, subscription } = {}) =>
+  visit.latest("tasks", (signal) => loadPages({ topic, subscription, span: span() }, signal));
+
+/** @type {(query: Query, signal: AbortSignal) => Promise<Task[]>} */
+async function loadPages(query, signal) {
   /** @type {Map<string, Task>} A new task shifts the pages, which then repeat a row. */
   const tasks = new Map();
-  let pages = 0;
-  for (let skip = 0, total = 1; skip < total; pages += 1) {
+  for (let skip = 0, total = 1; skip < total;) {
     /** @type {TaskPage} */
     const page = await get("tasks", { ...query, skip }, signal);
     setClock(page.now);
@@ -79,9 +83,7 @@ export async function loadTasks(signal, queue = {}) {
     skip += page.tasks.length;
     total = page.tasks.length > 0 ? Number(page.total) : 0;
   }
-  const restMs = pages > 1 ? (Date.now() - started) * REST_FACTOR : 0;
-  latest = { key, tasks: [...tasks.values()], restsUntil: Date.now() + restMs };
-  return latest.tasks;
+  return [...tasks.values()];
 }
 
 /**
@@ -144,17 +146,19 @@ export const taskHref = ({ topic, subscription, task }) =>
 export const queueHref = ({ topic, subscription: name }, rest, query) => subscriptionHref({ topic, name }, rest, query);
 
 /**
- * Returns the link to a list of a task's jobs. No condition selects just those of the row without a name.
+ * Returns the link to a list of a task's jobs. The row without a name has an empty `task` there.
  * @type {(name: TaskName, list: "messages" | "finished" | "dead", query?: Query) => string}
  */
-export const jobsHref = (name, list, query) => queueHref(name, [list], { task: name.task, ...query });
+export const jobsHref = (name, list, query) => queueHref(name, [list], { task: name.task ?? "", ...query });
 
 /**
- * Returns the condition that selects the jobs of a task.
+ * Returns the condition that selects the jobs of a task. With an empty name, it selects those that name no task.
  * @param {string} name
  */
-export const taskFilter = (name) =>
-  /^[\w.-]+$/.test(name) ? `${TASK_HEADER}=${name}` : `${TASK_HEADER}=="${name.replace(/["\\]/g, "\\$&")}"`;
+export function taskFilter(name) {
+  if (name === "") return `!${TASK_HEADER}`;
+  return /^[\w.-]+$/.test(name) ? `${TASK_HEADER}=${name}` : `${TASK_HEADER}=="${name.replace(/["\\]/g, "\\$&")}"`;
+}
 
 /** @param {Content} message */
 export const taskOf = (message) =>

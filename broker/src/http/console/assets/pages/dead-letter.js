@@ -1,12 +1,14 @@
 // One dead letter: why it died, its attempts, and its content.
 
 import { purge, redrive } from "../actions/dead-letters.js";
+import { editParts } from "../actions/group.js";
 import { resendLetter } from "../actions/send.js";
-import { get, subscriptionPath } from "../lib/api.js";
+import { get, optional, subscriptionPath } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, localTime, relative } from "../lib/format.js";
 import { go, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
+import { loadStory } from "../lib/story.js";
 import { taskOf } from "../lib/tasks.js";
 import { jobHeading } from "../ui/job-name.js";
 import { bodyCard, detailsCard, headersCard } from "../ui/message-content.js";
@@ -17,33 +19,36 @@ import { topicTrail } from "../ui/subscription-header.js";
 import { timelineCard } from "../ui/timeline.js";
 import { badge, button, errorBox, notice, pageHeader } from "../ui/widgets.js";
 
-/** @import { DeadLetter, Explanation, View, Visit } from "../types.js" */
+/** @import { DeadLetter, Int, View, Visit } from "../types.js" */
 
-/** @type {(visit: Visit, topic: string, name: string, offset: string) => Promise<View>} */
-export async function deadLetterPage(visit, topic, name, offset) {
-  const { signal, once } = visit;
-  const sub = { topic, name };
-  /** @type {DeadLetter} */
-  const letter = await once(`letter ${offset}`, () => get(subscriptionPath(sub, "dead", offset), {}, signal));
-  /** @type {() => Promise<Explanation | null>} */
-  const explain = () =>
-    get(subscriptionPath(sub, "messages", letter.source_offset, "explain"), {}, signal).catch(() => null);
-  const first = await once(`story ${offset}`, explain);
-  // The parts of a dead follow-up go on.
-  const found = first?.parts ? await explain() : first;
+/**
+ * Returns null if the dead letter is gone.
+ * @type {(visit: Visit, sub: {topic: string, name: string}, offset: Int) => Promise<DeadLetter | null>}
+ */
+export const loadLetter = (visit, sub, offset) =>
+  visit.latest(`letter ${offset}`, (signal) => optional(get(subscriptionPath(sub, "dead", offset), {}, signal), [404]));
+
+/** @type {(visit: Visit, sub: {topic: string, name: string}, letter: DeadLetter) => Promise<View>} */
+export async function deadLetterView(visit, sub, letter) {
+  const { topic, name } = sub;
+  // A stream explains no message.
+  const found = await optional(loadStory(sub, letter.source_offset, visit.signal), [400, 403, 404, 409]);
   // The dead letter may have outlived its subscription, and another one may have taken the name.
   const story = found?.dead_letter === letter.offset ? found : null;
+  const job = await jobHeading(visit, sub, { task: taskOf(letter), id: letter.id, list: "dead" });
   const target = {
     sub,
     offsets: [letter.offset],
     messages: [letter.source_offset],
     conditions: {},
     parts: story?.parts,
+    jobId: job && letter.id,
   };
-  const job = await jobHeading(visit, sub, { task: taskOf(letter), id: letter.id, list: "dead" });
   const listHref = job?.listHref ?? subscriptionHref(sub, ["dead"]);
   const buttons = offers("admin", topic) && [
     button("Send an edited copy", () => resendLetter(sub, letter)),
+    Number(story?.parts?.unfinished) > 0 &&
+      button("Cancel parts", () => editParts("cancel", { sub, offset: letter.source_offset, id: letter.id }), "danger"),
     button("Purge", () => purge(target, () => go(listHref)), "danger"),
     button("Redrive", () => redrive(target, () => go(listHref)), "primary"),
   ];

@@ -1,7 +1,7 @@
 // A subscription's dead letters: grouped by error, then one by one, with the jobs that redrive and purge them.
 
 import { exportLetters, purge, redrive } from "../actions/dead-letters.js";
-import { getPage, subscriptionPath } from "../lib/api.js";
+import { getPage, optional, subscriptionPath } from "../lib/api.js";
 import { conditionsOf, describe } from "../lib/conditions.js";
 import { excerpt, keyText } from "../lib/content.js";
 import { deadGroups } from "../lib/dead-groups.js";
@@ -10,31 +10,34 @@ import { subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
 import { groupsCard } from "../ui/group-table.js";
 import { jobColumn } from "../ui/job-name.js";
-import { jobsCard, jobsVersion } from "../ui/job-table.js";
+import { jobsCard } from "../ui/job-table.js";
 import { checkColumn, filterBar, listBody, listButton, loadListing, periodBar, selectionBar } from "../ui/selection.js";
-import { loadActivity, loadJobs, subscriptionHeader } from "../ui/subscription-header.js";
+import { loadActivity, loadJobs, subscriptionHeader, topicTrail } from "../ui/subscription-header.js";
 import { table } from "../ui/table.js";
-import { card, figure, link, time } from "../ui/widgets.js";
+import { badge, card, figure, link, notice, pageHeader, time } from "../ui/widgets.js";
 
 /** @import { DeadLetter, View, Visit } from "../types.js" */
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function deadLettersPage(visit, topic, name) {
-  const [sub, jobs] = await Promise.all([loadActivity(visit, topic, name), loadJobs(visit, topic, name)]);
+  const sub = { topic, name };
   const conditions = conditionsOf(visit.query);
-  const hasLetters = Number(sub.dead) > 0;
-  const [tally, listing] = await Promise.all([
-    deadGroups(sub, { filter: conditions.filter, since: conditions.since, until: conditions.until }),
-    loadListing(visit, `${hasLetters} ${jobsVersion(jobs)}`, async (page) => {
-      const { items, next } = await getPage(subscriptionPath(sub, "dead"), { ...conditions, ...page }, visit.signal);
+  const [activity, jobs, tally, listing] = await Promise.all([
+    // Dead letters outlive their subscription.
+    optional(loadActivity(visit, topic, name), [404]),
+    loadJobs(visit, topic, name, visit.query.task),
+    // The list shows why the conditions are refused.
+    optional(deadGroups(visit, sub, conditions), [400]),
+    loadListing(visit, async (page, signal) => {
+      const { items, next } = await getPage(subscriptionPath(sub, "dead"), { ...conditions, ...page }, signal);
       return { rows: /** @type {DeadLetter[]} */ (items), next: next && String(next.from) };
     }),
   ]);
   const isAdmin = offers("admin", topic);
-  const hrefOf = (/** @type {string | number} */ offset) => subscriptionHref(sub, ["dead", offset]);
+  const hrefOf = (/** @type {DeadLetter} */ { offset, id }) => subscriptionHref(sub, ["dead", offset], { id });
   const list = table(listing.rows, (letter) => letter.offset, [
     isAdmin && checkColumn(listing),
-    { label: "Message", kind: "main", cell: (letter) => link(hrefOf(letter.offset), letter.source_offset) },
+    { label: "Message", kind: "main", cell: (letter) => link(hrefOf(letter), letter.source_offset) },
     jobColumn(listing.rows, { isSelectable: true }),
     listing.rows.some(keyText) && { label: "Key", cell: (letter) => h("code.clip", {}, keyText(letter)) },
     {
@@ -43,7 +46,7 @@ export async function deadLettersPage(visit, topic, name) {
       cell: (letter) =>
         h(
           "a.plain",
-          { href: hrefOf(letter.offset), tabindex: -1 },
+          { href: hrefOf(letter), tabindex: -1 },
           h("code", {}, excerpt(letter)),
           h("div.failure", {}, letter.error || letter.reason),
         ),
@@ -51,26 +54,38 @@ export async function deadLettersPage(visit, topic, name) {
     { label: "Attempts", kind: "number", cell: (letter) => figure(letter.attempts) },
     { label: "Died", kind: "number", cell: (letter) => time(letter.dead_at) },
   ]);
-  const target = { sub, conditions, offsets: [...listing.chosen.keys()], messages: [...listing.chosen.values()] };
+  const messages = Array.from(listing.chosen.values(), (letter) => letter.source_offset);
+  const target = { sub, conditions, offsets: [...listing.chosen.keys()], messages };
   const isFiltered = describe(conditions).length > 0;
   const which = listing.chosen.size > 0 ? "selected" : isFiltered ? "all matches" : "all";
-  const buttons = (listing.rows.length > 0 || listing.next !== null) && [
+  const buttons = (listing.chosen.size > 0 || listing.rows.length > 0 || listing.next !== null) && [
     isAdmin && listButton(listing, `Redrive ${which}`, () => redrive(target), "primary"),
     isAdmin && listButton(listing, `Purge ${which}`, () => purge(target), "danger"),
     listing.chosen.size === 0 && listButton(listing, "Export", () => exportLetters(target)),
   ];
   const content = [
-    subscriptionHeader(sub, "dead"),
+    activity ? subscriptionHeader(activity, "dead") : deletedHeader(topic, name),
     jobsCard(jobs.filter((job) => /redrive|purge/.test(job.action))),
-    tally.groups.size > 0 && groupsCard(sub, tally),
+    tally && tally.groups.size > 0 && groupsCard(activity ?? sub, tally),
     card(
       "Dead letters",
       { isFlush: true },
       filterBar((offset) => subscriptionHref(sub, ["messages", offset])),
       periodBar("Died"),
       selectionBar(listing, conditions, buttons),
-      listBody(listing, isFiltered ? "No dead letter matches" : "No dead letters", list),
+      listBody(
+        listing,
+        isFiltered ? "No dead letter matches" : "No dead letters",
+        list,
+        `Searched as far as offset ${listing.next}`,
+      ),
     ),
   ];
   return { title: `Dead letters of ${topic}/${name}`, content };
 }
+
+/** @type {(topic: string, name: string) => HTMLElement[]} */
+const deletedHeader = (topic, name) => [
+  pageHeader({ trail: topicTrail(topic), title: name, badges: badge("Deleted", "warn") }),
+  notice("info", "The subscription was deleted. Its dead letters can be exported, purged, or redriven to the topic."),
+];

@@ -1,11 +1,11 @@
 // The results of the search box: tasks, topics and subscriptions by name, and messages with what has become of them.
 
-import { get } from "../lib/api.js";
+import { get, isOutage } from "../lib/api.js";
 import { excerpt, keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { count, errorText, plural, sentence, setClock } from "../lib/format.js";
-import { href, hrefWith, redraw, subscriptionHref } from "../lib/location.js";
-import { Search } from "../lib/search.js";
+import { href, hrefWith, redraw, reload, subscriptionHref } from "../lib/location.js";
+import { searchFor } from "../lib/search.js";
 import { hasAny, session } from "../lib/session.js";
 import { loadTasks, taskOf } from "../lib/tasks.js";
 import { fate, lastError } from "../ui/fate.js";
@@ -27,6 +27,7 @@ import {
   time,
 } from "../ui/widgets.js";
 
+/** @import { Search } from "../lib/search.js" */
 /** @import { FoundMessage, Overview, Task, TopicOverview, View, Visit } from "../types.js" */
 
 /** The maximum number of tasks, of subscriptions and of topics that are listed. */
@@ -37,19 +38,21 @@ const PLACES = { search: "Anywhere", id: "ID", key: "Key", idempotency_key: "Ide
 const MESSAGE_ID = /^[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
 
 /** @type {(visit: Visit) => Promise<View>} */
-export async function findPage({ query, signal, once }) {
+export async function findPage(visit) {
+  const { query, latest } = visit;
   const text = query.q ?? "";
   const usual = MESSAGE_ID.test(text) ? "id" : "search";
   const place = Object.hasOwn(PLACES, query.in) ? query.in : usual;
-  const names = text !== "" && (await once("names", () => findNames(text, signal)));
-  const tasks = text !== "" && session.hasTasks ? await once("named tasks", () => findTasks(text, signal)) : [];
-  const search = await once("search", async () => {
-    if (!hasAny("read", "admin")) return null;
-    const started = new Search({ [place]: text || null });
-    started.resume();
-    return started;
-  });
-  if (!search?.running) await search?.refresh(signal);
+  const names = text !== "" && (await latest("names", (signal) => findNames(text, signal)));
+  const tasks = text !== "" && session.hasTasks ? await findTasks(visit, text) : [];
+  visit.signal.throwIfAborted();
+  const search = hasAny("read", "admin") ? searchFor({ [place]: text || null }) : null;
+  if (search && visit.isPoll && isOutage(search.error)) search.resume();
+  if (search)
+    await latest("fates", (signal, showPart) => {
+      showPart(undefined);
+      return search.refresh(signal);
+    });
   const places = Object.entries(PLACES).map(([name, label]) => ({
     label,
     href: hrefWith({ in: name === usual ? null : name }),
@@ -101,9 +104,9 @@ async function findNames(search, signal) {
   return [() => link(href(["topics", ...search.split("/", 2)]), `Open ${search} by its name`)];
 }
 
-/** @type {(search: string, signal: AbortSignal) => Promise<Task[]>} */
-async function findTasks(search, signal) {
-  const matches = (await loadTasks(signal)).filter(({ task }) => task?.toLowerCase().includes(search.toLowerCase()));
+/** @type {(visit: Visit, search: string) => Promise<Task[]>} */
+async function findTasks(visit, search) {
+  const matches = (await loadTasks(visit)).filter(({ task }) => task?.toLowerCase().includes(search.toLowerCase()));
   // The shortest names are the closest matches.
   return matches.sort((a, b) => (a.task ?? "").length - (b.task ?? "").length).slice(0, NAMES_MAX);
 }
@@ -135,7 +138,11 @@ function results(search) {
         muted(running ? `Searching… ${found}` : found),
         running && progress("Searching", examined, examined + remaining),
       ),
-      next !== null && actions(button(running ? "Stop" : "Keep searching", toggle, "small")),
+      actions(
+        muted("The list holds still until you refresh it."),
+        next !== null && button(running ? "Stop" : "Keep searching", toggle, "small"),
+        button("Refresh", reload, "small"),
+      ),
     ),
   ];
 }

@@ -17,9 +17,8 @@ export async function keysPage(visit, topic, name) {
   const sub = await loadActivity(visit, topic, name);
   const blocked = visit.query.blocked === "true";
   const unsorted = sub.lanes?.unsorted ?? 0;
-  // The list is loaded again when sorting ends.
-  const listing = await loadListing(visit, String(unsorted === 0), async (page) => {
-    const { keys, next } = await get(subscriptionPath(sub, "keys"), { blocked, ...page }, visit.signal);
+  const listing = await loadListing(visit, async (page, signal) => {
+    const { keys, next } = await get(subscriptionPath(sub, "keys"), { blocked, ...page }, signal);
     return { rows: /** @type {Key[]} */ (keys), next };
   });
   const views = [

@@ -1,13 +1,15 @@
 // One message of a subscription: why it is where it is or how it has finished, its attempts, and its content.
 
+import { editParts } from "../actions/group.js";
 import { editMessages } from "../actions/messages.js";
 import { sendCopy } from "../actions/send.js";
 import { ApiError, get, optional, subscriptionPath } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, duration, localTime, sentence } from "../lib/format.js";
 import { isWaitingForParts } from "../lib/groups.js";
-import { subscriptionHref } from "../lib/location.js";
+import { amendAddress, subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
+import { hasLostItsLetter, loadStory } from "../lib/story.js";
 import { ofLimit, taskOf } from "../lib/tasks.js";
 import { fate, isUnfinished, lastError } from "../ui/fate.js";
 import { jobHeading } from "../ui/job-name.js";
@@ -17,15 +19,30 @@ import { reportCards, savedCards } from "../ui/reports.js";
 import { topicTrail } from "../ui/subscription-header.js";
 import { outcomeStep, timelineCard } from "../ui/timeline.js";
 import { badge, button, card, copyable, errorBox, muted, notice, pageHeader } from "../ui/widgets.js";
-import { deadLetterPage } from "./dead-letter.js";
+import { deadLetterView, loadLetter } from "./dead-letter.js";
 import { peek } from "./stored-message.js";
 
-/** @import { Explanation, Stored, View, Visit } from "../types.js" */
+/** @import { Stored, View, Visit } from "../types.js" */
+
+/**
+ * Shows a dead letter, or once that is gone, what has become of its message. The address keeps the message's ID for
+ * that, so that it can be shared.
+ * @type {(visit: Visit, topic: string, name: string, offset: string) => Promise<View>}
+ */
+export async function deadLetterPage(visit, topic, name, offset) {
+  const { id } = visit.query;
+  const letter = await loadLetter(visit, { topic, name }, offset);
+  visit.signal.throwIfAborted();
+  if (letter && !id) amendAddress({ id: letter.id });
+  if (letter && (!id || id === letter.id)) return deadLetterView(visit, { topic, name }, letter);
+  if (!id) throw new ApiError(404, `${topic}/${name} has no dead letter at offset ${offset}`);
+  return messageByIdPage(visit, topic, name, id);
+}
 
 /** @type {(visit: Visit, topic: string, name: string, id: string) => Promise<View>} */
 export async function messageByIdPage(visit, topic, name, id) {
   const query = { id, topic, subscription: name };
-  const { offset } = await visit.once("located", () => get("messages/state", query, visit.signal));
+  const { offset } = await get("messages/state", query, visit.signal);
   if (offset === null) throw new ApiError(404, `the broker no longer knows the job ${id}`);
   return messagePage(visit, topic, name, `${offset}`);
 }
@@ -33,17 +50,17 @@ export async function messageByIdPage(visit, topic, name, id) {
 /** @type {(visit: Visit, topic: string, name: string, offset: string) => Promise<View>} */
 export async function messagePage(visit, topic, name, offset) {
   const sub = { topic, name };
-  /** @type {Explanation} */
-  const story = await get(subscriptionPath(sub, "messages", offset, "explain"), {}, visit.signal);
-  if (story.dead_letter !== null && allows("read", topic))
-    return deadLetterPage(visit, topic, name, `${story.dead_letter}`);
+  const story = await loadStory(sub, offset, visit.signal);
+  const letter =
+    story.dead_letter !== null && allows("read", topic) && (await loadLetter(visit, sub, story.dead_letter));
+  if (letter) return deadLetterView(visit, sub, letter);
   const isOpen = isUnfinished(story);
-  const message = await visit.once("message", async () => {
+  const message = await visit.latest(`message ${offset} ${isOpen}`, async (signal) => {
     // A redriven message may be older than any that the topic still stores, so the subscription is asked first.
-    const page = isOpen ? await get(subscriptionPath(sub, "messages"), { from: offset, limit: 1 }, visit.signal) : null;
+    const page = isOpen ? await get(subscriptionPath(sub, "messages"), { from: offset, limit: 1 }, signal) : null;
     const listed = /** @type {Stored | undefined} */ (page?.messages[0]);
     if (`${listed?.offset}` === offset) return listed;
-    return allows("read", topic) && optional(peek(visit, topic, offset, [name]));
+    return allows("read", topic) && optional(peek(topic, offset, [name], signal));
   });
   const { label, tone, text } = fate(story);
   const isAdmin = offers("admin", topic);
@@ -51,7 +68,11 @@ export async function messagePage(visit, topic, name, offset) {
   const mayRunAgain = isAdmin && story.state === "acked" && Boolean(message);
   const isWaiting = isWaitingForParts(story);
   const isScheduled = story.state === "scheduled" && !isWaiting;
-  const target = { sub, offsets: [offset], conditions: {}, parts: story.parts };
+  const { id, parts } = story;
+  const list = isOpen ? "messages" : "finished";
+  const job = await jobHeading(visit, sub, { task: story.task ?? (message ? taskOf(message) : null), id, list });
+  const target = { sub, offsets: [offset], conditions: {}, parts, jobId: job && id, hasDied: hasLostItsLetter(story) };
+  const followUp = isAdmin && id !== null && { sub, offset, id };
   const buttons = [
     message &&
       !isWaiting &&
@@ -66,7 +87,11 @@ export async function messagePage(visit, topic, name, offset) {
     isAdmin &&
       story.state === "leased" &&
       button("Cancel", () => editMessages("cancel", target, { isRunning: true }), "danger"),
-    mayRunAgain && button("Run again", () => editMessages("run_again", target), "primary"),
+    followUp && [
+      !isOpen && Number(parts?.unfinished) > 0 && button("Cancel parts", () => editParts("cancel", followUp), "danger"),
+      isOpen && Number(parts?.dead) > 0 && button("Retry dead parts", () => editParts("retry", followUp), "primary"),
+    ],
+    mayRunAgain && button("Run again", () => editMessages("run_again", target), target.hasDied ? "" : "primary"),
   ];
   const reasons = [...story.reasons, ...(story.no_history ? [story.no_history] : [])].map((reason) =>
     h("li", {}, sentence(reason.text), reason.command && copyable(reason.command)),
@@ -77,12 +102,6 @@ export async function messagePage(visit, topic, name, offset) {
     : isScheduled
       ? { tone, title: `Attempt ${story.failures + 1} is due`, at: story.due }
       : { tone, title: label };
-  const list = isOpen ? "messages" : "finished";
-  const job = await jobHeading(visit, sub, {
-    task: story.task ?? (message ? taskOf(message) : null),
-    id: story.id,
-    list,
-  });
   const trail = [...topicTrail(topic), /** @type {[string, string]} */ ([name, subscriptionHref(sub, [list])])];
   const content = [
     pageHeader({ trail, title: `Message ${offset}`, ...job?.header, badges: badge(label, tone), buttons }),

@@ -9,15 +9,15 @@ import { hrefWith, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
 import { taskOf } from "../lib/tasks.js";
 import { jobColumn } from "../ui/job-name.js";
-import { jobsCard, jobsVersion } from "../ui/job-table.js";
+import { jobsCard } from "../ui/job-table.js";
 import { checkColumn, filterBar, listBody, listButton, loadListing, periodBar, selectionBar } from "../ui/selection.js";
 import { loadActivity, loadJobs, subscriptionHeader } from "../ui/subscription-header.js";
 import { table } from "../ui/table.js";
 import { badge, card, choices, figure, link, muted, time } from "../ui/widgets.js";
 
 /** @import { Target } from "../actions/matches.js" */
-/** @import { Listing } from "../ui/selection.js" */
-/** @import { Listed, Tone, View, Visit } from "../types.js" */
+/** @import { FetchRows, Listing } from "../ui/selection.js" */
+/** @import { Conditions, Int, Listed, Tone, View, Visit } from "../types.js" */
 
 /** @type {Record<Listed["state"], [string, Tone | ""]>} */
 const STATES = {
@@ -29,20 +29,21 @@ const STATES = {
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function messagesPage(visit, topic, name) {
-  const [sub, jobs] = await Promise.all([loadActivity(visit, topic, name), loadJobs(visit, topic, name)]);
+  const [sub, jobs] = await Promise.all([
+    loadActivity(visit, topic, name),
+    loadJobs(visit, topic, name, visit.query.task),
+  ]);
   const conditions = conditionsOf(visit.query);
-  const listing = await loadListing(visit, jobsVersion(jobs), async (page) => {
-    const { messages, next } = await get(subscriptionPath(sub, "messages"), { ...conditions, ...page }, visit.signal);
-    return { rows: /** @type {Listed[]} */ (messages), next };
-  });
-  const counts = /** @type {Record<string, import("../types.js").Int>} */ ({
+  const listing = await loadListing(visit, rowFetcher(sub, conditions));
+  const counts = /** @type {Record<string, Int>} */ ({
     "": sub.backlog,
     ready: sub.ready,
     leased: sub.in_flight,
+    scheduled: sub.scheduled,
   });
   // The counts are those of the whole subscription.
   const isNarrowed = describe({ ...conditions, state: undefined }).length > 0;
-  const states = Object.entries({ "": ["All"], ...STATES }).map(([state, [label]]) => ({
+  const states = Object.entries({ "": ["All"], ...STATES, scheduled: ["Scheduled"] }).map(([state, [label]]) => ({
     label,
     count: isNarrowed ? null : counts[state],
     href: hrefWith({ state: state || null, from: null }),
@@ -72,9 +73,9 @@ export async function messagesPage(visit, topic, name) {
     },
     { label: "Due", kind: "number", cell: ({ state, due }) => (state === "leased" ? muted("–") : time(due)) },
   ]);
-  const hasMatches = listing.rows.length > 0 || listing.next !== null;
+  const hasTargets = listing.chosen.size > 0 || listing.rows.length > 0 || listing.next !== null;
   const buttons =
-    isAdmin && hasMatches && editButtons(listing, { sub, conditions, offsets: [...listing.chosen.keys()] });
+    isAdmin && hasTargets && editButtons(listing, { sub, conditions, offsets: [...listing.chosen.keys()] });
   const content = [
     subscriptionHeader(sub, "messages"),
     jobsCard(jobs.filter((job) => !/redrive|purge/.test(job.action))),
@@ -90,8 +91,27 @@ export async function messagesPage(visit, topic, name) {
   return { title: `Messages of ${topic}/${name}`, content };
 }
 
+/**
+ * The scheduled messages are those of two of the broker's states, so their rows are merged from two lists.
+ * @type {(sub: {topic: string, name: string}, conditions: Conditions) => FetchRows<Listed>}
+ */
+const rowFetcher = (sub, conditions) => async (page, signal) => {
+  const states = conditions.state === "scheduled" ? ["retrying", "delayed"] : [conditions.state];
+  /** @type {{messages: Listed[], next: Int | null}[]} */
+  const lists = await Promise.all(
+    states.map((state) => get(subscriptionPath(sub, "messages"), { ...conditions, state, ...page }, signal)),
+  );
+  const rows = lists.flatMap(({ messages }) => messages).sort((a, b) => Number(a.offset) - Number(b.offset));
+  // The page ends where it is full, or where either list may lack a row.
+  const ends = [rows[page.limit]?.offset, ...lists.map(({ next }) => next)];
+  const end = Math.min(...ends.map((offset) => Number(offset ?? Infinity)));
+  return { rows: rows.filter(({ offset }) => Number(offset) < end), next: end === Infinity ? null : end };
+};
+
 /** @type {(listing: Listing<Listed>, target: Target) => HTMLElement[]} */
 function editButtons(listing, target) {
+  if (target.offsets.length === 0 && target.conditions.state === "scheduled")
+    return [muted("Tick rows, or choose Retrying or Delayed to change them all.")];
   const which = target.offsets.length > 0 ? "selected" : describe(target.conditions).length > 0 ? "all matches" : "all";
   return [
     listButton(listing, `Run ${which} now`, () => editMessages("run_now", target)),

@@ -13,9 +13,9 @@ import { actions, button, link, pageHeader } from "../ui/widgets.js";
 
 /**
  * Reads a message from its topic, or else from the history of one of the named queue subscriptions.
- * @type {(visit: Visit, topic: string, offset: string, names: string[]) => Promise<Stored>}
+ * @type {(topic: string, offset: string, names: string[], signal: AbortSignal) => Promise<Stored>}
  */
-export async function peek({ signal }, topic, offset, names) {
+export async function peek(topic, offset, names, signal) {
   let page = await get(pathOf("topics", topic, "messages"), { from: offset, limit: 1 }, signal);
   const isFound = () => `${page.messages[0]?.offset}` === offset;
   for (const name of names) {
@@ -29,11 +29,11 @@ export async function peek({ signal }, topic, offset, names) {
 
 /** @type {(visit: Visit, topic: string, offset: string) => Promise<View>} */
 export async function storedMessagePage(visit, topic, offset) {
-  const { message, names } = await visit.once("message", async () => {
+  const { message, names } = await visit.latest("message", async (signal) => {
     /** @type {Subscription[]} */
-    const subscriptions = await get(pathOf("topics", topic, "subscriptions"), {}, visit.signal);
+    const subscriptions = await get(pathOf("topics", topic, "subscriptions"), {}, signal);
     const names = subscriptions.filter((sub) => sub.mode === "queue").map((sub) => sub.name);
-    return { message: await peek(visit, topic, offset, names), names };
+    return { message: await peek(topic, offset, names, signal), names };
   });
   const links = names.map((name) => link(subscriptionHref({ topic, name }, ["messages", offset]), name));
   const buttons = offers("publish", topic) && button("Send an edited copy", () => sendCopy(topic, message));

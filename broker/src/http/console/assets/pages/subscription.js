@@ -40,7 +40,7 @@ export async function subscriptionPage(visit, topic, name) {
     loadStats(visit, { topic, subscription: name }),
   ]);
   const mayBrowse = sub.mode === "queue" && (allows("read", topic) || allows("consume", topic));
-  const tasks = mayBrowse ? await loadTasks(visit.signal, { topic, subscription: name }) : [];
+  const tasks = mayBrowse ? await loadTasks(visit, { topic, subscription: name }) : [];
   const isByTask = tasks.length > 0 || (name === TASK_RUNNER && sub.config.max_attempts === ATTEMPTS_UNLIMITED);
   const removal =
     offers("admin", topic) && button("Delete subscription", () => deleteSubscription(sub), "small.danger");
@@ -127,11 +127,7 @@ function counts(sub, since) {
   return stats([
     { label: "Ready", value: count(sub.ready), href: listing("ready") },
     { label: "In flight", value: count(sub.in_flight), href: listing("leased") },
-    {
-      label: "Scheduled",
-      value: count(sub.scheduled),
-      href: listing(Number(sub.counters.failed) > 0 ? "retrying" : "delayed"),
-    },
+    { label: "Scheduled", value: count(sub.scheduled), href: listing("scheduled") },
     {
       label: "Dead letters",
       value: count(sub.dead),

@@ -7,7 +7,7 @@ import { h } from "../lib/dom.js";
 import { count, duration } from "../lib/format.js";
 import { href } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
-import { OTHER_JOBS, jobsHref, loadTask, queueHref, queueName, taskFilter } from "../lib/tasks.js";
+import { OTHER_JOBS, jobsHref, loadTask, queueHref, queueName } from "../lib/tasks.js";
 import { taskCharts } from "../ui/chart.js";
 import { jobsCard } from "../ui/job-table.js";
 import { finding, ownProblems, taskBadges } from "../ui/problems.js";
@@ -44,7 +44,7 @@ export async function taskPage(visit, topic, subscription, named) {
     get("running", { ...name, limit: named === undefined ? RUNNING_MAX : ROWS }, signal),
     get("workers", { ...name, limit: ROWS }, signal),
     loadSchedules(name, signal),
-    loadJobs(visit, topic, subscription),
+    loadJobs(visit, topic, subscription, named ?? ""),
   ]);
   if (!task) {
     // A consumer that does not register has reported the task, and the queue's page explains why.
@@ -64,7 +64,6 @@ export async function taskPage(visit, topic, subscription, named) {
   const send =
     named !== undefined && offers("publish", topic) && button("Send a job", () => sendJob({ ...task, task: named }));
   const note = named === undefined && "The jobs that name no task, and those of tasks beyond the limit on names.";
-  const isOwn = (/** @type {Job} */ job) => named !== undefined && job.selection.filter?.includes(taskFilter(named));
   const content = [
     taskHeader(name, "", { badges: taskBadges(task), note, buttons: [send, buttons] }),
     queueNotices(sub),
@@ -72,7 +71,7 @@ export async function taskPage(visit, topic, subscription, named) {
     task.problems.map((problem) => problemNotice(task, problem)),
     counts(task),
     taskJobsCard(task),
-    jobsCard(jobs.filter((job) => job.state === "running" && isOwn(job))),
+    jobsCard(jobs.filter((job) => job.state === "running")),
     failureCard(task),
     taskCharts(task),
     runningCard(task, running),

@@ -25,11 +25,12 @@ const NAMES_SHOWN = 5;
 const ORDERS = { problems: "Problems first", slowest: "Slowest", failed: "Most failing", waiting: "Longest waiting" };
 
 /** @type {(visit: Visit) => Promise<View>} */
-export async function tasksPage({ query, signal }) {
+export async function tasksPage(visit) {
+  const { query, signal } = visit;
   if (!maySeeTasks()) return tasksRefused("tasks");
   /** @type {[Task[], Overview, Cluster | null]} */
   const [all, overview, cluster] = await Promise.all([
-    loadTasks(signal, query),
+    loadTasks(visit, query),
     get("overview", { limit: 0 }, signal),
     loadCluster(signal),
   ]);

@@ -13,8 +13,8 @@ import { actions, badge, button, card, copyable, empty, muted, notice, pageHeade
 /** @import { Token, View, Visit } from "../types.js" */
 
 /** @type {(visit: Visit) => Promise<View>} */
-export async function tokensPage({ query, signal, once }) {
-  const { items, next } = await once("tokens", () => getPage("tokens", { after: query.after }, signal));
+export async function tokensPage({ query, signal }) {
+  const { items, next } = await getPage("tokens", { after: query.after }, signal);
   const isAdmin = offers("admin", "*");
   const expiry = (/** @type {Token} */ token) =>
     token.expired ? badge("Expired", "bad") : token.expires_at ? time(token.expires_at) : muted("never");

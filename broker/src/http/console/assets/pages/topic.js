@@ -93,10 +93,10 @@ function subscriptionList(all) {
  * Lists the newest stored messages, or those from the offset in the URL.
  * @type {(visit: Visit, topic: Topic) => Promise<HTMLElement>}
  */
-async function storedMessages({ query, signal, once }, topic) {
+async function storedMessages({ query, latest }, topic) {
   const first = BigInt(topic.first_offset);
   const before = (/** @type {bigint} */ offset) => (offset - PEEK_ROWS > first ? offset - PEEK_ROWS : first);
-  const { from, messages, next, more } = await once("stored", async () => {
+  const { from, messages, next, more } = await latest("stored", async (signal) => {
     const start = query.from ? parseCount(query.from, "the offset") : before(BigInt(topic.next_offset));
     return {
       from: start,

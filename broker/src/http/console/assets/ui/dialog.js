@@ -1,8 +1,9 @@
 // The dialog through which every action runs. It shows what the action would do, and the equivalent command.
 
+import { isOutage } from "../lib/api.js";
 import { h, patch } from "../lib/dom.js";
-import { errorText } from "../lib/format.js";
-import { reload } from "../lib/location.js";
+import { errorText, sentence } from "../lib/format.js";
+import { redraw, reload } from "../lib/location.js";
 import { field, values } from "./form.js";
 import { toast } from "./toast.js";
 import { actions, button, copyable, notice } from "./widgets.js";
@@ -10,7 +11,7 @@ import { actions, button, copyable, notice } from "./widgets.js";
 /** @import { Child } from "../lib/dom.js" */
 /** @import { Field, Values } from "./form.js" */
 
-/** @typedef {{text: string, confirm?: string, isPointless?: boolean, isHarmful?: boolean}} Preview */
+/** @typedef {{text: string, confirm?: string, isPointless?: boolean, isHarmful?: boolean, warnings?: string[]}} Preview */
 /** @typedef {{signal: AbortSignal, report: (text: string) => void}} Work */
 /**
  * @typedef {object} Action
@@ -26,6 +27,8 @@ import { actions, button, copyable, notice } from "./widgets.js";
 
 /** How long typing must pause before the preview is fetched. */
 const TYPING_MS = 250;
+/** How long a preview that has met an outage waits before it tries again. */
+const RETRY_MS = 2_000;
 /** A longer command is not shown. */
 const COMMAND_LENGTH_MAX = 20_000;
 
@@ -76,13 +79,16 @@ export function openAction(action) {
       work.signal.throwIfAborted();
       const preview = await action.preview(entered, work);
       work.signal.throwIfAborted();
-      const isHarmful = (preview.isHarmful ?? action.isDestructive) && !preview.isPointless;
-      patch(outcome, notice(isHarmful ? "warn" : "info", preview.text));
+      const warnings = (preview.warnings ?? []).map((warning) => h("p", {}, sentence(warning)));
+      const isHarmful = warnings.length > 0 || ((preview.isHarmful ?? action.isDestructive) && !preview.isPointless);
+      patch(outcome, notice(isHarmful ? "warn" : "info", preview.text, warnings));
       submit.textContent = preview.confirm ?? action.confirm;
       submit.className = `button ${isHarmful ? "destructive" : "primary"}`;
       submit.toggleAttribute("disabled", preview.isPointless === true);
     } catch (error) {
-      if (!work.signal.aborted) patch(outcome, notice("bad", errorText(error)));
+      if (work.signal.aborted) return;
+      patch(outcome, notice("bad", refusalText(error, fields)));
+      if (isOutage(error)) setTimeout(() => work.signal.aborted || update(0), RETRY_MS);
     }
   }
 
@@ -97,14 +103,27 @@ export function openAction(action) {
       const done = await action.run(values(form), work);
       dialog.close();
       if (done) toast(done);
+      reload();
     } catch (error) {
-      if (dialog.open) patch(outcome, notice("bad", errorText(error)));
+      if (dialog.open) patch(outcome, notice("bad", refusalText(error, fields)));
       else if (error !== work.signal.reason) toast(errorText(error));
+      redraw();
     }
     isRunning = false;
     submit.removeAttribute("aria-disabled");
-    reload();
   }
+}
+
+/**
+ * Words an error for someone who has filled in these fields, and has not seen the request.
+ * @type {(error: unknown, fields: Field[]) => string}
+ */
+function refusalText(error, fields) {
+  const labelOf = (/** @type {string} */ name) =>
+    fields.find((one) => one.name === name)?.label ?? name.replaceAll("_", " ");
+  return errorText(error)
+    .replace(/^The field "(\w+)"(?: of item \d+)?/, (_, name) => `The field “${labelOf(name)}”`)
+    .replace("change it with PATCH", "open it and press Edit to change them");
 }
 
 /**

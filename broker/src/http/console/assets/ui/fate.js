@@ -2,6 +2,7 @@
 
 import { count, plural, relative } from "../lib/format.js";
 import { isWaitingForParts } from "../lib/groups.js";
+import { hasLostItsLetter } from "../lib/story.js";
 import { ATTEMPTS_UNLIMITED } from "../lib/tasks.js";
 import { DEATHS } from "./problems.js";
 
@@ -70,7 +71,10 @@ export function fate(story) {
     const start = failures > 0 ? `It failed ${times}, and then` : "It";
     const when = story.finished_at && relative(story.finished_at);
     const words = [start, phrase, when, byWhom(outcome ?? "dead", story.finished_by), because];
-    return { label, tone, text: `${words.filter(Boolean).join(" ")}.${excused}` };
+    const text = `${words.filter(Boolean).join(" ")}.${excused}`;
+    if (!hasLostItsLetter(story)) return { label, tone, text };
+    const since = "Its dead letter has since been replaced by an edited copy, redriven to the topic, or removed.";
+    return { label: "Dead letter gone", tone: "warn", text: `${text} ${since}` };
   }
   switch (state) {
     case "ready":

@@ -35,7 +35,7 @@ function searchForm() {
   const onsubmit = (event) => {
     event.preventDefault();
     const text = String(new FormData(event.currentTarget).get("q")).trim();
-    go(href(["find"], { q: text || null, in: shown.in }));
+    go(href(["find"], { q: text || null }));
   };
   const label = "Find a message, task, topic or subscription";
   const attributes = { type: "search", name: "q", value: shown.q ?? "", autocomplete: "off", spellcheck: "false" };
@@ -57,7 +57,8 @@ function navigation(section) {
     ["tokens", "Tokens", allows("admin", "*")],
   ];
   const page = section ?? (current().path.split("/")[0] || "overview");
-  const here = page === "running" || page === "workers" || (session.hasTasks && current().query.task) ? "tasks" : page;
+  const isOfTask = session.hasTasks && current().query.task !== undefined;
+  const here = page === "running" || page === "workers" || isOfTask ? "tasks" : page;
   const links = sections.map(
     ([name, label, isShown]) =>
       isShown &&

@@ -1,8 +1,8 @@
 // Shows dead letters in groups: by the shape of their errors, or by reason and code alone.
 
 import { redrive } from "../actions/dead-letters.js";
-import { conditionsOf as conditionsIn } from "../lib/conditions.js";
-import { groupKey } from "../lib/dead-groups.js";
+import { conditionsOf as conditionsIn, describe } from "../lib/conditions.js";
+import { groupKey, scopeOf } from "../lib/dead-groups.js";
 import { h } from "../lib/dom.js";
 import { count, plural } from "../lib/format.js";
 import { current, hrefWith, subscriptionHref } from "../lib/location.js";
@@ -11,21 +11,21 @@ import { table, tableFooter } from "./table.js";
 import { badge, button, card, choices, figure, muted, progress, time } from "./widgets.js";
 
 /** @import { Tally } from "../lib/dead-groups.js" */
-/** @import { DeadGroup, Subscription } from "../types.js" */
+/** @import { DeadGroup, Int } from "../types.js" */
 
 /** The number of groups shown at first, and after the user asks for more. */
 const GROUPS_SHOWN = { few: 6, many: 100 };
 
-/** @type {(sub: Subscription, tally: Tally) => HTMLElement} */
+/** @type {(sub: {topic: string, name: string, dead?: Int}, tally: Tally) => HTMLElement} */
 export function groupsCard(sub, tally) {
   const { query } = current();
-  const { filter, since, until } = conditionsIn(query);
+  const scope = scopeOf(conditionsIn(query));
   const [isByCode, showsMany] = [query.by === "code", query.groups === "all"];
   const groups = isByCode ? byCode([...tally.groups.values()]) : [...tally.groups.values()];
   const shown = groups.sort((a, b) => b.count - a.count).slice(0, GROUPS_SHOWN[showsMany ? "many" : "few"]);
   /** Returns nothing for the group of other errors, because no condition selects only its letters. */
   const conditionsOf = (/** @type {DeadGroup} */ { reason, code, error, shape, varies }) => {
-    const common = { reason, code: code ?? undefined, filter, since, until };
+    const common = { reason, code: code ?? undefined, ...scope };
     if (isByCode) return common;
     if (error === null) return null;
     return { ...common, ...(varies ? { error_shape: shape ?? "" } : { error }) };
@@ -39,6 +39,7 @@ export function groupsCard(sub, tally) {
       task: query.task,
       by: query.by,
       groups: query.groups,
+      order: query.order,
     });
     const attributes = { href, title: group.error, "aria-current": href === location.hash && "true" };
     return h("a.wrapped", attributes, (group.varies ? group.shape : group.error) || "(no error text)");
@@ -59,9 +60,11 @@ export function groupsCard(sub, tally) {
   const more = tableFooter(`The largest ${count(shown.length)} of ${plural(groups.length, "group")}`, [
     [showsMany ? "Show fewer" : "Show more", hrefWith({ groups: showsMany ? null : "all" })],
   ]);
-  const counted = `Counted ${count(tally.counted)}${filter || since || until ? "" : ` of ${count(sub.dead)}`}`;
+  const total = describe(scope).length === 0 ? sub.dead : undefined;
+  const counted = `Counted ${count(tally.counted)}${total === undefined ? "…" : ` of ${count(total)}`}`;
   const tools = [
-    !tally.isComplete && h("div.meter", {}, muted(counted), progress("Counting", tally.counted, sub.dead)),
+    !tally.isComplete &&
+      h("div.meter", {}, muted(counted), total !== undefined && progress("Counting", tally.counted, total)),
     choices("Group by", [
       { label: "Error", href: hrefWith({ by: null }), isCurrent: !isByCode },
       { label: "Reason and code", href: hrefWith({ by: "code" }), isCurrent: isByCode },

@@ -36,10 +36,10 @@ const LISTS = { messages: "Unfinished", finished: "Finished", dead: "Dead letter
  * @param {{topic: string, name: string}} sub
  * @param {{task?: string | null, id?: string | null, list: keyof typeof LISTS}} job
  */
-export async function jobHeading({ once, signal }, sub, { task, id, list }) {
+export async function jobHeading({ latest }, sub, { task, id, list }) {
   if (!task || !session.hasTasks) return null;
   const name = { topic: sub.topic, subscription: sub.name, task };
-  if (!(await once("task", () => optional(loadTask(name, signal))))) return null;
+  if (!(await latest("task", (signal) => optional(loadTask(name, signal))))) return null;
   const listHref = jobsHref(name, list);
   /** @type {[string, string][]} */
   const trail = [

@@ -66,12 +66,6 @@ export function jobsCard(jobs) {
   return shown.length > 0 && card("Bulk actions", { isFlush: true }, jobTable(shown, { showsTarget: false }));
 }
 
-/**
- * Returns a text that changes whenever a job starts or ends, and so outdates a list.
- * @param {Job[]} jobs
- */
-export const jobsVersion = (jobs) => jobs.map((job) => `${job.job}${job.state}`).join();
-
 /** @param {Job} job */
 function stop(job) {
   openAction({

@@ -1,17 +1,20 @@
 // Shows a job's place in a group: a follow-up's parts by state, and a part's link to its follow-up.
 
-import { ApiError, get } from "../lib/api.js";
+import { ApiError, get, optional } from "../lib/api.js";
+import { excerpt } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { errorText, localTime, relative } from "../lib/format.js";
 import { isWaitingForParts, partsText } from "../lib/groups.js";
 import { hrefWith, subscriptionHref } from "../lib/location.js";
+import { allows } from "../lib/session.js";
 import { queueName } from "../lib/tasks.js";
 import { listBody, loadListing } from "./selection.js";
 import { table } from "./table.js";
 import { badge, card, choices, link, muted, progress } from "./widgets.js";
 
 /** @import { Child } from "../lib/dom.js" */
-/** @import { Explanation, Part, Parts, Tone, Visit } from "../types.js" */
+/** @import { Explanation, FoundPage, Int, Part, Parts, Tone, Visit } from "../types.js" */
+/** @typedef {Part & {arguments?: string | null}} Row */
 
 /** @type {Record<Part["state"], [string, Tone | ""]>} */
 const STATES = {
@@ -50,7 +53,7 @@ export async function partsCard(visit, story) {
     isWaitingForParts(story) && muted(deadlineText(parts)),
   );
   const tools = choices("State of the parts", [all, ...states]);
-  return card("Parts", { tools, isFlush: true }, summary, await partList(visit, id, parts, wanted));
+  return card("Parts", { tools, isFlush: true }, summary, await partList(visit, id, wanted));
 }
 
 /** @param {Parts} parts */
@@ -61,16 +64,19 @@ function deadlineText({ deadline, partial, failed }) {
   return `${when} It becomes a dead letter if a part fails, or is unfinished by then.`;
 }
 
-/** @type {(visit: Visit, id: string, parts: Parts, state?: Part["state"]) => Promise<Child>} */
-async function partList(visit, id, parts, state) {
-  /** @type {import("./selection.js").FetchRows<Part>} */
-  const fetchRows = async (page) => {
-    const { parts: rows, next } = await get("messages/parts", { id, state, ...page }, visit.signal);
-    return { rows, next };
+/** @type {(visit: Visit, id: string, state?: Part["state"]) => Promise<Child>} */
+async function partList(visit, id, state) {
+  const known = visit.remember("arguments", () => /** @type {Map<string, string | null>} */ (new Map()));
+  /** @type {import("./selection.js").FetchRows<Row>} */
+  const fetchRows = async (page, signal) => {
+    /** @type {{parts: Part[], next: Int | null}} */
+    const { parts, next } = await get("messages/parts", { id, state, ...page }, signal);
+    // A job's arguments never change, so each is read once. One request at a time leaves the others a connection.
+    for (const part of parts) if (!known.has(part.id)) known.set(part.id, await argumentsOf(part, signal));
+    return { rows: parts.map((part) => ({ ...part, arguments: known.get(part.id) })), next };
   };
   try {
-    // The list is loaded again only when its counts change, because a search through a large group takes many requests.
-    const listing = await loadListing(visit, state ? `${parts[state]}` : partsText(parts), fetchRows);
+    const listing = await loadListing(visit, fetchRows);
     const nothing = state ? `No ${state} parts` : "It has no parts";
     return listBody(listing, nothing, partTable(listing.rows), `Searched up to part ${listing.next}`);
   } catch (error) {
@@ -80,16 +86,28 @@ async function partList(visit, id, parts, state) {
   }
 }
 
-/** @param {Part[]} rows */
+/** @type {(part: Part, signal: AbortSignal) => Promise<string | null>} */
+async function argumentsOf({ id, topic }, signal) {
+  if (!topic || !allows("read", topic)) return null;
+  /** @type {FoundPage | null} */
+  const found = await optional(get("messages", { id, topic, limit: 1 }, signal));
+  return found?.messages[0] ? excerpt(found.messages[0]) : null;
+}
+
+/** @param {Row[]} rows */
 const partTable = (rows) =>
   table(rows, (part) => part.index, [
+    { label: "Index", cell: (part) => part.index },
     { label: "Part", kind: "main", cell: (part) => link(jobHref(part), part.task ?? "Message") },
     { label: "State", cell: (part) => badge(...STATES[part.state]) },
     { label: "ID", cell: (part) => h("code.job-id", {}, part.id) },
     { label: "Queue", cell: (part) => h("span.clip", {}, queueName(part)) },
     {
-      label: "Last error",
+      label: "Arguments and last error",
       kind: "text",
-      cell: (part) => (part.error ? h("div.failure", {}, part.error) : muted("–")),
+      cell: (part) => [
+        part.arguments ? h("code", {}, part.arguments) : muted("–"),
+        part.error && h("div.failure", {}, part.error),
+      ],
     },
   ]);

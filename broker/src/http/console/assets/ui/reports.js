@@ -11,8 +11,8 @@ import { card, errorBox, muted, time } from "./widgets.js";
 /** @param {Explanation} story */
 export function reportCards({ result, result_error, progress }) {
   return [
-    progress !== null && card("Progress", {}, jsonBox(progress, "progress")),
-    result !== null && card("Result", {}, jsonBox(result, "result")),
+    progress !== "null" && card("Progress", {}, jsonBox(progress, "progress")),
+    result !== "null" && card("Result", {}, jsonBox(result, "result")),
     result_error !== null && card("Result", {}, muted("It cannot be shown."), errorBox(result_error)),
   ];
 }
@@ -27,7 +27,7 @@ export function savedCards({ saved }) {
 function savedCard(title, event, rows) {
   // The broker leaves out a large value, and all of them for a token that may not read results.
   const value = (/** @type {SavedValue} */ row) =>
-    "value" in row ? h("code", {}, JSON.stringify(row.value)) : muted(`${size(row.bytes)}, not shown`);
+    "value" in row ? h("code", {}, String(row.value)) : muted(`${size(row.bytes)}, not shown`);
   const list = table(rows, (row) => row.name, [
     { label: "Name", kind: "main", cell: (row) => h("div.capped", {}, row.name) },
     { label: "Value", kind: "text", cell: (row) => h("div.wrapped", {}, value(row)) },
@@ -45,10 +45,8 @@ export function stackTrace(stacks, at) {
   return stack && h("details", {}, h("summary", {}, "Stack trace"), h("pre.body", { tabindex: 0 }, stack.text));
 }
 
-/** @type {(value: unknown, key: string) => HTMLElement} */
-function jsonBox(value, key) {
-  const tokens = Array.from(indent(JSON.stringify(value)), ({ kind, text }) =>
-    kind ? h(`span.${kind}`, {}, text) : text,
-  );
+/** @type {(json: unknown, key: string) => HTMLElement} */
+function jsonBox(json, key) {
+  const tokens = Array.from(indent(String(json)), ({ kind, text }) => (kind ? h(`span.${kind}`, {}, text) : text));
   return h("pre.body.json", { tabindex: 0, "data-key": key }, tokens);
 }

@@ -1,21 +1,25 @@
 // The parts that the lists of messages and of dead letters share: searching, paging and choosing rows.
 
+import { ApiError, queryString } from "../lib/api.js";
 import { describe } from "../lib/conditions.js";
 import { h } from "../lib/dom.js";
-import { count } from "../lib/format.js";
+import { count, errorText } from "../lib/format.js";
 import { current, go, hrefWith, redraw, reload } from "../lib/location.js";
 import { zoneName } from "../lib/times.js";
 import { PAGE_ROWS, applySearch, isSearchPending, searchBox, tableFooter } from "./table.js";
 import { toast } from "./toast.js";
-import { actions, badge, button, empty, link, muted } from "./widgets.js";
+import { actions, badge, button, empty, link, muted, notice } from "./widgets.js";
 
 /** @import { Child } from "../lib/dom.js" */
 /** @import { Column } from "./table.js" */
 /** @import { Conditions, Int, Stored, Visit } from "../types.js" */
 /**
  * @template T
- * @typedef {{rows: T[], next: Int | null | undefined, chosen: Map<Int, Int>}} Listing `chosen` has the offset of each
- *   ticked row, and the number that the row shows.
+ * @typedef {object} Listing
+ * @property {T[]} rows
+ * @property {Int | null | undefined} next
+ * @property {Map<Int, T>} chosen The ticked rows of all pages, by their offsets.
+ * @property {string} [refusal] Why the broker does not take the conditions.
  */
 
 /** How long one page keeps searching before it shows what it has found. */
@@ -23,34 +27,39 @@ const SEARCH_MS = 3_000;
 
 /**
  * @template T
- * @typedef {(query: {from: Int | undefined, limit: number}) => Promise<{rows: T[], next: Int | null}>} FetchRows
+ * @typedef {(query: {from: Int | undefined, limit: number}, signal: AbortSignal) =>
+ *   Promise<{rows: T[], next: Int | null}>} FetchRows
  */
 
 /**
- * Loads a page's rows, and again whenever `version` changes. The selection outlasts that, even for rows that are gone,
- * because an empty one would turn the buttons on all matches.
+ * Loads a page's rows. A tick stays even if its row is gone, because without any the buttons would act on all matches.
  * @template T
  * @param {Visit} visit
- * @param {string} version
  * @param {FetchRows<T>} fetchRows
  * @returns {Promise<Listing<T>>}
  */
-export async function loadListing(visit, version, fetchRows) {
-  const chosen = await visit.once("chosen", async () => /** @type {Map<Int, Int>} */ (new Map()));
-  return { ...(await visit.once(`rows ${version}`, () => fillPage(fetchRows))), chosen };
+export async function loadListing(visit, fetchRows) {
+  const chosen = visit.remember("chosen", () => /** @type {Map<Int, T>} */ (new Map()));
+  try {
+    return { ...(await visit.latest("rows", (signal) => fillPage(fetchRows, signal))), chosen };
+  } catch (error) {
+    if (!(error instanceof ApiError && error.status === 400)) throw error;
+    return { rows: [], next: null, chosen, refusal: errorText(error) };
+  }
 }
 
 /**
  * Fills a page. The broker searches only briefly for each request, and may return few rows or none.
  * @template T
  * @param {FetchRows<T>} fetchRows
+ * @param {AbortSignal} signal
  */
-async function fillPage(fetchRows) {
+async function fillPage(fetchRows, signal) {
   const deadline = Date.now() + SEARCH_MS;
   /** @type {{rows: T[], next: Int | null | undefined}} */
   const listing = { rows: [], next: current().query.from };
   while (listing.next !== null && listing.rows.length < PAGE_ROWS && Date.now() < deadline) {
-    const { rows, next } = await fetchRows({ from: listing.next, limit: PAGE_ROWS - listing.rows.length });
+    const { rows, next } = await fetchRows({ from: listing.next, limit: PAGE_ROWS - listing.rows.length }, signal);
     listing.rows.push(...rows);
     listing.next = next;
   }
@@ -111,14 +120,22 @@ export function listButton({ chosen }, label, act, style = "") {
  * @type {(listing: Listing<unknown>, conditions: Conditions, buttons: Child, order?: string) => HTMLElement}
  */
 export function selectionBar({ chosen }, conditions, buttons, order = "Oldest first") {
+  const { path, query } = current();
+  const { task } = query;
   const phrases = describe(conditions);
-  const matching = [phrases.map((phrase) => badge(String(phrase), "info")), link(`#/${current().path}`, "Clear")];
-  const scope =
-    chosen.size > 0 ? h("strong", {}, `${count(chosen.size)} selected`) : phrases.length > 0 ? matching : muted(order);
+  // A task's list stays that task's.
+  const isSearched = phrases.length > (task === undefined ? 0 : 1);
+  const clear = isSearched && link(`#/${path}${queryString({ task, order: query.order })}`, "Clear");
+  const matching = phrases.length > 0 ? [phrases.map((phrase) => badge(String(phrase), "info")), clear] : muted(order);
+  const untick = () => {
+    chosen.clear();
+    redraw();
+  };
+  const ticked = [h("strong", {}, `${count(chosen.size)} selected`), button("Select none", untick, "small")];
   return h(
     "div.selection",
     { "data-key": "selection" },
-    actions(scope),
+    actions(chosen.size > 0 ? ticked : matching),
     actions(buttons, button("Refresh", reload, "small")),
   );
 }
@@ -129,7 +146,7 @@ export function checkColumn({ rows, chosen }) {
   const box = (label, some) => {
     const onchange = (/** @type {{currentTarget: HTMLInputElement}} */ event) => {
       for (const row of some) {
-        if (event.currentTarget.checked) chosen.set(row.offset, shownOffset(row));
+        if (event.currentTarget.checked) chosen.set(row.offset, row);
         else chosen.delete(row.offset);
       }
       redraw();
@@ -151,7 +168,8 @@ const shownOffset = (row) => row.source_offset ?? row.offset;
  * Returns the table with its paging, or says that there is nothing to list.
  * @type {(listing: Listing<unknown>, nothing: string, table: HTMLElement, searched?: string) => Child}
  */
-export function listBody({ rows, next }, nothing, table, searched = `Searched up to offset ${next}`) {
+export function listBody({ rows, next, refusal }, nothing, table, searched = `Searched up to offset ${next}`) {
+  if (refusal) return h("div.card-body", { "data-key": "refusal" }, notice("bad", refusal));
   const isFirst = current().query.from === undefined;
   const isUnfinished = next !== null && rows.length < PAGE_ROWS;
   const links = tableFooter(isUnfinished && searched, [

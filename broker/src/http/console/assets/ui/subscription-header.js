@@ -5,6 +5,7 @@ import { get, optional, subscriptionPath } from "../lib/api.js";
 import { setClock } from "../lib/format.js";
 import { current, href, subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
+import { taskFilter } from "../lib/tasks.js";
 import { statusBadge } from "./problems.js";
 import { taskHeader } from "./task-header.js";
 import { badge, button, choices, pageHeader } from "./widgets.js";
@@ -18,9 +19,15 @@ export async function loadActivity({ signal }, topic, name) {
   return sub;
 }
 
-/** @type {(visit: Visit, topic: string, name: string) => Promise<Job[]>} */
-export const loadJobs = async ({ signal }, topic, name) =>
-  (await optional(get("jobs", { topic, subscription: name }, signal))) ?? [];
+/**
+ * Returns the bulk actions of a subscription, or only those that select the jobs of `task`.
+ * @type {(visit: Visit, topic: string, name: string, task?: string) => Promise<Job[]>}
+ */
+export async function loadJobs({ signal }, topic, name, task) {
+  /** @type {Job[]} */
+  const jobs = (await optional(get("jobs", { topic, subscription: name }, signal))) ?? [];
+  return jobs.filter((job) => task === undefined || job.selection.filter?.includes(taskFilter(task)));
+}
 
 /** @type {(topic: string) => [string, string][]} */
 export const topicTrail = (topic) => [
@@ -32,7 +39,8 @@ export const topicTrail = (topic) => [
 export function subscriptionHeader(sub, tab) {
   const { task } = current().query;
   // Above one task's jobs, a button that pauses the whole queue would mislead.
-  if (task && tab !== "" && tab !== "keys") return taskHeader({ topic: sub.topic, subscription: sub.name, task }, tab);
+  if (task !== undefined && tab !== "" && tab !== "keys")
+    return taskHeader({ topic: sub.topic, subscription: sub.name, task: task || null }, tab);
   const mayRead = allows("read", sub.topic);
   const mayBrowse = mayRead || allows("consume", sub.topic);
   const keys = sub.lanes?.keys ?? null;

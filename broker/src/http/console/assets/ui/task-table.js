@@ -21,6 +21,10 @@ export const taskLink = (name) =>
 const errorLine = (error) => h("div.failure", { title: error }, error.trimStart().split("\n")[0]);
 
 /** @param {Task} task */
+const hasFailures = ({ recent, problems }) =>
+  Number(recent.failed) > 0 || problems.some(({ kind }) => !["paused", "no_handler", "late"].includes(kind));
+
+/** @param {Task} task */
 function failingFor({ problems }) {
   const since = problems.find(({ kind }) => kind === "outage" || kind === "failing")?.since;
   return (
@@ -32,9 +36,7 @@ function failingFor({ problems }) {
 export function taskTable(tasks, { showsQueue }) {
   const title = (/** @type {Task} */ task) => [
     h("div.task-name", {}, taskLink(task), showsQueue && muted(queueName(task)), taskBadges(task), failingFor(task)),
-    task.problems.some(({ kind }) => !["paused", "no_handler", "late"].includes(kind)) &&
-      task.last_failure?.error &&
-      errorLine(markedIfCut(task.last_failure.error)),
+    hasFailures(task) && task.last_failure?.error && errorLine(markedIfCut(task.last_failure.error)),
   ];
   /** @type {(state: "ready" | "running" | "retrying", listed?: string) => (task: Task) => HTMLElement} */
   const jobs =

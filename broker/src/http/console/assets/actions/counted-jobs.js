@@ -1,0 +1,65 @@
+// Counts the jobs of one task for a dialog, and later changes no more than those.
+
+import { call } from "../lib/api.js";
+import { now } from "../lib/format.js";
+import { awaitAction, bulkAction, countFinished, eraseDead } from "../lib/task-jobs.js";
+import { matchCounter } from "./matches.js";
+
+/** @import { runAgain } from "../lib/task-jobs.js" */
+/** @import { Period } from "../lib/times.js" */
+/** @import { Work } from "../ui/dialog.js" */
+/** @import { NamedTask } from "./task.js" */
+/**
+ * The counted jobs of one state. `run` changes no more than those, even if more have come to match since.
+ * It returns the number that it has changed, or has left to a bulk action.
+ * @typedef {{matched: number, skipped: number, run: (work: Work, rate?: string) => Promise<number>}} Part
+ */
+
+/** @param {Part[]} parts */
+export const sum = (parts) => parts.reduce((total, { matched }) => total + matched, 0);
+
+/** @type {(request: {path: string, body: object}, work: Work) => Promise<Part>} */
+export async function countAction({ path, body }, work) {
+  const { matched, skipped } = await matchCounter(path, body)(work);
+  const run = (/** @type {Work} */ _, /** @type {string | undefined} */ rate) =>
+    call("POST", path, { body: { ...body, limit: matched, rate: rate || undefined } }).then(() => matched);
+  return { matched, skipped, run };
+}
+
+/**
+ * Counts the task's dead letters. Its `run` purges them, and then erases their jobs.
+ * @type {(task: NamedTask, period: Period, work: Work) => Promise<Part>}
+ */
+export async function countDeadLetters(task, period, work) {
+  const { path, body } = bulkAction(task, "dead", { action: "purge" }, period);
+  const { matched, skipped } = await matchCounter(path, body)(work);
+  const run = async (/** @type {Work} */ later) => {
+    const { job } = await call("POST", path, { body: { ...body, limit: matched } });
+    await awaitAction(task, job, later);
+    await eraseDead(task, "dead", period, matched, later);
+    return matched;
+  };
+  return { matched, skipped, run };
+}
+
+/** @type {(task: NamedTask, state: string, period: Period, change: typeof runAgain, work: Work) => Promise<Part>} */
+export async function countHistory(task, state, { since, until }, change, work) {
+  // Jobs that finish after the count must not take the place of the counted ones.
+  const period = { since, until: new Date(Math.min(Date.parse(until ?? "") || Infinity, now() + 1)).toISOString() };
+  const matched = await countFinished(task, state, period, work);
+  return { matched, skipped: 0, run: (later) => change(task, state, period, matched, later) };
+}
+
+/**
+ * Changes the counted jobs, and returns their number.
+ * @type {(parts: Part[], work: Work, rate?: string) => Promise<number>}
+ */
+export async function runAll(parts, work, rate) {
+  let total = 0;
+  for (const part of parts.filter(({ matched }) => matched > 0)) {
+    total += await part.run(work, rate);
+    // If a later request fails, a second press must not repeat this one.
+    part.matched = 0;
+  }
+  return total;
+}

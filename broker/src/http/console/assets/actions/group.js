@@ -1,0 +1,52 @@
+// Retries or cancels the parts of a group, where the follow-up itself stays as it is.
+
+import { call, subscriptionPath } from "../lib/api.js";
+import { command } from "../lib/command.js";
+import { plural } from "../lib/format.js";
+import { loadStory } from "../lib/story.js";
+import { openAction } from "../ui/dialog.js";
+
+/** @import { Int } from "../types.js" */
+/** @typedef {{sub: {topic: string, name: string}, offset: Int, id: string}} FollowUp */
+
+const EDITS = /** @type {const} */ ({
+  retry: {
+    action: "run_again",
+    state: "dead",
+    verb: "Retry",
+    done: "Retrying",
+    effect: "will run again, with attempts reset. So will the dead parts of nested groups",
+  },
+  cancel: {
+    action: "cancel",
+    state: "unfinished",
+    verb: "Cancel",
+    done: "Cancelling",
+    effect: "will be cancelled, including running ones and nested groups",
+  },
+});
+
+/** @type {(kind: keyof typeof EDITS, followUp: FollowUp) => void} */
+export function editParts(kind, { sub, offset, id }) {
+  const { action, state, verb, done, effect } = EDITS[kind];
+  const path = subscriptionPath(sub, "messages", "edit");
+  const body = { action, offsets: [BigInt(offset)] };
+  openAction({
+    title: `${verb} the ${state} parts`,
+    intro: `The group of job ${id}. The follow-up stays as it is.`,
+    confirm: verb,
+    isDestructive: kind === "cancel",
+    command: () => command(`job ${kind}`, [id]),
+    async preview(_, { signal }) {
+      // The broker's preview refuses a token that lacks the right to a part's queue.
+      await call("POST", path, { query: { preview: true }, body, signal });
+      const matched = (await loadStory(sub, offset, signal)).parts?.[state] ?? 0;
+      const parts = plural(matched, `${state} part`);
+      return { text: `${parts} ${effect}.`, confirm: `${verb} ${parts}`, isPointless: Number(matched) === 0 };
+    },
+    async run() {
+      const { changed } = await call("POST", path, { body });
+      return changed > 0 ? `${done} the ${state} parts.` : `The group has no ${state} parts any more.`;
+    },
+  });
+}

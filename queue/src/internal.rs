@@ -9,9 +9,9 @@ pub use crate::apply::admin::lanes::rule_conflict;
 pub use crate::apply::admin::push::{PushSubscription, retire_secret, rotate_secret};
 pub use crate::apply::consume::flow::needs_queue_mode;
 pub use crate::apply::gap_recovery::{Loss, LostRun};
-pub use crate::effect::PROPOSED_BYTES_MAX;
 pub use crate::effect::{
-    AppendedRun, Attached, DeliveryRange, Effect, Outcome, Proposal, Refusal, TakenMessage,
+    AppendedRun, Attached, DeliveryRange, Effect, Outcome, PROPOSED_BYTES_MAX, Proposal, Refusal,
+    TakenMessage,
 };
 pub use crate::ids::RecordId;
 pub use crate::level::Level;
@@ -22,7 +22,7 @@ pub use crate::limits::{
 };
 pub use crate::maintenance::{LiveBodies, SpentSearch};
 pub use crate::plan::bulk_actions::NextStep;
-pub use crate::plan::edits::{Candidate, CandidateRow, Search, Selected, operator_error};
+pub use crate::plan::edits::{Candidate, CandidateRow, Search, Selected};
 pub use crate::plan::erase::Erasure;
 pub use crate::plan::schedule::{
     Calendar, CronSchedule, SchedulePlan, ScheduleTotals, SilentSchedule, check_schedule,
@@ -32,32 +32,22 @@ pub use crate::planted::tasks::TaskBug;
 pub use crate::policy::backoff_wait_ms;
 pub use crate::queue::Queue;
 pub use crate::record::{
-    AckAndPublishRecord, AckOutput, ClaimRecord, KeyCheck, KeyedPublish, PublishingAck,
+    AckAndPublishRecord, AckOutput, BulkActionPlan, BulkActionRate, BulkOperation, BulkRecord,
+    Change, ClaimRecord, Collection, CountedRedrive, DeadLetterLink, Declared, DeclaredObject,
+    DeclaredRecord, DeclaredSetting, DigestPosition, DigestRecord, EditItem, EditRecord,
+    EndedLeases, Excuse, Expired, FailureHistory, FailureKind, GroupRecord, GroupsRecord,
+    HistoryItem, Identity, IdentityRecord, Keep, KeyCheck, KeyedPublish, LEASE_FIXED_BYTES,
+    LaneRecord, LeaseKind, LeaseRange, LetterCounts, LoggedSettlement, Member, NOT_STORED,
+    NamedRecord, NamedValue, OffsetRun, Overdue, PUBLISH_FIXED_BYTES, Parent, ProducerHint,
+    PublishRecord, PublishingAck, QueueChange, QueueRules, Record, RecordError, RecoveryHint,
+    Report, ReportsRecord, Rights, Rules, SaveRecord, Schedule, ScheduleChange, ScheduleProgress,
+    ScheduleRecord, SettleEntry, SettleGroup, SettleGroupsRecord, SettleTakenRecord, Settlement,
+    SlotCounts, SortedMessage, SqsQueueRecord, StartPosition, StoredRules, TakeRecord,
+    TakenSettlement, TaskChange, TaskLimits, TaskPolicy, TaskRate, TaskRecord, TimedOutRecord,
+    Timing, TopicHint, Wait, WithRules, blank_errors, blank_messages, kind, kind_name,
+    publish_count, publish_header,
 };
-pub use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection, EditItem, EditRecord};
-pub use crate::record::{BulkOperation, BulkRecord, CountedRedrive, EndedLeases, LetterCounts};
-pub use crate::record::{
-    DeadLetterLink, LeaseKind, QueueChange, QueueRules, Rules, SettleTakenRecord, SqsQueueRecord,
-    TakeRecord, TakenSettlement, TimedOutRecord, WithRules,
-};
-pub use crate::record::{Declared, DeclaredObject, DeclaredRecord, DeclaredSetting};
-pub use crate::record::{DigestPosition, DigestRecord};
-pub use crate::record::{Excuse, LoggedSettlement, Settlement};
-pub use crate::record::{
-    Expired, FailureHistory, FailureKind, HistoryItem, Keep, LEASE_FIXED_BYTES, LeaseRange,
-    OffsetRun, Overdue, PUBLISH_FIXED_BYTES, ProducerHint, PublishRecord, Record, RecordError,
-    RecoveryHint, SettleEntry, StartPosition, TopicHint, kind, kind_name, publish_header,
-};
-pub use crate::record::{GroupRecord, GroupsRecord, Member, NOT_STORED, Parent, Rights, Wait};
-pub use crate::record::{Identity, IdentityRecord};
-pub use crate::record::{LaneRecord, NamedRecord, SortedMessage};
-pub use crate::record::{NamedValue, SaveRecord};
-pub use crate::record::{Report, ReportsRecord};
-pub use crate::record::{Schedule, ScheduleProgress, SlotCounts, Timing};
-pub use crate::record::{ScheduleChange, ScheduleRecord};
-pub use crate::record::{SettleGroup, SettleGroupsRecord};
-pub use crate::record::{StoredRules, TaskChange, TaskLimits, TaskPolicy, TaskRate, TaskRecord};
-pub use crate::record::{blank_errors, blank_messages, publish_count};
+pub use crate::rules::errors::operator_error;
 pub use crate::snapshot::digest::Digest;
 pub use crate::snapshot::tables::{PageSweep, TableUsage};
 pub use crate::snapshot::{FORMAT as SNAPSHOT_FORMAT, ROWS_CHUNK_BYTES_MAX, RestoreError};
@@ -77,13 +67,10 @@ pub use crate::state::volatile::counters::{
 pub use crate::state::volatile::failure_rate::{FailureRate, MostlyFailing};
 pub use crate::state::volatile::histogram::Histograms;
 pub use crate::state::volatile::journal::{EndedAttempt, JournalEntry, JournalEvent};
-pub use crate::table::SnapshotDelta;
-pub use crate::table::{PageSource, is_page};
-pub use crate::view::UnfinishedMessage;
+pub use crate::table::{PageSource, SnapshotDelta, is_page};
 pub use crate::view::words::counted;
-pub use crate::view::{Activity, ConsumerInfo, DeadPage, FinishedWindow, QueueInfo};
-pub use crate::view::{AttemptFlags, IdMaker, Survey, TakerInfo};
-pub use crate::view::{KeyPage, KeyView, LaneStatus};
-pub use crate::view::{STORED_SLICE_MAX, StoredMessage, StoredSlice, Unsearched};
-pub use crate::view::{StateCounts, TaskView};
-pub use crate::view::{StatsSlice, StatsSource, StatusRows};
+pub use crate::view::{
+    Activity, AttemptFlags, ConsumerInfo, DeadPage, FinishedWindow, IdMaker, KeyPage, KeyView,
+    LaneStatus, QueueInfo, STORED_SLICE_MAX, StateCounts, StatsSlice, StatsSource, StatusRows,
+    StoredMessage, StoredSlice, Survey, TakerInfo, TaskView, UnfinishedMessage, Unsearched,
+};

@@ -38,6 +38,7 @@ pub mod planted;
 mod policy;
 mod queue;
 mod record;
+mod rules;
 mod snapshot;
 mod state;
 mod table;

@@ -22,6 +22,8 @@ impl Default for Options {
 
 /// How long a session may take to resume after a broken connection or a broker restart, in milliseconds.
 pub const SESSION_GRACE_MS: u64 = 10_000;
+/// The unit of `Topic::work_per_message`, in parts of an operation.
+pub(crate) const WORK_PARTS: u64 = 64;
 /// The name under which the broker takes the messages that it pushes. Records depend on it.
 pub const PUSH_CONSUMER: &str = "push";
 /// The shortest broker stall that also pauses the handlers' processing clocks, in milliseconds. A shorter one is

@@ -6,11 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use millpond_protocol::{SessionId, SubscriptionId, Timestamp, TopicId};
+use millpond_protocol::{
+    ProducerKey, Sequence, SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicId,
+};
 
 use crate::ids::RecordId;
 use crate::level::Level;
-use crate::limits::Options;
+use crate::limits::{Options, SWEEP_PAUSE_MS};
 use crate::record::{Declared, DeclaredObject, SlotCounts};
 use crate::state::bulk_actions::edits::Edits;
 use crate::state::bulk_actions::reset::Resets;
@@ -37,7 +39,7 @@ use crate::state::volatile::gap_recovery::GapRecovery;
 use crate::state::volatile::journal::Journal;
 use crate::state::volatile::lent::LentDeadLetters;
 use crate::state::volatile::sibling_events::SiblingEvents;
-use crate::state::volatile::timers::Timers;
+use crate::state::volatile::timers::{Timer, Timers};
 use crate::table::Store;
 
 /// The state of all topics, subscriptions, producers and sessions.
@@ -291,5 +293,55 @@ impl Queue {
             self.scheduler.runnable.extend(&topic.active_subscriptions.with_consumers);
             self.scheduler.to_sort.extend(&topic.active_subscriptions.with_sorting);
         }
+    }
+
+    /// Arms the timer for the next step of a topic's sweep.
+    pub(crate) fn arm_sweep(&mut self, id: TopicId, now: Timestamp) {
+        let topic = self.topics.get(&id);
+        if let Some(at) = topic.and_then(|topic| topic.claims.sweep_at()) {
+            let at = at.max(now.plus_ms(SWEEP_PAUSE_MS));
+            self.scheduler.timers.arm(Timer::Claims(id), at);
+        }
+    }
+
+    /// Returns the timestamp of the last applied record. The next one must be later.
+    #[must_use]
+    pub fn last_timestamp(&self) -> Timestamp {
+        self.last
+    }
+
+    /// Returns a producer's last accepted sequence, or 0 if there is none or the producer is unknown.
+    #[must_use]
+    pub fn last_accepted(&self, producer: ProducerKey) -> Sequence {
+        self.producers.get(producer).map_or(Sequence(0), |found| found.last)
+    }
+
+    /// Returns the number of table operations so far, with other work per message counted as operations that take as
+    /// long. It depends on the memory budget and on timing, so it is no part of the state.
+    #[must_use]
+    pub fn work(&self) -> u64 {
+        self.store.work()
+    }
+
+    /// Returns the id of the topic with this name.
+    #[must_use]
+    pub fn topic_id(&self, name: &str) -> Option<TopicId> {
+        self.topic_names.get(name).copied()
+    }
+
+    /// Returns the id of a topic's subscription with this name.
+    #[must_use]
+    pub fn subscription_id(&self, topic: TopicId, name: &str) -> Option<SubscriptionId> {
+        self.topics.get(&topic)?.subscriptions.get(name).copied()
+    }
+
+    #[must_use]
+    pub fn subscription_config(&self, id: SubscriptionId) -> Option<&SubscriptionConfig> {
+        Some(&self.subscriptions.get(&id)?.config)
+    }
+
+    pub(crate) fn subscriptions_of(&self, topic: &Topic) -> impl Iterator<Item = &Subscription> {
+        let ids = topic.subscriptions.values();
+        ids.filter_map(|id| self.subscriptions.get(id))
     }
 }

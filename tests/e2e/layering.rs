@@ -42,6 +42,7 @@ const QUEUE: Layers = &[
     &["apply", "dispatch", "view", "snapshot", "maintenance", "invariants"],
     &["plan"],
     &["admit"],
+    &["rules"],
     &["queue"],
     &["effect"],
     &["state"],

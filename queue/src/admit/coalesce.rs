@@ -8,10 +8,10 @@
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 
-use super::demands::{Demands, NO_STRETCH};
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{PublishRecord, views};
+use crate::rules::messages::demands::{Demands, NO_STRETCH};
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
 

@@ -2,20 +2,18 @@
 //!
 //! A publish is refused permanently if it cannot be split to fit into the empty topic or has a message that could never be
 //! delivered, and temporarily if the topic is full. A refused publish never reaches the log, so these rules can change
-//! without changing how a log is replayed. Fencing, sequences and offsets are still decided by `apply`.
+//! without changing how a log is replayed. Fencing, sequences and offsets are still decided by `apply`, and the
+//! measures of a topic that both use are in `rules/capacity/`.
 
 mod ack_and_publish;
 mod coalesce;
-pub(crate) mod demands;
-pub(crate) mod eviction;
-pub(crate) mod groups;
+mod groups;
 mod keys;
 mod overshoot;
 pub(crate) mod refusals;
 pub(crate) mod reports;
 mod room;
 pub(crate) mod saved_values;
-mod usage;
 mod work;
 
 use millpond_protocol::limits::DELAY_MS_MAX;
@@ -26,11 +24,10 @@ use millpond_protocol::{ErrorCode, WireError};
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{PublishRecord, Record, views};
+use crate::rules::capacity::room::{full, reservation};
+use crate::rules::errors::duration;
 use crate::state::topic::Topic;
 use crate::state::topic::usage::Usage;
-
-/// How long a producer should wait before it tries a full topic again.
-const FULL_RETRY_MS: u32 = 100;
 
 impl Queue {
     /// Checks a publish against its topic's settings, counting publishes that are admitted but not applied yet.
@@ -109,19 +106,6 @@ impl Queue {
         Record::Admitted(publish)
     }
 
-    /// Ends the reservation of a record that is being applied. During a replay there is none.
-    pub(crate) fn release_reservation(&mut self, publish: &PublishRecord<'_>) {
-        if let Some(topic) = self.topics.get_mut(&publish.topic) {
-            topic.admitted = topic.admitted - reservation(publish);
-            if topic.admitted.messages == 0
-                && std::mem::take(&mut topic.claims.is_debounce_admitted)
-            {
-                // Dispatch may have passed over messages that became due meanwhile.
-                self.wake_topic(publish.topic);
-            }
-        }
-    }
-
     pub(crate) fn check_capacity(&self, topic: &Topic, new: Usage) -> Result<(), WireError> {
         let config = &topic.config;
         let fits = |held: Usage| !(held + topic.admitted + new).exceeds(config);
@@ -187,10 +171,6 @@ enum MaxAge {
     Ignored,
 }
 
-fn full(text: String) -> WireError {
-    WireError::new(ErrorCode::BacklogLimit, text).retry_after(FULL_RETRY_MS)
-}
-
 pub(crate) fn check_size(topic: &Topic, size: u64) -> Result<(), WireError> {
     match topic.config.max_bytes {
         Some(max) if size > max => Err(WireError::new(
@@ -242,16 +222,4 @@ fn check_delay(topic: &Topic, message: MessageView<'_>, max_age: MaxAge) -> Resu
         duration(limit_ms),
     );
     Err(WireError::new(ErrorCode::InvalidPolicy, text))
-}
-
-/// Formats a duration in the largest unit that divides it.
-pub(crate) fn duration(ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let unit = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
-    let (unit_ms, name) = unit.unwrap_or((1, "ms"));
-    format!("{}{name}", ms / unit_ms)
-}
-
-fn reservation(publish: &PublishRecord<'_>) -> Usage {
-    Usage { messages: u64::from(publish.count), bytes: publish.messages.len() as u64 }
 }

@@ -12,10 +12,10 @@
 
 use millpond_protocol::{ErrorCode, Timestamp, TopicId, WireError};
 
-use super::{Batching, full};
+use super::Batching;
 use crate::queue::Queue;
 use crate::record::PublishingAck;
-use crate::state::offsets::set::OffsetSet;
+use crate::rules::capacity::room::full;
 use crate::state::subscription::ack_and_publish::AwaitedRoom;
 use crate::state::topic::Topic;
 use crate::state::topic::usage::Usage;
@@ -68,44 +68,6 @@ impl Queue {
             }
         }
         Err((error, Some(awaited)))
-    }
-
-    /// Checks that a topic stays within its limit if it grows by `growth`, not counting its waiting follow-ups.
-    pub(super) fn check_room_beside_follow_ups(
-        &self,
-        topic: &Topic,
-        growth: Usage,
-    ) -> Result<(), WireError> {
-        let config = &topic.config;
-        let count = self.follow_up_count(topic);
-        let uncounted = Usage {
-            messages: config.max_messages.map_or(0, |max| max.min(count)),
-            bytes: (config.max_bytes).map_or(0, |max| max.min(self.follow_up_bytes(topic))),
-        };
-        match count > 0 && !(self.held(topic) + growth - uncounted).exceeds(config) {
-            true => Ok(()),
-            false => Err(full("the topic has reached its limit".into())),
-        }
-    }
-
-    /// Returns the number of a topic's follow-ups that wait for their parts.
-    fn follow_up_count(&self, topic: &Topic) -> u64 {
-        let subs = self.subscriptions_of(topic);
-        subs.map(|sub| sub.retries.awaiting_parts()).sum()
-    }
-
-    fn follow_up_bytes(&self, topic: &Topic) -> u64 {
-        let mut waiting = OffsetSet::default();
-        for sub in self.subscriptions_of(topic) {
-            let unreleased = sub.groups.unreleased.offsets();
-            waiting.insert_common(unreleased, &sub.unfinished(unreleased.bounds()));
-        }
-        let trimmed = waiting.iter().take_while(|at| *at < topic.first);
-        let trimmed: u64 = trimmed.filter_map(|at| topic.returned.size(at)).sum();
-        waiting.remove_below(topic.first);
-        let blocks = topic.sizes.blocks(waiting.bounds());
-        let stored = blocks.map(|(key, block)| block.sum(&waiting.mask(key)).bytes);
-        trimmed + stored.sum::<u64>()
     }
 
     /// Checks that a topic stays within the bound of an overshoot if it grows by `growth`.

@@ -7,7 +7,9 @@
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::{SubscriptionId, TopicId};
 
-use crate::limits::{DELAY_ENDINGS_MAX, EXPIRE_MAX, GROUP_STEP_COST_MAX, STEP_ROWS_MAX};
+use crate::limits::{
+    DELAY_ENDINGS_MAX, EXPIRE_MAX, GROUP_STEP_COST_MAX, STEP_ROWS_MAX, WORK_PARTS,
+};
 use crate::queue::Queue;
 use crate::record::{
     Expired, GroupsRecord, LaneRecord, LeaseRange, Record, SqsQueueRecord, TaskChange,
@@ -21,8 +23,6 @@ const MOVE_WORK: u64 = 12;
 const LANE_WORK: u64 = 4;
 /// Leasing or finishing a message that has a retry entry.
 const RETRY_WORK: u64 = 2;
-/// The unit of `Topic::work_per_message`, in parts of an operation.
-const PARTS: u64 = 64;
 
 impl Queue {
     /// Estimates the work of applying a record to the current state.
@@ -131,10 +131,10 @@ impl Queue {
     pub fn publish_work(&self, topic: TopicId, count: u32) -> u64 {
         let per_message = self.topics.get(&topic).map_or(0, |topic| {
             let sorts = !topic.active_subscriptions.with_sorting.is_empty();
-            let first_guess = u64::from(sorts) * LANE_WORK * PARTS;
+            let first_guess = u64::from(sorts) * LANE_WORK * WORK_PARTS;
             topic.work_per_message.unwrap_or(first_guess)
         });
-        u64::from(count) * per_message / PARTS
+        u64::from(count) * per_message / WORK_PARTS
     }
 
     /// Estimates the work of these acks, and of `items` other settlements.
@@ -142,13 +142,6 @@ impl Queue {
     pub fn settle_work(&self, id: SubscriptionId, acks: &[AckRun], items: u64) -> u64 {
         let acked: u64 = acks.iter().map(|ack| u64::from(ack.run)).sum();
         acks.len() as u64 + items * SETTLEMENT_WORK + self.row_work(id, acked, acked + items)
-    }
-
-    /// Notes the work that a publish has taken.
-    pub(crate) fn note_publish_work(&mut self, topic: TopicId, count: u32, work: u64) {
-        if let Some(topic) = self.topics.get_mut(&topic) {
-            topic.work_per_message = Some(work * PARTS / u64::from(count.max(1)));
-        }
     }
 
     fn lease_work(&self, id: SubscriptionId, ranges: &[LeaseRange]) -> u64 {

@@ -5,6 +5,7 @@
 //!
 //! The rules are in `publish`, `consume`, `admin`, `bulk_actions` and `groups`. Every message is finished through
 //! `finish`, which enters its cause in the ledgers and the history. `legacy` has the rules that only old records need.
+//! Those that other modules also call are in `crate::rules`.
 //!
 //! These terms are used throughout:
 //!

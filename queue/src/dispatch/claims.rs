@@ -7,18 +7,8 @@ use crate::limits::{SWEEP_PAUSE_MS, SWEEP_STEP_MAX, TABLES_FULL_RETRY_MS};
 use crate::queue::Queue;
 use crate::record::{ClaimRecord, Record};
 use crate::state::topic::claims::Sweep;
-use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Arms the timer for the next step of a topic's sweep.
-    pub(crate) fn arm_sweep(&mut self, id: TopicId, now: Timestamp) {
-        let topic = self.topics.get(&id);
-        if let Some(at) = topic.and_then(|topic| topic.claims.sweep_at()) {
-            let at = at.max(now.plus_ms(SWEEP_PAUSE_MS));
-            self.scheduler.timers.arm(Timer::Claims(id), at);
-        }
-    }
-
     pub(super) fn on_claims_timer(&mut self, id: TopicId, now: Timestamp, out: &mut Vec<Proposal>) {
         let keeping = (self.rule_level(), &self.pins);
         let Some(topic) = self.topics.get_mut(&id) else {

@@ -10,6 +10,7 @@ use super::timer_handlers::runs;
 use crate::limits::{LONG_BROKER_STALL_MS, SESSION_GRACE_MS};
 use crate::queue::Queue;
 use crate::record::{LeaseRange, Record};
+use crate::rules::messages::leases::{StartMode, set_started};
 use crate::state::session::{ProcessingClock, Session};
 use crate::state::subscription::lease::Leases;
 use crate::state::volatile::timers::Timer;
@@ -167,32 +168,6 @@ impl Queue {
             sub.leases.shift_start_times(ms);
         }
     }
-
-    /// Applies the starts that the consumer reported before the lease record was applied.
-    pub(crate) fn apply_early_starts(&mut self, id: SessionId) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let Some(sub) = self.subscriptions.get_mut(&session.subscription) else {
-            return;
-        };
-        if session.live.early_starts.is_empty() {
-            return;
-        }
-        let is_last = session.live.proposed == 0;
-        let mut found = Vec::new();
-        session.live.early_starts.retain(|clock| {
-            let is_found = set_started(&mut sub.leases, id, *clock, StartMode::First) > 0;
-            found.extend(is_found.then_some(*clock));
-            !is_found && !is_last
-        });
-        session.live.clocks.extend(found);
-        let clocks = session.live.clocks.make_contiguous();
-        clocks.sort_by_key(|clock| clock.at);
-        let config = &sub.config;
-        let next = session.next_deadline(config.processing_timeout_ms, config.hold_max_ms);
-        self.scheduler.timers.arm(Timer::Session(id), next);
-    }
 }
 
 /// Marks the first `upto` deliveries of this attachment as started.
@@ -265,39 +240,4 @@ fn drop_old_clocks(session: &mut Session, leases: &Leases) {
         })
     };
     session.live.clocks.retain(counts);
-}
-
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-enum StartMode {
-    /// Sets the start time only of leases that have not been started.
-    First,
-    /// Also resets the start time of started leases.
-    Restart,
-}
-
-/// Sets the start time of the session's leases that `clock` covers, and returns how many of those leases it holds.
-fn set_started(
-    leases: &mut Leases,
-    session: SessionId,
-    clock: ProcessingClock,
-    mode: StartMode,
-) -> u64 {
-    let mut found = 0;
-    let mut at = clock.first;
-    while at < clock.end
-        && let Some(run) = leases.next(at).copied()
-        && run.first < clock.end
-    {
-        let first = run.first.max(at);
-        let end = run.end.min(clock.end);
-        at = end;
-        if run.session != session || run.delivery != clock.delivery {
-            continue;
-        }
-        found += end - first;
-        if mode == StartMode::Restart || run.started_at.is_none() {
-            leases.set_start_time(first, end, clock.at);
-        }
-    }
-    found
 }

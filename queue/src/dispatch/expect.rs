@@ -10,11 +10,11 @@ use millpond_protocol::hot::AckRun;
 use millpond_protocol::{MessageView, Offset, Sequence, SessionId, SubscriptionId, Timestamp};
 
 use crate::limits::{INCOMING_SORTED_MAX, INCOMING_SORTERS_MAX, TAKE_MESSAGES_MAX};
-use crate::plan::sort::LaneRule;
 use crate::queue::Queue;
 use crate::record::{
     BulkOperation, BulkRecord, LeaseKind, LoggedSettlement, PublishRecord, Record, views,
 };
+use crate::rules::messages::lanes::LaneRule;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::tasks::TaskId;
 use crate::state::volatile::expected::{Expected, Incoming, Place};

@@ -16,6 +16,7 @@ use crate::effect::Attached;
 use crate::level::Level;
 use crate::limits::{SCAN_MAX, STEP_ROWS_MAX};
 use crate::queue::Queue;
+use crate::record::Identity;
 use crate::state::session::{Listing, ProcessingClock, Session};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lease::LeaseRun;
@@ -125,6 +126,14 @@ impl Queue {
                 .find(|(at, retry)| retry.needs_isolation(self.max_attempts(sub, *at, retry)))?;
             Some(run.name_of(offset))
         })
+    }
+
+    /// Returns whether `token` is a secret of this session, or `None` if the session has ended.
+    #[must_use]
+    pub fn is_token_of(&self, session: SessionId, token: u64) -> Option<bool> {
+        let added = self.sessions.get(&session)?.token ^ token;
+        let is_recent = |bits| self.identities.is_recent(Identity(bits));
+        Some(added == 0 || u32::try_from(added).is_ok_and(is_recent))
     }
 }
 

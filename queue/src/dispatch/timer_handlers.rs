@@ -55,26 +55,6 @@ impl Queue {
         }
     }
 
-    /// Arms the timers for a topic's limit, TTL and retention and for its subscriptions' `max_age`, after an append.
-    pub(crate) fn arm_age_timers(&mut self, id: TopicId, now: Timestamp) {
-        let Some(topic) = self.topics.get(&id) else {
-            return;
-        };
-        if topic.exceeds_limit(0, 0) || topic.stored().exceeds(&topic.config) {
-            self.scheduler.timers.arm(Timer::Topic(id), now);
-        }
-        let retention = Some(topic.config.retention_ms).filter(|ms| *ms > 0);
-        if let Some(ms) = topic.config.ttl_ms.into_iter().chain(retention).min() {
-            self.scheduler.timers.arm(Timer::Topic(id), now.plus_ms(ms));
-        }
-        for id in &topic.active_subscriptions.with_max_age {
-            let sub = self.subscriptions.get(id);
-            if let Some(ms) = sub.and_then(|sub| sub.config.max_age_ms) {
-                self.scheduler.timers.arm(Timer::Subscription(*id), now.plus_ms(ms));
-            }
-        }
-    }
-
     /// Wakes a subscription for its due retries, and proposes `max_age` expirations.
     fn on_subscription_timer(
         &mut self,

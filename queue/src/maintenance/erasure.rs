@@ -6,16 +6,14 @@
 
 use std::ops::Range;
 
-use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+use millpond_protocol::{Offset, Timestamp, TopicId};
 
 use crate::effect::Proposal;
 use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
 use crate::record::{OffsetRun, Record};
-use crate::state::dirty;
-use crate::state::subscription::Subscription;
-use crate::state::subscription::tasks::Task;
+use crate::rules::storage::erasure::has_stale_opening;
 use crate::state::topic::Topic;
 use crate::state::volatile::timers::Timer;
 
@@ -33,48 +31,7 @@ pub struct SpentSearch {
     pub is_done: bool,
 }
 
-impl Topic {
-    /// Notes that these messages have lost something that kept them. Returns whether the topic's timer must run.
-    pub(crate) fn note_maybe_spent(&mut self, offsets: Range<u64>) -> bool {
-        if self.history_ms() == 0 || offsets.end <= self.first {
-            return false;
-        }
-        // The scan has yet to reach the later ones.
-        let start = offsets.start.max(self.first);
-        let end = offsets.end.min(self.spent_scanned);
-        if start < end {
-            self.maybe_spent.remove_below(self.first);
-            self.maybe_spent.insert_range(start, end);
-        }
-        start < end || self.spent_scanned == 0
-    }
-}
-
 impl Queue {
-    /// Releases a reference to a body, which may have been the last thing that kept its message.
-    pub(crate) fn unpin_body(&mut self, (id, offset): (TopicId, Offset)) {
-        self.pins.unpin_body((id, offset));
-        self.recheck_spent(id, offset);
-    }
-
-    /// Has a message examined again, because it has lost something that kept it.
-    pub(crate) fn recheck_spent(&mut self, id: TopicId, offset: Offset) {
-        let topic = self.topics.get_mut(&id);
-        if topic.is_some_and(|topic| topic.note_maybe_spent(offset.0..offset.0 + 1)) {
-            self.scheduler.timers.arm(Timer::Topic(id), self.last);
-        }
-    }
-
-    /// Has all messages of a topic examined again, because its settings or its subscriptions have changed.
-    pub(crate) fn rescan_spent(&mut self, id: TopicId) {
-        if let Some(topic) = self.topics.get_mut(&id) {
-            topic.spent_scanned = 0;
-            if topic.history_ms() > 0 && topic.first < topic.next {
-                self.scheduler.timers.arm(Timer::Topic(id), self.last);
-            }
-        }
-    }
-
     /// Proposes to reclaim the next spent messages of a topic with a history.
     pub(crate) fn propose_reclaim_spent(
         &mut self,
@@ -141,61 +98,6 @@ impl Queue {
         runs
     }
 
-    /// Returns whether a subscription's message is gone, so that nothing may show its errors any more.
-    #[must_use]
-    pub fn is_gone(&self, id: SubscriptionId, offset: Offset) -> bool {
-        self.subscriptions.get(&id).is_some_and(|sub| {
-            self.is_reclaimed(sub.topic, offset, offset.next())
-                && sub.is_finished(offset.0)
-                && !sub.dead.contains(offset.0)
-                && !sub.parked.contains(offset.0)
-        })
-    }
-
-    /// Drops the text of each task's last failure in a topic if the job that failed is gone, and the failure that has
-    /// opened a breaker if that has closed.
-    pub(crate) fn forget_errors(&mut self, id: TopicId) {
-        let topic = self.topics.get(&id);
-        let Some(topic) = topic.filter(|_| self.has_level(Level::Outages)) else {
-            return;
-        };
-        let mut forgotten = Vec::new();
-        for sub in self.subscriptions_of(topic) {
-            let tasks = sub.tasks().into_iter().flat_map(|tasks| tasks.rows());
-            let tasks = tasks.filter(|(_, task)| self.has_stale_error(sub, task, self.last));
-            forgotten.extend(tasks.map(|(task, _)| (sub.id, task)));
-        }
-        let closed = self.subscriptions_of(topic);
-        let closed = closed.filter(|sub| has_stale_opening(sub, self.last));
-        for id in Vec::from_iter(closed.map(|sub| sub.id)) {
-            if let Some(sub) = self.subscriptions.get_mut(&id) {
-                sub.flow.opened_by = None;
-                self.dirty.mark(dirty::flow(id, 0));
-            }
-        }
-        for (sub, task) in forgotten {
-            let sub = self.subscriptions.get_mut(&sub);
-            if let Some(tasks) = sub.and_then(Subscription::tasks_mut)
-                && let Some(failure) = &mut tasks.row_mut(task).last_failure
-            {
-                failure.error = String::new();
-            }
-        }
-    }
-
-    /// Drops the texts that the ended bulk actions have looked for.
-    pub(crate) fn forget_selections(&mut self) {
-        if !self.has_stale_selections() {
-            return;
-        }
-        for action in self.bulk_actions.all.values_mut() {
-            if let Some(erased) = action.erased_selection() {
-                action.plan.selection = erased;
-            }
-        }
-        self.dirty.mark(dirty::BULK_ACTIONS);
-    }
-
     /// Continues a search by one step, and returns the contents of the `LetGo` records that it calls for. It does not pass
     /// a topic that has yet to end a history which was over at `began`.
     pub fn search_spent(
@@ -250,16 +152,6 @@ impl Queue {
         }
     }
 
-    /// Returns whether a topic reclaims its spent messages at once.
-    pub(super) fn hides_spent(&self, topic: &Topic) -> bool {
-        self.has_level(Level::Outages) && topic.history_ms() > 0
-    }
-
-    fn has_stale_selections(&self) -> bool {
-        let mut all = self.bulk_actions.all.values();
-        self.has_level(Level::Failures) && all.any(|it| it.erased_selection().is_some())
-    }
-
     fn has_stale_errors(&self, id: TopicId, by: Timestamp) -> bool {
         let topic = self.topics.get(&id);
         let mut subs = topic.into_iter().flat_map(|it| self.subscriptions_of(it));
@@ -268,17 +160,4 @@ impl Queue {
             has_stale_opening(sub, by) || tasks.any(|(_, task)| self.has_stale_error(sub, task, by))
         })
     }
-
-    fn has_stale_error(&self, sub: &Subscription, task: &Task, by: Timestamp) -> bool {
-        task.last_failure.as_ref().is_some_and(|last| {
-            !last.error.is_empty() && last.at <= by && self.is_gone(sub.id, Offset(last.offset))
-        })
-    }
-}
-
-/// Returns whether a subscription still has a failure that opened its breaker by this time, although nothing shows it.
-fn has_stale_opening(sub: &Subscription, by: Timestamp) -> bool {
-    let flow = &sub.flow;
-    let is_shown = flow.outage.is_some() || sub.has_key_outages() || flow.gone().is_some();
-    !is_shown && flow.opened_by.as_ref().is_some_and(|it| it.at <= by)
 }

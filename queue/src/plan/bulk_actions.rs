@@ -17,6 +17,7 @@ use crate::level::Level;
 use crate::limits::BULK_ACTION_STEP_MAX;
 use crate::queue::Queue;
 use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, Record};
+use crate::rules::errors::unknown_bulk_action;
 use crate::state::bulk_actions::action::{BulkAction, BulkActionPace};
 use crate::state::dead_letter::DeadLetter;
 
@@ -268,10 +269,4 @@ impl Queue {
         let filters: Option<Arc<[_]>> = subs.map(|sub| sub.rules.filter.clone()).collect();
         filters.filter(|filters| !filters.is_empty())
     }
-}
-
-pub(crate) fn unknown_bulk_action(bulk_action: u64) -> WireError {
-    let text =
-        format!("there is no bulk action {bulk_action}; list them with `millpond bulk list`");
-    WireError::new(ErrorCode::OffsetOutOfRange, text)
 }

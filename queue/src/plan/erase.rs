@@ -3,7 +3,6 @@
 use millpond_protocol::call::{MessageOutcome, PurgeFinished};
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
 
-use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
 use crate::state::groups::PartId;
@@ -176,12 +175,6 @@ impl Queue {
             erasure.offsets.retain(|offset| *offset < next);
             erasure.unread.retain(|offset| *offset < next);
         }
-    }
-
-    pub(crate) fn check_erasure_level(&self) -> Result<(), WireError> {
-        let text = "removing finished messages needs feature level 4; upgrade every member, and run `millpond cluster upgrade`";
-        let has_level = self.has_level(Level::Tasks).then_some(());
-        has_level.ok_or_else(|| WireError::new(ErrorCode::InvalidPolicy, text))
     }
 }
 

@@ -5,60 +5,25 @@
 //! so that those are read once.
 
 use std::collections::BTreeMap;
-use std::hash::Hasher;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
 use millpond_protocol::call::task_in;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp, TopicId};
-use siphasher::sip::SipHasher13;
 
 use crate::level::Level;
 use crate::limits::{SORT_COST_MAX, SORT_SHARERS_MAX, SORT_STEP_MAX};
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{
-    IndexedJobs, KeyHash, LaneId, LaneRecord, PRIORITY_DEFAULT, Record, SortedMessage, TaskChange,
-    TaskNames, TaskRecord, Verdict, priority_of,
+    IndexedJobs, LaneRecord, Record, SortedMessage, TaskChange, TaskNames, TaskRecord, Verdict,
 };
+use crate::rules::messages::lanes::LaneRule;
 use crate::state::dead_letter::DeadLetter;
 use crate::state::offsets::span::Span;
 use crate::state::subscription::Subscription;
-use crate::state::subscription::lanes::Layout;
 use crate::state::topic::task_index::Label;
-
-/// A subscription's rule for finding the lane of a message.
-#[derive(Copy, Clone, Debug)]
-pub(crate) struct LaneRule {
-    layout: Layout,
-    /// The hash key. Publishers do not know it, so they cannot choose keys that share a lane.
-    salt: (u64, u64),
-}
-
-impl LaneRule {
-    /// Returns `None` if the subscription has no lanes.
-    pub fn of(sub: &Subscription) -> Option<Self> {
-        Some(Self { layout: sub.lanes.as_ref()?.layout, salt: (sub.created_at.0, sub.id.0.into()) })
-    }
-
-    pub fn lane_of(self, message: &MessageView<'_>) -> LaneId {
-        let key = Some(message.key()).filter(|key| self.layout.uses_keys && !key.is_empty());
-        let key = key.filter(|_| self.layout.is_ordered || !planted::is(Bug::FairnessIgnoresKeys));
-        let uses_priorities = self.layout.uses_priorities && !planted::is(Bug::PriorityIgnored);
-        let priority = uses_priorities.then(|| priority_of(message));
-        LaneId {
-            key: key.map_or(KeyHash::NONE, |key| self.hash(key)),
-            priority: priority.unwrap_or(PRIORITY_DEFAULT),
-        }
-    }
-
-    fn hash(self, key: &[u8]) -> KeyHash {
-        let mut hasher = SipHasher13::new_with_keys(self.salt.0, self.salt.1);
-        hasher.write(key);
-        KeyHash((hasher.finish() >> (u64::BITS - KeyHash::BITS)).max(1))
-    }
-}
 
 /// The next unsorted messages of a subscription, and of the others that need them. The caller reads their bodies, and
 /// logs the resulting records.

@@ -29,21 +29,6 @@ impl Queue {
         move || self.work() >= limit
     }
 
-    /// Returns the first offset from `from` on that a topic remembers, or that one of its subscriptions may yet deliver.
-    /// That may be one that it has yet to assign. An offset that is not held never is again.
-    pub(crate) fn next_held(&self, topic: &Topic, from: u64) -> u64 {
-        let remembered = topic.next_remembered(from);
-        if remembered == from {
-            return from;
-        }
-        let of_subscription = |sub: &Subscription| {
-            let dead = [sub.dead.first_in(from..), sub.parked.next_present(from)];
-            dead.into_iter().flatten().fold(sub.next_unfinished(from), u64::min)
-        };
-        let queues = self.subscriptions_of(topic).filter(|sub| sub.is_queue());
-        queues.map(of_subscription).fold(remembered, u64::min)
-    }
-
     /// Returns the offsets that a topic's index does not cover, unless it holds none of them.
     pub(crate) fn unindexed(&self, topic: &Topic) -> Option<Range<u64>> {
         let offsets = topic.by_task.unindexed(topic.next);

@@ -338,5 +338,11 @@ pub struct LeaseRange {
     pub delivery: Delivery,
 }
 
+impl From<EditRecord> for Record<'_> {
+    fn from(record: EditRecord) -> Self {
+        Self::Steer(Box::new(record))
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! The queue's side of its tables: finding them, keeping them within their memory, and reporting on them.
+//! The queue's side of its tables: finding them, storing their pages, and reporting on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::queue::Queue;
 use crate::snapshot::RestoreError;
-use crate::table::{AnyTable, Descriptor, Owner, PageSource, TableId, is_descriptor, is_page};
+use crate::table::{AnyTable, Descriptor, PageSource, TableId, is_descriptor, is_page};
 
 /// The figures of all tables together.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -95,33 +95,6 @@ impl Queue {
         self.tables().map(AnyTable::bytes).sum()
     }
 
-    /// Returns the number of table operations so far, with other work per message counted as operations that take as
-    /// long. It depends on the memory budget and on timing, so it is no part of the state.
-    #[must_use]
-    pub fn work(&self) -> u64 {
-        self.store.work()
-    }
-
-    /// Resumes first deliveries if the tables held them back and no longer do.
-    pub(crate) fn wake_if_tables_emptied(&mut self, was_full: bool) {
-        if was_full && !self.store.holds_deliveries() {
-            let waiting = self.subscriptions.values().filter(|sub| sub.has_consumers());
-            self.scheduler.runnable.extend(waiting.map(|sub| sub.id));
-        }
-    }
-
-    /// Flushes partitions until the changes fit their share of the memory, and evicts the cached pages that they displace.
-    pub(crate) fn relieve_tables(&mut self) {
-        self.pins.write_back();
-        while let Some((table, start)) = self.store.pop_excess() {
-            self.flush_partition(table, start);
-        }
-        while let Some(folds) = self.store.excess_bloom_folds() {
-            self.tables_mut().for_each(|table| table.fold_blooms(folds));
-        }
-        self.store.shrink_cache();
-    }
-
     /// Flushes a partition that the snapshot in progress holds. Returns false if there is none.
     pub(crate) fn flush_held(&mut self) -> bool {
         let Some((table, start)) = self.store.pop_held() else {
@@ -129,12 +102,6 @@ impl Queue {
         };
         self.flush_partition(table, start);
         true
-    }
-
-    fn flush_partition(&mut self, id: TableId, start: u128) {
-        if let Some(table) = self.table_mut(id) {
-            table.flush(start);
-        }
     }
 
     pub(crate) fn tables(&self) -> impl Iterator<Item = &dyn AnyTable> {
@@ -157,30 +124,6 @@ impl Queue {
         }
         for table in self.tables_mut() {
             table.replace_descriptors(chunks);
-        }
-    }
-
-    fn tables_mut(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
-        let of_topics = self.topics.values_mut();
-        let of_topics = of_topics.flat_map(|topic| topic.tables_mut());
-        let of_subscriptions = self.subscriptions.values_mut();
-        let of_subscriptions = of_subscriptions.flat_map(|sub| sub.tables_mut());
-        let of_queue = self.pins.tables_mut().chain(self.history.tables_mut());
-        let of_queue = of_queue.chain(self.identities.tables_mut());
-        let of_queue = of_queue.chain(self.groups.tables_mut());
-        of_queue.chain(of_topics).chain(of_subscriptions)
-    }
-
-    fn table_mut(&mut self, id: TableId) -> Option<&mut dyn AnyTable> {
-        let is_it = |table: &&mut dyn AnyTable| table.id() == id;
-        match id.0 {
-            Owner::Queue => {
-                let tables = self.pins.tables_mut().chain(self.history.tables_mut());
-                let tables = tables.chain(self.identities.tables_mut());
-                tables.chain(self.groups.tables_mut()).find(is_it)
-            }
-            Owner::Topic(topic) => self.topics.get_mut(&topic)?.tables_mut().find(is_it),
-            Owner::Subscription(sub) => self.subscriptions.get_mut(&sub)?.tables_mut().find(is_it),
         }
     }
 

@@ -1,5 +1,5 @@
 //! The data structures that make up the state. Each maintains its own invariants. Rules that involve several of them
-//! belong in `apply/`.
+//! belong in `apply/` or `rules/`.
 //!
 //! They are grouped by owner: `topic`, `subscription`, `session`, `dead_letter`, `groups` and `bulk_actions`.
 //! `volatile` has the counters, the timers and the journal, and `identities` keeps the IDs of messages apart.

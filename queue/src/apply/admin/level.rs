@@ -25,8 +25,8 @@ impl Queue {
             }
         }
         if !had_causes && self.has_level(Level::Causes) {
-            self.upgrade_redrives();
-            self.upgrade_moves();
+            self.legacy_upgrade_redrives();
+            self.legacy_upgrade_moves();
             for id in Vec::from_iter(self.topics.keys().copied()) {
                 self.open_topic_ledger(id);
             }

@@ -10,8 +10,6 @@ use millpond_protocol::{Backoff, ErrorCode, Jitter, SubscriptionId, Timestamp, W
 
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::state::subscription::Subscription;
-use crate::state::subscription::ledger::Cause;
 
 /// A subscription whose messages the broker posts to a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,22 +78,6 @@ impl Queue {
         let label = |version| (version, format!("{}/{}/{version}{identity}", topic.name, sub.name));
         let versions = sub.rules.active_secret_versions();
         versions.into_iter().map(label).collect()
-    }
-
-    /// For a returned message of a push subscription, returns the time of its last ending, not
-    /// counting the times that it became a dead letter. A redrive therefore leaves the result
-    /// unchanged, whereas running the message again or replaying it changes the result.
-    pub(crate) fn rerun_of(&self, sub: &Subscription, offset: u64) -> Option<Timestamp> {
-        let topic = self
-            .topics
-            .get(&sub.topic)
-            .filter(|_| sub.rules.is_push() && self.has_level(Level::Causes))?;
-        let endings = sub.history.endings(offset, topic);
-        let ending = endings.iter().rfind(|it| it.cause != Cause::DeadLettered);
-        // If the endings were erased, a tombstone has taken their place.
-        let tombstone =
-            || sub.history.retained.endings(offset).into_iter().find(|it| it.is_tombstone());
-        ending.cloned().or_else(tombstone).map(|ending| ending.at)
     }
 
     /// Refuses changes that mention a push rule while a member may be too old to decode them. Call this before logging.

@@ -19,9 +19,9 @@ use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId};
 
 use crate::effect::{Effect, Outcome};
 use crate::limits::REVOCATIONS_MAX;
-use crate::plan::seek::Seek;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{BulkOperation, BulkRecord, Keep, Record, StartPosition};
+use crate::rules::admin::seek::Seek;
 use crate::state::bulk_actions::reset::{Action, Progress, RESETS_MAX, Reset};
 use crate::state::dirty;
 use crate::state::subscription::ledger::Cause;
@@ -251,7 +251,7 @@ impl Queue {
                 };
                 self.skip(sub, progress.low..low, seek, out);
             }
-            Action::Rebuild(sub) => self.skip_below(sub, low),
+            Action::Rebuild(sub) => self.legacy_skip_below(sub, low),
             Action::Purge { .. } => self.purge_below(reset.topic, low, out),
             Action::Abandon(sub) => {
                 if reset.operation == BulkOperation::DeleteSubscription(sub) {
@@ -263,7 +263,7 @@ impl Queue {
         match progress.action {
             _ if high == progress.high && low < high => {}
             Action::Seek(sub) => self.replay(sub, high..progress.high),
-            Action::Rebuild(sub) => self.rebuild(sub, high..progress.high),
+            Action::Rebuild(sub) => self.legacy_rebuild(sub, high..progress.high),
             Action::Purge { .. } | Action::Abandon(_) => {}
         }
         progress.low = low;

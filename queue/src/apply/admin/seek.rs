@@ -13,9 +13,9 @@ use crate::apply::unknown_subscription;
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
-use crate::plan::seek::Seek;
 use crate::queue::Queue;
 use crate::record::{Keep, StartPosition};
+use crate::rules::admin::seek::Seek;
 use crate::state::dirty::{self, Dirty};
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
@@ -33,7 +33,7 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         if !self.has_level(Level::Causes) {
-            return self.rebuild_at(id, to, out);
+            return self.legacy_rebuild_at(id, to, out);
         }
         let Some((sub, topic)) = self.subscription_and_topic(id) else {
             return unknown_subscription();

@@ -314,28 +314,6 @@ impl Queue {
         Err(Outcome::error(ErrorCode::NotEmpty, message))
     }
 
-    /// Recomputes which retries need an isolated delivery because they are last attempts after a
-    /// lost session. Call it when the retry policy changes.
-    pub(crate) fn reindex_last_attempts(&mut self, id: SubscriptionId) {
-        let mut from = 0;
-        while let Some(sub) = self.subscriptions.get(&id)
-            && let Some(offset) = sub.retries.next_lost(from)
-            && let Some(retry) = sub.retries.get(offset)
-        {
-            let max_attempts = self.max_attempts(sub, offset, &retry);
-            if let Some(sub) = self.subscriptions.get_mut(&id)
-                && let Some(retry) = sub.retries.take(offset)
-            {
-                sub.retries.put(offset, retry, max_attempts);
-                sub.note_retry(offset, self.last);
-            }
-            let Some(next) = offset.checked_add(1) else {
-                break;
-            };
-            from = next;
-        }
-    }
-
     /// Pauses or resumes deliveries. No attempt is charged. Resuming also closes the circuit breaker.
     pub(crate) fn pause(&mut self, id: SubscriptionId, paused: bool) -> Outcome {
         let Some(sub) = self.subscriptions.get_mut(&id) else {

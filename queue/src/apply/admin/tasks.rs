@@ -3,21 +3,21 @@
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::TaskRules;
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, WireError};
 use smallvec::SmallVec;
 
 use crate::effect::{Effect, Outcome};
-use crate::level::Level;
 use crate::limits::UNRUNNABLE_REPORTED_MS;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{TaskChange, TaskNames, TaskRecord};
+use crate::rules::jobs::tasks::no_room;
 use crate::state::dirty;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::dispatch::Unrunnable;
 use crate::state::subscription::flow::Bucket;
 use crate::state::subscription::lanes::Stage;
 use crate::state::subscription::tasks::{
-    Statement, TASK_ROWS_MAX, TASKS_MAX, TASKS_OF_JOBS_MAX, TASKS_OF_QUEUE_MAX, Task, TaskId, Tasks,
+    TASKS_MAX, TASKS_OF_JOBS_MAX, TASKS_OF_QUEUE_MAX, Task, TaskId, Tasks,
 };
 
 impl Queue {
@@ -32,46 +32,6 @@ impl Queue {
         let applied = applied.and_then(|()| self.change_tasks(at, id, &record.change, out));
         self.wake(id);
         applied.map_or_else(Outcome::Error, |()| Outcome::Done)
-    }
-
-    /// Checks that a subscription is a queue of tasks, or can become one.
-    pub(crate) fn check_task_queue(&self, id: SubscriptionId) -> Result<(), WireError> {
-        let (code, text) = match self.subscriptions.get(&id) {
-            None => {
-                (ErrorCode::UnknownSubscription, "the subscription does not exist; create it first")
-            }
-            Some(sub) if !sub.is_queue() => (
-                ErrorCode::WrongMode,
-                "a stream subscription has no tasks; use a queue subscription",
-            ),
-            Some(_) => return self.check_task_level(),
-        };
-        Err(WireError::new(code, text))
-    }
-
-    pub(crate) fn check_task_level(&self) -> Result<(), WireError> {
-        let text = "the settings of tasks need feature level 4; upgrade every member, and run `millpond cluster upgrade`";
-        let has_level = self.has_level(Level::Tasks).then_some(());
-        has_level.ok_or_else(|| WireError::new(ErrorCode::InvalidPolicy, text))
-    }
-
-    /// Checks that the tasks of a worker have rows, or can get them.
-    pub(crate) fn check_room_for_tasks(
-        &self,
-        id: SubscriptionId,
-        statement: &Statement,
-        now: Timestamp,
-    ) -> Result<(), WireError> {
-        let tasks = self.subscriptions.get(&id).and_then(Subscription::tasks);
-        let in_queue = TASKS_OF_QUEUE_MAX.saturating_sub(tasks.map_or(0, Tasks::name_count));
-        let added = in_queue.min(self.free_task_rows());
-        let rows = tasks.into_iter().flat_map(|tasks| tasks.rows().skip(1));
-        let reused =
-            rows.filter(|(_, it)| it.is_unused(now) && !statement.policies.contains_key(&it.name));
-        let names = statement.policies.keys();
-        let mut new = names.filter(|name| tasks.is_none_or(|it| it.id(name).is_none()));
-        let first_without_room = new.nth(added + reused.count());
-        first_without_room.map_or(Ok(()), |name| Err(no_room(name, self.task_rows_max())))
     }
 
     /// Returns the row of each job's task. Adds a row for each new name while there is room. The
@@ -266,24 +226,6 @@ impl Queue {
         found.ok_or_else(|| no_room(name, rows_max))
     }
 
-    fn task_rows_max(&self) -> usize {
-        match self.has_level(Level::Failures) {
-            true => TASK_ROWS_MAX,
-            false => TASKS_MAX,
-        }
-    }
-
-    fn free_task_rows(&self) -> usize {
-        let rows = self.sum_of_task_queues(Tasks::name_count);
-        self.task_rows_max().saturating_sub(rows)
-    }
-
-    fn sum_of_task_queues(&self, count: impl Fn(&Tasks) -> usize) -> usize {
-        let queues = self.task_queues.iter();
-        let queues = queues.filter_map(|id| self.subscriptions.get(id)?.tasks());
-        queues.map(count).sum()
-    }
-
     fn add_task(&mut self, id: SubscriptionId, name: &str, names_max: usize) -> Option<TaskId> {
         // A name that comes only from a job may not use the last `reserved` rows. The same number
         // of rows is reserved in the queue and in the whole broker.
@@ -371,12 +313,4 @@ impl Subscription {
             lanes.set_stage(*offset, Stage::Aside(ticket));
         }
     }
-}
-
-fn no_room(name: &str, rows_max: usize) -> WireError {
-    let text = format!(
-        "there is no room for the task {name:?}: a queue may have {TASKS_OF_QUEUE_MAX} tasks, and a broker {rows_max}; \
-         remove the jobs, dead letters and controls of this queue's unused tasks, or delete an unused queue"
-    );
-    WireError::new(ErrorCode::LimitReached, text)
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use millpond_protocol::control::LostReason;
 use millpond_protocol::name::check_topic;
 use millpond_protocol::policy::TopicPatch;
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicConfig, TopicId};
+use millpond_protocol::{ErrorCode, SubscriptionId, TopicConfig, TopicId};
 
 use crate::apply::unknown_topic;
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
-use crate::limits::{STEP_ROWS_MAX, TOPICS_MAX, TRIM_DIVISOR};
+use crate::limits::{STEP_ROWS_MAX, TOPICS_MAX};
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty::{self, ENTITY_MAX};
 use crate::state::offsets::set::OffsetSet;
@@ -241,16 +241,6 @@ impl Queue {
         Outcome::Done
     }
 
-    /// Returns the offset up to which an unfinished trim should continue, or `None` if there is
-    /// nothing left to trim. A topic without subscriptions trims the messages that its TTL has
-    /// reclaimed.
-    pub(crate) fn rest_of_trim_end(&self, id: TopicId) -> Option<u64> {
-        let topic = self.topics.get(&id)?;
-        let expired_end = || topic.ttl_floor.min(topic.reclaimed.next_absent(topic.first));
-        let end = self.finished_end(id, 0, 0).unwrap_or_else(expired_end);
-        (end > topic.first).then_some(end)
-    }
-
     /// Like `trim`, but removes a bounded number of rows and leaves the rest to later records. A
     /// single ack or expiry can release millions of messages that each have rows.
     pub(in crate::apply) fn trim_in_steps(&mut self, id: TopicId, mut end: u64) {
@@ -268,42 +258,6 @@ impl Queue {
             self.scheduler.timers.arm(Timer::Topic(id), self.last);
         }
         self.trim(id, end);
-    }
-
-    /// Returns the offset below which `trim_to_fit` is to trim, or `None` if the topic has no subscriptions.
-    pub(crate) fn finished_end(&self, id: TopicId, count: u64, bytes: u64) -> Option<u64> {
-        let kept = self.kept(id)?;
-        let topic = self.topics.get(&id)?;
-        let part = |limit: Option<u64>| limit.unwrap_or(0) / TRIM_DIVISOR;
-        let count = count.max(part(topic.config.max_messages));
-        let bytes = bytes.max(part(topic.config.max_bytes));
-        let end = topic.limit_start(count, bytes);
-        Some(kept.min(end.max(topic.replay_end(self.last))))
-    }
-
-    /// Returns the earliest offset to keep: the first that a subscription needs, or that is
-    /// unhandled. Returns `None` if the topic has no subscriptions.
-    pub(crate) fn kept(&self, id: TopicId) -> Option<u64> {
-        let topic = self.topics.get(&id)?;
-        if let Some(ledger) = &topic.ledger {
-            return Some(self.needed(id)?.min(ledger.head.floor));
-        }
-        let subs = topic.subscriptions.values();
-        let starts = subs.filter_map(|id| Some(self.subscriptions.get(id)?.start));
-        let start = starts.min()?;
-        let letter = topic.dead_letters.first_in(..start);
-        let unseen = &topic.dead_letters.unseen;
-        let unseen = (!unseen.is_empty()).then(|| unseen.first_in(..));
-        let kept = [self.needed(id), letter, unseen.flatten()];
-        kept.into_iter().flatten().min()
-    }
-
-    /// Returns the earliest offset that a subscription needs, or `None` if the topic has no subscriptions.
-    pub(crate) fn needed(&self, id: TopicId) -> Option<u64> {
-        let topic = self.topics.get(&id)?;
-        let of =
-            |id: &SubscriptionId| self.subscriptions.get(id).map(|sub| sub.first_needed(topic));
-        topic.subscriptions.values().filter_map(of).min()
     }
 
     /// Advances the topic's first offset. Everything below `first` must be handled, and finished in every subscription.
@@ -369,20 +323,6 @@ impl Queue {
             from = alias + 1;
             self.release_rows(id, alias);
         }
-    }
-
-    /// Returns the topic and offset under which this message's body was published. These differ from the arguments for
-    /// dead letters and for messages redriven to their topic.
-    #[must_use]
-    pub fn body_of(&self, topic: TopicId, offset: Offset) -> (TopicId, Offset) {
-        let Some(found) = self.topics.get(&topic) else {
-            return (topic, offset);
-        };
-        if let Some(letter) = found.dead_letters.get(offset.0) {
-            return letter.body;
-        }
-        let alias = found.aliases.get(offset.0);
-        alias.map_or((topic, offset), |body| *body)
     }
 }
 

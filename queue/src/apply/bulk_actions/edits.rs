@@ -3,6 +3,7 @@
 //! Only `CancelRunning` and `DeadLetterRunning` change a leased message, so the order of the log decides a race with a
 //! delivery. A new due time changes nothing else: not the counters, and not the time to live.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use millpond_protocol::call::{EditResult, EditedMessage};
@@ -12,11 +13,12 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 use crate::apply::{unknown_subscription, unknown_topic};
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
-use crate::plan::edits::{filtered_copy, operator_failure};
-use crate::plan::groups::needs_whole_reach;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Change, Collection, EditItem, EditRecord};
+use crate::rules::admin::edits::filtered_copy;
+use crate::rules::errors::operator_failure;
+use crate::rules::jobs::groups::needs_whole_reach;
 use crate::state::groups::CascadeKind;
 use crate::state::subscription::ledger::Cause;
 use crate::state::subscription::redelivery::Retry;
@@ -398,5 +400,19 @@ impl Queue {
         let last = topic.next.checked_sub(1).filter(|last| *last >= topic.first)?;
         let is_leased = self.subscriptions_of(topic).any(|sub| sub.leases.get(last).is_some());
         (!is_leased && self.body_of(id, Offset(last)) == (id, Offset(last))).then_some(last)
+    }
+
+    /// Returns the range of offsets in which a collection has its messages now.
+    #[must_use]
+    pub fn offsets_of(&self, collection: &Collection) -> Range<u64> {
+        let of_topic = |id| self.topics.get(id).map(|topic| topic.first..topic.next);
+        let range = match collection {
+            Collection::Delayed(topic) | Collection::DeadLetters { topic, .. } => of_topic(topic),
+            Collection::Subscription(id) => self.subscriptions.get(id).and_then(|sub| {
+                let end = self.topics.get(&sub.topic)?.next;
+                Some(sub.next_unfinished(0).min(end)..end)
+            }),
+        };
+        range.unwrap_or_default()
     }
 }

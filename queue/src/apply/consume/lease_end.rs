@@ -10,7 +10,9 @@ use millpond_protocol::error_text::compared_error;
 use millpond_protocol::{Delivery, SubscriptionId, Timestamp};
 
 use super::cost::Cost;
-use crate::apply::legacy::lease_end as legacy;
+use crate::apply::legacy::lease_end::{
+    legacy_keeps_by_reason, legacy_kept_error, legacy_never_suspects,
+};
 use crate::level::Level;
 use crate::limits::SUSPECT_RELEASES;
 use crate::planted::{self, Bug};
@@ -318,8 +320,8 @@ impl Queue {
             FailureKind::SessionLost => retry.suspect,
             FailureKind::Nack | FailureKind::Reject => false,
         };
-        retry.suspect = is_suspect && !legacy::never_suspects(level, kind);
-        let error = legacy::kept_error(level, ended.error);
+        retry.suspect = is_suspect && !legacy_never_suspects(level, kind);
+        let error = legacy_kept_error(level, ended.error);
         let error = shared_text(error.unwrap_or_else(|| compared_error(ended.error)));
         retry.fail(at, kind, code, ending.started_at(), ended.consumer, error);
         if kind != FailureKind::Reject || !sub.keeps_dead_letter(code, ended.error, level) {
@@ -458,15 +460,7 @@ impl Subscription {
         level: Level,
     ) -> bool {
         self.dead_topic.is_none()
-            && legacy::keeps_by_reason(level, reason).unwrap_or(code == KEEP_CODE)
-    }
-
-    /// Sets the code of a rejection to [`KEEP_CODE`] if its reason text says that it keeps a dead
-    /// letter. Older libraries send only that text.
-    pub(crate) fn add_keep_code(&self, code: &mut u32, reason: &str) {
-        if self.dead_topic.is_none() && legacy::is_keep_reason(reason) {
-            *code = KEEP_CODE;
-        }
+            && legacy_keeps_by_reason(level, reason).unwrap_or(code == KEEP_CODE)
     }
 }
 

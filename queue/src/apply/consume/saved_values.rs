@@ -4,12 +4,12 @@
 
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 
-use crate::admit::saved_values::{check_job_limits, check_save_limits};
 use crate::effect::Outcome;
 use crate::level::Level;
 use crate::limits::TIMED_LEASE_MS_MAX;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{LoggedSettlement, SaveRecord, SettleTakenRecord, TakenSettlement};
+use crate::rules::jobs::saved_values::{check_job_limits, check_save_limits};
 use crate::state::subscription::redelivery::Clock;
 
 /// The maximum number of jobs with saved values that are examined when the level is raised to

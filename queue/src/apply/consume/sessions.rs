@@ -24,6 +24,7 @@ use crate::planted::tasks::TaskBug;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta, Scheduler};
 use crate::record::{EndedLeases, FailureHistory, FailureKind, LeaseKind, LeaseRange, OffsetRun};
+use crate::rules::messages::leases::{StartMode, set_started};
 use crate::state::bulk_actions::action::BulkActionPace;
 use crate::state::dirty::{self, Dirty};
 use crate::state::session::{Live, Session};
@@ -531,6 +532,32 @@ impl Queue {
         if let Some(session) = self.sessions.get_mut(&run.session) {
             session.leases += leased;
         }
+    }
+
+    /// Applies the starts that the consumer reported before the lease record was applied.
+    pub(crate) fn apply_early_starts(&mut self, id: SessionId) {
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        let Some(sub) = self.subscriptions.get_mut(&session.subscription) else {
+            return;
+        };
+        if session.live.early_starts.is_empty() {
+            return;
+        }
+        let is_last = session.live.proposed == 0;
+        let mut found = Vec::new();
+        session.live.early_starts.retain(|clock| {
+            let is_found = set_started(&mut sub.leases, id, *clock, StartMode::First) > 0;
+            found.extend(is_found.then_some(*clock));
+            !is_found && !is_last
+        });
+        session.live.clocks.extend(found);
+        let clocks = session.live.clocks.make_contiguous();
+        clocks.sort_by_key(|clock| clock.at);
+        let config = &sub.config;
+        let next = session.next_deadline(config.processing_timeout_ms, config.hold_max_ms);
+        self.scheduler.timers.arm(Timer::Session(id), next);
     }
 }
 

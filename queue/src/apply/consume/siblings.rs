@@ -20,12 +20,13 @@
 
 use std::ops::Range;
 
-use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
+use millpond_protocol::{SubscriptionId, TopicId};
 
-use crate::admit::demands::Demands;
 use crate::level::Level;
 use crate::planted::tasks::TaskBug;
 use crate::queue::Queue;
+use crate::rules::messages::demands::Demands;
+use crate::rules::messages::successors::COMPARED_MAX;
 use crate::state::dead_letter::DeadLetter;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
@@ -37,9 +38,6 @@ use crate::state::topic::coalesced::{KeyDigest, Lineage};
 use crate::state::volatile::sibling_events::SiblingEvent;
 
 // Replaying a log depends on these values.
-/// The maximum number of siblings that a job is compared with, either to find the jobs that it
-/// replaces or to find the job that replaces it.
-const COMPARED_MAX: usize = 32;
 /// The maximum number of older siblings that are examined after a success.
 const SUPERSEDED_MAX: usize = 256;
 /// The number of held jobs that are released when a run ends. Several are released, so that their
@@ -418,77 +416,5 @@ impl Queue {
     fn with_siblings(&self, id: SubscriptionId) -> Option<(&Subscription, &Topic)> {
         let both = self.subscription_and_topic(id);
         both.filter(|(sub, _)| sub.is_queue() && !sub.is_being_emptied())
-    }
-}
-
-impl Subscription {
-    /// Returns the newest sibling that may replace the job at `old`, among the next `COMPARED_MAX`.
-    fn successor_of(&self, old: u64, topic: &Topic, now: Timestamp) -> Option<u64> {
-        self.successors_of(old, topic, now).next()
-    }
-
-    /// Returns every sibling that may replace the job at `old`, among the next `COMPARED_MAX`,
-    /// newest first.
-    pub(crate) fn successors_of(
-        &self,
-        old: u64,
-        topic: &Topic,
-        now: Timestamp,
-    ) -> impl Iterator<Item = u64> {
-        let job = self.siblings.get(old).into_iter();
-        let newer = job.flat_map(|job| self.siblings.of_key(job.key, old + 1));
-        Vec::from_iter(newer.take(COMPARED_MAX))
-            .into_iter()
-            .rev()
-            .filter(move |new| self.may_replace(old, *new, topic, now))
-    }
-
-    /// Returns whether running the sibling `new` would make it unnecessary to run the older job at
-    /// `old`.
-    fn may_replace(&self, old: u64, new: u64, topic: &Topic, now: Timestamp) -> bool {
-        let has_returned = |at| self.arrivals.offsets().contains(at);
-        let covers = || {
-            let both = Demands::of_stored(topic, new).zip(Demands::of_stored(topic, old));
-            both.is_some_and(|(newer, older)| newer.cover(&older, Some(self), old))
-        };
-        self.siblings.get(old).is_some_and(|job| job.may_merge)
-            && self.siblings.get(new).is_some_and(|job| !job.has_started)
-            && self.leases.get(old).is_none()
-            && !(has_returned(old) || has_returned(new))
-            && self.is_due(new, topic, now)
-            && !self.has_expired(new, topic, now)
-            && covers()
-            && !self.has_replayed_between(old, new, topic)
-    }
-
-    /// Returns whether `new` would run ahead of a replayed sibling that it must follow, if it took the place of `old`.
-    fn has_replayed_between(&self, old: u64, new: u64, topic: &Topic) -> bool {
-        let previous = |at: &u64| topic.coalesced.get(*at)?.previous;
-        let is_replayed = |at: u64| {
-            !self.is_finished(at) && !self.siblings.contains(at) && !topic.delays.contains(at)
-        };
-        self.delivery_base > 0
-            && self.orders_replays()
-            && std::iter::successors(previous(&new), previous)
-                .take_while(|at| *at > old)
-                .take(COMPARED_MAX)
-                .any(is_replayed)
-    }
-
-    /// Returns whether `old` should keep its place in line for `new` (rule 3), because replacing it
-    /// now would make the run wait behind other messages.
-    fn keeps_place_for(&self, old: u64, new: u64, topic: &Topic) -> bool {
-        let both = Demands::of_stored(topic, old).zip(Demands::of_stored(topic, new));
-        let Some((older, newer)) = both else {
-            return false;
-        };
-        // With order by key, the place in line belongs to the ordering key, not to the job. While a
-        // sibling is running, only the place at the end of that run matters.
-        let has_own_place = !(self.is_ordered() && older.terms.ordering_key.is_some())
-            && self.running_sibling(older.terms.key).is_none();
-        has_own_place
-            && !self.retries.contains(old)
-            && older.priority_in(Some(self)) == newer.priority_in(Some(self))
-            && self.next_unfinished(old + 1) < new
     }
 }

@@ -435,19 +435,6 @@ impl Queue {
         }
     }
 
-    /// Returns this one lease and its term, if it is a current timed lease.
-    pub(crate) fn timed_lease(
-        &self,
-        id: SubscriptionId,
-        lease: LeaseName,
-    ) -> Option<(LeaseRun, Term)> {
-        let first = lease.offset.0;
-        let run = self.subscriptions.get(&id)?.leases.get(first)?;
-        let term = run.term.filter(|_| run.delivery == lease.delivery.0)?;
-        let end = first + 1;
-        Some((LeaseRun { first, end, ..*run }, term))
-    }
-
     fn visibility(&self, id: SubscriptionId, lease: LeaseName, now: Timestamp) -> Visibility {
         let first = lease.offset.0;
         let delivery = lease.delivery.0;

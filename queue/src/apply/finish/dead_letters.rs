@@ -14,35 +14,15 @@ use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
 use crate::state::dirty;
-use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
 use crate::state::subscription::redelivery::Retry;
 use crate::state::topic::coalesced::Lineage;
 use crate::state::topic::task_index::Label;
-use crate::state::topic::{Overrides, ReferenceSize, Topic};
+use crate::state::topic::{Overrides, ReferenceSize};
 use crate::state::volatile::journal::JournalEvent;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Returns the message's overrides, from its retry entry if it was redriven and otherwise from its topic.
-    pub(crate) fn overrides(&self, sub: &Subscription, offset: u64, retry: &Retry) -> Overrides {
-        let of_topic = || self.topics.get(&sub.topic).map(|topic| topic.overrides_of(offset));
-        retry.overrides().or_else(of_topic).unwrap_or_default()
-    }
-
-    /// Returns whether one more failure would use up the message's attempts.
-    pub(crate) fn is_last_attempt(&self, sub: &Subscription, offset: u64) -> bool {
-        let retry = sub.retries.get(offset);
-        let first = Retry::default();
-        let retry = retry.as_deref().unwrap_or(&first);
-        retry.failures + 1 >= self.max_attempts(sub, offset, retry)
-    }
-
-    /// Returns the number of failures after which the message is dead-lettered.
-    pub(crate) fn max_attempts(&self, sub: &Subscription, offset: u64, retry: &Retry) -> u32 {
-        sub.max_attempts(offset, self.overrides(sub, offset, retry).max_attempts)
-    }
-
     /// Dead-letters a message and finishes it in its subscription. The caller must have removed its lease and retry
     /// entry.
     pub(in crate::apply) fn dead_letter_message(
@@ -252,16 +232,6 @@ impl Queue {
         self.mark_blocks_stale(id, offset..offset + 1);
     }
 
-    /// Returns whether this message was redriven into any subscription below that subscription's ack floor.
-    pub(crate) fn is_reopened(&self, id: TopicId, offset: u64) -> bool {
-        let subs = self.topics.get(&id).into_iter();
-        let mut subs = subs.flat_map(|topic| topic.subscriptions.values());
-        subs.any(|id| {
-            let sub = self.subscriptions.get(id);
-            sub.is_some_and(|sub| sub.reopened.contains(offset))
-        })
-    }
-
     /// Removes a dead letter and leaves a hole.
     pub(in crate::apply) fn withdraw(
         &mut self,
@@ -319,38 +289,6 @@ impl Queue {
         }
     }
 
-    /// Returns whether a dead letter has been handled: every subscription of its topic has finished it, none has parked
-    /// it, and at least one has finished it for a cause.
-    pub(crate) fn is_handled(&self, dead: &Topic, offset: u64) -> bool {
-        let mut was_offered = false;
-        for id in dead.subscriptions.values() {
-            if let Some(sub) = self.subscriptions.get(id) {
-                if !sub.is_finished(offset) || sub.parked.contains(offset) {
-                    return false;
-                }
-                was_offered |= sub.start <= offset;
-            }
-        }
-        match &dead.ledger {
-            Some(ledger) => ledger.is_handled(offset) && !dead.subscriptions.is_empty(),
-            None => was_offered && !dead.dead_letters.unseen.contains(offset),
-        }
-    }
-
-    /// Returns whether a dead letter may be redriven: it has not been handled, or it still blocks its key.
-    pub(crate) fn is_redrivable(&self, dead: &Topic, offset: u64) -> bool {
-        let blocks = || {
-            let letter = dead.dead_letters.get(offset);
-            letter.is_some_and(|letter| self.blocks_key(&letter))
-        };
-        !self.is_handled(dead, offset) || (self.has_level(Level::Accounting) && blocks())
-    }
-
-    pub(crate) fn blocks_key(&self, letter: &DeadLetter) -> bool {
-        let sub = self.subscriptions.get(&letter.subscription_id);
-        sub.is_some_and(|sub| sub.is_blocker(letter.source_offset.0))
-    }
-
     /// Removes the dead letters in `first..end` that have been handled and need not be kept for replay.
     pub(crate) fn reclaim_dead_letters(&mut self, dead: TopicId, first: u64, end: u64) {
         let Some(topic) = self.topics.get_mut(&dead) else {
@@ -398,28 +336,6 @@ impl Queue {
             self.return_letter(at, dead, offset, target, out);
         }
         can_return
-    }
-
-    /// Returns whether the target of a redrive still exists, and has room for this dead letter.
-    pub(crate) fn can_return(
-        &self,
-        dead: TopicId,
-        offset: u64,
-        letter: &DeadLetter,
-        target: RedriveTarget,
-    ) -> bool {
-        let exists = match target {
-            RedriveTarget::Subscription => {
-                let sub = self.subscriptions.get(&letter.subscription_id);
-                sub.is_some_and(|sub| sub.dead.contains(letter.source_offset.0))
-            }
-            RedriveTarget::Topic => {
-                self.topics.contains_key(&letter.source) && !self.must_return_in_place(letter)
-            }
-        };
-        exists
-            && !self.would_not_wait(letter)
-            && self.has_room_for_letter(dead, offset, letter, target)
     }
 
     /// Redrives a dead letter that `can_return` has accepted.

@@ -1,8 +1,10 @@
 //! Applies `Trim` records, for a topic's retention and for its limit.
 //!
-//! The record only sets an upper bound on the work. `admit/eviction.rs` decides again which
+//! The record only sets an upper bound on the work. `rules/capacity/eviction.rs` decides again which
 //! messages to evict, because consumers or an operator may have made room since the record was
 //! proposed.
+
+use std::sync::Arc;
 
 use millpond_protocol::control::{DeadReason, LostReason};
 use millpond_protocol::policy::OnLimit;
@@ -12,8 +14,12 @@ use crate::apply::unknown_topic;
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
+use crate::rules::capacity::usage::{chunk, unfinished_mask};
+use crate::state::offsets::mask::Mask;
+use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
 use crate::state::subscription::redelivery::Retry;
+use crate::state::topic::sizes::Block;
 use crate::state::topic::usage::Usage;
 use crate::state::volatile::timers::Timer;
 
@@ -27,7 +33,7 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         if !self.has_level(Level::Causes) {
-            return self.trim_by_offset(at, id, first, out);
+            return self.legacy_trim_by_offset(at, id, first, out);
         }
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
@@ -170,5 +176,41 @@ impl Queue {
         self.finish(id, offset..offset + 1, Cause::Dropped);
         self.close(id, offset);
         self.wake(id);
+    }
+
+    /// Counts the unfinished messages below `first` that the topic's limit is about to drop without a dead letter.
+    pub(crate) fn count_drops(&mut self, id: TopicId, first: u64) {
+        let Some(topic) = self.topics.get(&id) else {
+            return;
+        };
+        let drops_all = topic.config.on_limit == OnLimit::Drop;
+        let loses = |sub: &&Subscription| drops_all || !sub.is_queue() || sub.dead_topic.is_none();
+        let spared = |sub: &Subscription, key| match topic.ledger {
+            Some(_) => sub.arrivals.offsets().mask(key),
+            None => Mask::NONE,
+        };
+        let of_block = |(key, block): (u64, &Block)| {
+            let lost = match topic.subscriptions.is_empty() && topic.ledger.is_none() {
+                true => Mask::ALL,
+                false => self
+                    .subscriptions_of(topic)
+                    .filter(loses)
+                    .fold(self.unclaimed(topic, chunk(key)).mask(key), |lost, sub| {
+                        lost | (unfinished_mask(sub, key) & !spared(sub, key))
+                    }),
+            };
+            block.sum(&(lost & !Mask::starting_at(key, first)))
+        };
+        let dropped: Usage = topic.sizes.blocks(topic.first..first).map(of_block).sum();
+        self.note_drops(id, dropped);
+    }
+
+    /// Counts messages that the topic's limit has dropped without a dead letter.
+    pub(crate) fn note_drops(&mut self, id: TopicId, dropped: Usage) {
+        if let Some(topic) = self.topics.get(&id).filter(|_| dropped.messages > 0) {
+            *self.drops.totals.entry(id).or_default() += dropped.messages;
+            let name = Arc::clone(&topic.name);
+            *self.drops.unreported.entry(name).or_default() += dropped;
+        }
     }
 }

@@ -18,12 +18,6 @@ use crate::state::subscription::redelivery::Retry;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Returns whether a subscription keeps the history of its finished messages.
-    pub(crate) fn keeps_history(&self, id: SubscriptionId) -> bool {
-        let sub = self.subscriptions.get(&id);
-        sub.and_then(|sub| Some(sub.keeps_history(self.topics.get(&sub.topic)?))) == Some(true)
-    }
-
     /// Records that the unfinished ones among `offsets` end now. The subscription must keep a history.
     pub(super) fn record_ending(
         &mut self,

@@ -10,6 +10,7 @@ mod forget;
 mod history;
 mod operator;
 mod own_ttls;
+mod reclaim;
 mod redriven;
 
 use std::ops::Range;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use millpond_protocol::{SubscriptionId, TopicId};
 
 use self::causes::note_cause;
-use super::legacy::unseen::note_seen;
+use super::legacy::unseen::legacy_note_seen;
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::subscription::ledger::{Cause, Ledger};
@@ -60,7 +61,7 @@ impl Queue {
         let mut has_untested = false;
         if let Some(topic) = self.topics.get_mut(&topic) {
             if cause != Cause::Filtered && !topic.dead_letters.unseen.is_empty() {
-                note_seen(&mut topic.dead_letters.unseen, sub, offsets.clone());
+                legacy_note_seen(&mut topic.dead_letters.unseen, sub, offsets.clone());
             }
             has_untested = note_cause(sub, topic, offsets.clone(), cause);
             topic.invalidate_usage(offsets.clone());

@@ -11,10 +11,10 @@ use super::{Budget, EDIT_COST, MEMBER_COST};
 use crate::effect::Effect;
 use crate::level::Level;
 use crate::limits::GROUP_PAUSE_MS;
-use crate::plan::groups::may_edit;
 use crate::planted::tasks::TaskBug;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Change, Collection, GroupId};
+use crate::rules::jobs::groups::may_edit;
 use crate::state::groups::{
     Cascade, CascadeKind, Group, Part, PartId, PartState, Place, QueueName, parts_from,
 };

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use millpond_protocol::Timestamp;
 use millpond_protocol::control::DeadReason;
 
-use crate::admit::duration;
 use crate::level::Level;
 use crate::limits::GROUP_PAUSE_MS;
 use crate::planted::tasks::TaskBug;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{FailureKind, GroupId};
+use crate::rules::errors::duration;
 use crate::state::groups::Group;
 use crate::state::subscription::redelivery::Failure;
 

@@ -9,7 +9,7 @@ use crate::state::subscription::tasks::{BreakerRules, Charge, FailedAttempt, Fai
 
 impl Queue {
     /// Returns the job's wait if the failure costs no attempt.
-    pub(in crate::apply) fn waive_by_breaker(
+    pub(in crate::apply) fn legacy_waive_by_breaker(
         &mut self,
         ended: &EndedLease<'_>,
         failure: &JobFailure,

@@ -5,7 +5,7 @@ use crate::limits::EXPIRE_MAX;
 use crate::queue::Queue;
 
 impl Queue {
-    pub(in crate::apply) fn end_all_delays(&mut self) {
+    pub(in crate::apply) fn legacy_end_all_delays(&mut self) {
         let now = self.last;
         while let Some(&(due, id)) = self.delay_heads.first()
             && due <= now

@@ -15,7 +15,7 @@ use crate::state::volatile::timers::Timer;
 impl Queue {
     /// Applies a `Trim` record. Retention removes only finished messages. A topic's limit also evicts unfinished ones,
     /// as its `on_limit` policy specifies.
-    pub(in crate::apply) fn trim_by_offset(
+    pub(in crate::apply) fn legacy_trim_by_offset(
         &mut self,
         at: RecordMeta,
         id: TopicId,

@@ -5,18 +5,16 @@ use millpond_protocol::error_text::prefix;
 use crate::level::Level;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::record::FailureKind;
-
-/// The reasons with which libraries before version 0.6.0 keep a dead letter. They send no code.
-const KEEP_REASONS: [&str; 2] = ["the hook on_dead has run", "the hook onDead has run"];
+use crate::rules::messages::leases::is_keep_reason;
 
 /// Returns the error text that a failure stores at `Level::First`, where the text is only
 /// truncated. Returns `None` at later levels.
-pub(in crate::apply) fn kept_error(level: Level, error: &str) -> Option<&str> {
+pub(in crate::apply) fn legacy_kept_error(level: Level, error: &str) -> Option<&str> {
     (level == Level::First).then(|| prefix(error, ERROR_BYTES_MAX))
 }
 
 /// Returns whether a failure of this kind never leaves a message a suspect at this level.
-pub(in crate::apply) fn never_suspects(level: Level, kind: FailureKind) -> bool {
+pub(in crate::apply) fn legacy_never_suspects(level: Level, kind: FailureKind) -> bool {
     match kind {
         FailureKind::SessionLost => level < Level::Causes,
         _ => level < Level::Accounting,
@@ -25,10 +23,6 @@ pub(in crate::apply) fn never_suspects(level: Level, kind: FailureKind) -> bool 
 
 /// Returns whether a rejection with this reason text keeps a dead letter. Returns `None` from
 /// `Level::Failures` on, where the rejection's code decides that.
-pub(in crate::apply) fn keeps_by_reason(level: Level, reason: &str) -> Option<bool> {
+pub(in crate::apply) fn legacy_keeps_by_reason(level: Level, reason: &str) -> Option<bool> {
     (level < Level::Failures).then(|| level == Level::Outages && is_keep_reason(reason))
-}
-
-pub(in crate::apply) fn is_keep_reason(reason: &str) -> bool {
-    KEEP_REASONS.contains(&reason)
 }

@@ -13,7 +13,7 @@ use crate::state::topic::Topic;
 impl Queue {
     /// Returns whether adding `count` messages and `bytes` would exceed the limit, ignoring the messages before
     /// `first`.
-    pub(in crate::apply) fn is_full(
+    pub(in crate::apply) fn legacy_is_full(
         &self,
         topic: &Topic,
         first: u64,

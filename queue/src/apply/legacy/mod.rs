@@ -1,4 +1,6 @@
 //! Rules that exist only to replay older records, and for clusters that have not raised their feature level yet.
+//!
+//! Every entry point starts with `legacy_`, so that a caller shows which of its branches are old.
 
 mod breaker;
 mod delays;

@@ -12,7 +12,7 @@ use crate::state::volatile::timers::Timer;
 
 impl Queue {
     /// Turns the move tasks into bulk actions.
-    pub(in crate::apply) fn upgrade_moves(&mut self) {
+    pub(in crate::apply) fn legacy_upgrade_moves(&mut self) {
         let subs = self.subscriptions.iter_mut();
         let tasks =
             subs.flat_map(|(id, sub)| sub.sqs_queue.moves.drain(..).map(|task| (*id, task)));

@@ -19,7 +19,7 @@ use crate::state::volatile::timers::Timer;
 
 impl Queue {
     /// Turns the redrives into bulk actions, under the same numbers and timers.
-    pub(in crate::apply) fn upgrade_redrives(&mut self) {
+    pub(in crate::apply) fn legacy_upgrade_redrives(&mut self) {
         for (key, redrive) in std::mem::take(&mut self.bulk_actions.legacy) {
             self.bulk_actions.all.insert(key, redrive.to_bulk_action());
         }

@@ -18,7 +18,7 @@ impl Queue {
     /// In queue mode, messages below the target are skipped, and those from the target on become ready with
     /// their counters reset. All leases are revoked, and dead letters stay in the dead-letter topic. In stream mode,
     /// the target becomes the committed offset.
-    pub(in crate::apply) fn rebuild_at(
+    pub(in crate::apply) fn legacy_rebuild_at(
         &mut self,
         id: SubscriptionId,
         to: StartPosition,
@@ -77,14 +77,14 @@ impl Queue {
         self.complete_seek(id, target)
     }
 
-    pub(in crate::apply) fn skip_below(&mut self, id: SubscriptionId, end: u64) {
+    pub(in crate::apply) fn legacy_skip_below(&mut self, id: SubscriptionId, end: u64) {
         self.forget_retries(id, 0, end);
         self.finish_below(id, end, Cause::Skipped);
     }
 
-    /// Performs one step of `rebuild_at`, for these offsets only. The messages after this range
+    /// Performs one step of `legacy_rebuild_at`, for these offsets only. The messages after this range
     /// must already have been replayed.
-    pub(in crate::apply) fn rebuild(&mut self, id: SubscriptionId, offsets: Range<u64>) {
+    pub(in crate::apply) fn legacy_rebuild(&mut self, id: SubscriptionId, offsets: Range<u64>) {
         let Range { start, end } = offsets;
         self.forget_retries(id, start, end);
         let finished = self.not_replayed(id, offsets.clone());

@@ -4,6 +4,6 @@
 const MESSAGES_MAX: usize = 16_384;
 
 /// Returns how many subscriptions may sort a publish of `count` messages. Those with the lowest ids do.
-pub(in crate::apply) fn subscriptions_max(count: u32) -> usize {
+pub(in crate::apply) fn legacy_subscriptions_max(count: u32) -> usize {
     MESSAGES_MAX / count.max(1) as usize
 }

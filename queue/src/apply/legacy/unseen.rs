@@ -13,7 +13,7 @@ use crate::state::subscription::Subscription;
 impl Queue {
     /// Marks a dead letter that a filter is about to exclude as unseen, unless a subscription has
     /// already finished it. If that subscription also filtered it out, it is already marked.
-    pub(in crate::apply) fn note_unseen(&mut self, dead: TopicId, offset: u64) {
+    pub(in crate::apply) fn legacy_note_unseen(&mut self, dead: TopicId, offset: u64) {
         let Some(topic) = self.topics.get(&dead) else {
             return;
         };
@@ -30,7 +30,7 @@ impl Queue {
 /// Removes the unseen mark from the dead letters among `offsets` that `sub` has yet to finish. One
 /// commit or seek of a stream can cover millions of them, so the marks are removed in ranges. A
 /// range ends only at a dead letter that keeps its mark.
-pub(in crate::apply) fn note_seen(
+pub(in crate::apply) fn legacy_note_seen(
     unseen: &mut OffsetTable<()>,
     sub: &Subscription,
     offsets: Range<u64>,

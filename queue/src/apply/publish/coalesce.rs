@@ -11,18 +11,14 @@ use millpond_protocol::message::MessageView;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use super::claims::Placed;
-use crate::admit::demands::{DUE_SLACK_MS_MAX, Demands, NO_STRETCH};
 use crate::level::Level;
 use crate::queue::Queue;
+use crate::rules::messages::demands::{DUE_SLACK_MS_MAX, Demands, NO_STRETCH};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
 use crate::state::topic::Topic;
 use crate::state::topic::coalesced::{Origin, Terms};
 use crate::state::volatile::sibling_events::SiblingEvent;
-
-/// The maximum number of series that a lookup follows. A *series* is a chain of messages that
-/// replaced each other. A job moves from one series to another when a debounce or a wait ends.
-const SERIES_FOLLOWED_MAX: usize = 16;
 
 /// Finds the repeats that admission could not see, because the messages that claim their keys had
 /// not been stored yet.
@@ -131,32 +127,6 @@ impl Queue {
     pub fn replacement_of(&self, id: TopicId, offset: Offset) -> Option<Offset> {
         let claims = &self.topics.get(&id)?.claims;
         claims.replacement_of(None, offset.0).map(Offset)
-    }
-
-    /// Returns the message that runs in place of a replaced one in the named subscription. Without a name, that is the
-    /// topic's only queue subscription, if it has one.
-    #[must_use]
-    pub fn replacement_in(
-        &self,
-        id: TopicId,
-        subscription: Option<&str>,
-        offset: Offset,
-    ) -> Option<Offset> {
-        let topic = self.topics.get(&id)?;
-        let mut queues = self.subscriptions_of(topic).filter(|sub| sub.is_queue());
-        let sub = match subscription {
-            Some(name) => topic.subscriptions.get(name).copied(),
-            None => queues.next().filter(|_| queues.next().is_none()).map(|sub| sub.id),
-        };
-        // A replaced message is unfinished again if an operator has asked for that.
-        let sub = sub.and_then(|id| self.subscriptions.get(&id));
-        let next = |at: &u64| {
-            let in_sub = sub.filter(|sub| sub.is_finished(*at));
-            let in_sub = in_sub.and_then(|sub| topic.claims.replacement_of(Some(sub.id), *at));
-            in_sub.or_else(|| topic.claims.replacement_of(None, *at))
-        };
-        let newer = std::iter::successors(next(&offset.0), next);
-        newer.take(SERIES_FOLLOWED_MAX).last().map(Offset)
     }
 
     /// Records that `new` has replaced `old`, in a whole topic or in one of its subscriptions.

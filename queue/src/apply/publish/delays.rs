@@ -27,7 +27,7 @@ impl Queue {
             return;
         }
         if !self.has_level(Level::Accounting) {
-            return self.end_all_delays();
+            return self.legacy_end_all_delays();
         }
         let mut left = DELAY_ENDINGS_MAX;
         let mut after = Unbounded;

@@ -7,11 +7,11 @@ use millpond_protocol::call::task_in;
 use millpond_protocol::{MessageView, Offset, TopicId};
 
 use super::claims::{Placed, appended_runs};
-use crate::admit::groups::{Duplicate, listed_messages};
 use crate::effect::{AppendedRun, Outcome};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{GroupId, GroupRecord, KeyCheck, Member, NOT_STORED, Parent, Wait, views};
+use crate::rules::jobs::duplicates::{Duplicate, listed_messages};
 use crate::state::groups::{
     Group, KeyHolder, Link, Part, PartId, PartState, QueueName, key_in_group,
 };

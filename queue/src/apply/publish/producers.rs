@@ -15,10 +15,11 @@ use millpond_protocol::{
 
 use crate::apply::unknown_topic;
 use crate::effect::{AppendedRun, Effect, Outcome};
-use crate::limits::PRODUCER_IDLE_MS;
+use crate::limits::{PRODUCER_IDLE_MS, WORK_PARTS};
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{PublishRecord, views};
+use crate::rules::capacity::room::reservation;
 use crate::state::dedup::Producer;
 use crate::state::dirty;
 use crate::state::topic::Overrides;
@@ -298,7 +299,7 @@ impl Queue {
         // Dead letters before the start of every subscription block trimming, and no consumer can free them, so the
         // check counts only from the first message that a subscription needs.
         let needed = self.needed(id).unwrap_or(0);
-        !self.is_full(topic, needed.max(topic.first), count, bytes)
+        !self.legacy_is_full(topic, needed.max(topic.first), count, bytes)
     }
 
     /// Acknowledges a valid batch's duplicates with their original offsets, and appends its new messages.
@@ -473,6 +474,46 @@ impl Queue {
             }
         });
         self.bound_producers(key);
+    }
+
+    /// Ends the reservation of a record that is being applied. During a replay there is none.
+    pub(crate) fn release_reservation(&mut self, publish: &PublishRecord<'_>) {
+        if let Some(topic) = self.topics.get_mut(&publish.topic) {
+            topic.admitted = topic.admitted - reservation(publish);
+            if topic.admitted.messages == 0
+                && std::mem::take(&mut topic.claims.is_debounce_admitted)
+            {
+                // Dispatch may have passed over messages that became due meanwhile.
+                self.wake_topic(publish.topic);
+            }
+        }
+    }
+
+    /// Notes the work that a publish has taken.
+    pub(crate) fn note_publish_work(&mut self, topic: TopicId, count: u32, work: u64) {
+        if let Some(topic) = self.topics.get_mut(&topic) {
+            topic.work_per_message = Some(work * WORK_PARTS / u64::from(count.max(1)));
+        }
+    }
+
+    /// Arms the timers for a topic's limit, TTL and retention and for its subscriptions' `max_age`, after an append.
+    pub(crate) fn arm_age_timers(&mut self, id: TopicId, now: Timestamp) {
+        let Some(topic) = self.topics.get(&id) else {
+            return;
+        };
+        if topic.exceeds_limit(0, 0) || topic.stored().exceeds(&topic.config) {
+            self.scheduler.timers.arm(Timer::Topic(id), now);
+        }
+        let retention = Some(topic.config.retention_ms).filter(|ms| *ms > 0);
+        if let Some(ms) = topic.config.ttl_ms.into_iter().chain(retention).min() {
+            self.scheduler.timers.arm(Timer::Topic(id), now.plus_ms(ms));
+        }
+        for id in &topic.active_subscriptions.with_max_age {
+            let sub = self.subscriptions.get(id);
+            if let Some(ms) = sub.and_then(|sub| sub.config.max_age_ms) {
+                self.scheduler.timers.arm(Timer::Subscription(*id), now.plus_ms(ms));
+            }
+        }
     }
 }
 

@@ -5,10 +5,10 @@ use millpond_protocol::{Offset, TopicId};
 use crate::apply::unknown_topic;
 use crate::effect::Outcome;
 use crate::level::Level;
-use crate::plan::schedule::unknown_schedule;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{DeclaredObject, ScheduleChange, ScheduleRecord};
+use crate::rules::errors::unknown_schedule;
 use crate::state::topic::last_job::LastJob;
 use crate::state::topic::schedule::{MessageRow, ScheduleRow};
 
@@ -192,19 +192,5 @@ impl Queue {
             Some(at) => work.paused.insert(name.into(), at),
             None => work.paused.remove(name),
         };
-    }
-
-    /// Rebuilds the indexes of names and of last offsets from the tables. Returns false if they contradict each other.
-    pub(crate) fn index_schedules(&mut self) -> bool {
-        self.topics.values_mut().all(|topic| {
-            let tables = &mut topic.schedules;
-            tables.rows.len() == tables.messages.len()
-                && tables.rows.range(..).all(|(id, row)| {
-                    let last = row.last_offset.map(|offset| (offset.0, id));
-                    tables.last_offsets.extend(last);
-                    let name = row.name.as_str().into();
-                    self.schedule_names.insert(name, (topic.id, id)).is_none()
-                })
-        })
     }
 }

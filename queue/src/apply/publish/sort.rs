@@ -10,13 +10,13 @@ use millpond_protocol::filter::FilterBatch;
 use millpond_protocol::{MessageView, SubscriptionId, Timestamp, TopicId};
 use smallvec::{SmallVec, smallvec};
 
-use crate::apply::legacy;
+use crate::apply::legacy::sort::legacy_subscriptions_max;
 use crate::effect::Effect;
 use crate::level::Level;
 use crate::limits::{SORT_COST_MAX, TESTED_IN_PUBLISH_MAX};
-use crate::plan::sort::LaneRule;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{LaneId, SortedMessage, Verdict};
+use crate::rules::messages::lanes::LaneRule;
 use crate::state::dirty;
 use crate::state::offsets::span::Span;
 use crate::state::subscription::ledger::Cause;
@@ -41,7 +41,7 @@ impl Queue {
         messages: impl Fn() -> M,
     ) {
         let (subscriptions_max, mut tests_left, mut cost_left) = match self.rule_level() {
-            Level::First => (legacy::sort::subscriptions_max(count), usize::MAX, usize::MAX),
+            Level::First => (legacy_subscriptions_max(count), usize::MAX, usize::MAX),
             _ => (SORT_COST_MAX, TESTED_IN_PUBLISH_MAX, SORT_COST_MAX),
         };
         let topic = self.topics.get(&topic_id).into_iter();
@@ -229,7 +229,7 @@ impl Queue {
         let dead_topic = has_dead_letters.then_some(topic.id);
         for run in excluded.runs() {
             if let Some(topic) = dead_topic {
-                run.clone().for_each(|at| self.note_unseen(topic, at));
+                run.clone().for_each(|at| self.legacy_note_unseen(topic, at));
             }
             self.forget_retries(id, run.start, run.end);
             self.finish(id, run, Cause::Filtered);

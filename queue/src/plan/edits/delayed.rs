@@ -6,16 +6,6 @@ use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
 
 impl Queue {
-    /// Returns whether a message has been handled, and no queue subscription waits for it.
-    pub(crate) fn is_finished_everywhere(&self, topic: &Topic, offset: u64) -> bool {
-        let queues = || self.subscriptions_of(topic).filter(|sub| sub.is_queue());
-        queues().all(|sub| sub.is_finished(offset))
-            && match &topic.ledger {
-                Some(ledger) => ledger.is_handled(offset),
-                None => queues().any(|sub| sub.start <= offset),
-            }
-    }
-
     /// Returns the subscription that will deliver a delayed message last, if each one that waits for the message has a
     /// due time of its own for it.
     pub(super) fn overrider_of_delay(&self, topic: &Topic, offset: u64) -> Option<&Subscription> {

@@ -1,26 +1,26 @@
-//! The read-only side of operators' edits: checks requests, predicts results, and builds the records.
+//! Checks and previews operators' edits, and builds their records.
 //!
-//! `apply/bulk_actions/edits.rs` has the rules, and `plan/bulk_actions.rs` plans the edits of many messages.
+//! `rules/admin/edits.rs` decides their results, and `plan/bulk_actions.rs` plans the edits of many messages.
 
 mod delayed;
 mod expiry;
 mod run_again;
 mod select;
 
-use std::ops::Range;
 use std::sync::Arc;
 
-use millpond_protocol::call::{Edit, EditAction, EditResult, EditedMessage, compared_error};
+use millpond_protocol::call::{Edit, EditAction, EditResult, EditedMessage};
 use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::limits::{EDIT_OFFSETS_MAX, LONG_DELAY_MS_MAX};
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
+use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 
 pub use self::select::{Candidate, CandidateRow, Search, Selected};
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::views;
-use crate::record::{Change, Collection, EditItem, EditRecord, FailureKind, Record};
-use crate::state::subscription::redelivery::{Failure, Retry, history_with};
+use crate::record::{Change, Collection, EditItem, EditRecord, Record, views};
+use crate::rules::admin::edits::filtered_copy;
+use crate::rules::errors::operator_failure;
+use crate::state::subscription::redelivery::history_with;
 
 /// Maximum number of delayed messages in one edit or step, multiplied by the subscriptions in which each is looked up.
 /// A single message is always allowed.
@@ -188,56 +188,6 @@ impl Queue {
         (LOOKUPS_MAX / lookups.max(1)).max(1)
     }
 
-    /// Returns the topic and the subscription in which a dead letter failed.
-    ///
-    /// # Errors
-    /// Fails if the dead letter does not exist or has been handled, or its edited copy could not reach `target`.
-    pub fn resend_destination(
-        &self,
-        dead: TopicId,
-        offset: Offset,
-        target: RedriveTarget,
-    ) -> Result<(TopicId, SubscriptionId), WireError> {
-        let Some(letter) = self.dead_letter_at(dead, offset) else {
-            let text = format!(
-                "there is no dead letter at offset {offset}; it may have been redriven or purged"
-            );
-            return Err(WireError::new(ErrorCode::OffsetOutOfRange, text));
-        };
-        if self.topics.get(&dead).is_some_and(|topic| !self.is_redrivable(topic, offset.0)) {
-            let text = format!(
-                "the dead letter at offset {offset} has been handled by the subscriptions of its dead-letter topic; to send it anyway, export it and publish it again"
-            );
-            return Err(WireError::new(ErrorCode::OffsetOutOfRange, text));
-        }
-        if !self.topics.contains_key(&letter.source) {
-            let text = "the topic that this dead letter came from was deleted; export it and publish it again";
-            return Err(WireError::new(ErrorCode::UnknownTopic, text));
-        }
-        if target == RedriveTarget::Subscription
-            && !self.subscriptions.contains_key(&letter.subscription_id)
-        {
-            let text = "the subscription that this dead letter came from was deleted; send it to the topic instead";
-            return Err(WireError::new(ErrorCode::UnknownSubscription, text));
-        }
-        if self.blocks_key(&letter) {
-            let text = "this dead letter blocks its key, and an edited copy would follow the key's later messages; \
-                        redrive it unchanged, or purge it and publish the copy";
-            return Err(WireError::new(ErrorCode::WrongMode, text));
-        }
-        if self.must_return_in_place(&letter) {
-            let text = "this dead letter belongs to a group whose follow-up has yet to run, and the group would not know \
-                        an edited copy below feature level 6; redrive it unchanged, or run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::WrongMode, text));
-        }
-        if self.would_not_wait(&letter) {
-            let text = "this dead letter is a follow-up that has lost its place in its group, so a copy would not wait for \
-                        the parts; retry the job that has taken its place, or purge this dead letter";
-            return Err(WireError::new(ErrorCode::WrongMode, text));
-        }
-        Ok((letter.source, letter.subscription_id))
-    }
-
     /// Like [`Self::resend_destination`], but also checks the edited copy, which is one encoded message.
     ///
     /// # Errors
@@ -276,133 +226,6 @@ impl Queue {
             .then(|| EditRecord::AddressNext(id).into())
     }
 
-    /// Returns the range of offsets in which a collection has its messages now.
-    #[must_use]
-    pub fn offsets_of(&self, collection: &Collection) -> Range<u64> {
-        let of_topic = |id| self.topics.get(id).map(|topic| topic.first..topic.next);
-        let range = match collection {
-            Collection::Delayed(topic) | Collection::DeadLetters { topic, .. } => of_topic(topic),
-            Collection::Subscription(id) => self.subscriptions.get(id).and_then(|sub| {
-                let end = self.topics.get(&sub.topic)?.next;
-                Some(sub.next_unfinished(0).min(end)..end)
-            }),
-        };
-        range.unwrap_or_default()
-    }
-
-    /// Returns the result that a change to one message would have. `apply` decides by this too.
-    pub(crate) fn edit_result(
-        &self,
-        collection: &Collection,
-        change: &Change,
-        offset: u64,
-        now: Timestamp,
-    ) -> EditResult {
-        let result = match collection {
-            Collection::Delayed(id) => self.delayed_result(*id, offset, now),
-            Collection::Subscription(id) if *change == Change::RunAgain => {
-                self.run_again_result(*id, offset)
-            }
-            Collection::Subscription(id) => self.waiting_result(*id, change, offset, now),
-            Collection::DeadLetters { topic, source_topic, subscription } => {
-                self.dead_result(*topic, source_topic, subscription, change, offset)
-            }
-        };
-        result.unwrap_or(EditResult::NotFound)
-    }
-
-    fn delayed_result(&self, id: TopicId, offset: u64, now: Timestamp) -> Option<EditResult> {
-        let topic = self.topics.get(&id).filter(|topic| offset < topic.next)?;
-        let is_cancelled = self.edits.cancelled(id).is_some_and(|set| set.contains(offset));
-        let has_run = self.has_level(Level::Causes) && self.is_finished_everywhere(topic, offset);
-        Some(
-            if offset < topic.first || is_cancelled || has_run || topic.reclaimed.contains(offset) {
-                EditResult::Finished
-            } else if topic.delays.get(offset).is_none_or(|due| due <= now) {
-                EditResult::NotDelayed
-            } else if self.subscriptions_of(topic).any(|sub| sub.leases.get(offset).is_some()) {
-                EditResult::Leased
-            } else {
-                EditResult::Changed
-            },
-        )
-    }
-
-    fn waiting_result(
-        &self,
-        id: SubscriptionId,
-        change: &Change,
-        offset: u64,
-        now: Timestamp,
-    ) -> Option<EditResult> {
-        let sub = self.subscriptions.get(&id).filter(|sub| sub.is_queue())?;
-        let topic = self.topics.get(&sub.topic)?;
-        if !(sub.start..topic.next).contains(&offset) {
-            return None;
-        }
-        let is_due = || {
-            let retry = sub.retries.get(offset);
-            let due = retry.map_or_else(|| topic.delays.get(offset), |retry| retry.due());
-            due.is_none_or(|due| due <= now)
-        };
-        Some(if sub.is_finished(offset) {
-            EditResult::Finished
-        } else if sub.leases.get(offset).is_some() && !change.ends_leases() {
-            EditResult::Leased
-        } else if change.rejecter().is_some() && sub.is_unsorted(offset) {
-            EditResult::Unsorted
-        } else if matches!(change, Change::RunNow | Change::Reschedule(_))
-            && sub.groups.is_unreleased(offset)
-        {
-            EditResult::WaitsForParts
-        } else if *change == Change::RunNow && is_due() {
-            EditResult::NotDelayed
-        } else {
-            EditResult::Changed
-        })
-    }
-
-    /// Returns `None` if the dead letter has nowhere to go back to.
-    fn dead_result(
-        &self,
-        id: TopicId,
-        source_topic: &str,
-        subscription: &str,
-        change: &Change,
-        offset: u64,
-    ) -> Option<EditResult> {
-        let letter = self.dead_letter_at(id, Offset(offset));
-        let Some(letter) = letter.filter(|letter| letter.belongs_to(source_topic, subscription))
-        else {
-            return Some(EditResult::Finished);
-        };
-        let has_destination = match change {
-            Change::Redrive(_) if !self.is_redrivable(self.topics.get(&id)?, offset) => {
-                return Some(match self.has_level(Level::Accounting) {
-                    true => EditResult::Handled,
-                    false => EditResult::Finished,
-                });
-            }
-            Change::Redrive(RedriveTarget::Topic) if self.must_return_in_place(&letter) => {
-                return Some(EditResult::WaitsForParts);
-            }
-            Change::Redrive(_) if self.would_not_wait(&letter) => {
-                return Some(EditResult::WaitsForParts);
-            }
-            Change::Redrive(target) if self.can_return(id, offset, &letter, *target) => true,
-            Change::Redrive(target) if !self.can_arrive(id, offset, *target) => {
-                return Some(EditResult::NoRoom);
-            }
-            Change::Redrive(_) if self.has_level(Level::Causes) => false,
-            Change::Redrive(RedriveTarget::Subscription) => {
-                self.subscriptions.contains_key(&letter.subscription_id)
-            }
-            Change::Redrive(RedriveTarget::Topic) => self.topics.contains_key(&letter.source),
-            _ => true,
-        };
-        has_destination.then_some(EditResult::Changed)
-    }
-
     /// Adds the history to each message that is to be dead-lettered, so that the record alone describes its death.
     pub(super) fn edit_items(
         &self,
@@ -428,45 +251,6 @@ impl Queue {
         };
         offsets.iter().map(item).collect()
     }
-}
-
-impl From<EditRecord> for Record<'_> {
-    fn from(record: EditRecord) -> Self {
-        Self::Steer(Box::new(record))
-    }
-}
-
-/// Returns the error text of a dead letter that an operator has made.
-#[must_use]
-pub fn operator_error(operator: &str) -> String {
-    format!("dead-lettered by {operator}")
-}
-
-/// Returns the last item in the history of a message that an operator dead-letters. It keeps the code of the last
-/// failure, so that the same selection by code finds the dead letter. A job with outage errors also keeps its text.
-pub(crate) fn operator_failure(
-    retry: Option<&Retry>,
-    operator: &Arc<str>,
-    at: Timestamp,
-) -> Failure {
-    let last = retry.and_then(Retry::last_error);
-    let kept = last.filter(|(_, text)| !text.is_empty() && retry.and_then(Retry::outage).is_some());
-    Failure {
-        at,
-        duration_ms: 0,
-        consumer: Arc::clone(operator),
-        kind: FailureKind::Reject,
-        code: last.map_or(0, |(code, _)| code),
-        error: match kept {
-            Some((_, text)) => Arc::clone(text),
-            None => compared_error(&operator_error(operator)).into(),
-        },
-    }
-}
-
-pub(crate) fn filtered_copy() -> WireError {
-    let text = "the edited copy does not match the subscription's filter, so the dead letter was kept; change the copy or the filter";
-    WireError::new(ErrorCode::InvalidPolicy, text)
 }
 
 fn distinct(offsets: &[Offset]) -> Result<Vec<Offset>, WireError> {

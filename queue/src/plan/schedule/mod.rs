@@ -16,8 +16,6 @@ mod silent;
 mod slots;
 mod view;
 
-use std::borrow::Cow;
-
 use bytes::{Bytes, BytesMut};
 use millpond_protocol::call::{
     CreateSchedule, RUN_NOW_HEADER, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleName,
@@ -26,7 +24,7 @@ use millpond_protocol::call::{
 use millpond_protocol::limits::SCHEDULES_MAX;
 use millpond_protocol::message::PRIORITY_HEADER;
 use millpond_protocol::name::check_topic;
-use millpond_protocol::{ErrorCode, Message, Offset, Sequence, Timestamp, TopicId, WireError};
+use millpond_protocol::{ErrorCode, Message, Sequence, Timestamp, TopicId, WireError};
 
 pub use self::settings::check_schedule;
 pub use self::silent::SilentSchedule;
@@ -35,8 +33,10 @@ use self::slots::Slots;
 pub use self::view::{CronSchedule, ScheduleTotals};
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
-use crate::record::{PublishRecord, Record, ScheduleChange, ScheduleRecord};
-use crate::record::{Schedule, ScheduleProgress};
+use crate::record::{
+    PublishRecord, Record, Schedule, ScheduleChange, ScheduleProgress, ScheduleRecord,
+};
+use crate::rules::errors::unknown_schedule;
 use crate::state::topic::schedule::ScheduleRow;
 use crate::state::topic::usage::Usage;
 
@@ -139,18 +139,6 @@ impl Queue {
             }
         }
         Ok(self.plan_advance(&row.name, topic, schedule, message))
-    }
-
-    /// Returns whether a subscription has yet to finish a message. Without subscriptions, it is unfinished while kept.
-    /// `apply` decides by this too.
-    pub(crate) fn is_unfinished(&self, topic: TopicId, Offset(offset): Offset) -> bool {
-        let Some(topic) = self.topics.get(&topic) else {
-            return false;
-        };
-        match topic.subscriptions.is_empty() {
-            true => offset >= topic.first && !topic.reclaimed.contains(offset),
-            false => self.subscriptions_of(topic).any(|sub| !sub.is_finished(offset)),
-        }
     }
 
     /// Plans a new schedule. Its first slot is after `now`.
@@ -370,11 +358,6 @@ impl Queue {
         });
         decode_message(&row.ok_or_else(|| unknown_schedule(name))?.0)
     }
-
-    pub(crate) fn schedule_row(&self, name: &str) -> Option<(TopicId, Cow<'_, ScheduleRow>)> {
-        let (topic, id) = *self.schedule_names.get(name)?;
-        Some((topic, self.topics.get(&topic)?.schedules.rows.get(id)?))
-    }
 }
 
 /// Drops the slots of `schedule` that have passed, and counts them in `progress`.
@@ -415,11 +398,4 @@ fn build<C: Calendar>(
 
 fn decode_message(fields: &[u8]) -> Result<ScheduledMessage, WireError> {
     Ok(ScheduledMessage::decode(fields, UnknownTags::Refuse)?)
-}
-
-/// Returns the error for a missing schedule. Error codes are closed, so it has that of a missing job.
-pub(crate) fn unknown_schedule(name: &str) -> WireError {
-    let name: String = name.chars().take(200).collect();
-    let text = format!("there is no schedule {name:?}; list them with `millpond schedule list`");
-    WireError::new(ErrorCode::OffsetOutOfRange, text)
 }

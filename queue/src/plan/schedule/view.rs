@@ -5,10 +5,11 @@ use std::ops::Bound;
 use millpond_protocol::call::{MissedSlots, Overlap, ScheduleDetails, ScheduleName, SchedulePage};
 use millpond_protocol::{Timestamp, WireError};
 
+use super::drop_passed;
 use super::slots::{Calendar, Slots};
-use super::{drop_passed, unknown_schedule};
 use crate::queue::Queue;
 use crate::record::{SlotCounts, Timing};
+use crate::rules::errors::unknown_schedule;
 
 /// The number of schedules in a page of a listing.
 const PAGE_SCHEDULES_MAX: usize = 100;

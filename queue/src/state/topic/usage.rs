@@ -1,7 +1,7 @@
 //! Amounts of messages and bytes, and the cache of how much of a topic is unfinished.
 //!
 //! The cache is volatile and follows from the state alone. Whatever changes which messages are unfinished marks their
-//! blocks as stale; `crate::admit::usage` measures stale blocks again when a figure is needed. A topic that has no
+//! blocks as stale; `crate::rules::capacity::usage` measures stale blocks again when a figure is needed. A topic that has no
 //! limit and is never inspected is never measured.
 
 use std::collections::BTreeMap;

@@ -2,13 +2,11 @@
 
 use millpond_protocol::call::{self, ListParts, PartCounts, PartOf, PartPage, TokenLimits};
 use millpond_protocol::scope::Action;
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId, WireError};
 
 use crate::limits::{PART_PAGE_BYTES_MAX, PART_PAGE_ROWS_MAX, STEP_ROWS_MAX};
 use crate::queue::Queue;
 use crate::state::groups::{Group, Part, PartId, PartState, parts_from};
-use crate::state::subscription::Subscription;
-use crate::state::subscription::redelivery::NEVER;
 
 /// An estimate of the bytes that a listed part takes besides its texts.
 const PART_FIXED_BYTES: usize = 192;
@@ -94,21 +92,6 @@ impl Queue {
             page.parts.push(listed);
         }
         Ok(page)
-    }
-
-    /// Returns the due time to show for a message. That of a waiting follow-up is its deadline.
-    pub(crate) fn shown_due(
-        &self,
-        sub: &Subscription,
-        offset: u64,
-        due: Option<Timestamp>,
-    ) -> Option<Timestamp> {
-        match due {
-            Some(NEVER) => {
-                Some(self.groups.get(self.groups.id_at((sub.topic, Offset(offset))))?.deadline)
-            }
-            other => other,
-        }
     }
 
     /// Describes a part, except for its ID and its queue.

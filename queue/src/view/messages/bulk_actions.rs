@@ -1,29 +1,14 @@
 //! The progress of bulk actions, also in the forms that redrives and SQS move tasks have.
 
 use millpond_protocol::call::{BulkActionStatus, ListBulkActions, ListRedrives, RedriveStatus};
-use millpond_protocol::control::{RedriveTarget, RedriveView};
-use millpond_protocol::{SubscriptionId, WireError};
+use millpond_protocol::control::RedriveTarget;
 
-use crate::limits::MOVE_TASKS_MAX;
-use crate::plan::bulk_actions::unknown_bulk_action;
 use crate::queue::Queue;
 use crate::record::Change;
 use crate::state::bulk_actions::action::BulkAction;
 use crate::state::bulk_actions::table::FINISHED_BULK_ACTIONS_MAX;
-use crate::state::subscription::sqs_queue::MoveView;
 
 impl Queue {
-    /// Returns the progress of a bulk action.
-    ///
-    /// # Errors
-    /// Fails if there is no such bulk action.
-    pub fn bulk_action_status(&self, number: u64) -> Result<BulkActionStatus, WireError> {
-        let legacy =
-            || Some(self.bulk_actions.legacy.get(&number)?.to_bulk_action().status(number));
-        let status = self.bulk_actions.all.get(&number).map(|found| found.status(number));
-        status.or_else(legacy).ok_or_else(|| unknown_bulk_action(number))
-    }
-
     /// Returns the bulk actions that match the filter, oldest first.
     #[must_use]
     pub fn list_bulk_actions(&self, filter: &ListBulkActions) -> Vec<BulkActionStatus> {
@@ -46,13 +31,6 @@ impl Queue {
         statuses
     }
 
-    /// Returns the progress of a redrive.
-    #[must_use]
-    pub fn redrive_view(&self, number: u64) -> Option<RedriveView> {
-        let status = self.bulk_action_status(number).ok()?;
-        status.edit.action.redrive_target().map(|_| status.redrive_view())
-    }
-
     /// Returns the redrives that match the filter, oldest first.
     #[must_use]
     pub fn list_redrives(&self, filter: &ListRedrives) -> Vec<RedriveStatus> {
@@ -60,15 +38,6 @@ impl Queue {
         let subscription = filter.subscription.clone();
         let bulk_actions = self.list_bulk_actions(&ListBulkActions { topic, subscription });
         bulk_actions.into_iter().filter_map(as_redrive).collect()
-    }
-
-    /// Returns a subscription's latest move tasks, newest first.
-    #[must_use]
-    pub fn moves(&self, id: SubscriptionId) -> Vec<MoveView> {
-        let sub = self.subscriptions.get(&id).into_iter();
-        let legacy = sub.flat_map(|sub| &sub.sqs_queue.moves).rev();
-        let tasks = self.bulk_actions.moves(id).filter_map(|(_, action)| MoveView::of(action));
-        tasks.chain(legacy.map(|task| task.view.clone())).take(MOVE_TASKS_MAX).collect()
     }
 
     /// Returns whether a bulk action is returning dead letters to this subscription.

@@ -1,6 +1,5 @@
 //! Queries about dead letters and redriven messages.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -12,7 +11,6 @@ use crate::limits::DEAD_SCAN_MAX;
 use crate::queue::Queue;
 use crate::record::StartPosition;
 use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
-use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
 use crate::view::backlog::dead;
 
@@ -205,22 +203,6 @@ impl Queue {
         }
         page.next = Offset(dead.next).max(from);
         page
-    }
-
-    /// Returns the dead letter at this offset of a dead-letter topic.
-    #[must_use]
-    pub fn dead_letter_at(&self, topic: TopicId, offset: Offset) -> Option<Cow<'_, DeadLetter>> {
-        self.topics.get(&topic)?.dead_letters.get(offset.0)
-    }
-
-    /// Returns the dead letter of a subscription's message.
-    pub(crate) fn dead_letter_of(
-        &self,
-        sub: &Subscription,
-        offset: u64,
-    ) -> Option<Cow<'_, DeadLetter>> {
-        let (dead, at) = *sub.dead.get(offset)?;
-        self.dead_letter_at(dead, at)
     }
 
     /// Returns the first dead letter, or message redriven to the topic, that arrived at or after `time`. The log cannot

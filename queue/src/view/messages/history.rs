@@ -9,7 +9,7 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::control::MessageState;
 use millpond_protocol::limits::{HISTORY_MAX, PAGE_ROWS_MAX};
-use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 use super::explain::failed_attempt;
 use crate::limits::FINISHED_SCAN_MAX;
@@ -33,13 +33,6 @@ pub struct FinishedWindow {
 }
 
 impl Queue {
-    /// Returns whether a topic has a published message because it retains it, or because it was finished recently.
-    #[must_use]
-    pub fn remembers(&self, id: TopicId, offset: Offset) -> bool {
-        let topic = self.topics.get(&id);
-        topic.is_some_and(|topic| topic.remembers(offset.0))
-    }
-
     /// Lists finished messages by falling offset, without their contents. Returns `None` unless this is a queue
     /// subscription.
     #[must_use]

@@ -96,12 +96,4 @@ impl Queue {
         let identity = self.identity().filter(|_| predates_start);
         Some(self.sessions.get(&id)?.token ^ identity.map_or(0, |it| u64::from(it.0)))
     }
-
-    /// Returns whether `token` is a secret of this session, or `None` if the session has ended.
-    #[must_use]
-    pub fn is_token_of(&self, session: SessionId, token: u64) -> Option<bool> {
-        let added = self.sessions.get(&session)?.token ^ token;
-        let is_recent = |bits| self.identities.is_recent(Identity(bits));
-        Some(added == 0 || u32::try_from(added).is_ok_and(is_recent))
-    }
 }

@@ -3,7 +3,7 @@
 use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicId};
+use millpond_protocol::{SessionId, SubscriptionId, Timestamp, TopicId};
 
 use super::lanes;
 use crate::queue::Queue;
@@ -15,17 +15,6 @@ pub(in crate::view) const TABLES_FULL: &str =
     "the broker delivers no new message until it has written a snapshot, which frees memory";
 
 impl Queue {
-    /// Returns the id of a topic's subscription with this name.
-    #[must_use]
-    pub fn subscription_id(&self, topic: TopicId, name: &str) -> Option<SubscriptionId> {
-        self.topics.get(&topic)?.subscriptions.get(name).copied()
-    }
-
-    #[must_use]
-    pub fn subscription_config(&self, id: SubscriptionId) -> Option<&SubscriptionConfig> {
-        Some(&self.subscriptions.get(&id)?.config)
-    }
-
     /// Returns the rules of a subscription, or `None` if it does not exist.
     #[must_use]
     pub fn subscription_rules(&self, id: SubscriptionId) -> Option<&SubscriptionRules> {
@@ -115,11 +104,6 @@ impl Queue {
                 .blockage(sub, ready, now)
                 .or_else(|| self.limit(sub, ready, now).map(str::to_owned)),
         }
-    }
-
-    pub(crate) fn subscriptions_of(&self, topic: &Topic) -> impl Iterator<Item = &Subscription> {
-        let ids = topic.subscriptions.values();
-        ids.filter_map(|id| self.subscriptions.get(id))
     }
 
     /// Returns whether a delivery may depend on these acks, so that they must not be delayed. That is the case if the

@@ -1,21 +1,19 @@
 //! Queries about topics and their producers.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use millpond_protocol::control::{ProducerResume, TopicView};
 use millpond_protocol::rules::TopicRules;
-use millpond_protocol::{Offset, ProducerKey, Sequence, Timestamp, TopicId};
+use millpond_protocol::{Offset, ProducerKey, Sequence, SubscriptionId, Timestamp, TopicId};
 
 use crate::queue::Queue;
+use crate::state::topic::Topic;
+use crate::state::topic::usage::Usage;
 use crate::view::backlog::ScanBudget;
 
 impl Queue {
-    /// Returns the id of the topic with this name.
-    #[must_use]
-    pub fn topic_id(&self, name: &str) -> Option<TopicId> {
-        self.topic_names.get(name).copied()
-    }
-
     /// Returns a topic's settings and figures. `delayed` includes the messages that were finished early or are due, which
     /// [`Self::delayed_count`] leaves out.
     #[must_use]
@@ -138,5 +136,22 @@ impl Queue {
         let incoming = self.scheduler.expected.incoming.get(&topic.id);
         let is_awaited = incoming.is_some_and(|incoming| incoming.is_awaited);
         is_short || is_taken || is_awaited || !topic.active_subscriptions.with_consumers.is_empty()
+    }
+
+    /// Returns how many unfinished messages the topic's limit has dropped since this process started.
+    #[must_use]
+    pub fn dropped_by_limit(&self, id: TopicId) -> u64 {
+        self.drops.totals.get(&id).copied().unwrap_or(0)
+    }
+
+    /// Returns what limits have dropped since the last call, by topic name.
+    pub fn take_unreported_drops(&mut self) -> BTreeMap<Arc<str>, Usage> {
+        std::mem::take(&mut self.drops.unreported)
+    }
+
+    /// Returns the bytes that only this subscription has not finished.
+    pub(crate) fn pinned_bytes(&self, topic: &Topic, id: SubscriptionId) -> u64 {
+        let cache = self.measured(topic);
+        cache.sum.pinned.get(&id).copied().unwrap_or(0)
     }
 }

@@ -65,12 +65,6 @@ impl Queue {
         self.task_queues.iter().copied()
     }
 
-    /// Returns whether a subscription is a queue of tasks.
-    #[must_use]
-    pub fn has_tasks(&self, id: SubscriptionId) -> bool {
-        self.task_queues.contains(&id)
-    }
-
     /// Returns whether a take gets even the tasks that it excepts.
     #[must_use]
     pub fn ignores_excepted_tasks(&self, id: SubscriptionId) -> bool {

@@ -19,10 +19,10 @@ use millpond_protocol::{
 
 use self::survey::Facts;
 pub use self::survey::Survey;
-use crate::admit::eviction::Eviction;
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{BulkRecord, Keep, Record, Rules};
+use crate::rules::capacity::eviction::Eviction;
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;

@@ -9,9 +9,9 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 use super::{Affected, Facts, difference};
 use crate::level::Level;
-use crate::plan::seek::Seek;
 use crate::queue::Queue;
 use crate::record::{Keep, StartPosition};
+use crate::rules::admin::seek::Seek;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;

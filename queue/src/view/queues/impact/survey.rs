@@ -14,11 +14,11 @@ use millpond_protocol::{SubscriptionId, Timestamp, TopicConfig, TopicId};
 
 use super::{Affected, Lifetime, updated_rules};
 use crate::level::Level;
-use crate::plan::seek::Seek;
 use crate::queue::Queue;
 use crate::record::{
     BulkRecord, CountedRedrive, EditRecord, Keep, LetterCounts, Record, StartPosition,
 };
+use crate::rules::admin::seek::Seek;
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;

@@ -1,14 +1,15 @@
-//! How much of a topic is unfinished: the figures behind its limits, its size and the bytes each subscription pins.
+//! Measures how much of a topic is unfinished: the figures behind its limits, its size and the bytes each subscription pins.
 //!
 //! A message counts once, with its encoded size, until every subscription has finished it. That includes one that was
 //! redriven below an ack floor, even if the topic has trimmed its offset. `room.rs` compares these figures with the limit.
+//!
+//! Replay depends on this file, so a change to a result needs a new [`Level`](crate::level::Level).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, MutexGuard};
+use std::sync::MutexGuard;
 
-use millpond_protocol::policy::OnLimit;
-use millpond_protocol::{SubscriptionId, TopicId};
+use millpond_protocol::TopicId;
 
 use crate::queue::Queue;
 use crate::state::offsets::mask::Mask;
@@ -54,59 +55,6 @@ impl Queue {
             }
         }
         self.topic_usage(topic.id).messages + remembered.len()
-    }
-
-    /// Returns how many unfinished messages the topic's limit has dropped since this process started.
-    #[must_use]
-    pub fn dropped_by_limit(&self, id: TopicId) -> u64 {
-        self.drops.totals.get(&id).copied().unwrap_or(0)
-    }
-
-    /// Returns what limits have dropped since the last call, by topic name.
-    pub fn take_unreported_drops(&mut self) -> BTreeMap<Arc<str>, Usage> {
-        std::mem::take(&mut self.drops.unreported)
-    }
-
-    /// Returns the bytes that only this subscription has not finished.
-    pub(crate) fn pinned_bytes(&self, topic: &Topic, id: SubscriptionId) -> u64 {
-        let cache = self.measured(topic);
-        cache.sum.pinned.get(&id).copied().unwrap_or(0)
-    }
-
-    /// Counts the unfinished messages below `first` that the topic's limit is about to drop without a dead letter.
-    pub(crate) fn count_drops(&mut self, id: TopicId, first: u64) {
-        let Some(topic) = self.topics.get(&id) else {
-            return;
-        };
-        let drops_all = topic.config.on_limit == OnLimit::Drop;
-        let loses = |sub: &&Subscription| drops_all || !sub.is_queue() || sub.dead_topic.is_none();
-        let spared = |sub: &Subscription, key| match topic.ledger {
-            Some(_) => sub.arrivals.offsets().mask(key),
-            None => Mask::NONE,
-        };
-        let of_block = |(key, block): (u64, &Block)| {
-            let lost = match topic.subscriptions.is_empty() && topic.ledger.is_none() {
-                true => Mask::ALL,
-                false => self
-                    .subscriptions_of(topic)
-                    .filter(loses)
-                    .fold(self.unclaimed(topic, chunk(key)).mask(key), |lost, sub| {
-                        lost | (unfinished_mask(sub, key) & !spared(sub, key))
-                    }),
-            };
-            block.sum(&(lost & !Mask::starting_at(key, first)))
-        };
-        let dropped: Usage = topic.sizes.blocks(topic.first..first).map(of_block).sum();
-        self.note_drops(id, dropped);
-    }
-
-    /// Counts messages that the topic's limit has dropped without a dead letter.
-    pub(crate) fn note_drops(&mut self, id: TopicId, dropped: Usage) {
-        if let Some(topic) = self.topics.get(&id).filter(|_| dropped.messages > 0) {
-            *self.drops.totals.entry(id).or_default() += dropped.messages;
-            let name = Arc::clone(&topic.name);
-            *self.drops.unreported.entry(name).or_default() += dropped;
-        }
     }
 
     /// Notes that subscriptions have finished, or need again, some of these offsets.
@@ -235,7 +183,7 @@ impl Queue {
 }
 
 /// Returns the offsets of a chunk that a subscription has not finished, or has parked.
-fn unfinished_mask(sub: &Subscription, key: u64) -> Mask {
+pub(crate) fn unfinished_mask(sub: &Subscription, key: u64) -> Mask {
     (Mask::starting_at(key, sub.ack_floor) & !sub.done.mask(key)) | sub.parked.mask(key)
 }
 

@@ -1,7 +1,8 @@
 //! Decides whether one run can stand for two sends with the same coalesce key.
 //!
 //! Every merge rests on this comparison: a repeat at admission, a debounce, and the replacement of a job that is due.
-//! Replaying a log depends on the result.
+//!
+//! Replay depends on this file, so a change to a result needs a new [`Level`](crate::level::Level).
 
 use millpond_protocol::{MessageView, Timestamp};
 

@@ -1,4 +1,6 @@
 //! Decides which messages a seek skips and replays, both for `apply` and for its preview.
+//!
+//! Replay depends on this file, so a change to a result needs a new [`Level`](crate::level::Level).
 
 use std::ops::Range;
 

@@ -1,16 +1,18 @@
 //! Chooses the messages that a topic's limit evicts: those that have waited longest, until the rest fits.
 //!
 //! A returned message waits from its return. Messages that a filter has yet to test do not count, because it may exclude
-//! them. `apply` decides by these functions, so replaying a log depends on them.
+//! them.
+//!
+//! Replay depends on this file, so a change to a result needs a new [`Level`](crate::level::Level).
 
 use std::collections::VecDeque;
 
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{SubscriptionId, Timestamp};
 
-use crate::admit::usage::chunk;
 use crate::limits::EXPIRE_MAX;
 use crate::queue::Queue;
+use crate::rules::capacity::usage::chunk;
 use crate::state::offsets::mask::Mask;
 use crate::state::offsets::set::CHUNK;
 use crate::state::subscription::Subscription;

@@ -1,0 +1,7 @@
+//! The rules of operators' edits, seeks and bulk actions. A change needs a new [`Level`](crate::level::Level).
+
+mod bulk_actions;
+pub(crate) mod edits;
+mod resets;
+pub(crate) mod seek;
+pub(crate) mod selection;

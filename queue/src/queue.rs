@@ -1,10 +1,9 @@
 //! [`Queue`], which owns all state.
 //!
-//! `apply.rs` routes each record kind to its rule, and `dispatch/` makes proposals. Invariant: no decision of `apply`
-//! depends on volatile state.
+//! `apply/` routes each record kind to its rule, and `dispatch/` makes proposals. Invariant: no decision of `apply`
+//! depends on volatile state. Replay depends on the lookups here, so a change to a result needs a new [`Level`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use millpond_protocol::{
     ProducerKey, Sequence, SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicId,
@@ -13,10 +12,10 @@ use millpond_protocol::{
 use crate::ids::RecordId;
 use crate::level::Level;
 use crate::limits::{Options, SWEEP_PAUSE_MS};
-use crate::record::{Declared, DeclaredObject, SlotCounts};
 use crate::state::bulk_actions::edits::Edits;
 use crate::state::bulk_actions::reset::Resets;
 use crate::state::bulk_actions::table::BulkActions;
+use crate::state::declarations::Declarations;
 use crate::state::dedup::Producers;
 use crate::state::dirty::Dirty;
 use crate::state::groups::Groups;
@@ -27,18 +26,19 @@ use crate::state::session::Session;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::takers::WorkerTakes;
 use crate::state::subscription::tasks::Tasks;
+use crate::state::subscriptions::Subscriptions;
 use crate::state::token::Tokens;
 use crate::state::topic::Topic;
 use crate::state::topic::schedule::{ScheduleNames, ScheduleWork};
 use crate::state::topic::sizes::RunCounter;
+use crate::state::topics::Topics;
+use crate::state::volatile::applying::Applying;
 use crate::state::volatile::counters::{Counters, SubscriptionCounters};
-use crate::state::volatile::drops::Drops;
 use crate::state::volatile::expected::Expected;
 use crate::state::volatile::finishes::Finishes;
 use crate::state::volatile::gap_recovery::GapRecovery;
-use crate::state::volatile::journal::Journal;
 use crate::state::volatile::lent::LentDeadLetters;
-use crate::state::volatile::sibling_events::SiblingEvents;
+use crate::state::volatile::stats::Stats;
 use crate::state::volatile::timers::{Timer, Timers};
 use crate::table::Store;
 
@@ -51,16 +51,8 @@ pub struct Queue {
     pub(crate) recovery_epoch: u32,
     /// `None` until the first `Level` record.
     pub(crate) raised_level: Option<u32>,
-    pub(crate) next_topic: u32,
-    pub(crate) next_subscription: u32,
-    pub(crate) next_producer: u64,
-    pub(crate) topics: BTreeMap<TopicId, Topic>,
-    pub(crate) topic_names: BTreeMap<Arc<str>, TopicId>,
-    pub(crate) subscriptions: BTreeMap<SubscriptionId, Subscription>,
-    /// The subscriptions that are queues of tasks. Derived from them.
-    pub(crate) task_queues: BTreeSet<SubscriptionId>,
-    /// The first subscription that was created at `Level::Tasks`, if any is older. Older ones keep their sending order.
-    pub(crate) fair_from: SubscriptionId,
+    pub(crate) topics: Topics,
+    pub(crate) subscriptions: Subscriptions,
     pub(crate) sessions: BTreeMap<SessionId, Session>,
     pub(crate) producers: Producers,
     pub(crate) bulk_actions: BulkActions,
@@ -73,33 +65,17 @@ pub struct Queue {
     pub(crate) expiry_rescans: BTreeMap<TopicId, u64>,
     pub(crate) tokens: Tokens,
     pub(crate) schedule_names: ScheduleNames,
-    pub(crate) declared: BTreeMap<DeclaredObject, Declared>,
-    /// The encoded size of the values in `declared`. Derived from them.
-    pub(crate) declared_bytes: usize,
-    /// The slots of all schedules since the counters were reset. Volatile.
-    pub(crate) slot_counts: SlotCounts,
+    pub(crate) declarations: Declarations,
     /// Follows from dead letters, aliases and retries.
     pub(crate) pins: Pins,
     /// Topics, ordered by when their next delayed message is due. Derived from the topics.
     pub(crate) delay_heads: BTreeSet<(Timestamp, TopicId)>,
-    /// Topics that may have finished messages to trim. Drained at the end of each `apply`.
-    pub(crate) finished: BTreeSet<TopicId>,
-    pub(crate) sibling_events: SiblingEvents,
+    pub(crate) applying: Applying,
     pub(crate) dirty: Dirty,
     pub(crate) store: Store,
     pub(crate) lent: LentDeadLetters,
-    /// The consumer behind the take or the settlement that is being applied. `None` between records.
-    pub(crate) acting_consumer: Option<Arc<str>>,
     pub(crate) scheduler: Scheduler,
-    pub(crate) counters: Counters,
-    /// The time of the first record since this state was built or its counters were reset. Volatile.
-    pub(crate) counted_since: Option<Timestamp>,
-    /// Whether a collection of statistics has begun since this state was built. Volatile.
-    pub(crate) has_collected_stats: bool,
-    /// Counts the changes to subscriptions that have a URL. Volatile.
-    pub(crate) push_revision: u64,
-    pub(crate) journal: Journal,
-    pub(crate) drops: Drops,
+    pub(crate) stats: Stats,
     pub(crate) size_runs: RunCounter,
     /// In use only while recovery replays past lost log entries.
     pub(crate) gap_recovery: GapRecovery,
@@ -167,16 +143,10 @@ impl Queue {
             last: Timestamp::default(),
             recovery_epoch: 0,
             raised_level: None,
-            next_topic: 1,
-            next_subscription: 1,
-            next_producer: 1,
-            topics: BTreeMap::new(),
-            topic_names: BTreeMap::new(),
-            subscriptions: BTreeMap::new(),
-            task_queues: BTreeSet::new(),
-            fair_from: SubscriptionId::default(),
+            topics: Topics::new(),
+            subscriptions: Subscriptions::new(),
             sessions: BTreeMap::new(),
-            producers: Producers::default(),
+            producers: Producers::new(),
             bulk_actions: BulkActions::default(),
             edits: Edits::default(),
             resets: Resets::new(),
@@ -186,24 +156,15 @@ impl Queue {
             expiry_rescans: BTreeMap::new(),
             tokens: Tokens::default(),
             schedule_names: ScheduleNames::new(),
-            declared: BTreeMap::new(),
-            declared_bytes: 0,
-            slot_counts: SlotCounts::default(),
+            declarations: Declarations::default(),
             pins: Pins::new(&store),
             delay_heads: BTreeSet::new(),
-            finished: BTreeSet::new(),
-            sibling_events: SiblingEvents::new(),
+            applying: Applying::default(),
             dirty: Dirty::default(),
             store,
             lent: LentDeadLetters::default(),
-            acting_consumer: None,
             scheduler: Scheduler::default(),
-            counters: Counters::default(),
-            counted_since: None,
-            has_collected_stats: false,
-            push_revision: 0,
-            journal: Journal::default(),
-            drops: Drops::default(),
+            stats: Stats::default(),
             size_runs: RunCounter::default(),
             gap_recovery: GapRecovery::default(),
         }
@@ -243,7 +204,7 @@ impl Queue {
     /// Returns the event counters of the whole queue.
     #[must_use]
     pub fn counters(&self) -> &Counters {
-        &self.counters
+        &self.stats.counters
     }
 
     /// Returns the counters of a subscription, or `None` if it does not exist.
@@ -261,10 +222,7 @@ impl Queue {
     /// Resets the counters after replay, which recounted the work of earlier processes. The `lost` count is kept,
     /// because no earlier process reported it.
     pub fn reset_counters(&mut self) {
-        self.counted_since = None;
-        self.drops = Drops::default();
-        self.slot_counts = SlotCounts::default();
-        self.counters = Counters { lost: self.counters.lost, ..Counters::default() };
+        self.stats.reset_counters();
         for sub in self.subscriptions.values_mut() {
             sub.counters = SubscriptionCounters::default();
             for task in sub.tasks_mut().into_iter().flat_map(Tasks::rows_mut) {
@@ -326,7 +284,7 @@ impl Queue {
     /// Returns the id of the topic with this name.
     #[must_use]
     pub fn topic_id(&self, name: &str) -> Option<TopicId> {
-        self.topic_names.get(name).copied()
+        self.topics.id_of(name)
     }
 
     /// Returns the id of a topic's subscription with this name.

@@ -51,7 +51,7 @@ impl Queue {
         self.gap_recovery.open.insert(gap, unknown);
         match &loss.appended {
             Some(runs) => runs.iter().for_each(|run| {
-                self.next_topic = self.next_topic.max(run.topic.0.saturating_add(1));
+                self.topics.skip_ids_below(run.topic.0.saturating_add(1));
                 self.append_lost(run.topic, run.end, 0);
             }),
             None => {
@@ -90,9 +90,9 @@ impl Queue {
         let producers = producers.into_iter();
         let producers = producers.filter_map(|key| Some((key, self.producers.get(key)?)));
         let hint = RecoveryHint {
-            next_topic: self.next_topic,
-            next_subscription: self.next_subscription,
-            next_producer: self.next_producer,
+            next_topic: self.topics.next_id().0,
+            next_subscription: self.subscriptions.next_id().0,
+            next_producer: self.producers.next_key().0,
             topics: topics
                 .map(|topic| TopicHint {
                     topic: topic.id,
@@ -128,9 +128,9 @@ impl Queue {
         for topic in &hint.topics {
             self.recover_topic(timestamp, topic);
         }
-        self.next_topic = self.next_topic.max(hint.next_topic);
-        self.next_subscription = self.next_subscription.max(hint.next_subscription);
-        self.next_producer = self.next_producer.max(hint.next_producer);
+        self.topics.skip_ids_below(hint.next_topic);
+        self.subscriptions.skip_ids_below(hint.next_subscription);
+        self.producers.skip_keys_below(hint.next_producer);
         self.dirty.mark(dirty::META);
         for producer in &hint.producers {
             self.recover_producer(timestamp, producer);
@@ -163,7 +163,7 @@ impl Queue {
         let count = end.0.checked_sub(topic.next).filter(|count| *count > 0)?;
         let bytes = bytes.saturating_sub(topic.bytes());
         let first = topic.append(count, bytes, self.last, &mut self.dirty);
-        self.counters.lost += count;
+        self.stats.counters.lost += count;
         self.wake_topic(id);
         Some(LostRun { topic: id, first: Offset(first), end })
     }
@@ -174,16 +174,14 @@ impl Queue {
             return;
         }
         // A lost record must have deleted the topic that currently has this name.
-        if let Some(&old) = self.topic_names.get(hint.name) {
+        if let Some(old) = self.topics.id_of(hint.name) {
             self.topic_delete(old, &mut Vec::new());
         }
-        if self.topic_names.contains_key(hint.name) {
+        if self.topics.id_of(hint.name).is_some() {
             return;
         }
         let at = RecordMeta { record_id: Default::default(), timestamp };
-        let next = std::mem::replace(&mut self.next_topic, hint.topic.0);
-        self.new_topic(at, hint.name, TopicConfig::default());
-        self.next_topic = self.next_topic.max(next);
+        self.new_topic_with_id(at, hint.topic, hint.name, TopicConfig::default());
     }
 
     fn recover_producer(&mut self, timestamp: Timestamp, hint: &ProducerHint<'_>) {
@@ -233,9 +231,9 @@ impl Queue {
         let entries = ended.keys().map(|(from, to)| to.0 - from.0 + 1);
         let ids = entries.sum::<u64>().saturating_mul(IDS_PER_ENTRY);
         let capped = u32::try_from(ids).unwrap_or(u32::MAX).min(IDS_SKIPPED_MAX);
-        self.next_topic = self.next_topic.saturating_add(capped);
-        self.next_subscription = self.next_subscription.saturating_add(capped);
-        self.next_producer = self.next_producer.saturating_add(ids);
+        self.topics.skip_ids_below(self.topics.next_id().0.saturating_add(capped));
+        self.subscriptions.skip_ids_below(self.subscriptions.next_id().0.saturating_add(capped));
+        self.producers.skip_keys_below(self.producers.next_key().0.saturating_add(ids));
         self.dirty.mark(dirty::META);
         for (id, gaps) in uncertain {
             let max = gaps.iter().filter_map(|gap| ended.get(gap));
@@ -261,7 +259,7 @@ impl Queue {
         for sub in Vec::from_iter(topic.subscriptions.values().copied()) {
             self.finish(sub, first..end, Cause::NotAddressed);
         }
-        self.finished.insert(id);
+        self.applying.topics_to_trim.insert(id);
     }
 }
 

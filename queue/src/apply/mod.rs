@@ -56,7 +56,7 @@ impl Queue {
     ) -> Outcome {
         assert!(timestamp > self.last, "timestamps must strictly increase");
         let previous = std::mem::replace(&mut self.last, timestamp);
-        self.counted_since.get_or_insert(timestamp);
+        self.stats.counted_since.get_or_insert(timestamp);
         self.lent.clear();
         let were_tables_full = self.store.holds_deliveries();
         self.end_delays_before(record, previous);

@@ -47,7 +47,7 @@ impl CausesChunk {
 
 impl Queue {
     pub(super) fn mark_changed_causes(&mut self) {
-        for (id, topic) in &mut self.topics {
+        for (id, topic) in self.topics.iter_mut() {
             let Some(ledger) = &mut topic.ledger else {
                 continue;
             };
@@ -63,7 +63,7 @@ impl Queue {
                 }
             }
         }
-        for (id, sub) in &mut self.subscriptions {
+        for (id, sub) in self.subscriptions.iter_mut() {
             sub.closed.take_changed(|part| self.dirty.mark(dirty::closed(*id, part)));
             sub.foreign.take_changed(|part| self.dirty.mark(dirty::foreign(*id, part)));
             sub.overtaken.take_changed(|part| self.dirty.mark(dirty::overtaken(*id, part)));

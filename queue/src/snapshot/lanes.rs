@@ -101,7 +101,7 @@ impl Queue {
         if !tasks.restore(decode_tasks(chunk, bytes)?) {
             return Err(RestoreError::Chunk { chunk });
         }
-        self.task_queues.insert(id);
+        self.subscriptions.mark_task_queue(id);
         Ok(())
     }
 }

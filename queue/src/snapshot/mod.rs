@@ -282,7 +282,7 @@ impl Queue {
 
     fn all_chunks(&self) -> BTreeSet<u64> {
         let mut all = BTreeSet::from(QUEUE_CHUNKS);
-        for (id, topic) in &self.topics {
+        for (id, topic) in self.topics.iter() {
             all.extend(topic_chunks(topic));
             let rows = topic.index.rows.iter();
             all.extend(rows.map(|row| dirty::rows(*id, row.first)));
@@ -323,8 +323,11 @@ impl Queue {
             (0, dirty::EXPIRY_RESCANS) => {
                 encode_unless_empty(self.expiry_rescans.is_empty(), &self.expiry_rescans)
             }
-            (0, dirty::DECLARED) => encode_list(self.declared.iter()),
-            (0, dirty::FAIR_FROM) => encode_unless_empty(self.fair_from.0 == 0, &self.fair_from),
+            (0, dirty::DECLARED) => encode_list(self.declarations.iter()),
+            (0, dirty::FAIR_FROM) => {
+                let fair_from = self.subscriptions.fair_from();
+                encode_unless_empty(fair_from.0 == 0, &fair_from)
+            }
             (0, dirty::IDENTITIES) => encode(self.identities.head.as_ref()?),
             (0, _) => {
                 encode_unless_empty(self.bulk_actions.legacy.is_empty(), &self.bulk_actions.legacy)
@@ -392,9 +395,9 @@ impl Queue {
             format: format_at(self.rule_level()),
             last: self.last,
             recovery_epoch: self.recovery_epoch,
-            next_topic: self.next_topic,
-            next_subscription: self.next_subscription,
-            next_producer: self.next_producer,
+            next_topic: self.topics.next_id().0,
+            next_subscription: self.subscriptions.next_id().0,
+            next_producer: self.producers.next_key().0,
             next_bulk_action: self.bulk_actions.next,
         }
     }

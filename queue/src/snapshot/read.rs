@@ -105,9 +105,9 @@ impl Queue {
         self.raised_level = level;
         self.last = meta.last;
         self.recovery_epoch = meta.recovery_epoch;
-        self.next_topic = meta.next_topic;
-        self.next_subscription = meta.next_subscription;
-        self.next_producer = meta.next_producer;
+        self.topics.skip_ids_below(meta.next_topic);
+        self.subscriptions.skip_ids_below(meta.next_subscription);
+        self.producers.skip_keys_below(meta.next_producer);
         self.bulk_actions.next = meta.next_bulk_action;
         Ok(format)
     }
@@ -135,10 +135,10 @@ impl Queue {
             (0, dirty::EXPIRY_RESCANS) => self.expiry_rescans = decode(id, bytes)?,
             (0, dirty::DECLARED) => {
                 for (object, declared) in decode::<Vec<_>>(id, bytes)? {
-                    self.insert_declared(object, declared);
+                    self.declarations.insert(object, declared);
                 }
             }
-            (0, dirty::FAIR_FROM) => self.fair_from = decode(id, bytes)?,
+            (0, dirty::FAIR_FROM) => self.subscriptions.set_fair_from(decode(id, bytes)?),
             (0, dirty::IDENTITIES) => self.identities.head = Some(decode(id, bytes)?),
             (0, _) => self.bulk_actions.legacy = decode(id, bytes)?,
             (1, _) if id == dirty::sqs_floor(topic, 0) => {
@@ -212,10 +212,9 @@ impl Queue {
     }
 
     fn read_topic(&mut self, id: TopicId, (chunk, rules): (TopicChunk, TopicRules)) {
-        let name: Arc<str> = chunk.name.into();
         let mut topic = Topic::new(
             id,
-            name.clone(),
+            chunk.name.into(),
             chunk.config,
             chunk.created_at,
             (&self.size_runs, &self.store),
@@ -226,8 +225,7 @@ impl Queue {
         topic.index.total = chunk.total_bytes;
         topic.ttl_floor = chunk.ttl_floor;
         topic.is_dead_letter = chunk.is_dead_letter;
-        self.topic_names.insert(name, id);
-        self.topics.insert(id, topic);
+        self.topics.insert(topic);
     }
 
     fn read_rows(&mut self, id: TopicId, rows: Vec<IndexRow>) -> Result<()> {
@@ -275,7 +273,7 @@ impl Queue {
             active: chunk.active,
             ..sub
         };
-        self.subscriptions.insert(id, sub);
+        self.subscriptions.insert(sub);
         self.note_subscription(id);
         Ok(())
     }
@@ -349,7 +347,7 @@ impl Queue {
             return Err(RestoreError::Contradiction("the tables of schedules disagree"));
         }
         let has_ledgers = self.has_level(Level::Causes);
-        for (id, topic) in &mut self.topics {
+        for (id, topic) in self.topics.iter_mut() {
             let rows = topic.index.rows.make_contiguous();
             rows.sort_by_key(|row| row.first);
             let rising = rows.windows(2).all(|pair| pair[0].before <= pair[1].before);

@@ -116,15 +116,42 @@ pub fn push_ack(rows: &mut Vec<AckRow>, sequence: Sequence, kind: AckKind, offse
     rows.push(AckRow { last_sequence: sequence, offset: Offset(offset), count: 1, kind });
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producers {
     all: BTreeMap<ProducerKey, Producer>,
     names: BTreeMap<(TopicId, Arc<str>), ProducerKey>,
     idle: BTreeSet<(Timestamp, ProducerKey)>,
     bytes: u64,
+    next_key: ProducerKey,
 }
 
 impl Producers {
+    pub fn new() -> Self {
+        Self {
+            all: BTreeMap::new(),
+            names: BTreeMap::new(),
+            idle: BTreeSet::new(),
+            bytes: 0,
+            next_key: ProducerKey(1),
+        }
+    }
+
+    /// Returns a key that no producer has had.
+    pub fn issue_key(&mut self) -> ProducerKey {
+        let key = self.next_key;
+        self.next_key.0 += 1;
+        key
+    }
+
+    /// Ensures that no new producer gets a key below `end`.
+    pub fn skip_keys_below(&mut self, end: u64) {
+        self.next_key = self.next_key.max(ProducerKey(end));
+    }
+
+    pub fn next_key(&self) -> ProducerKey {
+        self.next_key
+    }
+
     pub fn get(&self, key: ProducerKey) -> Option<&Producer> {
         self.all.get(&key)
     }

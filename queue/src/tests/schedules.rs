@@ -94,7 +94,7 @@ fn what_was_declared_is_in_the_snapshot_and_goes_with_its_object() {
         object: object.clone(),
         declared: Declared { fingerprints: vec![7], ..Declared::default() },
     };
-    let count = |rig: &Rig| (rig.queue.declared.len(), rig.queue.declared_bytes);
+    let count = |rig: &Rig| (rig.queue.declarations.iter().count(), rig.queue.declarations.bytes());
     rig.queue.snapshot();
     for object in &objects {
         rig.apply(&Record::Declared(Box::new(declare(object))));

@@ -99,7 +99,7 @@ impl Queue {
     ) {
         let level = self.rule_level();
         let is_accounting = level >= Level::Accounting;
-        self.note_push_change(id);
+        self.subscriptions.note_push_change(id);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -141,7 +141,7 @@ impl Queue {
             self.begin_tasks(id, now);
         }
         self.flow_rules_changed(id, now);
-        self.note_push_change(id);
+        self.subscriptions.note_push_change(id);
         self.wake(id);
     }
 
@@ -174,7 +174,7 @@ impl Queue {
     /// Replaces a subscription's sorting and lanes by new ones for its current rules, or removes them.
     pub(super) fn rebuild_lanes(&mut self, id: SubscriptionId, now: Timestamp) {
         let level = self.rule_level();
-        let has_tasks = self.task_queues.contains(&id);
+        let has_tasks = self.subscriptions.task_queues().contains(&id);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };

@@ -1,7 +1,5 @@
 //! Raises the feature level, and brings the state up to the new rules.
 
-use millpond_protocol::SubscriptionId;
-
 use crate::effect::Outcome;
 use crate::level::Level;
 use crate::queue::Queue;
@@ -32,7 +30,7 @@ impl Queue {
             }
         }
         if !had_tasks && self.has_level(Level::Tasks) && !self.subscriptions.is_empty() {
-            self.fair_from = SubscriptionId(self.next_subscription);
+            self.subscriptions.set_fair_from(self.subscriptions.next_id());
             self.dirty.mark(dirty::FAIR_FROM);
         }
         if !had_outages && self.has_level(Level::Outages) {

@@ -48,7 +48,7 @@ impl Queue {
     /// changed. It is volatile, and starts at 0 in a state that was read from a snapshot.
     #[must_use]
     pub fn push_revision(&self) -> u64 {
-        self.push_revision
+        self.subscriptions.push_revision()
     }
 
     /// Returns the time at which the rules of [`Level::Causes`] began to apply to a subscription's
@@ -87,12 +87,6 @@ impl Queue {
         }
         let text = "push delivery needs feature level 2; upgrade every member, and run `millpond cluster upgrade`";
         Err(WireError::new(ErrorCode::InvalidPolicy, text))
-    }
-
-    /// Raises the revision if a subscription has a URL. Call this before and after its settings change.
-    pub(super) fn note_push_change(&mut self, id: SubscriptionId) {
-        let sub = self.subscriptions.get(&id);
-        self.push_revision += u64::from(sub.is_some_and(|sub| sub.rules.is_push()));
     }
 
     /// Pauses every push subscription, so that a copy of a broker does not call the original's endpoints.

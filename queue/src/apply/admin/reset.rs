@@ -125,7 +125,7 @@ impl Queue {
             }
             (BulkOperation::Purge(topic), Some((Action::Purge { count }, end))) => {
                 self.note_members_purged(topic, end);
-                self.counters.purged += count;
+                self.stats.counters.purged += count;
                 Outcome::Purged { count }
             }
             (operation, _) => self.apply_record(at, &operation.record(), out),

@@ -14,7 +14,7 @@ impl Queue {
         // of those would take over an unrelated producer, and its messages would be dropped as
         // duplicates. New keys therefore start at the timestamp. No log opens a producer every
         // microsecond, so that is higher than any key issued so far, even after earlier restores.
-        self.next_producer = self.next_producer.max(at.timestamp.0);
+        self.producers.skip_keys_below(at.timestamp.0);
         if self.has_level(Level::Accounting) {
             // Receipts that the original issued are refused. The timed leases in the backup could
             // therefore only time out, which would count as failed attempts.

@@ -174,7 +174,7 @@ impl Queue {
         self.dirty.mark(dirty::subscription(id, 0));
         self.reset_dispatch(id);
         self.note_subscription(id);
-        self.finished.insert(topic_id);
+        self.applying.topics_to_trim.insert(topic_id);
         self.scheduler.timers.arm(Timer::Subscription(id), self.last);
         self.scheduler.timers.arm(Timer::Topic(topic_id), self.last);
         self.wake(id);

@@ -51,19 +51,19 @@ impl Queue {
                 format!("subscription {name:?} already exists; update it or choose another name"),
             );
         }
-        if self.subscriptions.len() >= SUBSCRIPTIONS_MAX || self.next_subscription >= ENTITY_MAX {
+        let id = self.subscriptions.next_id();
+        if self.subscriptions.len() >= SUBSCRIPTIONS_MAX || id.0 >= ENTITY_MAX {
             let message = format!(
                 "the limit of {SUBSCRIPTIONS_MAX} subscriptions is reached; delete one first"
             );
             return Outcome::error(ErrorCode::LimitReached, message);
         }
         let start = topic.start_offset(start);
-        let id = SubscriptionId(self.next_subscription);
         let dead_topic = match self.dead_topic_for(at, topic_id, name, config) {
             Ok(dead_topic) => dead_topic,
             Err(outcome) => return outcome,
         };
-        self.next_subscription += 1;
+        self.subscriptions.skip_ids_below(id.0 + 1);
         self.link_dead_topic(id, dead_topic);
         let name: Arc<str> = name.into();
         let sub = Subscription::new(
@@ -74,8 +74,13 @@ impl Queue {
             at.timestamp,
             &self.store,
         );
-        self.subscriptions
-            .insert(id, Subscription { dead_topic, start, ack_floor: start, cursor: start, ..sub });
+        self.subscriptions.insert(Subscription {
+            dead_topic,
+            start,
+            ack_floor: start,
+            cursor: start,
+            ..sub
+        });
         if let Some(topic) = self.topics.get_mut(&topic_id) {
             topic.subscriptions.insert(name, id);
             topic.keep_backlog();
@@ -94,7 +99,7 @@ impl Queue {
         self.dirty.mark(dirty::META);
         self.dirty.mark(dirty::topic(topic_id, 0));
         self.dirty.mark(dirty::subscription(id, 0));
-        self.finished.insert(topic_id);
+        self.applying.topics_to_trim.insert(topic_id);
         self.scheduler.timers.arm(Timer::Topic(topic_id), at.timestamp);
         self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
         Outcome::SubscriptionCreated(id)
@@ -111,7 +116,7 @@ impl Queue {
         let Some(target) = self.check_dead_topic(topic_id, name, config)? else {
             return Ok(None);
         };
-        let existing = self.topic_names.get(target.as_str()).copied();
+        let existing = self.topics.id_of(target.as_str());
         let dead = existing.or_else(|| self.new_topic(at, &target, TopicConfig::default()));
         if let Some(dead) = existing.filter(|_| config.dead_letter.is_some()) {
             self.make_readers_park(dead);
@@ -173,7 +178,7 @@ impl Queue {
             let message = format!("invalid dead-letter topic name {target:?}: {error}");
             return Err(Outcome::error(ErrorCode::InvalidName, message));
         }
-        let Some(&dead) = self.topic_names.get(target) else {
+        let Some(dead) = self.topics.id_of(target) else {
             return Ok(Some(target.to_owned()));
         };
         let has_dead_letters = |id| {
@@ -267,7 +272,7 @@ impl Queue {
             }
         }
         self.reindex_last_attempts(id);
-        self.note_push_change(id);
+        self.subscriptions.note_push_change(id);
         self.note_subscription(id);
         self.dirty.mark(dirty::subscription(id, 0));
         self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
@@ -327,7 +332,7 @@ impl Queue {
                 self.dirty.mark(dirty::flow(id, 0));
             }
         }
-        self.note_push_change(id);
+        self.subscriptions.note_push_change(id);
         if !paused {
             self.reset_breaker(id);
         }
@@ -382,13 +387,13 @@ impl Queue {
     /// Removes a subscription and ends its sessions. Its dead letters and its unhandled messages are kept. Its default
     /// dead-letter topic is removed if it is unused.
     pub(super) fn remove_subscription(&mut self, id: SubscriptionId, out: &mut Vec<Effect>) {
-        self.note_push_change(id);
+        self.subscriptions.note_push_change(id);
         self.revoke(id, 0, u64::MAX, LostReason::Deleted, out);
         self.abandon_members(id);
         self.drop_retries(id);
         self.forget_reopened(id);
         self.forget_declared(&crate::record::DeclaredObject::Subscription(id));
-        let Some(sub) = self.subscriptions.remove(&id) else {
+        let Some(sub) = self.subscriptions.remove(id) else {
             return;
         };
         sub.mark_all_sets(&mut self.dirty);
@@ -416,11 +421,10 @@ impl Queue {
                 self.scheduler.timers.arm(Timer::Topic(sub.topic), self.last);
             }
         }
-        self.finished.insert(sub.topic);
+        self.applying.topics_to_trim.insert(sub.topic);
         self.rescan_spent(sub.topic);
         self.scheduler.runnable.remove(&id);
         self.scheduler.breakers_changed.remove(&id);
-        self.task_queues.remove(&id);
         self.mark_blocks_stale(sub.topic, 0..sub.ack_floor);
         self.forget_moves(id);
         for timer in
@@ -531,7 +535,7 @@ impl Queue {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.leases -= (leases.len() as u64).min(session.leases);
         }
-        self.counters.lost(reason, leases.len() as u64);
+        self.stats.counters.lost(reason, leases.len() as u64);
         out.push(Effect::LeasesLost { session: id, leases, reason });
     }
 

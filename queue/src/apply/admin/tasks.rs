@@ -185,7 +185,7 @@ impl Queue {
     /// Makes a subscription a queue of tasks, unless it is one. Its backlog is then sorted again.
     pub(super) fn begin_tasks(&mut self, id: SubscriptionId, now: Timestamp) {
         if !self.has_tasks(id) {
-            self.task_queues.insert(id);
+            self.subscriptions.mark_task_queue(id);
             self.rebuild_lanes(id, now);
             self.flow_rules_changed(id, now);
         }

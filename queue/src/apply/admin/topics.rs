@@ -1,7 +1,5 @@
 //! Creates, updates, purges and deletes topics, and trims their finished messages.
 
-use std::sync::Arc;
-
 use millpond_protocol::control::LostReason;
 use millpond_protocol::name::check_topic;
 use millpond_protocol::policy::TopicPatch;
@@ -31,7 +29,7 @@ impl Queue {
         if let Err(error) = config.check() {
             return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
         }
-        if self.topic_names.contains_key(name) {
+        if self.topics.id_of(name).is_some() {
             return Outcome::error(
                 ErrorCode::AlreadyExists,
                 format!("topic {name:?} already exists; update it or choose another name"),
@@ -49,15 +47,23 @@ impl Queue {
         name: &str,
         config: TopicConfig,
     ) -> Option<TopicId> {
-        if self.topics.len() >= TOPICS_MAX || self.next_topic >= ENTITY_MAX {
+        self.new_topic_with_id(at, self.topics.next_id(), name, config)
+    }
+
+    pub(in crate::apply) fn new_topic_with_id(
+        &mut self,
+        at: RecordMeta,
+        id: TopicId,
+        name: &str,
+        config: TopicConfig,
+    ) -> Option<TopicId> {
+        if self.topics.len() >= TOPICS_MAX || id.0 >= ENTITY_MAX {
             return None;
         }
-        let id = TopicId(self.next_topic);
-        self.next_topic += 1;
-        let name: Arc<str> = name.into();
-        self.topic_names.insert(name.clone(), id);
-        self.topics
-            .insert(id, Topic::new(id, name, config, at.timestamp, (&self.size_runs, &self.store)));
+        self.topics.skip_ids_below(id.0 + 1);
+        let topic =
+            Topic::new(id, name.into(), config, at.timestamp, (&self.size_runs, &self.store));
+        self.topics.insert(topic);
         self.open_topic_ledger(id);
         self.dirty.mark(dirty::META);
         self.dirty.mark(dirty::topic(id, 0));
@@ -92,7 +98,7 @@ impl Queue {
         topic.config = config;
         topic.dead_letters_scanned = 0;
         self.dirty.mark(dirty::topic(id, 0));
-        self.finished.insert(id);
+        self.applying.topics_to_trim.insert(id);
         self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
         for id in topic.subscriptions.values() {
             if let Some(sub) = self.subscriptions.get_mut(id) {
@@ -128,7 +134,7 @@ impl Queue {
         self.book(id, 0..next, Cause::Purged);
         self.forget_all_finished(id);
         self.trim(id, next);
-        self.counters.purged += count;
+        self.stats.counters.purged += count;
         Outcome::Purged { count }
     }
 
@@ -153,7 +159,6 @@ impl Queue {
             return;
         };
         let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
-        let name = topic.name.clone();
         let next = topic.next;
         let rows = topic.index.rows.front().map_or(next, |row| row.first);
         self.dirty.mark_span(|at| dirty::rows(id, at), dirty::ROWS_SHIFT, rows, next + 1);
@@ -171,11 +176,10 @@ impl Queue {
         self.forget_schedules(id);
         self.forget_declared(&crate::record::DeclaredObject::Topic(id));
         self.forget_expiry_rescan(id);
-        if let Some(topic) = self.topics.remove(&id) {
+        if let Some(topic) = self.topics.remove(id) {
             topic.ledger_chunks().for_each(|chunk| self.dirty.mark(chunk));
         }
-        self.drops.totals.remove(&id);
-        self.topic_names.remove(&name);
+        self.stats.drops.totals.remove(&id);
         self.scheduler.timers.drop(Timer::Topic(id));
         self.scheduler.timers.drop(Timer::Claims(id));
         self.dirty.mark(dirty::topic(id, 0));
@@ -185,7 +189,7 @@ impl Queue {
 
     /// Trims the topics in which messages were finished. A topic with retention is left to its timer.
     pub(crate) fn trim_finished(&mut self) {
-        while let Some(id) = self.finished.pop_first() {
+        while let Some(id) = self.applying.topics_to_trim.pop_first() {
             match self.topics.get(&id) {
                 Some(topic) if topic.config.retention_ms == 0 => {
                     let has_dead_letters = !topic.dead_letters.is_empty();

@@ -146,15 +146,15 @@ impl Queue {
                 if self.has_level(Level::Causes) =>
             {
                 self.return_letter(at, *topic, offset, *target, out);
-                self.counters.redriven += 1;
+                self.stats.counters.redriven += 1;
             }
             (Collection::DeadLetters { topic, .. }, Change::Redrive(target)) => {
-                self.counters.redriven +=
+                self.stats.counters.redriven +=
                     u64::from(self.redrive_one(at, *topic, offset, *target, out));
             }
             (Collection::DeadLetters { topic, .. }, Change::Purge) => {
                 self.withdraw(*topic, offset, Cause::Purged, out);
-                self.counters.purged += 1;
+                self.stats.counters.purged += 1;
             }
             // `Queue::resolve_change` allows no other pair.
             _ => return EditResult::NotFound,
@@ -389,7 +389,7 @@ impl Queue {
             }
         }
         self.withdraw(dead, letter.0, Cause::Skipped, out);
-        self.counters.redriven += 1;
+        self.stats.counters.redriven += 1;
         Outcome::Resent(Offset(copy))
     }
 

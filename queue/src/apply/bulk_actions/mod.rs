@@ -126,7 +126,7 @@ impl Queue {
             match self.move_one(at, id, offset, action.destination(), out) {
                 Ok(is_moved) => {
                     action.changed += u64::from(is_moved);
-                    self.counters.redriven += u64::from(is_moved);
+                    self.stats.counters.redriven += u64::from(is_moved);
                 }
                 Err(reason) => action.fail_move(reason),
             }

@@ -19,14 +19,14 @@ impl Queue {
         offsets: Range<u64>,
         describe: impl FnOnce(&Self) -> JournalEvent,
     ) {
-        if !self.journal.is_on {
+        if !self.stats.journal.is_on {
             return;
         }
-        if self.journal.entries.len() >= ENTRIES_MAX {
-            self.journal.missed += 1;
+        if self.stats.journal.entries.len() >= ENTRIES_MAX {
+            self.stats.journal.missed += 1;
             return;
         }
         let entry = JournalEntry { subscription, offsets, at: self.last, kind: describe(self) };
-        self.journal.entries.push(entry);
+        self.stats.journal.entries.push(entry);
     }
 }

@@ -195,7 +195,7 @@ impl Queue {
         if settled && let Some(session) = self.sessions.get_mut(&run.session) {
             session.leases = session.leases.saturating_sub(1);
         }
-        let consumer = match (&self.acting_consumer, sub.leases.taker_of(&run)) {
+        let consumer = match (&self.applying.acting_consumer, sub.leases.taker_of(&run)) {
             (None, Some(taker)) => Some(Arc::from(taker)),
             _ => self.consumer_name(run.session),
         };
@@ -290,12 +290,12 @@ impl Queue {
                 retry.suspect = suspect
                     || (retry.suspect && !ended.settled)
                     || (cause == ReleaseCause::Unstarted && retry.releases >= SUSPECT_RELEASES);
-                self.counters.released += 1;
+                self.stats.counters.released += 1;
             }
             (LeaseEnd::Interrupted, _) => {
                 retry.releases += 1;
                 retry.suspect |= std::mem::replace(&mut retry.was_interrupted, true);
-                self.counters.released += 1;
+                self.stats.counters.released += 1;
             }
             (LeaseEnd::Recall | LeaseEnd::Unsent | LeaseEnd::Deferred { .. }, _) => {}
         }
@@ -325,7 +325,7 @@ impl Queue {
         let error = shared_text(error.unwrap_or_else(|| compared_error(ended.error)));
         retry.fail(at, kind, code, ending.started_at(), ended.consumer, error);
         if kind != FailureKind::Reject || !sub.keeps_dead_letter(code, ended.error, level) {
-            self.counters.failed(kind, code);
+            self.stats.counters.failed(kind, code);
             sub.counters.failed += 1;
         }
     }
@@ -342,7 +342,7 @@ impl Queue {
         let offset = ended.offset;
         let max_attempts = self.max_attempts(&self.subscriptions[&id], offset, &retry);
         retry.set_due(Some(due));
-        self.journal.note_due(id, offset, due);
+        self.stats.journal.note_due(id, offset, due);
         self.pins.pin_record(retry.record_id());
         if due > now {
             self.scheduler.timers.arm(Timer::Subscription(id), due);

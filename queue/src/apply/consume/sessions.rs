@@ -413,7 +413,7 @@ impl Queue {
                 reason = LostReason::LeaseExpired;
             }
             if lost.len() > yielded {
-                self.counters.lost(reason, (lost.len() - yielded) as u64);
+                self.stats.counters.lost(reason, (lost.len() - yielded) as u64);
             }
             out.push(Effect::LeasesLost { session: id, leases: lost, reason });
         }
@@ -527,7 +527,7 @@ impl Queue {
         if sub.dispatch.awaits_fewer_retries {
             self.scheduler.runnable.insert(sub_id);
         }
-        self.counters.delivered += leased;
+        self.stats.counters.delivered += leased;
         sub.counters.delivered += leased;
         if let Some(session) = self.sessions.get_mut(&run.session) {
             session.leases += leased;

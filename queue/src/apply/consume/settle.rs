@@ -94,7 +94,7 @@ impl Queue {
             count += 1;
         }
         self.store.add_work(refused.len() as u64);
-        self.counters.settlements_late += refused.len() as u64;
+        self.stats.counters.settlements_late += refused.len() as u64;
         self.wake(sub_id);
         Outcome::Settled { count, refused }
     }
@@ -160,7 +160,7 @@ impl Queue {
         if let Some(session) = self.sessions.get_mut(&session) {
             session.leases -= (end - first).min(session.leases);
         }
-        self.counters.acked += end - first;
+        self.stats.counters.acked += end - first;
         self.forget_retries(sub_id, first, end);
         let end = end + u64::from(planted::is(Bug::AckTakesNeighbour));
         self.finish_acked(sub_id, session, first..end);
@@ -218,7 +218,7 @@ impl Queue {
             Err(MessageState::Acked) => return Ok(()),
             checked => checked?,
         }
-        self.counters.acked += 1;
+        self.stats.counters.acked += 1;
         let has_breaker = sub.has_breaker();
         if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
             sub.note_task_acks(offset..offset + 1, None, at.timestamp);

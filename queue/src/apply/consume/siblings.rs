@@ -47,7 +47,7 @@ const RELEASED_MAX: usize = 16;
 impl Queue {
     /// Applies the rules for siblings to all pending sibling events.
     pub(in crate::apply) fn settle_siblings(&mut self) {
-        while let Some(event) = self.sibling_events.pop_front() {
+        while let Some(event) = self.applying.sibling_events.pop_front() {
             match event {
                 SiblingEvent::Due(topic, offset) => self.on_job_due(topic, offset),
                 SiblingEvent::Waiting(id, offset) => self.on_job_waiting(id, offset),
@@ -135,7 +135,7 @@ impl Queue {
         let sub = self.subscriptions.get(&id);
         if sub.is_some_and(|sub| sub.siblings.contains(offset)) {
             let event = SiblingEvent::Waiting(id, offset);
-            self.sibling_events.push_back(event);
+            self.applying.sibling_events.push_back(event);
         }
     }
 
@@ -166,7 +166,7 @@ impl Queue {
                 sub.discard_outdated_values(job.key, rank.sent_as);
             }
             if sub.siblings.of_key(job.key, 0).next().is_some() {
-                self.sibling_events.push_back(match cause {
+                self.applying.sibling_events.push_back(match cause {
                     Cause::Acked => SiblingEvent::Acked(id, rank, job),
                     _ => SiblingEvent::Left(id, job),
                 });

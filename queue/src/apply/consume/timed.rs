@@ -65,9 +65,9 @@ impl Queue {
         named: &NamedRecord<'_>,
         out: &mut Vec<Effect>,
     ) -> Outcome {
-        self.acting_consumer = Some(named.consumer.as_str().into());
+        self.applying.acting_consumer = Some(named.consumer.as_str().into());
         let outcome = self.apply_record(at, &named.record, out);
-        self.acting_consumer = None;
+        self.applying.acting_consumer = None;
         outcome
     }
 
@@ -75,7 +75,7 @@ impl Queue {
     /// returns the consumer that the current record names, or a default name.
     pub(in crate::apply) fn consumer_name(&self, session: SessionId) -> Option<Arc<str>> {
         match LeaseKind::of(session) {
-            Some(_) => self.acting_consumer.clone().or_else(|| Some(TAKER_NAME.into())),
+            Some(_) => self.applying.acting_consumer.clone().or_else(|| Some(TAKER_NAME.into())),
             None => Some(self.sessions.get(&session)?.consumer.clone()),
         }
     }
@@ -100,7 +100,7 @@ impl Queue {
         };
         if keeps_takes {
             let facts = Take {
-                consumer: self.acting_consumer.as_deref().map(str::to_owned),
+                consumer: self.applying.acting_consumer.as_deref().map(str::to_owned),
                 lease_ms: take.lease_ms,
                 scope,
             };
@@ -175,7 +175,7 @@ impl Queue {
                 refused.push(Refusal { ordinal, code, state });
             }
         }
-        self.counters.settlements_late += refused.len() as u64;
+        self.stats.counters.settlements_late += refused.len() as u64;
         self.timed_leases_changed(id);
         self.wake(id);
         let count = record.items.len() as u64;
@@ -392,7 +392,7 @@ impl Queue {
                     _ => "",
                 };
                 self.cut_and_end_with(at, id, lease.offset.0, ending, false, error);
-                self.counters.lost(LostReason::LeaseExpired, 1);
+                self.stats.counters.lost(LostReason::LeaseExpired, 1);
             }
         }
         self.timed_leases_changed(id);

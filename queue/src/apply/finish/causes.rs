@@ -60,7 +60,7 @@ impl Queue {
     pub(in crate::apply) fn book(&mut self, id: TopicId, offsets: Range<u64>, cause: Cause) {
         if let Some(topic) = self.topics.get_mut(&id).filter(|it| it.ledger.is_some()) {
             topic.book(offsets, cause);
-            self.finished.insert(id);
+            self.applying.topics_to_trim.insert(id);
         }
     }
 
@@ -104,7 +104,7 @@ impl Queue {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.book_all(&excluded, Cause::Filtered);
             topic.book_all(&expired, Cause::Expired);
-            self.finished.insert(id);
+            self.applying.topics_to_trim.insert(id);
         }
     }
 

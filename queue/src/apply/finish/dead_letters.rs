@@ -60,7 +60,7 @@ impl Queue {
                     sub.counters.acked += 1;
                 }
                 None => {
-                    *self.counters.dead.entry(reason).or_default() += 1;
+                    *self.stats.counters.dead.entry(reason).or_default() += 1;
                     sub.counters.dead += 1;
                 }
             }
@@ -265,7 +265,7 @@ impl Queue {
         topic.forget_sizes(offset..offset + 1, &mut self.dirty);
         self.dirty.mark(dirty::reclaimed(dead, offset));
         topic.book(offset..offset + 1, cause);
-        self.finished.insert(dead);
+        self.applying.topics_to_trim.insert(dead);
         let subs: Vec<_> = topic.subscriptions.values().copied().collect();
         for id in subs {
             self.revoke(id, offset, offset + 1, LostReason::Purged, out);
@@ -539,7 +539,7 @@ impl Queue {
             self.withdraw(dead, *letter, Cause::Purged, out);
         }
         let count = chosen.len() as u64;
-        self.counters.purged += count;
+        self.stats.counters.purged += count;
         Outcome::Purged { count }
     }
 }

@@ -208,9 +208,9 @@ impl Queue {
     /// Counts messages that the topic's limit has dropped without a dead letter.
     pub(crate) fn note_drops(&mut self, id: TopicId, dropped: Usage) {
         if let Some(topic) = self.topics.get(&id).filter(|_| dropped.messages > 0) {
-            *self.drops.totals.entry(id).or_default() += dropped.messages;
+            *self.stats.drops.totals.entry(id).or_default() += dropped.messages;
             let name = Arc::clone(&topic.name);
-            *self.drops.unreported.entry(name).or_default() += dropped;
+            *self.stats.drops.unreported.entry(name).or_default() += dropped;
         }
     }
 }

@@ -318,7 +318,7 @@ impl Queue {
         let Some(sub) = sub.filter(|sub| sub.drops_expired()) else {
             return false;
         };
-        *self.drops.totals.entry(sub.topic).or_default() += 1;
+        *self.stats.drops.totals.entry(sub.topic).or_default() += 1;
         self.forget_retries(id, offset, offset + 1);
         self.finish(id, offset..offset + 1, Cause::Expired);
         self.wake(id);
@@ -359,7 +359,7 @@ impl Queue {
             if sub.is_queue() && sub.ack_floor < first {
                 let done = sub.done.count_between(sub.ack_floor, first);
                 let dead = first - sub.ack_floor - done;
-                *self.counters.dead.entry(DeadReason::Expired).or_default() += dead;
+                *self.stats.counters.dead.entry(DeadReason::Expired).or_default() += dead;
                 if let Some(sub) = self.subscriptions.get_mut(&id) {
                     sub.counters.dead += dead;
                 }

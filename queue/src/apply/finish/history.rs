@@ -148,7 +148,7 @@ impl Queue {
         }
         // Vary the subscription at which the search starts, so that subscriptions that are marked
         // repeatedly cannot starve the others.
-        let first = at.timestamp.0 % u64::from(self.next_subscription.max(1));
+        let first = at.timestamp.0 % u64::from(self.subscriptions.next_id().0.max(1));
         let mut cost = 0;
         while cost < STEP_ROWS_MAX as u64
             && let Some((id, offsets)) = self.history.pop_stale(first)

@@ -75,7 +75,7 @@ impl Queue {
             (topic.schedules).note_endings(sub, offsets.clone(), cause, self.last);
             if offsets.start < before && offsets.start >= topic.first && topic.ledger.is_some() {
                 // A returned message may have been the topic's first unhandled one.
-                self.finished.insert(topic.id);
+                self.applying.topics_to_trim.insert(topic.id);
             }
         }
         let count = sub.mark_finished(offsets.clone(), &mut self.dirty);
@@ -94,7 +94,7 @@ impl Queue {
             _ => {}
         }
         if sub.ack_floor > before {
-            self.finished.insert(topic);
+            self.applying.topics_to_trim.insert(topic);
         }
         if sub.dispatch.awaits_fewer_retries || sub.lanes.is_some() {
             self.scheduler.runnable.insert(id);

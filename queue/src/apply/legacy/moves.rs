@@ -70,7 +70,7 @@ impl Queue {
                 }
             }
         }
-        self.counters.redriven += moved;
+        self.stats.counters.redriven += moved;
         // Other messages may have been blocked by the retry entries of the moved ones, or by a
         // session being drained for one of them.
         self.wake(id);

@@ -114,7 +114,7 @@ impl Queue {
                 done += 1;
             }
         }
-        self.counters.redriven += done;
+        self.stats.counters.redriven += done;
         let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
             return unknown_redrive();
         };

@@ -170,9 +170,9 @@ impl Queue {
         if let Some(run) = sub.leases.get(offset.0).copied() {
             let delivery = Delivery(run.delivery);
             let acked = AckRun { offset, delivery, run: 1 };
-            self.acting_consumer = sub.leases.taker_of(&run).map(Into::into);
+            self.applying.acting_consumer = sub.leases.taker_of(&run).map(Into::into);
             self.ack_run(at, id, run.session, &acked, 0, &mut Vec::new());
-            self.acting_consumer = None;
+            self.applying.acting_consumer = None;
         } else if is_stored && !sub.is_finished(offset.0) {
             self.finish_unfinished(id, offset.0);
         }

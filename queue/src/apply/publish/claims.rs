@@ -41,7 +41,7 @@ impl Queue {
         };
         let mut rows = Vec::new();
         if let Some(producer) = self.producers.get(publish.producer) {
-            self.counters.dedup_hits += u64::from(batch.duplicates);
+            self.stats.counters.dedup_hits += u64::from(batch.duplicates);
             for message in views(publish.messages).take(batch.duplicates as usize) {
                 producer.ack_resent(&message, &mut rows);
             }
@@ -146,13 +146,13 @@ impl Queue {
         }
         let new = (next - base) as u32;
         let has_stretches = topic.coalesced.has_stretches();
-        self.counters.key_repeats += placed.len() as u64 - u64::from(new);
+        self.stats.counters.key_repeats += placed.len() as u64 - u64::from(new);
         if new > 0 {
             // Admission has checked the limit, so this only makes room among the finished messages.
             self.has_capacity(id, new, batch.new_bytes, LimitCheck::AtAdmission);
             let stored = || placed.iter().filter(|placed| !placed.is_repeat);
             self.append_views(at, id, new, &batch, || stored().map(|placed| placed.message));
-            self.counters.published += u64::from(new);
+            self.stats.counters.published += u64::from(new);
         }
         if has_coalescing || has_stretches {
             self.claim_coalesce_keys(id, base, &placed);

@@ -16,6 +16,7 @@ use crate::queue::Queue;
 use crate::rules::messages::demands::{DUE_SLACK_MS_MAX, Demands, NO_STRETCH};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
+use crate::state::subscriptions::Subscriptions;
 use crate::state::topic::Topic;
 use crate::state::topic::coalesced::{Origin, Terms};
 use crate::state::volatile::sibling_events::SiblingEvent;
@@ -62,7 +63,7 @@ impl<'a> RecentClaims<'a> {
     /// Returns the offset of the message of which this one is a repeat.
     pub fn claimant(
         &self,
-        (topic, subscriptions): (&Topic, &BTreeMap<SubscriptionId, Subscription>),
+        (topic, subscriptions): (&Topic, &Subscriptions),
         message: &MessageView<'_>,
         coalescing: Coalescing<'_>,
     ) -> Option<u64> {
@@ -187,7 +188,7 @@ impl Queue {
                 let previous = topic.claims.coalescing(coalescing.key).map(|it| it.offset);
                 topic.coalesced.set_previous(one.offset, previous);
                 if one.message.delay_ms() == 0 {
-                    self.sibling_events.push_back(SiblingEvent::Due(id, one.offset));
+                    self.applying.sibling_events.push_back(SiblingEvent::Due(id, one.offset));
                 }
             }
             let deadline = match coalescing.debounce_max_ms {

@@ -114,7 +114,7 @@ impl Queue {
                 topic.delays.ended.insert(offset, due);
             }
             if topic.coalesced.offsets().contains(offset) {
-                self.sibling_events.push_back(SiblingEvent::Due(id, offset));
+                self.applying.sibling_events.push_back(SiblingEvent::Due(id, offset));
             }
         }
         if let Some(head) = topic.delays.head() {

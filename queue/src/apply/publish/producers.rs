@@ -138,8 +138,7 @@ impl Queue {
         topic: TopicId,
         name: Option<&str>,
     ) -> ProducerKey {
-        let key = ProducerKey(self.next_producer);
-        self.next_producer += 1;
+        let key = self.producers.issue_key();
         let producer = Producer {
             topic,
             name: name.map(Arc::from),
@@ -227,7 +226,7 @@ impl Queue {
             return Err(refused(last, error));
         }
         if producer.epoch != epoch {
-            self.counters.producers_fenced += 1;
+            self.stats.counters.producers_fenced += 1;
             return Err(refused(last, fenced()));
         }
 
@@ -246,7 +245,7 @@ impl Queue {
         let new = count - batch.duplicates;
         let is_gap = batch.before_new != last && !planted::is(Bug::SequenceGapAccepted);
         if new > 0 && is_gap {
-            self.counters.sequence_gaps += 1;
+            self.stats.counters.sequence_gaps += 1;
             let message = format!(
                 "earlier messages are missing: this batch follows sequence {}, but the last accepted one is {last}; \
                  resend the messages after that",
@@ -268,7 +267,7 @@ impl Queue {
             return unknown_topic();
         }
         let base = Offset(self.append(at, topic, count, &batch, publish.messages));
-        self.counters.published += u64::from(count);
+        self.stats.counters.published += u64::from(count);
         Outcome::Published {
             rows: Vec::new(),
             appended: Some(AppendedRun { topic, base, count, skip: 0 }),
@@ -314,7 +313,7 @@ impl Queue {
     ) -> Outcome {
         let mut rows = Vec::with_capacity(1);
         if batch.duplicates > 0 {
-            self.counters.dedup_hits += u64::from(batch.duplicates);
+            self.stats.counters.dedup_hits += u64::from(batch.duplicates);
             let producer = self.producers.get(key);
             for view in views(messages).take(batch.duplicates as usize) {
                 if let Some(producer) = producer {
@@ -331,7 +330,7 @@ impl Queue {
         }
         let base = self.append(at, id, new, batch, messages);
         self.remember(at, key, base, new, batch, messages);
-        self.counters.published += u64::from(new);
+        self.stats.counters.published += u64::from(new);
         let is_off = batch.duplicates > 0 && planted::is(Bug::OffsetOffByOne);
         rows.push(AckRow {
             last_sequence: batch.last,

@@ -54,7 +54,7 @@ impl Queue {
         let knows_jobs = self.has_level(Level::Tasks);
         let topic = self.topics.get_mut(&record.topic).expect("checked above");
         let tables = &mut topic.schedules;
-        let totals = &mut self.slot_counts;
+        let totals = &mut self.stats.slot_counts;
         match &record.change {
             ScheduleChange::Put { schedule, message } => {
                 let old = tables.rows.remove(id);

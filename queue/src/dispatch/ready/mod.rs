@@ -136,6 +136,7 @@ impl Queue {
             false => usize::MAX,
         };
         let level = self.rule_level();
+        let fair_from = self.subscriptions.fair_from();
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return nothing;
         };
@@ -199,7 +200,7 @@ impl Queue {
             taker: None,
             takers_from: 0,
             undecided: Vec::new(),
-            fair_from: self.fair_from,
+            fair_from,
             are_tables_full: self.store.holds_deliveries(),
             more: false,
             only_last_resort: false,
@@ -210,7 +211,7 @@ impl Queue {
             worker_takes: &mut self.scheduler.worker_takes,
             only,
             level,
-            counters: &mut self.counters,
+            counters: &mut self.stats.counters,
             out,
             now,
         };

@@ -113,7 +113,7 @@ impl Queue {
         ScheduleTotals {
             schedules: self.schedule_names.len(),
             blocked: self.scheduler.schedules.blocked.len(),
-            slots: self.slot_counts,
+            slots: self.stats.slot_counts,
         }
     }
 

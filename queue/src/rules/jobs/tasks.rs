@@ -15,7 +15,7 @@ impl Queue {
     /// Returns whether a subscription is a queue of tasks.
     #[must_use]
     pub fn has_tasks(&self, id: SubscriptionId) -> bool {
-        self.task_queues.contains(&id)
+        self.subscriptions.task_queues().contains(&id)
     }
 
     /// Checks that a subscription is a queue of tasks, or can become one.
@@ -71,7 +71,7 @@ impl Queue {
     }
 
     pub(crate) fn sum_of_task_queues(&self, count: impl Fn(&Tasks) -> usize) -> usize {
-        let queues = self.task_queues.iter();
+        let queues = self.subscriptions.task_queues().iter();
         let queues = queues.filter_map(|id| self.subscriptions.get(id)?.tasks());
         queues.map(count).sum()
     }

@@ -1,5 +1,6 @@
 //! State of the whole queue that no snapshot stores.
 
+pub mod applying;
 pub(crate) mod counters;
 pub mod drops;
 pub mod due_times;
@@ -12,5 +13,6 @@ pub(crate) mod journal;
 pub mod lent;
 pub(crate) mod progress;
 pub mod sibling_events;
+pub mod stats;
 pub(crate) mod tally;
 pub mod timers;

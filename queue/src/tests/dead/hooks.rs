@@ -35,7 +35,7 @@ fn a_hook_that_works_keeps_the_dead_letters_and_counts_no_failure() {
     rig.settle(hook, 2, 0, 1, hook_has_run("on_dead"));
     rig.settle(hook, 2, 1, 1, hook_has_run("onDead"));
     assert_eq!((rig.view(hook).dead, counted(&rig, hook)), (0, (2, 0, 0)));
-    assert_eq!(rig.queue.counters.dead.values().sum::<u64>(), 2);
+    assert_eq!(rig.queue.stats.counters.dead.values().sum::<u64>(), 2);
 
     rig.restart_from_snapshot();
     assert_eq!(rig.view(hook).dead, 0);

@@ -126,7 +126,7 @@ fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
     assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
     assert_eq!(case.rig.dead_letters("t", "s").len(), 1);
     assert_eq!(case.backlog_and_dead(), (1, 1));
-    assert_eq!(case.rig.queue.counters.dead.values().sum::<u64>(), 1);
+    assert_eq!(case.rig.queue.stats.counters.dead.values().sum::<u64>(), 1);
     assert!(case.keeps_body(0));
 }
 

@@ -142,7 +142,7 @@ impl Queue {
     pub fn report_new_shape(&mut self) -> bool {
         let subscriptions = self.subscriptions.len();
         let topics = self.topics.len();
-        let shape = (self.next_subscription, subscriptions, topics);
+        let shape = (self.subscriptions.next_id().0, subscriptions, topics);
         std::mem::replace(&mut self.scheduler.finishes.shape, shape) != shape
     }
 }

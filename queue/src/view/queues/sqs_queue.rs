@@ -70,7 +70,7 @@ impl Queue {
     ) -> impl Iterator<Item = &'a str> {
         let from =
             after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
-        let names = self.topic_names.range::<str, _>((from, Bound::Unbounded));
+        let names = self.topics.names_from(from);
         names
             .take_while(move |(name, _)| name.starts_with(prefix))
             .filter(move |(_, id)| self.subscription_id(**id, subscription).is_some())

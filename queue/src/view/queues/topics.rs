@@ -71,7 +71,7 @@ impl Queue {
         is_wanted: impl Fn(&str) -> bool,
     ) -> Vec<TopicView> {
         let after = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let ids = self.topic_names.range::<str, _>((after, Bound::Unbounded));
+        let ids = self.topics.names_from(after);
         let mut budget = ScanBudget::default();
         ids.filter(|(name, _)| is_wanted(name))
             .take(limit)
@@ -141,12 +141,12 @@ impl Queue {
     /// Returns how many unfinished messages the topic's limit has dropped since this process started.
     #[must_use]
     pub fn dropped_by_limit(&self, id: TopicId) -> u64 {
-        self.drops.totals.get(&id).copied().unwrap_or(0)
+        self.stats.drops.totals.get(&id).copied().unwrap_or(0)
     }
 
     /// Returns what limits have dropped since the last call, by topic name.
     pub fn take_unreported_drops(&mut self) -> BTreeMap<Arc<str>, Usage> {
-        std::mem::take(&mut self.drops.unreported)
+        std::mem::take(&mut self.stats.drops.unreported)
     }
 
     /// Returns the bytes that only this subscription has not finished.

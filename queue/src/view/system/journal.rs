@@ -10,12 +10,12 @@ use crate::state::volatile::journal::{Journal, JournalEntry};
 impl Queue {
     /// Turns the journal on or off.
     pub fn keep_journal(&mut self, is_on: bool) {
-        self.journal.is_on = is_on;
+        self.stats.journal.is_on = is_on;
     }
 
     /// Empties the journal. Returns its entries, and the number of those that did not fit.
     pub fn take_journal(&mut self) -> (Vec<JournalEntry>, u64) {
-        let Journal { entries, missed, .. } = &mut self.journal;
+        let Journal { entries, missed, .. } = &mut self.stats.journal;
         (std::mem::take(entries), std::mem::take(missed))
     }
 

@@ -3,6 +3,7 @@
 //! Collecting resets only volatile tallies, so it is no change of the state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use millpond_protocol::call::Figures;
 use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
@@ -42,19 +43,19 @@ impl Queue {
     /// Returns the time from which the counters and the tasks' figures count.
     #[must_use]
     pub fn counted_since(&self) -> Option<Timestamp> {
-        self.counted_since
+        self.stats.counted_since
     }
 
     /// Returns the topics whose names are wanted.
     pub fn topic_ids_where(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeSet<TopicId> {
-        let wanted = self.topic_names.iter().filter(|(name, _)| is_wanted(name));
+        let wanted = self.topics.names_from(Bound::Unbounded).filter(|(name, _)| is_wanted(name));
         wanted.map(|(_, id)| *id).collect()
     }
 
     /// Returns the next slice of a collection, which begins with `from` set to `None`.
     pub fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice {
-        let mut slice = StatsSlice { is_first: !self.has_collected_stats, ..StatsSlice::default() };
-        self.has_collected_stats |= from.is_none();
+        let mut slice = StatsSlice { is_first: !self.stats.was_collected, ..StatsSlice::default() };
+        self.stats.was_collected |= from.is_none();
         let mut visits = 0;
         for (id, topic) in self.topics.range_mut(from.unwrap_or_default()..) {
             if visits >= SLICE_VISITS {

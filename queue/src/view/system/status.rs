@@ -74,7 +74,7 @@ impl Queue {
     ) -> bool {
         let last = rows.last.clone();
         let after = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut names = self.topic_names.range::<str, _>((after, Bound::Unbounded));
+        let mut names = self.topics.names_from(after);
         let started = self.work();
         let mut own_work = 0;
         while own_work + (self.work() - started) < SLICE_WORK_MAX {

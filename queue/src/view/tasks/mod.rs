@@ -62,14 +62,14 @@ pub(super) struct TaskSurvey<'a> {
 impl Queue {
     /// Returns the queues of tasks.
     pub fn task_queues(&self) -> impl Iterator<Item = SubscriptionId> {
-        self.task_queues.iter().copied()
+        self.subscriptions.task_queues().iter().copied()
     }
 
     /// Returns whether a take gets even the tasks that it excepts.
     #[must_use]
     pub fn ignores_excepted_tasks(&self, id: SubscriptionId) -> bool {
         let sub = self.subscriptions.get(&id);
-        sub.is_some_and(|sub| sub.ignores_excepted_tasks(self.fair_from))
+        sub.is_some_and(|sub| sub.ignores_excepted_tasks(self.subscriptions.fair_from()))
     }
 
     /// Returns the number of rows that [`Self::task_statuses`] reads.
@@ -172,7 +172,7 @@ impl Queue {
             came_due,
             is_current,
             awaiting_runs: awaiting_runs(sub, topic, now),
-            counted_since: self.counted_since,
+            counted_since: self.stats.counted_since,
             now,
         })
     }

@@ -1,5 +1,7 @@
 //! Checks the layering of five crates, and of some of the broker's modules, by reading the `crate::` and `super::`
-//! paths in their sources. Comments and test code are ignored.
+//! paths in their sources. Comments and test code are ignored. `calls.rs` adds the method calls in the queue.
+
+mod calls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -39,7 +41,8 @@ const CLUSTER: Layers = &[
 
 const QUEUE: Layers = &[
     &["internal"],
-    &["apply", "dispatch", "view", "snapshot", "maintenance", "invariants"],
+    &["invariants"],
+    &["apply", "dispatch", "view", "snapshot", "maintenance"],
     &["plan"],
     &["admit"],
     &["rules"],
@@ -213,7 +216,6 @@ impl Sources {
     }
 
     fn violations(&self, layers: Layers) -> Vec<String> {
-        let depth = |module| layers.iter().position(|layer| layer.contains(&module));
         let mut found = Vec::new();
         for (module, code) in &self.modules {
             for name in crate_names(code) {
@@ -222,7 +224,7 @@ impl Sources {
                 }
             }
             for import in self.imports(module) {
-                if depth(import).is_some_and(|to| depth(module).is_none_or(|from| to <= from)) {
+                if !may_import(layers, module, import) {
                     found.push(format!("`{module}` must not import `{import}`"));
                 }
             }
@@ -262,6 +264,15 @@ impl Sources {
         let export = exports.find(|path| words(path).any(|word| word == name))?;
         words(export).find(|word| !["", "crate", "self"].contains(word))
     }
+}
+
+fn may_import(layers: Layers, from: &str, to: &str) -> bool {
+    depth(layers, to).is_none_or(|to| depth(layers, from).is_some_and(|from| from < to))
+}
+
+/// Returns the number of layers above a module, or `None` if it is in the bottom layer.
+fn depth(layers: Layers, module: &str) -> Option<usize> {
+    layers.iter().position(|layer| layer.contains(&module))
 }
 
 fn crate_directory(name: &str) -> &str {

@@ -90,8 +90,8 @@ impl Queue {
             let fits = |batching| self.check_unclaimed(topic, own.clone(), check, batching);
             let checked = match ack {
                 Some(ack) => {
-                    let room = (topic, self.freed_by(ack, topic));
-                    self.check_outputs(ack, room, has_follow_ups, now, fits)
+                    let freed = self.freed_by(ack, topic);
+                    self.check_outputs(ack, topic, freed, has_follow_ups, now, fits)
                 }
                 None => fits(Batching::ATOMIC).map_err(|error| (error, None)),
             };

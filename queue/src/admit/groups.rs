@@ -44,7 +44,8 @@ impl Queue {
         let joined = roles.iter().any(|role| role.join);
         let joined = joined.then(|| self.group_to_join(ack)).transpose()?;
         for role in roles {
-            let member = self.resolve_role(role, listed[role.output as usize], joined)?;
+            let (topic, message) = listed[role.output as usize];
+            let member = self.resolve_role(role, topic, message, joined)?;
             record.members.push(member);
         }
         self.check_group_limits(&record.members, joined)?;
@@ -78,7 +79,8 @@ impl Queue {
     fn resolve_role(
         &self,
         role: &GroupRole,
-        (topic, message): (TopicId, MessageView<'_>),
+        topic: TopicId,
+        message: MessageView<'_>,
         joined: Option<GroupId>,
     ) -> Result<Member, WireError> {
         let name = role.subscription.as_deref().unwrap_or(DEFAULT_SUBSCRIPTION);

@@ -34,7 +34,8 @@ impl Queue {
     pub(super) fn check_outputs(
         &self,
         ack: PublishingAck,
-        (topic, freed): (&Topic, Usage),
+        topic: &Topic,
+        freed: Usage,
         has_follow_ups: bool,
         now: Timestamp,
         check: impl Fn(Batching) -> Result<(), WireError>,

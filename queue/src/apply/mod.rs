@@ -35,6 +35,7 @@ mod publish;
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::{ErrorCode, Timestamp};
 
+use self::bulk_actions::RedriveRequest;
 use self::consume::settle::SettleItem;
 use self::publish::producers::LimitCheck;
 use crate::effect::{Effect, Outcome};
@@ -173,14 +174,15 @@ impl Queue {
             }
             Record::Trim { topic, first } => self.trim_record(at, *topic, *first, out),
             Record::Redrive { topic, source_topic, subscription, filter, rate_per_s, target } => {
-                self.redrive(
-                    at,
-                    *topic,
-                    (source_topic, subscription),
+                let request = RedriveRequest {
+                    topic: *topic,
+                    source_topic,
+                    subscription,
                     filter,
-                    (*rate_per_s, *target),
-                    None,
-                )
+                    rate_per_s: *rate_per_s,
+                    target: *target,
+                };
+                self.redrive(at, request, None)
             }
             Record::RedriveStep { bulk_action, letters, next } => {
                 self.redrive_step(at, *bulk_action, letters, *next, out)

@@ -10,7 +10,7 @@ use crate::state::topic::claims::Sweep;
 
 impl Queue {
     pub(super) fn on_claims_timer(&mut self, id: TopicId, now: Timestamp, out: &mut Vec<Proposal>) {
-        let keeping = (self.rule_level(), &self.pins);
+        let level = self.rule_level();
         let Some(topic) = self.topics.get_mut(&id) else {
             return;
         };
@@ -34,7 +34,7 @@ impl Queue {
         for (digest, claim) in topic.claims.rows.range(from..).take(SWEEP_STEP_MAX) {
             rows = rows + 1;
             through = digest;
-            match topic.keeps_claim_until(&claim, now, keeping) {
+            match topic.keeps_claim_until(&claim, now, level, &self.pins) {
                 Some(until) => sweep.keep(until),
                 None => has_expired = true,
             }

@@ -184,10 +184,10 @@ impl Queue {
                 _ => None,
             };
             let term = self.timed_lease(subscription, lease).map(|(_, term)| term);
-            let history = failure.zip(term).map(|(failure, term)| {
+            let history = failure.zip(term).map(|((kind, code), term)| {
                 let retry = sub.and_then(|sub| sub.retries.get(lease.offset.0));
                 let retry = retry.as_deref();
-                history(retry, failure, consumer, term, self.last)
+                history(retry, kind, code, consumer, term, self.last)
             });
             let mut taken_at = term.map(|term| term.taken_at);
             if is_misfit && self.has_level(Level::Failures) {
@@ -231,14 +231,21 @@ impl Queue {
             let take = sub.leases.take_of(run);
             let is_worker_lost = take.is_some_and(|take| take.scope == TakeScope::Worker)
                 && term.deadline < term.taken_at.plus_ms(TIMED_LEASE_MS_MAX);
-            let failure = match is_worker_lost && names_lost_workers {
+            let (kind, code) = match is_worker_lost && names_lost_workers {
                 true => (FailureKind::SessionLost, 0),
                 false => (FailureKind::ProcessingTimeout, 0),
             };
             let consumer = sub.leases.taker_of(run).unwrap_or(TAKER_NAME);
             let story = FailureHistory {
                 begun_at: Some(term.taken_at),
-                history: history(sub.retries.get(offset).as_deref(), failure, consumer, term, now),
+                history: history(
+                    sub.retries.get(offset).as_deref(),
+                    kind,
+                    code,
+                    consumer,
+                    term,
+                    now,
+                ),
             };
             failed.push(Overdue { lease, story });
         }
@@ -352,7 +359,8 @@ fn next_check(until: Timestamp, now: Timestamp) -> Timestamp {
 /// Returns a message's failure history, ending with the failure of a timed lease at `now`.
 fn history(
     retry: Option<&Retry>,
-    (kind, code): (FailureKind, u32),
+    kind: FailureKind,
+    code: u32,
     consumer: &str,
     term: Term,
     now: Timestamp,

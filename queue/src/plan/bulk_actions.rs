@@ -43,10 +43,10 @@ impl Queue {
         };
         let at_once_max = self.store.scaled(PURGE_AT_ONCE_MAX as usize) as u64;
         let is_large = self.topics.get(topic)?.dead_letters.len() > at_once_max;
-        let names = (*source_topic, *subscription);
         let plan = BulkActionPlan::for_dead_letters(
             *topic,
-            names,
+            source_topic,
+            subscription,
             filter,
             Change::Purge,
             BulkActionRate::Unlimited,

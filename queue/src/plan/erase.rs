@@ -89,7 +89,7 @@ impl Queue {
         let mut jobs =
             self.finished_cursor(sub, topic, call.tasks.as_deref(), Some(&call.outcomes));
         if purpose == Purpose::Count
-            && let Some(counted) = jobs.count((sub, topic), call)
+            && let Some(counted) = jobs.count(sub, topic, call)
         {
             (erasure.counted, erasure.next) = counted;
             return erasure;

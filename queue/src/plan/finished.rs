@@ -103,7 +103,8 @@ impl FinishedCursor<'_> {
     /// Returns `None` if the messages at the call's start must be visited one by one.
     pub fn count(
         &self,
-        (sub, topic): (&Subscription, &Topic),
+        sub: &Subscription,
+        topic: &Topic,
         call: &PurgeFinished,
     ) -> Option<(u64, Option<Offset>)> {
         let from = call.from.0.max(topic.first_remembered());

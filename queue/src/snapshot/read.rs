@@ -124,7 +124,8 @@ impl Queue {
             (0, dirty::BULK_ACTIONS) if self.has_level(Level::Causes) => {
                 let alone =
                     decode(id, bytes).map(|bulk_actions| (bulk_actions, Default::default()));
-                self.bulk_actions.restore(alone.or_else(|_| decode(id, bytes))?)
+                let (stored, times) = alone.or_else(|_| decode(id, bytes))?;
+                self.bulk_actions.restore(stored, times);
             }
             (0, dirty::BULK_ACTIONS) => self.bulk_actions.all = decode(id, bytes)?,
             (0, dirty::CANCELLED) => {
@@ -144,15 +145,22 @@ impl Queue {
             (1, _) if id == dirty::sqs_floor(topic, 0) => {
                 self.topics.get_mut(&topic).ok_or(ORPHAN)?.sqs_floor = decode(id, bytes)?;
             }
-            (1, _) => self.read_topic(topic, decode_with_rules(id, bytes)?),
+            (1, _) => {
+                let (chunk, rules) = decode_with_rules(id, bytes)?;
+                self.read_topic(topic, chunk, rules);
+            }
             (2, _) => self.read_rows(topic, decode(id, bytes)?)?,
-            (5, _) => self.read_subscription(sub, decode_with_rules(id, bytes)?)?,
+            (5, _) => {
+                let (chunk, rules) = decode_with_rules(id, bytes)?;
+                self.read_subscription(sub, chunk, rules)?;
+            }
             (6, _) => self.read_sets(sub, &decode(id, bytes)?)?,
             (7, _) => {
                 let without_takes = |(runs, terms)| (runs, terms, Vec::new());
                 let leases = decode(id, bytes).map(|runs| (runs, Vec::new()));
                 let leases = leases.or_else(|_| decode(id, bytes)).map(without_takes);
-                self.read_leases(sub, leases.or_else(|_| decode(id, bytes))?)?;
+                let (runs, terms, takes) = leases.or_else(|_| decode(id, bytes))?;
+                self.read_leases(sub, runs, terms, takes)?;
             }
             (9, _) => self.read_sessions(sub, decode(id, bytes)?)?,
             (10, _) => {
@@ -211,13 +219,14 @@ impl Queue {
         Ok(())
     }
 
-    fn read_topic(&mut self, id: TopicId, (chunk, rules): (TopicChunk, TopicRules)) {
+    fn read_topic(&mut self, id: TopicId, chunk: TopicChunk, rules: TopicRules) {
         let mut topic = Topic::new(
             id,
             chunk.name.into(),
             chunk.config,
             chunk.created_at,
-            (&self.size_runs, &self.store),
+            &self.size_runs,
+            &self.store,
         );
         topic.rules = rules;
         topic.first = chunk.first;
@@ -249,7 +258,8 @@ impl Queue {
     fn read_subscription(
         &mut self,
         id: SubscriptionId,
-        (chunk, rules): (SubscriptionChunk, SubscriptionRules),
+        chunk: SubscriptionChunk,
+        rules: SubscriptionRules,
     ) -> Result<()> {
         let topic = self.topics.get_mut(&chunk.topic).ok_or(ORPHAN)?;
         let name: Arc<str> = chunk.name.into();
@@ -293,7 +303,9 @@ impl Queue {
     fn read_leases(
         &mut self,
         id: SubscriptionId,
-        (leases, terms, takes): (Vec<LeaseRun>, Vec<Term>, Vec<(Timestamp, Take)>),
+        leases: Vec<LeaseRun>,
+        terms: Vec<Term>,
+        takes: Vec<(Timestamp, Take)>,
     ) -> Result<()> {
         let mut terms = terms.into_iter();
         let sub = self.subscriptions.get_mut(&id).ok_or(ORPHAN)?;

@@ -176,15 +176,23 @@ fn the_second_of_two_requests_in_one_group_stores_the_successor_of_a_unique_job(
     assert_eq!(rig.queue.topics[&topic].next, 2);
 }
 
+/// A subscription and the number of its consumer's session.
+#[derive(Copy, Clone)]
+struct Worker {
+    subscription: SubscriptionId,
+    session: u64,
+}
+
 impl Rig {
-    /// Delivers the next message to `session`, which acknowledges it and publishes `successor` to `topic`. Returns whether
+    /// Delivers the next message to `worker`, which acknowledges it and publishes `successor` to `topic`. Returns whether
     /// that was stored.
     fn run_job(
         &mut self,
-        (subscription, session): (SubscriptionId, u64),
+        worker: Worker,
         topic: TopicId,
         successor: &Message,
     ) -> Result<bool, ErrorCode> {
+        let Worker { subscription, session } = worker;
         self.grant(session, 1);
         self.run();
         let run = self.queue.subscriptions[&subscription].leases.of(SessionId(session))[0];
@@ -211,12 +219,12 @@ impl Rig {
 fn a_unique_job_hands_its_key_to_one_successor_although_another_subscription_lags() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let worker = (rig.sub(topic, "a"), 1);
-    let lagging = (rig.sub(topic, "b"), 2);
+    let worker = Worker { subscription: rig.sub(topic, "a"), session: 1 };
+    let lagging = Worker { subscription: rig.sub(topic, "b"), session: 2 };
     let job = Message::new("x").with_unique_key("k");
     rig.append_keyed(topic, std::slice::from_ref(&job));
-    rig.consumer(worker.0, 1, 0);
-    rig.consumer(lagging.0, 2, 0);
+    rig.consumer(worker.subscription, 1, 0);
+    rig.consumer(lagging.subscription, 2, 0);
     for _ in 0..3 {
         assert_eq!(rig.run_job(worker, topic, &job), Ok(true));
     }
@@ -229,12 +237,12 @@ fn a_unique_job_hands_its_key_to_one_successor_although_another_subscription_lag
 fn a_chain_of_unique_jobs_may_alternate_its_keys_although_another_subscription_lags() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let worker = (rig.sub(topic, "a"), 1);
-    let lagging = (rig.sub(topic, "b"), 2);
+    let worker = Worker { subscription: rig.sub(topic, "a"), session: 1 };
+    let lagging = Worker { subscription: rig.sub(topic, "b"), session: 2 };
     let job = |key| Message::new("x").with_unique_key(key);
     rig.append_keyed(topic, &[job("a")]);
-    rig.consumer(worker.0, 1, 0);
-    rig.consumer(lagging.0, 2, 0);
+    rig.consumer(worker.subscription, 1, 0);
+    rig.consumer(lagging.subscription, 2, 0);
     let chain = ["b", "c", "a", "b", "a"];
     for key in chain {
         assert_eq!(rig.run_job(worker, topic, &job(key)), Ok(true), "{key}");
@@ -252,14 +260,14 @@ fn a_chain_of_unique_jobs_may_pass_through_another_topic() {
     let mut rig = Rig::new();
     let here = rig.topic("here");
     let there = rig.topic("there");
-    let first = (rig.sub(here, "s"), 1);
-    let second = (rig.sub(there, "s"), 2);
+    let first = Worker { subscription: rig.sub(here, "s"), session: 1 };
+    let second = Worker { subscription: rig.sub(there, "s"), session: 2 };
     rig.sub(here, "lagging");
     let job = Message::new("x").with_unique_key("k");
     rig.append_keyed(here, std::slice::from_ref(&job));
     rig.publish(there, 1);
-    rig.consumer(first.0, 1, 0);
-    rig.consumer(second.0, 2, 0);
+    rig.consumer(first.subscription, 1, 0);
+    rig.consumer(second.subscription, 2, 0);
     assert_eq!(rig.run_job(second, here, &job), Ok(false), "it has not run");
     for _ in 0..2 {
         assert_eq!(rig.run_job(first, there, &job), Ok(true));
@@ -291,7 +299,7 @@ fn the_resent_copy_of_a_unique_job_hands_its_key_on_too() {
         target: millpond_protocol::control::RedriveTarget::Subscription,
     };
     assert_eq!(rig.apply(&resent.into()), Outcome::Resent(Offset(1)));
-    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
+    assert_eq!(rig.run_job(Worker { subscription: sub, session: 1 }, topic, &job), Ok(true));
 }
 
 #[test]
@@ -307,14 +315,14 @@ fn a_chain_through_two_topics_goes_on_from_a_resent_copy_or_a_dead_letter() {
             let letter = (dead, Offset(0));
             let target = Default::default();
             rig.apply(&crate::internal::EditRecord::Resent { topic, letter, target }.into());
-            (sub, 1)
+            Worker { subscription: sub, session: 1 }
         } else {
             let handler = rig.sub(dead, "handler");
             rig.consumer(handler, 3, 0);
-            (handler, 3)
+            Worker { subscription: handler, session: 3 }
         };
         assert_eq!(rig.run_job(first, other, &job), Ok(true));
-        assert_eq!(rig.run_job((second, 2), topic, &job), Ok(true));
+        assert_eq!(rig.run_job(Worker { subscription: second, session: 2 }, topic, &job), Ok(true));
     }
 }
 
@@ -330,7 +338,7 @@ fn a_unique_job_that_was_redriven_to_its_topic_hands_its_key_on_too() {
         target: millpond_protocol::control::RedriveTarget::Topic,
     });
     rig.run();
-    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
+    assert_eq!(rig.run_job(Worker { subscription: sub, session: 1 }, topic, &job), Ok(true));
 }
 
 #[test]
@@ -344,10 +352,13 @@ fn a_chain_waits_at_the_bound_for_a_subscription_that_lags() {
     rig.consumer(sub, 1, 0);
     rig.consumer(other, 2, 2);
     let job = Message::new("x");
-    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
-    assert_eq!(rig.run_job((sub, 1), topic, &job), Err(ErrorCode::BacklogLimit));
+    assert_eq!(rig.run_job(Worker { subscription: sub, session: 1 }, topic, &job), Ok(true));
+    assert_eq!(
+        rig.run_job(Worker { subscription: sub, session: 1 }, topic, &job),
+        Err(ErrorCode::BacklogLimit)
+    );
     rig.acks(other, 2, &[(0, 1, 2)]);
-    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
+    assert_eq!(rig.run_job(Worker { subscription: sub, session: 1 }, topic, &job), Ok(true));
     assert_eq!(rig.queue.topic_usage(topic).messages, 1);
 }
 

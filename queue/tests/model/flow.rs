@@ -46,7 +46,7 @@ pub struct Spending {
 
 impl Spending {
     /// Returns the tokens that the leases so far leave at `now`. No change of the rules may add to them.
-    fn tokens(&self, (token_us, burst): (u64, u64), now: Timestamp) -> f64 {
+    fn tokens(&self, token_us: u64, burst: u64, now: Timestamp) -> f64 {
         let earned = |since: Timestamp| (now.0 - since.0) as f64 / token_us as f64;
         let spans = (1..).zip(self.grants.iter().rev());
         let spans =
@@ -83,7 +83,8 @@ impl Model {
             return;
         }
         let sub = self.subs.get_mut(subscription).unwrap();
-        let left = rate_of(&sub.rules).map(|rate| sub.spending.tokens(rate, applied.stamp));
+        let left = rate_of(&sub.rules)
+            .map(|(token_us, burst)| sub.spending.tokens(token_us, burst, applied.stamp));
         sub.rules = sub.rules.updated(changes);
         let both = left.zip(rate_of(&sub.rules));
         sub.spending = Spending {

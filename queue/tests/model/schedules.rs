@@ -232,7 +232,7 @@ impl World {
         error.is_none()
     }
 
-    fn step(&mut self, (kind, a, b): (u8, u8, u8)) {
+    fn step(&mut self, kind: u8, a: u8, b: u8) {
         let name = NAMES[usize::from(a) % NAMES.len()].to_owned();
         let now = self.now;
         let schedule = ScheduleName { name: name.clone(), topic: None };
@@ -334,8 +334,8 @@ proptest! {
     #[test]
     fn every_slot_is_fired_once_or_counted(ops in proptest::collection::vec((0..25_u8, any::<u8>(), any::<u8>()), 1..80)) {
         let mut world = World::new();
-        for op in ops {
-            world.step(op);
+        for (kind, a, b) in ops {
+            world.step(kind, a, b);
             world.check();
         }
         world.core.check_invariants();

@@ -43,6 +43,14 @@ pub fn entries_of(record: &SettleGroupsRecord) -> Vec<SettleEntry> {
     entries.collect()
 }
 
+/// The settlement of one lease.
+pub struct Settled<'a> {
+    pub lease: LeaseName,
+    pub was_started: bool,
+    /// `None` for an ack.
+    pub settlement: Option<&'a SettleOutcome>,
+}
+
 impl Model {
     pub fn apply_lease_record(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
         match record {
@@ -325,15 +333,22 @@ impl Model {
         let ack = |run: &AckRun| {
             let offset = run.offset.0;
             let delivery = run.delivery;
-            (0..u64::from(run.run)).map(move |i| ((name(offset + i, delivery), true), None))
+            (0..u64::from(run.run)).map(move |i| Settled {
+                lease: name(offset + i, delivery),
+                was_started: true,
+                settlement: None,
+            })
         };
         let acks = acks.iter().flat_map(ack);
-        let items =
-            items.iter().map(|item| ((item.lease, item.begun_at.is_some()), Some(&item.outcome)));
+        let items = items.iter().map(|item| Settled {
+            lease: item.lease,
+            was_started: item.begun_at.is_some(),
+            settlement: Some(&item.outcome),
+        });
         let mut total = 0;
-        for (ordinal, (lease, settlement)) in acks.chain(items).enumerate() {
+        for (ordinal, settled) in acks.chain(items).enumerate() {
             let refusal = refused.iter().find(|refusal| refusal.ordinal == ordinal as u64);
-            self.settle_one(id, session, lease, settlement, refusal, applied);
+            self.settle_one(id, session, settled, refusal, applied);
             total += 1;
         }
         assert_eq!(*count, total, "the outcome must cover every settlement");
@@ -344,11 +359,11 @@ impl Model {
         &mut self,
         id: SubscriptionId,
         session: SessionId,
-        (lease, was_started): (LeaseName, bool),
-        settlement: Option<&SettleOutcome>,
+        settled: Settled<'_>,
         refusal: Option<&Refusal>,
         applied: &Applied<'_>,
     ) {
+        let Settled { lease, was_started, settlement } = settled;
         let offset = lease.offset.0;
         let context =
             || format!("{settlement:?} of {lease:?} by {session:?} at {:?}", applied.stamp);

@@ -9,7 +9,7 @@ use millpond_queue::internal::{
 
 use crate::apply::{Applied, reasons};
 use crate::coverage::Rule;
-use crate::settle::names;
+use crate::settle::{Settled, names};
 use crate::state::*;
 
 /// The longest time from a take to the end of its lease.
@@ -123,8 +123,11 @@ impl Model {
                     self.settle_one(
                         id,
                         holder,
-                        (lease, item.taken_at.is_some()),
-                        outcome.as_ref(),
+                        Settled {
+                            lease,
+                            was_started: item.taken_at.is_some(),
+                            settlement: outcome.as_ref(),
+                        },
                         refusal,
                         applied,
                     );

@@ -192,12 +192,17 @@ impl<S: Storage> Log<S> {
             };
             let name = format!("torn-{:016x}-{epoch:08x}.bin", tail.segment.0);
             tail.saved_as =
-                save_torn_bytes(&self.storage, &source, (tail.position, tail.bytes), name)?;
+                save_torn_bytes(&self.storage, &source, tail.position, tail.bytes, name)?;
         }
         if let Some(torn) = &mut self.report.torn_manifest {
             let name = format!("torn-manifest-{epoch:08x}.bin");
-            let range = (torn.position, torn.bytes);
-            torn.saved_as = save_torn_bytes(&self.storage, crate::manifest::NAME, range, name)?;
+            torn.saved_as = save_torn_bytes(
+                &self.storage,
+                crate::manifest::NAME,
+                torn.position,
+                torn.bytes,
+                name,
+            )?;
         }
         // This record fixes where each open segment ends. A discarded entry cannot reappear after it, even if its bytes
         // later read as valid.

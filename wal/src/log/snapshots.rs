@@ -15,7 +15,9 @@ use crate::format::entry::LogIndex;
 use crate::manifest::{Change, SnapshotEntry};
 use crate::planted::{self, Bug};
 use crate::snapshot::size::SnapshotSize;
-use crate::snapshot::{Base, ChunkId, ChunkSource, Snapshot, SnapshotDone, SnapshotJob};
+use crate::snapshot::{
+    Base, ChunkId, ChunkSource, Snapshot, SnapshotDone, SnapshotJob, SnapshotPosition,
+};
 use crate::storage::Storage;
 
 impl<S: Storage> Log<S> {
@@ -64,7 +66,15 @@ impl<S: Storage> Log<S> {
         let storage = self.storage.clone();
         let pool = self.pool.clone();
         let store = self.store_id();
-        Ok(SnapshotJob::new(storage, pool, store, base, (number, index), dirty, removed))
+        Ok(SnapshotJob::new(
+            storage,
+            pool,
+            store,
+            base,
+            SnapshotPosition { number, index },
+            dirty,
+            removed,
+        ))
     }
 
     /// Records a finished snapshot in the manifest, and deletes the files that no retained snapshot needs.

@@ -36,7 +36,8 @@ pub(crate) type Chunks = Vec<(ChunkId, Bytes)>;
 pub(crate) fn save_torn_bytes<S: Storage>(
     storage: &S,
     source_name: &str,
-    (position, bytes): (u64, u64),
+    position: u64,
+    bytes: u64,
     name: String,
 ) -> Result<Option<String>, OpenError> {
     let copy = || {

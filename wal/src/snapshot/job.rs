@@ -41,6 +41,13 @@ pub struct SnapshotJob<S: Storage> {
     is_erasing: bool,
 }
 
+/// The number of a new snapshot, and the last log entry that it covers.
+#[derive(Copy, Clone, Debug)]
+pub struct SnapshotPosition {
+    pub number: u64,
+    pub index: LogIndex,
+}
+
 /// The earlier snapshots on which a new one builds.
 pub struct Base<'a, S> {
     /// The newest snapshot. It supplies the content of every chunk that is not dirty.
@@ -65,22 +72,23 @@ impl SnapshotDone {
 }
 
 impl<S: Storage> SnapshotJob<S> {
-    /// Creates a job for snapshot `number` at log index `index`. It holds the base's chunks without those in `removed`,
+    /// Creates a job for the snapshot at position `at`. It holds the base's chunks without those in `removed`,
     /// and with those in `dirty` added or replaced. Without a base, `dirty` must be the whole state.
     ///
-    /// Only one job may run at a time, and `number` must be greater than that of every snapshot in the manifest.
+    /// Only one job may run at a time, and its number must be greater than that of every snapshot in the manifest.
     ///
     /// # Panics
-    /// If `number` is not above the base's.
+    /// If the number is not above the base's.
     pub fn new(
         storage: S,
         pool: BufferPool,
         store: [u8; 16],
         base: Option<Base<'_, S>>,
-        (number, index): (u64, LogIndex),
+        at: SnapshotPosition,
         dirty: impl IntoIterator<Item = (ChunkId, Bytes)>,
         removed: impl IntoIterator<Item = ChunkId>,
     ) -> SnapshotJob<S> {
+        let SnapshotPosition { number, index } = at;
         let files = base.as_ref().and_then(|base| base.files);
         let files = files.map(|snapshot| snapshot.table.clone());
         let base = base.map(|base| base.state.table.clone());

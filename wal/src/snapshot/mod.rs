@@ -41,7 +41,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 pub(crate) use self::capture::{CapturedFile, set_store};
-pub use self::job::{Base, SnapshotDone, SnapshotJob};
+pub use self::job::{Base, SnapshotDone, SnapshotJob, SnapshotPosition};
 use self::layout::{SnapshotHeader, decode_table, table_bytes};
 pub use self::source::ChunkSource;
 use crate::format::entry::LogIndex;

@@ -20,7 +20,7 @@ fn job(
     removed: &[u64],
 ) -> SnapshotJob<SimStorage> {
     let removed = removed.iter().map(|&id| ChunkId(id));
-    let at = (number, LogIndex(number * 10));
+    let at = SnapshotPosition { number, index: LogIndex(number * 10) };
     SnapshotJob::new(
         storage.clone(),
         BufferPool::new(0),
@@ -178,7 +178,7 @@ fn next_generation(
     };
     let storage = storage.clone();
     let pool = BufferPool::new(0);
-    let at = (number, LogIndex(number * 10));
+    let at = SnapshotPosition { number, index: LogIndex(number * 10) };
     let job = SnapshotJob::new(storage, pool, STORE, Some(base), at, dirty, []);
     job.run().unwrap()
 }
@@ -272,7 +272,7 @@ fn a_chunk_that_is_corrupt_in_both_generations_fails_the_snapshot() {
     let next = |number, state, files| {
         let storage = storage.clone();
         let pool = BufferPool::new(0);
-        let at = (number, LogIndex(number * 10));
+        let at = SnapshotPosition { number, index: LogIndex(number * 10) };
         let base = Some(Base { state, files });
         SnapshotJob::new(storage, pool, STORE, base, at, [], []).run()
     };

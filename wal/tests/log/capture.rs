@@ -35,17 +35,23 @@ fn copy(capture: &Capture<SimStorage>, name: &str, file: &impl StorageFile) {
     file.sync_data().unwrap();
 }
 
-fn rebuild(capture: &Capture<SimStorage>) -> (SimStorage, Rebuild<SimStorage>) {
+/// A rebuild in progress, and the storage to which it writes.
+struct Rebuilding {
+    storage: SimStorage,
+    rebuild: Rebuild<SimStorage>,
+}
+
+fn rebuild(capture: &Capture<SimStorage>) -> Rebuilding {
     let storage = SimStorage::new(2);
     for parts in capture.parts().chunk_by(|one, other| one.file == other.file) {
         copy(capture, &parts[0].file, &storage.create(&parts[0].file).unwrap());
     }
     let rebuild = Rebuild::new(storage.clone(), &capture.description()).unwrap();
-    (storage, rebuild)
+    Rebuilding { storage, rebuild }
 }
 
 #[track_caller]
-fn finish((storage, rebuild): (SimStorage, Rebuild<SimStorage>), last: u64) -> Log<SimStorage> {
+fn finish(Rebuilding { storage, rebuild }: Rebuilding, last: u64) -> Log<SimStorage> {
     rebuild.finish().unwrap();
     assert_eq!(verify(&storage).unwrap().findings, []);
     let log = open(&storage).0;
@@ -144,7 +150,7 @@ fn later_entries_extend_a_log_up_to_every_moment() {
     (0..9).for_each(|_| drop(append(&mut log, 1, BYTES).unwrap()));
     let later = capture(&log);
     for last in 3..=12 {
-        let (storage, mut rebuild) = rebuild(&base);
+        let Rebuilding { storage, mut rebuild } = rebuild(&base);
         let segments = rebuild.later_segments(&later.description()).unwrap();
         let has_reached_time = segments.iter().any(|segment| {
             let file = SimStorage::new(3).create("scratch").unwrap();
@@ -152,7 +158,7 @@ fn later_entries_extend_a_log_up_to_every_moment() {
             rebuild.extend(segment, &file, stamp_of(last, 1)).unwrap() == ExtendEnd::Time
         });
         assert_eq!(has_reached_time, last < 12);
-        let mut restored = finish((storage.clone(), rebuild), last);
+        let mut restored = finish(Rebuilding { storage: storage.clone(), rebuild }, last);
         (1..=last).for_each(|index| expect_record(&restored.reader(), place(index, 0), BYTES));
 
         cover(&mut restored);

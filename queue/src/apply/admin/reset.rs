@@ -17,6 +17,7 @@ use std::ops::Range;
 use millpond_protocol::control::LostReason;
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId};
 
+use crate::apply::bulk_actions::RedriveRequest;
 use crate::effect::{Effect, Outcome};
 use crate::limits::REVOCATIONS_MAX;
 use crate::queue::{Queue, RecordMeta};
@@ -41,14 +42,17 @@ impl Queue {
             BulkRecord::Trim { topic } => self.continue_trim(topic),
             BulkRecord::RestoreExpirations { topic } => self.continue_expiry_rescan(topic),
             BulkRecord::EndLeases(ref leases) => self.end_some_leases(at, leases, out),
-            BulkRecord::Redrive(ref redrive) => self.redrive(
-                at,
-                redrive.topic,
-                (&redrive.source_topic, &redrive.subscription),
-                &redrive.filter,
-                (redrive.rate_per_s, redrive.target),
-                Some(redrive.counts),
-            ),
+            BulkRecord::Redrive(ref redrive) => {
+                let request = RedriveRequest {
+                    topic: redrive.topic,
+                    source_topic: &redrive.source_topic,
+                    subscription: &redrive.subscription,
+                    filter: &redrive.filter,
+                    rate_per_s: redrive.rate_per_s,
+                    target: redrive.target,
+                };
+                self.redrive(at, request, Some(redrive.counts))
+            }
         }
     }
 

@@ -61,7 +61,7 @@ impl Queue {
                 Ok(self.start_move(at, *subscription, *destination, *rate_per_s))
             }
             SqsQueueRecord::MoveStep { subscription, task, offsets, next } => {
-                Ok(self.move_step(at, (*subscription, *task), offsets, *next, out))
+                Ok(self.move_step(at, *subscription, *task, offsets, *next, out))
             }
             SqsQueueRecord::CancelMove { subscription, task } => {
                 Ok(self.cancel_move(*subscription, *task))

@@ -61,8 +61,7 @@ impl Queue {
             return None;
         }
         self.topics.skip_ids_below(id.0 + 1);
-        let topic =
-            Topic::new(id, name.into(), config, at.timestamp, (&self.size_runs, &self.store));
+        let topic = Topic::new(id, name.into(), config, at.timestamp, &self.size_runs, &self.store);
         self.topics.insert(topic);
         self.open_topic_ledger(id);
         self.dirty.mark(dirty::META);

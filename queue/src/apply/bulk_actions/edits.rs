@@ -85,7 +85,7 @@ impl Queue {
             return EditResult::PartsForbidden;
         }
         let mut result = self.edit_message(at, collection, change, offset, out);
-        if self.changes_only_parts((group, kind), result) {
+        if self.changes_only_parts(group, kind, result) {
             result = match may_reach {
                 true => EditResult::Changed,
                 false => EditResult::PartsForbidden,

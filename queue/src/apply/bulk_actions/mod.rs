@@ -9,6 +9,7 @@ mod redrive;
 use millpond_protocol::call::EditResult;
 use millpond_protocol::{ErrorCode, Offset, Timestamp};
 
+pub(super) use self::redrive::RedriveRequest;
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::limits::MOVE_TASKS_MAX;

@@ -115,7 +115,8 @@ impl Queue {
     pub(in crate::apply) fn move_step(
         &mut self,
         at: RecordMeta,
-        (id, task): (SubscriptionId, u64),
+        id: SubscriptionId,
+        task: u64,
         offsets: &[Offset],
         next: Offset,
         out: &mut Vec<Effect>,
@@ -189,7 +190,7 @@ impl Queue {
             }
             _ => self.lineage_of(id, offset),
         };
-        self.append_alias(at, destination, body, size, (overrides, lineage));
+        self.append_alias(at, destination, body, size, overrides, lineage);
         self.forget_retries(id, offset, offset + 1);
         self.finish(id, offset..offset + 1, Cause::Skipped);
         self.close(id, offset);

@@ -9,25 +9,42 @@ use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{BulkActionPlan, BulkActionRate, Change, LetterCounts};
 
+/// The fields that both kinds of redrive record have.
+pub(in crate::apply) struct RedriveRequest<'a> {
+    /// The dead-letter topic.
+    pub topic: TopicId,
+    pub source_topic: &'a str,
+    pub subscription: &'a str,
+    pub filter: &'a DeadFilter,
+    pub rate_per_s: Option<u32>,
+    pub target: RedriveTarget,
+}
+
 impl Queue {
     pub(in crate::apply) fn redrive(
         &mut self,
         at: RecordMeta,
-        dead: TopicId,
-        names: (&str, &str),
-        filter: &DeadFilter,
-        (rate_per_s, target): (Option<u32>, RedriveTarget),
+        request: RedriveRequest<'_>,
         counts: Option<LetterCounts>,
     ) -> Outcome {
         if !self.has_level(Level::Causes) {
-            return self.legacy_redrive(at, dead, names, filter, (rate_per_s, target), counts);
+            return self.legacy_redrive(at, request, counts);
         }
-        if !self.topics.contains_key(&dead) {
+        let RedriveRequest { topic, source_topic, subscription, filter, rate_per_s, target } =
+            request;
+        if !self.topics.contains_key(&topic) {
             return unknown_topic();
         }
         let change = Change::Redrive(target);
         let rate = BulkActionRate::per_second(rate_per_s);
-        let plan = BulkActionPlan::for_dead_letters(dead, names, filter, change, rate);
+        let plan = BulkActionPlan::for_dead_letters(
+            topic,
+            source_topic,
+            subscription,
+            filter,
+            change,
+            rate,
+        );
         as_redrive(self.start_bulk_action(&plan, counts))
     }
 

@@ -511,7 +511,7 @@ impl Queue {
             && (level >= Level::Tasks || !sub.ready_set.contains(run.first))
             && !sub.retries.contains(run.first);
         let leased = match sub.lanes.is_some() {
-            true => sub.lease_each_from_lane(run, topic, (timestamp, level), &mut self.dirty, lost),
+            true => sub.lease_each_from_lane(run, topic, timestamp, level, &mut self.dirty, lost),
             false => sub.lease_without_lanes(run, topic, timestamp, &mut self.dirty, lost),
         };
         if is_new {
@@ -608,14 +608,15 @@ impl Subscription {
         &mut self,
         run: LeaseRun,
         topic: &Topic,
-        at: (Timestamp, Level),
+        now: Timestamp,
+        level: Level,
         dirty: &mut Dirty,
         lost: &mut Vec<LeaseName>,
     ) -> u64 {
         let lost_before = lost.len();
         lost.extend(names(&run).filter(|lease| {
             let first = lease.offset.0;
-            !self.lease_from_lane(LeaseRun { first, ..run }, topic, at, dirty)
+            !self.lease_from_lane(LeaseRun { first, ..run }, topic, now, level, dirty)
         }));
         run.end - run.first - (lost.len() - lost_before) as u64
     }

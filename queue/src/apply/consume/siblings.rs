@@ -374,7 +374,7 @@ impl Queue {
         }
         self.skip_message(id, old, Cause::Replaced);
         if let Some(topic) = self.subscriptions.get(&id).map(|sub| sub.topic) {
-            self.note_replacement((topic, Some(id)), old, new, self.last);
+            self.note_replacement(topic, Some(id), old, new, self.last);
         }
     }
 

@@ -266,13 +266,13 @@ impl Queue {
         overrides: Overrides,
     ) {
         let topic = &self.topics[&self.subscriptions[&id].topic];
-        let inherited = (overrides, self.lineage_of(id, offset));
+        let lineage = self.lineage_of(id, offset);
         let body = self.body_of(topic.id, Offset(offset));
         let size = topic.reference_size(offset);
         let copy = topic.next;
         let subs = Vec::from_iter(topic.subscriptions.values().copied());
         let topic = topic.id;
-        self.append_alias(at, topic, body, size, inherited);
+        self.append_alias(at, topic, body, size, overrides, lineage);
         for sub in subs {
             self.finish(sub, copy..copy + 1, Cause::NotAddressed);
         }

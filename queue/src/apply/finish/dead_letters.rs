@@ -485,9 +485,9 @@ impl Queue {
             sub.spared.insert(topic.next);
             self.dirty.mark(dirty::spared(sub.id, 0));
         }
-        let inherited = (letter.overrides, self.lineage_of_letter(dead, location, letter));
+        let lineage = self.lineage_of_letter(dead, location, letter);
         let copy = self.topics.get(&letter.source).map_or(0, |it| it.next);
-        self.append_alias(at, letter.source, letter.body, size, inherited);
+        self.append_alias(at, letter.source, letter.body, size, letter.overrides, lineage);
         self.note_letter_copied(letter, copy);
     }
 
@@ -498,7 +498,8 @@ impl Queue {
         id: TopicId,
         body: (TopicId, Offset),
         size: ReferenceSize,
-        (overrides, lineage): (Overrides, Option<Lineage>),
+        overrides: Overrides,
+        lineage: Option<Lineage>,
     ) {
         // The topic of the body may have dropped its label.
         let label = self.label_at(body).max(Label::UNKNOWN);

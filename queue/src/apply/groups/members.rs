@@ -43,7 +43,7 @@ impl Queue {
         let subs = subs.flat_map(|it| self.subscriptions_of(it));
         let deleted = self.groups.deleted_in(topic).map(|(id, _)| id);
         for id in Vec::from_iter(subs.map(|sub| sub.groups.known_as).chain(deleted)) {
-            self.review((topic, id), 0..end, end);
+            self.review(topic, id, 0..end, end);
         }
     }
 
@@ -137,7 +137,7 @@ impl Queue {
             _ if count == 0 => return,
             Cause::Acked => PartState::Succeeded,
             Cause::DeadLettered => PartState::Dead,
-            _ if count > MEMBERS_AT_ONCE_MAX => return self.review((topic, known_as), offsets, 0),
+            _ if count > MEMBERS_AT_ONCE_MAX => return self.review(topic, known_as, offsets, 0),
             _ => PartState::Removed,
         };
         let mut from = offsets.start;
@@ -162,7 +162,8 @@ impl Queue {
     /// messages. `id` is a `GroupMembers::known_as`.
     pub(super) fn review(
         &mut self,
-        (topic, id): (TopicId, SubscriptionId),
+        topic: TopicId,
+        id: SubscriptionId,
         Range { start, end }: Range<u64>,
         erased_below: u64,
     ) {

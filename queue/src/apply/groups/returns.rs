@@ -56,7 +56,7 @@ impl Queue {
         };
         let topic = sub.topic;
         let known_as = sub.groups.known_as;
-        self.review((topic, known_as), replayed.bounds(), 0);
+        self.review(topic, known_as, replayed.bounds(), 0);
         if self.has_level(Level::Failures) {
             let follow_ups = self.groups.follow_ups(known_as, replayed.bounds());
             for offset in Vec::from_iter(follow_ups.filter(|at| replayed.contains(*at))) {
@@ -86,7 +86,7 @@ impl Queue {
             Some(runner) => self.note_member_returning(runner, copy),
             None => {
                 self.topics.get_mut(&topic)?.keep_backlog();
-                self.review((topic, id), copy..copy + 1, 0);
+                self.review(topic, id, copy..copy + 1, 0);
             }
         }
         (link.is_follow_up).then(|| self.groups.id_at((topic, Offset(copy))))
@@ -122,10 +122,10 @@ impl Queue {
         if self.has_level(Level::Failures) {
             let deleted = Deleted { topic, name: sub.name.clone() };
             self.groups.deleted.insert(known_as.0.into(), deleted);
-            return self.review((topic, known_as), 0..u64::MAX, 0);
+            return self.review(topic, known_as, 0..u64::MAX, 0);
         }
         let unreleased = sub.groups.unreleased.offsets().clone();
-        self.review((topic, known_as), 0..u64::MAX, u64::MAX);
+        self.review(topic, known_as, 0..u64::MAX, u64::MAX);
         for offset in unreleased.iter() {
             self.cancel_for_topic(topic, offset);
         }
@@ -151,7 +151,7 @@ impl Queue {
         };
         let topic = sub.topic;
         let known_as = sub.groups.known_as;
-        self.review((topic, known_as), 0..u64::MAX, 0);
+        self.review(topic, known_as, 0..u64::MAX, 0);
         for offset in Vec::from_iter(self.groups.follow_ups(known_as, 0..u64::MAX)) {
             if !self.subscriptions[&id].is_finished(offset) {
                 self.wait_again(id, offset);
@@ -202,7 +202,7 @@ impl Queue {
         for (id, _) in Vec::from_iter(self.groups.deleted_in(topic)) {
             let places = (id, offsets.start)..(id, offsets.end);
             if self.runner(id).is_none() && self.groups.links.first_in(places).is_some() {
-                self.review((topic, id), offsets.clone(), 0);
+                self.review(topic, id, offsets.clone(), 0);
             }
         }
     }

@@ -39,7 +39,7 @@ impl Queue {
         let mut mark = tasks.marks.get(offset).map(|mark| *mark);
         let breaker = &mut tasks.row_mut(id).breaker;
         let is_new = breaker.is_new_to_streak(mark);
-        let charge = breaker.fail((offset, &mut mark), class, rules, now);
+        let charge = breaker.fail(offset, &mut mark, class, rules, now);
         if let Some(mark) = mark {
             tasks.set_mark(id, offset, mark);
         }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use millpond_protocol::control::{DeadFilter, RedriveTarget};
-use millpond_protocol::{ErrorCode, Offset, TopicId};
+use millpond_protocol::{ErrorCode, Offset};
 
+use crate::apply::bulk_actions::RedriveRequest;
 use crate::apply::unknown_topic;
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
@@ -30,12 +30,11 @@ impl Queue {
     pub(in crate::apply) fn legacy_redrive(
         &mut self,
         at: RecordMeta,
-        topic: TopicId,
-        (source_topic, subscription): (&str, &str),
-        filter: &DeadFilter,
-        (rate_per_s, target): (Option<u32>, RedriveTarget),
+        request: RedriveRequest<'_>,
         counts: Option<LetterCounts>,
     ) -> Outcome {
+        let RedriveRequest { topic, source_topic, subscription, filter, rate_per_s, target } =
+            request;
         let Some(dead) = self.topics.get(&topic) else {
             return unknown_topic();
         };

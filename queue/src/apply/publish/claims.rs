@@ -105,8 +105,9 @@ impl Queue {
             let found = known.next_if(|(at, _)| *at == index);
             let found = found.map(|(_, offset)| offset.0);
             let coalescing = message.coalescing();
-            let state = (&*topic, &self.subscriptions);
-            let earlier = found.or_else(|| recent_claims.claimant(state, &message, coalescing?));
+            let earlier = found.or_else(|| {
+                recent_claims.claimant(topic, &self.subscriptions, &message, coalescing?)
+            });
             // A message that is a repeat by its coalesce key still claims its idempotency key. The
             // claim points to the message that runs in its place.
             let is_unclaimed = |key: &IdempotencyKey<'_>| {
@@ -140,7 +141,7 @@ impl Queue {
             });
             if claimant.is_none() {
                 batch.add(&message);
-                recent_claims.insert(topic, (next, message), coalescing);
+                recent_claims.insert(topic, next, message, coalescing);
                 next += 1;
             }
         }
@@ -204,14 +205,14 @@ impl Queue {
         match *record {
             ClaimRecord::Clear { topic } => self.clear_claims(topic),
             ClaimRecord::Sweep { topic, from, through } => {
-                let keeping = (self.rule_level(), &self.pins);
+                let level = self.rule_level();
                 let Some(topic) = self.topics.get_mut(&topic) else {
                     return unknown_topic();
                 };
                 // Rows may have been added since the step was proposed.
                 let rows = topic.claims.rows.range(from..=through).take(2 * SWEEP_STEP_MAX);
                 let expired = rows.filter(|(_, claim)| {
-                    topic.keeps_claim_until(claim, at.timestamp, keeping).is_none()
+                    topic.keeps_claim_until(claim, at.timestamp, level, &self.pins).is_none()
                 });
                 for digest in Vec::from_iter(expired.map(|(digest, _)| digest)) {
                     topic.claims.rows.delete(digest);

@@ -47,7 +47,8 @@ impl<'a> RecentClaims<'a> {
     pub fn insert(
         &mut self,
         topic: &Topic,
-        (offset, message): (u64, MessageView<'a>),
+        offset: u64,
+        message: MessageView<'a>,
         coalescing: Option<Coalescing<'a>>,
     ) {
         if let Some(coalescing) = coalescing {
@@ -63,7 +64,8 @@ impl<'a> RecentClaims<'a> {
     /// Returns the offset of the message of which this one is a repeat.
     pub fn claimant(
         &self,
-        (topic, subscriptions): (&Topic, &Subscriptions),
+        topic: &Topic,
+        subscriptions: &Subscriptions,
         message: &MessageView<'_>,
         coalescing: Coalescing<'_>,
     ) -> Option<u64> {
@@ -135,7 +137,8 @@ impl Queue {
     /// or the history, whichever is longer.
     pub(in crate::apply) fn note_replacement(
         &mut self,
-        (id, sub): (TopicId, Option<SubscriptionId>),
+        id: TopicId,
+        sub: Option<SubscriptionId>,
         old: u64,
         new: u64,
         due: Timestamp,
@@ -258,7 +261,7 @@ impl Queue {
             topic.coalesced.set_previous(new, terms.previous);
         }
         self.end_delayed(id, old, Cause::Replaced);
-        self.note_replacement((id, None), old, new, due);
+        self.note_replacement(id, None, old, new, due);
     }
 
     /// Returns whether `new` may replace the message at `offset`: no subscription has started that

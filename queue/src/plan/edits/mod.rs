@@ -130,11 +130,12 @@ impl Queue {
             let mut edited = EditedMessage::default();
             let result = self.edit_result(collection, change, offset.0, now);
             let cascade = self.cascade_from(collection, change, offset.0);
-            (edited.offset, edited.result) =
-                match cascade.is_some_and(|it| self.changes_only_parts(it, result)) {
-                    true => (offset, EditResult::Changed),
-                    false => (offset, result),
-                };
+            (edited.offset, edited.result) = match cascade
+                .is_some_and(|(group, kind)| self.changes_only_parts(group, kind, result))
+            {
+                true => (offset, EditResult::Changed),
+                false => (offset, result),
+            };
             edited
         };
         let offsets = self.checked_offsets(collection, offsets)?;

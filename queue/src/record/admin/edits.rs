@@ -120,7 +120,8 @@ impl BulkActionPlan {
     /// Returns the plan that changes a subscription's dead letters, which are stored in the topic `dead`.
     pub(crate) fn for_dead_letters(
         dead: TopicId,
-        (topic, subscription): (&str, &str),
+        topic: &str,
+        subscription: &str,
         filter: &DeadFilter,
         change: Change,
         rate: BulkActionRate,

@@ -62,7 +62,8 @@ impl Queue {
     /// It does not look into nested groups, but takes a part that has not succeeded for one that may have such parts.
     pub(crate) fn changes_only_parts(
         &self,
-        (id, kind): (GroupId, CascadeKind),
+        id: GroupId,
+        kind: CascadeKind,
         result: EditResult,
     ) -> bool {
         let group = self.groups.get(id);

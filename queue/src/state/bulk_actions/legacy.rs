@@ -42,10 +42,16 @@ impl Redrive {
 
     /// Returns the bulk action that goes on where this one is.
     pub fn to_bulk_action(&self) -> BulkAction {
-        let names = (&*self.source_topic, &*self.subscription);
         let change = Change::Redrive(self.target);
         let rate = BulkActionRate::per_second(self.rate_per_s);
-        let plan = BulkActionPlan::for_dead_letters(self.topic, names, &self.filter, change, rate);
+        let plan = BulkActionPlan::for_dead_letters(
+            self.topic,
+            &self.source_topic,
+            &self.subscription,
+            &self.filter,
+            change,
+            rate,
+        );
         let mut action = BulkAction::new(plan, self.next.min(self.end)..self.end);
         action.counted = self.total;
         action.changed = self.done;

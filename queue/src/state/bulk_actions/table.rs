@@ -25,7 +25,7 @@ pub struct BulkActions {
 pub type StoredBulkAction = (u64, BulkAction, u64, Option<MoveDetails>);
 
 impl BulkActions {
-    pub fn restore(&mut self, (stored, times): (Vec<StoredBulkAction>, BTreeMap<u64, Timestamp>)) {
+    pub fn restore(&mut self, stored: Vec<StoredBulkAction>, times: BTreeMap<u64, Timestamp>) {
         let whole = |(key, action, counted, task)| {
             (key, BulkAction { counted, task, resumes_at: times.get(&key).copied(), ..action })
         };

@@ -202,7 +202,8 @@ impl Topic {
         name: Arc<str>,
         config: TopicConfig,
         created_at: Timestamp,
-        (size_runs, store): (&RunCounter, &Store),
+        size_runs: &RunCounter,
+        store: &Store,
     ) -> Self {
         let owner = Owner::Topic(id);
         Self {

@@ -104,7 +104,8 @@ impl Subscription {
             None => Stage::New,
         };
         if let Some(lanes) = &mut self.lanes {
-            lanes.enter(offset, place, stage, now);
+            let (lane, task) = place;
+            lanes.enter(offset, lane, task, stage, now);
         }
         if matches!(stage, Stage::Backoff | Stage::Isolated) {
             self.note_if_postponed(offset);
@@ -130,11 +131,11 @@ impl Subscription {
         {
             let lane = LaneId { key: KeyHash::NONE, ..member.lane() };
             lanes.leave(offset, offset + 1);
-            lanes.enter(offset, (lane, member.task()), member.stage(), now);
+            lanes.enter(offset, lane, member.task(), member.stage(), now);
         }
         if !lanes.set_stage(offset, stage) {
             match lanes.place_of_dead(offset) {
-                Some(place) => lanes.enter(offset, place, stage, now),
+                Some((lane, task)) => lanes.enter(offset, lane, task, stage, now),
                 None => lanes.stragglers.insert_new(offset, ()),
             }
         }
@@ -169,7 +170,8 @@ impl Subscription {
         &mut self,
         run: LeaseRun,
         topic: &Topic,
-        (now, level): (Timestamp, Level),
+        now: Timestamp,
+        level: Level,
         dirty: &mut Dirty,
     ) -> bool {
         let offset = run.first;

@@ -192,7 +192,8 @@ impl Lanes {
     pub fn enter(
         &mut self,
         offset: u64,
-        (mut lane, task): (LaneId, TaskId),
+        mut lane: LaneId,
+        task: TaskId,
         stage: Stage,
         now: Timestamp,
     ) {

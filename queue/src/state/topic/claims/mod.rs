@@ -148,7 +148,8 @@ impl Topic {
         &self,
         claim: &Claim,
         now: Timestamp,
-        (level, pins): (Level, &Pins),
+        level: Level,
+        pins: &Pins,
     ) -> Option<Timestamp> {
         if claim.expires_at > now {
             return Some(claim.expires_at);

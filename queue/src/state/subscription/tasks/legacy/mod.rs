@@ -199,7 +199,8 @@ impl Breaker {
     /// Judges a failed attempt of a job that has `mark`, and updates that.
     pub fn fail(
         &mut self,
-        (offset, mark): (u64, &mut Option<Mark>),
+        offset: u64,
+        mark: &mut Option<Mark>,
         class: FailureClass,
         rules: BreakerRules,
         now: Timestamp,

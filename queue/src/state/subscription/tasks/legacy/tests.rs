@@ -38,8 +38,8 @@ impl Crowd {
             last_success_at: self.last_success_at,
         });
         self.now = self.now.plus_ms(took_ms);
-        let job = (offset, &mut self.marks[offset as usize]);
-        self.breaker.fail(job, class, RULES, self.now)
+        let mark = &mut self.marks[offset as usize];
+        self.breaker.fail(offset, mark, class, RULES, self.now)
     }
 
     fn succeed(&mut self, took_ms: u64) {

@@ -3,50 +3,28 @@
 //! Every record is encoded and decoded, and the invariants are checked after each one. At the end of a test, the log is
 //! replayed both in full and from a snapshot, and must produce identical bytes.
 
-mod ack_and_publish;
-mod claims;
 mod coalesce;
-mod current;
+mod consuming;
 mod dead;
-mod dispatch;
 mod edits;
 mod expiry;
 mod flow;
 mod groups;
-mod ids;
-mod impact;
 mod lanes;
 mod ledger;
-mod limits;
-mod max_retrying;
-mod publish;
-mod push;
-mod recall;
+mod publishing;
+mod queries;
 mod reclaim;
 mod reports;
 mod restored;
-mod retry_costs;
 mod rules;
 mod running;
 mod saved_values;
-mod schedules;
-mod send_ids;
 mod sessions;
-mod settle;
 mod snapshot;
 mod sqs_queue;
-mod stats;
-mod status;
 mod steps;
-mod stored;
-mod streams;
-mod sweeps;
 mod tasks;
-mod timed;
-mod view;
-mod waiting_acks;
-mod worker_takes;
-mod workers;
 
 use bytes::{Bytes, BytesMut};
 use millpond_protocol::control::{LeaseName, Outcome as Settlement, RejectKind};

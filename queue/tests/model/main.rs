@@ -4,9 +4,8 @@
 //!
 //! proptest generates a sequence of operations (`ops`). `world` runs each one on both the real `Queue`, called the
 //! *core* here, and a deliberately naive `Model` (`state`). The suite checks:
-//! - after every record, that the core's outcome, effects and counters are ones that the model allows (`apply`, and the
-//!   modules that it calls);
-//! - after every dispatch, that each proposal is allowed (`proposals`) and that none is missing (`liveness`);
+//! - after every record, that the core's outcome, effects and counters are ones that the model allows (`rules`);
+//! - after every dispatch, that each proposal is allowed (`checks::proposals`) and that none is missing (`checks::liveness`);
 //! - after every operation, that all views agree with the model;
 //! - at every restart, that a snapshot plus the later records gives the same state as replaying the whole log;
 //! - at the end, that one well-behaved consumer per subscription finishes everything, and the space is reclaimed.
@@ -16,10 +15,10 @@
 //! once, and is either in the queue or a dead letter) and I7 (only a seek moves an ack floor or committed offset back).
 //! `taking` adds the properties for clients without a session, which cover I12 (a timed lease holds until its
 //! deadline). `throttling` adds those for the circuit breaker (I13), the rate limit (I14) and `max_retrying`, and
-//! `editing` those for an operator's edits and bulk actions (I15). In every property, `explain` checks the reasons why
+//! `editing` those for an operator's edits and bulk actions (I15). In every property, `checks::explain` checks the reasons why
 //! messages wait (I16). `claims` has a model of its own, for idempotency keys (I18) and acks that publish (I19).
-//! So have `schedules`, for the slots of schedules (I20), and `draining`, for full topics (I27). `causes` knows which messages may be removed (I25),
-//! and `history` for how long finished ones must be remembered.
+//! So have `schedules`, for the slots of schedules (I20), and `draining`, for full topics (I27). `rules::causes` knows which messages may be removed (I25),
+//! and `rules::history` for how long finished ones must be remembered.
 //! `lanes` has a world and an oracle of its own, for filters, order by key, fair sharing and priorities (I21 to I24).
 //!
 //! # Replaying a failure
@@ -36,39 +35,22 @@
     reason = "test code: a missing entry in the model should fail the test"
 )]
 
-mod apply;
-mod causes;
+mod checks;
 mod claims;
 mod coverage;
-mod dead_letters;
 mod draining;
 mod editing;
-mod edits;
-mod explain;
-mod flow;
-mod history;
 mod inputs;
 mod lanes;
-mod liveness;
-mod moves;
-mod notifications;
 mod ops;
 mod parking;
-mod producers;
-mod proposals;
 mod reset;
-mod room;
+mod rules;
 mod schedules;
 mod sessionless;
-mod settle;
-mod sqs_queue;
 mod state;
-mod subscriptions;
-mod takers;
 mod taking;
 mod throttling;
-mod timed;
-mod usage;
 mod world;
 
 use millpond_protocol::policy::SubscriptionMode;

@@ -19,7 +19,7 @@ use millpond_queue::internal::{
 
 use crate::coverage::Rule;
 use crate::inputs::{message, position, settlement, subscription_config, topic_config};
-use crate::settle::entries_of;
+use crate::rules::settle::entries_of;
 use crate::world::World;
 
 /// An operation, and three bytes that select its target and arguments.

@@ -8,11 +8,11 @@ use millpond_queue::internal::{
     PublishRecord, QueueChange, Record, Settlement, SqsQueueRecord, Taker,
 };
 
+use crate::checks::takers::WaitingTake;
 use crate::coverage::Rule;
 use crate::inputs::message;
 use crate::ops::{Kind, SUBS, TOPICS, pick};
-use crate::takers::WaitingTake;
-use crate::timed::TERM_MS_MAX;
+use crate::rules::timed::TERM_MS_MAX;
 use crate::world::World;
 
 /// The clients' knowledge of their takes.

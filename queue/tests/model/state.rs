@@ -16,11 +16,11 @@ use millpond_queue::internal::{
     FailureKind, Labels, LeaseKind, LeaseRange, Record, RecordId, Taker,
 };
 
+use crate::checks::takers::WaitingTake;
 use crate::coverage::Rule;
-use crate::edits::BulkAction;
-use crate::flow::{Breaker, Spending};
-use crate::moves::Move;
-use crate::takers::WaitingTake;
+use crate::rules::edits::BulkAction;
+use crate::rules::flow::{Breaker, Spending};
+use crate::rules::moves::Move;
 
 /// The precision with which the core applies a topic's TTL or a subscription's maximum age.
 pub const AGE_SLACK_MS: u64 = 1_100;
@@ -109,7 +109,7 @@ pub struct Topic {
     pub cancelled: BTreeSet<u64>,
     /// The messages that earlier records have ended for a cause.
     pub handled: BTreeSet<u64>,
-    pub memory: crate::history::Memory,
+    pub memory: crate::rules::history::Memory,
 }
 
 #[derive(Clone, Debug)]

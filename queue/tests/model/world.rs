@@ -12,9 +12,9 @@ use millpond_queue::internal::{
     Counters, Effect, LeaseRange, Options, Outcome, Queue, Record, RecordId, SnapshotDelta,
 };
 
-use crate::apply::Applied;
-use crate::proposals::DispatchPass;
+use crate::checks::proposals::DispatchPass;
 use crate::reset;
+use crate::rules::apply::Applied;
 use crate::sessionless::Clients;
 use crate::state::*;
 

@@ -9,8 +9,8 @@ use millpond_queue::internal::{
     Expired, LAG_MS, OffsetRun, PRODUCER_IDLE_MS, Record, SESSION_GRACE_MS,
 };
 
+use crate::checks::proposals::DispatchPass;
 use crate::coverage::Rule;
-use crate::proposals::DispatchPass;
 use crate::state::*;
 
 impl Model {

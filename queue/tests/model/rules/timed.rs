@@ -7,9 +7,9 @@ use millpond_queue::internal::{
     SettleTakenRecord, TakeRecord, TakenMessage, TimedOutRecord,
 };
 
-use crate::apply::{Applied, reasons};
 use crate::coverage::Rule;
-use crate::settle::{Settled, names};
+use crate::rules::apply::{Applied, reasons};
+use crate::rules::settle::{Settled, names};
 use crate::state::*;
 
 /// The longest time from a take to the end of its lease.

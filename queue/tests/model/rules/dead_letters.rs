@@ -7,8 +7,8 @@ use millpond_protocol::control::{DeadFilter, DeadReason, RedriveTarget};
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId};
 use millpond_queue::internal::{DeadLetter, Outcome, Record};
 
-use crate::apply::{Applied, reasons};
 use crate::coverage::Rule;
+use crate::rules::apply::{Applied, reasons};
 use crate::state::*;
 
 impl Model {

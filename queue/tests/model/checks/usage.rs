@@ -4,7 +4,7 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{ErrorCode, ProducerKey, TopicId};
 use millpond_queue::internal::PublishRecord;
 
-use crate::producers::Batch;
+use crate::rules::producers::Batch;
 use crate::state::{Message, Model};
 use crate::world::World;
 

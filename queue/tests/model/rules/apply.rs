@@ -14,7 +14,7 @@ use millpond_queue::internal::{
     Effect, Expired, Keep, OffsetRun, Outcome, PRODUCER_IDLE_MS, Queue, Record, RecordId, Rules,
 };
 
-use crate::producers::Batch;
+use crate::rules::producers::Batch;
 use crate::state::*;
 
 /// The result of applying one record to the core.

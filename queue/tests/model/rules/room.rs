@@ -4,7 +4,7 @@ use millpond_protocol::control::{DeadReason, RedriveTarget};
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{SubscriptionId, TopicId};
 
-use crate::apply::Applied;
+use crate::rules::apply::Applied;
 use crate::state::*;
 
 impl Model {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 use millpond_queue::internal::Record;
 
-use crate::apply::Applied;
+use crate::rules::apply::Applied;
 use crate::state::*;
 
 #[derive(Clone, Debug, Default)]

@@ -8,8 +8,8 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Epoch, ErrorCode, ProducerKey, Sequence, Timestamp, TopicId};
 use millpond_queue::internal::{Effect, Outcome, PublishRecord};
 
-use crate::apply::{Applied, reasons};
 use crate::coverage::Rule;
+use crate::rules::apply::{Applied, reasons};
 use crate::state::*;
 
 impl Model {

@@ -7,7 +7,7 @@ use crate::internal::LeaseKind::{self, Native, Visibility};
 use crate::internal::{Settlement as Action, TIMED_LEASE_MS_MAX, TakenMessage, Taker};
 
 impl Rig {
-    pub(super) fn append(
+    pub(in crate::tests) fn append(
         &mut self,
         topic: TopicId,
         messages: &[Message],
@@ -21,7 +21,7 @@ impl Rig {
         }
     }
 
-    pub(super) fn wait_for(
+    pub(in crate::tests) fn wait_for(
         &mut self,
         sub: SubscriptionId,
         id: u64,
@@ -41,7 +41,7 @@ impl Rig {
     }
 
     /// Takes up to ten messages without waiting.
-    pub(super) fn take(
+    pub(in crate::tests) fn take(
         &mut self,
         sub: SubscriptionId,
         kind: LeaseKind,
@@ -53,7 +53,7 @@ impl Rig {
         taken
     }
 
-    pub(super) fn take_leases(
+    pub(in crate::tests) fn take_leases(
         &mut self,
         sub: SubscriptionId,
         kind: LeaseKind,
@@ -63,7 +63,7 @@ impl Rig {
         taken.iter().map(|message| message.lease).collect()
     }
 
-    pub(super) fn act(
+    pub(in crate::tests) fn act(
         &mut self,
         sub: SubscriptionId,
         lease: LeaseName,
@@ -77,7 +77,7 @@ impl Rig {
     }
 
     /// Restores the state from a snapshot, as a restart does.
-    pub(super) fn restart_from_snapshot(&mut self) {
+    pub(in crate::tests) fn restart_from_snapshot(&mut self) {
         self.queue = Queue::restore(Options::default(), self.queue.chunks().into_iter()).unwrap();
         let recovery_epoch = self.queue.recovery_epoch() + 1;
         self.apply(&Record::Start { recovery_epoch });

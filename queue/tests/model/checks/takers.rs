@@ -9,10 +9,10 @@ use millpond_queue::internal::{
     SESSION_GRACE_MS, TakeRecord, Taker, TimedOutRecord,
 };
 
-use crate::apply::Applied;
+use crate::checks::proposals::DispatchPass;
 use crate::coverage::Rule;
-use crate::proposals::DispatchPass;
-use crate::settle::names;
+use crate::rules::apply::Applied;
+use crate::rules::settle::names;
 use crate::state::*;
 
 /// How long an overdue take may go on waiting after deliveries were suspended.

@@ -7,9 +7,9 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp};
 use millpond_queue::internal::{FailureKind, LeaseRange, Record, Rules, WithRules};
 
-use crate::apply::{Applied, reasons};
+use crate::checks::proposals::is_in;
 use crate::coverage::Rule;
-use crate::proposals::is_in;
+use crate::rules::apply::{Applied, reasons};
 use crate::state::*;
 
 #[derive(Debug, Default)]

@@ -4,8 +4,8 @@ use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId};
 use millpond_queue::internal::{MoveState, MoveView, Outcome};
 
-use crate::apply::{Applied, reasons};
 use crate::coverage::Rule;
+use crate::rules::apply::{Applied, reasons};
 use crate::state::*;
 
 #[derive(Clone, Debug)]

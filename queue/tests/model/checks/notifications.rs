@@ -7,7 +7,7 @@ use millpond_protocol::limits::HISTORY_MAX;
 use millpond_protocol::{SessionId, SubscriptionId};
 use millpond_queue::internal::{Effect, FailureKind, LeaseKind, Record, SettleEntry};
 
-use crate::apply::Applied;
+use crate::rules::apply::Applied;
 use crate::state::*;
 
 impl Model {

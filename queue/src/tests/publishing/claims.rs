@@ -31,7 +31,11 @@ pub(super) fn acks(outcome: &Outcome) -> Vec<(u64, AckKind)> {
 }
 
 impl Rig {
-    pub(super) fn append_keyed(&mut self, topic: TopicId, messages: &[Message]) -> Outcome {
+    pub(in crate::tests) fn append_keyed(
+        &mut self,
+        topic: TopicId,
+        messages: &[Message],
+    ) -> Outcome {
         let bytes = batch(messages, 1..);
         let publish = PublishRecord::without_producer(topic, messages.len() as u32, &bytes);
         match self.queue.admit_keyed(publish, self.now) {
@@ -41,7 +45,7 @@ impl Rig {
     }
 
     /// Replays the log without its entry `lost`, and returns the queue with the outcome of the last record.
-    pub(super) fn replay_without(&self, lost: usize) -> (Queue, Outcome) {
+    pub(in crate::tests) fn replay_without(&self, lost: usize) -> (Queue, Outcome) {
         let mut whole = Queue::default();
         let mut queue = Queue::default();
         let mut outcome = Outcome::Done;

@@ -9,7 +9,7 @@ use millpond_protocol::{
 };
 use millpond_queue::internal::{Effect, Keep, Outcome, StartPosition};
 
-use crate::apply::{Applied, reasons};
+use crate::rules::apply::{Applied, reasons};
 use crate::state::*;
 
 impl Model {

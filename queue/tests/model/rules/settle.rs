@@ -18,8 +18,8 @@ use millpond_queue::internal::{
     SettleGroupsRecord,
 };
 
-use crate::apply::Applied;
 use crate::coverage::Rule;
+use crate::rules::apply::Applied;
 use crate::state::*;
 
 /// The required result of one settlement.

@@ -4,8 +4,8 @@ use millpond_protocol::name::{check_topic, default_dead_letter};
 use millpond_protocol::{ErrorCode, Offset, SubscriptionConfig, SubscriptionId, TopicConfig};
 use millpond_queue::internal::{LABEL_BYTES_MAX, Labels, Outcome, QueueChange, SqsQueueRecord};
 
-use crate::apply::{Applied, reasons};
 use crate::coverage::Rule;
+use crate::rules::apply::{Applied, reasons};
 use crate::state::*;
 use crate::world::World;
 

@@ -7,7 +7,7 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 use millpond_queue::internal::{Proposal, Record};
 
 use crate::coverage::Rule;
-use crate::settle::names;
+use crate::rules::settle::names;
 use crate::state::*;
 use crate::world::World;
 

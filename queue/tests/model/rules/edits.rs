@@ -7,8 +7,8 @@ use millpond_queue::internal::{
     BulkActionPlan, Change, Collection, EditItem, EditRecord, Outcome, Record,
 };
 
-use crate::apply::Applied;
 use crate::coverage::Rule;
+use crate::rules::apply::Applied;
 use crate::state::*;
 
 /// A bulk action that changes every match in `next..end`.

@@ -11,7 +11,7 @@ use millpond_queue::internal::{
     Record, SESSION_GRACE_MS,
 };
 
-use crate::edits::step_of;
+use crate::rules::edits::step_of;
 use crate::state::*;
 
 /// The deliveries of one dispatch pass, collected to check their order.

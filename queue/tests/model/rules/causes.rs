@@ -3,7 +3,7 @@
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
-use crate::apply::Applied;
+use crate::rules::apply::Applied;
 use crate::state::*;
 
 impl Model {

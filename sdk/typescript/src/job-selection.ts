@@ -28,6 +28,7 @@ export interface Selected {
 
 export const LIVE_STATES = ["running", "ready", "retrying", "delayed", "dead"] as const;
 export const STATES: readonly ListedState[] = [...LIVE_STATES, "succeeded", "cancelled", "removed"];
+const NO_CONDITIONS = ["limit", "rate", "target", "cluster"];
 /** The broker allows a filter of 4 KiB, which includes the name of the header. */
 const FILTER_NAMES_BYTES_MAX = 4000;
 
@@ -45,6 +46,16 @@ export function checkSelection(call: string, given: unknown, known?: readonly st
     const meansNoLimit = name === "rate" || (name === "limit" && (value === null || value === Infinity));
     if (JSON.stringify([value]) === "[null]" && !meansNoLimit && (known || value !== null))
       throw new TypeError(`the option ${name} of ${call} has no valid value; to do without it, leave it out`);
+  }
+}
+
+/** @internal Refuses a condition of a change that is present but narrows nothing, as from a variable without a value. */
+export function checkConditions(call: string, given: object): void {
+  for (const [name, value] of Object.entries(given) as [string, unknown][]) {
+    const isEmpty = value === "" || (name === "filter" && Array.isArray(value) && value.length === 0);
+    if (NO_CONDITIONS.includes(name) || !(isEmpty || value === undefined || value === null)) continue;
+    const problem = `the option ${name} of ${call} is ${isEmpty ? "empty" : String(value as null)}`;
+    throw new TypeError(`${problem}, which would select every job; to do that, leave it out`);
   }
 }
 

@@ -7,7 +7,7 @@ import { countByTask, countJobs, type TaskCounts } from "./job-counts.js";
 import { homesOf, isMissingQueue, listJobs, type Place } from "./job-list.js";
 import type { JobRecord } from "./job-record.js";
 import { type FinishedState, removeJobs } from "./job-removal.js";
-import { checkSelection, type JobSelection, select, type TaskSelection } from "./job-selection.js";
+import { checkConditions, checkSelection, type JobSelection, select, type TaskSelection } from "./job-selection.js";
 import {
   getSchedule,
   listSchedules,
@@ -23,14 +23,14 @@ export interface ListOptions extends JobSelection {
 
 export interface CancelOptions {
   /** One state or several. An empty list selects nothing. Default: all but `running`. */
-  state?: UnfinishedState | readonly UnfinishedState[] | undefined;
+  state?: UnfinishedState | readonly UnfinishedState[];
   limit?: number | undefined;
 }
 
 export interface RemoveOptions {
   /** One state or several. An empty list selects nothing. */
   state: FinishedState | readonly FinishedState[];
-  finishedBefore?: Date | undefined;
+  finishedBefore?: Date;
   limit?: number | undefined;
 }
 
@@ -55,12 +55,15 @@ export abstract class ManagedJobs<T, Further = unknown> {
   /** Cancels the waiting jobs that `jobs` would list, and resolves with their number. `state` can add running ones. */
   async cancelJobs(selection?: CancelOptions & Further): Promise<number> {
     const given = selection === undefined ? {} : selection;
-    return cancelJobs(this.place, select("cancelJobs", given, ["state", "limit"], this.place.task));
+    const selected = select("cancelJobs", given, ["state", "limit"], this.place.task);
+    checkConditions("cancelJobs", given);
+    return cancelJobs(this.place, selected);
   }
 
   /** Removes finished jobs for good, and resolves with their number. */
   async removeJobs(selection: RemoveOptions & Further): Promise<number> {
     const selected = select("removeJobs", selection, ["state", "finishedBefore", "limit"], this.place.task);
+    checkConditions("removeJobs", selection);
     return removeJobs(this.place, selected, selection.finishedBefore);
   }
 
@@ -125,6 +128,7 @@ export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
 
   async #control(action: "pause" | "resume", given: unknown[]): Promise<void> {
     refuseArguments(`a queue's ${action}`, given);
+    checkConditions(`a queue's ${action}`, given[0] ?? {});
     const { client, queue, subscription, create } = this.place;
     if (client.recording) {
       client.recording.control({ topic: queue, paused: action === "pause" });

@@ -21,7 +21,7 @@ import { PriorityCheck } from "./ignored.js";
 import type { Parse } from "./integers.js";
 import { redrive, warnOfSkipped } from "./job-edits.js";
 import type { Place } from "./job-list.js";
-import { checkSelection, taskFilter } from "./job-selection.js";
+import { checkConditions, checkSelection, taskFilter } from "./job-selection.js";
 import { ATTEMPTS_MAX, WAIT_MS_MAX } from "./limits.js";
 import { ManagedJobs, ManagedQueue } from "./manage.js";
 import { checkHeaderObject, type SendOptions } from "./message.js";
@@ -451,6 +451,7 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   /** Sends this task's dead letters back to its queue, or the selected ones. Resolves with their number once that is done. */
   async redrive(selection: DeadLetterConditions & RedriveOptions = {}): Promise<number> {
     checkSelection("redrive", selection, REDRIVE_NAMES);
+    checkConditions("redrive", selection);
     const [{ limit, filter, cluster, ...rest }, { clusters }] = [selection, this.#client];
     if (rest.offsets?.length === 0) return 0;
     const conditions = Object.fromEntries(Object.entries(rest).map(([name, value]) => [snakeCase(name), value]));

@@ -30,7 +30,7 @@ import {
 import { count, type Counts, Handle, type JobName } from "./handle.js";
 import { warnOfOptions } from "./ignored.js";
 import { type RedriveJson, warnOfSkipped } from "./job-edits.js";
-import { checkSelection } from "./job-selection.js";
+import { checkConditions, checkSelection } from "./job-selection.js";
 import { newIdempotencyKey, storedKey } from "./keys.js";
 import { type EncodedMessage, encodeMessage, type SendOptions, withDelays } from "./message.js";
 import { encodeRow, type OutboxOptions, type OutboxTarget } from "./outbox.js";
@@ -170,6 +170,7 @@ export class SendingTopic<T, Short = never> {
   /** Sends the dead letters of a subscription back to it. */
   async redrive(subscription: string, selection: RedriveOptions = {}): Promise<Redrive> {
     checkSelection("redrive", selection);
+    checkConditions("redrive", selection);
     const { cluster, ...options } = selection;
     const home = this.#client.clusters.choose(this.name, cluster);
     const path = `${subscriptionPath(this.name, subscription)}/dead/redrive`;

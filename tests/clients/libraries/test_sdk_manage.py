@@ -200,6 +200,25 @@ def test_a_handle_moves_retries_and_removes_its_job(app, run):
         a.handle("none").retry()
 
 
+def test_a_change_refuses_a_condition_that_narrows_nothing(app, run):
+    a, queue, orders = doubling(app, "a"), app.queue("tasks"), app.topic("orders")
+    a.send(-1)
+    run()
+    a.options(delay=60).send(1)
+    remove, redrive = partial(queue.remove_jobs, state="dead"), partial(orders.redrive, "billing")
+    for call, conditions in [
+        (queue.cancel_jobs, {"task": None, "state": None}),
+        (remove, {"task": None, "finished_before": None}),
+        (a.redrive, {"reason": None, "error_contains": "", "search": "", "filter": []}),
+        (redrive, {"offsets": None, "reason": None}),
+    ]:
+        for name, value in conditions.items():
+            with pytest.raises(TypeError, match=f"{name} is .* leave it out"):
+                call(**{name: value})
+    assert queue.count_jobs(task=None, state=None) == 2
+    assert (queue.cancel_jobs(limit=None), remove()) == (1, 1)
+
+
 def test_only_the_selected_dead_jobs_are_removed(app, run):
     for task in (doubling(app, "a"), doubling(app, "b")):
         task.send_many([task.message(-1), task.message(-2)])
@@ -346,7 +365,7 @@ def test_the_async_calls_pass_their_selections_on(app, millpond_broker):
     async def main():
         jobs = await a.asend_many(a.message(-n) for n in range(1, 7))
         await millpond_broker.adrain(app)
-        with pytest.raises(TypeError, match="every dead letter"):
+        with pytest.raises(TypeError, match="every job"):
             await a.aredrive(error_contains=None)
         assert await a.aredrive(error_contains="bad -6") == await queue.aremove_jobs(state="dead", limit=1) == 1
         assert await jobs[1].aremove() and await jobs[2].aretry() and await jobs[2].areschedule(delay=60)

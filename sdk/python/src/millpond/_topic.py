@@ -20,6 +20,7 @@ from ._homes import Homes
 from ._http import log, subscription_path
 from ._job import Job
 from ._limits import check_message, check_together
+from ._manage.selection import OMITTED, stated
 from ._messages import (
     KEYWORDS_HEADER,
     UNSET_HEADER,
@@ -217,8 +218,8 @@ class Topic(Generic[T]):
         self,
         subscription: str,
         *,
-        offsets: Iterable[int] | None = None,
-        reason: str | None = None,
+        offsets: Iterable[int] = OMITTED,
+        reason: str = OMITTED,
         limit: int | None = None,
         rate: str | float | None = None,
         cluster: str | None = None,
@@ -228,11 +229,13 @@ class Topic(Generic[T]):
         `offsets` are those of `DeadLetter.offset`, and `rate` is a number a second, or text such as "100/min". A topic
         with several homes needs `cluster`, because each has its own offsets.
         """
-        chosen = None if offsets is None else list(offsets)
-        if chosen == []:
-            return 0
+        options = stated(offsets=offsets, reason=reason)
+        if "offsets" in options:
+            options["offsets"] = list(offsets)
+            if not options["offsets"]:
+                return 0
         rate = f"{rate}/s" if isinstance(rate, int | float) else rate
-        options = {"offsets": chosen, "reason": reason, "limit": limit, "rate": rate}
+        options |= {name: value for name, value in (("limit", limit), ("rate", rate)) if value is not None}
         path, home = f"{subscription_path(self.name, subscription)}/dead/redrive", self._homes.choose(cluster)
         return int(home.transport.request("POST", path, to_json(options), repeatable=False).json()["total"])
 

@@ -139,6 +139,28 @@ for (const kind of ["broker", "recorder"]) {
     await assert.rejects(a.handle("none").retry(), { kind: "unknown" });
   });
 
+  test(`a change refuses a condition that narrows nothing on a ${kind}`, async (t) => {
+    const { app, queue, run } = await start(t);
+    const a = doubling(app, "a");
+    await a.send({ n: -1 });
+    await run();
+    await a.send({ n: 1 }, { delay: "1h" });
+    /** @type {[(conditions: any) => Promise<unknown>, object][]} */
+    const calls = [
+      [(one) => queue.cancelJobs(one), { task: undefined, state: undefined }],
+      [(one) => queue.removeJobs({ state: "dead", ...one }), { task: undefined, finishedBefore: undefined }],
+      [(one) => queue.pause(/** @type {never} */ (one)), { task: undefined }],
+      [(one) => a.redrive(one), { offsets: undefined, errorContains: "", search: "", filter: [] }],
+      [(one) => app.topic("orders").redrive("billing", one), { offsets: undefined, reason: null }],
+    ];
+    for (const [call, conditions] of calls) {
+      for (const [name, value] of Object.entries(conditions))
+        await assert.rejects(call({ [name]: value }), { name: "TypeError", message: /leave it out/ });
+    }
+    assert.equal(await queue.countJobs({ task: undefined, state: undefined }), 2);
+    assert.deepEqual([await queue.cancelJobs({ limit: undefined }), await queue.removeJobs({ state: "dead" })], [1, 1]);
+  });
+
   test(`only the selected dead jobs are removed on a ${kind}`, async (t) => {
     const { app, queue, run } = await start(t);
     for (const name of ["a", "b"]) await doubling(app, name).sendMany([{ n: -1 }, { n: -2 }]);

@@ -13,7 +13,7 @@ from .counts import TaskCounts, count_by_task, count_jobs
 from .listing import get, list_jobs
 from .removal import FinishedStates, remove_jobs
 from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule, switch_schedule
-from .selection import Names, Place, States, select, unless_missing
+from .selection import OMITTED, Names, Place, States, select, stated, unless_missing
 
 T = TypeVar("T")
 
@@ -24,6 +24,7 @@ class ManagedJobs:
     """These calls cover every home of the queue. Reading needs the scope `read`, and a change needs `admin`.
 
     `state`, and on a queue also `task`, take one name or several. An empty list selects nothing.
+    A call that changes jobs refuses None for a condition.
     """
 
     def jobs(
@@ -49,12 +50,13 @@ class ManagedJobs:
         """Is `count_jobs` for async code."""
         return await asyncio.to_thread(self.count_jobs, task=task, state=state, limit=limit)
 
-    def cancel_jobs(self, *, task: Names = None, state: UnfinishedStates = None, limit: int | None = None) -> int:
+    def cancel_jobs(self, *, task: Names = OMITTED, state: UnfinishedStates = OMITTED, limit: int | None = None) -> int:
         """Cancels the waiting jobs that `jobs` would list, and returns their number. `state` can add running ones."""
-        return cancel_jobs(place := self._place(), select(place, task, state, limit))
+        given = stated(task=task, state=state)
+        return cancel_jobs(place := self._place(), select(place, given.get("task"), given.get("state"), limit))
 
     async def acancel_jobs(
-        self, *, task: Names = None, state: UnfinishedStates = None, limit: int | None = None
+        self, *, task: Names = OMITTED, state: UnfinishedStates = OMITTED, limit: int | None = None
     ) -> int:
         """Is `cancel_jobs` for async code."""
         return await asyncio.to_thread(self.cancel_jobs, task=task, state=state, limit=limit)
@@ -63,19 +65,20 @@ class ManagedJobs:
         self,
         *,
         state: FinishedStates,
-        task: Names = None,
-        finished_before: datetime | None = None,
+        task: Names = OMITTED,
+        finished_before: datetime = OMITTED,
         limit: int | None = None,
     ) -> int:
         """Removes finished jobs for good, and returns their number."""
-        return remove_jobs(place := self._place(), select(place, task, state, limit), finished_before)
+        given, place = stated(task=task, finished_before=finished_before), self._place()
+        return remove_jobs(place, select(place, given.get("task"), state, limit), given.get("finished_before"))
 
     async def aremove_jobs(
         self,
         *,
         state: FinishedStates,
-        task: Names = None,
-        finished_before: datetime | None = None,
+        task: Names = OMITTED,
+        finished_before: datetime = OMITTED,
         limit: int | None = None,
     ) -> int:
         """Is `remove_jobs` for async code."""

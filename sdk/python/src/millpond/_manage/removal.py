@@ -28,7 +28,9 @@ def remove_jobs(place: Place, selection: Selection, before: datetime | None) -> 
         ids.sort(key=lambda id: old[id] == "dead")
         return sum(recording._edit(id, {"action": "purge"}) == "changed" for id in ids[: selection.limit])
     left, path = selection.limit, place.spec.path
-    conditions = {"tasks": selection.tasks, "finished_before": before and before.astimezone(UTC).isoformat()}
+    conditions: Fields = {} if selection.tasks is None else {"tasks": selection.tasks}
+    if before:
+        conditions["finished_before"] = before.astimezone(UTC).isoformat()
     # The history goes first, because a cluster that is not upgraded yet refuses only that.
     if outcomes:
         check_brokers(place)

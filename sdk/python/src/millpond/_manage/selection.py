@@ -23,6 +23,15 @@ STATES: tuple[str, ...] = get_args(ListedState)
 _FILTER_NAMES_BYTES_MAX = 4000
 
 
+class _Omitted:
+    def __repr__(self) -> str:
+        return "..."
+
+
+OMITTED: Any = _Omitted()
+"""The default of a condition in a call that changes jobs. There, None is more likely a variable that lacks a value."""
+
+
 class Place(NamedTuple):
     """A queue, or one task of it."""
 
@@ -59,6 +68,15 @@ def select(place: Place, task: Names, state: States, limit: int | None, skip: in
         if type(count) is not int or not 0 <= count <= sys.maxsize:
             raise ValueError(f"{name} must be a whole number that is not negative, not {count!r}")
     return Selection(tasks, states, 0 if [] in (tasks, states) else limit, skip)
+
+
+def stated(**conditions: Any) -> dict[str, Any]:
+    """Returns the conditions of a change that the caller has given. Raises for one that would narrow nothing."""
+    given = {name: value for name, value in conditions.items() if value is not OMITTED}
+    for name, value in given.items():
+        if value is None or value == "" or (name == "filter" and not value):
+            raise TypeError(f"{name} is {value!r}, which would select every job; to do that, leave it out")
+    return given
 
 
 def task_filter(tasks: list[str]) -> str:

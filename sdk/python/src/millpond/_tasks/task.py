@@ -14,7 +14,7 @@ from .._job import current_job
 from .._job_edits import redrive
 from .._manage import ManagedJobs, ScheduleRecord
 from .._manage.schedules import set_schedule, stored_name
-from .._manage.selection import Place, task_filter
+from .._manage.selection import Place, stated, task_filter
 from .._messages import TASK_HEADER, Fields, Message, SendOptions, Sent, TaskOptions, listed_parts
 from .._outbox import AsyncConnection, Connection
 from .._topic import DIRECT, Topic
@@ -224,8 +224,7 @@ class Task(Sender[P, R], Controls, ManagedJobs):
         if unknown := conditions.keys() - DeadLetterConditions.__optional_keys__:
             known = ", ".join(sorted(DeadLetterConditions.__optional_keys__))
             raise TypeError(f"{min(unknown)!r} is not an option of redrive, which has {known} and limit")
-        if empty := [name for name, value in conditions.items() if value is None]:
-            raise TypeError(f"{empty[0]} is None, which would select every dead letter; to do that, leave it out")
+        stated(**conditions)
         conditions = self._narrowed(conditions)
         done = 0
 
@@ -233,7 +232,7 @@ class Task(Sender[P, R], Controls, ManagedJobs):
             nonlocal done
             if done and done == limit:
                 return
-            selection = {**conditions, "limit": None if limit is None else limit - done}
+            selection = {**conditions} if limit is None else {**conditions, "limit": limit - done}
             returned, left = redrive(client, self._place().spec.path, selection)
             done += returned
             if left:

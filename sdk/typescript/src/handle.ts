@@ -292,15 +292,13 @@ export class Handle<R = unknown> {
     return this.#move({ action: "reschedule", delay_ms });
   }
 
-  /** Removes a dead job for good, with its arguments and errors. Resolves with false if it is not dead. */
+  /** Removes a finished job for good, with its arguments, result and errors. Resolves with whether there was one. */
   async remove(): Promise<boolean> {
     const summary = await this.#known();
-    if (summary.state === "dead") return (await this.#edit(summary, { action: "purge" })) === "changed";
-    const { warn } = this.#scope.client;
-    if (!summary.finished) warn(`${this.#label} was not removed, because it is unfinished; cancel it`);
-    else if (summary.state === "succeeded" || summary.state === "cancelled")
-      warn(`${this.#label} was not removed, because it is not dead; use \`millpond job remove\``);
-    return false;
+    if (!summary.finished)
+      this.#scope.client.warn(`${this.#label} was not removed, because it is unfinished; cancel it`);
+    if (!summary.finished || summary.state === "forgotten") return false;
+    return (await this.#edit(summary, { action: "purge", isNotDead: summary.state !== "dead" })) === "changed";
   }
 
   async #known(): Promise<SummaryJson> {

@@ -4,7 +4,8 @@ import type { Client } from "./client.js";
 import { taskOf } from "./content.js";
 import { subscriptionPath } from "./declare.js";
 import { type Counts, queryOf } from "./handle.js";
-import { checkBrokers, homesOf, isMissingQueue, OUTCOMES, paged, type Place, rowsOf } from "./job-list.js";
+import { OUTCOMES } from "./job-edits.js";
+import { checkBrokers, homesOf, isMissingQueue, paged, type Place, rowsOf } from "./job-list.js";
 import { filterGroups, type ListedState, LIVE_STATES, type Selected, STATES, taskFilter } from "./job-selection.js";
 
 /** The unfinished and the dead jobs of one task. */

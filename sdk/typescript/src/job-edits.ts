@@ -7,12 +7,15 @@ import { sleep } from "./clock.js";
 import type { Redrive } from "./dead-letters.js";
 import type { Warn } from "./declare.js";
 import { toMillpondError } from "./errors.js";
+import type { ListedState } from "./job-selection.js";
 
 /** @internal The broker's edits, and the two actions on a job's dead letter. */
 export interface JobEdit {
   action: "cancel" | "reschedule" | "run_now" | "run_again" | "redrive" | "purge";
   running?: boolean;
   delay_ms?: number;
+  /** For a purge: the job has finished in another way than as a dead letter. */
+  isNotDead?: boolean;
 }
 
 /** @internal */
@@ -22,6 +25,12 @@ export interface RedriveJson extends Redrive {
 
 /** @internal The subscription of a queue's `onDead` hook. */
 export const DEAD_SUBSCRIPTION = "on_dead";
+
+export const OUTCOMES: Partial<Record<ListedState, string[]>> = {
+  succeeded: ["acked"],
+  cancelled: ["cancelled"],
+  removed: ["replaced", "expired", "skipped", "filtered"],
+};
 
 const POLL_MS = 100;
 /** The code with which a cluster below feature level 4 refuses to erase jobs. */
@@ -34,6 +43,10 @@ export async function editJob(home: Client, path: string, offset: number, edit: 
     const body = { ...edit, offsets: [offset] };
     const options = { expects: "results", isIdempotent: edit.action === "cancel" };
     return (await home.connection.json<Edited>("POST", `${path}/messages/edit`, body, options)).results[0]?.result;
+  }
+  if (edit.isNotDead) {
+    const outcomes = Object.values(OUTCOMES).flat();
+    return (await erase(home, path, { offset, outcomes }, 1)) > 0 ? "changed" : "not_found";
   }
   const findLetter = async () =>
     (await home.request<{ dead_letter: number | null }>("GET", `${path}/messages/${offset}/explain`)).dead_letter;

@@ -10,6 +10,7 @@ import { taskOf } from "./content.js";
 import { checkVersion, subscriptionPath } from "./declare.js";
 import { ErrorCode, toMillpondError } from "./errors.js";
 import { type JobState, queryOf, statusOf, type SummaryJson } from "./handle.js";
+import { OUTCOMES } from "./job-edits.js";
 import { type JobRecord, recordOf, type RowJson } from "./job-record.js";
 import { filterGroups, type ListedState, type Selected, taskFilter } from "./job-selection.js";
 import { presentDeadLetters, presentMessages } from "./listing-ends.js";
@@ -36,11 +37,6 @@ export const PAGE_MAX = 1000;
 const [PAGE_MIN, PAGE_DEFAULT] = [20, 200];
 const BATCH_CHARACTERS_MAX = 4 << 20;
 const SEPARATE_HISTORIES_MAX = 3;
-export const OUTCOMES: Partial<Record<ListedState, string[]>> = {
-  succeeded: ["acked"],
-  cancelled: ["cancelled"],
-  removed: ["replaced", "expired", "skipped", "filtered"],
-};
 
 /** @internal */
 export async function* listJobs<T>(place: Place<T>, selected: Selected): AsyncGenerator<JobRecord<T>, void> {

@@ -2,8 +2,8 @@
 
 import type { Client } from "./client.js";
 import { subscriptionPath } from "./declare.js";
-import { erase, eraseDead, purge } from "./job-edits.js";
-import { checkBrokers, homesOf, isMissingQueue, OUTCOMES, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
+import { erase, eraseDead, OUTCOMES, purge } from "./job-edits.js";
+import { checkBrokers, homesOf, isMissingQueue, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
 import type { ListedState, Selected } from "./job-selection.js";
 
 export type FinishedState = "succeeded" | "cancelled" | "removed" | "dead";

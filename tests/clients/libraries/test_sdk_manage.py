@@ -191,13 +191,24 @@ def test_a_handle_moves_retries_and_removes_its_job(app, run):
     assert numbers(a.jobs(state="delayed")) == [1]
     assert [good.retry(), good.run_now(), good.run_now()] == [False, True, True]
     run()
-    assert [good.retry(), good.run_now(), good.remove()] == [False] * 3
+    assert [good.retry(), good.run_now()] == [False] * 2
     assert [good.retry(succeeded=True), bad.retry(), bad.retry()] == [True, True, False]
     assert a.count_jobs(state="ready") == 2
     run()
     assert (bad.remove(), numbers(a.jobs())) == (True, [1])
     with pytest.raises(millpond.JobUnknown):
         a.handle("none").retry()
+
+
+def test_a_handle_removes_only_its_own_job_however_that_has_finished(app, run):
+    a = doubling(app, "a")
+    first, succeeded, last = a.send_many(a.message(n) for n in (1, 2, 3))
+    run()
+    cancelled, waiting = (a.options(delay=60).send(n) for n in (4, 5))
+    assert cancelled.cancel()
+    assert [succeeded.remove(), cancelled.remove(), waiting.remove()] == [True, True, False]
+    assert (succeeded.record(), numbers(a.jobs())) == (None, [5, 3, 1])
+    assert (first.result(0), last.result(0)) == (2, 6)
 
 
 def test_a_change_refuses_a_condition_that_narrows_nothing(app, run):

@@ -292,10 +292,9 @@ def test_a_job_with_an_unknown_field_inside_an_argument_still_runs(app, millpond
     def ship(line: Line) -> int:
         return line.id
 
-    job = millpond.App().task(name="ship")(lambda line: None).send({"id": 1, "dry_run": True})
+    millpond.App().task(name="ship")(lambda line: None).send({"id": 1, "dry_run": True})
     assert [run.outcome for run in millpond_broker.drain(app)] == ["ack"]
     assert caplog.text.count("ignores the field line.dry_run") == 1
-    assert not job.remove() and "was not removed, because it is not dead" in caplog.text
 
 
 def test_a_job_that_has_polled_is_delayed_and_still_outwaits_a_rollback(app, millpond_broker):

@@ -236,12 +236,12 @@ class Handle(Generic[R]):
         return await asyncio.to_thread(self.reschedule, delay=delay, at=at)
 
     def remove(self) -> bool:
-        """Removes a dead job for good, with its arguments and errors. Returns False if it is not dead."""
+        """Removes a finished job for good, with its arguments, result and errors. Returns whether there was one."""
         if not (summary := self._known())["finished"]:
             log.warning("%s was not removed, because it is unfinished; cancel it", self._label)
-        elif summary["state"] in ("succeeded", "cancelled"):
-            log.warning("%s was not removed, because it is not dead; use `millpond job remove`", self._label)
-        return summary["state"] == "dead" and self._edit(summary, action="purge") == "changed"
+        if not summary["finished"] or summary["state"] == "forgotten":
+            return False
+        return self._edit(summary, action="purge", is_dead=summary["state"] == "dead") == "changed"
 
     async def aremove(self) -> bool:
         """Is `remove` for async code."""

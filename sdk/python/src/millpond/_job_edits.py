@@ -15,6 +15,13 @@ from ._errors import Error, Refused
 from ._http import log, subscription_path
 from ._messages import Fields
 
+OUTCOMES = {
+    "succeeded": ["acked"],
+    "cancelled": ["cancelled"],
+    "removed": ["replaced", "expired", "skipped", "filtered"],
+}
+"""The broker's outcomes for each state of a job that has finished and is not dead."""
+_NOT_DEAD = [outcome for outcomes in OUTCOMES.values() for outcome in outcomes]
 _POLL_S = 0.1
 _CANNOT_ERASE = 47
 """The code with which a cluster below feature level 4 refuses to erase jobs."""
@@ -26,6 +33,9 @@ def edit_job(home: Client, path: str, offset: int, edit: Fields) -> str:
         url, body = f"{path}/messages/edit", to_json(edit | {"offsets": [offset]})
         response = home.transport.request("POST", url, body, expect="results", repeatable=action == "cancel")
         return str(response.json()["results"][0]["result"])
+
+    if action == "purge" and not edit["is_dead"]:
+        return "changed" if erase(home, path, {"offset": offset, "outcomes": _NOT_DEAD}, 1) else "not_found"
 
     def find_letter() -> Any:
         return home.transport.request("GET", f"{path}/messages/{offset}/explain", expect="state").json()["dead_letter"]

@@ -125,7 +125,7 @@ for (const kind of ["broker", "recorder"]) {
     assert.deepEqual(await numbers(a.jobs({ state: "delayed" })), [1]);
     assert.deepEqual([await good.retry(), await good.runNow(), await good.runNow()], [false, true, true]);
     await run();
-    assert.deepEqual([await good.retry(), await good.runNow(), await good.remove()], [false, false, false]);
+    assert.deepEqual([await good.retry(), await good.runNow()], [false, false]);
     assert.deepEqual(
       [await good.retry({ succeeded: true }), await bad.retry(), await bad.retry()],
       [true, true, false],
@@ -137,6 +137,18 @@ for (const kind of ["broker", "recorder"]) {
       ["dead", true, [1]],
     );
     await assert.rejects(a.handle("none").retry(), { kind: "unknown" });
+  });
+
+  test(`a handle removes only its own job, however that has finished, on a ${kind}`, async (t) => {
+    const { app, run } = await start(t);
+    const a = doubling(app, "a");
+    const [first, succeeded] = await a.sendMany([{ n: 1 }, { n: 2 }, { n: 3 }]);
+    await run();
+    const [cancelled, waiting] = await a.sendMany([{ n: 4 }, { n: 5 }], { delay: "1h" });
+    await cancelled.cancel();
+    assert.deepEqual([await succeeded.remove(), await cancelled.remove(), await waiting.remove()], [true, true, false]);
+    assert.deepEqual([await succeeded.record(), await numbers(a.jobs())], [undefined, [5, 3, 1]]);
+    assert.equal(await first.result(0), 2);
   });
 
   test(`a change refuses a condition that narrows nothing on a ${kind}`, async (t) => {

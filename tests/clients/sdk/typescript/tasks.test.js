@@ -156,16 +156,6 @@ test("the keys of a record schema are not taken for fields", async (t) => {
   assert.deepEqual(await warnedFields(t, schema, data), ["data.lines.*.item.gift"]);
 });
 
-test("a handle warns that it does not remove a job that has succeeded", async (t) => {
-  const { broker, app, warnings } = await setUp(t);
-  const greet = app.task("greet");
-  greet.work(() => {});
-  const job = await greet.send({});
-  await broker.drain(app);
-  assert.equal(await job.remove(), false);
-  assert.match(warnings.join(), /was not removed, because it is not dead/);
-});
-
 test("a task from any sender gets the worker's attempts", async (t) => {
   const { broker, app } = await setUp(t);
   const fail = app.queue("tasks", { maxAttempts: 3 }).task("fail");

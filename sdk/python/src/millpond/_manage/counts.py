@@ -7,8 +7,9 @@ from itertools import islice, product
 
 from .._client import Client
 from .._codec import to_json
+from .._job_edits import OUTCOMES
 from .._messages import Content, Fields
-from .listing import OUTCOMES, check_brokers, get, paged, rows_of
+from .listing import check_brokers, get, paged, rows_of
 from .selection import STATES, Place, Selection, Tasks, filter_groups, task_filter, unless_missing
 
 _COUNTED_TASKS_MAX = 1000  # The broker's limit for one count of the history.

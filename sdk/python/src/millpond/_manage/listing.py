@@ -14,6 +14,7 @@ from .._api_level import check_version
 from .._client import Client
 from .._codec import to_json
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
+from .._job_edits import OUTCOMES
 from .._job_record import JobRecord, record_of
 from .._listing_ends import present_dead_letters, present_messages
 from .._messages import Content, Fields
@@ -23,11 +24,6 @@ PAGE_MAX = 1000
 _PAGE_MIN, _PAGE_DEFAULT = 20, 200
 _BATCH_CHARACTERS_MAX = 4 << 20
 _SEPARATE_HISTORIES_MAX = 3
-OUTCOMES = {
-    "succeeded": ["acked"],
-    "cancelled": ["cancelled"],
-    "removed": ["replaced", "expired", "skipped", "filtered"],
-}
 
 
 class Row(NamedTuple):

@@ -6,9 +6,9 @@ from itertools import islice
 from typing import Literal, TypeAlias, get_args
 
 from .._client import Client
-from .._job_edits import erase, erase_dead, purge
+from .._job_edits import OUTCOMES, erase, erase_dead, purge
 from .._messages import Fields
-from .listing import OUTCOMES, PAGE_MAX, check_brokers, rows_of
+from .listing import PAGE_MAX, check_brokers, rows_of
 from .selection import Place, Selection, unless_missing
 
 FinishedState: TypeAlias = Literal["succeeded", "cancelled", "removed", "dead"]

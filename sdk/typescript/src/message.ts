@@ -156,8 +156,16 @@ export function messagesIn(message: MessageJson): MessageJson[] {
 export function checkOptions(options: SendOptions): void {
   const unknown = Object.keys(options).find((name) => !OPTION_NAMES.includes(name));
   if (unknown !== undefined) throw new TypeError(`${unknown} is not an option of a message`);
-  if (options.unique && options.idempotencyKey === undefined)
+  if (options.unique && (options.idempotencyKey ?? undefined) === undefined)
     throw new TypeError("a unique message needs an idempotencyKey");
+  if (options.ttl !== undefined && toMs("ttl", options.ttl) === 0)
+    throw new RangeError("ttl must be at least 1 ms; if the message's time has run out, do not send it");
+  // JSON turns these numbers into null, which the broker takes for an absent option.
+  for (const name of ["maxAttempts", "priority", "idempotencyKey"] as const) {
+    const value = options[name];
+    if (typeof value === "number" && !Number.isFinite(value))
+      throw new RangeError(`the option ${name} cannot be ${value}; to do without it, leave it out`);
+  }
 }
 
 export function checkPayloadSize(payload: Uint8Array): void {

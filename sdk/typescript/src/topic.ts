@@ -12,7 +12,6 @@ import {
 } from "./dead-letters.js";
 import { TopicDeclarer } from "./declaration.js";
 import { type Declaration, declareSibling, lacksTarget, subscriptionPath, type Target } from "./declare.js";
-import { toMs } from "./duration.js";
 import { messageOf, toMillpondError } from "./errors.js";
 import {
   type AckOptions,
@@ -189,7 +188,6 @@ export class SendingTopic<T, Short = never> {
       return [{ json, bytes, values, topic: this.declaration, targets, partKey }, checked, codecs];
     }
     const { payload, checked } = this.payloadOf(value);
-    options = this.#effective(options);
     const message = encodeMessage(payload, this.#withStoredKey(options), trace, { topic: this.name });
     return [{ ...message, topic: this.declaration }, checked, [this.codec]];
   }
@@ -247,7 +245,6 @@ export class SendingTopic<T, Short = never> {
       if (options.after !== undefined) return this.#encodeGroup(value, options);
       options = ownOptions(options, "send");
     }
-    options = this.#effective(options);
     const idempotencyKey = options.idempotencyKey ?? newIdempotencyKey();
     const trace = this.#client.traceContext();
     const { payload, checked } = this.payloadOf(value);
@@ -295,7 +292,7 @@ export class SendingTopic<T, Short = never> {
   #tree(value: T, options: AckOptions, role: Role, trace: TraceContext | undefined, fields: object = {}): Tree {
     if (this.#task !== undefined && options.subscription !== undefined)
       throw new TypeError("subscription is not an option of a task's job");
-    const own = this.#withStoredKey(this.#effective(ownOptions(options, role)));
+    const own = this.#withStoredKey(ownOptions(options, role));
     const { payload, checked } = this.payloadOf(value);
     const message = encodeMessage(payload, own, trace, { ...fields, topic: this.name });
     const target = { topic: this.#client.declared.merged(this.declaration), subscription: this.#subscription?.() };
@@ -320,23 +317,6 @@ export class SendingTopic<T, Short = never> {
     } catch (error) {
       return refuse(error);
     }
-  }
-
-  /** Warns of the options that have no effect, and leaves out those that the broker must not see. */
-  #effective(options: SendOptions): SendOptions {
-    const warn = (problem: string) => this.#client.warnOfSend(this.name, this.#task, problem);
-    if (options.ttl !== undefined && toMs("ttl", options.ttl) === 0)
-      warn("a ttl of 0 is ignored, so the message does not expire by it; give at least 1 ms");
-    if (options.unique && (options.idempotencyKey as unknown) === null && !this.#task)
-      warn("unique has no effect, because idempotencyKey is null");
-    // JSON turns these numbers into null, which the broker takes for an absent option. A task refuses such a key.
-    for (const name of ["maxAttempts", "priority", "idempotencyKey"] as const) {
-      const value = options[name];
-      if (typeof value !== "number" || Number.isFinite(value) || (this.#task && name === "idempotencyKey")) continue;
-      warn(`the option ${name} is ignored, because it is ${value}`);
-      options = { ...options, [name]: undefined };
-    }
-    return options;
   }
 
   #withStoredKey(options: SendOptions): SendOptions {

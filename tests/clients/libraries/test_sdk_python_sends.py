@@ -124,12 +124,14 @@ def test_a_send_with_the_callers_key_has_one_id_in_all_its_repeats(proxy):
     assert keyless is None and lost == repeat != second and "forwarded" not in json.dumps(second)
 
 
-def test_a_ttl_of_zero_gets_one_warning(millpond_recorder, caplog):
+def test_a_ttl_of_zero_and_attempts_that_are_no_number_are_refused(millpond_recorder):
     task = millpond.App().task(lambda: None, name="code")
-    task.options(ttl=1).send()
-    assert not caplog.text
-    task.send_many([task.options(ttl=0).message()] * 2)
-    assert caplog.text.count("a ttl of 0") == 1
+    for wrong in ({"ttl": 0}, {"max_attempts": float("nan")}):
+        with pytest.raises(ValueError, match=r"ttl must be at least|max_attempts|JSON"):
+            task.options(**wrong).send()
+    task.options(ttl=0.001).send()
+    task.options(ttl=None).send()
+    assert task.count_jobs() == 2
 
 
 def test_a_redrive_warns_of_the_jobs_that_it_leaves(millpond_broker, caplog):

@@ -236,6 +236,8 @@ def to_fields(payload: bytes, options: SendOptions, trace: Mapping[str, str]) ->
             fields[name] = f"{milliseconds(value, name)}ms"
         else:
             fields[name] = value
+    if fields.get("ttl") == "0ms":
+        raise ValueError("ttl must be at least 1 ms; if the message's time has run out, do not send it")
     if fields.get("unique") and "idempotency_key" not in fields:
         raise ValueError("unique needs an idempotency_key")
     headers = {

@@ -17,7 +17,7 @@ from ._groups import GROUP_OPTIONS, Declaration, Group, prepare_group
 from ._handle import Handle, Scope, count, job_name
 from ._handler import Consumer, Handler, Hook, register
 from ._homes import Homes
-from ._http import log, subscription_path
+from ._http import subscription_path
 from ._job import Job
 from ._limits import check_message, check_together
 from ._manage.selection import OMITTED, stated
@@ -66,7 +66,6 @@ class Topic(Generic[T]):
         self._client = homes.first
         self._handlers = handlers
         self._hooks = hooks
-        self._has_warned_of_ttl = False
         homes.add_destination(spec.name, task, self)
 
     def __repr__(self) -> str:
@@ -251,14 +250,7 @@ class Topic(Generic[T]):
         if (key := options.get("idempotency_key")) is not None:
             self._homes.warn_of_keys(self.name)
             options = {**options, "idempotency_key": stored_key(key, self._task)}
-        fields = to_fields(payload, options, self._client.trace_headers())
-        if fields.get("ttl") == "0ms" and not self._has_warned_of_ttl:
-            self._has_warned_of_ttl = True
-            remedy = "if its time has run out, do not send it"
-            log.warning(
-                "%s: a ttl of 0 counts as none, so the message does not expire; %s", self._task or self.name, remedy
-            )
-        return self._spec, fields
+        return self._spec, to_fields(payload, options, self._client.trace_headers())
 
     def _prepare_send(self, data: T, options: SendOptions) -> Fields:
         if GROUP_OPTIONS.isdisjoint(options):

@@ -246,11 +246,3 @@ test("the refusal of a bigint names its field", async (t) => {
   const { orders } = await setUp(t);
   await assert.rejects(orders.send({ lines: [{ productId: 1n }] }), { name: "TypeError", message: /"productId"/ });
 });
-
-test("an option that JSON would drop gets a warning, and the message still has an idempotency key", async (t) => {
-  const { broker, app, orders, warnings } = await setUp(t);
-  orders.work("billing", (job) => void assert.ok(job.idempotencyKey));
-  await orders.send(1, Object({ maxAttempts: Infinity, priority: NaN, idempotencyKey: NaN }));
-  assert.match(warnings.join(), /maxAttempts is ignored, because it is Infinity.*priority.*idempotencyKey/);
-  assert.equal((await broker.drain(app))[0].outcome, "ack");
-});

@@ -500,13 +500,13 @@ test("a queue of one task, or one that keeps an order, reserves no slot", async 
   }
 });
 
-test("each task has its own warnings of an option that is not finite", async () => {
+test("each task has its own warnings of a value that arrives in another form", async () => {
   const { logger, warnings } = collector();
   const app = new Millpond({ logger });
   record(app);
-  for (const name of ["a", "b", "a"]) await app.task(name).send({}, { priority: NaN });
+  for (const name of ["a", "b", "a"]) await app.task(name).send({ at: new Date() });
   assert.deepEqual(
-    warnings.map((text) => /tasks, task (\w): the option priority is ignored/.exec(text)?.[1]),
+    warnings.map((text) => /tasks, task (\w): data\.at is a Date/.exec(text)?.[1]),
     ["a", "b"],
   );
 });

@@ -144,12 +144,19 @@ test("a part is not sent as the data of another message", async () => {
   assert.deepEqual(recorder.sent, []);
 });
 
-test("a ttl of 0 and a unique send with a null key get a warning", async (t) => {
-  const { orders, warnings } = await setUp(t);
-  await orders.send(1, { ttl: 0 });
-  // @ts-expect-error The key of a row may be null.
-  await orders.send(1, { unique: true, idempotencyKey: null });
-  assert.match(warnings.join("\n"), /^.*a ttl of 0 is ignored.*\n.*idempotencyKey is null$/);
+test("an option that the broker would take for an absent one is refused", async (t) => {
+  const { broker, app, orders } = await setUp(t);
+  orders.work("billing", () => {});
+  const numbers = [{ ttl: 0 }, { maxAttempts: NaN }, { maxAttempts: Infinity }, { priority: NaN }];
+  for (const wrong of [...numbers, { idempotencyKey: NaN }, { idempotencyKey: null, unique: true }]) {
+    await assert.rejects(orders.send(1, Object(wrong)), new RegExp(Object.keys(wrong)[0]));
+    await assert.rejects(app.task("mail").send({}, Object(wrong)), new RegExp(Object.keys(wrong)[0]));
+  }
+  await orders.send(2, Object({ ttl: 1000, maxAttempts: undefined, idempotencyKey: null }));
+  assert.deepEqual(
+    (await broker.drain(app)).map((run) => run.data),
+    [2],
+  );
 });
 
 test("a redrive warns of the dead jobs for which its queue has no room", async (t) => {

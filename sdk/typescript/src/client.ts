@@ -46,7 +46,7 @@ export interface ClientOptions {
   outboxTable?: string | undefined;
   /** Refuses a value that would arrive in another form, such as a `Date` as text. Default: false, which only warns. */
   exactPayloads?: boolean | undefined;
-  /** Reads an integer beyond 2^53 in data, a result or progress as text. Default: false, which warns if one is rounded. */
+  /** Reads an integer beyond 2^53 in data, a result or progress as text. Default: true. False lets JavaScript round it. */
   largeIntegersAsText?: boolean | undefined;
 }
 
@@ -271,7 +271,7 @@ export class Client {
 
   /** @internal Returns the parser of the JSON that applications have written. `source` names it in a warning. */
   parser(source: string, task?: string): Parse {
-    return parserOf(this.#options.largeIntegersAsText ?? false, (problem) => this.warnOfSend(source, task, problem));
+    return parserOf(this.#options.largeIntegersAsText ?? true, (problem) => this.warnOfSend(source, task, problem));
   }
 
   /** @internal Logs each warning about a topic's or a task's sends once. */

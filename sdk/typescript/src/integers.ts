@@ -17,7 +17,7 @@ export function parserOf(asText: boolean, warn: (problem: string) => void): Pars
     if (asText) return large.length === 0 ? value : (JSON.parse(quoted(json, large)) as unknown);
     // A large number from JavaScript has the digits that it prints as, so it arrives as it was sent.
     if (large.some(({ digits }) => String(Number(digits)) !== digits)) {
-      warn("an integer beyond 2^53 arrives rounded; send it as text, or give the client largeIntegersAsText: true");
+      warn("an integer beyond 2^53 arrives rounded; send it as text, or remove largeIntegersAsText: false");
     }
     return value;
   };

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Millpond } from "millpond";
 import { z } from "zod";
 
-const app = new Millpond({ largeIntegersAsText: true, startWorkers: !process.argv[2] });
+const app = new Millpond({ startWorkers: !process.argv[2] });
 
 const Line = z.strictObject({ item: z.string(), count: z.int(), note: z.string().nullable() });
 const Order = z.strictObject({

@@ -15,8 +15,8 @@ const RUN = "/v1/topics/tasks/subscriptions/run";
 const post = async (url, body) => (await fetch(url, { method: "POST", body })).json();
 
 for (const largeIntegersAsText of [false, true]) {
-  test(`a 64-bit integer ${largeIntegersAsText ? "arrives as text" : "is reported"}`, async (t) => {
-    const { broker, app, warnings } = await setUp(t, "manual", { largeIntegersAsText });
+  test(`a 64-bit integer ${largeIntegersAsText ? "arrives as text by default" : "is reported"}`, async (t) => {
+    const { broker, app, warnings } = await setUp(t, "manual", largeIntegersAsText ? {} : { largeIntegersAsText });
     const [ban, user] = [app.task("ban"), largeIntegersAsText ? ID : Number(ID)];
     const plain = { note: `\\" ${ID}`, safe: 2 ** 53 - 1, fraction: 0.1234567890123456 };
     ban.work(() => {});

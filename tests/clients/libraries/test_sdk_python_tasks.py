@@ -332,19 +332,27 @@ def test_a_task_from_any_sender_gets_the_workers_attempts(app, millpond_broker):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_job_whose_exception_a_hook_suppresses_is_acked(app, millpond_broker, is_async):
-    app.around(lambda job: suppress(ConnectionError))
+def test_a_job_whose_exception_a_hook_suppresses_still_fails(app, millpond_broker, is_async):
+    app.around(lambda job: suppress(ConnectionError, millpond.Reject))
 
     def handle(job):
-        raise millpond.Reject("bad") if job.data else ConnectionError("down")
+        if job.data < 2:
+            raise millpond.Reject("bad") if job.data else ConnectionError("down")
 
     async def handle_async(job):
         handle(job)
 
     orders = app.topic("orders")
     orders.handler("billing")(handle_async if is_async else handle)
-    orders.send_many([0, 1])
-    assert [run.outcome for run in millpond_broker.drain(app)] == ["ack", "reject"]
+    orders.send_many([0, 1, 2])
+    assert [run.outcome for run in millpond_broker.drain(app)] == ["nack", "reject", "ack"]
+
+
+def test_a_job_fails_if_one_hook_suppresses_the_exception_of_another(app, millpond_broker):
+    app.around(lambda job: suppress(ZeroDivisionError))
+    app.around(lambda job: 1 / 0)
+    app.task(name="never")(lambda: None).send()
+    assert [run.outcome for run in millpond_broker.drain(app)] == ["nack"]
 
 
 def test_each_task_has_its_own_idempotency_keys(app, millpond_broker):

@@ -130,6 +130,7 @@ class Handler:
             with ExitStack() as stack:
                 for hook in self._hooks:
                     stack.enter_context(hook(job))
+                    stack.push(guard.note_failure)
                 stack.enter_context(guard)
                 _raise_if_error(job._fault)
                 if inspect.iscoroutine(returned := self._function(job)):
@@ -139,7 +140,8 @@ class Handler:
                 job.returned = returned
         except _FAILURES as error:
             return self._failed(job, guard.error or error)
-        return self._failed(job, guard.error) if guard.error else self._succeeded(job, returned)
+        failure = guard.error or guard.failure
+        return self._failed(job, failure) if failure else self._succeeded(job, returned)
 
     async def run_async(
         self,
@@ -175,6 +177,7 @@ class Handler:
             with ExitStack() as stack:
                 for hook in self._hooks:
                     stack.enter_context(hook(job))
+                    stack.push(guard.note_failure)
                 stack.enter_context(guard)
                 _raise_if_error(job._fault)
                 try:
@@ -191,7 +194,8 @@ class Handler:
                 job.returned = returned
         except _FAILURES as error:
             return self._failed(job, guard.error or error)
-        return self._failed(job, guard.error) if guard.error else self._succeeded(job, returned)
+        failure = guard.error or guard.failure
+        return self._failed(job, failure) if failure else self._succeeded(job, returned)
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Job[Any] | Result:
         content, fault = Content(message), None
@@ -276,7 +280,13 @@ class _RunGuard:
 
     def __init__(self, job: Job[Any]) -> None:
         self.error: Exception | None = None
+        self.failure: BaseException | None = None
+        """The last exception that has reached a hook. It fails the job even if the hook suppresses it."""
         self._job = job
+
+    def note_failure(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None:
+            self.failure = error
 
     def __enter__(self) -> None:
         self._check(None)

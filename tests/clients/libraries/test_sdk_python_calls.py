@@ -188,7 +188,8 @@ from millpond.django import app
 
 urlpatterns = []
 app.queue("forgotten")
-app.task(lambda: None, name="vague", cron="0 9 * * *")
+app.task(lambda: None, name="often", every=3600)
+vague = app.task(lambda: None, name="vague", cron="0 9 * * *")
 app.task(lambda: None, name="exact", cron="0 9 * * *", time_zone="UTC")
 """
 
@@ -201,5 +202,15 @@ def test_a_django_worker_loads_the_urlconf_and_reports_what_would_surprise(progr
     )
     wait_until(lambda: "is working on tasks/run" in worker.log or worker.process.poll(), 60)
     assert "does not serve the queue forgotten" in worker.log
-    assert worker.log.count("TIME_ZONE") == 1 and "tasks.vague runs in UTC" in worker.log
-    assert "London" not in str(millpond.App(broker.url).request("GET", "/v1/schedules/tasks.vague"))
+    listed = {one["name"]: one["time_zone"] for one in millpond.App(broker.url).request("GET", "/v1/schedules")}
+    assert listed == {"tasks.vague": "Europe/London", "tasks.exact": "UTC", "tasks.often": None}
+
+
+def test_a_schedule_that_django_sets_at_run_time_gets_its_time_zone(programs, broker, tmp_path):
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "urls.py").write_text(URLS)
+    code = 'from urls import vague; print(vague.set_schedule("own", cron="0 9 * * *").time_zone)'
+    shell = programs.start(
+        [sys.executable, "-m", "django", "shell", "--settings=settings", "-c", code], environment(broker)
+    )
+    assert shell.wait() == 0 and "Europe/London" in shell.output

@@ -11,6 +11,7 @@ from ._config import DEFAULT_CLUSTER, Config
 from ._declaration import Declared
 from ._headers import checked_headers
 from ._homes import Homes
+from ._hosts import in_project_time_zone
 from ._outbox import Outbox
 
 
@@ -92,13 +93,13 @@ class Clusters:
 
     def declared(self) -> dict[str, Declared]:
         """Returns the declarations of a worker, in which every home of a topic has it."""
-        declared = {
-            name: Declared(dict(client.declared.topics), dict(client.declared.schedules))
-            for name, client in self._clients.items()
-        }
+        declared = {}
+        for cluster, client in self._clients.items():
+            schedules = {name: in_project_time_zone(one) for name, one in client.declared.schedules.copy().items()}
+            declared[cluster] = Declared(dict(client.declared.topics), schedules)
         for topic, homes in self._homes.copy().items():
             for client in homes.clients()[1:]:
-                declared[client.cluster].add_guest(topic, homes.first.declared)
+                declared[client.cluster].add_guest(topic, declared[homes.first.cluster])
         return declared
 
     def _check_orphans(self, topic: str, homes: Homes) -> None:

@@ -16,9 +16,7 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
-    suppress,
 )
-from datetime import datetime
 from functools import cache
 from types import ModuleType
 from typing import Any, TypeVar
@@ -57,16 +55,12 @@ def finish_loading() -> None:
         log.warning("Django's checks have raised, so this worker may lack signal receivers and tasks", exc_info=True)
 
 
-def project_time_zone() -> str | None:
-    """Returns Django's `TIME_ZONE`, if it differs from UTC in winter or in summer."""
-    if not _uses_django() or not (name := sys.modules["django.conf"].settings.TIME_ZONE):
-        return None
-    from zoneinfo import ZoneInfo  # Only Django's workers should pay for its memory.
-
-    with suppress(LookupError, ValueError):
-        if not any(datetime(datetime.now().year, month, 1, tzinfo=ZoneInfo(name)).utcoffset() for month in (1, 7)):
-            return None
-    return str(name)
+def in_project_time_zone(schedule: dict[str, Any]) -> dict[str, Any]:
+    """Gives a cron schedule without a zone Django's `TIME_ZONE`. Call it once the application has loaded."""
+    if "cron" not in schedule or "time_zone" in schedule or not _uses_django():
+        return schedule
+    zone = sys.modules["django.conf"].settings.TIME_ZONE
+    return schedule if zone in (None, "", "UTC") else schedule | {"time_zone": str(zone)}
 
 
 def job_scope() -> AbstractContextManager[None]:

@@ -15,7 +15,7 @@ class Timing(TypedDict, total=False):
     cron: str
     """Runs it at the times of a cron expression, such as "0 3 * * *"."""
     time_zone: str
-    """The IANA zone of `cron`. Default: UTC."""
+    """The IANA zone of `cron`. Default: Django's `TIME_ZONE`, and without Django UTC."""
     every: Duration
     """Runs it at an interval, in place of `cron`."""
     enabled: bool

@@ -9,6 +9,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 from .._client import Client
 from .._dead_letters import DeadLetter, DeadLetterConditions
 from .._handle import Handle, Scope, SentJob, job_name
+from .._hosts import in_project_time_zone
 from .._http import log
 from .._job import current_job
 from .._job_edits import redrive
@@ -207,7 +208,7 @@ class Task(Sender[P, R], Controls, ManagedJobs):
         fields = to_schedule(name, self.name, self._arguments, arguments or {}, settings)
         if settings.get("enabled") is None:
             del fields["paused"]
-        return set_schedule(place, stored, fields)
+        return set_schedule(place, stored, in_project_time_zone(fields))
 
     async def aset_schedule(
         self, name: str, *, arguments: Mapping[str, Any] | None = None, **settings: Unpack[ScheduleSettings]

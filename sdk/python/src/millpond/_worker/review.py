@@ -9,7 +9,7 @@ from typing import Self
 from .._clusters import Clusters
 from .._errors import Error
 from .._handler import Consumer
-from .._hosts import connection_pools, project_time_zone
+from .._hosts import connection_pools
 from .._http import log
 from .._lifecycle import Lifecycle
 from .._outcomes import summarize
@@ -50,7 +50,7 @@ class Review:
         self._known = set(self._read_at_start())
         self._poll()
         small_pools = self._small_pools(replace(options, concurrency=options.concurrency or app_concurrency))
-        return [*self._unserved_queues(), *self._unusable_tasks(), *self._crons_without_zone(), *small_pools]
+        return [*self._unserved_queues(), *self._unusable_tasks(), *small_pools]
 
     def _poll(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
@@ -94,14 +94,6 @@ class Review:
                         handler._codec.check_types()
                 except Exception as error:
                     yield f"the task {name} cannot run, because of its annotations: {summarize(error)}"
-
-    def _crons_without_zone(self) -> Iterator[str]:
-        if not (zone := project_time_zone()):
-            return
-        for client in self._clients:
-            for name, schedule in client.declared.schedules.items():
-                if "cron" in schedule and "time_zone" not in schedule and not schedule["paused"]:
-                    yield f'the schedule {name} runs in UTC, not in TIME_ZONE; give it time_zone="{zone}" or "UTC"'
 
     def _small_pools(self, options: Options) -> Iterator[str]:
         for alias, size in connection_pools().items():

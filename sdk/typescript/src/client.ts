@@ -264,6 +264,7 @@ export class Client {
     };
     const checked = checkArrival(codec, value, payload, {
       isStrict: exactPayloads || task !== undefined,
+      isJob: task !== undefined,
       onDifference,
     });
     return { payload, checked };

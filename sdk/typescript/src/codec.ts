@@ -2,6 +2,7 @@
 
 import { type Data, toBytes, toLossyText, toText } from "./bytes.js";
 import type { HasInput } from "./defaults.js";
+import { droppedField } from "./dropped.js";
 import { messageOf } from "./errors.js";
 import { type Difference, difference } from "./fidelity.js";
 import type { Parse } from "./integers.js";
@@ -94,13 +95,14 @@ export function payloadWithoutTypes(payload: Uint8Array): Uint8Array {
 
 /**
  * Decodes a value's payload as a worker would, and throws if that fails or content is lost. With `isStrict`, it also
- * throws for a degraded value. Returns a promise only if the format is asynchronous.
+ * throws for a degraded value, and with `isJob` for a field that the schema does not know. Returns a promise only if the
+ * format is asynchronous.
  */
 export function checkArrival<T>(
   codec: DataCodec<T>,
   value: T,
   payload: Data,
-  { isStrict, onDifference }: { isStrict: boolean; onDifference?: (found: Difference) => void },
+  { isStrict, isJob, onDifference }: { isStrict: boolean; isJob?: boolean; onDifference?: (found: Difference) => void },
 ): Promise<void> | undefined {
   const refuse = (cause: unknown) => {
     throw new TypeError(`a worker could not decode this value: ${messageOf(cause)}`, { cause });
@@ -109,7 +111,13 @@ export function checkArrival<T>(
     if (found?.severity === "lost" || (isStrict && found?.severity === "degraded")) throw new TypeError(found.message);
     if (found) onDifference?.(found);
   };
-  const compare = (arrived: T): undefined => report(difference(value, arrived, codec.schema));
+  const compare = (arrived: T): undefined => {
+    const found = difference(value, arrived, codec.schema);
+    const mayDrop = isJob && codec.schema && found?.severity === "converted";
+    const dropped = mayDrop && droppedField(codec.schema, JSON.parse(toText(payload)), arrived);
+    if (dropped) throw new TypeError(`${dropped}; leave it out, or add it to the schema`);
+    report(found);
+  };
   // An asynchronous format may look up what only a worker can see, such as a row that is not committed yet. Its error
   // may quote the value.
   const doubt = () => {

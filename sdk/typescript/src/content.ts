@@ -38,6 +38,8 @@ export interface ContentJson {
 }
 
 export const TASK_HEADER = "millpond-task";
+/** Marks a schedule whose data its schema has checked. */
+export const CHECKED_HEADER = "millpond-checked";
 export const SEND_ID_HEADER = "millpond-send-id";
 export const SENTRY_TRACE_HEADER = "sentry-trace";
 
@@ -57,6 +59,7 @@ const HIDDEN_HEADERS = [
   SEND_ID_HEADER,
   "millpond-keywords",
   OPTIONAL_HEADER,
+  CHECKED_HEADER,
 ];
 
 /** Converts each part only when it is read, because most handlers read none. */
@@ -124,6 +127,12 @@ export function usedPayloadOf(json: ContentJson): string | undefined {
       isNull && names.has(name) ? "" : all,
     )
     .replace(/("[^"\\]*(?:\\.[^"\\]*)*")|(?<=\{)\s*,/g, "$1");
+}
+
+/** Returns false for a schedule whose data no library has checked. It could otherwise fail for ever. */
+export function needsEveryField(json: ContentJson): boolean {
+  const names = allHeadersOf(json).map(([name]) => name);
+  return !names.includes("mp-schedule") || names.includes(CHECKED_HEADER);
 }
 
 export function taskOf(json: ContentJson): string | undefined {

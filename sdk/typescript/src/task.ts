@@ -8,7 +8,7 @@ import { toBytes, toText } from "./bytes.js";
 import type { Client } from "./client.js";
 import { now, setTimeout } from "./clock.js";
 import { codecOf, type DataCodec, decodeNullable, type StandardSchema, untypedCodec, withoutTypes } from "./codec.js";
-import { TASK_HEADER, type TraceContext } from "./content.js";
+import { CHECKED_HEADER, TASK_HEADER, type TraceContext } from "./content.js";
 import { type LimitOptions, limitsJson, type LimitsJson, sendControl, type TaskControl } from "./controls.js";
 import type { DeadLetter, DeadLetterConditions, RedriveOptions } from "./dead-letters.js";
 import { type Declaration, declareSibling, declareTopic, subscriptionPath } from "./declare.js";
@@ -342,7 +342,8 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   #scheduleFields(name: string, { data = {} as T, ...settings }: ScheduleSettings<T | Short>) {
     const fields = scheduleJson(name, settings);
     const { payload, checked } = this.#topic.payloadOf(data as T);
-    const job = { payload: toText(payload), headers: { ...settings.headers, [TASK_HEADER]: this.name } };
+    const mark = this.codec.schema && toText(payload) !== "{}" && { [CHECKED_HEADER]: "1" };
+    const job = { payload: toText(payload), headers: { ...settings.headers, [TASK_HEADER]: this.name, ...mark } };
     return [{ ...fields, ...job }, checked] as const;
   }
 

@@ -31,6 +31,7 @@ UNSET_HEADER = "millpond-unset"
 TASK_HEADER = "millpond-task"
 KEYWORDS_HEADER = "millpond-keywords"
 OPTIONAL_HEADER = "millpond-optional"
+CHECKED_HEADER = "millpond-checked"
 SEND_ID_HEADER = "millpond-send-id"
 SENDS_PREFIX = "millpond:sends:"
 """Begins the names under which a job stores its pending sends among its saved values."""
@@ -42,6 +43,7 @@ _HIDDEN_HEADERS = (
     UNSET_HEADER,
     KEYWORDS_HEADER,
     OPTIONAL_HEADER,
+    CHECKED_HEADER,
     SEND_ID_HEADER,
 )
 # These say where one message came from, so they do not apply to the next.

@@ -7,13 +7,13 @@ import type { Client } from "../client.js";
 import { now } from "../clock.js";
 import type { Clusters } from "../clusters.js";
 import { type DataCodec, isPromise, Mismatch, withoutTypes } from "../codec.js";
-import { payloadOf, type TraceContext, usedPayloadOf } from "../content.js";
+import { needsEveryField, payloadOf, type TraceContext, usedPayloadOf } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
+import { droppedField } from "../dropped.js";
 import { messageOf } from "../errors.js";
 import { type ResultFields, toResult } from "../reports.js";
 import type { TaskLimits } from "../task.js";
 import { afterFailureOf, exhaustionOf } from "../unregistered.js";
-import { DroppedFields } from "./dropped.js";
 import { type ActiveJob, type Job, type JobAborted, RunningJob } from "./job.js";
 import {
   cut,
@@ -106,7 +106,6 @@ export class Runner {
   readonly #name: string;
   /** When each task may next warn of a result that cannot be kept. */
   readonly #warnAt = new Map<Route, number>();
-  readonly #dropped = new DroppedFields();
 
   constructor(config: RunnerConfig) {
     this.config = config;
@@ -158,7 +157,9 @@ export class Runner {
       const data = decodeJob(route.codec, job);
       job.data = isPromise(data) ? await data : data;
       const { schema } = route.codec;
-      if (job.isTask && schema) this.#dropped.note(job.task ?? "", schema, objectIn(job.json), job.data, this.warn);
+      // Running without a field could be harmful, as with `dryRun: true`.
+      const dropped = job.isTask && schema && droppedField(schema, objectIn(job.json), job.data);
+      if (dropped && needsEveryField(job.json)) throw new Mismatch(dropped);
     } catch (error) {
       // A Standard Schema returns its issues, so what it throws is a failure of its own code.
       const isFault = job.isTask && route.codec.schema && !(error instanceof Mismatch);

@@ -98,50 +98,83 @@ test("an unknown task outwaits the usual limits, and wrong data dies after an ho
   assert.deepEqual(calls.sort().map(String), ["greet,1", "invoice,1"]);
 });
 
-test("a field that a schema strips gets one warning, and its job runs", async (t) => {
-  const { broker, app, warnings } = await setUp(t);
+test("a job with a field that its schema strips waits for a deployment, and its send is refused", async (t) => {
+  const { broker, app } = await setUp(t);
   const schema = z.object({ at: z.coerce.date(), lines: z.array(z.object({ id: z.int() })) });
-  app.task("ship", { schema }).work(() => {});
   const known = { at: "2030-01-02", lines: [{ id: 1, unset: null }] };
-  const unknown = { ...known, dryRun: "secret", lines: [{ id: 1, gift: true }] };
-  const many = Object.fromEntries(Array.from({ length: 99 }, (_, number) => [`field${number}`, 1]));
-  const dropped = async (/** @type {object} */ data) => {
-    await broker.app().task("ship").send(data);
-    assert.deepEqual(
-      (await broker.drain(app)).map((run) => run.outcome),
-      ["ack"],
-    );
-    assert.doesNotMatch(warnings.join(), /secret/);
-    return warnings.splice(0).map((text) => /the field (\S+) of a job does not reach the task ship/.exec(text)?.[1]);
-  };
-  assert.deepEqual(await dropped(known), []);
-  assert.deepEqual(await dropped(unknown), ["data.lines.*.gift", "data.dryRun"]);
-  assert.deepEqual(await dropped(unknown), []);
-  assert.equal((await dropped({ ...known, ...many })).length, 14);
+  assert.equal(await unknownField(t, schema, known), undefined);
+  assert.equal(await unknownField(t, schema, { ...known, lines: [{ id: 1, gift: false }] }), "data.lines.*.gift");
+
+  const [ship, data] = [app.task("ship", { schema }), { ...known, dryRun: "secret" }];
+  await assert.rejects(ship.send(Object(data)), /cannot be sent: the schema has no field for data.dryRun; leave/);
+  ship.work(() => "for real");
+  const newer = broker.app();
+  const job = await newer.task("ship").send(data);
+  assert.deepEqual(
+    (await broker.drain(app)).map((run) => run.outcome),
+    ["release"],
+  );
+  newer.task("ship", { schema: schema.extend({ dryRun: z.string() }) }).work(({ data }) => data.dryRun);
+  await broker.drain(newer, { advance: "5s" });
+  assert.equal(await job.result(0), "secret");
+});
+
+test("a consumer of a topic may read only some fields", async (t) => {
+  const { broker, app } = await setUp(t);
+  app.topic("lines", z.object({ id: z.int() })).work("shipping", () => {});
+  await broker.app().topic("lines").send({ id: 1, gift: true });
+  assert.equal((await broker.drain(app))[0]?.outcome, "ack");
+});
+
+test("only a schedule that no library has checked runs without a field", async (t) => {
+  const { broker, app } = await setUp(t);
+  app.task("ship", { schema: z.object({ id: z.int() }) }).work(({ data }) => data.id);
+  const newer = broker.app().task("ship", { schema: z.object({ id: z.int(), dryRun: z.boolean() }) });
+  assert.deepEqual((await newer.setSchedule("new", { every: "1m", data: { id: 1, dryRun: true } })).headers, {});
+  const old = { payload: '{"id": 2, "gift": true}', headers: { "millpond-task": "ship" } };
+  await app.request("PUT", "/v1/schedules/old", { topic: "tasks", every: "1m", ...old });
+  const runs = await broker.drain(app, { advance: 60_500 });
+  assert.deepEqual(new Set(runs.map(({ outcome, result }) => result ?? outcome)), new Set([2, "release"]));
 });
 
 /**
- * Runs one job, and returns the fields of which its worker has warned.
+ * Tries to run one job, and returns the field for which it waits.
  * @param {import("node:test").TestContext} t
  * @param {z.ZodType<object>} schema
  * @param {object} data
  */
-async function warnedFields(t, schema, data) {
+async function unknownField(t, schema, data) {
   const { broker, app, warnings } = await setUp(t);
   app.task("ship", { schema }).work(() => {});
   await broker.app().task("ship").send(data);
-  assert.equal((await broker.drain(app))[0]?.outcome, "ack");
-  return warnings.map((text) => /the field (\S+) of a job/.exec(text)?.[1]);
+  const [{ outcome }] = await broker.drain(app);
+  const field = /has no field for (\S+)/.exec(warnings.join())?.[1];
+  assert.equal(outcome, field ? "release" : "ack");
+  return field;
 }
 
-test("a field that a transform renames gets no warning, but one beside a default does", async (t) => {
+test("a field is unknown if only another member of a union has it", async (t) => {
+  const schema = z.discriminatedUnion("kind", [
+    z.object({ kind: z.literal("charge") }),
+    z.object({ kind: z.literal("refund"), dryRun: z.boolean() }),
+  ]);
+  assert.equal(await unknownField(t, schema, { kind: "charge", dryRun: true }), "data.dryRun");
+});
+
+test("a field that a transform renames or that a schema allows is not unknown, but one beside it is", async (t) => {
   const schema = z.object({
     user: z.strictObject({ first_name: z.string() }).transform((user) => ({ firstName: user.first_name })),
     old: z.preprocess((old) => ({ id: Object(old).key }), Id),
+    cut: z.preprocess((old) => ({ line: { id: Object(old).line.id } }), z.object({ line: Id })),
+    loose: z.looseObject({}).transform(() => ({})),
+    renamed: z.object({ a: z.int() }).transform(({ a }) => ({ b: a })),
     count: z.int().default(1),
   });
-  const data = { user: { first_name: "a" }, old: { key: 1 }, gift: true };
-  assert.deepEqual(await warnedFields(t, schema, data), ["data.gift"]);
+  const others = { cut: { line: { id: 1, gift: true }, more: 1 }, loose: { a: 1 }, renamed: { a: 1 } };
+  const data = { user: { first_name: "a" }, old: { key: 1 }, ...others };
+  assert.equal(await unknownField(t, schema, data), undefined);
+  assert.equal(await unknownField(t, schema, { ...data, gift: true }), "data.gift");
+  assert.equal(await unknownField(t, schema, { ...data, renamed: { a: 1, gift: true } }), "data.renamed.gift");
 });
 
 test("the keys of a record schema are not taken for fields", async (t) => {
@@ -153,7 +186,8 @@ test("the keys of a record schema are not taken for fields", async (t) => {
   });
   const line = { item: { id: 1, gift: true } };
   const data = { lines: { ada: line, bob: line }, counts: { ada: 0, bob: 1 } };
-  assert.deepEqual(await warnedFields(t, schema, data), ["data.lines.*.item.gift"]);
+  assert.equal(await unknownField(t, schema, data), "data.lines.*.item.gift");
+  assert.equal(await unknownField(t, schema, { counts: data.counts }), undefined);
 });
 
 test("a task from any sender gets the worker's attempts", async (t) => {

@@ -1,16 +1,14 @@
-"""Warns of the fields inside a task's arguments that their classes do not have. A warning shows no value.
+"""Finds a field inside a task's arguments that its class does not have. An error shows no value.
 
-Such a job still runs, because released programs add a field to a class before their workers know it. A null is not
-reported, because it is how senders write an optional field that they have not set. The keys of a plain dict
-are data, so they appear as `*`, and one that a validator removes is not reported.
+A null does not count, because it is how senders write an optional field that they have not set. The keys of a plain
+dict are data, so they appear as `*`. Where the application's own code reads or writes the JSON, nothing is unknown.
 """
 
 import dataclasses
-import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, get_args
 
 from .conversions import shown_step
 from .models import is_model, is_pydantic
@@ -20,42 +18,32 @@ from .writer import TAG
 
 _Path: TypeAlias = tuple[str, ...]
 
-_WARNING = (
-    "the task %s ignores the field %s of a job, because its class here has no such field; "
-    "deploy the workers before the senders of a new field"
-)
-_WARNINGS_MAX = 16
+_TRANSFORMS = ("BeforeValidator", "PlainValidator", "WrapValidator", "PlainSerializer", "WrapSerializer")
 _DEPTH_MAX = 32
 
 
 class DroppedFields:
-    """Logs each dropped field of one task once."""
+    """Checks the arguments of one task."""
 
-    def __init__(self, task: str, parameters: Mapping[str, Any], further: Any) -> None:
+    def __init__(self, parameters: Mapping[str, Any], further: Any) -> None:
         """`parameters` has the type of each named parameter, and `further` is that of the items of `**kwargs`."""
-        self._task = task
         self._shapes = {name: shape_of(kind) for name, kind in parameters.items()}
         self._further = shape_of(further)
-        self._logged: set[str] = set()
+        self.is_possible = bool(self._further) or any(self._shapes.values())
 
-    def note(self, plain: dict[str, Any], decoded: dict[str, Any]) -> None:
-        """`decoded` is what the codec has made of the JSON arguments `plain`."""
+    def check(self, plain: dict[str, Any], decoded: dict[str, Any]) -> None:
+        """Raises `ValueError` if `decoded`, which the codec has made of the JSON arguments `plain`, lacks a field."""
         for name, value in plain.items():
-            if shape := self._shapes.get(name, self._further):
-                # This runs code of the application's classes and log handlers, which must not fail the job.
-                with suppress(Exception):
-                    self._log(_dropped(value, decoded[name], shape, (name if name in self._shapes else "*",)))
-
-    def _log(self, paths: Iterator[_Path]) -> None:
-        for path in paths:
-            if len(self._logged) >= _WARNINGS_MAX:
-                return
-            if (field := ".".join(map(shown_step, path))) not in self._logged:
-                self._logged.add(field)
-                logging.getLogger("millpond").warning(_WARNING, self._task, field)
+            shape, start, found = self._shapes.get(name, self._further), name if name in self._shapes else "*", None
+            # This runs code of the application's classes, which must not keep the job from running.
+            with suppress(Exception):
+                found = next(_dropped(value, decoded[name], shape, (start,), False), None)
+            if found:
+                raise ValueError(f"the class has no field for {'.'.join(map(shown_step, found))}")
 
 
-def _dropped(plain: Any, decoded: Any, shape: Shape | None, path: _Path) -> Iterator[_Path]:
+def _dropped(plain: Any, decoded: Any, shape: Shape | None, path: _Path, renames: bool) -> Iterator[_Path]:
+    """With `renames`, a model around this value generates aliases, which also apply to its plain records."""
     if not shape or len(path) >= _DEPTH_MAX:
         return
     if type(plain) is dict and plain.keys() == {TAG, VALUE}:
@@ -65,18 +53,20 @@ def _dropped(plain: Any, decoded: Any, shape: Shape | None, path: _Path) -> Iter
     each = shape.parts.get(EACH)
     if type(plain) is list and isinstance(decoded, list | tuple) and len(plain) == len(decoded):
         for index, item in enumerate(plain):
-            yield from _dropped(item, decoded[index], shape.parts.get(index, each), (*path, "*"))
+            yield from _dropped(item, decoded[index], shape.parts.get(index, each), (*path, "*"), renames)
     elif type(plain) is dict and isinstance(decoded, dict) and not shape.is_typed_dict:
         for item, arrived in _paired(plain, decoded) if each else ():
-            yield from _dropped(item, arrived, each, (*path, "*"))
-    elif type(plain) is dict and (record := _record(plain, decoded, shape)):
-        names, values = record
+            yield from _dropped(item, arrived, each, (*path, "*"), renames)
+    elif type(plain) is dict and (is_pydantic(type(decoded)) or not renames):
+        if not (record := _record(plain, decoded, shape)):
+            return
+        (names, values), renames = record, bool(_config(type(decoded)).get("alias_generator"))
         for key, item in plain.items():
             if key not in names and key not in values:
                 if item is not None and key != TAG:
                     yield (*path, key)
             elif part := shape.parts.get(name := names.get(key, key)):
-                yield from _dropped(item, values.get(name), part, (*path, key))
+                yield from _dropped(item, values.get(name), part, (*path, key), renames)
 
 
 def _paired(plain: dict[str, Any], decoded: dict[Any, Any]) -> list[tuple[Any, Any]]:
@@ -102,21 +92,38 @@ def _record(plain: dict[str, Any], decoded: Any, shape: Shape) -> tuple[Mapping[
 
 @lru_cache(maxsize=1_024)
 def _attributes(kind: Any) -> dict[str, str] | None:
-    """Returns the attribute for each key that a class knows, or None if its own code may read any key."""
-    if is_pydantic(kind):
-        fields, decorators = kind.model_fields, kind.__pydantic_decorators__
-        if any(one.info.mode != "after" for one in decorators.model_validators.values()):
-            return None
-        names = {name: name for name in (*fields, *decorators.computed_fields)}
-        names |= {one.info.alias: name for name, one in decorators.computed_fields.items() if one.info.alias}
-        for name, field in fields.items():
-            for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
-                if hasattr(alias, "path"):
-                    # The field gets only a part of that key's value.
-                    names.setdefault(alias.path[0], "")
-                elif alias:
-                    names[alias] = name
-        return names
-    if is_model(kind) or not dataclasses.is_dataclass(kind):
+    """Returns the attribute for each key that a class knows, or None if it may have any key.
+
+    The attribute is empty if the key's value is not stored as it is.
+    """
+    if _config(kind).get("extra") in ("allow", "ignore"):
         return None
-    return {field.name: field.name for field in dataclasses.fields(kind)}
+    if not (decorators := getattr(kind, "__pydantic_decorators__", None)):
+        is_plain = dataclasses.is_dataclass(kind) and not is_model(kind)
+        return {name: name for name in kind.__dataclass_fields__} if is_plain else None
+    reads_any = any(one.info.mode != "after" for one in decorators.model_validators.values())
+    if reads_any or decorators.model_serializers or getattr(kind, "__pydantic_custom_init__", False):
+        return None
+    transforms = [one for one in decorators.field_validators.values() if one.info.mode != "after"]
+    transformed = {name for one in (*transforms, *decorators.field_serializers.values()) for name in one.info.fields}
+    names = {name: name for name in decorators.computed_fields}
+    names |= {one.info.alias: name for name, one in decorators.computed_fields.items() if one.info.alias}
+    for name, field in (kind.model_fields if is_pydantic(kind) else kind.__pydantic_fields__).items():
+        is_transformed = transformed & {name, "*"} or _has_transform(field.rebuild_annotation())
+        names[name] = attribute = "" if is_transformed else name
+        for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
+            if hasattr(alias, "path"):
+                # The field gets only a part of that key's value.
+                names.setdefault(alias.path[0], "")
+            elif alias:
+                names[alias] = attribute
+    return names
+
+
+def _config(kind: Any) -> Mapping[str, Any]:
+    """Returns the settings that a class states for Pydantic."""
+    return getattr(kind, "model_config" if is_pydantic(kind) else "__pydantic_config__", None) or {}
+
+
+def _has_transform(annotation: Any) -> bool:
+    return type(annotation).__name__ in _TRANSFORMS or any(map(_has_transform, get_args(annotation)))

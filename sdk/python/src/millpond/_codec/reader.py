@@ -100,7 +100,7 @@ class Reader:
         return read_model
 
     def _record_reader(self, kind: Any, fields: dict[str, Field]) -> _Read:
-        """Unknown fields are ignored, so that producers can add some before the workers know them."""
+        """Unknown fields are ignored, so that producers can add some before the consumers of a topic know them."""
         readers = {name: self.of(field.kind) for name, field in fields.items()}
         required = [name for name, field in fields.items() if field.is_required]
         # The constructor of a Pydantic dataclass takes aliases.

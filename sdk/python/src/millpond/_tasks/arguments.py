@@ -93,6 +93,7 @@ class Arguments(Codec[Values]):
         try:
             if not (payload := self._plain_sends.encode(data)):
                 payload = codec.encode(data)
+                self.check_fields(payload, data)
                 if not self._rest:
                     self._plain_sends.note(data, self._hints)
             return payload
@@ -108,10 +109,19 @@ class Arguments(Codec[Values]):
         if self._plain_jobs.knows(fields):
             return fields
         data = self._codec_for(fields).decode(payload, unset)
-        self._dropped.note(fields, data)
         if not self._rest and list(data) == list(fields):
             self._plain_jobs.note(fields, self._hints)
         return data
+
+    @property
+    def has_records(self) -> bool:
+        """Whether any parameter's type has a dataclass, a `TypedDict` or a model."""
+        return self._dropped.is_possible
+
+    def check_fields(self, payload: bytes, data: Values) -> None:
+        """Raises `ValueError` if the payload has a field inside an argument, and `data`, its decoded form, lacks it."""
+        if self.has_records:
+            self._dropped.check(typed_values.load(payload or b"{}"), data)
 
     def without_unused(self, message: Content) -> bytes | None:
         """Returns the payload without the unknown arguments that a Rust sender has left `None`, if it has any."""
@@ -175,7 +185,7 @@ class Arguments(Codec[Values]):
         kinds = {name: self._hints.get(name, Any) for name in self._named}
         if self._variadic:
             kinds[self._variadic] = GenericAlias(list, kinds[self._variadic])
-        return DroppedFields(self._task, kinds, self._hints.get(self._rest or "", Any))
+        return DroppedFields(kinds, self._hints.get(self._rest or "", Any))
 
     @cached_property
     def _unsendable(self) -> dict[str, str]:

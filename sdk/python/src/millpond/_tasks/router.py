@@ -12,7 +12,7 @@ from .._declare import SubscriptionSpec, TaskLimits, TopicSpec
 from .._handler import Handler, HomeOn, Hook, Result
 from .._http import log
 from .._job import Job
-from .._messages import TASK_HEADER, Content, Fields, job_label
+from .._messages import CHECKED_HEADER, TASK_HEADER, Content, Fields, job_label
 from .._outages import Unreachable, is_unreachable, outage_errors
 from .._outcomes import missing_task, summarize, wait_for_handler
 from .._signal import Signal
@@ -142,6 +142,13 @@ class _TaskHandler(Handler):
         return super()._open(message, signal, extend)
 
     def _decode(self, content: Content) -> Any:
+        data = self._arguments_of(content)
+        # Running without a field could be harmful, as with `dry_run=True`.
+        if isinstance(self._codec, Arguments) and self._codec.has_records and _needs_every_field(content):
+            self._codec.check_fields(content.payload, data)
+        return data
+
+    def _arguments_of(self, content: Content) -> Any:
         try:
             return super()._decode(content)
         except ValueError:
@@ -189,6 +196,12 @@ class _Stranger(Handler):
             return self._router.postpone(name[:200], message, problem, LookupError(problem))
         problem = "the stored message is corrupt" if message.get("damaged") else f"the header {TASK_HEADER} is missing"
         return self._undecodable(message, ValueError(problem))
+
+
+def _needs_every_field(job: Content) -> bool:
+    """Returns false for a schedule whose arguments no library has checked. It could otherwise fail for ever."""
+    headers = job._all_headers()
+    return "mp-schedule" not in headers or CHECKED_HEADER in headers
 
 
 def _matches(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bool:

@@ -3,12 +3,13 @@
 // Standard Schema does not describe that, so this reads the properties by which Zod and Valibot expose their structure.
 // Of any other schema, it knows nothing.
 
-import { isObject } from "../fidelity.js";
+import { isObject } from "./fidelity.js";
 
 type Fields = Record<string | number, unknown>;
 
 /** A lazy schema may build new ones without end. */
 const MEMBERS_MAX = 1024;
+const OPEN_TYPES: unknown[] = "any unknown custom transform loose_object object_with_rest ZodAny ZodUnknown".split(" ");
 
 export class Outline {
   /** The schemas of this place, with those inside their unions and wrappers. */
@@ -23,13 +24,35 @@ export class Outline {
     this.#members = [...members];
   }
 
+  get isEmpty(): boolean {
+    return this.#members.length === 0;
+  }
+
+  /** Whether the schema is known to have fixed fields here. */
+  get isRecord(): boolean {
+    return this.#members.some((member) => isObject(member.shape ?? member.entries));
+  }
+
+  /** Whether any key may be here: the schema says so, or the application's code gets the value first. */
+  get isOpen(): boolean {
+    return this.#isDictionary || this.#members.some(takesAnyKey);
+  }
+
   /** Whether the keys here may be data, as those of `z.record` are. */
-  get isDictionary(): boolean {
+  get #isDictionary(): boolean {
     return this.#members.some((member) => valuesOf(member) !== undefined);
   }
 
   declares(key: string): boolean {
     return this.#members.some((member) => Object.hasOwn(fieldsOf(member), key));
+  }
+
+  /** Leaves out the members of a union that have another literal in some field than `value` has. */
+  matching(value: Fields): Outline {
+    const fits = ([key, field]: [string, unknown]) => literalsOf(field)?.includes(value[key]) ?? true;
+    const records = this.#members.filter((member) => isObject(member.shape ?? member.entries));
+    const matching = records.filter((member) => Object.entries(fieldsOf(member)).every(fits));
+    return matching.length > 0 ? new Outline(matching) : this;
   }
 
   at(key: string): Outline {
@@ -48,6 +71,21 @@ function innerSchemas(schema: Fields): unknown[] {
   if (Array.isArray(options)) return options;
   if (typeof getter === "function") return [(getter as () => unknown)()];
   return [rest.innerType, rest.in, rest.schema, rest.wrapped, rest.left, rest.right];
+}
+
+function takesAnyKey(schema: Fields): boolean {
+  const { type, typeName, catchall, unknownKeys, effect } = definitionOf(schema);
+  if (OPEN_TYPES.includes(type ?? typeName) || unknownKeys === "passthrough") return true;
+  if (isObject(effect)) return effect.type === "preprocess";
+  const rest = isObject(catchall) ? definitionOf(catchall) : undefined;
+  return rest !== undefined && rest.type !== "never" && rest.typeName !== "ZodNever";
+}
+
+function literalsOf(schema: unknown): unknown[] | undefined {
+  if (!isObject(schema)) return undefined;
+  const { type, typeName, values, value, literal } = definitionOf(schema);
+  if (type !== "literal" && typeName !== "ZodLiteral") return undefined;
+  return Array.isArray(values) ? values : [value ?? literal];
 }
 
 function fieldsOf(schema: Fields): Fields {

@@ -15,6 +15,7 @@ import { requestHeaders } from "./http/headers.js";
 import { connect, type ConnectionConfig } from "./node-transport.js";
 import { Queue, type QueueOptions, type Task } from "./queue.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
+import type { Stored } from "./stored.js";
 import { DEFAULT_QUEUE, SendingQueue, type TaskSettings } from "./task.js";
 import { SendingTopic } from "./topic.js";
 import { WorkerGroup } from "./worker/group.js";
@@ -164,6 +165,15 @@ export class Millpond extends Client {
   /** Returns a task of the queue `tasks`. Its data is an object, whose fields are the arguments of a task in Python. */
   task<T extends object = object, R = unknown, Input = unknown>(
     name: string,
+    settings?: TaskSettings<T, R, Input> & { schema?: undefined },
+  ): Task<T, R, WithoutDefaults<T, Input>, Stored<T>>;
+  /** With a schema, the handler gets the schema's type. Without one, it gets the JSON form, in which a `Date` is text. */
+  task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings?: TaskSettings<T, R, Input>,
+  ): Task<T, R, WithoutDefaults<T, Input>>;
+  task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
     settings: TaskSettings<T, R, Input> = {},
   ): Task<T, R, WithoutDefaults<T, Input>> {
     return this.queue(DEFAULT_QUEUE).task(name, settings);
@@ -182,6 +192,17 @@ export class Millpond extends Client {
   }
 
   /** Returns a topic whose payloads are JSON, unless `format` is a codec. */
+  topic<T = unknown, Input = unknown>(
+    name: string,
+    format?: undefined,
+    settings?: TopicOptions & Homes,
+  ): Topic<T, WithoutDefaults<T, Input>, Stored<T>>;
+  /** With a format, a handler gets the format's type. Without one, it gets the JSON form, in which a `Date` is text. */
+  topic<T = unknown, Input = unknown>(
+    name: string,
+    format?: Format<T, Input>,
+    settings?: TopicOptions & Homes,
+  ): Topic<T, WithoutDefaults<T, Input>>;
   topic<T = unknown, Input = unknown>(
     name: string,
     format?: Format<T, Input>,
@@ -383,7 +404,8 @@ export class Millpond extends Client {
   }
 }
 
-export class Topic<T, Short = never> extends SendingTopic<T, Short> {
+/** `Data` is the type that its handlers get. Without a format, that is the JSON form of `T`. */
+export class Topic<T, Short = never, Data = T> extends SendingTopic<T, Short> {
   readonly #app: Millpond;
 
   /** @internal */
@@ -398,12 +420,12 @@ export class Topic<T, Short = never> extends SendingTopic<T, Short> {
   }
 
   /** Starts a worker that runs `handler` for each message of a subscription, and creates what is missing. */
-  work(subscription: string, handler: ActiveHandler<T>): Worker;
-  work(subscription: string, options: WorkOptions, handler: ActiveHandler<T>): Worker;
+  work(subscription: string, handler: ActiveHandler<Data>): Worker;
+  work(subscription: string, options: WorkOptions, handler: ActiveHandler<Data>): Worker;
   // A call takes the first overload that fits, whereas `Parameters` and spies take the last.
-  work(subscription: string, handler: Handler<T>): Worker;
-  work(subscription: string, options: WorkOptions, handler: Handler<T>): Worker;
-  work(subscription: string, ...rest: [ActiveHandler<T>] | [WorkOptions, ActiveHandler<T>]): Worker {
+  work(subscription: string, handler: Handler<Data>): Worker;
+  work(subscription: string, options: WorkOptions, handler: Handler<Data>): Worker;
+  work(subscription: string, ...rest: [ActiveHandler<Data>] | [WorkOptions, ActiveHandler<Data>]): Worker {
     const [options, handler] = rest.length === 1 ? [{}, rest[0]] : rest;
     checkHandler(handler);
     const route = { codec: this.codec, handler: handler as ActiveHandler<unknown> };

@@ -5,6 +5,7 @@ import type { Client } from "./client.js";
 import type { WithoutDefaults } from "./defaults.js";
 import { DEAD_SUBSCRIPTION } from "./job-edits.js";
 import { checkSettingNames, SUBSCRIPTION_NAMES, type TopicOptions } from "./settings.js";
+import type { Stored } from "./stored.js";
 import { checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings, UNLIMITED } from "./task.js";
 import { type DeadJob, deadRoute } from "./worker/dead.js";
 import { WorkerGroup } from "./worker/group.js";
@@ -55,6 +56,14 @@ export class Queue extends SendingQueue {
 
   override task<T extends object = object, R = unknown, Input = unknown>(
     name: string,
+    settings?: TaskSettings<T, R, Input> & { schema?: undefined },
+  ): Task<T, R, WithoutDefaults<T, Input>, Stored<T>>;
+  override task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings?: TaskSettings<T, R, Input>,
+  ): Task<T, R, WithoutDefaults<T, Input>>;
+  override task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
     settings: TaskSettings<T, R, Input> = {},
   ): Task<T, R, WithoutDefaults<T, Input>> {
     return new Task(this, name, settings);
@@ -102,12 +111,15 @@ export class Queue extends SendingQueue {
   }
 
   /** @internal Adds a handler to the queue's worker, and starts that if need be. */
-  serve<T>(task: Task<T>, handler: ActiveHandler<T>, caller: Caller): ManagedWorker {
+  serve<T, Data>(task: Task<T, unknown, never, Data>, handler: ActiveHandler<Data>, caller: Caller): ManagedWorker {
     const address = { topic: this.declaration, subscription: SUBSCRIPTION, task: task.name };
     return this.#app.replaceHandler(caller, address, () => this.#add(task, handler));
   }
 
-  #add<T>(task: Task<T>, handler: ActiveHandler<T>): { worker: ManagedWorker; retire: () => void } {
+  #add<T, Data>(
+    task: Task<T, unknown, never, Data>,
+    handler: ActiveHandler<Data>,
+  ): { worker: ManagedWorker; retire: () => void } {
     if (!this.#running || this.#running.worker.isStopping) {
       const { maxAttempts, ...options } = this.#options;
       const router = new Router(maxAttempts);
@@ -134,7 +146,8 @@ export class Queue extends SendingQueue {
   }
 }
 
-export class Task<T, R = unknown, Short = never> extends SendingTask<T, R, Short> {
+/** `Data` is the type that its handler gets. Without a schema, that is the JSON form of `T`. */
+export class Task<T, R = unknown, Short = never, Data = T> extends SendingTask<T, R, Short> {
   readonly #queue: Queue;
 
   /** @internal */
@@ -144,10 +157,10 @@ export class Task<T, R = unknown, Short = never> extends SendingTask<T, R, Short
   }
 
   /** Runs `handler` for each job of this task. Returns the worker of the queue, which all its tasks share. */
-  work(handler: (job: ActiveJob<T>) => R | Promise<R>): Worker;
+  work(handler: (job: ActiveJob<Data>) => R | Promise<R>): Worker;
   // A call takes the first overload that fits, whereas `Parameters` and spies take the last.
-  work(handler: (job: Job<T>) => R | Promise<R>): Worker;
-  work(handler: ActiveHandler<T>): Worker {
+  work(handler: (job: Job<Data>) => R | Promise<R>): Worker;
+  work(handler: ActiveHandler<Data>): Worker {
     checkHandler(handler);
     const caller = callerOf(this, "work");
     const worker = this.#queue.serve(this, handler, caller);

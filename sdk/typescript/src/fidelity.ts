@@ -8,8 +8,8 @@ type Fields = Record<string | number, unknown>;
 /**
  * From the mildest to the worst:
  * - `converted`: the value or the topic's format has chosen another form, as when a Date becomes text.
- * - `degraded`: JSON has only a stand-in for the value, as null is for NaN.
- * - `lost`: a field is gone, or all that a container such as a Map holds.
+ * - `degraded`: the comparison cannot tell what would arrive.
+ * - `lost`: a field is gone, or JSON keeps only a stand-in for it, as null is for NaN and `{}` for a Map.
  */
 const SEVERITIES = ["converted", "degraded", "lost"] as const;
 type Severity = (typeof SEVERITIES)[number];
@@ -22,7 +22,6 @@ export interface Difference {
 const PATH_STEPS_MAX = 16;
 /** A value with cycles would overflow the stack on endlessly many paths. */
 const OVERFLOWS_MAX = 100;
-const CONTAINERS = new Set(["Map", "Set", "Promise", "ArrayBuffer", "SharedArrayBuffer", "DataView", "Blob", "File"]);
 /** Any other key is likely to be data, such as an address or a token, which must stay out of logs. */
 const FIELD_NAME = /^[A-Za-z_$]{1,40}\d{0,2}$/;
 /** The kinds of object whose content JSON keeps. */
@@ -70,7 +69,7 @@ function firstWorst(sent: unknown, arrived: unknown, schema: unknown): Differenc
 
   function noteOpaque(value: unknown): void {
     const remedy = kindOf(value) === "Promise" ? "await it" : "convert it, or give the topic a codec";
-    note(severityOf(value), (field) => `cannot send ${named(value)} as JSON, in ${field}; ${remedy}`);
+    note("lost", (field) => `cannot send ${named(value)} as JSON, in ${field}; ${remedy}`);
   }
 
   function noteFailure(error: unknown): void {
@@ -91,8 +90,6 @@ function firstWorst(sent: unknown, arrived: unknown, schema: unknown): Differenc
     const isSameKind = kindOf(one) === kindOf(other);
     if (isOpaque(one) && (!isSameKind || !isIterable(one))) {
       noteOpaque(one);
-      // JSON keeps the fields that an application has added, as to an Error.
-      if (!isIterable(one)) compareContent(one, other);
       return;
     }
     if (!isSameKind) note("converted", (field) => `${field} is ${named(one)}, but would arrive as ${named(other)}`);
@@ -106,7 +103,8 @@ function firstWorst(sent: unknown, arrived: unknown, schema: unknown): Differenc
     } else if (isIterable(one) && isIterable(other)) {
       const [items, others] = [[...one], [...other]];
       if (others.length > items.length) note("converted", (field) => `${field} would arrive with more items`);
-      if (others.length < items.length) note(severityOf(one), (field) => `${field} would arrive with fewer items`);
+      if (others.length < items.length)
+        note(isOpaque(one) ? "lost" : "converted", (field) => `${field} would arrive with fewer items`);
       for (const index of items.keys()) compareAt(index, items, others);
     } else if (isIterable(one) && isOpaque(one)) {
       noteOpaque(one);
@@ -133,14 +131,6 @@ function firstWorst(sent: unknown, arrived: unknown, schema: unknown): Differenc
     noteFailure(error);
   }
   return found;
-}
-
-/** Returns how bad it is if the content of a value does not arrive. */
-function severityOf(value: unknown): Severity {
-  if (!isOpaque(value)) return "converted";
-  if (!isObject(value)) return "degraded";
-  const hasItems = (Symbol.iterator in value || Symbol.asyncIterator in value) && !ArrayBuffer.isView(value);
-  return CONTAINERS.has(tagOf(value)) || (hasItems && Object.keys(value).length === 0) ? "lost" : "degraded";
 }
 
 /** Returns true for a value whose content JSON does not keep. */

@@ -99,22 +99,23 @@ for (const exactPayloads of [false, true]) {
   });
 }
 
-const DEGRADED = [NaN, -Infinity, new Error("hunter2"), /x/, Uint8Array.of(1), new Date(NaN), new DOMException()];
+const WITH_STAND_IN = [NaN, -Infinity, new Error("hunter2"), /x/, Uint8Array.of(1), new Date(NaN), new DOMException()];
 
-test("every kind of send to a topic stores JSON's stand-in for a value, and warns once", async (t) => {
-  const { broker, app, warnings } = await setUp(t);
-  for (const [index, total] of DEGRADED.entries()) {
-    const [topic, value] = [app.topic(`totals-${index}`), { "ada@example.com": [{ total }] }];
-    topic.work("billing", (job) => void (job.offset === 0 && job.sendOnAck(topic, value)));
-    await topic.send(value);
-    await topic.sendMany([value]);
-    await topic.send(value, { outbox: { query: async () => {} } });
-    const arrived = (await broker.drain(app)).map((run) => run.data);
-    assert.deepEqual(arrived, Array(3).fill(JSON.parse(JSON.stringify(value))));
-    assert.equal(warnings.length, index + 1);
-    assert.match(warnings[index], /accepted.* in data\.\*\.\*\.total; convert it/);
+test("every kind of send to a topic refuses a value for which JSON has only a stand-in", async (t) => {
+  const { broker, app, orders } = await setUp(t);
+  orders.work("billing", () => {});
+  const refusal = /^TypeError: cannot send [\w -]+ as JSON, in data\.\*\.0\.total; convert it/;
+  for (const total of WITH_STAND_IN) {
+    const value = { "ada@example.com": [{ total }] };
+    await assert.rejects(orders.send(value), refusal);
+    await assert.rejects(orders.sendMany([value]), /cannot send/);
+    await assert.rejects(orders.send(value, { outbox: { query: async () => {} } }), refusal);
   }
-  assert.doesNotMatch(warnings.join(), /hunter2|ada/);
+  await orders.send({ error: Object.assign(new Error("no"), { toJSON: () => "no" }) });
+  assert.deepEqual(
+    (await broker.drain(app)).map((run) => run.data),
+    [{ error: "no" }],
+  );
 });
 
 test("a topic takes a value that cannot be compared", async (t) => {
@@ -144,16 +145,16 @@ for (const body of [
 
 test("a topic warns once of each problem, up to five", async (t) => {
   const { orders, warnings } = await setUp(t);
-  for (const name of "abcdefg") await orders.sendMany([{ [name]: [NaN] }, { [name]: [1, NaN] }]);
-  assert.deepEqual(warnings.join().match(/data[^;]*/g), ["data.a.*", "data.b.*", "data.c.*", "data.d.*", "data.e.*"]);
+  for (const name of "abcdefg") await orders.sendMany([{ [name]: [new Date(0)] }, { [name]: [1, new Date(0)] }]);
+  assert.deepEqual(warnings.join().match(/data\S*/g), ["data.a.*", "data.b.*", "data.c.*", "data.d.*", "data.e.*"]);
 });
 
 test("warnings are bounded, and a logger that throws fails no send", async (t) => {
   const warn = t.mock.fn(() => assert.fail("broken"));
   const { app } = await setUp(t, "manual", { logger: { warn } });
   const recorder = record(app);
-  for (let index = 0; index < 110; index++) await app.topic(`tenant-${index}`).send([NaN]);
-  assert.deepEqual([warn.mock.callCount(), recorder.sent[109].data], [100, [null]]);
+  for (let index = 0; index < 110; index++) await app.topic(`tenant-${index}`).send([new Date(0)]);
+  assert.deepEqual([warn.mock.callCount(), recorder.sent[109].data], [100, [new Date(0).toJSON()]]);
 });
 
 test("a topic leaves the verdict of an asynchronous format to the worker", async (t) => {
@@ -175,11 +176,11 @@ test("a topic leaves the verdict of an asynchronous format to the worker", async
 test("a send names the field whose content it would lose", async (t) => {
   const { broker, app, orders } = await setUp(t);
   const [task, exact] = [app.task("bill"), broker.app({ exactPayloads: true }).topic("orders")];
-  for (const total of DEGRADED) {
+  for (const total of WITH_STAND_IN) {
     await assert.rejects(task.send({ lines: [{ total }] }), /cannot send .* in data\.lines\.0\.total;/);
     await assert.rejects(exact.send({ lines: [{ total }] }), /cannot send .* in data\.lines\.0\.total;/);
   }
-  await assert.rejects(orders.send([NaN, Object.assign(new Error(), { ids: new Set([1]) })]), /in data\.1\.ids;/);
+  await assert.rejects(orders.send([new Date(0), { ids: new Set([1]) }]), /in data\.1\.ids;/);
   const events = app.topic("events", z.object({ all: z.array(z.union([Charge, Refund])).optional() }));
   await assert.rejects(events.send({ all: [{ order: 7, reason: "damaged" }] }), /data\.all\.0\.reason .* union/);
 });

@@ -211,7 +211,7 @@ class PendingSends:
             if step:
                 self._finish(step)
             self._store_since_read(name, scope, is_step=step is not None)
-            if not self._missing:
+            if not self._is_incomplete():
                 self._write(bytes_free)
             changed = self._stored.unconfirmed.items()
             return [{"name": own, "value": json.loads(text), "step": False} for own, text in changed]
@@ -222,7 +222,7 @@ class PendingSends:
             self._stored.confirm(entries)
 
     def check_complete(self) -> None:
-        if self._missing or (self._unrepeated and not self._lost_if_read.isdisjoint(self._read_at)):
+        if self._is_incomplete():
             raise Reject(
                 "this job has resumed, but the messages that an earlier run gave to send_on_ack did not fit beside its "
                 "saved values, so they would be lost; use send for large or many messages, and resend the job"
@@ -269,6 +269,10 @@ class PendingSends:
             self._twins[send.identity].append(send)
             self._count(send)
             (self._sends if send.owner == _NO_NAME else self._waiting).append(send)
+
+    def _is_incomplete(self) -> bool:
+        """Returns whether the ack needs messages that did not fit. Their record stays until they are made again."""
+        return bool(self._missing or (self._unrepeated and not self._lost_if_read.isdisjoint(self._read_at)))
 
     def _tick(self) -> int:
         self._clock += 1

@@ -4,7 +4,7 @@ import { toBytes } from "../bytes.js";
 import type { AckOptions } from "../groups.js";
 import { countsOf, notAFollowUp, type Part, selectParts } from "../parts.js";
 import type { ActiveJob, Job } from "../worker/job.js";
-import { PendingSends } from "../worker/sends.js";
+import { isDropped, PendingSends, type Send } from "../worker/sends.js";
 import { Steps } from "../worker/steps.js";
 import { RecordedGroup } from "./groups.js";
 
@@ -17,7 +17,7 @@ export interface SentMessage {
 }
 
 export interface ExampleJob<T> extends Job<T> {
-  /** The messages of `sendOnAck`. */
+  /** The messages of `sendOnAck`, except those of steps that have failed. */
   readonly sent: readonly SentMessage[];
 }
 
@@ -36,9 +36,14 @@ export function exampleJob<T>(
   history: ExampleHistory = {},
 ): ExampleJob<T> & ActiveJob<T> {
   const sent: SentMessage[] = [];
+  const calls: [SentMessage, Send][] = [];
   const sends = new PendingSends([]);
+  const listSent = () => {
+    sent.splice(0, Infinity, ...calls.filter(([, send]) => !isDropped(send)).map(([message]) => message));
+  };
   const { id = crypto.randomUUID(), key, headers = {}, attempt = 1, signal = new AbortController().signal } = fields;
-  const [steps, group] = [stepsOf(signal, history.saved ?? {}), history.parts && groupOf(history.parts)];
+  const steps = stepsOf(signal, history.saved ?? {}, sends, listSent);
+  const group = history.parts && groupOf(history.parts);
   return {
     data,
     sent,
@@ -73,25 +78,30 @@ export function exampleJob<T>(
     save: steps.save,
     saved: steps.saved,
     sendOnAck(topic, value, options = {}) {
-      steps.refuseSendOnAck();
       // This refuses what a real job would refuse.
       const [output, , codecs] = topic.output(value as never, options, {});
-      sends.add(output, codecs);
+      const send = sends.add(output, codecs, steps.enclosing);
       const destination = "queue" in topic ? { topic: topic.queue, task: topic.name } : { topic: topic.name };
-      sent.push({ ...destination, data: value, options });
+      const message = { ...destination, data: value, options };
+      calls.push([message, send]);
+      if (!isDropped(send)) sent.push(message);
     },
     ...fields,
   };
 }
 
-function stepsOf(signal: AbortSignal, saved: Readonly<Record<string, unknown>>): Steps {
-  const nothing = () => undefined;
+function stepsOf(
+  signal: AbortSignal,
+  saved: Readonly<Record<string, unknown>>,
+  sends: PendingSends,
+  noteStep: () => void,
+): Steps {
   const host = {
-    sends: new PendingSends([]),
+    sends,
     checkAborted: () => signal.reason as Error | undefined,
     store: () => Promise.resolve(undefined),
-    extend: nothing,
-    noteStep: nothing,
+    extend: () => undefined,
+    noteStep,
   };
   return new Steps(
     host,

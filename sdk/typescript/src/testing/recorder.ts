@@ -82,8 +82,8 @@ interface KnownJob {
   fates: Map<string | undefined, Fate>;
   /** By subscription, and then by name. */
   saved: Map<string, Map<string, SavedJson & { at: string }>>;
-  /** By subscription: the codecs of each message that its runs have made for the ack, which a later run may inherit. */
-  sendCodecs: Map<string, DataCodec<unknown>[][]>;
+  /** The codecs of each message that its runs have made for the ack, which a later run may inherit. */
+  sendCodecs: Map<string, DataCodec<unknown>[]>;
   /** The subscription that runs a follow-up or a part. */
   subscription: string;
   group?: RecordedGroup<KnownJob>;
@@ -450,15 +450,13 @@ export class Recorder {
     this.#note(message.id, subscription, "running");
     const { settlement, error } = await runner.run(job);
     const { result, result_error }: ResultFields = settlement.outcome === "ack" ? settlement : {};
-    const inherited = known.sendCodecs.get(subscription) ?? [];
-    const codecs = job.sends.codecs.map((own, index) => own ?? inherited[index] ?? []);
-    known.sendCodecs.set(subscription, codecs);
+    const codecs = job.sends.codecs(known.sendCodecs);
     const isCounted = subscription === known.subscription;
     if (settlement.outcome === "ack") {
       const ending = { result, result_error: result_error ?? null };
       this.#note(message.id, subscription, "succeeded", ending);
       known.saved.delete(subscription);
-      const sending = { codecs: codecs.flat().reverse(), outbox: false, ids: due };
+      const sending = { codecs: codecs.reverse(), outbox: false, ids: due };
       for (const output of settlement.outputs ?? []) await this.#send(output.topic.name, output, sending, known.partOf);
       if (isCounted) await this.#endPart(known, "succeeded", ending, due);
     } else {

@@ -67,8 +67,10 @@ export interface Job<T> extends Content {
    */
   progress(value: unknown): void;
   /**
-   * Publishes a message or sends a task's job atomically with this job's ack. An attempt that fails publishes nothing. The
-   * next step or save stores the message, so the ack of a later run has it even if that run skips this call.
+   * Publishes a message or sends a task's job atomically with this job's ack. An attempt that fails publishes nothing.
+   *
+   * Code outside steps runs again in a retry, so its messages are not kept. A step keeps those that were made inside it,
+   * and a save those since the run first read that name with `saved`.
    */
   sendOnAck<U, Short = never>(
     topic: SendingTopic<U, Short> | SendingTask<U, unknown, Short>,
@@ -87,7 +89,8 @@ export interface ActiveJob<T> extends Job<T> {
   readonly partResults: (selection?: PartSelection) => AsyncGenerator<Part, void>;
   /**
    * Runs a function and saves what it returns, unless an earlier run of this job has done so. Either way, it resolves
-   * with the value as JSON has stored it, or with what `schema` makes of that. A step runs at least once.
+   * with the value as JSON has stored it, or with what `schema` makes of that. A step runs at least once. It keeps
+   * the messages that the function gives to `sendOnAck`, or drops them if it fails.
    *
    * A name can be used once in a run, and has at most 200 bytes. A value that has more than 64 KiB, or that JSON cannot
    * hold, makes the job a dead letter. Like `save`, it throws `JobAborted` when the job must stop.
@@ -99,6 +102,7 @@ export interface ActiveJob<T> extends Job<T> {
   /**
    * Stores a value for later runs of this job, and starts the processing timeout again. It throws `JobAborted` if
    * `signal` has aborted and the value may not be stored. Catching that does not change the outcome.
+   * It also keeps the messages given to `sendOnAck` since this run first read the name.
    */
   readonly save: (name: string, value: unknown) => Promise<void>;
   /** Returns the last value that was saved under a name, or else `fallback`, both as JSON has stored them. */
@@ -300,7 +304,6 @@ export class RunningJob<T> extends ReceivedContent implements ActiveJob<T> {
   readonly sendOnAck: Job<T>["sendOnAck"] = (topic, value, options = {}): void => {
     if (this.#hasEnded)
       throw new Error("sendOnAck was called after the handler had ended; await the code that calls it");
-    this.steps?.refuseSendOnAck();
     const [output, checked, codecs] = topic.output(value as never, options, this.traceContext);
     if (options.join && !this.#json.part_of)
       throw new TypeError("join needs a job that is a part, but this one is in no group; to start one, use after");
@@ -314,7 +317,7 @@ export class RunningJob<T> extends ReceivedContent implements ActiveJob<T> {
       checked?.catch(() => undefined);
       throw new TypeError(`${problem}; put both on one cluster, or call send with an idempotencyKey made from job.id`);
     }
-    this.sends.add(output, codecs);
+    this.sends.add(output, codecs, this.steps?.enclosing);
     if ("queue" in topic) topic.checkOverrides(options);
     if (checked) (this.checks ??= []).push(checked);
   };

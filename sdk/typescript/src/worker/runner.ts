@@ -175,6 +175,7 @@ export class Runner {
       const { resultCodec, onSuccess } = route;
       if (onSuccess) return { settlement: onSuccess };
       const outputs = job.outputs(this.config.targetOf);
+      if (job.json.saved && job.sends.leftOut > 0) this.warn(leftOutWarning(job));
       const hasResult = resultCodec && job.returned !== undefined && job.returned !== null;
       const result = hasResult ? await this.#resultOf(route, resultCodec, job) : undefined;
       if (outputs.length === 0 && !result) return ACKED;
@@ -311,6 +312,11 @@ function callHandler(handler: ActiveHandler<unknown>, job: RunningJob<unknown>):
     if (job.checkAborted()) fail();
     else awaitHandler(handler, job).then(() => (job.checkAborted() ? fail() : resolve()), fail);
   });
+}
+
+function leftOutWarning({ label, sends }: RunningJob<unknown>): string {
+  const problem = `${label} ends without ${sends.leftOut} of the messages that an earlier run gave to sendOnAck`;
+  return `${problem}, because this run has not made the same calls; to keep a message across runs, send it inside a step`;
 }
 
 async function awaitHandler(handler: ActiveHandler<unknown>, job: RunningJob<unknown>): Promise<void> {

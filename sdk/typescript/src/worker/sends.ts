@@ -1,12 +1,12 @@
-// The messages that a job publishes with its ack, including those of earlier runs that this run may skip.
+// The messages that a job publishes with its ack, including those whose calls this run skips.
 //
-// A save also stores the messages that were made before it, in chunks under reserved names. So the stored ones are always
-// the start of the list, and a later run begins with them. One that it makes again takes the place of its stored twin.
-// Twins are equal and have the same position, which is a digest of the plain values that their run had read or saved. That
-// tells the rounds of a loop apart.
+// Code outside steps runs again, so its messages are not stored. A step stores those that were made inside it, and a save
+// those since the run first read its name. That name is their owner, and every later ack has them. A save of a name that the
+// run has not read stores all messages, but those go out only if a later run reads the name.
 //
-// If they do not fit, a mark with their number and digest replaces the chunks for good. A later run may then succeed only
-// if it begins with the same messages.
+// A stored message rejoins the order where the run reaches its owner. One that the run makes again takes the place of its
+// stored twin. Twins are equal and have the same position, which is a digest of their step's name and of the plain values that
+// their run had read or saved. That tells the rounds of a loop apart.
 
 import { createHash } from "node:crypto";
 
@@ -15,82 +15,106 @@ import type { DataCodec } from "../codec.js";
 import { SENTRY_TRACE_HEADER, TASK_HEADER } from "../content.js";
 import type { Target } from "../declare.js";
 import { PAGING } from "../groups.js";
-import { checkMessage, SAVED_BYTES_MAX, SAVED_VALUE_BYTES_MAX } from "../limits.js";
+import { checkMessage } from "../limits.js";
 import { BATCH_MAX, type MessageJson, messagesIn, REQUEST_BYTES_MAX, withDelays } from "../message.js";
-import { SENDS_PREFIX } from "../stored.js";
 import type { Output } from "../topic.js";
 import { Reject } from "./outcomes.js";
 import type { SavedJson } from "./protocol.js";
+import { type Mark, type Note, rangesOf, type StoredMessage, StoredSends } from "./stored-sends.js";
 
-interface Entry {
-  /** It is undefined for a message that only an earlier run has made. */
-  made?: { output: Output; codecs: DataCodec<unknown>[] };
-  json: string;
-  bytes: number;
-  position: string | undefined;
-  digest?: string;
+/** One call of a step's function. A step that has failed may have another. */
+export interface StepCall {
+  readonly name: string;
+  readonly outer: StepCall | undefined;
+  readonly beganAt: number;
+  state: "running" | "finished" | "failed";
 }
 
-type StoredMessage = MessageJson & { position?: string };
-
-interface Mark {
-  count: number;
-  digest: string;
+/** One call of `sendOnAck`. Its times are readings of its run's clock. */
+export interface Send {
+  /** It is undefined for a message that only an earlier run has made. */
+  made?: { output: Output; codecs: DataCodec<unknown>[] } | undefined;
+  json: string;
+  bytes: number;
+  /** The topic of the message, and that of each of its parts. */
+  topics: string[];
+  partKey: string | undefined;
+  position: string | undefined;
+  step?: StepCall | undefined;
+  /** When this run has made or reached it, or else 0. */
+  madeAt: number;
+  owner: string | undefined;
+  ownerReachedAt: number;
+  digest?: string;
+  fingerprint?: string;
 }
 
 /** Returns what must exist for a message of an earlier run, of which only the topic's name is known. */
 export type TargetOf = (topic: string, needsQueue: boolean) => Target;
 
-/** What a save must also store. */
-export interface SendsUpdate {
-  values: SavedJson[];
-  /** Notes that the broker has stored them. */
-  confirm(): void;
-}
+/** What a save stores. Each level needs less room than the one before. */
+type Extent = "all" | "owned" | "mark";
 
-const MARK_NAME = `${SENDS_PREFIX}incomplete`;
-/** Only the last chunk is written again, so this bounds the cost of a save in a loop. */
-const CHUNK_BYTES = 16 << 10;
+/** The owner of a stored message that the index does not mention. */
+const NO_NAME = "";
+const FINGERPRINT_DIGITS = 8;
 const TRACE_HEADERS = ["traceparent", "tracestate", SENTRY_TRACE_HEADER];
 
 /** @internal */
 export class PendingSends {
-  readonly #entries: Entry[] = [];
-  /** The entries of earlier runs that this one has not made again, by digest. */
-  readonly #unmatched = new Map<string, Entry[]>();
+  readonly #stored: StoredSends;
   /** The plain values of earlier runs, and a digest of each that this run has read or saved. */
   readonly #earlier: Map<string, unknown>;
   readonly #position = new Map<string, string>();
-  readonly #partKeys = new Set<string>();
-  #topics = new Set<string>();
-  /** The number of messages with their parts, and their size. */
-  #count = 0;
-  #bytes = 0;
-  /** The number of entries in each chunk that the broker has. */
-  #chunks: number[] = [];
-  /** The mark that an earlier run has left, and the one that the broker has now. */
-  readonly #inherited: Mark | undefined;
-  #mark: Mark | undefined;
-  #isOverflowing: boolean;
+  /** Counts the run's sends, first reads and steps. */
+  #clock = 0;
+  readonly #readAt = new Map<string, number>();
+  #sends: Send[] = [];
+  /** The stored messages that this run has neither reached nor made again. */
+  #waiting: Send[] = [];
+  /** By digest, the stored messages that this run has not made again. */
+  readonly #twins = new Map<string, Send[]>();
+  readonly #byPartKey = new Map<string, Send[]>();
+  /** For each name that was saved without a read, the messages that its read would add. */
+  readonly #ifRead = new Map<string, Send[]>();
+  /** Those of the names whose messages did not fit. */
+  readonly #lostIfRead = new Set<string>();
+  /** The fingerprints of the messages without an owner that earlier runs have made, and this one has not. */
+  #unrepeated: string[] = [];
+  /** The mark of an earlier run, until this one has made all the messages that it stands for. */
+  #missing: Mark | undefined;
+  /** At least the size of the ack. It saves counting at each call. */
+  #totals = { count: 0, bytes: 0, topics: new Set<string>() };
+  #extentMax: Extent = "all";
 
   constructor(saved: readonly SavedJson[]) {
-    const values = (this.#earlier = new Map(saved.filter(({ step }) => !step).map(({ name, value }) => [name, value])));
-    const mark = values.get(MARK_NAME);
-    for (let chunk; Array.isArray((chunk = values.get(chunkName(this.#chunks.length))));) {
-      this.#chunks.push(chunk.length);
-      if (!mark) for (const message of chunk as StoredMessage[]) this.#carry(message);
+    this.#earlier = new Map(saved.filter(({ step }) => !step).map(({ name, value }) => [name, value]));
+    this.#stored = new StoredSends(saved);
+    this.#missing = this.#stored.mark;
+    const sends = this.#stored.messages.map(restored);
+    for (const note of this.#stored.notes) this.#restoreNote(note, sends);
+    for (const send of sends) {
+      appendTo(this.#twins, digestOf(send), send);
+      if (send.owner !== undefined) this.#count(send);
+      (send.owner === NO_NAME ? this.#sends : this.#waiting).push(send);
     }
-    this.#inherited = this.#mark = mark ? { count: Infinity, digest: "", ...mark } : undefined;
-    this.#isOverflowing = !!mark;
   }
 
-  /** The codecs of each message and its parts, if this run has made it. They are for a test's recorder. */
-  get codecs(): (DataCodec<unknown>[] | undefined)[] {
-    return this.#entries.map(({ made }) => made?.codecs);
+  /** How many messages the ack lacks, of those that earlier runs have made before their last save. */
+  get leftOut(): number {
+    return this.#unrepeated.length;
   }
 
-  noteRead(name: string): void {
+  noteRead(name: string, step: StepCall | undefined): void {
+    if (!this.#readAt.has(name)) this.#readAt.set(name, ++this.#clock);
     if (this.#earlier.has(name) && !this.#position.has(name)) this.noteSave(name, this.#earlier.get(name));
+    for (const send of this.#ifRead.get(name) ?? []) {
+      // The others were made by code that is running again.
+      if (send.owner !== undefined || (send.madeAt > 0 && !isDropped(send))) continue;
+      send.owner = name;
+      this.#noteRepeat(send);
+    }
+    this.reach(name, step);
   }
 
   /** Takes the value as a later run parses it from JSON. */
@@ -98,64 +122,114 @@ export class PendingSends {
     this.#position.set(name, sha256(JSON.stringify([name, value], (_, one: unknown) => withSortedKeys(one))));
   }
 
+  /** Puts the stored messages of a name into the order, because the run has read it or has skipped its step. */
+  reach(name: string, step: StepCall | undefined): void {
+    for (const send of this.#waiting) if (send.owner === name) this.#append(send, step);
+    this.#waiting = this.#waiting.filter(({ owner }) => owner !== name);
+  }
+
+  beginStep(name: string, outer: StepCall | undefined): StepCall {
+    // Until now, work that outlives a failed call could still have saved a position after them.
+    const failed = new Set(this.#sends.filter((send) => isDropped(send) && send.step?.name === name));
+    if (failed.size > 0) {
+      for (const send of [...this.#ifRead.values()].flat()) failed.delete(send);
+      this.#sends = this.#sends.filter((send) => !failed.has(send));
+    }
+    return { name, outer, beganAt: ++this.#clock, state: "running" };
+  }
+
   /** Adds a message, unless the group would drop it for its part key. Throws if every broker would refuse the ack. */
-  add(output: Output, codecs: DataCodec<unknown>[]): void {
-    const values = [...this.#position.values()].sort().join();
-    const position = values ? sha256(values).slice(0, 16) : undefined;
-    const entry: Entry = { made: { output, codecs }, json: output.json, bytes: output.bytes, position };
-    const twin = this.#unmatched.size > 0 ? this.#unmatched.get(digestOf(entry))?.shift() : undefined;
+  add(output: Output, codecs: DataCodec<unknown>[], step: StepCall | undefined): Send {
+    const message = JSON.parse(withDelays(output.json)) as MessageJson;
+    const isLate = step?.state === "finished";
+    const values = [...this.#position.values()].sort().join() + (step && !isLate ? step.name : "");
+    const send: Send = {
+      made: { output, codecs },
+      json: output.json,
+      bytes: output.bytes,
+      topics: messagesIn(message).map(({ topic }) => topic),
+      partKey: output.partKey,
+      position: values ? sha256(values).slice(0, 16) : undefined,
+      step,
+      madeAt: 0,
+      // The step has left work running, which a later run does not start.
+      owner: isLate ? step.name : undefined,
+      ownerReachedAt: 0,
+    };
+    const twin = this.#takeTwin(send);
     if (twin) {
-      twin.made = entry.made;
-      return;
+      twin.made = send.made;
+      if (this.#waiting.includes(twin)) this.#append(twin, step);
+      this.#waiting = this.#waiting.filter((one) => one !== twin);
+      return twin;
     }
-    if (output.partKey !== undefined && this.#partKeys.has(output.partKey)) return;
-    if (this.#count + codecs.length > BATCH_MAX || this.#bytes + output.bytes > REQUEST_BYTES_MAX) {
-      const problem = `a job can send at most ${BATCH_MAX} messages and 16 MiB of JSON with its ack`;
-      throw new RangeError(output.targets ? `${problem}; for more, ${PAGING}` : problem);
+    if (this.#repeatsPartKey(send)) return send;
+    try {
+      this.#checkRoom(send, message);
+    } catch {
+      this.#totals = { count: 0, bytes: 0, topics: new Set() };
+      for (const one of this.#outgoing()) this.#addToTotals(one);
+      this.#checkRoom(send, message);
     }
-    const [message, topics] = [JSON.parse(withDelays(output.json)) as MessageJson, new Set(this.#topics)];
-    checkMessage(message, topics);
-    this.#topics = topics;
-    this.#push(entry, message);
+    this.#append(send, step);
+    this.#matchMark();
+    return send;
   }
 
-  /** Returns what the next save must store. It must be confirmed or dropped before the next is asked for. */
-  update(): SendsUpdate {
-    const stored = this.#chunks.reduce((sum, count) => sum + count, 0);
-    // Each chunk has brackets.
-    const isTooLarge = (entry: Entry) => storedBytes(entry) + 2 > SAVED_VALUE_BYTES_MAX;
-    this.#isOverflowing ||= this.#bytes > SAVED_BYTES_MAX || this.#entries.slice(stored).some(isTooLarge);
-    if (this.#isOverflowing) return this.#markUpdate();
-    if (stored === this.#entries.length) return { values: [], confirm: () => undefined };
-
-    const chunks = this.#chunks.slice(0, -1);
-    const values: SavedJson[] = [];
-    for (let start = stored - (this.#chunks.at(-1) ?? 0); start < this.#entries.length;) {
-      const end = this.#endOfChunk(start, stored);
-      const texts = this.#entries
-        .slice(start, end)
-        .map((entry) => `${entry.json.slice(0, -1)}${positionField(entry)}}`);
-      values.push({ name: chunkName(chunks.length), value: JSON.parse(`[${texts.join()}]`), step: false });
-      chunks.push(end - start);
-      start = end;
-    }
-    return { values, confirm: () => (this.#chunks = chunks) };
+  /**
+   * Chooses the messages that a step stores. The result must be called just before the `update` of the request that has
+   * the step's value, because an earlier request must not store them.
+   */
+  finishStep(step: StepCall): () => void {
+    const inside = this.#sends.filter((send) => isWithin(send.step, step) && mayStore(send, step));
+    step.state = "finished";
+    const sinceRead = this.#readAt.has(step.name) ? this.prepareSave(step.name, step.outer) : undefined;
+    return () => {
+      for (const send of inside) giveTo(send, step.name, step.beganAt);
+      sinceRead?.();
+    };
   }
 
-  /** Lets the mark replace the chunks, after a save was refused. Returns false if that frees nothing. */
+  /** Is like `finishStep`, for a value that is saved inside `step` or outside all steps. */
+  prepareSave(name: string, step: StepCall | undefined): () => void {
+    const sends = this.#sends.filter((send) => mayStore(send, step));
+    const readAt = this.#readAt.get(name);
+    return () => {
+      if (readAt === undefined) {
+        this.#ifRead.set(name, sends);
+        this.#lostIfRead.delete(name);
+      } else {
+        for (const send of sends) if (send.madeAt > readAt) giveTo(send, name, readAt);
+      }
+    };
+  }
+
+  /** Returns what the next request must store beside the job's own values. Only one may be in flight. */
+  update(): SavedJson[] {
+    if (!this.#isIncomplete) this.#write();
+    return this.#stored.unconfirmed;
+  }
+
+  /** Notes that the broker has stored the last `update`. */
+  confirm(): void {
+    this.#stored.confirm();
+  }
+
+  /** Stores less from now on, after a save was refused. Returns false if that frees nothing. */
   makeRoom(): boolean {
-    if (this.#isOverflowing || this.#entries.length === 0) return false;
-    return (this.#isOverflowing = true);
+    if (this.#extentMax === "mark" || !this.#stored.hasChunks) return false;
+    this.#extentMax = this.#extentMax === "all" ? "owned" : "mark";
+    return true;
   }
 
   /** Returns the messages of the ack. Throws if those of an earlier run may be missing. */
   outputs(targetOf: TargetOf): Output[] {
-    if (!this.#hasMadeInherited()) {
+    if (this.#isIncomplete) {
       const problem = "an earlier run called sendOnAck with more data than could be stored with its steps";
       const remedy = "resend the job to run it from its start, and let it use send, or references to large data";
       throw new Reject(`${problem}, and this run has not made the same calls; ${remedy}`);
     }
-    return this.#entries.map(({ made, json, bytes }) => {
+    return this.#outgoing().map(({ made, json, bytes }) => {
       if (made) return made.output;
       const message = JSON.parse(json) as MessageJson;
       // A follow-up and its parts need the subscriptions of their queues.
@@ -165,77 +239,197 @@ export class PendingSends {
     });
   }
 
-  #carry({ position, ...message }: StoredMessage): void {
-    const json = JSON.stringify(message);
-    const entry = { json, bytes: byteLength(json), position };
-    this.#unmatched.set(digestOf(entry), [...(this.#unmatched.get(digestOf(entry)) ?? []), entry]);
-    for (const { topic } of messagesIn(message)) this.#topics.add(topic);
-    this.#push(entry, message);
+  /** Returns the codecs of the ack's messages and their parts, for a test's recorder. `known` takes them to later runs. */
+  codecs(known: Map<string, DataCodec<unknown>[]>): DataCodec<unknown>[] {
+    for (const send of this.#sends) if (send.made) known.set(digestOf(send), send.made.codecs);
+    return this.#outgoing().flatMap((send) => send.made?.codecs ?? known.get(digestOf(send)) ?? []);
   }
 
-  #push(entry: Entry, message: MessageJson): void {
-    this.#entries.push(entry);
-    this.#count += messagesIn(message).length;
-    this.#bytes += entry.bytes + 1;
-    if (message.part_key !== undefined) this.#partKeys.add(message.part_key);
+  /** The ack needs messages that did not fit. Their record stays as it is until this run has made them again. */
+  get #isIncomplete(): boolean {
+    return !!this.#missing || (this.leftOut > 0 && [...this.#lostIfRead].some((name) => this.#readAt.has(name)));
   }
 
-  /** A chunk has at least one entry, and keeps those that it has had, which end at `stored`. */
-  #endOfChunk(start: number, stored: number): number {
-    let [end, bytes] = [start, 0];
-    for (const entry of this.#entries.slice(start)) {
-      bytes += storedBytes(entry) + 1;
-      if (bytes > CHUNK_BYTES && end > start && end >= stored) break;
-      end++;
+  #restoreNote(note: Note, sends: Send[]): void {
+    if ("unstored" in note) {
+      this.#unrepeated = note.unstored.match(new RegExp(`.{${FINGERPRINT_DIGITS}}`, "g")) ?? [];
+    } else if (note.sends) {
+      const named = note.sends.flatMap(([start, end]) => sends.slice(start, end));
+      for (const send of named) send.owner = note.if_read ? undefined : note.name;
+      if (note.if_read) this.#ifRead.set(note.name, named);
+    } else {
+      this.#lostIfRead.add(note.name);
     }
-    return end;
   }
 
-  #markUpdate(): SendsUpdate {
-    const count = this.#entries.length;
-    // The inherited mark stays until this run has made all its messages.
-    if (count === this.#mark?.count || !this.#hasMadeInherited()) return { values: [], confirm: () => undefined };
-    const mark = { count, digest: this.#digestOfFirst(count) };
-    const emptied = this.#chunks.map((_, index) => ({ name: chunkName(index), value: [], step: false }));
-    return {
-      values: [...emptied, { name: MARK_NAME, value: mark, step: false }],
-      confirm: () => ([this.#chunks, this.#mark] = [[], mark]),
+  #append(send: Send, step: StepCall | undefined): void {
+    send.step = step;
+    send.madeAt = send.ownerReachedAt = ++this.#clock;
+    this.#sends.push(send);
+    this.#count(send);
+  }
+
+  #count(send: Send): void {
+    this.#addToTotals(send);
+    if (send.partKey !== undefined) appendTo(this.#byPartKey, send.partKey, send);
+  }
+
+  #addToTotals({ topics, bytes }: Send): void {
+    this.#totals.count += topics.length;
+    this.#totals.bytes += bytes + 1;
+    for (const topic of topics) this.#totals.topics.add(topic);
+  }
+
+  #checkRoom(send: Send, message: MessageJson): void {
+    const { count, bytes, topics } = this.#totals;
+    if (count + send.topics.length > BATCH_MAX || bytes + send.bytes > REQUEST_BYTES_MAX) {
+      const problem = `a job can send at most ${BATCH_MAX} messages and 16 MiB of JSON with its ack`;
+      throw new RangeError(send.made?.output.targets ? `${problem}; for more, ${PAGING}` : problem);
+    }
+    checkMessage(message, new Set(topics));
+  }
+
+  /** A call that repeats one without an owner must not take the place of an equal message that has one. */
+  #takeTwin(send: Send): Send | undefined {
+    const isRepeat = this.#noteRepeat(send);
+    const twins = (this.#twins.size > 0 && this.#twins.get(digestOf(send))) || [];
+    const index = twins.findIndex(({ owner }) => !(isRepeat && owner));
+    return index < 0 ? undefined : twins.splice(index, 1)[0];
+  }
+
+  #noteRepeat(send: Send): boolean {
+    const index = this.leftOut > 0 ? this.#unrepeated.indexOf(fingerprintOf(send)) : -1;
+    if (index >= 0) this.#unrepeated.splice(index, 1);
+    return index >= 0;
+  }
+
+  /** A message of another step does not count before it is stored, because that step may still fail. */
+  #repeatsPartKey({ partKey, step }: Send): boolean {
+    const others = partKey === undefined ? undefined : this.#byPartKey.get(partKey);
+    return !!others?.some((one) => one.owner !== undefined || one.step === step);
+  }
+
+  #matchMark(): void {
+    if (!this.#missing || this.#sends.length < this.#missing.count) return;
+    const latest = this.#sends.slice(-this.#missing.count);
+    if (markOf(latest).digest !== this.#missing.digest) return;
+    this.#missing = undefined;
+    for (const send of latest) send.owner = NO_NAME;
+  }
+
+  /** Stores as much as fits: all messages, or those that have an owner, or else a mark. */
+  #write(): void {
+    const known = [...this.#waiting, ...this.#sends];
+    const owned = new Set(withoutRepeatedKeys(known.filter(({ owner }) => owner !== undefined)));
+    const ifRead = new Map<string, Send[]>();
+    for (const [name, sends] of this.#ifRead) {
+      const unowned = sends.filter(({ owner }) => owner === undefined);
+      if (unowned.length > 0) ifRead.set(name, unowned);
+    }
+    const unsure = new Set([...ifRead.values()].flat());
+    const unstored = this.#sends.filter((one) => one.owner === undefined && (unsure.has(one) || !openStepOf(one)));
+    const fingerprints = [...this.#unrepeated, ...unstored.map(fingerprintOf)].slice(-BATCH_MAX);
+    const replace = (sends: Send[], conditions: Map<string, Send[]>, lost: Set<string>) => {
+      const notes = [...notesOn(sends, conditions), ...[...lost].map((name) => ({ name, if_read: true }))];
+      const last = fingerprints.length > 0 ? [{ unstored: fingerprints.join("") }] : [];
+      return this.#stored.replace(sends.map(storedJson), [...notes, ...last]);
     };
+
+    const kept = known.filter((send) => owned.has(send) || unsure.has(send));
+    if (this.#extentMax === "all" && replace(kept, ifRead, this.#lostIfRead)) return;
+    const lost = new Set([...this.#lostIfRead, ...ifRead.keys()]);
+    if (this.#extentMax === "mark" || !replace([...owned], new Map(), lost)) this.#stored.replaceWithMark(markOf(kept));
   }
 
-  #hasMadeInherited(): boolean {
-    const mark = this.#inherited;
-    return !mark || (this.#entries.length >= mark.count && this.#digestOfFirst(mark.count) === mark.digest);
-  }
-
-  #digestOfFirst(count: number): string {
-    return sha256(this.#entries.slice(0, count).map(digestOf).sort().join());
+  #outgoing(): Send[] {
+    const unreached = this.#waiting.filter(({ owner }) => owner !== undefined);
+    return withoutRepeatedKeys([...unreached, ...this.#sends.filter((send) => !isDropped(send))]);
   }
 }
 
-function chunkName(index: number): string {
-  return `${SENDS_PREFIX}${index}`;
+/** @internal Returns true if the message's step has failed, and no save inside that has stored it. */
+export function isDropped({ owner, step }: Send): boolean {
+  return owner === undefined && step?.state === "failed";
+}
+
+function openStepOf({ step }: Send): StepCall | undefined {
+  return step?.state === "finished" ? undefined : step;
+}
+
+function isWithin(inner: StepCall | undefined, outer: StepCall): boolean {
+  return inner !== undefined && (inner === outer || isWithin(inner.outer, outer));
+}
+
+/** The messages of a step that runs beside a save are that step's to store or drop. */
+function mayStore(send: Send, saver: StepCall | undefined): boolean {
+  const step = openStepOf(send);
+  return send.owner !== undefined || !step || isWithin(saver, step);
+}
+
+/** Of two owners it keeps the outer one, because a run that skips its work does not reach the inner one. */
+function giveTo(send: Send, name: string, reachedAt: number): void {
+  if (send.owner === NO_NAME || (send.owner !== undefined && send.ownerReachedAt <= reachedAt)) return;
+  send.owner = name;
+  send.ownerReachedAt = reachedAt;
+}
+
+function restored({ position, ...message }: StoredMessage): Send {
+  const json = JSON.stringify(message);
+  const topics = messagesIn(message).map(({ topic }) => topic);
+  const times = { madeAt: 0, ownerReachedAt: 0 };
+  return { json, bytes: byteLength(json), topics, partKey: message.part_key, position, owner: NO_NAME, ...times };
+}
+
+function withoutRepeatedKeys(sends: Send[]): Send[] {
+  const keys = new Set<string>();
+  return sends.filter(({ partKey }) => partKey === undefined || (!keys.has(partKey) && keys.add(partKey)));
+}
+
+function notesOn(sends: Send[], ifRead: Map<string, Send[]>): Note[] {
+  const places = new Map(sends.map((send, place) => [send, place]));
+  const rangesFor = (some: Send[]) => rangesOf(some.flatMap((send) => places.get(send) ?? []));
+  const owned = new Map<string, Send[]>();
+  for (const send of sends) if (send.owner) appendTo(owned, send.owner, send);
+  return [
+    ...[...owned].map(([name, some]) => ({ name, sends: rangesFor(some) })),
+    ...[...ifRead].map(([name, some]) => ({ name, sends: rangesFor(some), if_read: true })),
+  ];
+}
+
+function appendTo(lists: Map<string, Send[]>, key: string, send: Send): void {
+  if (!lists.get(key)?.push(send)) lists.set(key, [send]);
+}
+
+function markOf(sends: Send[]): Mark {
+  return { count: sends.length, digest: sha256(sends.map(digestOf).sort().join()) };
 }
 
 /** Returns what a chunk adds to the fields of a message. */
-function positionField({ position }: Entry): string {
+function positionField({ position }: Send): string {
   return position ? `,"position":${JSON.stringify(position)}` : "";
 }
 
-function storedBytes(entry: Entry): number {
-  return entry.bytes + positionField(entry).length;
+function storedJson(send: Send): string {
+  return `${send.json.slice(0, -1)}${positionField(send)}}`;
 }
 
 /** Returns the same text for two messages at one position that differ only in their trace context. */
-function digestOf(entry: Entry): string {
-  const canonical = (name: string, value: unknown) => {
+function digestOf(send: Send): string {
+  return (send.digest ??= sha256(canonicalJson(send) + positionField(send)));
+}
+
+function fingerprintOf(send: Send): string {
+  return (send.fingerprint ??= sha256(canonicalJson(send)).slice(0, FINGERPRINT_DIGITS));
+}
+
+function canonicalJson({ json }: Send): string {
+  return JSON.stringify(JSON.parse(json), (name, value: unknown) => {
     if (name === "header_list")
       return (value as { name: string }[]).filter((header) => !TRACE_HEADERS.includes(header.name));
     // A message that has only trace headers equals one without any.
     const isMessage = typeof value === "object" && value !== null && "topic" in value;
     return withSortedKeys(isMessage ? { header_list: [], ...value } : value);
-  };
-  return (entry.digest ??= sha256(JSON.stringify(JSON.parse(entry.json), canonical) + positionField(entry)));
+  });
 }
 
 function withSortedKeys(value: unknown): unknown {

@@ -17,7 +17,7 @@ import { parseWithin } from "../reports.js";
 import { isUsersValue } from "../stored.js";
 import { Reject } from "./outcomes.js";
 import type { SavedJson } from "./protocol.js";
-import type { PendingSends } from "./sends.js";
+import type { PendingSends, StepCall } from "./sends.js";
 import { mayConcernBody } from "./settle.js";
 
 export interface StepOptions<R> {
@@ -40,6 +40,8 @@ export interface StepHost {
 
 interface Batch {
   values: Map<string, SavedJson>;
+  /** For each of its saves, the call that adds its messages to the stored ones. */
+  storeSends: (() => void)[];
   bytes: number;
   stored: Promise<void>;
 }
@@ -50,7 +52,7 @@ const [BATCH_BYTES_MAX, BATCH_NAMES_MAX] = [256 << 10, 100];
 const PLAIN = codecOf<unknown>(undefined);
 
 /** It is entered only by steps, because each storage in use slows every promise on Node 20. */
-const runningStep = new AsyncLocalStorage<{ steps: Steps; name: string }>();
+const runningStep = new AsyncLocalStorage<{ steps: Steps; call: StepCall }>();
 
 /** @internal */
 export class Steps {
@@ -85,7 +87,7 @@ export class Steps {
 
   readonly saved = (name: string, fallback?: unknown): unknown => {
     checkName(name);
-    this.#host.sends.noteRead(name);
+    this.#host.sends.noteRead(name, this.enclosing);
     const json = this.#saved.get(name);
     return json === undefined && fallback === undefined ? undefined : JSON.parse(json ?? JSON.stringify(fallback));
   };
@@ -95,12 +97,10 @@ export class Steps {
     return this.#sources.get(error);
   }
 
-  /** Throws if the running code is in a step, because a run that skips it would lose the message. */
-  refuseSendOnAck(): void {
+  /** The step of this job that the running code is in, or has been started by. */
+  get enclosing(): StepCall | undefined {
     const scope = runningStep.getStore();
-    if (scope?.steps !== this || !this.#running.has(scope.name)) return;
-    const problem = `sendOnAck was called in the step ${JSON.stringify(scope.name)}, which a retry would skip`;
-    throw new TypeError(`${problem}; return the data from the step, and call sendOnAck after it`);
+    return scope?.steps === this ? scope.call : undefined;
   }
 
   /** Begins another run, because the hook `around` may call the handler again. */
@@ -130,12 +130,17 @@ export class Steps {
     if (this.#state !== "open") throw this.#tooLate("step");
     this.#claim(name, true);
     const saved = this.#saved.get(name);
-    if (saved !== undefined) return this.#decodeSaved(name, codec, saved);
+    const { sends } = this.#host;
+    if (saved !== undefined) {
+      sends.reach(name, this.enclosing);
+      return this.#decodeSaved(name, codec, saved);
+    }
 
+    const call = sends.beginStep(name, this.enclosing);
     this.#running.add(name);
     this.#noteRunning();
     try {
-      const value = await runningStep.run({ steps: this, name }, run);
+      const value = await runningStep.run({ steps: this, call }, run);
       if (value instanceof Error) throw value;
       // A step that was aborted may have returned only some of its result.
       this.#throwIfAborted();
@@ -146,9 +151,10 @@ export class Steps {
       }
       const decoded = await decodeNullable(codec, json).catch((error: unknown) => this.#refuseValue(name, error));
       // The handler has returned without this step, so nothing will read its value.
-      if ((this.#state as string) !== "closed") await this.#store(name, json, true);
+      if ((this.#state as string) !== "closed") await this.#store(name, json, true, sends.finishStep(call));
       return decoded;
     } catch (error) {
+      if (call.state === "running") call.state = "failed";
       if (!this.#sources.has(error)) this.#sources.set(error, name);
       if (!this.#saved.has(name)) this.#used.delete(name);
       throw error;
@@ -170,7 +176,7 @@ export class Steps {
       this.#refuseValue(name, error);
     }
     this.#host.sends.noteSave(name, JSON.parse(json));
-    await this.#store(name, json, false);
+    await this.#store(name, json, false, this.#host.sends.prepareSave(name, this.enclosing));
   }
 
   /** The error that has decided this run. */
@@ -245,14 +251,16 @@ export class Steps {
     if (!this.#host.checkAborted()) this.#host.noteStep(oldest);
   }
 
-  async #store(name: string, json: string, step: boolean): Promise<void> {
+  async #store(name: string, json: string, step: boolean, storeSends: () => void): Promise<void> {
     let batch = this.#next;
     if (!batch || batch.bytes >= BATCH_BYTES_MAX || batch.values.size >= BATCH_NAMES_MAX) {
-      const added: Batch = { values: new Map(), bytes: 0, stored: this.#lastStored.then(() => this.#send(added)) };
+      const stored: Promise<void> = this.#lastStored.then(() => this.#send(added));
+      const added: Batch = { values: new Map(), storeSends: [], bytes: 0, stored };
       this.#lastStored = added.stored.catch(() => undefined);
       batch = this.#next = added;
     }
     batch.values.set(name, { name, value: JSON.parse(json), step });
+    batch.storeSends.push(storeSends);
     batch.bytes += byteLength(json);
     await batch.stored;
     this.#saved.set(name, json);
@@ -261,6 +269,7 @@ export class Steps {
   /** Repeats a save until the broker has stored it or refused it for good, or the job is aborted. */
   async #send(batch: Batch): Promise<void> {
     if (this.#next === batch) this.#next = undefined;
+    for (const storeSends of batch.storeSends) storeSends();
     try {
       this.#throwIfAborted();
       this.isSaving = true;
@@ -283,8 +292,8 @@ export class Steps {
   }
 
   async #attempt(batch: Batch): Promise<MillpondError | undefined> {
-    const sends = this.#host.sends.update();
-    const error = await this.#host.store([...batch.values.values(), ...sends.values]);
+    const { sends } = this.#host;
+    const error = await this.#host.store([...batch.values.values(), ...sends.update()]);
     if (!error) sends.confirm();
     return error;
   }

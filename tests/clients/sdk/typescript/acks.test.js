@@ -1,16 +1,17 @@
 // The messages of `sendOnAck`: what a resumed job keeps of them, and how they are counted and timed.
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Millpond } from "millpond";
-import { record } from "millpond/testing";
+import { exampleJob, record } from "millpond/testing";
 import { z } from "zod";
 
-import { inEachMode } from "./modes.js";
+import { gate, inEachMode } from "./modes.js";
 import { collect, setUp } from "./support.js";
 
-/** @import { Task } from "millpond" */
+/** @import { ActiveJob, Task } from "millpond" */
 
 const ONCE = { maxAttempts: 1 };
 const NUMBERED = { schema: z.object({ n: z.number(), text: z.string().optional() }) };
@@ -18,6 +19,108 @@ const range = (/** @type {number} */ count) => [...Array(count).keys()];
 
 /** @type {(task: Task<{ n: number }, any, any>) => Promise<unknown[]>} */
 const numbersOf = async (task) => (await collect(task.jobs())).map(({ data }) => data?.n).reverse();
+
+/** @typedef {string | { step?: string, do?: Call[], catch?: Call[], cancel?: Call[], thread?: Call[], together?: Call[][] }} Call */
+/** @type {{ patterns: { name: string, runs: Call[][], sent: string, warns?: boolean, dies?: boolean }[] }} */
+const { patterns } = JSON.parse(readFileSync(new URL("../ack-sends.json", import.meta.url), "utf8"));
+
+/**
+ * Returns a function that makes the calls of one run. A promise cannot be cancelled, so a step that hangs throws instead.
+ * @type {(job: ActiveJob<unknown>, note: Task<any, any, any>) => (calls: Call[]) => Promise<void>}
+ */
+function interpreter(job, note) {
+  /** @type {Record<string, ReturnType<typeof gate>>} */
+  const events = {};
+  const failure = new Error("the database has restarted");
+  const makeSimple = async (/** @type {string} */ call) => {
+    const [verb, name = "", number = 0] = call.split(" ");
+    if (verb === "send") job.sendOnAck(note, { name, text: "x".repeat(Number(number)) });
+    else if (verb === "join") job.sendOnAck(note, { name }, { join: true, partKey: name });
+    else if (verb === "read") job.saved(name);
+    else if (verb === "save") await job.save(name, Number(number));
+    else if (verb === "signal") (events[name] ??= gate()).open();
+    else if (verb === "await") await (events[name] ??= gate()).opened;
+    else throw failure;
+  };
+  /** @type {(calls?: Call[]) => Promise<void>} */
+  const make = async (calls = []) => {
+    for (const call of calls) {
+      if (typeof call === "string") await makeSimple(call);
+      else if (call.step) await job.step(call.step, () => make(call.do));
+      else if (call.together) await Promise.all(call.together.map(make));
+      else if (call.thread) await sleep(0).then(() => make(call.thread));
+      else await assert.rejects(make(call.catch ?? call.cancel), failure);
+    }
+  };
+  return make;
+}
+
+for (const { name, runs, sent, warns = false, dies = false } of patterns) {
+  inEachMode(name, async ({ app, finish, warnings }) => {
+    const [task, close] = [app.task("work", ONCE), app.task("close")];
+    const note = app
+      .queue("notes")
+      .task("note", { schema: z.object({ name: z.string(), text: z.string().optional() }) });
+    const left = [...runs];
+    for (const other of [close, note]) other.work(() => {});
+    task.work(async (job) => {
+      await interpreter(job, note)(left.shift() ?? []);
+      if (left.length > 0) throw new Error("the database has restarted");
+    });
+    const job = await close.send({}, { after: [task.message({})] });
+    for (let retries = 1; retries < runs.length; retries++) {
+      assert.equal((await finish(job)).state, "dead");
+      await job.retry();
+    }
+    assert.deepEqual([(await finish(job)).state, left], [dies ? "dead" : "succeeded", []]);
+    const names = (await collect(note.jobs())).map(({ data }) => data?.name).reverse();
+    assert.deepEqual([names.join(" "), warnings.some((text) => text.includes("ends without"))], [sent, warns]);
+  });
+}
+
+test("drain: a job keeps the messages that an older worker or another library has stored", async (t) => {
+  const { app, broker } = await setUp(t);
+  const [task, numbers] = [app.task("list", ONCE), app.topic("numbers")];
+  /** @type {unknown[]} */
+  const received = [];
+  const stored = range(4).map((n) => ({ topic: "numbers", payload: `${n}` }));
+  // The index does not mention the first message.
+  const index = [
+    { name: "step", sends: [[1, 2]] },
+    { name: "read", sends: [[2, 3]], if_read: true },
+    { name: "unread", sends: [[3, 4]], if_read: true },
+  ];
+  let runs = 0;
+  numbers.work("s", ({ data }) => void received.push(data));
+  task.work(async (job) => {
+    if (runs++ === 0) {
+      await job.save("millpond:sends:0", stored);
+      await job.save("millpond:sends:index:0", index);
+    } else {
+      job.saved("read");
+      await job.step("last", () => job.sendOnAck(numbers, 4));
+    }
+    if (runs < 3) throw new Error("the database has restarted");
+  });
+  const job = await task.send({});
+  for (let retries = 0; retries < 2; retries++) await broker.drain(app).then(() => job.retry());
+  await broker.drain(app);
+  assert.deepEqual(received.sort(), [0, 1, 2, 4]);
+});
+
+test("an example lists no messages of a failed step", async () => {
+  const [job, numbers] = [exampleJob({}), new Millpond({ startWorkers: false }).topic("numbers")];
+  const failing = job.step("s", () => {
+    job.sendOnAck(numbers, 1);
+    throw new Error("the database has restarted");
+  });
+  await assert.rejects(failing, /has restarted/);
+  await job.step("s", () => job.sendOnAck(numbers, 2));
+  assert.deepEqual(
+    job.sent.map(({ data }) => data),
+    [2],
+  );
+});
 
 inEachMode("a loop that resumes twice sends each message once and in order", async ({ app, finish }) => {
   const [task, bill] = [app.task("list", ONCE), app.queue("bills").task("bill", NUMBERED)];
@@ -73,9 +176,10 @@ inEachMode("a run that only returns sends the parts and groups of an earlier one
   let runs = 0;
   list.work(async (job) => {
     if (runs++ > 0) return;
-    for (const n of [0, 0]) job.sendOnAck(bill, { n }, { join: true });
-    job.sendOnAck(check, {}, { join: true, after: [bill.message({ n: 1 })] });
-    await job.step("listed", () => 1);
+    await job.step("listed", () => {
+      for (const n of [0, 0]) job.sendOnAck(bill, { n }, { join: true });
+      job.sendOnAck(check, {}, { join: true, after: [bill.message({ n: 1 })] });
+    });
     throw new Error("the database has restarted");
   });
   const job = await close.send({}, { after: [list.message({})] });
@@ -97,6 +201,7 @@ for (const [name, { sizes, values }] of Object.entries(OVERFLOWS)) {
     const [task, bill] = [app.task("list", ONCE), app.queue("bills").task("bill", NUMBERED)];
     let [first, fails] = [0, true];
     task.work(async (job) => {
+      if (first > 0) job.saved("next");
       for (let n = first; n < sizes.length; n++) {
         job.sendOnAck(bill, { n, text: "x".repeat(sizes[n]) });
         await job.save("next", n + 1);
@@ -153,9 +258,9 @@ test("drain: at names the same moment in an ack, in its parts, and after a resum
   const { app, broker } = await setUp(t);
   const [task, remind] = [app.task("plan", ONCE), app.queue("reminders").task("remind", NUMBERED)];
   const at = new Date(Date.now() + 3_600_000);
-  let [runs, endedAt] = [0, 0];
+  let endedAt = 0;
   task.work(async (job) => {
-    if (runs++ === 0) {
+    if (!job.saved("planned")) {
       job.sendOnAck(remind, { n: 0 }, { at });
       await job.save("planned", true);
       throw new Error("the database has restarted");

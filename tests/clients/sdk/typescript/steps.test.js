@@ -147,21 +147,6 @@ test("eager: mistakes in the use of steps are errors", async () => {
   );
 });
 
-inEachMode("sendOnAck is refused in a step, and allowed beside one", async ({ app, finish }) => {
-  const [task, next, sent] = [app.task("import", ONCE), app.task("next"), gate()];
-  next.work(() => {});
-  task.work(async (job) => {
-    const inside = job.step("inside", async () => {
-      await sent.opened;
-      job.sendOnAck(next, {});
-    });
-    job.sendOnAck(next, {});
-    sent.open();
-    await assert.rejects(inside, /sendOnAck was called in the step "inside"/);
-  });
-  assert.equal((await finish(await task.send({}))).state, "succeeded");
-});
-
 test("drain: an error keeps its class in a step, and a long one still names the step", async (t) => {
   const { app, broker } = await setUp(t);
   const task = app.task("call", { ...ONCE, outageFor: RangeError });

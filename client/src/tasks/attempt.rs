@@ -167,7 +167,7 @@ impl Router {
         result: Result<String, String>,
         effects: &Effects,
     ) -> Outcome {
-        let Some(outputs) = effects.state.lock().sends.take() else {
+        let Some(outputs) = outputs_of(effects) else {
             return Outcome::Reject(Reject::new(
                 "an earlier attempt passed jobs to send_on_ack that were too large to store with its saved values, and \
                  this one has not made them again; send them directly or with smaller arguments, and start a new job",
@@ -228,6 +228,25 @@ impl Router {
         }
         is_due
     }
+}
+
+/// Returns the jobs for the ack, or `None` if an earlier attempt has made others that are lost.
+fn outputs_of(effects: &Effects) -> Option<Vec<JobTree>> {
+    let (jobs, count) = {
+        let sends = &effects.state.lock().sends;
+        if sends.is_incomplete() {
+            return None;
+        }
+        (sends.jobs().into_iter().cloned().collect(), sends.left_out())
+    };
+    if count > 0 {
+        tracing::warn!(
+            count,
+            "a job ends without jobs that an earlier attempt passed to send_on_ack, because this attempt has not made the \
+             same calls; to keep a job across attempts, send it inside a step"
+        );
+    }
+    Some(jobs)
 }
 
 /// Returns the outcome of an attempt whose job is no longer this worker's.

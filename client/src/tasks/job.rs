@@ -22,7 +22,7 @@ use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
 use super::ack_sends::AckSends;
 use super::send::NewJob;
-use super::steps::{Steps, enclosing_step};
+use super::steps::{self, Steps};
 use super::tree::JobTree;
 use super::{Task, codec, invalid};
 use crate::consumer::job::Job;
@@ -73,6 +73,7 @@ pub(super) struct EffectsState {
 
 impl<T> TaskJob<T> {
     pub(super) fn new(args: T, received: Received, effects: Arc<Effects>) -> Self {
+        effects.state.lock().sends.calls.note_handler();
         Self { args, received, _work: effects.work.token(), effects }
     }
 
@@ -117,14 +118,12 @@ impl<T> TaskJob<T> {
     /// reference to its arguments, or a [`NewJob`] with options. The job may run [`after`](NewJob::after) others, and may
     /// [`join`](NewJob::join) this one's group. The limits are 1,000 jobs, 16 MiB and 16 queues.
     ///
-    /// The next step or [save](Self::save) stores the job too. A later attempt then sends it even if it skips this call,
-    /// and only once if it repeats the call with the same arguments and options, at the same position. That is the latest
-    /// of each value that the attempt has so far read with [`saved`](Self::saved) or written with `save`, apart from steps.
+    /// Code outside steps runs again in a retry, so its jobs are not kept. A [step](Self::step) keeps those that were made
+    /// inside it, and a [save](Self::save) those since the attempt first read that name with [`saved`](Self::saved).
     ///
     /// # Errors
-    /// `InvalidTask` for invalid arguments or options, for `join` unless this job is a part, and inside a
-    /// [step](Self::step), because an attempt that skips the step would not send the job. `Message` if the job exceeds a
-    /// limit, and `Closed` if the handler has returned. `Rejected` if the jobs together exceed a limit; the attempt then
+    /// `InvalidTask` for invalid arguments or options, and for `join` unless this job is a part. `Message` if the job exceeds
+    /// a limit, and `Closed` if the handler has returned. `Rejected` if the jobs together exceed a limit; the attempt then
     /// fails whatever the handler returns.
     pub fn send_on_ack<U: Task>(&self, job: impl Into<NewJob<U>>) -> Result<(), Error> {
         let output = job.into().into_outermost().1?;
@@ -133,16 +132,12 @@ impl<T> TaskJob<T> {
             let problem = "the running job is no part of a group, so it has none to join; start one with after";
             return Err(invalid::<U>(problem.to_owned()));
         }
-        if let Some(step) = enclosing_step(&self.effects) {
-            return Err(invalid::<U>(format!(
-                "a retry that skips the step {step:?} would not send its job; call send_on_ack after the step"
-            )));
-        }
         let mut state = self.effects.state.lock();
         if state.has_ended {
             return Err(Error::Closed);
         }
-        let added = state.sends.add(output).map_err(Error::from);
+        let scope = steps::scope(&self.effects, &state.sends);
+        let added = state.sends.add(output, scope).map_err(Error::from);
         added.inspect_err(|error| state.steps.refuse_sends(error))
     }
 
@@ -154,7 +149,7 @@ impl<T> TaskJob<T> {
         }
     }
 
-    /// Runs blocking work on Tokio's threads for it, as a part of this job and in its span.
+    /// Runs blocking work on Tokio's threads for it, as a part of this job and of the caller's step, and in its span.
     ///
     /// A timeout cannot stop such work. So the attempt lasts until the work has ended, within the
     /// [abort timeout](crate::TaskWorkerBuilder::abort_timeout), and neither its retry nor the next job under its limits or
@@ -167,6 +162,7 @@ impl<T> TaskJob<T> {
         work: impl FnOnce() -> R + Send + 'static,
     ) -> JoinHandle<R> {
         let span = tracing::Span::current();
+        let work = steps::in_same_step(&self.effects, work);
         self.effects.work.spawn_blocking(move || span.in_scope(work))
     }
 
@@ -262,7 +258,7 @@ pub struct JobRecorder(pub(super) Arc<Effects>);
 
 impl JobRecorder {
     /// Returns the arguments of the jobs of the task `U` that the handler has passed to [`TaskJob::send_on_ack`],
-    /// including the parts of follow-ups.
+    /// including the parts of follow-ups. Those of a step that has failed are left out.
     #[must_use]
     pub fn sent<U: Task>(&self) -> Vec<U> {
         let is_of_task = |message: &Message| {
@@ -270,7 +266,7 @@ impl JobRecorder {
             last.is_some_and(|(name, value)| name == TASK_HEADER && value == U::NAME)
         };
         let state = self.0.state.lock();
-        (state.sends.jobs().iter().flat_map(JobTree::jobs))
+        (state.sends.jobs().into_iter().flat_map(JobTree::jobs))
             .filter(|job| job.queue == U::QUEUE && is_of_task(&job.message))
             .filter_map(|job| codec::decode_arguments(&job.message.payload).ok())
             .collect()

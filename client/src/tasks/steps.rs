@@ -20,8 +20,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::ack_sends::{AckSends, Used, is_reserved};
-use super::job::{Effects, JobRecorder, TaskJob};
+use super::ack_sends::{AckSends, SendsToStore};
+use super::job::{Effects, EffectsState, JobRecorder, TaskJob};
+use super::step_calls::{CallId, CallState, Scope};
+use super::stored_sends::is_reserved;
 use super::{Task, codec, saves};
 use crate::consumer::job::Job;
 use crate::consumer::outcome::{HandlerError, in_step};
@@ -32,8 +34,16 @@ use crate::error::Error;
 const BATCH_MAX: usize = SAVED_BYTES_MAX / SAVED_VALUE_BYTES_MAX - 1;
 
 tokio::task_local! {
-    /// The step whose work is being polled, and the address of its attempt's `Effects`.
-    static ENCLOSING: (String, usize);
+    static ENCLOSING: Enclosing;
+}
+
+/// The step whose work is being polled, or that has started the running blocking work.
+#[derive(Clone)]
+struct Enclosing {
+    /// The address of its attempt's `Effects`.
+    effects: usize,
+    /// `None` in blocking work that was started outside all steps.
+    step: Option<(CallId, String)>,
 }
 
 /// An attempt's copy of its job's saved values, and the state of its steps.
@@ -50,9 +60,15 @@ pub(super) struct Steps {
     /// The number of saves that wait for the broker.
     saving: usize,
     /// Those of them that are in no request yet, oldest first.
-    queued: Vec<(SavedValue, oneshot::Sender<Result<(), Error>>)>,
+    queued: Vec<QueuedSave>,
     /// The first refusal of a value or a send. No further step or save starts after it.
     refusal: Option<Refusal>,
+}
+
+struct QueuedSave {
+    value: SavedValue,
+    sends: SendsToStore,
+    done: oneshot::Sender<Result<(), Error>>,
 }
 
 /// The reason why a value was not saved. Unlike its error, it can be returned many times.
@@ -65,7 +81,8 @@ struct Refusal {
 
 impl Refusal {
     fn new(effects: &Effects, reason: String, is_permanent: bool) -> Self {
-        Self { reason, is_permanent, step: enclosing_step(effects) }
+        let step = enclosing(effects).and_then(|it| it.step).map(|(_, name)| name);
+        Self { reason, is_permanent, step }
     }
 
     fn to_error(&self) -> HandlerError {
@@ -105,7 +122,7 @@ impl<T> TaskJob<T> {
     ///
     /// A step runs at least once: it runs again if its worker stops before the save. Otherwise it behaves like
     /// [`save`](Self::save), with which it shares its names and limits. A step whose work has failed or was dropped may be
-    /// called again.
+    /// called again. Only a step that succeeds keeps the jobs that its work has passed to [`send_on_ack`](Self::send_on_ack).
     ///
     /// # Errors
     /// The error of `work`, which keeps its retry decision and gains the step's name. Otherwise as [`save`](Self::save) and
@@ -122,11 +139,15 @@ impl<T> TaskJob<T> {
         let name = name.as_ref();
         let effects = &*self.effects;
         let mut step = RunningStep::start(effects, name)?;
-        if let Some(value) = self.saved(name)? {
+        if let Some(json) = step.skip() {
+            let value = decode(name, &json)?;
             step.is_finished = true;
             return Ok(value);
         }
-        let work = ENCLOSING.scope((name.to_owned(), address(effects)), async { work().await });
+        let call = step.begin_work();
+        let enclosing =
+            Enclosing { effects: address(effects), step: Some((call, name.to_owned())) };
+        let work = ENCLOSING.scope(enclosing, async { work().await });
         let json = match AssertUnwindSafe(work).catch_unwind().await {
             Ok(Ok(value)) => encode(effects, name, &value)?,
             Ok(Err(error)) => return Err(error.in_step(name)),
@@ -136,13 +157,14 @@ impl<T> TaskJob<T> {
             let problem = format!("its type cannot read it back: {problem}");
             refuse(effects, name, &problem)
         })?;
-        store(&self.effects, SavedValue::new(name, json).step()).await?;
+        store(&self.effects, SavedValue::new(name, json).step(), Some(call)).await?;
         step.is_finished = true;
         Ok(value)
     }
 
     /// Saves a value durably, such as a cursor, so that [`saved`](Self::saved) returns it in this and in later attempts.
-    /// A name has 1 to 200 bytes, and a value 64 KiB of JSON. A job may have 1,000 names and 1 MiB.
+    /// A name has 1 to 200 bytes, and a value 64 KiB of JSON. A job may have 1,000 names and 1 MiB. It also keeps the
+    /// jobs passed to [`send_on_ack`](Self::send_on_ack) since this attempt first read the name.
     ///
     /// A save restarts the processing timeout, which does not run while the save waits for the broker. The handler is
     /// dropped here if its job has passed to another worker.
@@ -160,7 +182,7 @@ impl<T> TaskJob<T> {
         let json = encode(&self.effects, name, value)?;
         (self.effects.state.lock().steps).claim(&self.effects, name, Use::Save)?;
         self.effects.state.lock().sends.note_save(name, &json);
-        store(&self.effects, SavedValue::new(name, json)).await
+        store(&self.effects, SavedValue::new(name, json), None).await
     }
 
     /// Returns the value that this or an earlier attempt has last saved under `name`. It does no I/O.
@@ -172,13 +194,13 @@ impl<T> TaskJob<T> {
         name: impl AsRef<str>,
     ) -> Result<Option<V>, HandlerError> {
         let name = name.as_ref();
-        let json = read(&self.effects, name);
-        let decoded = json.as_deref().map(codec::decode_saved).transpose();
-        decoded.map_err(|problem| {
-            HandlerError::transient(format!(
-                "the saved value of {name:?} does not have its type: {problem}; accept the old form too, or use a new name"
-            ))
-        })
+        let json = {
+            let state = &mut *self.effects.state.lock();
+            let scope = scope(&self.effects, &state.sends);
+            state.sends.note_read(name, &scope);
+            read(state, name)
+        };
+        json.map(|json| decode(name, &json)).transpose()
     }
 }
 
@@ -295,12 +317,12 @@ impl Steps {
         }
     }
 
-    /// Returns the size that the values will have once these are saved.
-    fn used_with(&self, added: &[SavedValue]) -> Used {
+    /// Returns the room that the values will leave once these are saved.
+    fn bytes_free_with(&self, added: &[SavedValue]) -> usize {
         let old = self.values.iter().map(|(name, json)| (name, json.len()));
         let mut sizes = BTreeMap::from_iter(old);
         sizes.extend(added.iter().map(|it| (&it.name, it.json.len())));
-        Used { names: sizes.len(), bytes: sizes.values().sum() }
+        SAVED_BYTES_MAX.saturating_sub(sizes.values().sum())
     }
 }
 
@@ -315,20 +337,43 @@ pub(super) fn restore(effects: &Effects, values: Vec<SavedValue>) -> Result<(), 
     Ok(())
 }
 
+/// Returns the steps that the caller works for.
+pub(super) fn scope(effects: &Effects, sends: &AckSends) -> Scope {
+    match enclosing(effects) {
+        Some(enclosing) => Scope::inside(enclosing.step.map(|(call, _)| call)),
+        None => sends.calls.guess_scope(),
+    }
+}
+
+/// Returns `work` in a form that stays in the caller's step on another thread.
+pub(super) fn in_same_step<R, F: FnOnce() -> R>(
+    effects: &Effects,
+    work: F,
+) -> impl FnOnce() -> R + use<R, F> {
+    let step = enclosing(effects).and_then(|it| it.step);
+    let enclosing = Enclosing { effects: address(effects), step };
+    move || ENCLOSING.sync_scope(enclosing, work)
+}
+
 /// Returns the JSON of a value, which then counts toward the position of the attempt's sends.
-fn read(effects: &Effects, name: &str) -> Option<String> {
-    let state = &mut *effects.state.lock();
+fn read(state: &mut EffectsState, name: &str) -> Option<String> {
     let json = state.steps.values.get(name)?.clone();
     if state.steps.earlier_saves.contains(name) {
-        state.sends.note_read(name, &json);
+        state.sends.note_earlier_value(name, &json);
     }
     Some(json)
 }
 
-/// Returns the step of this attempt from whose work the caller is called.
-pub(super) fn enclosing_step(effects: &Effects) -> Option<String> {
-    let own = |(name, of): &(String, usize)| (*of == address(effects)).then(|| name.clone());
-    ENCLOSING.try_with(own).ok().flatten()
+fn decode<V: DeserializeOwned>(name: &str, json: &str) -> Result<V, HandlerError> {
+    codec::decode_saved(json).map_err(|problem| {
+        HandlerError::transient(format!(
+            "the saved value of {name:?} does not have its type: {problem}; accept the old form too, or use a new name"
+        ))
+    })
+}
+
+fn enclosing(effects: &Effects) -> Option<Enclosing> {
+    ENCLOSING.try_with(Enclosing::clone).ok().filter(|it| it.effects == address(effects))
 }
 
 fn address(effects: &Effects) -> usize {
@@ -339,6 +384,7 @@ fn address(effects: &Effects) -> usize {
 struct RunningStep<'a> {
     effects: &'a Effects,
     name: &'a str,
+    call: Option<CallId>,
     is_finished: bool,
 }
 
@@ -350,16 +396,34 @@ impl<'a> RunningStep<'a> {
         }
         state.steps.claim(effects, name, Use::Step)?;
         state.steps.running.push(name.to_owned());
-        Ok(Self { effects, name, is_finished: false })
+        Ok(Self { effects, name, call: None, is_finished: false })
+    }
+
+    /// Returns the JSON of the step's value if it has one, and then takes over its sends.
+    fn skip(&self) -> Option<String> {
+        let state = &mut *self.effects.state.lock();
+        let json = read(state, self.name)?;
+        let scope = scope(self.effects, &state.sends);
+        state.sends.reach(self.name, &scope);
+        Some(json)
+    }
+
+    fn begin_work(&mut self) -> CallId {
+        let sends = &mut self.effects.state.lock().sends;
+        let outer = scope(self.effects, sends).inside;
+        *self.call.insert(sends.begin_step(self.name, outer))
     }
 }
 
 impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
-        let steps = &mut self.effects.state.lock().steps;
-        steps.running.retain(|name| name != self.name);
+        let state = &mut *self.effects.state.lock();
+        state.steps.running.retain(|name| name != self.name);
         if !self.is_finished {
-            steps.names.remove(self.name);
+            state.steps.names.remove(self.name);
+        }
+        if let Some(call) = self.call {
+            state.sends.calls.end(call, CallState::Failed);
         }
     }
 }
@@ -388,15 +452,28 @@ impl Drop for PendingSave<'_> {
 }
 
 /// Makes a value durable, or ends the attempt if the worker has lost the job.
-async fn store(effects: &Arc<Effects>, value: SavedValue) -> Result<(), HandlerError> {
+async fn store(
+    effects: &Arc<Effects>,
+    value: SavedValue,
+    step: Option<CallId>,
+) -> Result<(), HandlerError> {
     let _pending = PendingSave::start(effects, &value)?;
-    let Some(job) = effects.job.clone() else {
-        (effects.state.lock().steps.values).insert(value.name, value.json);
-        return Ok(());
-    };
     let name = value.name.clone();
     let (done, saved) = oneshot::channel();
-    effects.state.lock().steps.queued.push((value, done));
+    let job = {
+        let state = &mut *effects.state.lock();
+        let sends = match step {
+            Some(call) => state.sends.finish_step(call),
+            None => state.sends.prepare_save(&name, &scope(effects, &state.sends)),
+        };
+        let Some(job) = effects.job.clone() else {
+            state.sends.store(sends);
+            state.steps.values.insert(value.name, value.json);
+            return Ok(());
+        };
+        state.steps.queued.push(QueuedSave { value, sends, done });
+        job
+    };
     tokio::spawn(save_queued(Arc::clone(effects), job));
     match saved.await.unwrap_or(Err(Error::Closed)) {
         Ok(()) => Ok(()),
@@ -411,30 +488,30 @@ async fn store(effects: &Arc<Effects>, value: SavedValue) -> Result<(), HandlerE
     }
 }
 
-/// Saves the queued values in one request, together with the sends that are not stored yet.
+/// Saves the queued values in one request, together with the sends that they store.
 async fn save_queued(effects: Arc<Effects>, job: Job) {
     let _turn = effects.save_turn.lock().await;
-    let (values, callers, sends) = {
+    let mut values = Vec::new();
+    let mut callers = Vec::new();
+    let reserved = {
         let state = &mut *effects.state.lock();
         let queued = &mut state.steps.queued;
-        let batch = queued.drain(..queued.len().min(BATCH_MAX));
-        let (values, callers): (Vec<_>, Vec<_>) = batch.unzip();
+        for save in queued.drain(..queued.len().min(BATCH_MAX)) {
+            state.sends.store(save.sends);
+            values.push(save.value);
+            callers.push(save.done);
+        }
         // An earlier request has taken this task's value along.
         if values.is_empty() {
             return;
         }
-        let sends = state.sends.next_save(state.steps.used_with(&values));
-        (values, callers, sends)
+        state.sends.next_save(state.steps.bytes_free_with(&values))
     };
-    let (reserved, stored) = sends.unzip();
-    let all = [values.clone(), reserved.unwrap_or_default()].concat();
-    let saved = saves::save(&job, all).await;
+    let saved = saves::save(&job, [values.clone(), reserved].concat()).await;
     if saved.is_ok() {
         let state = &mut *effects.state.lock();
         (state.steps.values).extend(values.into_iter().map(|it| (it.name, it.json)));
-        if let Some(stored) = stored {
-            state.sends.saved(stored);
-        }
+        state.sends.confirm();
     }
     for caller in callers {
         // The caller may have been dropped.

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use millpond_client::{JobError, NewJob, TaskPolicy};
 
 use super::*;
@@ -107,6 +107,36 @@ async fn concurrent_saves_keep_all_sends_and_do_not_wait_for_one_that_is_not_pol
 }
 
 #[tokio::test]
+async fn blocking_work_sends_for_the_step_that_has_started_it() {
+    let billed = billed_by(|job| async move {
+        let job = Arc::new(job);
+        let step = |customer: u32| {
+            let job = &job;
+            job.step(customer.to_string(), move || async move {
+                let sender = Arc::clone(job);
+                let sent = customer + job.attempt();
+                job.spawn_blocking(move || sender.send_on_ack(bill(sent))).await.unwrap()?;
+                fail_if(sent == 21)
+            })
+        };
+        let (first, second) = tokio::join!(step(10), step(20));
+        first.and(second)
+    });
+    assert_eq!(billed.await.unwrap(), [11, 22]);
+}
+
+#[tokio::test]
+async fn a_step_that_is_dropped_during_its_save_and_called_again_sends_once() {
+    let billed = billed_by(|job| async move {
+        let first = job.step("bill", async || Ok(job.send_on_ack(bill(1))?));
+        assert!(first.now_or_never().is_none());
+        job.step("bill", async || Ok(job.send_on_ack(bill(1))?)).await?;
+        fail_if(job.attempt() == 1)
+    });
+    assert_eq!(billed.await.unwrap(), [1]);
+}
+
+#[tokio::test]
 async fn stored_sends_keep_their_options_and_their_group_and_are_not_listed() {
     let (broker, client) = start_manual().await;
     let seen = Seen::<(Vec<u8>, Option<Vec<u8>>)>::default();
@@ -170,6 +200,7 @@ async fn a_job_whose_sends_are_too_large_to_store_must_make_them_again() {
 #[tokio::test]
 async fn stored_sends_make_room_for_the_values_of_a_job() {
     let billed = billed_by(|job| async move {
+        job.saved::<String>("0")?;
         for customer in 0..15 {
             job.send_on_ack(padded(customer, 60_000))?;
         }

@@ -34,6 +34,7 @@ mod groups;
 mod handles;
 mod policies;
 mod rounds;
+mod send_patterns;
 mod sending;
 mod starting;
 mod steps;

@@ -296,11 +296,13 @@ async fn a_step_returns_its_value_as_it_is_stored() {
 }
 
 #[tokio::test]
-async fn a_step_cannot_send_on_ack_because_a_retry_would_skip_it() {
+async fn an_example_lists_no_sends_of_a_failed_step() {
     let job = TaskJob::example(Import);
-    let inside = job.step("notify", async || Ok(job.send_on_ack(&Pages)?));
-    let reason = inside.await.unwrap_err().reason();
-    assert!(reason.contains("call send_on_ack after the step"), "{reason}");
-    job.send_on_ack(&Pages).unwrap();
+    let failing = job.step("notify", async || {
+        job.send_on_ack(&Pages)?;
+        Err::<(), _>(HandlerError::transient("it is down"))
+    });
+    assert!(failing.await.is_err() && job.recorder().sent::<Pages>().is_empty());
+    job.step("notify", async || Ok(job.send_on_ack(&Pages)?)).await.unwrap();
     assert_eq!(job.recorder().sent::<Pages>(), [Pages]);
 }

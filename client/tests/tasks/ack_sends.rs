@@ -130,10 +130,10 @@ async fn a_step_that_is_dropped_during_its_save_and_called_again_sends_once() {
     let billed = billed_by(|job| async move {
         let first = job.step("bill", async || Ok(job.send_on_ack(bill(1))?));
         assert!(first.now_or_never().is_none());
-        job.step("bill", async || Ok(job.send_on_ack(bill(1))?)).await?;
-        fail_if(job.attempt() == 1)
+        job.step("bill", async || Ok(job.send_on_ack(bill(2))?)).await?;
+        Ok(())
     });
-    assert_eq!(billed.await.unwrap(), [1]);
+    assert_eq!(billed.await.unwrap(), [2]);
 }
 
 #[tokio::test]

@@ -19,8 +19,8 @@ use millpond_protocol::{
     Delivery, Epoch, LogIndex, Message, MessageView, Offset, ProducerHandle, ProducerKey, Sequence,
     SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    Effect, Outcome, Proposal, PublishRecord, Queue, Record, RecordId, SettleEntry, StartPosition,
+use millpond_queue::{
+    Applied, Effect, Proposal, PublishRecord, Queue, Record, RecordId, SettleEntry, StartPosition,
 };
 use millpond_wal::sim::SimStorage;
 use millpond_wal::{Log, Options};
@@ -149,7 +149,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let mut fixture = Self {
-            queue: Queue::new(millpond_queue::internal::Options::default()),
+            queue: Queue::new(millpond_queue::Options::default()),
             topic: TopicId::default(),
             subscription: SubscriptionId::default(),
             producer: ProducerKey::default(),
@@ -158,20 +158,20 @@ impl Fixture {
             last: 0,
             effects: Vec::new(),
         };
-        fixture.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        fixture.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         let config = TopicConfig::default();
         let created = fixture.apply(&Record::TopicCreate { name: "t", config });
-        let Outcome::TopicCreated(topic) = created else { panic!("{created:?}") };
+        let Applied::TopicCreated(topic) = created else { panic!("{created:?}") };
         let created = fixture.apply(&Record::SubscriptionCreate {
             topic,
             name: "s",
             config: SubscriptionConfig::default(),
             start: StartPosition::Earliest,
         });
-        let Outcome::SubscriptionCreated(subscription) = created else { panic!("{created:?}") };
+        let Applied::SubscriptionCreated(subscription) = created else { panic!("{created:?}") };
         let opened =
             fixture.apply(&Record::OpenProducer { topic, producer_id: Some("p"), resume: None });
-        let Outcome::ProducerOpened { producer, .. } = opened else { panic!("{opened:?}") };
+        let Applied::ProducerOpened { producer, .. } = opened else { panic!("{opened:?}") };
         fixture.apply(&Record::SessionOpen {
             subscription,
             session: SESSION,
@@ -185,7 +185,7 @@ impl Fixture {
         fixture
     }
 
-    fn apply(&mut self, record: &Record<'_>) -> Outcome {
+    fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.index += 1;
         self.now = self.now.next();
         self.effects.clear();
@@ -208,7 +208,7 @@ impl Fixture {
         let record = self.queue.admit(publish);
         let outcome = self.apply(&record);
         let took = began.elapsed();
-        assert!(matches!(outcome, Outcome::Published { .. }), "{outcome:?}");
+        assert!(matches!(outcome, Applied::Published { .. }), "{outcome:?}");
         self.last += BATCH;
         took
     }
@@ -258,7 +258,7 @@ impl Fixture {
         let outcome = self.apply(&record);
         let took = began.elapsed();
         match outcome {
-            Outcome::Settled { refused, .. } => assert!(refused.is_empty(), "{refused:?}"),
+            Applied::Settled { refused, .. } => assert!(refused.is_empty(), "{refused:?}"),
             other => panic!("{other:?}"),
         }
         took
@@ -344,10 +344,7 @@ fn retries(criterion: &mut Criterion) {
         let chunks = fixture.queue.snapshot().dirty;
         let read = || {
             let began = Instant::now();
-            let read = Queue::restore(
-                millpond_queue::internal::Options::default(),
-                chunks.iter().cloned(),
-            );
+            let read = Queue::restore(millpond_queue::Options::default(), chunks.iter().cloned());
             let took = began.elapsed();
             read.expect("it was just written");
             took

@@ -9,7 +9,7 @@ use millpond_protocol::control::{DeadReason, StatusView, SubscriptionView, Topic
 use millpond_protocol::{
     ErrorCode, Offset, SubscriptionConfig, SubscriptionId, Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::internal::{Counters, SubscriptionCounters};
+use millpond_queue::{Counters, SubscriptionCounters};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use millpond_queue::internal::{RecordError, RestoreError};
+use millpond_queue::{RecordError, RestoreError};
 use millpond_wal::storage::DataDirError;
 use millpond_wal::{LogError, OpenError, ReadError};
 
@@ -232,7 +232,7 @@ impl StartError {
                     path: data.to_path_buf(),
                     file,
                     found,
-                    known: millpond_queue::internal::SNAPSHOT_FORMAT,
+                    known: millpond_queue::SNAPSHOT_FORMAT,
                 }
             }
             // The checksum is valid, so a newer version must have written the record.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use millpond_protocol::TopicConfig;
-use millpond_queue::internal::Record;
+use millpond_queue::Record;
 use millpond_wal::storage::{DirStorage, Mapping};
 use millpond_wal::{Log, Options};
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::io::{PipeReader, PipeWriter, Write};
 use std::process::Command;
 
-use millpond_drill::internal::{Process, Signal};
+use millpond_drill::local::{Process, Signal};
 use rustix::fs::{OFlags, fcntl_setfl};
 use serde_json::Value;
 

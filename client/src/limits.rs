@@ -6,9 +6,6 @@ use std::time::Duration;
 
 use millpond_protocol::limits::MESSAGE_BYTES_MAX;
 
-#[doc(hidden)]
-pub use crate::compat::limit_aliases::*;
-
 /// The maximum of any duration setting: one year. Longer values are clamped, so adding one to an instant cannot
 /// overflow.
 pub const SETTING_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);

@@ -19,7 +19,7 @@ use crate::state::subscription::takers::Taker;
 
 /// The result of applying one record, for the caller that requested it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum Applied {
     Done,
     /// The request was invalid, or impossible in the current state. Nothing changed.
     Error(WireError),
@@ -88,14 +88,14 @@ pub enum Outcome {
     BulkAction(Box<BulkActionStatus>),
     /// The offset of a dead letter's edited copy.
     Resent(Offset),
-    /// The operation with this ID has more steps to take. See [`BulkRecord`](crate::internal::BulkRecord).
+    /// The operation with this ID has more steps to take. See [`BulkRecord`](crate::BulkRecord).
     Continues(Timestamp),
     /// The operation with this ID has ended, with the outcome that its own record would have had.
     Completed(Timestamp, Box<Self>),
 }
 
-impl Outcome {
-    /// Creates an [`Outcome::Error`].
+impl Applied {
+    /// Creates an [`Applied::Error`].
     #[must_use]
     pub fn error(code: ErrorCode, message: impl Into<String>) -> Self {
         Self::Error(WireError::new(code, message))
@@ -310,6 +310,6 @@ pub struct Attached {
     pub leases: Vec<LeaseName>,
     /// In stream mode, the committed consumer offset.
     pub position: Offset,
-    /// As in `Outcome::SessionOpened`.
+    /// As in `Applied::SessionOpened`.
     pub active: bool,
 }

@@ -1,7 +1,6 @@
 //! The pure state machine of Millpond: topics, leases, retries and dead letters.
 //!
-//! This crate is a part of the broker; new programs should use `millpond-client`. The API of earlier releases keeps
-//! working, but the hidden module `internal` may change in any release.
+//! This crate is a part of Millpond's own programs, and may change in any release. Applications use `millpond-client`.
 //!
 //! The state is the result of applying the log's records in order. [`Queue::apply`] takes one [`Record`] with its
 //! position and timestamp and makes every decision: whether a publish is new, a duplicate or fenced, which offsets it
@@ -23,12 +22,9 @@
 
 mod admit;
 mod apply;
-mod compat;
 mod dispatch;
 mod effect;
 mod ids;
-#[doc(hidden)]
-pub mod internal;
 mod invariants;
 mod level;
 mod limits;
@@ -44,34 +40,75 @@ mod state;
 mod table;
 mod view;
 
-// The exports of version 0.2.0. New ones go in `internal`.
-#[doc(hidden)]
-pub use compat::renamed::*;
-pub use compat::{
-    BulkActionPlan, BulkActionRate, BulkOperation, BulkRecord, Change, EditRecord, Effect, Expired,
-    LaneRecord, NamedRecord, NextStep, Outcome, Proposal, Queue, Record, SchedulePlan, Search,
-    Settlement, Survey, Taker, WithRules,
+pub use admit::refusals::RefusingTopic;
+pub use admit::reports::ReportShortage;
+pub use admit::saved_values::SaveRoom;
+pub use apply::admin::lanes::rule_conflict;
+pub use apply::admin::push::{PushSubscription, retire_secret, rotate_secret};
+pub use apply::consume::flow::needs_queue_mode;
+pub use apply::gap_recovery::{Loss, LostRun};
+pub use effect::{
+    AppendedRun, Applied, Attached, DeliveryRange, Effect, PROPOSED_BYTES_MAX, Proposal, Refusal,
+    TakenMessage,
 };
-#[doc(inline)]
-pub use internal::{
-    AckAndPublishRecord, AckOutput, Activity, AppendedRun, Attached, AttemptFlags, Calendar,
-    Candidate, CandidateRow, ClaimRecord, Collection, ConsumerInfo, CountedRedrive, Counters,
-    CronSchedule, DeadLetter, DeadLetterLink, DeadPage, DeliveryRange, EditItem, EndedAttempt,
-    EndedLeases, FAILURE_CODES_MAX, FailureHistory, FailureKind, FinishedWindow, HistoryItem,
-    JournalEntry, JournalEvent, KeyCheck, KeyPage, KeyView, KeyedPublish, LABEL_BYTES_MAX,
-    LABELS_MAX, LAG_MS, LATE_BUCKETS_MS, LEASE_FIXED_BYTES, LONG_BROKER_STALL_MS, Labels,
-    LaneStatus, LeaseKind, LeaseRange, LetterCounts, Level, Loss, LostRun, MoveState, MoveView,
-    OffsetRun, Options, Overdue, PRODUCER_IDLE_MS, PROPOSED_BYTES_MAX, PUBLISH_FIXED_BYTES,
-    PageSource, ProducerHint, PublishRecord, PublishingAck, PushSubscription, QueueChange,
-    QueueInfo, QueueRules, ROWS_CHUNK_BYTES_MAX, RecordError, RecordId, RecoveryHint, Refusal,
-    Requester, RestoreError, Rules, SESSION_GRACE_MS, SNAPSHOT_FORMAT, STALL_MS, STORED_SLICE_MAX,
-    Schedule, ScheduleChange, ScheduleProgress, ScheduleRecord, ScheduleTotals, Selected,
-    SettleEntry, SettleGroup, SettleGroupsRecord, SettleTakenRecord, SlotCounts, SnapshotDelta,
-    SortStep, SortedMessage, SqsQueueRecord, StartPosition, StatsSlice, StatsSource, StoredMessage,
-    StoredSlice, SubscriptionCounters, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX, TableUsage,
-    TakeRecord, TakenMessage, TakenSettlement, TakerInfo, TimedOutRecord, Timing, Token, TopicHint,
-    UNENFORCED_PREFIX, Unsearched, Usage, backoff_wait_ms, check_schedule, is_page, kind,
-    needs_queue_mode, operator_error, publish_header, retire_secret, rotate_secret, rule_conflict,
+pub use ids::RecordId;
+pub use level::Level;
+pub use limits::{
+    LABEL_BYTES_MAX, LABELS_MAX, LAG_MS, LONG_BROKER_STALL_MS, Options, PRODUCER_IDLE_MS,
+    PUSH_CONSUMER, SESSION_GRACE_MS, STALL_MS, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX,
+    WORKER_ALIVE_MS,
+};
+pub use maintenance::{LiveBodies, SpentSearch};
+pub use plan::bulk_actions::NextStep;
+pub use plan::edits::{Candidate, CandidateRow, Search, Selected};
+pub use plan::erase::Erasure;
+pub use plan::schedule::{
+    Calendar, CronSchedule, SchedulePlan, ScheduleTotals, SilentSchedule, check_schedule,
+};
+pub use plan::sort::SortStep;
+pub use planted::tasks::TaskBug;
+pub use policy::backoff_wait_ms;
+pub use queue::Queue;
+pub use record::{
+    AckAndPublishRecord, AckOutput, BulkActionPlan, BulkActionRate, BulkOperation, BulkRecord,
+    Change, ClaimRecord, Collection, CountedRedrive, DeadLetterLink, Declared, DeclaredObject,
+    DeclaredRecord, DeclaredSetting, DigestPosition, DigestRecord, EditItem, EditRecord,
+    EndedLeases, Excuse, Expired, FailureHistory, FailureKind, GroupRecord, GroupsRecord,
+    HistoryItem, Identity, IdentityRecord, Keep, KeyCheck, KeyedPublish, LEASE_FIXED_BYTES,
+    LaneRecord, LeaseKind, LeaseRange, LetterCounts, LoggedSettlement, Member, NOT_STORED,
+    NamedRecord, NamedValue, OffsetRun, Overdue, PUBLISH_FIXED_BYTES, Parent, ProducerHint,
+    PublishRecord, PublishingAck, QueueChange, QueueRules, Record, RecordError, RecoveryHint,
+    Report, ReportsRecord, Rights, Rules, SaveRecord, Schedule, ScheduleChange, ScheduleProgress,
+    ScheduleRecord, SettleEntry, SettleGroup, SettleGroupsRecord, SettleTakenRecord, Settlement,
+    SlotCounts, SortedMessage, SqsQueueRecord, StartPosition, StoredRules, TakeRecord,
+    TakenSettlement, TaskChange, TaskLimits, TaskPolicy, TaskRate, TaskRecord, TimedOutRecord,
+    Timing, TopicHint, Wait, WithRules, blank_errors, blank_messages, kind, kind_name,
+    publish_count, publish_header,
+};
+pub use rules::errors::operator_error;
+pub use snapshot::digest::Digest;
+pub use snapshot::tables::{PageSweep, TableUsage};
+pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, ROWS_CHUNK_BYTES_MAX, RestoreError};
+pub use state::dead_letter::DeadLetter;
+pub use state::subscription::flow::{BREAKER_MS_DEFAULT, PROBE_MS_DEFAULT};
+pub use state::subscription::saved_values::SavedSize;
+pub use state::subscription::sqs_queue::{Labels, MoveState, MoveView, UNENFORCED_PREFIX};
+pub use state::subscription::takers::{Requester, TakePart, Taker, WorkerTake};
+pub use state::subscription::tasks::{DeclarationState, Registration, Statement, TaskChoice};
+pub use state::token::Token;
+pub use state::topic::usage::Usage;
+pub use state::volatile::counters::{
+    Counters, FAILURE_CODES_MAX, LATE_BUCKETS_MS, SubscriptionCounters,
+};
+pub use state::volatile::failure_rate::{FailureRate, MostlyFailing};
+pub use state::volatile::histogram::Histograms;
+pub use state::volatile::journal::{EndedAttempt, JournalEntry, JournalEvent};
+pub use table::{PageSource, SnapshotDelta, is_page};
+pub use view::words::counted;
+pub use view::{
+    Activity, AttemptFlags, ConsumerInfo, DeadPage, FinishedWindow, IdMaker, KeyPage, KeyView,
+    LaneStatus, QueueInfo, STORED_SLICE_MAX, StateCounts, StatsSlice, StatsSource, StatusRows,
+    StoredMessage, StoredSlice, Survey, TakerInfo, TaskView, UnfinishedMessage, Unsearched,
 };
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! The options and fixed limits of the state machine, with their costs.
 
-/// The configuration of a [`Queue`](crate::internal::Queue).
+/// The configuration of a [`Queue`](crate::Queue).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The seed for retry jitter: a hash of the store's id, so that jitter differs between stores but not between runs.
     pub seed: u64,
     /// The memory for the retries, delays, overrides and dead letters of all subscriptions, in bytes. The rest is read
-    /// from the last snapshot when needed; see [`Queue::snapshot_installed`](crate::internal::Queue::snapshot_installed). Default
+    /// from the last snapshot when needed; see [`Queue::snapshot_installed`](crate::Queue::snapshot_installed). Default
     /// 64 MiB.
     pub retry_bytes_max: u64,
     /// The maximum size of the deduplication state of all producers, in bytes. Above it, the least recently used

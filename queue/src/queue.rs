@@ -37,7 +37,6 @@ use crate::state::volatile::counters::{Counters, SubscriptionCounters};
 use crate::state::volatile::expected::Expected;
 use crate::state::volatile::finishes::Finishes;
 use crate::state::volatile::gap_recovery::GapRecovery;
-use crate::state::volatile::lent::LentDeadLetters;
 use crate::state::volatile::stats::Stats;
 use crate::state::volatile::timers::{Timer, Timers};
 use crate::table::Store;
@@ -73,7 +72,6 @@ pub struct Queue {
     pub(crate) applying: Applying,
     pub(crate) dirty: Dirty,
     pub(crate) store: Store,
-    pub(crate) lent: LentDeadLetters,
     pub(crate) scheduler: Scheduler,
     pub(crate) stats: Stats,
     pub(crate) size_runs: RunCounter,
@@ -162,7 +160,6 @@ impl Queue {
             applying: Applying::default(),
             dirty: Dirty::default(),
             store,
-            lent: LentDeadLetters::default(),
             scheduler: Scheduler::default(),
             stats: Stats::default(),
             size_runs: RunCounter::default(),

@@ -10,7 +10,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use millpond_broker::bodies::{BodyError, read_log};
+use millpond_broker::internal::bodies::{BodyError, read_log};
 use millpond_broker::shard::{OpenShardError, Recovered};
 use millpond_protocol::{MessageView, Offset, TopicId};
 use millpond_wal::{ReadError, VerifyReport};
@@ -215,7 +215,7 @@ fn check_no_phantoms(oracle: &Oracle, shard: &TestShard) -> Result<(), String> {
             let Ok(record) = reader.record(row.place) else {
                 continue;
             };
-            let batch = record.body.slice(millpond_queue::internal::PUBLISH_FIXED_BYTES..);
+            let batch = record.body.slice(millpond_queue::PUBLISH_FIXED_BYTES..);
             let mut rest: &[u8] = &batch;
             for nth in 0..row.skip + row.count {
                 let (view, remainder) =

@@ -2,9 +2,10 @@
 
 use std::convert::Infallible;
 
-use millpond_wal::internal::cut_at;
 use millpond_wal::sim::SimStorage;
-use millpond_wal::{Log, LogIndex, Options, RecordId, ReplayEnd, Replayed, Severity, verify};
+use millpond_wal::{
+    Log, LogIndex, Options, RecordId, ReplayEnd, Replayed, Severity, cut_at, verify,
+};
 
 const ENTRIES: u64 = 6;
 const RECORDS: u32 = 2;

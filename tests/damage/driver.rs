@@ -2,10 +2,10 @@
 
 use std::sync::mpsc;
 
-use millpond_broker::clock::ManualClock;
+use millpond_broker::internal::clock::ManualClock;
 use millpond_broker::internal::command::{AnyReply, Command, Typed};
-use millpond_broker::internal::submit;
-use millpond_broker::shard::internal::{
+use millpond_broker::internal::direct::submit;
+use millpond_broker::shard::io::{
     AppendedBatch, DeliveryRun, Done, Input, Outbox, Output, StreamId,
 };
 use millpond_broker::shard::{OpenShardError, Recovered, Shard, ShardOptions};
@@ -14,7 +14,7 @@ use millpond_protocol::hot::{AckRun, Behind, ConsumerCredit, Credit};
 use millpond_protocol::{
     Epoch, Message, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId,
 };
-use millpond_queue::internal::{Level, Options, StartPosition};
+use millpond_queue::{Level, Options, StartPosition};
 
 use crate::disk::Disk;
 

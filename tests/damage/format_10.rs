@@ -4,12 +4,12 @@
 //! `MILLPOND_BLESS=1` regenerates its copy in the newest format.
 
 use millpond_broker::internal::command::StateTasks;
-use millpond_broker::shard::internal::Done;
+use millpond_broker::shard::io::Done;
 use millpond_protocol::Message;
 use millpond_protocol::call::{ControlTask, TaskStatus};
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{
+use millpond_queue::{
     LeaseKind, Level, Settlement, TaskChange, TaskPolicy, TaskRate, TaskRecord, TaskView,
 };
 

@@ -7,7 +7,7 @@ use millpond_protocol::call::EditAction;
 use millpond_protocol::control::{RedriveTarget, RejectKind};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Message, Offset};
-use millpond_queue::internal::{Level, Settlement};
+use millpond_queue::{Level, Settlement};
 
 use crate::commands::{new_subscription, new_topic, redrive, target};
 use crate::disk::{Contents, Disk};

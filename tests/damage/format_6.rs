@@ -4,12 +4,13 @@
 
 use bytes::BytesMut;
 use millpond_broker::internal::command::{CreateQueue, DescribeQueue, StartMove, StoreToken};
-use millpond_broker::shard::internal::{Done, Input, Operation, Output, TakeOptions};
+use millpond_broker::internal::direct;
+use millpond_broker::shard::io::{Done, Input, Operation, Output, StreamId, TakeOptions};
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Message, Sequence};
-use millpond_queue::internal::{
-    DeadLetterLink, LeaseKind, Level, MoveState, QueueChange, Settlement,
+use millpond_queue::{
+    DeadLetterLink, LeaseKind, Level, MoveState, QueueChange, Requester, Settlement,
 };
 
 use crate::commands::{set_rules, target};
@@ -107,7 +108,7 @@ fn fill(driver: &mut Driver, name: &str) {
     driver.run(set_rules(name, rules.rate_per_second(10)));
     let nack = Settlement::Nack { delay_ms: None, code: 503, reason: "down".to_owned() };
     let item = (leased.subscription, leased.messages[0].0.lease, nack);
-    operate(driver, Operation::Settle(target(name), vec![item]));
+    operate(driver, Operation::Settle(Requester::default(), target(name), vec![item]));
     driver.run(StartMove { at: target(&dead), destination: None, rate_per_s: None });
     let mut limits = TokenLimits::default();
     limits.publish_rate_per_s = Some(5);
@@ -117,13 +118,26 @@ fn fill(driver: &mut Driver, name: &str) {
 pub fn take(driver: &mut Driver, topic: &str, kind: LeaseKind, lease_ms: u64) -> Done {
     let options =
         TakeOptions { count: 1, bytes: 1_000, wait_ms: 0, lease_ms: Some(lease_ms), kind };
-    operate(driver, Operation::Take(target(topic), options))
+    result_of(start_take(driver, topic, options))
+}
+
+/// Starts a take, and returns the outputs until the shard is idle.
+pub fn start_take(
+    driver: &mut Driver,
+    topic: &str,
+    options: TakeOptions,
+) -> Vec<(StreamId, Output)> {
+    driver.run_after(|shard, out| direct::take(shard, STREAM, target(topic), options, out))
 }
 
 pub fn operate(driver: &mut Driver, operation: Operation) -> Done {
     let stream = STREAM;
     let operation = Box::new(operation);
-    match driver.run_until_idle(vec![Input::Operation { stream, operation }]).pop() {
+    result_of(driver.run_until_idle(vec![Input::Operation { stream, operation }]))
+}
+
+pub fn result_of(mut outputs: Vec<(StreamId, Output)>) -> Done {
+    match outputs.pop() {
         Some((_, Output::Done(result))) => result.expect("the operation succeeds"),
         other => panic!("{other:?}"),
     }

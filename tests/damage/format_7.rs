@@ -6,18 +6,19 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use millpond_broker::shard::internal::{
+use millpond_broker::internal::direct;
+use millpond_broker::shard::io::{
     AckAndPublish, Done, Holder, Input, Operation, Output, Stored, TakeOptions,
 };
 use millpond_protocol::call::{CreateSchedule, ScheduleSettings};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Message, Sequence};
-use millpond_queue::internal::{LeaseKind, Level, Settlement};
+use millpond_queue::{LeaseKind, Level, Requester, Settlement};
 
 use crate::commands::{new_subscription, new_topic, target};
 use crate::disk::{Contents, Disk};
 use crate::driver::{Driver, STREAM};
-use crate::format_6::{operate, take};
+use crate::format_6::{operate, result_of, start_take, take};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
@@ -79,7 +80,10 @@ fn fill(driver: &mut Driver, name: &str) {
         other => panic!("{other:?}"),
     });
     let nack = Settlement::Nack { delay_ms: Some(HOUR_MS), code: 1, reason: "down".to_owned() };
-    operate(driver, Operation::Settle(target(name), vec![(first.0, first.1, nack)]));
+    operate(
+        driver,
+        Operation::Settle(Requester::default(), target(name), vec![(first.0, first.1, nack)]),
+    );
     let request = AckAndPublish {
         target: target(name),
         holder: Holder::Take(second.0),
@@ -89,7 +93,7 @@ fn fill(driver: &mut Driver, name: &str) {
         report: None,
         roles: Vec::new(),
     };
-    operate(driver, Operation::Step(Box::new(request)));
+    result_of(driver.run_after(|shard, out| direct::ack_and_publish(shard, STREAM, request, out)));
     let settings = ScheduleSettings::new().every(Duration::from_millis(HOUR_MS)).payload("tick");
     driver.run(CreateSchedule { name: topic.clone(), topic, settings });
 }
@@ -132,9 +136,7 @@ pub fn take_all(driver: &mut Driver, topic: &str) -> Vec<u64> {
         lease_ms: Some(2 * HOUR_MS),
         kind: LeaseKind::Native,
     };
-    let stream = STREAM;
-    let operation = Box::new(Operation::Take(target(topic), options));
-    let mut outputs = driver.run_until_idle(vec![Input::Operation { stream, operation }]);
+    let mut outputs = start_take(driver, topic, options);
     outputs.extend(driver.advance(10_000));
     let Some((_, Output::Done(result))) = outputs.pop() else {
         panic!("the take from {topic} did not end");

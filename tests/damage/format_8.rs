@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use millpond_broker::shard::internal::{Done, Operation};
+use millpond_broker::shard::io::{Done, Operation};
 use millpond_protocol::call::{CreateSchedule, RunSchedule, ScheduleName, ScheduleSettings};
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Message, MessageView, SubscriptionConfig, SubscriptionId};
-use millpond_queue::internal::{LeaseKind, Level, Settlement};
+use millpond_queue::{LeaseKind, Level, Requester, Settlement};
 
 use crate::commands::{new_subscription, new_topic, redrive, rewind, set_rules, target};
 use crate::disk::{Contents, Disk};
@@ -143,7 +143,7 @@ pub fn settle_next(driver: &mut Driver, topic: &str, settlement: Settlement) {
         panic!("a message was ready");
     };
     let item = (leased.subscription, leased.messages[0].0.lease, settlement);
-    operate(driver, Operation::Settle(target(topic), vec![item]));
+    operate(driver, Operation::Settle(Requester::default(), target(topic), vec![item]));
 }
 
 /// Sorts every backlog. All of their messages are copies of `message`.

@@ -6,7 +6,7 @@
 use millpond_broker::internal::command::DeleteSubscription;
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{Level, Settlement};
+use millpond_queue::{Level, Settlement};
 
 use crate::commands::{new_topic, redrive, rewind, target};
 use crate::disk::{Contents, Disk};

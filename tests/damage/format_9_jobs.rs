@@ -9,19 +9,20 @@ use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_broker::internal::command::{
     CreateTopic, Declare, Mutation, ShowSubscription, UpdateSubscription,
 };
-use millpond_broker::internal::{DeclaredName, DeclaredPart, observe_declared, settle_with_report};
-use millpond_broker::shard::internal::{Done, Input, Operation, Output, TakeOptions};
+use millpond_broker::internal::direct::settle_with_report;
+use millpond_broker::internal::{DeclaredName, DeclaredPart, observe_declared};
+use millpond_broker::shard::io::{Done, Output, TakeOptions};
 use millpond_protocol::call::{CreateSchedule, Explanation, MessageOutcome, ScheduleSettings};
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Message, Offset, Timestamp};
-use millpond_queue::internal::{Declared, DeclaredSetting, LeaseKind, Level, Report, Settlement};
+use millpond_queue::{Declared, DeclaredSetting, LeaseKind, Level, Report, Settlement};
 
 use crate::commands::{new_subscription, new_topic, set_rules, target};
 use crate::disk::{Contents, Disk};
 use crate::driver::{Driver, STREAM};
-use crate::format_6::take;
+use crate::format_6::{start_take, take};
 use crate::format_7::{append, keyed};
 use crate::format_8::subscription;
 use crate::released::{pin, read};
@@ -289,9 +290,7 @@ fn drain(driver: &mut Driver, topic: &str) -> Vec<u64> {
     };
     let mut taken = Vec::new();
     loop {
-        let stream = STREAM;
-        let operation = Box::new(Operation::Take(target(topic), options));
-        let mut outputs = driver.run_until_idle(vec![Input::Operation { stream, operation }]);
+        let mut outputs = start_take(driver, topic, options);
         (0..10).for_each(|_| outputs.extend(driver.advance(1_000)));
         let Some((_, Output::Done(result))) = outputs.pop() else {
             panic!("the take from {topic} did not end");

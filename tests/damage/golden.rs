@@ -12,7 +12,7 @@ use millpond_protocol::control::{LeaseName, Outcome, RejectKind, SettleItem};
 use millpond_protocol::policy::{Backoff, Jitter};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Message, Sequence, SubscriptionConfig, SubscriptionMode};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 
 use crate::commands::{named, new_subscription, new_topic, redrive};
 use crate::disk::{Contents, Disk};
@@ -24,7 +24,7 @@ const FILLER_BYTES: u64 = 4_800;
 /// The store, and the messages that were acknowledged while it was built.
 pub struct Golden {
     pub contents: Contents,
-    pub accepted: Vec<millpond_broker::shard::internal::AppendedBatch>,
+    pub accepted: Vec<millpond_broker::shard::io::AppendedBatch>,
 }
 
 /// The minute at which the tests next open the store.

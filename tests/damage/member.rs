@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use millpond_broker::clock::ManualClock;
-use millpond_broker::shard::internal::Outbox;
+use millpond_broker::internal::clock::ManualClock;
+use millpond_broker::shard::io::Outbox;
 use millpond_broker::shard::member::{
     self, Addresses, ClusterId, EntryId, MemberId, MemberState, Membership, Vote,
 };
 use millpond_broker::shard::replica::{Entry, Proposal};
 use millpond_broker::shard::{Shard, ShardOptions};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 use millpond_wal::storage::{DirStorage, Mapping};
 use millpond_wal::{LogIndex, Payload};
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
-use millpond_broker::shard::internal::AppendedBatch;
+use millpond_broker::shard::io::AppendedBatch;
 use millpond_protocol::{LogIndex, MessageView, Offset, Timestamp, TopicId};
-use millpond_queue::internal::{Queue, Record, RecordId};
+use millpond_queue::{Queue, Record, RecordId};
 use millpond_wal::{DumpItem, Log, Replayed};
 
 use crate::disk::{Contents, Disk};
@@ -166,9 +166,9 @@ fn stops(contents: &Contents) -> BTreeMap<u64, State> {
     let mut opened = Log::open(disk, driver::options().log).expect("the store is intact");
     let snapshot = opened.snapshot.take().expect("there is a snapshot");
     let chunks = snapshot.chunks().map(|chunk| chunk.expect("the store is intact"));
-    let options = millpond_queue::internal::Options {
+    let options = millpond_queue::Options {
         seed: u64::from_le_bytes(*b"the gold"),
-        ..millpond_queue::internal::Options::default()
+        ..millpond_queue::Options::default()
     };
     let mut queue = Queue::restore(options, chunks.map(|(id, bytes)| (id.0, bytes)))
         .expect("it was written by a queue");
@@ -184,7 +184,7 @@ fn stops(contents: &Contents) -> BTreeMap<u64, State> {
             queue.apply(place, Timestamp(record.stamp), &decoded, &mut Vec::new());
         }
         stops.insert(entry.index.0, queue.chunks());
-        Ok::<(), millpond_queue::internal::RecordError>(())
+        Ok::<(), millpond_queue::RecordError>(())
     });
     end.expect("the store is intact");
     stops

@@ -5,10 +5,10 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use millpond_broker::shard::internal::AppendedBatch;
+use millpond_broker::shard::io::AppendedBatch;
 use millpond_protocol::MessageView;
 use millpond_protocol::message::{FIXED_BYTES, PLAIN_BYTES};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 
 use crate::checker::{Depth, Verdict, check};
 use crate::disk::Contents;

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use millpond_broker::bodies::{BodyError, read_log};
+use millpond_broker::internal::bodies::{BodyError, read_log};
 use millpond_broker::internal::command::Typed;
-use millpond_broker::shard::internal::Outbox;
+use millpond_broker::shard::io::Outbox;
 use millpond_protocol::{Message, Offset, TopicId};
-use millpond_queue::internal::{Options, Queue};
+use millpond_queue::{Options, Queue};
 
 use crate::commands::new_topic;
 use crate::disk::{Contents, Disk};

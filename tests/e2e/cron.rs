@@ -46,7 +46,7 @@ async fn a_weekly_schedule_fires_once_a_week_for_a_year_across_clock_changes_and
         broker = broker.restart().await.unwrap();
     }
     let client = connect(&broker).await;
-    let zone = millpond_broker::calendar::time_zone("Europe/Berlin").unwrap();
+    let zone = millpond_broker::internal::calendar::time_zone("Europe/Berlin").unwrap();
     let local: Vec<_> = slots(&client).await.iter().map(|slot| zone.to_datetime(*slot)).collect();
     let report = client.schedule("report").await.unwrap();
     assert_eq!((report.fired, report.dropped_missed), (local.len() as u64, 0));

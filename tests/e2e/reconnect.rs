@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use millpond_drill::internal::Relays;
+use millpond_drill::network::Relays;
 use tokio::time::{sleep, timeout};
 
 use crate::common::*;

@@ -8,10 +8,10 @@ use millpond_broker::internal::command::{
     CreateQueue, CreateSubscription, CreateTopic, PauseSubscription, PurgeDeadLetters, PurgeTopic,
     ResumeSubscription, SeekSubscription, StartMove, Target, UpdateTopic,
 };
-use millpond_broker::shard::internal::{Output, ShardResponse};
+use millpond_broker::shard::io::{Output, ShardResponse};
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::{ErrorCode, Offset, StartAt};
-use millpond_queue::internal::{DeadLetterLink, QueueChange};
+use millpond_queue::{DeadLetterLink, QueueChange};
 
 use crate::client::ClientContext;
 use crate::flow;

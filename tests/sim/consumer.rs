@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use millpond_broker::shard::internal::Output;
+use millpond_broker::shard::io::Output;
 use millpond_protocol::control::{
     ConsumerNotice, ConsumerOpened, LeaseName, OpenConsumer, Outcome, RejectKind, SessionResume,
     SettleItem,

@@ -2,12 +2,12 @@
 //! edits, their results and the progress of jobs in the history.
 
 use millpond_broker::internal::command::{Command, Kind, Mutation};
-use millpond_broker::shard::internal::{Input, Operation, Output, ShardResponse, StreamId};
+use millpond_broker::shard::io::{Input, Operation, Output, ShardResponse, StreamId};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
     self, EditAction, EditResult, Edited, JobState, JobStatus, UnknownTags, Value,
 };
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use crate::history::{Edit, EditKind, Event, JobSeen};
 use crate::observe::{self, SimShard};

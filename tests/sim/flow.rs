@@ -4,7 +4,7 @@
 use millpond_protocol::control::DeadReason;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Offset, SubscriptionId, SubscriptionMode};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use crate::consumer::NACK_CODE;
 use crate::history::{Event, FlowRules, FlowSeen, RateLimit, SubNo, Tally};

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use millpond_broker::shard::internal::Done;
+use millpond_broker::shard::io::Done;
 use millpond_protocol::call::Explanation;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use crate::history::ReceiptUse;
 use crate::observe::{self, SimShard};

@@ -6,9 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use millpond_broker::planted as shard;
-use millpond_queue::internal::TaskBug;
-use millpond_queue::planted as core;
+use millpond_broker::shard::planted as shard;
+use millpond_queue::{TaskBug, planted as core};
 use millpond_wal::planted as log;
 
 use crate::many_seeds::{GROUPS, LASTING, TASKS, Totals, Wanted, run_many};

@@ -3,7 +3,7 @@
 
 use millpond_api::settings::TopicChange;
 use millpond_broker::internal::command::UpdateTopic;
-use millpond_broker::shard::internal::{Input, Operation, StreamId};
+use millpond_broker::shard::io::{Input, Operation, StreamId};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::policy::{OnLimit, TopicPatch};
@@ -11,7 +11,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{
     Message, MessageView, Offset, SubscriptionId, SubscriptionMode, Timestamp, TopicId,
 };
-use millpond_queue::internal::{LeaseKind, Queue, SortStep};
+use millpond_queue::{LeaseKind, Queue, SortStep};
 
 use crate::flow::SUB;
 use crate::history::{Admin, Event, LaneEvent, LaneLabel, LaneMessage, LaneRules, LaneState};

@@ -107,8 +107,8 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::PoisonError;
 
-use millpond_drill::internal::check_history_with;
-use millpond_drill::{history, oracle};
+use millpond_drill::history;
+use millpond_drill::oracle::{self, check_history_with};
 use oracle::Invariant;
 use plan::Topology;
 use stats::Stats;

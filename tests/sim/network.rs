@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use millpond_broker::shard::internal::{Output, StreamId};
+use millpond_broker::shard::io::{Output, StreamId};
 use millpond_protocol::control::{OpenConsumer, OpenProducer, SettleItem};
 use millpond_protocol::hot::{AckRun, ConsumerCredit};
 use millpond_protocol::{Epoch, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId};

@@ -1,10 +1,10 @@
 //! Reads a shard's state directly, without a client: messages through the log reader, and everything else through the
 //! queue's views.
 
-use millpond_broker::clock::ManualClock;
+use millpond_broker::internal::clock::ManualClock;
 use millpond_broker::shard::Shard;
 use millpond_protocol::{LogIndex, MessageView, Offset, SubscriptionId, TopicId};
-use millpond_queue::internal::{PUBLISH_FIXED_BYTES, Queue};
+use millpond_queue::{PUBLISH_FIXED_BYTES, Queue};
 use millpond_wal::{LogReader, Row, SegmentInfo, TopicSpan};
 
 use crate::disk::Disk;

@@ -2,13 +2,13 @@
 //! has gone is cancelled, and its messages are given back. Requests and results are recorded in the history.
 
 use bytes::Bytes;
-use millpond_broker::shard::internal::{
+use millpond_broker::shard::io::{
     AckAndPublish, Done, Holder, Input, Leased, Operation, Output, Stored, StreamId, TakeOptions,
 };
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::control::{LeaseName, RejectKind};
 use millpond_protocol::{Offset, SubscriptionId};
-use millpond_queue::internal::{LeaseKind, Settlement};
+use millpond_queue::{LeaseKind, Requester, Settlement};
 
 use crate::history::{
     Delivery, Event, ProducerIdentity, PublishAck, Receipt, ReceiptUse, Sent, Take,
@@ -77,7 +77,6 @@ impl OpenCall {
 impl World {
     /// Passes a call to the shard.
     pub(crate) fn call(&mut self, stream: StreamId, call: Call) {
-        let operate = |operation| Input::Operation { stream, operation: Box::new(operation) };
         let target = self.plan.target(0);
         let (input, note) = match call {
             Call::Append { producer, messages, summary } => {
@@ -94,8 +93,8 @@ impl World {
                 if let Some(conn) = self.conns.get_mut(&ConnId::of(stream).0) {
                     conn.is_taking = true;
                 }
-                let input = operate(Operation::Take(target, options));
-                (input, CallNote::Take(options))
+                let note = InputNote::Call(stream, CallNote::Take(options));
+                return self.enqueue_any(ShardInput::Take(stream, target, options), note);
             }
             Call::Cancel => (Input::CancelTake { stream }, CallNote::Cancel),
             Call::Settle(id, receipts) => {
@@ -106,9 +105,17 @@ impl World {
                     let note = InputNote::Call(stream, CallNote::Settle(receipts));
                     return self.enqueue_any(input, note);
                 }
-                let items = receipts.iter().map(|r| (id, lease_of(r), settlement(r.how)));
-                let input = operate(Operation::Settle(target, items.collect()));
-                (input, CallNote::Settle(receipts))
+                let settle =
+                    if receipts.first().is_some_and(|first| first.how == ReceiptUse::GiveBack) {
+                        Operation::GiveBack(target, id, receipts.iter().map(lease_of).collect())
+                    } else {
+                        let items = receipts.iter().map(|r| (id, lease_of(r), settlement(r.how)));
+                        Operation::Settle(Requester::default(), target, items.collect())
+                    };
+                (
+                    Input::Operation { stream, operation: Box::new(settle) },
+                    CallNote::Settle(receipts),
+                )
             }
             Call::AckAndPublish(sent) => {
                 let publishing_ack = AckAndPublish {
@@ -120,7 +127,9 @@ impl World {
                     report: None,
                     roles: Vec::new(),
                 };
-                (operate(Operation::Step(Box::new(publishing_ack))), CallNote::AckAndPublish(sent))
+                let input = ShardInput::AckAndPublish(stream, Box::new(publishing_ack));
+                let note = InputNote::Call(stream, CallNote::AckAndPublish(sent));
+                return self.enqueue_any(input, note);
             }
         };
         self.enqueue(input, InputNote::Call(stream, note));

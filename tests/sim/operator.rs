@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use millpond_broker::shard::internal::Output;
+use millpond_broker::shard::io::Output;
 use millpond_protocol::call::{BulkEdit, Edit, EditAction, EditMessages, PendingState, Selection};
 use millpond_protocol::filter::Filter;
 use millpond_protocol::{Offset, SubscriptionMode};

@@ -2,10 +2,10 @@
 //! delays and log options.
 
 use millpond_broker::shard::ShardOptions;
-use millpond_broker::shard::internal::Target;
+use millpond_broker::shard::io::Target;
 use millpond_protocol::policy::{Backoff, Jitter, OnLimit};
 use millpond_protocol::{SubscriptionConfig, SubscriptionMode, TopicConfig};
-use millpond_queue::internal::LeaseKind;
+use millpond_queue::LeaseKind;
 use millpond_wal::Options;
 
 use crate::flow::FlowPlan;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use millpond_broker::shard::internal::Output;
+use millpond_broker::shard::io::Output;
 use millpond_protocol::control::{OpenProducer, ProducerResume};
 use millpond_protocol::{Epoch, ErrorClass, ErrorCode, Message, ProducerKey, Sequence, TopicId};
 

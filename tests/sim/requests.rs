@@ -1,12 +1,14 @@
 //! Administrative commands on their way to the shard, and the responses that they get.
 
 use millpond_broker::internal::command::{AnyReply, Command, Redrive, Target, Typed};
-use millpond_broker::internal::{settle_with_report, submit};
-use millpond_broker::shard::internal::{Input, Outbox, Output, ShardResponse, StreamId};
+use millpond_broker::internal::direct::{ack_and_publish, settle_with_report, submit, take};
+use millpond_broker::shard::io::{
+    AckAndPublish, Input, Outbox, Output, ShardResponse, StreamId, TakeOptions,
+};
 use millpond_protocol::call::{BulkEdit, EditAction, Selection, Value};
 use millpond_protocol::control::{LeaseName, RedriveTarget, Response};
 use millpond_protocol::{SubscriptionId, WireError};
-use millpond_queue::internal::{Report, Settlement};
+use millpond_queue::{Report, Settlement};
 
 use crate::disk::Disk;
 use crate::ids::result_of;
@@ -27,6 +29,8 @@ pub enum ShardInput {
     Input(Box<Input<()>>),
     /// A request with its ID.
     Request(StreamId, u64, Box<Request>),
+    Take(StreamId, Target, TakeOptions),
+    AckAndPublish(StreamId, Box<AckAndPublish>),
     /// The ack of a timed lease, whose result names that lease.
     AckWithResult(StreamId, Target, SubscriptionId, LeaseName),
     Tasks(StreamId, TaskCall),
@@ -71,6 +75,8 @@ impl ShardInput {
     pub fn pass_to(self, shard: &mut SimShard, out: &mut Outbox<Disk>) {
         match self {
             Self::Input(input) => shard.handle_input(*input, out),
+            Self::Take(stream, target, options) => take(shard, stream, target, options, out),
+            Self::AckAndPublish(stream, request) => ack_and_publish(shard, stream, *request, out),
             Self::AckWithResult(stream, target, id, lease) => {
                 let ack = (id, lease, Settlement::Ack);
                 let result = Report::Result(result_of(lease));

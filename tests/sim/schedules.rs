@@ -5,15 +5,15 @@
 
 use std::time::Duration;
 
-use millpond_broker::calendar::CronCalendar;
+use millpond_broker::internal::calendar::CronCalendar;
 use millpond_broker::internal::command::CreateTopic;
-use millpond_broker::shard::internal::{Output, ShardResponse};
+use millpond_broker::shard::io::{Output, ShardResponse};
 use millpond_protocol::call::{
     CreateSchedule, MissedSlots, Overlap, RunSchedule, ScheduleDetails, ScheduleName,
     ScheduleSettings, ShowSchedule, UnknownTags, UpdateSchedule, Value,
 };
 use millpond_protocol::{ErrorCode, MessageView};
-use millpond_queue::internal::PUBLISH_FIXED_BYTES;
+use millpond_queue::PUBLISH_FIXED_BYTES;
 
 use crate::client::ClientContext;
 use crate::network::{ConnId, ToBroker, ToClient};

@@ -2,9 +2,9 @@
 //! and only ack-and-publish requests are repeated. They all use the plan's first topic and subscription.
 
 use bytes::BytesMut;
-use millpond_broker::shard::internal::{Done, Leased, Output, TakeOptions};
+use millpond_broker::shard::io::{Done, Leased, Output, TakeOptions};
 use millpond_protocol::{Message, Sequence, SubscriptionId};
-use millpond_queue::internal::LeaseKind;
+use millpond_queue::LeaseKind;
 
 use crate::client::ClientContext;
 use crate::history::{Event, ProducerIdentity, Receipt, ReceiptUse, Sent};

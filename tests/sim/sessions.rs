@@ -2,11 +2,11 @@
 //! packets become shard inputs, and shard outputs become packets. Both are recorded in the history.
 
 use millpond_broker::internal::command::{Command, Kind, Mutation};
-use millpond_broker::shard::internal::{DeliveryRun, Input, Output, StreamId};
+use millpond_broker::shard::io::{DeliveryRun, Input, Output, StreamId};
 use millpond_protocol::Offset;
 use millpond_protocol::control::ConsumerNotice;
 use millpond_protocol::hot::{AckKind, Behind};
-use millpond_queue::internal::StartPosition;
+use millpond_queue::StartPosition;
 
 use crate::edits::EditNote;
 use crate::history::{

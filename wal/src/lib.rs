@@ -1,7 +1,6 @@
 //! Millpond's segmented, append-only write-ahead log.
 //!
-//! This crate is a part of Millpond's own programs; new programs should use `millpond-client`. The API of earlier
-//! releases keeps working. New exports go in a hidden module `internal`, which may change in any release.
+//! This crate is a part of Millpond's own programs, and may change in any release. Applications use `millpond-client`.
 //!
 //! The log stores opaque bytes and knows nothing of messages or async runtimes. One thread owns the [`Log`] and writes
 //! inline. Other threads read through a [`LogReader`], or run the jobs that the log creates for sealing, snapshots,
@@ -66,7 +65,6 @@
 //! - `log`: the [`Log`] itself.
 //! - `verify` and `rebuild`: the offline tools, and restoring a backup.
 
-mod compat;
 mod error;
 mod format;
 mod log;
@@ -82,22 +80,6 @@ pub mod storage;
 mod verify;
 mod write;
 
-#[doc(hidden)]
-pub use compat::*;
-
-/// Exports for the project's own programs. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::log::preview;
-    pub use crate::rebuild::cut::{cut_at, files_from};
-    pub use crate::reclaim::pack::{
-        Eraser, Kept, PACKED_FILE_BYTES, PACKED_RECORD_BYTES, PackDone, PackJob, PackOutcome,
-    };
-    pub use crate::snapshot::size::SnapshotSize;
-    pub use crate::verify::has_open_end;
-    pub use crate::write::spare::remove_spares;
-}
-
 pub use error::{IndexRange, JobError, LogError, OpenError, ReadError};
 pub use format::entry::{Defect, EntryHeader, EntryKind, LogIndex, RecordId};
 pub use format::payload::Payload;
@@ -108,21 +90,26 @@ pub use log::{
     Appended, Log, LogStats, LostEntries, Opened, PENDING_SEALS_MAX, ReplayBase, ReplayEnd,
     ReplayEntry, ReplayError, ReplayRecord, Replayed, RowSink, SegmentInfo, Stage,
 };
-pub use log::{Capture, CaptureJob, CapturedBytes, CapturedPart, Export, Import};
+pub use log::{Capture, CaptureJob, CapturedBytes, CapturedPart, Export, Import, preview};
 pub use manifest::ReplicaState;
 pub use options::Options;
 pub use read::extent::{Extent, ExtentRead};
 pub use read::part::{BodyPosition, Boundary};
 pub use read::reader::LogReader;
+pub use rebuild::cut::{cut_at, files_from};
 pub use rebuild::{ExtendEnd, LaterSegment, Rebuild, captured_segments, set_store_id};
 pub use reclaim::compact::{CompactDone, CompactJob};
+pub use reclaim::pack::{
+    Eraser, Kept, PACKED_FILE_BYTES, PACKED_RECORD_BYTES, PackDone, PackJob, PackOutcome,
+};
 pub use reclaim::unlink::{Pace, UnlinkDone, UnlinkJob};
 pub use recover::{CorruptEntries, FORMAT, LostSegment, RecoveryReport, TornManifest, TornTail};
+pub use snapshot::size::SnapshotSize;
 pub use snapshot::{ChunkId, Snapshot, SnapshotDone, SnapshotJob};
 pub use storage::sim;
 pub use verify::{
-    DumpItem, Finding, FindingKind, Severity, VerifyReport, dump, is_replica, is_unused,
-    replica_state, salvage_accept_loss, salvage_preview, verify,
+    DumpItem, Finding, FindingKind, Severity, VerifyReport, dump, has_open_end, is_replica,
+    is_unused, replica_state, salvage_accept_loss, salvage_preview, verify,
 };
 pub use write::seal::{SealDone, SealJob};
-pub use write::spare::{SpareDone, SpareJob};
+pub use write::spare::{SpareDone, SpareJob, remove_spares};

@@ -24,7 +24,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use millpond_broker::config::QuicConfig;
-use millpond_broker::transport;
+use millpond_broker::internal::transport;
 use millpond_client::limits;
 use millpond_protocol::limits::{ACK_DELAY_MAX, ACK_EVERY_PACKETS, UDP_PAYLOAD_MIN};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};

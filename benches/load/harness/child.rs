@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
-use millpond_drill::internal::{BrokerFlags, Process, Ready};
+use millpond_drill::local::{BrokerFlags, Process, Ready};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Result;
-use millpond_broker::transport::bind_udp;
+use millpond_broker::internal::transport::bind_udp;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::sync::oneshot;

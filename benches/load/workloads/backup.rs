@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use millpond_broker::backup::{Location, Moment, Repository, Source, Trust, Uploader};
-use millpond_broker::broker::{LostMessages, restore};
+use millpond_broker::internal::backup::{Location, Moment, Repository, Source, Trust, Uploader};
+use millpond_broker::internal::{LostMessages, restore};
 use millpond_broker::{Broker, Config};
 use millpond_client::{Client, Error, ErrorCode};
 use millpond_protocol::WireError;

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use millpond_drill::internal::{Process, Signal, append_to, signal_group};
+use millpond_drill::local::{Process, Signal, append_to, signal_group};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::sleep;

@@ -69,7 +69,6 @@ impl Repository {
     /// Returns whether the store has given the object of this backup a version. If so, it keeps what is deleted.
     ///
     /// This needs no further permission. A bucket whose versioning is suspended calls the version `null`.
-    #[doc(hidden)]
     pub async fn is_versioned(&self, number: u64) -> bool {
         let version = self.head(&backup_name(number)).await.map(|it| it.version);
         matches!(version, Ok(Some(version)) if version != "null")

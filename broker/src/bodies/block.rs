@@ -144,7 +144,7 @@ fn runs_of(extent: &Extent, rows: &[Row], offset: Offset) -> Vec<Run> {
 pub(crate) mod tests {
     use bytes::BytesMut;
     use millpond_protocol::{Message, Sequence};
-    use millpond_queue::internal::PUBLISH_FIXED_BYTES;
+    use millpond_queue::PUBLISH_FIXED_BYTES;
     use millpond_wal::sim::SimStorage;
     use millpond_wal::{Log, Options, RecordId};
 

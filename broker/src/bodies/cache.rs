@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::keys::{KeyIndex, MessageKeys};
 use super::{Run, measure};
-use crate::shard::internal::AppendedBatch;
+use crate::shard::io::AppendedBatch;
 
 /// The minimum charge for a cached run, which covers its bookkeeping.
 const RUN_BYTES_MIN: usize = 128;
@@ -238,7 +238,7 @@ mod tests {
     use bytes::BytesMut;
     use millpond_protocol::message::MessageView;
     use millpond_protocol::{LogIndex, Message, Sequence, Timestamp};
-    use millpond_queue::internal::RecordId;
+    use millpond_queue::RecordId;
 
     fn batch(base: u64, payloads: &[&str]) -> AppendedBatch {
         let mut messages = BytesMut::new();

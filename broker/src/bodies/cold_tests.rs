@@ -6,10 +6,9 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 use millpond_protocol::{Message, Sequence};
-use millpond_wal::internal::{Kept, PackOutcome};
 use millpond_wal::sim::{SimFile, SimStorage};
 use millpond_wal::storage::{BLOCK_BYTES, Map, StorageFile};
-use millpond_wal::{Log, Options};
+use millpond_wal::{Kept, Log, Options, PackOutcome};
 use parking_lot::Mutex;
 
 use super::*;

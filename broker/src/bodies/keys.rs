@@ -16,7 +16,7 @@ use millpond_protocol::call::MessageQuery;
 use millpond_protocol::{MessageView, Offset, Timestamp, TopicId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::shard::internal::AppendedBatch;
+use crate::shard::io::AppendedBatch;
 
 /// The number of consecutive offsets in a block.
 const BLOCK_MESSAGES: usize = 4_096;

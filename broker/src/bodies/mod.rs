@@ -23,7 +23,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{PUBLISH_FIXED_BYTES, RecordId};
+use millpond_queue::{PUBLISH_FIXED_BYTES, RecordId};
 use millpond_wal::storage::Storage;
 use millpond_wal::{BodyPosition, LogReader, ReadError, RecordBytes, Row};
 use tokio::sync::{Semaphore, oneshot};
@@ -32,7 +32,6 @@ use self::block::{Block, BlockRequest};
 pub use self::cache::{Cache, CacheMode};
 use self::layout::Layouts;
 use self::scattered::{SPAN_MESSAGES_MAX, Span};
-pub use crate::compat::bodies_aliases::*;
 use crate::resources::memory::Permit;
 use crate::shard::{RecordMessages, skip_messages};
 

@@ -15,7 +15,7 @@ use millpond_wal::storage::Storage;
 use super::readahead::ReadAhead;
 use super::scattered::{SPAN_MESSAGES_MAX, SPANS_MAX, Span};
 use super::{BodyError, Run};
-use crate::shard::internal::DeliveryRun;
+use crate::shard::io::DeliveryRun;
 
 /// Why the first message of a delivery cannot be read.
 pub enum Unreadable {

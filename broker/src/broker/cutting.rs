@@ -15,8 +15,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use millpond_wal::internal::{cut_at, files_from};
-use millpond_wal::{LogIndex, Options, RecordId};
+use millpond_wal::{LogIndex, Options, RecordId, cut_at, files_from};
 use serde::{Deserialize, Serialize};
 
 use super::data_directory::{cut_marker, lock_storage, recovery_marker, restore_marker};
@@ -26,7 +25,7 @@ use crate::config::Config;
 use crate::host::clock::{SystemClock, load_anchor};
 use crate::host::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 use crate::shard::Shard;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::records::applying::Position;
 use crate::shard::recovery::cut::{MessageSink, Tail, read_tail};
 use crate::shard::recovery::undo::{Undo, no_step};

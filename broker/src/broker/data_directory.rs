@@ -62,7 +62,7 @@ pub(super) fn release_empty_space(data: &Path) -> io::Result<()> {
         return Ok(());
     }
     let storage = DirStorage::open(&log, Mapping::Off).map_err(io::Error::other)?;
-    millpond_wal::internal::remove_spares(&storage)?;
+    millpond_wal::remove_spares(&storage)?;
     remove_reserve(data)
 }
 

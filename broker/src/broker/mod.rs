@@ -22,7 +22,7 @@ mod saved_messages;
 mod starting;
 mod startup_log;
 pub(crate) mod stopping;
-mod verifying;
+pub(crate) mod verifying;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -35,15 +35,7 @@ use self::api::ApiRuntime;
 pub use self::builder::BrokerBuilder;
 use self::continuous_backup::ContinuousBackup;
 pub use self::founding::{Founded, FoundingPlan};
-#[doc(hidden)]
-pub use self::restoring::{Restored, restore};
-#[doc(hidden)]
-pub use self::verifying::verify_backups;
-#[doc(hidden)]
-pub use crate::backup::LostMessages;
 use crate::cluster::Member;
-#[doc(hidden)]
-pub use crate::compat::broker_aliases::*;
 use crate::config::Config;
 use crate::observe::trace::Exporter;
 use crate::runner::thread::ShardThread;
@@ -232,7 +224,7 @@ fn shard_options(config: &Config) -> ShardOptions {
 const ENTRY_BYTES_MAX: usize = crate::shard::GROUP_BYTES_TARGET
     + millpond_protocol::limits::FRAME_BYTES_MAX
     + (4 << 20)
-    + 2 * millpond_queue::internal::PROPOSED_BYTES_MAX;
+    + 2 * millpond_queue::PROPOSED_BYTES_MAX;
 
 fn as_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)

@@ -36,7 +36,7 @@ pub(super) async fn open_shard(
             Ok(opened) => MemberLog::of(&opened.0).is_err() || lacks_snapshot(opened),
             Err(OpenShardError::Member(MemberError::Corrupt(_))) => true,
             Err(OpenShardError::Restore { error, .. }) => {
-                !matches!(error, millpond_queue::internal::RestoreError::Format(_))
+                !matches!(error, millpond_queue::RestoreError::Format(_))
                     && setup::has_credentials(&config.data)
             }
             Err(OpenShardError::Log(OpenError::HistoryMissing { .. })) => {

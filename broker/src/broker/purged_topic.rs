@@ -7,7 +7,7 @@ use bytes::Bytes;
 use millpond_api::timestamp::rfc3339;
 use millpond_protocol::control::TopicView;
 use millpond_protocol::{Message, MessageView, Offset, Timestamp, TopicId};
-use millpond_queue::internal::UnfinishedMessage;
+use millpond_queue::UnfinishedMessage;
 use millpond_wal::LogReader;
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;

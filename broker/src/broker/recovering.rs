@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::host::clock::{SystemClock, load_anchor};
 use crate::host::small_file::{Readers, replace};
 use crate::shard::Shard;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::member::MemberState;
 use crate::start_error::StartError;
 

@@ -44,12 +44,10 @@ pub(crate) use self::extended::{ExtendedConfig, Extension};
 pub(crate) use self::file::load as load_file;
 pub use self::memory::{MEMORY_BYTES_MIN, MemoryConfig, SHARE_BYTES_MIN};
 pub use self::problems::ProblemsConfig;
-#[doc(hidden)]
 pub use self::process::ProcessConfig;
 pub use self::push::{PushConfig, PushOriginConfig};
 pub(crate) use self::shared::shared_settings;
 pub use self::traces::TracesConfig;
-#[doc(hidden)]
 pub use self::values::with_unit;
 
 /// The broker's core settings. `Config::default()` is what `millpond serve` runs with.

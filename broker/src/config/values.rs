@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use millpond_parse::internal::{duration_doubt, size_doubt};
+use millpond_parse::doubt::{duration_doubt, size_doubt};
 use millpond_parse::{address, duration, size};
 use serde::de::{Error, Unexpected, Visitor};
 use serde::{Deserializer, Serializer};

@@ -2,7 +2,7 @@
 
 use millpond_protocol::call::{LaneCounts, Ledger};
 use millpond_protocol::control::StatusView;
-use millpond_queue::internal::SubscriptionCounters;
+use millpond_queue::SubscriptionCounters;
 
 use super::problems::{Code, Row};
 use crate::host::clock;

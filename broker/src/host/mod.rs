@@ -1,6 +1,5 @@
 //! Access to the machine: the time, system calls, and small files.
 
-#[doc(hidden)]
 pub mod clock;
 pub(crate) mod platform;
 pub(crate) mod small_file;

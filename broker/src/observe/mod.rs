@@ -1,5 +1,4 @@
 //! The broker's metrics and traces.
 
-#[doc(hidden)]
 pub mod metrics;
 pub(crate) mod trace;

@@ -14,7 +14,7 @@ use millpond_protocol::control::{ConsumerNotice, ConsumerOpened};
 use millpond_protocol::frame::{self, Frame, FrameType};
 use millpond_protocol::hot::{ConsumerCredit, Credit};
 use millpond_protocol::{SessionId, SubscriptionId, SubscriptionMode, WireError};
-use millpond_queue::internal::LeaseRange;
+use millpond_queue::LeaseRange;
 use millpond_wal::storage::DirStorage;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -30,7 +30,7 @@ use crate::resources::memory::Class;
 use crate::runner::mailbox::Mailbox;
 use crate::service::consuming::consume;
 use crate::service::{Context, Registration};
-use crate::shard::internal::{DeliveryRun, Input, Output, StreamId};
+use crate::shard::io::{DeliveryRun, Input, Output, StreamId};
 
 /// How long read-ahead data is kept for a consumer that is sent nothing.
 const READAHEAD_IDLE_MAX: Duration = Duration::from_secs(1);

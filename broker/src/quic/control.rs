@@ -21,7 +21,7 @@ use crate::control_frames::{decode, encode_response};
 use crate::runner::mailbox::Mailbox;
 use crate::service::Context;
 use crate::service::admin::session::AdminSession;
-use crate::shard::internal::Output;
+use crate::shard::io::Output;
 
 /// Serves a connection's control stream until it ends. Returns the error with which to close the connection, if any.
 pub async fn run(

@@ -10,7 +10,7 @@ use millpond_protocol::hot::{DeliverHead, DeliverMeta};
 use millpond_protocol::limits::DELIVER_MESSAGES_MAX;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{Offset, SubscriptionId, TopicId};
-use millpond_queue::internal::LeaseRange;
+use millpond_queue::LeaseRange;
 use millpond_wal::storage::DirStorage;
 
 use super::error::StreamError;
@@ -20,7 +20,7 @@ use crate::bodies::resolve::{DeliveryReader, Unreadable};
 use crate::observe::trace::{Sending, Tracer};
 use crate::service::Context;
 use crate::service::consuming::dead_letter::FailureReader;
-use crate::shard::internal::DeliveryRun;
+use crate::shard::io::DeliveryRun;
 
 /// Bodies smaller than this are copied into a shared buffer, because a separate chunk costs more than the copy.
 const COPY_BYTES_MAX: usize = 4 << 10;

@@ -2,7 +2,7 @@
 
 use super::error::StreamError;
 use crate::runner::mailbox;
-use crate::shard::internal::Output;
+use crate::shard::io::Output;
 
 /// Runs both halves until one of them ends.
 ///

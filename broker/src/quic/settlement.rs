@@ -26,7 +26,7 @@ use crate::resources::memory::Permit;
 use crate::runner::mailbox::Mailbox;
 use crate::service::consuming::consume;
 use crate::service::{Context, Registration};
-use crate::shard::internal::{Input, Output, StreamId};
+use crate::shard::io::{Input, Output, StreamId};
 
 /// The frame types that a client may send once the stream is open.
 const EXPECTED_FRAMES: [FrameType; 5] = [

@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use millpond_protocol::SessionId;
 use millpond_wal::storage::Storage;
 
-use super::thread::{EventLoop, Message, Question};
+use super::thread::{Envelope, EventLoop, Question};
 use crate::host::clock::Clock;
 use crate::shard::GROUP_WORK_MAX;
-use crate::shard::internal::{Input, StreamId};
+use crate::shard::io::{Input, StreamId};
 
 /// Maximum number of waiting messages that are searched in one round.
 const SEARCHED_MAX: usize = 1_024;
@@ -41,8 +41,8 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 self.received.extend(self.messages.try_recv());
             }
             let input = match self.received.get(at) {
-                Some(Message::Input(input) | Message::Ask(.., Question::Input(input))) => input,
-                Some(Message::Ask(..)) => {
+                Some(Envelope::Input(input) | Envelope::Ask(.., Question::Input(input))) => input,
+                Some(Envelope::Ask(..)) => {
                     at += 1;
                     continue;
                 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use millpond_protocol::{SubscriptionId, Timestamp};
-use millpond_queue::internal::{PushSubscription, Queue};
+use millpond_queue::{PushSubscription, Queue};
 use tokio::sync::watch;
 
 pub type PushList = Arc<BTreeMap<SubscriptionId, PushSettings>>;

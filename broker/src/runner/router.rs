@@ -15,7 +15,7 @@ use crate::bodies::{Cache, CacheMode};
 use crate::observe::metrics::BrokerMetrics;
 use crate::runner::mailbox;
 use crate::shard::Job;
-use crate::shard::internal::{Outbox, Output, StreamId};
+use crate::shard::io::{Outbox, Output, StreamId};
 
 /// Holds the destinations of the shard's outputs.
 pub struct Router<S: Storage> {

@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::TokenLimits;
-use millpond_queue::internal::{Queue, Token};
+use millpond_queue::{Queue, Token};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
@@ -196,7 +196,7 @@ impl TokenMirror {
 #[cfg(test)]
 mod tests {
     use millpond_protocol::LogIndex;
-    use millpond_queue::internal::{Options, Record, RecordId};
+    use millpond_queue::{Options, Record, RecordId};
 
     use super::*;
 

@@ -3,14 +3,12 @@
 use millpond_protocol::call::{LaneCounts, LogSpace, TokenLimits};
 use millpond_protocol::control::StatusView;
 use millpond_protocol::{SubscriptionId, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{
-    DeclarationState, DeclaredObject, Queue, Registration, SortStep, StatsSlice,
-};
+use millpond_queue::{DeclarationState, DeclaredObject, Queue, Registration, SortStep, StatsSlice};
 use millpond_wal::LogIndex;
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
-use crate::shard::internal::Target;
+use crate::shard::io::Target;
 use crate::shard::maintain::account::DiskReading;
 use crate::shard::requests::registration::{Standing, WorkerQueue};
 use crate::shard::time::manual_time::{Handlers, QueueWorker, TimeStep};

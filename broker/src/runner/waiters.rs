@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use millpond_protocol::{MessageView, Offset, SubscriptionId, TopicId};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,5 +1,4 @@
 //! The certificate and the keys that the broker keeps in `DATA/tls`.
 
 pub(crate) mod sqs_key;
-#[doc(hidden)]
 pub mod tls;

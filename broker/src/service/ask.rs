@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 use super::Context;
 use super::cluster::Cluster;
 use crate::resources::memory::Permit;
-use crate::runner::thread::{Message, Question};
+use crate::runner::thread::{Envelope, Question};
 use crate::shard::admin::Submission;
-use crate::shard::internal::{AckAndPublish, Done, Input, Operation, Output, StreamId};
+use crate::shard::io::{AckAndPublish, Done, Input, Operation, Output, StreamId};
 use crate::shard::requests::exchange::{Exchange, Exchanged};
 use crate::shard::requests::groups::NewMessages;
 use crate::shard::requests::saved_values::Save;
@@ -75,18 +75,18 @@ impl<'a> Ask<'a> {
 
     /// Waits for the output of a command from this stream.
     pub async fn command(&self, submission: Box<Submission>) -> Result<(), WireError> {
-        let output = self.round_trip(|reply| Message::Command(submission, Some(reply)));
+        let output = self.round_trip(|reply| Envelope::Command(submission, Some(reply)));
         output.await.map(drop)
     }
 
     pub fn ask(&self, question: Question) -> impl Future<Output = Result<Output, WireError>> {
-        self.round_trip(|reply| Message::Ask(self.stream, reply, question))
+        self.round_trip(|reply| Envelope::Ask(self.stream, reply, question))
     }
 
     /// Sends the message during this call, so that the future need not store it.
     fn round_trip(
         &self,
-        message: impl FnOnce(oneshot::Sender<Output>) -> Message,
+        message: impl FnOnce(oneshot::Sender<Output>) -> Envelope,
     ) -> impl Future<Output = Result<Output, WireError>> {
         let (reply, response) = oneshot::channel();
         let sent = self.context.shard.send(message(reply));
@@ -132,7 +132,7 @@ impl Drop for Unregister<'_> {
         // Without a runtime the process is ending, and the router with it.
         if let (Some(stream), Ok(runtime)) = (self.stream, tokio::runtime::Handle::try_current()) {
             let shard = self.context.shard.clone();
-            runtime.spawn(async move { shard.send(Message::Unregister(stream)).await });
+            runtime.spawn(async move { shard.send(Envelope::Unregister(stream)).await });
         }
     }
 }

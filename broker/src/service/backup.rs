@@ -13,7 +13,7 @@ use millpond_protocol::call::{
     BACKUP_READ_BYTES_MAX, BackupBytes, BackupPart, BackupPlan, BeginBackup, ReadBackup,
 };
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 use millpond_wal::storage::DirStorage;
 use millpond_wal::{Capture, LogIndex};
 use parking_lot::Mutex;

@@ -49,8 +49,7 @@ use self::access::auth::sqs_keys::SqsKeys;
 pub use self::ask::outcome_unknown;
 use self::cluster::Cluster;
 use self::consuming::take;
-use self::monitoring::alerts;
-use self::monitoring::stats;
+use self::monitoring::{alerts, stats};
 use self::tasks::job_session;
 use crate::bodies::Bodies;
 use crate::config::Config;
@@ -60,8 +59,8 @@ use crate::observe::trace::Tracer;
 use crate::outbound::push::Origins;
 use crate::resources::memory::{Class, MemoryBudget, Permit, Share};
 use crate::runner::mailbox::{self, Mailbox};
-use crate::runner::thread::{Message, ShardHandle, Stopped};
-use crate::shard::internal::{Output, StreamId};
+use crate::runner::thread::{Envelope, ShardHandle, Stopped};
+use crate::shard::io::{Output, StreamId};
 
 /// The state shared by all clients of one broker.
 pub struct Context {
@@ -143,7 +142,7 @@ impl Context {
     pub async fn register(&self) -> Result<Registration, Stopped> {
         let id = self.new_stream();
         let (sender, outputs) = mailbox::mailbox();
-        self.shard.send(Message::Register(id, sender.clone())).await?;
+        self.shard.send(Envelope::Register(id, sender.clone())).await?;
         Ok(Registration { id, outputs, sender })
     }
 
@@ -154,7 +153,7 @@ impl Context {
     /// Removes a registration from the shard.
     pub async fn unregister(&self, id: StreamId) {
         // A stopped shard has no registrations left to remove.
-        let _ = self.shard.send(Message::Unregister(id)).await;
+        let _ = self.shard.send(Envelope::Unregister(id)).await;
     }
 
     /// Reserves memory for incoming data, waiting if necessary. The wait is recorded in the metrics.

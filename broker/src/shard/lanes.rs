@@ -3,11 +3,11 @@
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::call::{LaneCounts, UNMATCHED_REPORTED_MIN};
 use millpond_protocol::control::SubscriptionView;
-use millpond_queue::internal::{Queue, SortStep};
+use millpond_queue::{Queue, SortStep};
 use millpond_wal::storage::Storage;
 
 use super::Shard;
-use super::internal::{Done, Outbox, done};
+use super::io::{Done, Outbox, done};
 use crate::host::clock::Clock;
 
 /// The maximum number of subscriptions that the status names because their filter has matched

@@ -11,8 +11,7 @@
 //! The shard knows nothing of sockets or threads and never sleeps. Its caller, `runner::thread` or the simulator,
 //! decides when each step runs.
 //!
-//! - `internal` defines the inputs and outputs, and `refusals` the common errors. The released `io`, `operation` and
-//!   `Outbox`, and the methods that take them, are adapters in `compat/shard/mod.rs`.
+//! - `io` defines the inputs and outputs, and `refusals` the common errors.
 //! - `requests` turns inputs into records, and `respond` turns their outcomes into responses.
 //! - `admin` runs administrative commands, and fires schedules.
 //! - `propose` dispatches deliveries and runs timers, and `lanes` gives the sorter its work.
@@ -23,10 +22,9 @@
 //! - `tables` lets the queue read the pages of its tables from the snapshots.
 
 pub(crate) mod admin;
-pub mod internal;
+pub mod io;
 pub(crate) mod lanes;
 pub(crate) mod maintain;
-#[doc(hidden)]
 pub mod planted;
 mod propose;
 pub(crate) mod records;
@@ -44,13 +42,13 @@ pub(crate) mod time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use millpond_protocol::{Offset, ProducerKey, SessionId, Timestamp, TopicId};
-use millpond_queue::internal::{Effect, Proposal, Queue, Record, RecordId};
+use millpond_queue::{Effect, Proposal, Queue, Record, RecordId};
 use millpond_wal::storage::Storage;
 use millpond_wal::{Group, Log};
 
 use self::admin::bulk_actions::BulkActionWaiters;
 use self::admin::counting::Counting;
-use self::internal::StreamId;
+use self::io::{Outbox, StreamId};
 use self::maintain::history;
 pub use self::maintain::{Job, JobResult};
 pub(crate) use self::records::messages::{RecordMessages, skip_messages};
@@ -71,16 +69,13 @@ pub(crate) use self::rounds::work::GROUP_WORK_MAX;
 use self::time::clock_steps;
 use crate::host::clock::{ANCHOR_BYTES, Clock, Timestamper};
 
-#[doc(hidden)]
-pub use crate::compat::shard_aliases::*;
-
 /// An error after which the shard must stop at once. The process exits without acknowledging anything further.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     #[error("the log failed: {0}")]
     Log(#[from] millpond_wal::LogError),
     #[error("a record that was just written cannot be read back: {0}")]
-    Record(#[from] millpond_queue::internal::RecordError),
+    Record(#[from] millpond_queue::RecordError),
     #[error("background maintenance failed: {0}")]
     Job(#[from] millpond_wal::JobError),
     #[error("a snapshot failed: {0}")]
@@ -205,7 +200,7 @@ pub struct AdmissionFlags {
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Commits the open group and seals the log. Returns the clock's anchor for the caller to save.
-    pub fn shut_down(mut self, out: &mut internal::Outbox<S>) -> Result<[u8; ANCHOR_BYTES], Fatal> {
+    pub fn shut_down(mut self, out: &mut Outbox<S>) -> Result<[u8; ANCHOR_BYTES], Fatal> {
         self.commit_group(out)?;
         self.report_drops();
         let anchor = self.timestamper.anchor();
@@ -224,7 +219,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Adds and commits an API token. Used at startup, before clients can connect.
     pub fn add_token(&mut self, name: &str, hash: [u8; 32]) -> Result<(), Fatal> {
         self.push(&Record::TokenAdd { name, hash }, Origin::Own);
-        self.commit_group(&mut internal::Outbox::default())
+        self.commit_group(&mut Outbox::default())
     }
 
     /// Returns the current broker time.

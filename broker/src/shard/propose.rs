@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::{Offset, SessionId, Timestamp, TopicId};
-use millpond_queue::internal::{DeliveryRange, Effect, LeaseRange, Proposal, Record};
+use millpond_queue::{DeliveryRange, Effect, LeaseRange, Proposal, Record};
 use millpond_wal::storage::Storage;
 
 use super::Shard;
 use super::admin::messages::body_ref;
-use super::internal::{DeliveryRun, Outbox, Output, StreamId};
+use super::io::{DeliveryRun, Outbox, Output, StreamId};
 use super::respond::Origin;
 use crate::host::clock::Clock;
 

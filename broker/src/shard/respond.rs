@@ -5,12 +5,12 @@ use millpond_protocol::control::{ConsumerNotice, LeaseName, MessageState, OpenCo
 use millpond_protocol::{
     ErrorCode, ProducerHandle, SessionId, SubscriptionId, Timestamp, WireError,
 };
-use millpond_queue::internal::{Effect, Outcome, RecordId, Refusal, StartPosition};
+use millpond_queue::{Applied, Effect, RecordId, Refusal, StartPosition};
 use millpond_wal::Row;
 use millpond_wal::storage::Storage;
 
 use super::admin::PendingCommand;
-use super::internal::{AppendedBatch, Outbox, Output, StreamId};
+use super::io::{AppendedBatch, Outbox, Output, StreamId};
 use super::propose::HeldDeliveries;
 use super::records::messages::RecordMessages;
 use super::requests::groups::FollowUp;
@@ -120,7 +120,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         stamp: Timestamp,
         kind: u8,
         body: &Bytes,
-        outcome: &Outcome,
+        outcome: &Applied,
         out: &mut Outbox<S>,
     ) {
         let runs = outcome.appended();
@@ -147,14 +147,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Sends the response for one applied record.
-    pub(super) fn respond(&mut self, origin: Origin, outcome: Outcome, out: &mut Outbox<S>) {
-        if let Outcome::BulkAction(status) = &outcome {
+    pub(super) fn respond(&mut self, origin: Origin, outcome: Applied, out: &mut Outbox<S>) {
+        if let Applied::BulkAction(status) = &outcome {
             self.bulk_action_changed(status, out);
         }
         match (origin, outcome) {
-            (Origin::Own, Outcome::Continues(_)) => {}
-            (origin, Outcome::Continues(id)) => drop(self.reset_waiters.insert(id, origin)),
-            (origin, Outcome::Completed(id, outcome)) => {
+            (Origin::Own, Applied::Continues(_)) => {}
+            (origin, Applied::Continues(id)) => drop(self.reset_waiters.insert(id, origin)),
+            (origin, Applied::Completed(id, outcome)) => {
                 let origin = self.reset_waiters.remove(&id).unwrap_or(origin);
                 self.respond(origin, *outcome, out)
             }
@@ -166,7 +166,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             (
                 Origin::OpenProducer { stream, handle },
-                Outcome::ProducerOpened { topic, producer, epoch, last_sequence },
+                Applied::ProducerOpened { topic, producer, epoch, last_sequence },
             ) => {
                 let opened =
                     Output::ProducerOpened { handle, topic, producer, epoch, last_sequence };
@@ -174,21 +174,21 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             (
                 Origin::Publish { stream, handle, count, bytes, .. },
-                Outcome::Published { rows, .. } | Outcome::Keyed { rows, .. },
+                Applied::Published { rows, .. } | Applied::Keyed { rows, .. },
             ) => {
                 let messages = u64::from(count);
                 out.replies.push((stream, Output::Published { handle, rows, messages, bytes }));
             }
             (
                 Origin::Publish { stream, handle, previous, count, bytes },
-                Outcome::PublishRefused { last_accepted, error },
+                Applied::PublishRefused { last_accepted, error },
             ) => {
                 let refused =
                     Output::PublishRefused { handle, previous, count, bytes, last_accepted, error };
                 out.replies.push((stream, refused));
             }
             (Origin::CreateForConsumer { stream, mut open, token, start }, outcome) => {
-                if let Outcome::Error(error) = outcome
+                if let Applied::Error(error) = outcome
                     && error.code != ErrorCode::AlreadyExists
                 {
                     out.replies.push((stream, Output::End(error)));
@@ -199,20 +199,20 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             (
                 Origin::OpenSession { stream, session, token, names },
-                Outcome::SessionOpened { .. },
+                Applied::SessionOpened { .. },
             ) => {
                 self.session_opened(stream, session, token, &names, false, out);
             }
-            (Origin::Settle { stream, session, plan }, Outcome::Settled { refused, .. }) => {
+            (Origin::Settle { stream, session, plan }, Applied::Settled { refused, .. }) => {
                 let extends = self.retry_extensions(session, &plan.extends);
                 out.replies.push((stream, plan.merge(refused, extends)));
             }
             (
                 Origin::Commit { stream, is_void },
-                outcome @ (Outcome::Committed { .. } | Outcome::Error(_)),
+                outcome @ (Applied::Committed { .. } | Applied::Error(_)),
             ) => {
                 let refused = match outcome {
-                    Outcome::Error(error) => vec![(0, error.code, MessageState::Gone)],
+                    Applied::Error(error) => vec![(0, error.code, MessageState::Gone)],
                     _ if is_void => vec![(0, ErrorCode::LeaseLost, MessageState::Ready)],
                     _ => Vec::new(),
                 };
@@ -300,10 +300,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Reports an error outcome to the record's origin, in the form that the origin expects.
-    fn respond_with_error(&mut self, origin: Origin, outcome: Outcome, out: &mut Outbox<S>) {
+    fn respond_with_error(&mut self, origin: Origin, outcome: Applied, out: &mut Outbox<S>) {
         let error = match outcome {
-            Outcome::Error(error) => error,
-            Outcome::PublishRefused { error, .. } => error,
+            Applied::Error(error) => error,
+            Applied::PublishRefused { error, .. } => error,
             other => {
                 debug_assert!(false, "no response defined for {other:?}");
                 WireError::new(
@@ -343,7 +343,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 pub(super) fn rows_of(
     place: millpond_wal::RecordId,
     stamp: Timestamp,
-    outcome: &Outcome,
+    outcome: &Applied,
 ) -> impl Iterator<Item = Row> {
     outcome.appended().iter().map(move |run| Row {
         topic: run.topic.0,
@@ -355,8 +355,8 @@ pub(super) fn rows_of(
     })
 }
 
-fn log_own_failure(outcome: &Outcome) {
-    if let Outcome::Error(error) = outcome {
+fn log_own_failure(outcome: &Applied) {
+    if let Applied::Error(error) = outcome {
         tracing::debug!(%error, "an earlier record made a proposal obsolete");
     }
 }

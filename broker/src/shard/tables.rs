@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::{PageSource, Queue, RestoreError};
+use millpond_queue::{PageSource, Queue, RestoreError};
 use millpond_wal::snapshot::ChunkSource;
 use millpond_wal::storage::Storage;
 use millpond_wal::{ChunkId, ReplayBase};
@@ -23,7 +23,7 @@ impl<S: Storage> PageSource for Pages<S> {
 }
 
 pub(super) fn is_page(chunk: ChunkId) -> bool {
-    millpond_queue::internal::is_page(chunk.0)
+    millpond_queue::is_page(chunk.0)
 }
 
 /// Restores the queue from the snapshot, or creates an empty one if there is no snapshot.
@@ -34,10 +34,10 @@ pub(super) fn restore<S: Storage>(
 ) -> Result<Queue, RestoreError> {
     let mut seed = [0; 8];
     seed.copy_from_slice(&snapshot.store_id[..8]);
-    let options = millpond_queue::internal::Options {
+    let options = millpond_queue::Options {
         seed: u64::from_le_bytes(seed),
         retry_bytes_max: table_bytes,
-        ..millpond_queue::internal::Options::default()
+        ..millpond_queue::Options::default()
     };
     let mut queue = match snapshot.chunks.zip(source) {
         Some((chunks, source)) => {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use millpond_api::internal::{Job, past_due_warning};
-use millpond_api::json;
+use millpond_api::json::{self, Job};
+use millpond_api::written::past_due_warning;
 use millpond_client::{BulkEdit, Client, Edit, EditAction, Error, JobState, JobStatus, MatchCount};
 use millpond_protocol::control::RedriveView;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::{Value, json};
 
 use crate::admin::confirm::{self, ConfirmArgs};

@@ -1,7 +1,7 @@
 //! Finds the sizes, rates and durations on a command line that may have been meant differently.
 
 use clap::{ArgMatches, Command};
-use millpond_parse::internal::{duration_doubt, rate_doubt, size_doubt};
+use millpond_parse::doubt::{duration_doubt, rate_doubt, size_doubt};
 
 use super::settings::SETTINGS;
 

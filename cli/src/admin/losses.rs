@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use millpond_client::{Client, Offset};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::json;
 
 use crate::output::{self, Format};

@@ -5,7 +5,7 @@
 
 use millpond_client::{Client, SubscriptionRules};
 use millpond_parse::rate;
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 
 use crate::admin::topic_file::read::TopicFile;
 use crate::output::{self, Format};

@@ -1,8 +1,7 @@
 //! `millpond bulk`: lists, follows and stops bulk actions, which change many messages or dead letters.
 
 use clap::{Args, Subcommand};
-use millpond_api::internal::Job;
-use millpond_api::json;
+use millpond_api::json::{self, Job};
 use millpond_client::{Client, JobState, JobStatus};
 use millpond_protocol::call::CancelJob;
 use serde_json::Value;

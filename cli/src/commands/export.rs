@@ -3,7 +3,7 @@
 use clap::Args;
 use millpond_client::Client;
 use millpond_protocol::push;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use crate::admin::topic_file::{SQS_SUBSCRIPTION, live, schedules, write};
 use crate::failure::Failure;

@@ -1,7 +1,7 @@
 //! `millpond stats`: shows the rates, backlogs and times that the broker has kept.
 
 use clap::{Args, ValueEnum};
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_client::{Client, Durations, StatsPoint, StatsSpan, Timestamp};
 
 use crate::failure::Failure;

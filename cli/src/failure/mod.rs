@@ -143,7 +143,7 @@ pub enum Failure {
     #[error("some purged jobs cannot be returned: {0}")]
     NotReturned(String),
     #[error(transparent)]
-    Backup(#[from] millpond_broker::backup::BackupError),
+    Backup(#[from] millpond_broker::internal::backup::BackupError),
     #[error(transparent)]
     Outbox(#[from] millpond_outbox::Error),
     #[error(

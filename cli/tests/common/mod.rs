@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use millpond_drill::internal::{self as local, BrokerFlags, Process, Ready, Signal};
+use millpond_drill::local::{self, BrokerFlags, Process, Ready, Signal};
 pub use millpond_drill::port;
 use serde_json::Value;
 use tempfile::TempDir;

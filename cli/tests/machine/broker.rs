@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use millpond_drill::internal::{self as local, BrokerFlags, Exit, Ready, Signal};
+use millpond_drill::local::{self, BrokerFlags, Exit, Ready, Signal};
 
 use crate::common::binary;
 use crate::http;

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use millpond_drill::internal::Exit;
+use millpond_drill::local::Exit;
 
 use crate::machine::disk::LoopDisk;
 use crate::machine::strace::Strace;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use millpond_client::{
     Backoff, Client, Error, Message, Nack, StartAt, Subscription, SubscriptionConfig, TopicConfig,
 };
-use millpond_drill::internal::Exit;
+use millpond_drill::local::Exit;
 use tokio::time::{sleep, timeout};
 
 use crate::common::wait;

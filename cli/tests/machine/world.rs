@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millpond_client::Client;
-use millpond_drill::internal::{Exit, Signal};
+use millpond_drill::local::{Exit, Signal};
 use tempfile::TempDir;
 use tokio::time::sleep;
 

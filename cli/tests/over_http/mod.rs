@@ -250,7 +250,7 @@ fn a_command_warns_if_only_millpond_api_is_set_and_names_another_broker() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("small.toml"), SMALL).unwrap();
     let isolated = |script: &str| -> Command {
-        let mut command = millpond_drill::internal::millpond("unshare");
+        let mut command = millpond_drill::local::millpond("unshare");
         command.args(["--map-root-user", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec"]);
         command.arg(format!("ip link set lo up\n{script}")).arg(binary()).current_dir(dir.path());
         command

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use millpond_broker::EmbeddedBroker;
 use millpond_client::{Client, Message, TopicConfig};
-use millpond_drill::internal::{Faults, Relays};
+use millpond_drill::network::{Faults, Relays};
 
 /// The longest time that a test waits for an expected event.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

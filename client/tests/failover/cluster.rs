@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use millpond_client::{Client, ClientBuilder, ErrorCode, Welcome, WireError};
-use millpond_drill::internal::{Faults, Relays};
+use millpond_drill::network::{Faults, Relays};
 use millpond_protocol::call::{Members, Value};
 use millpond_protocol::frame::FrameType;
 use rcgen::SanType;

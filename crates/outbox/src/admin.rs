@@ -89,14 +89,12 @@ impl Admin {
     }
 
     /// Returns the warning that row-level security may hide some rows.
-    #[doc(hidden)]
     #[must_use]
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
     }
 
     /// Counts the pending rows that follow a failed row of their key.
-    #[doc(hidden)]
     pub async fn blocked_rows(&self) -> Result<u64, Error> {
         blocked_rows(&self.connection, &self.table).await
     }

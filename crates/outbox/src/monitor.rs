@@ -135,7 +135,6 @@ impl Monitor {
     }
 
     /// Returns the number of rows that a relay that ran once has left behind failed rows of their keys.
-    #[doc(hidden)]
     #[must_use]
     pub fn blocked_rows(&self) -> u64 {
         self.state.lock().blocked_rows

@@ -73,7 +73,6 @@ pub fn parse_ms(text: &str) -> Result<u64, DurationError> {
 }
 
 /// Splits a text such as `1m 10m 1h` into its durations. Falling units, as in `1h 30m`, make a single duration.
-#[doc(hidden)]
 #[must_use]
 pub fn split(text: &str) -> Vec<String> {
     // A new term starts at each number that follows a unit and a space.

@@ -1,11 +1,11 @@
 //! Parsers for values and text files that people write. The command line, the files and the HTTP API use them,
 //! so all accept the same spellings and give the same errors.
 //!
-//! This crate is internal to Millpond. Its API is not covered by the compatibility promise.
+//! This crate is a part of Millpond's own programs, and may change in any release. Applications use `millpond-client`.
 
 pub mod address;
 pub mod count;
-mod doubt;
+pub mod doubt;
 pub mod duration;
 pub mod encoding;
 pub mod json_shape;
@@ -13,11 +13,6 @@ pub mod rate;
 pub mod size;
 pub mod text_file;
 pub mod toml_shape;
-
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::doubt::{duration_doubt, rate_doubt, size_doubt};
-}
 
 /// Trims `text` and replaces each run of white space, including no-break spaces, with one space.
 fn normalize_spaces(text: &str) -> String {

@@ -85,7 +85,6 @@ pub fn parse_per_hour(text: &str) -> Result<u64, RateError> {
 }
 
 /// Parses a rate and returns it per day, rounded down. The error is a sentence for the user.
-#[doc(hidden)]
 pub fn parse_per_day(text: &str) -> Result<u64, String> {
     match parse(text).and_then(|rate| rate.per(24 * HOUR_MS)) {
         Ok(0) => Err("the rate is lower than the lowest one, 1/day".to_owned()),
@@ -94,7 +93,6 @@ pub fn parse_per_day(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a rate per day in the shortest unit that gives a whole number.
-#[doc(hidden)]
 #[must_use]
 pub fn format_per_day(per_day: u64) -> String {
     match per_day % 24 {

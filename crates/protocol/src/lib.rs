@@ -7,7 +7,6 @@
 
 mod basics;
 pub mod call;
-mod compat;
 mod content;
 #[cfg(test)]
 mod golden;
@@ -24,11 +23,7 @@ pub use basics::ids::{
     Delivery, Epoch, LogIndex, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
     SubscriptionId, Timestamp, TopicId,
 };
-#[doc(hidden)]
-pub use basics::message_id;
-pub use basics::{error, error_text, ids, limits, name, padding};
-#[doc(hidden)]
-pub use compat::step;
+pub use basics::{error, error_text, ids, limits, message_id, name, padding};
 pub use content::message::{Message, MessageBuilder, MessageError, MessageView};
 pub use content::trace::TraceContext;
 pub use content::{coalesce, message, trace};

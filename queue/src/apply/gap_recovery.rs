@@ -16,7 +16,7 @@ use millpond_protocol::{
 };
 use smallvec::SmallVec;
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{ProducerHint, Record, RecoveryHint, TopicHint};
 use crate::state::dedup::Producer;
@@ -219,13 +219,13 @@ impl Queue {
 
     /// Applies a `Skip` record, which closes a gap. Later records were written with the loss already known. Once all
     /// gaps are closed, ids and offsets that the lost entries may have assigned are skipped.
-    pub(crate) fn close_gap(&mut self, from: LogIndex, to: LogIndex, messages_max: u64) -> Outcome {
+    pub(crate) fn close_gap(&mut self, from: LogIndex, to: LogIndex, messages_max: u64) -> Applied {
         if self.gap_recovery.open.remove(&(from, to)).is_none() {
-            return Outcome::Done;
+            return Applied::Done;
         }
         self.gap_recovery.ended.insert((from, to), messages_max);
         if self.is_recovering_gap() {
-            return Outcome::Done;
+            return Applied::Done;
         }
         let GapRecovery { ended, uncertain, .. } = std::mem::take(&mut self.gap_recovery);
         let entries = ended.keys().map(|(from, to)| to.0 - from.0 + 1);
@@ -239,7 +239,7 @@ impl Queue {
             let max = gaps.iter().filter_map(|gap| ended.get(gap));
             self.skip_offsets(id, max.sum());
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Skips the topic's next `count` offsets, because lost entries may already have assigned them.

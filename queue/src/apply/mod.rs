@@ -38,7 +38,7 @@ use millpond_protocol::{ErrorCode, Timestamp};
 use self::bulk_actions::RedriveRequest;
 use self::consume::settle::SettleItem;
 use self::publish::producers::LimitCheck;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::ids::RecordId;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Keep, Record};
@@ -54,11 +54,10 @@ impl Queue {
         timestamp: Timestamp,
         record: &Record<'_>,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         assert!(timestamp > self.last, "timestamps must strictly increase");
         let previous = std::mem::replace(&mut self.last, timestamp);
         self.stats.counted_since.get_or_insert(timestamp);
-        self.lent.clear();
         let were_tables_full = self.store.holds_deliveries();
         self.end_delays_before(record, previous);
         let queued = self.behind_reset(record);
@@ -87,7 +86,7 @@ impl Queue {
         at: RecordMeta,
         record: &Record<'_>,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         match record {
             Record::Publish { .. } => {
                 let publish = record.as_publish().expect("the record is a publish");
@@ -112,7 +111,7 @@ impl Queue {
             Record::Take(take) => self.take(at, take),
             Record::WorkerTake(take) => self.worker_take(at, take),
             Record::SettleTaken(settle) => self.settle_taken(at, settle),
-            Record::Reports(_) => Outcome::Done,
+            Record::Reports(_) => Applied::Done,
             Record::Save(record) => self.save_values(at, record),
             Record::Named(named) => self.apply_named(at, named, out),
             Record::TimedOut(timed_out) => self.time_out(at, timed_out),
@@ -198,7 +197,7 @@ impl Queue {
                 self.token_add(at, name, hash, limits)
             }
             Record::TokenRevoke { name } => self.token_revoke(name),
-            Record::Mark(_) | Record::IdentifiedMark(..) | Record::Digest(_) => Outcome::Done,
+            Record::Mark(_) | Record::IdentifiedMark(..) | Record::Digest(_) => Applied::Done,
             Record::Skip { from, to, messages_max } => self.close_gap(*from, *to, *messages_max),
             Record::Damaged { topic, ranges } => self.damaged(at, *topic, ranges, out),
             Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges),
@@ -210,12 +209,12 @@ impl Queue {
     }
 }
 
-fn unknown_topic() -> Outcome {
-    Outcome::error(ErrorCode::UnknownTopic, "the topic does not exist; create it first")
+fn unknown_topic() -> Applied {
+    Applied::error(ErrorCode::UnknownTopic, "the topic does not exist; create it first")
 }
 
-fn unknown_subscription() -> Outcome {
-    Outcome::error(
+fn unknown_subscription() -> Applied {
+    Applied::error(
         ErrorCode::UnknownSubscription,
         "the subscription does not exist; create it first",
     )

@@ -25,7 +25,7 @@ use crate::state::volatile::timers::Timer;
 
 impl Queue {
     /// Adds a take. Unless it is cancelled, exactly one of these follows: a [`Proposal::Take`], a
-    /// [`Proposal::NothingToTake`], an [`Effect::TakerEnded`](crate::internal::Effect::TakerEnded), or a `Start` record.
+    /// [`Proposal::NothingToTake`], an [`Effect::TakerEnded`](crate::Effect::TakerEnded), or a `Start` record.
     pub fn add_taker(
         &mut self,
         id: SubscriptionId,

@@ -4,7 +4,7 @@ use millpond_protocol::control::DeadReason;
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 
 use super::*;
-use crate::internal::Expired;
+use crate::Expired;
 use crate::limits::{EXPIRE_MAX, EXPIRE_OVERRIDES_MAX};
 
 fn delayed(ms: u64) -> Message {

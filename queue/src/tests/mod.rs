@@ -34,8 +34,8 @@ use millpond_protocol::{
     SubscriptionConfig, SubscriptionId, Timestamp, TopicConfig, TopicId,
 };
 
-use crate::internal::{
-    Effect, LeaseRange, Level, Options, Outcome, Proposal, PublishRecord, Queue, Record, RecordId,
+use crate::{
+    Applied, Effect, LeaseRange, Level, Options, Proposal, PublishRecord, Queue, Record, RecordId,
     Refusal, SettleEntry, StartPosition,
 };
 
@@ -63,7 +63,7 @@ struct Rig {
     now: Timestamp,
     effects: Vec<Effect>,
     /// The results of takes, by taker.
-    taken: Vec<(u64, Vec<crate::internal::TakenMessage>)>,
+    taken: Vec<(u64, Vec<crate::TakenMessage>)>,
     producers: std::collections::BTreeMap<TopicId, (ProducerKey, u64)>,
     granted: std::collections::BTreeMap<u64, u64>,
     /// Skips the invariant checks and the replay, which would take too long for this test.
@@ -107,14 +107,13 @@ impl Rig {
         }
     }
 
-    fn apply(&mut self, record: &Record<'_>) -> Outcome {
+    fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
         let record_id = RecordId { index: LogIndex(self.log.len() as u64 + 1), record: 0 };
         let read = Record::decode(record.kind(), &bytes).unwrap();
         assert_eq!(&read, record, "a record decodes to itself");
-        crate::compat::tests::check_round_trip(record.kind(), &bytes);
         let outcome = self.queue.apply(record_id, self.now, &read, &mut self.effects);
         if !self.is_large {
             self.queue.check_invariants();
@@ -137,7 +136,7 @@ impl Rig {
 
     fn topic_with(&mut self, name: &str, config: TopicConfig) -> TopicId {
         match self.apply(&Record::TopicCreate { name, config }) {
-            Outcome::TopicCreated(id) => id,
+            Applied::TopicCreated(id) => id,
             other => panic!("{other:?}"),
         }
     }
@@ -159,12 +158,12 @@ impl Rig {
             start: StartPosition::Earliest,
         });
         match outcome {
-            Outcome::SubscriptionCreated(id) => id,
+            Applied::SubscriptionCreated(id) => id,
             other => panic!("{other:?}"),
         }
     }
 
-    fn open(&mut self, subscription: SubscriptionId, session: u64) -> Outcome {
+    fn open(&mut self, subscription: SubscriptionId, session: u64) -> Applied {
         self.granted.remove(&session);
         self.apply(&Record::SessionOpen {
             subscription,
@@ -177,7 +176,7 @@ impl Rig {
     /// Opens a session with credit for `credit` messages.
     fn consumer(&mut self, subscription: SubscriptionId, session: u64, credit: u64) {
         let opened = self.open(subscription, session);
-        assert!(matches!(opened, Outcome::SessionOpened { .. }), "{opened:?}");
+        assert!(matches!(opened, Applied::SessionOpened { .. }), "{opened:?}");
         self.grant(session, credit);
     }
 
@@ -207,12 +206,12 @@ impl Rig {
     /// Publishes with the rig's producer for this topic, and returns the first offset.
     fn publish_messages(&mut self, topic: TopicId, messages: &[Message]) -> u64 {
         match self.try_publish(topic, messages) {
-            Outcome::Published { appended: Some(run), .. } => run.base.0,
+            Applied::Published { appended: Some(run), .. } => run.base.0,
             other => panic!("{other:?}"),
         }
     }
 
-    fn try_publish(&mut self, topic: TopicId, messages: &[Message]) -> Outcome {
+    fn try_publish(&mut self, topic: TopicId, messages: &[Message]) -> Applied {
         let (key, last) = match self.producers.get(&topic) {
             Some(producer) => *producer,
             None => (self.open_producer(topic, Some("own")).0, 0),
@@ -228,8 +227,8 @@ impl Rig {
             messages: &bytes,
         });
         let last = match &outcome {
-            Outcome::Published { last_accepted, .. } => last_accepted.0,
-            Outcome::PublishRefused { last_accepted, .. } => last_accepted.0,
+            Applied::Published { last_accepted, .. } => last_accepted.0,
+            Applied::PublishRefused { last_accepted, .. } => last_accepted.0,
             other => panic!("{other:?}"),
         };
         self.producers.insert(topic, (key, last));
@@ -237,13 +236,13 @@ impl Rig {
     }
 
     /// Logs and applies a publish if admission lets it pass.
-    fn offer(&mut self, publish: PublishRecord<'_>) -> Outcome {
+    fn offer(&mut self, publish: PublishRecord<'_>) -> Applied {
         if self.is_legacy {
             return self.apply(&Record::legacy_publish(publish));
         }
         if let Err(error) = self.queue.check_publish(&publish) {
             let last_accepted = self.queue.last_accepted(publish.producer);
-            return Outcome::PublishRefused { last_accepted, error };
+            return Applied::PublishRefused { last_accepted, error };
         }
         let record = self.queue.admit(publish);
         self.apply(&record)
@@ -252,7 +251,7 @@ impl Rig {
     fn open_producer(&mut self, topic: TopicId, name: Option<&str>) -> (ProducerKey, Epoch, u64) {
         let outcome = self.apply(&Record::OpenProducer { topic, producer_id: name, resume: None });
         match outcome {
-            Outcome::ProducerOpened { producer, epoch, last_sequence, .. } => {
+            Applied::ProducerOpened { producer, epoch, last_sequence, .. } => {
                 (producer, epoch, last_sequence.0)
             }
             other => panic!("{other:?}"),
@@ -301,7 +300,7 @@ impl Rig {
                 self.apply(record);
             }
             Proposal::Take { record, taker } => {
-                let Outcome::Taken(taken) = self.apply(record) else {
+                let Applied::Taken(taken) = self.apply(record) else {
                     panic!("the take was refused");
                 };
                 self.taken.push((taker.id, taken));
@@ -350,11 +349,11 @@ impl Rig {
         });
     }
 
-    fn ack(&mut self, sub: SubscriptionId, session: u64, offset: u64, delivery: u32) -> Outcome {
+    fn ack(&mut self, sub: SubscriptionId, session: u64, offset: u64, delivery: u32) -> Applied {
         self.acks(sub, session, &[(offset, delivery, 1)])
     }
 
-    fn acks(&mut self, sub: SubscriptionId, session: u64, runs: &[(u64, u32, u32)]) -> Outcome {
+    fn acks(&mut self, sub: SubscriptionId, session: u64, runs: &[(u64, u32, u32)]) -> Applied {
         let acks = runs.iter().map(|(offset, delivery, run)| AckRun {
             offset: Offset(*offset),
             delivery: Delivery(*delivery),
@@ -375,7 +374,7 @@ impl Rig {
         offset: u64,
         delivery: u32,
         outcome: Settlement,
-    ) -> Outcome {
+    ) -> Applied {
         self.settle_all(sub, session, [(lease(offset, delivery), outcome)])
     }
 
@@ -385,7 +384,7 @@ impl Rig {
         sub: SubscriptionId,
         session: u64,
         items: impl IntoIterator<Item = (LeaseName, Settlement)>,
-    ) -> Outcome {
+    ) -> Applied {
         let entry =
             |(lease, outcome)| SettleEntry { lease, outcome, begun_at: None, history: Vec::new() };
         let items = items.into_iter().map(entry).collect();
@@ -393,11 +392,11 @@ impl Rig {
         self.apply(&record)
     }
 
-    fn nack(&mut self, sub: SubscriptionId, session: u64, offset: u64, delivery: u32) -> Outcome {
+    fn nack(&mut self, sub: SubscriptionId, session: u64, offset: u64, delivery: u32) -> Applied {
         self.settle(sub, session, offset, delivery, nack())
     }
 
-    fn end(&mut self, session: u64) -> Outcome {
+    fn end(&mut self, session: u64) -> Applied {
         self.apply(&Record::SessionEnd {
             session: SessionId(session),
             clean: true,
@@ -411,7 +410,7 @@ impl Rig {
     }
 
     /// Returns a subscription's dead letters with their offsets.
-    fn dead_letters(&self, topic: &str, sub: &str) -> Vec<(u64, crate::internal::DeadLetter)> {
+    fn dead_letters(&self, topic: &str, sub: &str) -> Vec<(u64, crate::DeadLetter)> {
         let dead = self.queue.dead_topic(topic, sub).unwrap();
         let page = self.queue.dead_letters(dead, topic, sub, Offset(0), 1_000);
         page.letters.into_iter().map(|(at, letter)| (at.0, letter)).collect()
@@ -502,20 +501,20 @@ fn release() -> Settlement {
     Settlement::Release { delay_ms: None }
 }
 
-fn settled(count: u64) -> Outcome {
-    Outcome::Settled { count, refused: Vec::new() }
+fn settled(count: u64) -> Applied {
+    Applied::Settled { count, refused: Vec::new() }
 }
 
-fn late(state: millpond_protocol::control::MessageState) -> Outcome {
-    Outcome::Settled {
+fn late(state: millpond_protocol::control::MessageState) -> Applied {
+    Applied::Settled {
         count: 1,
         refused: vec![Refusal { ordinal: 0, code: ErrorCode::LeaseLost, state }],
     }
 }
 
-fn code(outcome: &Outcome) -> Option<ErrorCode> {
+fn code(outcome: &Applied) -> Option<ErrorCode> {
     match outcome {
-        Outcome::Error(error) | Outcome::PublishRefused { error, .. } => Some(error.code),
+        Applied::Error(error) | Applied::PublishRefused { error, .. } => Some(error.code),
         _ => None,
     }
 }

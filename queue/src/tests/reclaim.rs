@@ -4,10 +4,10 @@ use millpond_protocol::SubscriptionMode;
 use millpond_protocol::policy::TopicPatch;
 
 use super::*;
-use crate::internal::OffsetRun;
+use crate::OffsetRun;
 
 fn reclaim(rig: &mut Rig, topic: TopicId, ranges: Vec<OffsetRun>) {
-    assert_eq!(rig.apply(&Record::LetGo { topic, ranges }), Outcome::Done);
+    assert_eq!(rig.apply(&Record::LetGo { topic, ranges }), Applied::Done);
 }
 
 fn run(offset: u64, count: u32) -> OffsetRun {

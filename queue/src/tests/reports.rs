@@ -7,7 +7,7 @@ use millpond_protocol::rules::TopicRules;
 
 use super::snapshot::tables::Disk;
 use super::*;
-use crate::internal::{LeaseKind, Report, ReportShortage, Rules, Settlement as Action};
+use crate::{LeaseKind, Report, ReportShortage, Rules, Settlement as Action};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -121,7 +121,7 @@ fn the_record_has_these_bytes() {
     let reports = [Report::Result, Report::ResultError, Report::Stack];
     let items = reports.map(|report| (lease(7, 2), report("1".to_owned()))).into();
     let subscription = SubscriptionId(3);
-    let record = Record::Reports(crate::internal::ReportsRecord { subscription, items });
+    let record = Record::Reports(crate::ReportsRecord { subscription, items });
     let mut bytes = vec![record.kind()];
     record.encode(&mut bytes);
     let items = [0, 1, 2].map(|variant| [7, 2, variant, 1, b'1']);

@@ -19,7 +19,7 @@ fn a_producer_that_the_original_opened_later_cannot_resume_a_new_one() {
         resume: Some(ProducerResume { producer: stale, epoch, last_known: Sequence(0) }),
     });
     assert!(
-        matches!(resumed, Outcome::ProducerOpened { producer, .. } if producer != new),
+        matches!(resumed, Applied::ProducerOpened { producer, .. } if producer != new),
         "{resumed:?}"
     );
 }
@@ -50,7 +50,7 @@ fn sessions_end_and_their_messages_return_without_a_failed_attempt() {
 
 #[test]
 fn taken_messages_return_without_a_failed_attempt() {
-    for kind in [crate::internal::LeaseKind::Native, crate::internal::LeaseKind::Visibility] {
+    for kind in [crate::LeaseKind::Native, crate::LeaseKind::Visibility] {
         for (level, expected) in [(Level::First, &[][..]), (Level::Accounting, &[(1, 1); 2])] {
             let mut rig = Rig::at(level);
             let topic = rig.topic("t");

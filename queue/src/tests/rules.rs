@@ -4,7 +4,7 @@ use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 
 use super::*;
-use crate::internal::{RecordError, RestoreError, Rules, kind};
+use crate::{RecordError, RestoreError, Rules, kind};
 
 const TOPIC: TopicId = TopicId(1);
 const SUB: SubscriptionId = SubscriptionId(1);
@@ -59,7 +59,7 @@ fn settings_and_rules_change_together_or_not_at_all() {
         [for_subscription(update(0), "valid"), for_subscription(update(3), &"x".repeat(1_025))]
     {
         let outcome = rig.apply(&invalid);
-        assert!(matches!(outcome, Outcome::Error(error) if error.code == ErrorCode::InvalidPolicy));
+        assert!(matches!(outcome, Applied::Error(error) if error.code == ErrorCode::InvalidPolicy));
         assert_eq!(settings(&rig.queue), (16, Some("S")));
     }
     rig.apply(&update(4));

@@ -8,8 +8,8 @@ use millpond_protocol::control::{DeadReason, LostReason, MessageState};
 use millpond_protocol::rules::SubscriptionRules;
 
 use super::*;
-use crate::internal::{Change, Collection, LeaseKind, Settlement as Action};
 use crate::limits::CANCELLED_LEASES_MAX;
+use crate::{Change, Collection, LeaseKind, Settlement as Action};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -85,7 +85,7 @@ fn a_cancelled_probe_leaves_the_breaker_open_and_is_followed_by_another() {
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
     let rules = SubscriptionRules::new().breaker_after(2);
-    assert_eq!(rig.set_rules(sub, rules.breaker_probe_ms(1_000)), Outcome::Done);
+    assert_eq!(rig.set_rules(sub, rules.breaker_probe_ms(1_000)), Applied::Done);
     rig.publish(topic, 2);
     rig.consumer(sub, 1, 100);
     for got in rig.run() {

@@ -7,7 +7,7 @@ use millpond_protocol::policy::TopicPatch;
 use super::dead::{redrive, redrive_all};
 use super::snapshot::tables::Disk;
 use super::*;
-use crate::internal::{
+use crate::{
     Change, Collection, LeaseKind, SaveRecord, SaveRoom, Settlement as Action, TIMED_LEASE_MS_MAX,
 };
 
@@ -27,7 +27,7 @@ impl Rig {
 
     fn apply_save(&mut self, record: SaveRecord) -> Result<(), ErrorCode> {
         match self.apply(&Record::Save(record)) {
-            Outcome::Settled { refused, .. } => refused.first().map_or(Ok(()), |it| Err(it.code)),
+            Applied::Settled { refused, .. } => refused.first().map_or(Ok(()), |it| Err(it.code)),
             other => Err(code(&other).unwrap()),
         }
     }

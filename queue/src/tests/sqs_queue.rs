@@ -3,20 +3,20 @@
 use millpond_protocol::policy::Backoff;
 
 use super::*;
-use crate::internal::LeaseKind::Visibility;
-use crate::internal::{
+use crate::LeaseKind::Visibility;
+use crate::{
     DeadLetterLink, LABEL_BYTES_MAX, MoveState, QueueChange, Settlement as Action, SqsQueueRecord,
 };
 
 impl Rig {
-    fn sqs_queue(&mut self, record: SqsQueueRecord) -> Result<Outcome, ErrorCode> {
+    fn sqs_queue(&mut self, record: SqsQueueRecord) -> Result<Applied, ErrorCode> {
         match self.apply(&Record::Labelled(Box::new(record))) {
-            Outcome::Error(error) => Err(error.code),
+            Applied::Error(error) => Err(error.code),
             outcome => Ok(outcome),
         }
     }
 
-    fn try_create(&mut self, name: &str, change: QueueChange) -> Result<Outcome, ErrorCode> {
+    fn try_create(&mut self, name: &str, change: QueueChange) -> Result<Applied, ErrorCode> {
         self.sqs_queue(SqsQueueRecord::Create {
             topic: name.into(),
             subscription: "q".into(),
@@ -25,7 +25,7 @@ impl Rig {
     }
 
     fn create(&mut self, name: &str, change: QueueChange) -> (TopicId, SubscriptionId) {
-        let Ok(Outcome::SubscriptionCreated(sub)) = self.try_create(name, change) else {
+        let Ok(Applied::SubscriptionCreated(sub)) = self.try_create(name, change) else {
             panic!("queue {name} was refused");
         };
         (self.queue.topic_id(name).unwrap(), sub)
@@ -35,7 +35,7 @@ impl Rig {
         &mut self,
         subscription: SubscriptionId,
         change: QueueChange,
-    ) -> Result<Outcome, ErrorCode> {
+    ) -> Result<Applied, ErrorCode> {
         self.sqs_queue(SqsQueueRecord::Update { subscription, change })
     }
 
@@ -248,7 +248,7 @@ fn a_move_without_a_destination_fails_at_a_message_that_has_no_source() {
 #[test]
 fn the_switch_to_fair_sharing_leaves_an_ordered_queue_as_it_is() {
     let mut rig = Rig::new();
-    let mut rules = Box::<crate::internal::QueueRules>::default();
+    let mut rules = Box::<crate::QueueRules>::default();
     rules.subscription.order_by_key = Some(true);
     let created = rig.sqs_queue(SqsQueueRecord::CreateWithRules {
         topic: "ordered".into(),
@@ -256,7 +256,7 @@ fn the_switch_to_fair_sharing_leaves_an_ordered_queue_as_it_is() {
         change: QueueChange::default(),
         rules,
     });
-    let Ok(Outcome::SubscriptionCreated(ordered)) = created else {
+    let Ok(Applied::SubscriptionCreated(ordered)) = created else {
         panic!("{created:?}");
     };
     let (_, standard) = rig.create("standard", QueueChange::default());

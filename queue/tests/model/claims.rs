@@ -16,8 +16,8 @@ use millpond_protocol::{
     Epoch, LogIndex, Message, ProducerKey, Sequence, SubscriptionConfig, SubscriptionId, Timestamp,
     TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    ClaimRecord, LeaseKind, Options, Outcome, Proposal, PublishRecord, PublishingAck, Queue,
+use millpond_queue::{
+    Applied, ClaimRecord, LeaseKind, Options, Proposal, PublishRecord, PublishingAck, Queue,
     Record, RecordId, Rules, Settlement, StartPosition, Taker,
 };
 use proptest::prelude::*;
@@ -115,7 +115,7 @@ struct World {
 impl World {
     fn new(subscriptions: usize) -> Self {
         let mut world = Self { queue: Queue::new(options()), ..Self::default() };
-        world.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        world.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
         world.apply(&Record::TopicCreate { name: "t", config });
         world.run(&Op::Windows(2_000, 6_000));
@@ -130,7 +130,7 @@ impl World {
         for name in ["a", "b"].into_iter().take(subscriptions) {
             let config = config.clone();
             let start = StartPosition::Earliest;
-            let Outcome::SubscriptionCreated(id) =
+            let Applied::SubscriptionCreated(id) =
                 world.apply(&Record::SubscriptionCreate { topic: TOPIC, name, config, start })
             else {
                 panic!("the subscription is created");
@@ -140,7 +140,7 @@ impl World {
         world
     }
 
-    fn apply(&mut self, record: &Record<'_>) -> Outcome {
+    fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
         self.records = self.records + 1;
         let mut bytes = Vec::new();
@@ -214,7 +214,7 @@ impl World {
                 let outcome = self.apply(&record);
                 let index_of = |id| self.subs.iter().position(|sub| sub.id == id).unwrap();
                 match (record, outcome) {
-                    (Record::Take(take), Outcome::Taken(taken)) => {
+                    (Record::Take(take), Applied::Taken(taken)) => {
                         let sub = index_of(take.subscription);
                         for lease in taken.iter().map(|message| message.lease) {
                             assert!(self.subs[sub].unfinished.contains(&lease.offset.0));
@@ -337,7 +337,7 @@ impl World {
         let is_ack = settlement == Settlement::Ack;
         let record = self.queue.settle_taken_record(self.subs[sub].id, [(lease, settlement)]);
         let is_accepted =
-            matches!(self.apply(&record), Outcome::Settled { refused, .. } if refused.is_empty());
+            matches!(self.apply(&record), Applied::Settled { refused, .. } if refused.is_empty());
         if is_current {
             self.subs[sub].leases.insert(offset, (lease, false));
         }
@@ -399,7 +399,7 @@ impl World {
         holding.retain(|key, claimant| !(self.claims[key].is_unique && is_handed_on(*claimant)));
         let outcome = self.apply(&record);
         let expected = self.store(choices, &mut holding);
-        let Outcome::Step { result, .. } = &outcome else {
+        let Applied::Step { result, .. } = &outcome else {
             panic!("{outcome:?}");
         };
         assert_eq!((&outputs_of(result), stored_by(&outcome)), (&expected, stored_of(&expected)));
@@ -414,8 +414,8 @@ fn options() -> Options {
     Options { retry_bytes_max: 4 << 10, ..Options::default() }
 }
 
-fn results_of(outcome: &Outcome) -> Results {
-    let Outcome::Keyed { rows, .. } = outcome else {
+fn results_of(outcome: &Applied) -> Results {
+    let Applied::Keyed { rows, .. } = outcome else {
         panic!("{outcome:?}");
     };
     let each = rows.iter().flat_map(|row| {
@@ -435,7 +435,7 @@ fn outputs_of(result: &AckAndPublishResult) -> Results {
 }
 
 /// Returns the index in the record and the offset of each stored message, as the segment index gets them.
-fn stored_by(outcome: &Outcome) -> Vec<(u32, u64)> {
+fn stored_by(outcome: &Applied) -> Vec<(u32, u64)> {
     let runs = outcome.appended().iter();
     runs.flat_map(|run| (run.skip..run.skip + run.count).zip(run.base.0..)).collect()
 }

@@ -12,8 +12,8 @@ use millpond_protocol::{
     ErrorClass, LogIndex, Message, Sequence, SubscriptionConfig, SubscriptionId, Timestamp,
     TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    LeaseKind, Level, Outcome, Proposal, PublishRecord, PublishingAck, Queue, Record, RecordId,
+use millpond_queue::{
+    Applied, LeaseKind, Level, Proposal, PublishRecord, PublishingAck, Queue, Record, RecordId,
     Settlement, StartPosition, Taker,
 };
 use proptest::prelude::*;
@@ -89,7 +89,7 @@ impl World {
                 max_bytes: shape.is_limit_in_bytes.then_some(backlog.len() as u64),
                 ..TopicConfig::default()
             };
-            let Outcome::TopicCreated(topic) = world.apply(&Record::TopicCreate { name, config })
+            let Applied::TopicCreated(topic) = world.apply(&Record::TopicCreate { name, config })
             else {
                 panic!("the topic is created");
             };
@@ -119,12 +119,12 @@ impl World {
             config,
             start: StartPosition::Earliest,
         }) {
-            Outcome::SubscriptionCreated(id) => id,
+            Applied::SubscriptionCreated(id) => id,
             other => panic!("{other:?}"),
         }
     }
 
-    fn apply(&mut self, record: &Record<'_>) -> Outcome {
+    fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
         let place = RecordId { index: LogIndex(self.now.0), record: 0 };
         self.queue.apply(place, self.now, record, &mut Vec::new())
@@ -162,7 +162,7 @@ impl World {
         while self.queue.dispatch(self.now, 1_000, &mut proposals) || !proposals.is_empty() {
             for proposal in std::mem::take(&mut proposals) {
                 if let Proposal::Log(record) | Proposal::Take { record, .. } = proposal
-                    && let Outcome::Taken(taken) = self.apply(&record)
+                    && let Applied::Taken(taken) = self.apply(&record)
                 {
                     leases.extend(taken.iter().map(|message| message.lease));
                 }

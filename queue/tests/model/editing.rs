@@ -5,8 +5,8 @@ use millpond_protocol::call::{BulkActionState, PendingState, Selection};
 use millpond_protocol::control::{DeadReason, RedriveTarget};
 use millpond_protocol::policy::SubscriptionMode;
 use millpond_protocol::{Offset, Timestamp};
-use millpond_queue::internal::{
-    BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, Outcome, Record,
+use millpond_queue::{
+    Applied, BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, Record,
 };
 use proptest::prelude::*;
 
@@ -162,7 +162,7 @@ impl World {
         let now = self.now.next();
         let preview = self.core.preview_edit(&collection, &change, &offsets, now);
         let record = self.core.edit_record(collection, change, &offsets, now);
-        assert_eq!(self.commit(&record.unwrap()), Outcome::Edited(preview.unwrap()));
+        assert_eq!(self.commit(&record.unwrap()), Applied::Edited(preview.unwrap()));
     }
 
     /// Changes the due times of a bulk action's next messages, which may take them out of its selection.

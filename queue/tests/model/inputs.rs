@@ -2,7 +2,7 @@
 use millpond_protocol::control::{Outcome as SettleOutcome, RejectKind};
 use millpond_protocol::policy::{Backoff, Jitter, OnLimit};
 use millpond_protocol::{Message, Offset, SubscriptionConfig, TopicConfig};
-use millpond_queue::internal::StartPosition;
+use millpond_queue::StartPosition;
 
 pub fn position(b: u8) -> StartPosition {
     match b % 4 {

@@ -12,8 +12,8 @@ use millpond_protocol::{
     Delivery, Epoch, Offset, ProducerKey, Sequence, SessionId, SubscriptionConfig, SubscriptionId,
     TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    Keep, LAG_MS, OffsetRun, Outcome, PublishRecord, Record, Rules, STALL_MS, SettleEntry,
+use millpond_queue::{
+    Applied, Keep, LAG_MS, OffsetRun, PublishRecord, Record, Rules, STALL_MS, SettleEntry,
     StartPosition,
 };
 
@@ -282,7 +282,7 @@ impl World {
         };
         let resume = resume.filter(of_topic);
         let opened = self.commit(&Record::OpenProducer { topic, producer_id, resume });
-        if let Outcome::ProducerOpened { producer, epoch, last_sequence, .. } = opened {
+        if let Applied::ProducerOpened { producer, epoch, last_sequence, .. } = opened {
             self.opened_with.push(ProducerResume { producer, epoch, last_known: last_sequence });
         }
     }

@@ -3,7 +3,7 @@
 use millpond_protocol::policy::{OnLimit, SubscriptionMode, SubscriptionPatch, TopicPatch};
 use millpond_protocol::rules::TopicRules;
 use millpond_protocol::{SubscriptionConfig, TopicConfig};
-use millpond_queue::internal::{Outcome, Record, Rules, StartPosition};
+use millpond_queue::{Applied, Record, Rules, StartPosition};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -39,7 +39,7 @@ fn run(shape: u8, before: &[Op], after: &[Op]) -> u64 {
     // The readers of a dead-letter topic have none of their own.
     let name = "source";
     let config = TopicConfig::default();
-    let Outcome::TopicCreated(source) = world.commit(&Record::TopicCreate { name, config }) else {
+    let Applied::TopicCreated(source) = world.commit(&Record::TopicCreate { name, config }) else {
         panic!("the topic is created");
     };
     world.commit(&Record::SubscriptionCreate {

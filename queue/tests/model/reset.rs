@@ -3,7 +3,7 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use millpond_queue::internal::{BulkOperation, BulkRecord, Outcome, Queue, Record};
+use millpond_queue::{Applied, BulkOperation, BulkRecord, Queue, Record};
 
 /// Returns the record that begins `record` in steps, for every second one that can have steps.
 pub fn beginning(record: &Record<'_>, log_len: usize) -> Option<Record<'static>> {
@@ -12,13 +12,13 @@ pub fn beginning(record: &Record<'_>, log_len: usize) -> Option<Record<'static>>
 }
 
 /// Returns the step that follows a record with this outcome, or else the outcome of the whole operation.
-pub fn next(core: &Queue, outcome: Outcome) -> ControlFlow<Outcome, Record<'static>> {
+pub fn next(core: &Queue, outcome: Applied) -> ControlFlow<Applied, Record<'static>> {
     match outcome {
-        Outcome::Continues(id) => {
+        Applied::Continues(id) => {
             core.check_invariants();
             Continue(core.bulk_step(id).expect("the operation has not ended"))
         }
-        Outcome::Completed(_, outcome) => Break(*outcome),
+        Applied::Completed(_, outcome) => Break(*outcome),
         outcome => Break(outcome),
     }
 }

@@ -12,7 +12,7 @@ use millpond_protocol::call::{
 use millpond_protocol::{
     ErrorCode, LogIndex, MessageView, Offset, Timestamp, TopicConfig, TopicId, WireError,
 };
-use millpond_queue::internal::{Calendar, Options, Outcome, Queue, Record, RecordId, SchedulePlan};
+use millpond_queue::{Applied, Calendar, Options, Queue, Record, RecordId, SchedulePlan};
 use proptest::prelude::*;
 
 const SECOND_US: u64 = 1_000_000;
@@ -163,7 +163,7 @@ impl World {
             durable: Model::default(),
             appended: Vec::new(),
         };
-        world.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        world.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         let config = TopicConfig { max_messages: Some(MESSAGES_MAX), ..TopicConfig::default() };
         world.apply(&Record::TopicCreate { name: "t", config });
         world
@@ -176,7 +176,7 @@ impl World {
         let record = Record::decode(record.kind(), &bytes).unwrap();
         let id = RecordId { index: LogIndex(self.now.0), record: 0 };
         let outcome = self.core.apply(id, self.now, &record, &mut Vec::new());
-        assert!(!matches!(outcome, Outcome::Error(_)), "{outcome:?}");
+        assert!(!matches!(outcome, Applied::Error(_)), "{outcome:?}");
         if let Some(publish) = record.as_publish() {
             let (view, _) = MessageView::split(publish.messages).unwrap();
             let headers: BTreeMap<_, _> = view.headers().flatten().collect();

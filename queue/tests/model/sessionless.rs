@@ -3,8 +3,8 @@
 use bytes::BytesMut;
 use millpond_protocol::control::{LeaseName, RejectKind};
 use millpond_protocol::{Delivery, ErrorCode, Sequence, SubscriptionId, Timestamp};
-use millpond_queue::internal::{
-    DeadLetterLink, FailureKind, LABEL_BYTES_MAX, LeaseKind, LoggedSettlement, Outcome,
+use millpond_queue::{
+    Applied, DeadLetterLink, FailureKind, LABEL_BYTES_MAX, LeaseKind, LoggedSettlement,
     PublishRecord, QueueChange, Record, Settlement, SqsQueueRecord, Taker,
 };
 
@@ -120,9 +120,9 @@ impl World {
     }
 
     /// Passes the outcome of a take's record to its client. A take that got nothing waits again, as in the shard.
-    pub fn finish_take(&mut self, id: SubscriptionId, outcome: &Outcome) {
+    pub fn finish_take(&mut self, id: SubscriptionId, outcome: &Applied) {
         let taker = self.model.proposed_takers.pop_front().unwrap();
-        let Outcome::Taken(taken) = outcome else {
+        let Applied::Taken(taken) = outcome else {
             return;
         };
         let receipts = taken.iter().map(|message| (id, taker.kind, message.lease));

@@ -12,9 +12,7 @@ use millpond_protocol::{
     Delivery, Epoch, ProducerKey, SessionId, SubscriptionConfig, SubscriptionId, SubscriptionMode,
     Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    FailureKind, Labels, LeaseKind, LeaseRange, Record, RecordId, Taker,
-};
+use millpond_queue::{FailureKind, Labels, LeaseKind, LeaseRange, Record, RecordId, Taker};
 
 use crate::checks::takers::WaitingTake;
 use crate::coverage::Rule;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use millpond_protocol::Offset;
 use millpond_protocol::policy::SubscriptionMode;
-use millpond_queue::internal::{LeaseKind, Outcome, Record, RecordId};
+use millpond_queue::{Applied, LeaseKind, Record, RecordId};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{RngSeed, TestRunner};
@@ -215,7 +215,7 @@ fn no_session_can_have_the_id_under_which_timed_leases_are_held() {
     let place = RecordId::default();
     let now = world.now.next();
     let outcome = world.core.apply(place, now, &open, &mut Vec::new());
-    assert!(matches!(outcome, Outcome::Error(_)), "{outcome:?}");
+    assert!(matches!(outcome, Applied::Error(_)), "{outcome:?}");
 }
 
 #[test]

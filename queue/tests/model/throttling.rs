@@ -3,7 +3,7 @@
 
 use millpond_protocol::policy::{SubscriptionMode, SubscriptionPatch};
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{LeaseKind, Record, Rules, Settlement};
+use millpond_queue::{LeaseKind, Record, Rules, Settlement};
 use proptest::prelude::*;
 
 use crate::ops::{Kind, Op};

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::policy::{OnLimit, SubscriptionMode};
 use millpond_protocol::{Delivery, LogIndex, Offset, SessionId, SubscriptionId, Timestamp};
-use millpond_queue::internal::{
-    Counters, Effect, LeaseRange, Options, Outcome, Queue, Record, RecordId, SnapshotDelta,
+use millpond_queue::{
+    Applied, Counters, Effect, LeaseRange, Options, Queue, Record, RecordId, SnapshotDelta,
 };
 
 use crate::checks::proposals::DispatchPass;
 use crate::reset;
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::sessionless::Clients;
 use crate::state::*;
 
@@ -42,7 +42,7 @@ struct Entry {
     stamp: Timestamp,
     kind: u8,
     bytes: Vec<u8>,
-    outcome: Outcome,
+    outcome: Applied,
     effects: Vec<Effect>,
 }
 
@@ -73,7 +73,7 @@ impl World {
             clients: Clients::default(),
         };
         world.commit(&Record::Start { recovery_epoch: 1 });
-        world.commit(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        world.commit(&Record::Level(millpond_queue::Level::NEWEST.number()));
         world
     }
 
@@ -83,7 +83,7 @@ impl World {
     }
 
     /// Round-trips a record through its log encoding, applies it to the core and the model, and compares the results.
-    pub fn commit(&mut self, record: &Record<'_>) -> Outcome {
+    pub fn commit(&mut self, record: &Record<'_>) -> Applied {
         if matches!(record, Record::Steer(_)) {
             self.adopt_due_times();
         }
@@ -119,7 +119,7 @@ impl World {
                 "{impact:?} must explain the backlog of {after} after {record:?}"
             );
         }
-        let applied = Applied {
+        let applied = Observed {
             place,
             stamp: self.now,
             outcome: &outcome,
@@ -148,7 +148,7 @@ impl World {
         &mut self,
         record: &Record<'_>,
         all_effects: &mut Vec<Effect>,
-    ) -> (RecordId, Outcome) {
+    ) -> (RecordId, Applied) {
         self.now = self.now.next();
         let mut bytes = Vec::new();
         record.encode(&mut bytes);

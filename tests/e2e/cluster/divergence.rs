@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use millpond_broker::clock::SystemClock;
+use millpond_broker::internal::clock::SystemClock;
 use millpond_broker::shard::member::EntryId;
 use millpond_broker::shard::replica::Entry;
 use millpond_broker::shard::{Shard, ShardOptions};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use millpond_broker::{Broker, BrokerBuilder, Config};
 use millpond_client::{Client, ClusterView, Error};
-use millpond_drill::internal::{Relays, Speed};
+use millpond_drill::network::{Relays, Speed};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -44,7 +44,7 @@ impl Cluster {
             members: Vec::new(),
             relays: Relays::new(0),
             catch_up_bytes: 1 << 30,
-            level_max: millpond_queue::internal::Level::NEWEST.number(),
+            level_max: millpond_queue::Level::NEWEST.number(),
             compare_state: true,
             erase_within_ms: millpond_broker::ErasureConfig::default().within_ms,
         };

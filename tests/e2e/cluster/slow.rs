@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use millpond_client::{Client, Message, Offset, SubscriptionConfig};
-use millpond_drill::internal::Speed;
+use millpond_drill::network::Speed;
 use tokio::time::sleep;
 
 use super::harness::{Cluster, eventually, text};

@@ -11,7 +11,7 @@ use millpond_protocol::call::{RemoveMember, UpgradeCluster};
 use super::harness::{Cluster, eventually, text};
 use super::{consume, create_orders, publish};
 
-const OLD: u32 = millpond_queue::internal::Level::NEWEST.number();
+const OLD: u32 = millpond_queue::Level::NEWEST.number();
 const NEW: u32 = OLD + 1;
 
 async fn restart_with_level(cluster: &mut Cluster, number: usize, level_max: u32) {

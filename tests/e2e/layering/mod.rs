@@ -40,7 +40,6 @@ const CLUSTER: Layers = &[
 ];
 
 const QUEUE: Layers = &[
-    &["internal"],
     &["invariants"],
     &["apply", "dispatch", "view", "snapshot", "maintenance"],
     &["plan"],
@@ -147,7 +146,7 @@ fn upward_imports_and_cycles_are_detected() {
         ("disk", "use crate::shard::Shard;"),
     ];
     let sources = Sources {
-        root: "pub use crate::http::{\n    Port, Server,\n};\npub use other::Foreign;\npub use compat::*;".to_owned(),
+        root: "pub use crate::http::{\n    Port, Server,\n};\npub use other::Foreign;\npub use old::*;".to_owned(),
         modules: modules.map(|(module, code)| (module.to_owned(), code.to_owned())).into(),
     };
     let expected = [
@@ -199,8 +198,8 @@ impl Sources {
             let path = entry.unwrap().path();
             let code = match path.file_stem().unwrap().to_str().unwrap() {
                 group if groups.contains(&group) => continue,
-                // `compat` only provides old names, for modules of every layer. The others are tests.
-                "compat" | "reference_tests" | "golden" | "suite" => continue,
+                // These are tests.
+                "reference_tests" | "golden" | "suite" => continue,
                 "lib" | "mod" => &mut sources.root,
                 module => sources.modules.entry(module.to_owned()).or_default(),
             };
@@ -256,7 +255,7 @@ impl Sources {
 
     /// Returns the module or other crate that `crate::name` stands for, or `None` if the root does not import it by name.
     fn resolve<'a>(&'a self, name: &'a str) -> Option<&'a str> {
-        if name == "compat" || self.modules.contains_key(name) {
+        if self.modules.contains_key(name) {
             return Some(name);
         }
         let exports = self.root.split("use ").skip(1);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::try_join_all;
 use millpond_broker::EmbeddedBroker;
 use millpond_client::{Client, Message, StartAt, SubscriptionConfig, TopicConfig};
-use millpond_drill::internal::{Faults, Relays};
+use millpond_drill::network::{Faults, Relays};
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const MESSAGES: usize = 512;

@@ -30,8 +30,8 @@ mod world;
 
 use std::time::Duration;
 
-use millpond_drill::internal::Faults;
 use millpond_drill::load::Rng;
+use millpond_drill::network::Faults;
 
 use crate::net::world::{Step, run, seed};
 

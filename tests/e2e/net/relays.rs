@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use millpond_drill::internal::{Faults, Relays, Speed};
+use millpond_drill::network::{Faults, Relays, Speed};
 use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use millpond_broker::EmbeddedBroker;
 use millpond_client::{Client, Offset};
-use millpond_drill::internal::{Counts, Faults, Relays};
+use millpond_drill::network::{Counts, Faults, Relays};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -23,7 +23,7 @@ use millpond_protocol::{
     SessionId, StartAt, SubscriptionConfig, SubscriptionId, Timestamp, TopicConfig, TopicId,
     WireError,
 };
-use millpond_queue::internal::{
+use millpond_queue::{
     DeadLetterLink, Expired, LeaseKind, LeaseRange, LoggedSettlement, OffsetRun, Options,
     ProducerHint, PublishRecord, Queue, QueueChange, Record, RecordId, RecoveryHint, SettleEntry,
     SettleTakenRecord, SqsQueueRecord, StartPosition, TakeRecord, TakenSettlement, TimedOutRecord,

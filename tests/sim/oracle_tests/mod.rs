@@ -707,7 +707,7 @@ fn only_an_ordered_subscription_may_replay_a_message_that_is_acknowledged_after_
     let at = position(events, |event| *event == handler_started(1, 1));
     events.splice(at..at, vec![Event::Admin(Admin::Seek { sub: 0 }); 2]);
     let breaks_i7 = |history: &History, serial: &[SubNo]| {
-        let found = millpond_drill::internal::check_history_with(history, serial);
+        let found = millpond_drill::oracle::check_history_with(history, serial);
         found.iter().any(|it| it.invariant == Invariant::I7)
     };
     assert!(breaks_i7(&history, &[]));

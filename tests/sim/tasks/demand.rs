@@ -5,7 +5,7 @@
 
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::rules::TaskRules;
-use millpond_queue::internal::{
+use millpond_queue::{
     LeaseKind, Queue, Registration, Statement, TAKE_MESSAGES_MAX, Taker, TaskView,
 };
 

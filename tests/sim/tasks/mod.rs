@@ -23,17 +23,17 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use millpond_broker::internal::command::Ping;
-use millpond_broker::internal::{
+use millpond_broker::internal::direct::{
     WorkerRequest, ack_with_groups, register_worker, save_values, settle_with_report, start_group,
     take_as_worker,
 };
-use millpond_broker::shard::internal::{Input, Operation, Outbox, Output, StreamId};
+use millpond_broker::shard::io::{Input, Operation, Outbox, Output, StreamId};
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::group::GroupOutputs;
 use millpond_protocol::{ErrorCode, LogIndex, Offset, SubscriptionId, Timestamp};
-use millpond_queue::internal::{
-    Level, Queue, Record, RecordId, Registration, Report, Settlement, Statement,
+use millpond_queue::{
+    Level, Queue, Record, RecordId, Registration, Report, Requester, Settlement, Statement,
 };
 use millpond_wal::{EntryKind, Payload};
 
@@ -214,7 +214,7 @@ impl TaskCall {
             }
             Self::Take(request) => take_as_worker(shard, stream, *request, out),
             Self::Settle(items) => {
-                let operation = Box::new(Operation::Settle(target(), items));
+                let operation = Box::new(Operation::Settle(Requester::default(), target(), items));
                 shard.handle_input(Input::<()>::Operation { stream, operation }, out);
             }
             Self::Command(request) => request.submit(shard, stream, 0, out),

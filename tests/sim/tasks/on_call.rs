@@ -10,14 +10,14 @@ use millpond_broker::internal::command::{
     CreateSubscription, CreateTopic, DeleteSubscription, DeleteTopic, EraseFinished, PurgeMatches,
     PurgeTopic, Redrive, RewindSubscription, SeekSubscription, StoreCopy, UpdateSubscription,
 };
-use millpond_broker::shard::internal::{Output, Target};
+use millpond_broker::shard::io::{Output, Target};
 use millpond_protocol::call::{
     BulkEdit, Edit, EditAction, EditMessages, MessageOutcome, PurgeFinished, Selection,
 };
 use millpond_protocol::control::{MessageState, RedriveTarget};
 use millpond_protocol::rules::{SubscriptionRules, TaskOrder, TopicRules};
 use millpond_protocol::{Offset, Sequence, StartAt, TopicConfig};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 
 use super::event::{JobNo, Place};
 use super::plan::{TASKS, idle_target, rate, target};

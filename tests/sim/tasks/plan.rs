@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use millpond_broker::shard::internal::Target;
+use millpond_broker::shard::io::Target;
 use millpond_protocol::SubscriptionConfig;
 use millpond_protocol::policy::Jitter;
 use millpond_protocol::rules::{SubscriptionRules, TaskOrder};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 
 use super::policy::{Policy, Rate};
 use crate::plan::Plan;

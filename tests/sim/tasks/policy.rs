@@ -2,7 +2,7 @@
 
 use millpond_protocol::call::ControlTask;
 use millpond_protocol::rules::TaskRules;
-use millpond_queue::internal::{Statement, TaskChange};
+use millpond_queue::{Statement, TaskChange};
 
 use super::plan::{TASKS, TaskNo, target};
 

@@ -2,7 +2,7 @@
 
 use millpond_protocol::call::Explanation;
 use millpond_protocol::control::MessageState;
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::check::{Fault, Groups, Promise};
 use super::event::{JobNo, PartFacts, Place};

@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use millpond_broker::shard::internal::{Done, Output, Stored};
+use millpond_broker::shard::io::{Done, Output, Stored};
 use millpond_protocol::{Message, Sequence};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 
 use super::event::{JobNo, SendOptions};
 use super::plan::{PLAIN_TASK, TASKS, TasksPlan};

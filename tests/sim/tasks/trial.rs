@@ -1,7 +1,7 @@
 //! A restarted copy of the witness. Checks can take jobs from it, or let it finish its work, without changing the world.
 
 use millpond_protocol::{LogIndex, Timestamp};
-use millpond_queue::internal::{Options, Outcome, Proposal, Queue, Record, RecordId};
+use millpond_queue::{Applied, Options, Proposal, Queue, Record, RecordId};
 
 pub struct Trial {
     pub queue: Queue,
@@ -26,7 +26,7 @@ impl Trial {
         while self.queue.dispatch(self.now, 1_000, &mut proposals) || !proposals.is_empty() {
             for proposal in proposals.drain(..) {
                 if let Proposal::Take { record, .. } | Proposal::Log(record) = proposal
-                    && let Outcome::Taken(jobs) = self.apply(&record)
+                    && let Applied::Taken(jobs) = self.apply(&record)
                 {
                     taken += jobs.len() as u64;
                 }
@@ -35,7 +35,7 @@ impl Trial {
         taken
     }
 
-    fn apply(&mut self, record: &Record<'_>) -> Outcome {
+    fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
         self.entries = self.entries + 1;
         let place = RecordId { index: LogIndex(self.entries), record: 0 };

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millpond_broker::internal::WorkerRequest;
-use millpond_broker::shard::internal::{Done, NotSettled, Output, ShardResponse, TakeOptions};
+use millpond_broker::internal::direct::WorkerRequest;
+use millpond_broker::shard::io::{Done, NotSettled, Output, ShardResponse, TakeOptions};
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::control::{LeaseName, RejectKind};
-use millpond_queue::internal::{LeaseKind, Level, Registration, Settlement};
+use millpond_queue::{LeaseKind, Level, Registration, Settlement};
 
 use super::event::job_of;
 use super::plan::target;

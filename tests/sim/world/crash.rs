@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use millpond_broker::clock::Clock;
-use millpond_broker::shard::internal::Outbox;
+use millpond_broker::internal::clock::Clock;
+use millpond_broker::shard::io::Outbox;
 use millpond_broker::shard::{Fatal, Recovered, Shard};
 use millpond_wal::sim::{Call, Failure, Fault};
 

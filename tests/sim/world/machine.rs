@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut};
 
-use millpond_broker::clock::ManualClock;
-use millpond_broker::shard::internal::{Outbox, StreamId};
+use millpond_broker::internal::clock::ManualClock;
+use millpond_broker::shard::io::{Outbox, StreamId};
 use millpond_wal::sim::Failure;
 
 use super::InboxEntry;

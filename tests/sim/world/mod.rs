@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 
-use millpond_broker::shard::internal::{Input, StreamId};
+use millpond_broker::shard::io::{Input, StreamId};
 use millpond_broker::shard::{Job, JobResult};
 
 use self::cluster::{Cluster, Step};

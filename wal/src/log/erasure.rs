@@ -13,7 +13,6 @@ use crate::storage::{Storage, create_empty};
 
 const ERASED_PREFIX: &str = "erased-";
 
-#[doc(hidden)]
 impl<S: Storage> Log<S> {
     /// Returns the time that [`Self::save_erased`] saved last. If that call was interrupted, the
     /// result may be the time that was saved before it.

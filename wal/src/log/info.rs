@@ -86,7 +86,6 @@ impl<S: Storage> Log<S> {
     }
 
     /// Returns the size of the active segment and the spares, once all of them exist.
-    #[doc(hidden)]
     pub fn preallocated_bytes(&self) -> u64 {
         (1 + self.options.spare_segments as u64) * self.options.segment_bytes
     }

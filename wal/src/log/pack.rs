@@ -7,7 +7,6 @@ use crate::manifest::Change;
 use crate::reclaim::pack::{Kept, PackDone, PackJob, PackOutcome};
 use crate::storage::Storage;
 
-#[doc(hidden)]
 impl<S: Storage> Log<S> {
     /// Returns the configured size of a segment.
     pub fn segment_bytes(&self) -> u64 {

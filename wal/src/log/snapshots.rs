@@ -108,7 +108,6 @@ impl<S: Storage> Log<S> {
     }
 
     /// Measures the newest snapshot and the one before it. This opens their files, and visits each of their chunks.
-    #[doc(hidden)]
     pub fn snapshot_sizes(&self, is_page: fn(ChunkId) -> bool) -> [SnapshotSize; 2] {
         let snapshots = [&self.newest_snapshot, &self.older_snapshot];
         snapshots.map(|it| it.as_ref().map(|it| it.size(is_page)).unwrap_or_default())

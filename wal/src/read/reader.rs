@@ -159,7 +159,6 @@ impl<S: Storage> LogReader<S> {
 
     /// Asks the kernel to prefetch the records of `rows`, from which the caller is about to read
     /// `bytes`. Only the rows in the same segment as the first one are prefetched.
-    #[doc(hidden)]
     pub fn prefetch_rows(&self, rows: &[Row], bytes: usize) {
         let [first, _, ..] = rows else { return };
         let holding = |index| self.catalog.read().holding(index).and_then(Shared::pin);

@@ -59,14 +59,12 @@ impl<S: Storage> CompactDone<S> {
     }
 
     /// Returns the size of the new file, or 0 if there is none.
-    #[doc(hidden)]
     pub fn written_bytes(&self) -> u64 {
         let sealed = self.made().and_then(Segment::sealed);
         sealed.map_or(0, |sealed| sealed.footer.file_bytes())
     }
 
     /// Returns the number of segments that the new file replaces, or 0 if there is none.
-    #[doc(hidden)]
     pub fn replaced(&self) -> usize {
         self.made().map_or(0, |_| match &self.0 {
             Method::Sparse(_) => 1,
@@ -75,7 +73,6 @@ impl<S: Storage> CompactDone<S> {
     }
 
     /// Returns the result of a packing job, for `Log::install_packed`, or `None` for any other.
-    #[doc(hidden)]
     pub fn into_packed(self) -> Option<PackDone<S>> {
         match self.0 {
             Method::Sparse(_) => None,

@@ -115,14 +115,12 @@ impl<S: Storage> SnapshotJob<S> {
     /// Makes the job free as much space as it can. It then stops using older files in which more
     /// than an eighth is dead. It copies their live chunks only as far as those fit comfortably
     /// into `room_bytes`.
-    #[doc(hidden)]
     pub fn free_space_within(&mut self, room_bytes: u64) {
         self.room_bytes = Some(room_bytes);
     }
 
     /// Makes the job stop using every older file that has a dead chunk, so that those files can be
     /// deleted.
-    #[doc(hidden)]
     pub fn erase(&mut self) {
         self.is_erasing = true;
     }

@@ -47,10 +47,6 @@ pub use self::source::ChunkSource;
 use crate::format::entry::LogIndex;
 use crate::storage::{BLOCK_BYTES, Storage, StorageFile, is_zero, read_exact_at};
 
-// Names from version 0.1.0.
-#[doc(hidden)]
-pub use self::{SnapshotCorruption as Damage, SnapshotDefect as Flaw};
-
 /// The caller's ID for one chunk of its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkId(pub u64);

@@ -28,10 +28,6 @@ pub use real::{DataDirError, DirFile, DirStorage, Mapping};
 pub use staging::Staging;
 pub use sys::Map;
 
-// Names from version 0.1.0.
-#[doc(hidden)]
-pub use real::{DataDirError as FolderError, DirFile as FolderFile, DirStorage as FolderStorage};
-
 /// Direct and durable writes are aligned to this many bytes, in memory and in the file.
 pub const BLOCK_BYTES: usize = 4096;
 

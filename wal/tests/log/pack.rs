@@ -2,12 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use millpond_wal::internal::{Kept, PACKED_FILE_BYTES, PACKED_RECORD_BYTES, PackOutcome};
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{DirStorage, Mapping, Storage, StorageFile};
 use millpond_wal::{
-    DumpItem, FindingKind, Log, LogError, LogIndex, OpenError, ReadError, RecordId, Row, Severity,
-    dump, verify,
+    DumpItem, FindingKind, Kept, Log, LogError, LogIndex, OpenError, PACKED_FILE_BYTES,
+    PACKED_RECORD_BYTES, PackOutcome, ReadError, RecordId, Row, Severity, dump, verify,
 };
 
 use crate::support::{

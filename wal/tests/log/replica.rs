@@ -1,10 +1,9 @@
 //! The log as a replica: replay stops at what is committed, uncommitted entries can be replaced, and a copy of another
 //! replica's log is installed whole or not at all.
 
-use millpond_wal::internal::Kept;
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{Storage, StorageFile, read_exact_at};
-use millpond_wal::{ChunkId, EntryKind, Import, Log, LogError, LogIndex, Payload, RecordId};
+use millpond_wal::{ChunkId, EntryKind, Import, Kept, Log, LogError, LogIndex, Payload, RecordId};
 
 use crate::support::{TOPIC, body, files, pack, reopen, row, unlink};
 

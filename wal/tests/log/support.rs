@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use millpond_wal::internal::{Kept, PackOutcome};
 use millpond_wal::storage::Storage;
 use millpond_wal::{
-    Appended, ChunkId, Log, LogError, LogIndex, LogReader, OpenError, Opened, Options, Pace,
-    ReadError, RecordId, ReplayEnd, ReplayError, Row,
+    Appended, ChunkId, Kept, Log, LogError, LogIndex, LogReader, OpenError, Opened, Options, Pace,
+    PackOutcome, ReadError, RecordId, ReplayEnd, ReplayError, Row,
 };
 
 pub const TOPIC: u32 = 7;

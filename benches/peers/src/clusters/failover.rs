@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use millpond_client::Error;
-use millpond_drill::internal::Signal;
+use millpond_drill::local::Signal;
 use serde::Serialize;
 use tokio::time::sleep;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use millpond_client::{Client, ClusterView, MemberView};
-use millpond_drill::internal::{BrokerFlags, Signal};
+use millpond_drill::local::{BrokerFlags, Signal};
 
 use super::{Cluster, NODES, http_get, node_dir};
 use crate::child::{Child, eventually};

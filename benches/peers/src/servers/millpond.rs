@@ -10,7 +10,7 @@ use bytes::Bytes;
 use millpond_client::{
     Client, Delivery, Message, Nack, StartAt, Subscription, SubscriptionConfig, TopicConfig,
 };
-use millpond_drill::internal::{BrokerFlags, millpond};
+use millpond_drill::local::{BrokerFlags, millpond};
 use tokio::process::Command;
 
 use crate::child::{Child, eventually, free_port};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use millpond_protocol::{Delivery, Message, Sequence};
-use millpond_queue::internal::PUBLISH_FIXED_BYTES;
+use millpond_queue::PUBLISH_FIXED_BYTES;
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::StorageFile;
 use millpond_wal::{Log, Options, RecordId, Row};
@@ -14,7 +14,7 @@ use crate::bodies::readahead::ReadAhead;
 use crate::bodies::resolve::DeliveryReader;
 use crate::config::MemoryConfig;
 use crate::resources::memory::MemoryBudget;
-use crate::shard::internal::DeliveryRun;
+use crate::shard::io::DeliveryRun;
 
 const TOPIC: TopicId = TopicId(3);
 const BATCH: u64 = 300;

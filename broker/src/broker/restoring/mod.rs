@@ -23,7 +23,7 @@ use crate::host::clock::SystemClock;
 use crate::host::small_file::{Readers, replace};
 use crate::security::tls;
 use crate::shard::Shard;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::start_error::StartError;
 
 /// A restored data directory.

@@ -1,6 +1,6 @@
 //! A problem of a topic, a schedule, a subscription or a task. It is built once, and every front end only displays it.
 
-use millpond_api::internal::Problem as Kind;
+use millpond_api::json::Problem as Kind;
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::{QueueProblem, TaskProblem, TaskProblemKind};
 

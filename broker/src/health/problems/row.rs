@@ -1,12 +1,12 @@
 //! Decides the problems of one subscription, and which of them explain those of its tasks.
 
-use millpond_api::internal::Problem as Kind;
+use millpond_api::json::Problem as Kind;
 use millpond_parse::duration::format_ms;
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::{TaskProblem, TaskProblemKind, TaskStatus, TokenLimits};
 use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::scope::Action;
-use millpond_queue::internal::{Activity, MostlyFailing, counted};
+use millpond_queue::{Activity, MostlyFailing, counted};
 
 use super::streaks::{DEAD_NEW_MS, Streak};
 use super::{Code, Problem, Subject, Symptoms, Waits};

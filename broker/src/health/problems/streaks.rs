@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use millpond_protocol::call::Figures;
 use millpond_protocol::{SubscriptionId, Timestamp};
-use millpond_queue::internal::{FailureRate, MostlyFailing, StatsSource};
+use millpond_queue::{FailureRate, MostlyFailing, StatsSource};
 
 /// A streak is reported once it has this many failures, and they span this time. One bad moment is no outage.
 const FAILURES_MIN: u64 = 5;

@@ -5,7 +5,7 @@ use std::vec::IntoIter;
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::{TaskStatus, TokenLimits};
 use millpond_protocol::control::SubscriptionView;
-use millpond_queue::internal::{Queue, TaskView};
+use millpond_queue::{Queue, TaskView};
 
 use super::row::{Reading, Row};
 use crate::health::Health;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::scope::Action;
-use millpond_queue::internal::{DeclaredObject, Queue, SilentSchedule};
+use millpond_queue::{DeclaredObject, Queue, SilentSchedule};
 
 use super::{Code, Problem, Subject};
 use crate::health::Health;

@@ -10,7 +10,7 @@
 use super::BOOT_ID_UNKNOWN;
 
 /// Operators filter logs by this name, so it does not follow the module's path.
-const LOG_TARGET: &str = "millpond_broker::clock::anchor";
+const LOG_TARGET: &str = "millpond_broker::internal::clock::anchor";
 
 /// Readings taken at the same moment, in microseconds.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

@@ -35,9 +35,6 @@ pub(crate) use self::kept::KeptTime;
 use crate::host::platform::{BOOT_CLOCK, read_proc};
 use crate::host::small_file::{Readers, read_if_exists, replace};
 
-#[doc(hidden)]
-pub use crate::compat::clock_aliases::*;
-
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
     /// Returns the microseconds since boot, including time spent suspended. Never decreases.

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use millpond_api::internal::{TaskSetting, TaskSettingKind};
 use millpond_api::settings::{
-    Kind, Setting, Settings, Storage, SubscriptionSettings, TopicSettings,
+    Kind, Setting, Settings, Storage, SubscriptionSettings, TaskSetting, TaskSettingKind,
+    TopicSettings,
 };
 use serde_json::{Value, json};
 

@@ -26,7 +26,7 @@ macro_rules! routes {
     };
 }
 
-pub(super) static ROUTES: &[Route] = millpond_api::internal::http_routes!(routes);
+pub(super) static ROUTES: &[Route] = millpond_api::http_routes!(routes);
 
 #[cfg(test)]
 mod tests {

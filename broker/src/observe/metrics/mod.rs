@@ -9,8 +9,7 @@ mod api;
 mod backup;
 mod cluster;
 mod health;
-#[doc(hidden)]
-pub mod internal;
+pub(crate) mod log_lines;
 mod process;
 mod push;
 mod sample;
@@ -44,7 +43,7 @@ pub(crate) use self::space::{of_erasure, of_log_space};
 pub(crate) use self::task::of_task_problem;
 pub(crate) use self::traces::SpanLoss;
 pub use sample::{
-    Sample, Value, of_clock, of_counters, of_disk, of_memory, of_readiness, of_status, of_topics,
+    Sample, of_clock, of_counters, of_disk, of_memory, of_readiness, of_status, of_topics,
 };
 pub(crate) use sample::{of_drops, of_unclaimed};
 pub(crate) use subscription::{
@@ -52,8 +51,6 @@ pub(crate) use subscription::{
 };
 
 use self::sync_times::SyncTimes;
-#[doc(hidden)]
-pub use crate::compat::metrics_aliases::*;
 
 /// The event counters of one broker. Updating a counter is one atomic addition.
 #[derive(Debug)]
@@ -125,7 +122,7 @@ impl BrokerMetrics {
         self.backup.register(a);
         self.push.register(a);
         self.traces.register(a);
-        internal::register(a);
+        log_lines::register(a);
         let audit = "Entries that the audit log lacks, because its disk was too slow or failed";
         a.register("audit_entries_dropped", audit, self.audit_dropped.clone());
         let sync = "How long the log took to write and sync one commit group";

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use millpond_protocol::control::{StatusView, SubscriptionView, TopicView};
-use millpond_queue::internal::{Counters, LATE_BUCKETS_MS};
+use millpond_queue::{Counters, LATE_BUCKETS_MS};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -213,7 +213,7 @@ fn of_subscription(view: &SubscriptionView, out: &mut Vec<Sample>) {
 }
 
 /// Returns the memory use and disk reads of the queue's tables.
-pub(crate) fn of_tables(usage: millpond_queue::internal::TableUsage) -> [Sample; 2] {
+pub(crate) fn of_tables(usage: millpond_queue::TableUsage) -> [Sample; 2] {
     let memory = "Memory of retries, delays, overrides and dead letters";
     let reads = "Pages of those tables that were read from disk";
     [
@@ -353,7 +353,7 @@ pub fn of_disk(disk: &DiskMonitor) -> Vec<Sample> {
 mod tests {
     use millpond_protocol::control::DeadReason;
     use millpond_protocol::{Offset, SubscriptionConfig, SubscriptionId};
-    use millpond_queue::internal::FailureKind;
+    use millpond_queue::FailureKind;
 
     use super::super::BrokerMetrics;
     use super::*;

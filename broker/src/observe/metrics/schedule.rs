@@ -1,6 +1,6 @@
 //! The metrics of all schedules together. There may be 10,000, so none has series of its own.
 
-use millpond_queue::internal::ScheduleTotals;
+use millpond_queue::ScheduleTotals;
 
 use super::Sample;
 

@@ -2,7 +2,7 @@
 
 use millpond_protocol::call::{LaneCounts, Ledger, QueueProblem};
 use millpond_protocol::control::SubscriptionView;
-use millpond_queue::internal::SubscriptionCounters;
+use millpond_queue::SubscriptionCounters;
 
 use super::Sample;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use millpond_protocol::{Delivery, Offset, SubscriptionId, Timestamp, TraceContext};
-use millpond_queue::internal::{JournalEntry, JournalEvent, Queue};
+use millpond_queue::{JournalEntry, JournalEvent, Queue};
 use tokio::sync::mpsc;
 
 use super::lookup::Lookup;
@@ -16,7 +16,7 @@ use super::{ATTEMPTS_MAX, TracedDelivery, Tracer, stored_in, wall_ns};
 use crate::bodies::Run;
 use crate::observe::metrics::SpanLoss;
 use crate::shard::Round;
-use crate::shard::internal::AppendedBatch;
+use crate::shard::io::AppendedBatch;
 
 /// How often attempts are checked for a lease that has ended without an entry in the journal, in nanoseconds. Younger
 /// attempts are not checked, because a delivery is sent before its lease is applied.

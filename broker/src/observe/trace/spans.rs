@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use millpond_protocol::control::DeadReason;
 use millpond_protocol::{MessageView, Offset, Timestamp, TraceContext};
-use millpond_queue::internal::EndedAttempt;
+use millpond_queue::EndedAttempt;
 
 use super::otlp::{Kind, Span};
 use super::{Parent, TracedDelivery, Tracer};

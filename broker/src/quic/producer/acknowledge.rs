@@ -16,7 +16,7 @@ use super::response_budget::response_bytes;
 use super::table::{OpenOutcome, ProducerIdentity, ProducerTable};
 use crate::health::Pressure;
 use crate::runner::mailbox::Mailbox;
-use crate::shard::internal::Output;
+use crate::shard::io::Output;
 
 /// The maximum number of outputs coalesced into one write.
 const COALESCE_MAX: usize = 1_024;

@@ -39,7 +39,7 @@ use crate::runner::rate_limit::RateLimit;
 use crate::service::access::auth::Action;
 use crate::service::publishing::publish::validate_batch;
 use crate::service::{Context, Registration};
-use crate::shard::internal::{Input, Output, StreamId};
+use crate::shard::io::{Input, Output, StreamId};
 
 /// The frame types that a client may send on a publish stream.
 const EXPECTED_FRAMES: [FrameType; 3] =

@@ -43,7 +43,7 @@ use crate::shard::GROUP_BYTES_TARGET;
 use crate::shard::maintain::account::{DirectorySizes, DiskReading};
 
 /// Operators filter logs by this name, so it does not follow the module's path.
-const LOG_TARGET: &str = "millpond_broker::disk";
+const LOG_TARGET: &str = "millpond_broker::internal::disk";
 
 /// How full the disk is. Each level includes the restrictions of the previous ones.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use super::reserve_file::{ReserveMaker, remove};
 use crate::config::DiskConfig;
 
 /// Operators filter logs by this name, so it does not follow the module's path.
-const LOG_TARGET: &str = "millpond_broker::disk";
+const LOG_TARGET: &str = "millpond_broker::internal::disk";
 /// The unit of `st_blocks` on every file system.
 pub(super) const BLOCK_BYTES: u64 = 512;
 

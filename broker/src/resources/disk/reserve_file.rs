@@ -9,7 +9,7 @@ use millpond_wal::storage::try_fallocate;
 use parking_lot::Mutex;
 
 /// Operators filter logs by this name, so it does not follow the module's path.
-const LOG_TARGET: &str = "millpond_broker::disk::reserve_file";
+const LOG_TARGET: &str = "millpond_broker::internal::disk::reserve_file";
 
 /// Allocates the reserve with `fallocate`, or by writing it where that call is missing.
 #[derive(Debug, Default)]

@@ -28,12 +28,9 @@ mod window_pool;
 
 use bytes::Bytes;
 
-pub use self::budget::{
-    MemoryBudget, Permit, ReserveError, SessionReservation, Share, WAITING_MAX,
-};
+pub use self::budget::{MemoryBudget, Permit, SessionReservation, Share};
 pub use self::pool::Reservation;
 pub(crate) use self::window_pool::{WindowPool, WindowReservation};
-pub use crate::compat::memory_aliases::*;
 
 /// The fixed memory of a connection: its QUIC and TLS state, its task and its control stream's, and its initial windows
 /// (`transport::BASE_WINDOW_BYTES` in each direction).

@@ -3,12 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{WindowPool, WindowReservation};
-
 /// Memory reserved for the lifetime of a connection or stream, and released on drop.
 #[derive(Debug)]
 pub struct Reservation {
-    source: ReservationSource,
+    pool: Pool,
     bytes: u64,
 }
 
@@ -44,7 +42,7 @@ impl Pool {
     /// Reserves `bytes`, provided that at least `keep_free` bytes remain afterwards.
     pub fn take(&self, bytes: u64, keep_free: u64) -> Option<Reservation> {
         let taken = self.change(|free| free.checked_sub(bytes).filter(|free| *free >= keep_free));
-        taken.then(|| Reservation { source: ReservationSource::Pool(self.clone()), bytes })
+        taken.then(|| Reservation { pool: self.clone(), bytes })
     }
 
     fn change(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
@@ -53,25 +51,7 @@ impl Pool {
     }
 }
 
-#[derive(Debug)]
-enum ReservationSource {
-    Pool(Pool),
-    /// The inner reservation releases its bytes on drop.
-    Window {
-        _reservation: WindowReservation,
-    },
-}
-
 impl Reservation {
-    /// Takes up to `wanted` bytes from a window pool.
-    pub(crate) fn of_window(pool: &Arc<WindowPool>, wanted: u64) -> Self {
-        let mut reservation = pool.reservation();
-        Self {
-            bytes: reservation.grow_to(wanted),
-            source: ReservationSource::Window { _reservation: reservation },
-        }
-    }
-
     /// Returns the size of this reservation.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -81,8 +61,6 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if let ReservationSource::Pool(pool) = &self.source {
-            pool.0.free.fetch_add(self.bytes, Ordering::Relaxed);
-        }
+        self.pool.0.free.fetch_add(self.bytes, Ordering::Relaxed);
     }
 }

@@ -35,7 +35,7 @@ use crate::runner::view::ShardView;
 use crate::runner::waiters::Waiters;
 use crate::runner::wake::ShardWaker;
 use crate::shard::admin::Submission;
-use crate::shard::internal::{AckAndPublish, Input, Outbox, Output, StreamId};
+use crate::shard::io::{AckAndPublish, Input, Outbox, Output, StreamId};
 use crate::shard::requests::exchange::{Exchange, Respond};
 use crate::shard::requests::groups::NewMessages;
 use crate::shard::requests::saved_values::Save;
@@ -61,7 +61,7 @@ const INBOX_RETRY: Duration = Duration::from_millis(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A message in the shard's inbox. These are handled in order, except as `overtake` allows.
-pub enum Message {
+pub enum Envelope {
     Register(StreamId, mailbox::Sender<Output>),
     Unregister(StreamId),
     Input(Input<Option<Permit>>),
@@ -103,7 +103,7 @@ pub enum ControlMessage<S: Storage> {
     Stop(StopReply),
 }
 
-impl Message {
+impl Envelope {
     /// Returns the approximate size of a publish's record, or 0 for other messages.
     fn publish_bytes(&self) -> usize {
         match self {
@@ -129,7 +129,7 @@ type Query = Box<dyn FnOnce(&mut dyn ShardView) + Send>;
 
 /// A handle for sending to the shard thread. Cheap to clone.
 pub struct ShardHandle<S: Storage> {
-    inbox: Sender<Message>,
+    inbox: Sender<Envelope>,
     controls: Sender<ControlMessage<S>>,
     thread: Recipient,
     tokens: TokenTable,
@@ -160,7 +160,7 @@ impl Recipient {
 ///
 /// A bounded channel keeps its messages until the last sender is gone, and a task that waits for a reply holds a sender.
 struct Unread<S: Storage> {
-    messages: Receiver<Message>,
+    messages: Receiver<Envelope>,
     controls: Receiver<ControlMessage<S>>,
     sending: Arc<RwLock<()>>,
 }
@@ -200,7 +200,7 @@ impl<S: Storage> ShardHandle<S> {
     ///
     /// If there is space, the message is sent during this call, before the future is polled. Otherwise the future waits
     /// for space, and dropping it sends nothing.
-    pub fn send(&self, message: Message) -> impl Future<Output = Result<(), Stopped>> {
+    pub fn send(&self, message: Envelope) -> impl Future<Output = Result<(), Stopped>> {
         send(&self.inbox, &self.thread, message, ShardWaker::wake_after_ready_tasks)
     }
 
@@ -211,13 +211,13 @@ impl<S: Storage> ShardHandle<S> {
 
     /// Sends an input, with the same semantics as [`Self::send`].
     pub fn input(&self, input: Input<Option<Permit>>) -> impl Future<Output = Result<(), Stopped>> {
-        self.send(Message::Input(input))
+        self.send(Envelope::Input(input))
     }
 
     /// Queues an input without waking the shard, which handles it within a second. Falls back to [`Self::send`] if the
     /// inbox is full.
     pub fn defer(&self, input: Input<Option<Permit>>) -> impl Future<Output = Result<(), Stopped>> {
-        let left = self.thread.try_send(&self.inbox, Message::Input(input));
+        let left = self.thread.try_send(&self.inbox, Envelope::Input(input));
         let sending = left.err().map(|message| self.send(message.into_inner()));
         async move {
             match sending {
@@ -439,11 +439,11 @@ pub enum StopError {
 
 pub(super) struct EventLoop<S: Storage, C: Clock> {
     pub shard: Shard<S, C>,
-    pub messages: Receiver<Message>,
+    pub messages: Receiver<Envelope>,
     pub controls: Receiver<ControlMessage<S>>,
     pub router: Router<S>,
     /// Messages received from the inbox but not yet handled.
-    pub received: VecDeque<Message>,
+    pub received: VecDeque<Envelope>,
     pub out: Outbox<S>,
     /// Set once a stop has been requested.
     pub stop: Option<StopReply>,
@@ -610,10 +610,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         }
     }
 
-    pub(super) fn handle(&mut self, message: Message) {
+    pub(super) fn handle(&mut self, message: Envelope) {
         match message {
-            Message::Input(input) => self.shard.handle_input(input, &mut self.out),
-            Message::Ask(stream, reply, question) => {
+            Envelope::Input(input) => self.shard.handle_input(input, &mut self.out),
+            Envelope::Ask(stream, reply, question) => {
                 self.router.add_once(stream, reply);
                 let shard = &mut self.shard;
                 let out = &mut self.out;
@@ -627,21 +627,21 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                     Question::StartGroup(new) => shard.start_group(stream, &new, out),
                 }
             }
-            Message::Command(submission, reply) => {
+            Envelope::Command(submission, reply) => {
                 if let Some(reply) = reply {
                     self.router.add_once(submission.stream, reply);
                 }
                 self.shard.command(*submission, &mut self.out);
             }
-            Message::Register(stream, sender) => self.router.add(stream, sender),
-            Message::Unregister(stream) => self.router.remove(stream),
+            Envelope::Register(stream, sender) => self.router.add(stream, sender),
+            Envelope::Unregister(stream) => self.router.remove(stream),
         }
     }
 
     /// Receives several messages at once, so that the group's buffer grows once for all of them.
     fn receive_batch(&mut self) {
         let capacity = self.shard.group_capacity_left();
-        let mut bytes: usize = self.received.iter().map(Message::publish_bytes).sum();
+        let mut bytes: usize = self.received.iter().map(Envelope::publish_bytes).sum();
         while self.received.len() < RECEIVE_BATCH_MAX
             && (bytes < capacity || self.received.is_empty())
         {

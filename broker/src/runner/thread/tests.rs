@@ -8,7 +8,7 @@ use crate::bodies::Bodies;
 use crate::host::clock::ManualClock;
 use crate::shard::ShardOptions;
 use crate::shard::admin::command::{CreateTopic, Typed};
-use crate::shard::internal::Done;
+use crate::shard::io::Done;
 use crate::shard::member::{Addresses, ClusterId, MemberError, MemberId, MemberState};
 use crate::status::finding::Finding;
 
@@ -34,7 +34,7 @@ fn start(storage: &SimStorage) -> ShardThread<SimStorage> {
 }
 
 /// Returns a command to create the topic with this number.
-fn create(number: u64) -> Message {
+fn create(number: u64) -> Envelope {
     let name = format!("topic-{number}");
     let change = Default::default();
     let submission = Submission {
@@ -43,7 +43,7 @@ fn create(number: u64) -> Message {
         stream: StreamId(0),
         respond: Box::new(|result| Output::Done(Box::new(result.map(|_| Done::Nothing)))),
     };
-    Message::Command(Box::new(submission), None)
+    Envelope::Command(Box::new(submission), None)
 }
 
 async fn warnings(thread: &ShardThread<SimStorage>) -> String {
@@ -97,7 +97,7 @@ async fn a_request_that_is_queued_behind_a_fatal_error_fails() {
 }
 
 /// Returns an event loop that no thread runs, and its inbox.
-fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Message>) {
+fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Envelope>) {
     let shard = open(&SimStorage::new(1));
     let cache = Bodies::new(shard.log().reader(), 0, 1).cache();
     let (inbox, messages) = bounded(ROUND_MESSAGES_MAX + 1);
@@ -122,14 +122,14 @@ fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Message>) {
 }
 
 /// Returns a publish of `count` messages, each delayed by `delay_ms`, to the topic with this number.
-fn append(stream: u64, topic: u64, count: u32, delay_ms: u64) -> Message {
+fn append(stream: u64, topic: u64, count: u32, delay_ms: u64) -> Envelope {
     let mut messages = bytes::BytesMut::new();
     for number in 1..=count {
         let mut message = millpond_protocol::Message::new("m");
         message.delay_ms = delay_ms;
         message.encode(millpond_protocol::Sequence(number.into()), &mut messages);
     }
-    Message::Input(Input::Append {
+    Envelope::Input(Input::Append {
         stream: StreamId(stream),
         topic: format!("topic-{topic}"),
         count,
@@ -141,7 +141,7 @@ fn append(stream: u64, topic: u64, count: u32, delay_ms: u64) -> Message {
 #[test]
 fn a_cheap_publish_passes_the_costly_ones_of_other_streams_only() {
     let (mut event_loop, inbox) = event_loop();
-    let mut round = |messages: Vec<Message>| {
+    let mut round = |messages: Vec<Envelope>| {
         for message in messages {
             inbox.try_send(message).unwrap();
         }
@@ -167,7 +167,7 @@ fn a_round_ends_even_if_the_inputs_add_no_records() {
     let (mut event_loop, inbox) = event_loop();
     for _ in 0..=ROUND_MESSAGES_MAX {
         let session = SessionId(1);
-        let renewal = Message::Input(Input::Renew { session });
+        let renewal = Envelope::Input(Input::Renew { session });
         inbox.send(renewal).unwrap();
     }
     event_loop.drain_inbox();

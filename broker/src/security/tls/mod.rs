@@ -42,9 +42,6 @@ use crate::config::Config;
 use crate::host::small_file::{Readers, read_if_exists, replace};
 use crate::start_error::StartError;
 
-#[doc(hidden)]
-pub use crate::compat::tls_aliases::*;
-
 /// Returns the directory that holds the certificates and keys.
 #[must_use]
 pub fn directory(data: &Path) -> PathBuf {

@@ -9,7 +9,7 @@ use millpond_protocol::control::DeadLetterView;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::message::is_broker_header;
 use millpond_protocol::{ErrorCode, Message, MessageView, Offset, Sequence, WireError};
-use millpond_queue::internal::{CandidateRow, Collection, DeadPage, Search};
+use millpond_queue::{CandidateRow, Collection, DeadPage, Search};
 
 use super::command::{ListDeadLetters, Page, StoreCopy, Typed};
 use super::identity::ids_of;

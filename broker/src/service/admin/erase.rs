@@ -8,7 +8,7 @@ use std::time::Instant;
 use millpond_api::timestamp::rfc3339;
 use millpond_protocol::call::{FinishedPurged, PurgeFinished, task_of};
 use millpond_protocol::{Offset, SubscriptionId, TopicId, WireError};
-use millpond_queue::internal::{Erasure, Queue};
+use millpond_queue::{Erasure, Queue};
 
 use super::command::{CountFinished, EraseFinished, Typed};
 use super::scan::SCAN_TIME;

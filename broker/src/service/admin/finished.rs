@@ -10,7 +10,7 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{Offset, Timestamp, WireError};
-use millpond_queue::internal::{Collection, FinishedWindow};
+use millpond_queue::{Collection, FinishedWindow};
 
 use super::scan::SCAN_TIME;
 use super::tasks::Handler;

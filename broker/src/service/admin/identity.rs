@@ -4,7 +4,7 @@ use millpond_protocol::call::{Explain, Explanation, task_in};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{MessageView, Offset, TopicId, WireError};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::query;
 use crate::bodies::BodyError;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use millpond_protocol::call::{KeyList, KeyStatus, ListKeys};
 use millpond_protocol::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
 use millpond_protocol::{ErrorCode, MessageView, Timestamp, WireError};
-use millpond_queue::internal::{Collection, KeyPage, KeyView, Queue};
+use millpond_queue::{Collection, KeyPage, KeyView, Queue};
 
 use super::tasks::Handler;
 use super::{PAGE_BYTES, query};

@@ -4,7 +4,7 @@ use millpond_protocol::WireError;
 use millpond_protocol::call::{LocateMessage, MessageLocation};
 use millpond_protocol::limits::FATES_MAX;
 use millpond_protocol::message_id::MessageId;
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::query;
 use super::tasks::Handler;

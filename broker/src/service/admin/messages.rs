@@ -10,7 +10,7 @@ use millpond_protocol::control::{MessageState, PeekedMessage};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{CandidateRow, Collection, DeadLetter, Queue};
+use millpond_queue::{CandidateRow, Collection, DeadLetter, Queue};
 use millpond_wal::storage::DirStorage;
 
 use super::command::{Page, Peek};
@@ -28,7 +28,7 @@ use crate::shard::admin::messages::{self, PEEK_HOLES_MAX};
 use crate::shard::admin::properties::properties;
 use crate::shard::admin::push::refusal;
 use crate::shard::admin::topics;
-use crate::shard::internal::{BodyRef, PeekPage};
+use crate::shard::io::{BodyRef, PeekPage};
 
 properties! {
     Peek(c) => query("topic.peek", &[&c.topic], On(Read, &c.topic)).reads_log();

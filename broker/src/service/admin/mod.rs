@@ -45,7 +45,7 @@ use millpond_protocol::call::ShowPushSecrets;
 use millpond_protocol::control::{Response, StatusView};
 use millpond_protocol::limits::CONTROL_BYTES_MAX;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 use tokio::sync::{oneshot, watch};
 
 use self::command::{
@@ -63,7 +63,7 @@ pub(crate) use crate::shard::admin::command;
 use crate::shard::admin::properties::{HasProperties, Properties};
 use crate::shard::admin::status::StatusScan;
 use crate::shard::admin::{Operator, Respond, Submission};
-use crate::shard::internal::{Output, ShardResponse, StreamId};
+use crate::shard::io::{Output, ShardResponse, StreamId};
 
 /// The maximum size of a page of messages. A larger message gets a page to itself.
 const PAGE_BYTES: usize = CONTROL_BYTES_MAX / 2;
@@ -240,7 +240,7 @@ async fn run_own(ask: &Ask<'_>, command: impl Typed) -> Result<(), WireError> {
     reply.await.map_err(|_| outcome_unknown())?.map(drop)
 }
 
-/// Passes a reply to `result`. `Output` is public and can gain no variant for a typed reply, so it only announces one.
+/// Passes a reply to `result`. The output, which a cluster may hold back, only announces it.
 fn respond_to(result: oneshot::Sender<Result<AnyReply, WireError>>, id: u64) -> Respond {
     Box::new(move |reply| {
         // The caller may have been cancelled.

@@ -3,7 +3,7 @@
 use millpond_protocol::call::{ListParts, PartPage};
 use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::lookup::audit_denial;
 use super::query;

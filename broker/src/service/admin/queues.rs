@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use millpond_protocol::WireError;
-pub use millpond_queue::internal::{
+pub use millpond_queue::{
     DeadLetterLink, Labels, MoveState, MoveView, QueueChange, QueueInfo, QueueRules,
 };
 

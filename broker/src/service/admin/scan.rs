@@ -11,9 +11,7 @@ use bytes::Bytes;
 use millpond_protocol::call::Selection;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::{MessageView, Offset, WireError};
-use millpond_queue::internal::{
-    Candidate, CandidateRow, Change, Collection, DeadLetter, Queue, Search,
-};
+use millpond_queue::{Candidate, CandidateRow, Change, Collection, DeadLetter, Queue, Search};
 
 use super::query;
 use crate::bodies::Run;

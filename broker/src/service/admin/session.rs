@@ -13,11 +13,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::wire::{Encode, WireRequest, WireResponse};
 use super::{Started, start};
 use crate::resources::memory::Permit;
-use crate::runner::thread::{Message, Stopped};
+use crate::runner::thread::{Envelope, Stopped};
 use crate::service::Context;
 use crate::service::access::auth::Caller;
 use crate::shard::admin::properties::HasProperties;
-use crate::shard::internal::StreamId;
+use crate::shard::io::StreamId;
 
 /// The maximum number of requests in flight per session.
 const REQUESTS_MAX: usize = 8;
@@ -99,7 +99,7 @@ impl<'a> AdminSession<'a> {
             start(self.context, self.caller, *command, address, permit).await;
         let in_flight = InFlight { id, started, encode, slot };
         self.in_flight.lock().insert(number, in_flight);
-        self.context.shard.send(Message::Command(submission, None)).await
+        self.context.shard.send(Envelope::Command(submission, None)).await
     }
 
     /// Returns the response that an `Output::Response` with this number announces, unless it is not in flight.
@@ -127,7 +127,7 @@ mod tests {
     use crate::EmbeddedBroker;
     use crate::service::ServiceError;
     use crate::service::access::auth::{Revocable, authenticate};
-    use crate::shard::internal::Output;
+    use crate::shard::io::Output;
 
     /// A connection that is nothing but a "closed" flag.
     impl Revocable for CancellationToken {

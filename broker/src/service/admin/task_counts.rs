@@ -7,7 +7,7 @@ use millpond_protocol::call::{
 use millpond_protocol::control::MessageState;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::{Offset, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{CandidateRow, Collection, Queue};
+use millpond_queue::{CandidateRow, Collection, Queue};
 
 use super::dead_letters::search_dead;
 use super::query;

@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use millpond_api::internal::TASK_PAGE_ROWS_MAX;
+use millpond_api::json::request::TASK_PAGE_ROWS_MAX;
 use millpond_protocol::call::{
     ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, StatsSpan, TaskPage, WorkerPage,
 };
 use millpond_protocol::limits::{NAME_BYTES_MAX, PAGE_ROWS_MAX};
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
-use millpond_queue::internal::{Queue, TaskView};
+use millpond_queue::{Queue, TaskView};
 
 use super::query;
 use super::tasks::Handler;

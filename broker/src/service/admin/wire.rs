@@ -51,6 +51,7 @@ impl WireRequest {
         Self::new(Err(error), WireResponse::Response)
     }
 
+    #[cfg(test)]
     pub fn of_call(call: impl Into<Call>) -> Self {
         Self::new(convert_call(call.into()), WireResponse::Reply)
     }

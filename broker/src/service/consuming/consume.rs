@@ -13,7 +13,7 @@ use crate::service::admin::wire::new_subscription;
 use crate::service::{Context, Registration, ServiceError};
 use crate::shard::admin::properties::HasProperties;
 use crate::shard::admin::subscriptions::position;
-use crate::shard::internal::{Input, Output};
+use crate::shard::io::{Input, Output};
 
 /// Opens or resumes a session, whose deliveries then arrive in the mailbox of `registration`.
 ///

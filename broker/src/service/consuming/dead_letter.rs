@@ -11,7 +11,7 @@ use millpond_protocol::control::{DeadLetterView, DeadReason, HistoryView, Outcom
 use millpond_protocol::limits::HISTORY_MAX;
 use millpond_protocol::message::put_header;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
-use millpond_queue::internal::{
+use millpond_queue::{
     DeadLetter, Expired, FailureKind, HistoryItem, Overdue, Record, RecordId, SettleEntry,
     operator_error,
 };
@@ -19,7 +19,7 @@ use millpond_wal::RecordBytes;
 use millpond_wal::storage::DirStorage;
 
 use crate::bodies::{Bodies, Run};
-use crate::shard::internal::BodyRef;
+use crate::shard::io::BodyRef;
 
 /// A dead letter's final error, and the failures that led to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{MessageView, WireError};
-use millpond_queue::internal::SortStep;
+use millpond_queue::SortStep;
 use tokio::time::{Instant, sleep};
 
 use super::body_reader::{BodyReader, SMALL_READ_BYTES_MAX};
@@ -21,7 +21,7 @@ use crate::resources::memory::Class;
 use crate::service::Context;
 use crate::service::ask::{Ask, stopped};
 use crate::service::warnings::Warnings;
-use crate::shard::internal::Operation;
+use crate::shard::io::Operation;
 
 /// Operators filter logs by this name, so it does not follow the module's path.
 const LOG_TARGET: &str = "millpond_broker::service::sorter";

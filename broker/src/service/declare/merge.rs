@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::{Declared, DeclaredSetting};
+use millpond_queue::{Declared, DeclaredSetting};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Contests, Wish};

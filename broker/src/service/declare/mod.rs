@@ -22,10 +22,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use millpond_api::internal::{DeclarationResult, Notice, NoticeKind};
+use millpond_api::json::{DeclarationResult, Notice, NoticeKind};
 use millpond_protocol::call::CreateSchedule;
 use millpond_protocol::{ErrorClass, ErrorCode, WireError};
-use millpond_queue::internal::{Level, Registration};
+use millpond_queue::{Level, Registration};
 
 pub(super) use self::contests::Contests;
 use self::contests::REPEAT_MS;

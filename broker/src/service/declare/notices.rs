@@ -1,6 +1,6 @@
 //! The notices that tell an application what has become of its declaration.
 
-use millpond_api::internal::{Notice, NoticeKind};
+use millpond_api::json::{Notice, NoticeKind};
 
 use super::Name;
 use super::contests::QUIET_MS;

@@ -4,11 +4,11 @@
 //! topic ties all parts together, because it concerns every subscription. Without one, each subscription is on its own.
 //! If only an operator's value stands in the way, just the related settings stay behind.
 
-use millpond_api::internal::{Notice, NoticeKind};
+use millpond_api::json::{Notice, NoticeKind};
 use millpond_api::settings::{Settings, SubscriptionSettings};
 use millpond_protocol::call::Impact;
 use millpond_protocol::{Timestamp, WireError};
-use millpond_queue::internal::{DeclarationState, DeclaredRecord};
+use millpond_queue::{DeclarationState, DeclaredRecord};
 
 use super::merge::{Merge, is_new_code, merge};
 use super::{Name, Run, Wish, may_pass, notices};

@@ -1,12 +1,12 @@
 //! The settings that code wants for one object, and the updates that set some of them.
 
-use millpond_api::internal::{doubts, round_rates};
 use millpond_api::settings::{
-    Change, Settings, Spelling, SubscriptionChange, TopicChange, TopicSettings, resolve,
+    Change, Settings, Spelling, SubscriptionChange, TopicChange, TopicSettings, doubts, resolve,
+    round_rates,
 };
 use millpond_protocol::call::{CreateSchedule, ScheduleName, ScheduleSettings, UpdateSchedule};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::check_schedule;
+use millpond_queue::check_schedule;
 
 use crate::shard::admin::command::{Mutation, Target, UpdateSubscription, UpdateTopic};
 use crate::shard::admin::declared::values::{self, Current, Values};

@@ -6,7 +6,7 @@
 use millpond_protocol::call::{LaneCounts, Ledger};
 use millpond_protocol::control::StatusView;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::{ConsumerInfo, TakerInfo};
+use millpond_queue::{ConsumerInfo, TakerInfo};
 
 use crate::health::problems::{Row, TopicProblems};
 use crate::service::Context;

@@ -4,7 +4,7 @@ use millpond_protocol::ack_and_publish::{AckAndPublishResult, check_outputs};
 use millpond_protocol::control::{LeaseName, SessionResume};
 use millpond_protocol::group::check_roles;
 use millpond_protocol::{ErrorCode, Sequence, WireError};
-use millpond_queue::internal::Report;
+use millpond_queue::Report;
 
 use super::publish::validate_batch;
 use crate::service::Context;
@@ -12,7 +12,7 @@ use crate::service::access::auth::{Action, Caller};
 use crate::service::ask::{Ask, unexpected};
 use crate::service::consuming::take::receipt::Receipts;
 use crate::service::consuming::take::reports;
-use crate::shard::internal::{AckAndPublish, Done, Holder, Target};
+use crate::shard::io::{AckAndPublish, Done, Holder, Target};
 pub use crate::shard::requests::groups::NewMessages;
 
 /// The way in which a client names the lease of a request.

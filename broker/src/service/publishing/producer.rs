@@ -13,7 +13,7 @@ use crate::runner::thread::Question;
 use crate::service::Context;
 use crate::service::access::auth::{Action, Caller};
 use crate::service::ask::{Ask, outcome_unknown, stopped};
-use crate::shard::internal::{Input, Output};
+use crate::shard::io::{Input, Output};
 
 /// The client can fill one batch while another is in flight.
 const WINDOW_MESSAGES: u32 = 2 * BATCH_MESSAGES_MAX;

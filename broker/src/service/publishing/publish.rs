@@ -11,7 +11,7 @@ use crate::service::Context;
 use crate::service::access::auth::{Action, Caller};
 use crate::service::ask::{Ask, unexpected};
 use crate::service::message_id::MessageId;
-use crate::shard::internal::{Done, Input, Stored};
+use crate::shard::io::{Done, Input, Stored};
 
 /// A durable batch.
 #[derive(Clone, Debug)]

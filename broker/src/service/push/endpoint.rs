@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::future::maybe_done;
 use millpond_protocol::{Jitter, MessageView, Timestamp};
-use millpond_queue::internal::{PushSubscription, backoff_wait_ms};
+use millpond_queue::{PushSubscription, backoff_wait_ms};
 use reqwest::header::{CONNECTION, HeaderMap, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response, Version};
 use tokio::sync::watch;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use millpond_protocol::push::PUSH_BREAKER_CODES;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{BREAKER_MS_DEFAULT, Excuse, PROBE_MS_DEFAULT, Settlement};
+use millpond_queue::{BREAKER_MS_DEFAULT, Excuse, PROBE_MS_DEFAULT, Settlement};
 
 use super::control::{Decision, Limits, Signal};
 use super::response::Verdict;

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::{ErrorCode, MessageView, Offset, WireError};
-use millpond_queue::internal::{LeaseKind, TIMED_LEASE_MS_MAX};
+use millpond_queue::{LeaseKind, TIMED_LEASE_MS_MAX};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,7 +24,7 @@ use crate::service::consuming::take::{
     TAKE_BYTES_MAX, Taken, TakenMessage, give_back, wait_for_leases,
 };
 use crate::service::warnings::Warnings;
-use crate::shard::internal::{Leased, TakeOptions};
+use crate::shard::io::{Leased, TakeOptions};
 use crate::shard::requests::exchange::Exchange;
 use crate::status::cluster_state::Serving;
 

@@ -46,7 +46,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use millpond_protocol::SubscriptionId;
-use millpond_queue::internal::{PUSH_CONSUMER, Requester, SESSION_GRACE_MS};
+use millpond_queue::{PUSH_CONSUMER, Requester, SESSION_GRACE_MS};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -57,7 +57,7 @@ use self::pusher::Pusher;
 use super::Context;
 use super::access::auth::Caller;
 use crate::runner::push::PushList;
-use crate::shard::internal::Target;
+use crate::shard::io::Target;
 
 /// The length of a lease. A longer one would outlast the grace period after a failover, and so cost an attempt.
 const LEASE_MS: u64 = 9_000;

@@ -12,7 +12,7 @@ use crate::service::admin::command::{PauseSubscription, Typed};
 use crate::service::ask::{Ask, outcome_unknown};
 use crate::shard::admin::properties::HasProperties;
 use crate::shard::admin::{Operator, Submission};
-use crate::shard::internal::{Done, Output};
+use crate::shard::io::{Done, Output};
 
 /// The wait after a pause that failed. The next 410 then tries again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{PushSubscription, Settlement, TAKE_MESSAGES_MAX};
+use millpond_queue::{PushSubscription, Settlement, TAKE_MESSAGES_MAX};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use millpond_protocol::control::RejectKind;
-use millpond_queue::internal::Settlement;
+use millpond_queue::Settlement;
 
 use super::control::Signal;
 use crate::observe::metrics::PushResult;

@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use millpond_protocol::WireError;
 use millpond_protocol::control::LeaseName;
-use millpond_queue::internal::{Settlement, TAKE_MESSAGES_MAX};
+use millpond_queue::{Settlement, TAKE_MESSAGES_MAX};
 use tokio::time::Instant;
 
 use super::intake::is_deleted;
 use super::{Source, requester};
 use crate::service::ask::{Ask, unexpected};
 use crate::service::warnings::Warnings;
-use crate::shard::internal::{Done, NotSettled, Operation};
+use crate::shard::io::{Done, NotSettled, Operation};
 
 const BATCH_MAX: usize = TAKE_MESSAGES_MAX as usize;
 /// The pause after a batch that failed.
@@ -155,7 +155,7 @@ impl Settler {
 
 async fn settle(source: Arc<Source>, batch: Vec<Item>) -> Results {
     let items = batch.into_iter().map(|(lease, settlement)| (source.id, lease, settlement));
-    let operation = Operation::SettleAs(requester(), source.target.clone(), items.collect());
+    let operation = Operation::Settle(requester(), source.target.clone(), items.collect());
     let ask = Ask::new(source.context()).await?;
     match ask.operate(operation).await? {
         Done::Settled(results) => Ok(results),

@@ -7,7 +7,7 @@ use crate::service::Context;
 use crate::service::access::auth::Caller;
 use crate::service::ask::{Ask, unexpected};
 use crate::service::publishing::ack_and_publish::{NewMessages, check_messages};
-use crate::shard::internal::Done;
+use crate::shard::io::Done;
 
 /// Stores a group, and describes its follow-up. Cancel-safe, but a cancelled request may still take effect.
 pub async fn start_group(

@@ -3,7 +3,7 @@
 //! A worker could reject or hold back any job that it takes, so stating a policy needs no more than `consume`.
 
 use millpond_protocol::WireError;
-use millpond_queue::internal::{Registration, WORKER_ALIVE_MS};
+use millpond_queue::{Registration, WORKER_ALIVE_MS};
 
 use crate::service::access::auth::{Action, Caller};
 use crate::service::admin::command::StateTasks;

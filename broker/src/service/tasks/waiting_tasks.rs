@@ -1,13 +1,13 @@
 //! Takes in the reports of workers that release jobs because they have no handler for them.
 
-use millpond_api::internal::MissingHandler;
+use millpond_api::json::request::MissingHandler;
 use millpond_protocol::limits::NAME_BYTES_MAX;
-use millpond_queue::internal::Collection;
+use millpond_queue::Collection;
 
 use crate::health::problems::Release;
 use crate::service::Context;
 use crate::shard::admin::messages;
-use crate::shard::internal::Target;
+use crate::shard::io::Target;
 
 const REASON_BYTES_MAX: usize = 256;
 

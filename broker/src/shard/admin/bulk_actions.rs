@@ -8,8 +8,8 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::{
-    BulkActionPlan, BulkActionRate, Collection, EditRecord, Level, Outcome, Queue, Record, Search,
+use millpond_queue::{
+    Applied, BulkActionPlan, BulkActionRate, Collection, EditRecord, Level, Queue, Record, Search,
 };
 use millpond_wal::storage::Storage;
 
@@ -18,7 +18,7 @@ use super::properties::properties;
 use super::{PendingCommand, Plan, Planned, dead_letters, messages, unexpected};
 use crate::host::clock::Clock;
 use crate::shard::Shard;
-use crate::shard::internal::{Done, Outbox, StreamId, done};
+use crate::shard::io::{Done, Outbox, StreamId, done};
 use crate::shard::refusals::disk_full;
 
 properties! {
@@ -74,9 +74,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     "the purge ran as bulk action {}, which was cancelled after it had removed {count} of the dead letters; purge again to remove the rest",
                     status.job
                 );
-                Outcome::Error(WireError::new(ErrorCode::NotEmpty, text))
+                Applied::Error(WireError::new(ErrorCode::NotEmpty, text))
             } else {
-                Outcome::Purged { count }
+                Applied::Purged { count }
             };
             self.finish_command(purge, outcome, out);
         }
@@ -185,10 +185,10 @@ pub(super) fn cancel_redrive<'a>(queue: &Queue, bulk_action: u64) -> Planned<'a,
     Ok(Plan::new(queue.cancel_redrive_record(bulk_action), status))
 }
 
-fn status(queue: &Queue, _: Timestamp, outcome: Outcome) -> Result<BulkActionStatus, WireError> {
+fn status(queue: &Queue, _: Timestamp, outcome: Applied) -> Result<BulkActionStatus, WireError> {
     match outcome {
-        Outcome::BulkAction(status) => Ok(*status),
-        Outcome::Redrive(view) => queue.bulk_action_status(view.job),
+        Applied::BulkAction(status) => Ok(*status),
+        Applied::Redrive(view) => queue.bulk_action_status(view.job),
         other => Err(unexpected(&other)),
     }
 }

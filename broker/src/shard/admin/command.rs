@@ -15,12 +15,10 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Offset, StartAt, SubscriptionConfig, TopicId};
-use millpond_queue::internal::{
-    Erasure, Keep, MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord,
-};
+use millpond_queue::{Erasure, Keep, MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord};
 
 use super::declared::DeclaredPart;
-pub use crate::shard::internal::Target;
+pub use crate::shard::io::Target;
 
 /// Any command.
 #[derive(Debug)]

@@ -6,12 +6,12 @@
 //! logged before that, so a restart or a failover simply drops it.
 
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::{Record, Survey};
+use millpond_queue::{Record, Survey};
 use millpond_wal::storage::Storage;
 
 use super::Submission;
 use crate::host::clock::Clock;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::{GROUP_WORK_MAX, Shard};
 
 /// Maximum number of commands that wait for their counts.

@@ -4,9 +4,7 @@ use millpond_protocol::call::{BulkActionStatus, BulkEdit, EditAction, Resent, Se
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{
-    Collection, DeadPage, EditRecord, Outcome, PublishRecord, Queue, Record,
-};
+use millpond_queue::{Applied, Collection, DeadPage, EditRecord, PublishRecord, Queue, Record};
 use millpond_wal::storage::Storage;
 
 use super::command::{ListDeadLetters, PurgeDeadLetters, StoreCopy, Target};
@@ -104,7 +102,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.push(&append, Origin::Own);
         let record = EditRecord::Resent { topic, letter: copy.letter, target: copy.target };
         Ok(Plan::new(record.into(), |_, _, outcome| match outcome {
-            Outcome::Resent(offset) => Ok(Resent { offset }),
+            Applied::Resent(offset) => Ok(Resent { offset }),
             other => Err(unexpected(&other)),
         }))
     }

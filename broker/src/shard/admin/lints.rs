@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use millpond_protocol::control::{SubscriptionView, TopicView};
 use millpond_protocol::name::default_dead_letter;
 use millpond_protocol::{Offset, Timestamp, cron};
-use millpond_queue::internal::{Queue, StartPosition};
+use millpond_queue::{Queue, StartPosition};
 
 use crate::status::finding::{Finding, Severity};
 

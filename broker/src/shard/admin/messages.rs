@@ -11,11 +11,11 @@ use millpond_protocol::call::{
 use millpond_protocol::filter::Filter;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionMode, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{Change, Collection, Erasure, Level, Outcome, Queue, Record};
+use millpond_queue::{Applied, Change, Collection, Erasure, Level, Queue, Record};
 
 use super::properties::properties;
 use super::{Plan, Planned, dead_letters, purged, subscriptions, topics, unexpected};
-use crate::shard::internal::{BodyRef, PeekPage};
+use crate::shard::io::{BodyRef, PeekPage};
 
 properties! {
     EditMessages(c) => {
@@ -153,7 +153,7 @@ pub(super) fn edit<'a>(
     let change = resolve(queue, &collection, edit, operator, now)?;
     let record = queue.edit_record(collection, change, &edit.offsets, now)?;
     Ok(Plan::new(record, |_, _, outcome| match outcome {
-        Outcome::Edited(messages) => Ok(Edited { messages }),
+        Applied::Edited(messages) => Ok(Edited { messages }),
         other => Err(unexpected(&other)),
     }))
 }

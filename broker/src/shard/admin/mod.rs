@@ -31,8 +31,8 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use millpond_protocol::call::{EditMessages, TokenLimits};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::{
-    DeclaredObject, Outcome, Queue, Record, Survey, retire_secret, rotate_secret,
+use millpond_queue::{
+    Applied, DeclaredObject, Queue, Record, Survey, retire_secret, rotate_secret,
 };
 use millpond_wal::storage::Storage;
 
@@ -40,7 +40,7 @@ use self::command::{AnyReply, Command, Effects, Kind, Mutation, Query, Typed};
 use self::counting::Counts;
 use self::status::StatusScan;
 use super::Shard;
-use super::internal::{Outbox, Output, StreamId};
+use super::io::{Outbox, Output, StreamId};
 use super::refusals::read_only;
 use super::respond::Origin;
 use crate::host::clock::Clock;
@@ -74,7 +74,7 @@ pub(crate) type Respond = Box<dyn FnOnce(Result<AnyReply, WireError>) -> Output 
 
 /// Builds a reply from the state just after a record was applied, and from the record's outcome. It
 /// is not called if the outcome is an error.
-type Finish<R> = Box<dyn FnOnce(&Queue, Timestamp, Outcome) -> Result<R, WireError> + Send>;
+type Finish<R> = Box<dyn FnOnce(&Queue, Timestamp, Applied) -> Result<R, WireError> + Send>;
 
 /// The record of a mutation, and the function that builds its reply.
 struct Plan<'a, R> {
@@ -342,14 +342,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(super) fn finish_command(
         &mut self,
         pending: PendingCommand,
-        outcome: Outcome,
+        outcome: Applied,
         out: &mut Outbox<S>,
     ) {
         let result = match outcome {
-            Outcome::BulkAction(status) if pending.starts_bulk_action => {
+            Applied::BulkAction(status) if pending.starts_bulk_action => {
                 return self.await_bulk_action(pending, &status, out);
             }
-            Outcome::Error(error) => Err(error),
+            Applied::Error(error) => Err(error),
             outcome => {
                 out.revoked.extend(pending.revoked);
                 (pending.finish)(&self.queue, self.timestamper.peek(), outcome)
@@ -366,7 +366,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 impl<'a, R: Send + 'static> Plan<'a, R> {
     fn new(
         record: Record<'a>,
-        finish: impl FnOnce(&Queue, Timestamp, Outcome) -> Result<R, WireError> + Send + 'static,
+        finish: impl FnOnce(&Queue, Timestamp, Applied) -> Result<R, WireError> + Send + 'static,
     ) -> Self {
         Self { before: Vec::new(), record, warnings: Vec::new(), finish: Box::new(finish) }
     }
@@ -400,14 +400,14 @@ impl fmt::Debug for PendingCommand {
 }
 
 /// Returns the reply to a purge.
-fn purged(_: &Queue, _: Timestamp, outcome: Outcome) -> Result<u64, WireError> {
+fn purged(_: &Queue, _: Timestamp, outcome: Applied) -> Result<u64, WireError> {
     match outcome {
-        Outcome::Purged { count } => Ok(count),
+        Applied::Purged { count } => Ok(count),
         other => Err(unexpected(&other)),
     }
 }
 
-fn unexpected(outcome: &Outcome) -> WireError {
+fn unexpected(outcome: &Applied) -> WireError {
     debug_assert!(false, "no reply is defined for {outcome:?}");
     let text = "the broker has no reply for this outcome; please report this bug";
     WireError::new(ErrorCode::Ambiguous, text)

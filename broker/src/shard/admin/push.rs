@@ -10,7 +10,7 @@ use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, SubscriptionId, SubscriptionMode, WireError, push};
-use millpond_queue::internal::{Queue, Record};
+use millpond_queue::{Queue, Record};
 
 use super::properties::properties;
 use super::{Plan, Planned, subscriptions};

@@ -3,8 +3,8 @@
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{SubscriptionConfig, Timestamp, WireError};
-use millpond_queue::internal::{
-    ClaimRecord, MoveView, Outcome, Queue, QueueChange, QueueInfo, QueueRules, Record,
+use millpond_queue::{
+    Applied, ClaimRecord, MoveView, Queue, QueueChange, QueueInfo, QueueRules, Record,
     SqsQueueRecord,
 };
 use serde_json::{Value, json};
@@ -130,9 +130,9 @@ fn record<'a>(record: SqsQueueRecord) -> Record<'a> {
     Record::Labelled(Box::new(record))
 }
 
-fn move_progress(_: &Queue, _: Timestamp, outcome: Outcome) -> Result<MoveView, WireError> {
+fn move_progress(_: &Queue, _: Timestamp, outcome: Applied) -> Result<MoveView, WireError> {
     match outcome {
-        Outcome::Move(view) => Ok(view),
+        Applied::Move(view) => Ok(view),
         other => Err(unexpected(&other)),
     }
 }

@@ -6,7 +6,7 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::scope::Action;
 use millpond_protocol::{Timestamp, WireError};
-use millpond_queue::internal::{Queue, Record, SchedulePlan};
+use millpond_queue::{Queue, Record, SchedulePlan};
 use millpond_wal::storage::Storage;
 use serde_json::{Value, json};
 

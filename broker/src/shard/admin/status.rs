@@ -8,7 +8,7 @@
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::control::{StatusView, SubscriptionView, TopicView};
 use millpond_protocol::{Timestamp, TopicId};
-use millpond_queue::internal::{Queue, StatsSlice, StatusRows};
+use millpond_queue::{Queue, StatsSlice, StatusRows};
 use millpond_wal::storage::Storage;
 
 use super::lints::{self, Lints};
@@ -170,7 +170,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
     }
 
-    /// Returns a slice of the figures since the last collection. See [`millpond_queue::internal::Queue::collect_stats`].
+    /// Returns a slice of the figures since the last collection. See [`millpond_queue::Queue::collect_stats`].
     pub(crate) fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice {
         self.queue.collect_stats(from, now)
     }

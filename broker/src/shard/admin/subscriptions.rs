@@ -1,7 +1,6 @@
 //! Creates, shows, updates, pauses, seeks and deletes subscriptions.
 
-use millpond_api::internal::attempts_warning;
-use millpond_api::json::unclaimed_warning;
+use millpond_api::json::{attempts_warning, unclaimed_warning};
 use millpond_api::settings::{
     Edit as SettingEdit, Spelling, SubscriptionChange, SubscriptionSettings, Value as SettingValue,
     resolve,
@@ -14,7 +13,7 @@ use millpond_protocol::scope::Action;
 use millpond_protocol::{
     ErrorCode, StartAt, SubscriptionId, SubscriptionMode, Timestamp, TopicId, WireError,
 };
-use millpond_queue::internal::{Keep, Level, Queue, Record, Rules, StartPosition};
+use millpond_queue::{Keep, Level, Queue, Record, Rules, StartPosition};
 use millpond_wal::storage::Storage;
 
 use super::command::{

@@ -1,10 +1,10 @@
 //! Pauses, resumes and limits tasks.
 
-use millpond_api::internal::TaskSetting;
+use millpond_api::settings::TaskSetting;
 use millpond_protocol::call::{ControlTask, TaskStatus};
 use millpond_protocol::limits::NAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::{Queue, TaskView};
+use millpond_queue::{Queue, TaskView};
 use serde_json::{Value, json};
 
 use super::properties::{given, properties};

@@ -2,7 +2,7 @@
 
 use millpond_protocol::call::{TokenDetails, TokenPage};
 use millpond_protocol::{ErrorCode, Timestamp, WireError, name};
-use millpond_queue::internal::{Queue, Record};
+use millpond_queue::{Queue, Record};
 
 use super::command::StoreToken;
 use super::properties::properties;

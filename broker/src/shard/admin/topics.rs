@@ -7,7 +7,7 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::rules::TopicRules;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{Queue, Record, Rules};
+use millpond_queue::{Queue, Record, Rules};
 
 use super::command::{CreateTopic, DeleteTopic, ListTopics, TopicDetails, TopicPage, UpdateTopic};
 use super::properties::properties;

@@ -13,7 +13,7 @@
 //! `maintain/room.rs` acts on the results.
 
 use millpond_protocol::call::LogSpace;
-use millpond_wal::internal::SnapshotSize;
+use millpond_wal::SnapshotSize;
 
 /// The space that a copy needs beyond its files, for the new manifest and the file system's metadata.
 pub const COPY_MARGIN_BYTES: u64 = 4 << 20;

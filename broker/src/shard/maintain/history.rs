@@ -4,7 +4,7 @@
 //! target size and not an amount to drop. A limit that is applied twice, or that arrives late from
 //! another member, therefore drops nothing more.
 
-use millpond_queue::internal::ReportShortage;
+use millpond_queue::ReportShortage;
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;

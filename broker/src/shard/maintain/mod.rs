@@ -29,7 +29,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 
 use millpond_protocol::{LogIndex, Offset, TopicId};
-use millpond_queue::internal::{OffsetRun, RecordId, SnapshotDelta};
+use millpond_queue::{OffsetRun, RecordId, SnapshotDelta};
 use millpond_wal::snapshot::SnapshotError;
 use millpond_wal::storage::{Storage, is_full};
 use millpond_wal::{
@@ -41,7 +41,7 @@ use self::erasure::Erasure;
 use self::reclaim::Packing;
 use self::room::Room;
 use self::space::Space;
-use super::internal::Outbox;
+use super::io::Outbox;
 use super::{Fatal, Shard, tables};
 use crate::host::clock::Clock;
 use crate::shard::planted::{self, Bug};
@@ -566,9 +566,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 }
 
-const _: () = assert!(
-    millpond_queue::internal::ROWS_CHUNK_BYTES_MAX <= millpond_wal::snapshot::CHUNK_BYTES_MAX
-);
+const _: () =
+    assert!(millpond_queue::ROWS_CHUNK_BYTES_MAX <= millpond_wal::snapshot::CHUNK_BYTES_MAX);
 
 fn is_disk_full(error: &SnapshotError) -> bool {
     matches!(error, SnapshotError::Io { source, .. } if is_full(source.kind()))

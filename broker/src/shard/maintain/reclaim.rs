@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use millpond_protocol::{LogIndex, Offset, TopicId};
-use millpond_queue::internal::{Level, PUBLISH_FIXED_BYTES, Queue, Record};
-use millpond_wal::internal::{Kept, PACKED_RECORD_BYTES, PackJob, PackOutcome};
+use millpond_queue::{Level, PUBLISH_FIXED_BYTES, Queue, Record};
 use millpond_wal::storage::Storage;
 use millpond_wal::{
-    CompactDone, Contents, IndexRange, JobError, LogError, Row, SegmentId, SegmentInfo, Stage,
+    CompactDone, Contents, IndexRange, JobError, Kept, LogError, PACKED_RECORD_BYTES, PackJob,
+    PackOutcome, Row, SegmentId, SegmentInfo, Stage,
 };
 
 use super::space::{Live, offsets_in, shrunk_bytes_max};
 use super::{Bodies, Job, RECLAIM_RUNS_MAX, SCAN_INTERVAL_US};
 use crate::host::clock::Clock;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::{Fatal, Shard, tables};
 
 /// Below feature level 3, a segment is compacted once, when at most this percentage of its messages is live.

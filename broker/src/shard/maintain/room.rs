@@ -20,9 +20,8 @@
 //! as it takes to accept publishes again.
 
 use millpond_protocol::call::LogSpace;
-use millpond_wal::internal::SnapshotSize;
 use millpond_wal::storage::Storage;
-use millpond_wal::{LogIndex, SegmentInfo};
+use millpond_wal::{LogIndex, SegmentInfo, SnapshotSize};
 
 use super::reclaim::measure;
 use crate::host::clock::Clock;

@@ -12,9 +12,8 @@
 use std::collections::BTreeMap;
 
 use millpond_protocol::call::LogSpace;
-use millpond_wal::internal::{PACKED_FILE_BYTES, PackOutcome};
 use millpond_wal::storage::BLOCK_BYTES;
-use millpond_wal::{LogStats, SegmentId, SegmentInfo};
+use millpond_wal::{LogStats, PACKED_FILE_BYTES, PackOutcome, SegmentId, SegmentInfo};
 
 use crate::shard::maintain::account::Savings;
 

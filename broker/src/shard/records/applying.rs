@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::{Digest, DigestRecord, Effect, Outcome, Queue, Record, RecordId};
+use millpond_queue::{Applied, Digest, DigestRecord, Effect, Queue, Record, RecordId};
 use serde::{Deserialize, Serialize};
 
 use super::subject::Subject;
@@ -66,7 +66,7 @@ pub(in crate::shard) fn apply(
     (id, time): (RecordId, Timestamp),
     record: &Record<'_>,
     effects: &mut Vec<Effect>,
-) -> Outcome {
+) -> Applied {
     CURRENT.with_borrow_mut(|current| {
         current.record.position = Position { entry: id.index.0, record: id.record };
         current.record.time = time;

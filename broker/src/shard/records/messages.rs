@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use millpond_protocol::message::MessageView;
-use millpond_queue::internal::{PUBLISH_FIXED_BYTES, kind, publish_count};
+use millpond_queue::{PUBLISH_FIXED_BYTES, kind, publish_count};
 
 /// A position among the messages of one record, which only moves forward.
 pub(crate) struct RecordMessages {

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use millpond_protocol::{SessionId, SubscriptionId, TopicId};
-use millpond_queue::internal::{
+use millpond_queue::{
     BulkActionPlan, BulkOperation, BulkRecord, ClaimRecord, Collection, EditRecord, Expired,
     LaneRecord, Queue, Record, SqsQueueRecord, kind_name,
 };

@@ -3,12 +3,12 @@
 use std::io;
 
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::Record;
+use millpond_queue::Record;
 use millpond_wal::CaptureJob;
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::respond::Origin;
 use crate::shard::{Fatal, Shard};
 

@@ -4,7 +4,7 @@
 use std::io;
 
 use millpond_protocol::{Offset, Timestamp};
-use millpond_queue::internal::{BulkOperation, BulkRecord, Queue, Record};
+use millpond_queue::{BulkOperation, BulkRecord, Queue, Record};
 use millpond_wal::storage::{Storage, StorageFile};
 use millpond_wal::{
     Log, Options, ReplayEnd, ReplayEntry, ReplayError, ReplayRecord, Replayed, RowSink,

@@ -7,7 +7,7 @@ use std::io;
 
 use millpond_protocol::message::PLAIN_BYTES as MESSAGE_BYTES_MIN;
 use millpond_protocol::{LogIndex, Offset, Timestamp, TopicId};
-use millpond_queue::internal::{Expired, Loss, Queue, Record};
+use millpond_queue::{Expired, Loss, Queue, Record};
 use millpond_wal::storage::Storage;
 use millpond_wal::{IndexRange, Log, Options, ReplayRecord, Replayed};
 use serde::{Deserialize, Serialize};
@@ -80,7 +80,7 @@ pub(crate) fn read_tail<S: Storage>(
         offsets_max: 0,
         aged: BTreeMap::new(),
     };
-    let end = millpond_wal::internal::preview(opened.log, |step, rows| {
+    let end = millpond_wal::preview(opened.log, |step, rows| {
         let is_kept = |record: &ReplayRecord<'_>| position_of(record) < at;
         match step {
             Replayed::Lost(lost) if lost.range.first.0 > at.entry => {

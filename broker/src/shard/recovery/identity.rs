@@ -1,7 +1,7 @@
 //! Generates the random identity that becomes part of the IDs of later messages. A new one is
 //! logged at each startup, by each new leader, and at an upgrade.
 
-use millpond_queue::internal::{Identity, Level, Record};
+use millpond_queue::{Identity, Level, Record};
 use millpond_wal::storage::Storage;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 

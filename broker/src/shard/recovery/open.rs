@@ -3,8 +3,8 @@
 
 use millpond_protocol::message::PLAIN_BYTES as MESSAGE_BYTES_MIN;
 use millpond_protocol::{LogIndex, Offset, Timestamp, TopicId};
-use millpond_queue::internal::{
-    Effect, Loss, LostRun, Outcome, Queue, Record, RecordError, RestoreError, kind,
+use millpond_queue::{
+    Applied, Effect, Loss, LostRun, Queue, Record, RecordError, RestoreError, kind,
 };
 use millpond_wal::storage::{Storage, StorageFile};
 use millpond_wal::{
@@ -74,7 +74,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         saved_clock: Option<&[u8]>,
         options: ShardOptions,
     ) -> Result<(Self, Recovered), OpenShardError> {
-        let table_bytes = millpond_queue::internal::Options::default().retry_bytes_max;
+        let table_bytes = millpond_queue::Options::default().retry_bytes_max;
         Self::open_within(storage, clock, saved_clock, options, table_bytes)
     }
 
@@ -215,7 +215,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 shard.push(&Record::Level(level), Origin::Own);
             }
             shard.push_identity(level.max(shard.queue.level()));
-            shard.commit_group(&mut crate::shard::internal::Outbox::default())?;
+            shard.commit_group(&mut crate::shard::io::Outbox::default())?;
         }
         Ok(shard)
     }
@@ -280,7 +280,7 @@ impl Replayer {
         entry: &ReplayEntry<'_>,
         is_wanted: impl Fn(&ReplayRecord<'_>) -> bool,
         rows: &mut RowSink<'_, impl StorageFile>,
-        mut observe: impl FnMut(&ReplayRecord<'_>, &Outcome),
+        mut observe: impl FnMut(&ReplayRecord<'_>, &Applied),
     ) -> Result<(), OpenShardError> {
         let records = || entry.records().filter(&is_wanted);
         let unreadable = |error| OpenShardError::Record { entry: entry.index.0, error };
@@ -352,7 +352,7 @@ impl Replayer {
 
     /// Applies one record and returns its outcome. Effects are discarded because no client
     /// is connected yet.
-    fn apply(&mut self, record: &ReplayRecord<'_>) -> Result<Outcome, RecordError> {
+    fn apply(&mut self, record: &ReplayRecord<'_>) -> Result<Applied, RecordError> {
         let decoded = Record::decode(record.kind, record.body)?;
         if matches!(decoded, Record::Level(level) if level > LEVEL_MAX) && !self.is_member {
             return Err(RecordError::Kind(record.kind));

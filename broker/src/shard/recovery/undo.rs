@@ -10,7 +10,7 @@ use std::io;
 
 use millpond_api::timestamp::rfc3339;
 use millpond_protocol::{Offset, Timestamp};
-use millpond_queue::internal::{AppendedRun, Outcome, Queue};
+use millpond_queue::{AppendedRun, Applied, Queue};
 use millpond_wal::storage::Storage;
 use millpond_wal::{Log, Options, ReplayRecord, Replayed};
 
@@ -54,13 +54,13 @@ impl Undo {
         let (opened, queue) = opened.map_err(io::Error::other)?;
         let mut replayer = Replayer::new(queue.map_err(io::Error::other)?, &opened.log);
         let mut stored = BTreeMap::new();
-        let mut note = |record: &ReplayRecord<'_>, outcome: &Outcome| {
+        let mut note = |record: &ReplayRecord<'_>, outcome: &Applied| {
             if let runs @ [_, ..] = outcome.appended() {
                 let time = Timestamp(record.stamp);
                 stored.insert(position_of(record), (time, runs.to_vec()));
             }
         };
-        let end = millpond_wal::internal::preview(opened.log, |step, rows| match step {
+        let end = millpond_wal::preview(opened.log, |step, rows| match step {
             Replayed::Lost(lost) => {
                 replayer.skip_lost(lost);
                 Ok(())

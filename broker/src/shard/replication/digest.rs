@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::{DigestPosition, DigestRecord, Level, Record, RecordId};
+use millpond_queue::{DigestPosition, DigestRecord, Level, Record, RecordId};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;

@@ -14,14 +14,14 @@
 //! state. So a response that needs no commit is held back until a majority has confirmed the leader again.
 
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::Record;
+use millpond_queue::Record;
 use millpond_wal::storage::Storage;
 use millpond_wal::{Appended, EntryKind, Import, LogError, LogIndex, Payload, RecordId};
 
 use super::digest::Passes;
 use super::member::{self, Corruption, EntryId, MemberError, MemberState, Membership, Vote};
 use crate::host::clock::Clock;
-use crate::shard::internal::{Outbox, Output, StreamId};
+use crate::shard::io::{Outbox, Output, StreamId};
 pub use crate::shard::maintain::ReclaimRequest;
 use crate::shard::maintain::{RECLAIM_RUNS_MAX, place_of};
 use crate::shard::planted::{self, Bug};

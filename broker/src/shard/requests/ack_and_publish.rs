@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::control::MessageState;
 use millpond_protocol::{ErrorClass, ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
-use millpond_queue::internal::{LeaseKind, PublishingAck, Record};
+use millpond_queue::{LeaseKind, PublishingAck, Record};
 use millpond_wal::storage::Storage;
 
 use super::groups::topic_ids;
 use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::subscriptions;
-use crate::shard::internal::{AckAndPublish, Done, Holder, Outbox, StreamId, done};
+use crate::shard::io::{AckAndPublish, Done, Holder, Outbox, StreamId, done};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
 
@@ -79,7 +79,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Returns `None` if the result comes later.
-    pub(in crate::shard) fn start_ack_and_publish(
+    fn start_ack_and_publish(
         &mut self,
         stream: StreamId,
         request: Box<AckAndPublish>,

@@ -11,7 +11,7 @@ use millpond_protocol::{ErrorCode, SessionId, SubscriptionId, SubscriptionMode, 
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
-use crate::shard::internal::{Outbox, Output, StreamId};
+use crate::shard::io::{Outbox, Output, StreamId};
 use crate::shard::{GROUP_WORK_MAX, PendingSeek, Shard};
 
 /// The streams that are connected to a consumer session.

@@ -5,9 +5,7 @@ use millpond_protocol::call::SavedValue;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::group::GroupOutputs;
 use millpond_protocol::{SubscriptionId, WireError};
-use millpond_queue::internal::{
-    Registration, Report, Requester, Settlement, Statement, TaskChoice,
-};
+use millpond_queue::{Registration, Report, Requester, Settlement, Statement, TaskChoice};
 use millpond_wal::storage::Storage;
 
 use super::exchange::{Budget, Exchange, Exchanged, Want};
@@ -18,7 +16,7 @@ use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::command::{AnyReply, Command, StateTasks};
 use crate::shard::admin::{Operator, Submission};
-use crate::shard::internal::{
+use crate::shard::io::{
     AckAndPublish, Done, Holder, Outbox, Output, StreamId, TakeOptions, Target, done,
 };
 
@@ -34,6 +32,28 @@ pub fn submit<S: Storage, C: Clock>(
     let operator = Operator { name: operator.to_owned(), ..Operator::default() };
     let submission = Submission { command, operator, stream, respond: Box::new(respond) };
     shard.command(submission, out);
+}
+
+/// Waits for messages and leases them. The output is [`Done::Taken`].
+pub fn take<S: Storage, C: Clock>(
+    shard: &mut Shard<S, C>,
+    stream: StreamId,
+    target: Target,
+    options: TakeOptions,
+    out: &mut Outbox<S>,
+) {
+    let exchange = Exchange::take(Requester::default(), target, options);
+    shard.exchange(stream, exchange, Box::new(respond_with_taken), out);
+}
+
+/// Acknowledges a message and publishes others. The output is [`Done::Step`].
+pub fn ack_and_publish<S: Storage, C: Clock>(
+    shard: &mut Shard<S, C>,
+    stream: StreamId,
+    request: AckAndPublish,
+    out: &mut Outbox<S>,
+) {
+    shard.ack_and_publish(stream, Box::new(request), out);
 }
 
 /// Settles one timed lease together with a handler's report. The output is [`Done::Settled`].
@@ -103,9 +123,11 @@ pub fn take_as_worker<S: Storage, C: Clock>(
         wants: vec![Want { target, options, running, choice }],
         budget: Some(Budget { count: options.count, suspects: 1 }),
     };
-    let respond =
-        |result: Result<Exchanged, WireError>| done(result.and_then(Exchanged::into_taken));
-    shard.exchange(stream, exchange, Box::new(respond), out);
+    shard.exchange(stream, exchange, Box::new(respond_with_taken), out);
+}
+
+fn respond_with_taken(result: Result<Exchanged, WireError>) -> Output {
+    done(result.and_then(Exchanged::into_taken))
 }
 
 /// A timed lease, with its subscription's name and ID.

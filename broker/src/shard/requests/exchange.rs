@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{SubscriptionId, WireError};
-use millpond_queue::internal::{Requester, Settlement, TaskChoice};
+use millpond_queue::{Requester, Settlement, TaskChoice};
 
 use super::registration::Unrunnable;
 use super::reports::Reports;
-use crate::shard::internal::{Done, Leased, NotSettled, Output, TakeOptions, Target};
+use crate::shard::io::{Done, Leased, NotSettled, Output, TakeOptions, Target};
 
 /// Settlements, each with the id of the subscription that granted its lease.
 pub(crate) type Items = Vec<(SubscriptionId, LeaseName, Settlement)>;

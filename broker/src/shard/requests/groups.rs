@@ -7,13 +7,13 @@ use bytes::Bytes;
 use millpond_protocol::ack_and_publish::OutputRun;
 use millpond_protocol::call::GroupRole;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId, WireError};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::topics;
-use crate::shard::internal::{Membership, Outbox, Stored, StreamId, done};
+use crate::shard::io::{Membership, Outbox, Stored, StreamId, done};
 use crate::shard::respond::{Origin, Then};
 
 /// Messages to many topics that are stored together or not at all.

@@ -8,12 +8,12 @@ use millpond_protocol::hot::{AckRun, Behind};
 use millpond_protocol::{
     ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId, WireError,
 };
-use millpond_queue::internal::{PublishRecord, Record, SettleEntry, StartPosition};
+use millpond_queue::{PublishRecord, Record, SettleEntry, StartPosition};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
 use crate::shard::admin::Submission;
-use crate::shard::internal::{Input, Outbox, Output, StreamId};
+use crate::shard::io::{Input, Outbox, Output, StreamId};
 use crate::shard::planted::{self, Bug};
 use crate::shard::refusals::{DISK_RETRY_MS, read_only, unknown_subscription, unknown_topic};
 use crate::shard::respond::{Origin, SettlePlan};

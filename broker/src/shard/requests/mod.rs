@@ -10,7 +10,7 @@
 
 pub(crate) mod ack_and_publish;
 pub(super) mod attach;
-pub(crate) mod direct;
+pub mod direct;
 pub(crate) mod exchange;
 pub(crate) mod groups;
 pub(super) mod input;

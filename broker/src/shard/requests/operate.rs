@@ -3,14 +3,14 @@
 
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::{ErrorCode, Offset, TopicId, WireError};
-use millpond_queue::internal::{Outcome, PublishRecord, Refusal, Requester, Settlement};
+use millpond_queue::{Applied, PublishRecord, Refusal, Requester, Settlement};
 use millpond_wal::storage::Storage;
 
-use super::exchange::{Exchange, Exchanged, Items};
+use super::exchange::Items;
 use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::internal::{Done, NotSettled, Operation, Outbox, Stored, StreamId, Target, done};
+use crate::shard::io::{Done, NotSettled, Operation, Outbox, Stored, StreamId, Target, done};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
 
@@ -48,7 +48,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         operation: Operation,
         out: &mut Outbox<S>,
     ) {
-        let started = self.start_operation(stream, operation, out);
+        let started = self.start_operation(stream, operation);
         if let Some(result) = started.transpose() {
             out.replies.push((stream, done(result)));
         }
@@ -59,7 +59,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         operation: Operation,
-        out: &mut Outbox<S>,
     ) -> Result<Option<Done>, WireError> {
         match operation {
             Operation::AwaitBulkAction if self.needs_bulk_action_driver() => {
@@ -69,23 +68,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             // If there is work already, the dispatch at the end of this round responds.
             Operation::AwaitUnsorted => self.idle_sorter = Some(stream),
             _ if self.admission.read_only => return Err(read_only()),
-            // Otherwise these operations would pile up in the blocked group until the shard stops
-            // taking input.
-            _ if self.is_blocked_on_disk() && !is_give_back(&operation) => return Err(disk_full()),
-            Operation::Take(target, options) => {
-                self.start_take(stream, Exchange::take(Requester::default(), target, options), out)
-            }
-            Operation::TakeAs(by, target, options) => {
-                self.start_take(stream, Exchange::take(by, target, options), out)
-            }
-            Operation::Settle(target, items) => {
+            Operation::GiveBack(target, id, leases) => {
+                let items =
+                    leases.into_iter().map(|lease| (id, lease, Settlement::GiveBack)).collect();
                 self.settle_taken(stream, Requester::default(), &target, items, Then::Settle)?
             }
-            Operation::SettleAs(by, target, items) => {
+            // Otherwise these operations would pile up in the blocked group until the shard stops
+            // taking input.
+            _ if self.is_blocked_on_disk() => return Err(disk_full()),
+            Operation::Settle(by, target, items) => {
                 self.settle_taken(stream, by, &target, items, Then::Settle)?
-            }
-            Operation::Step(request) => {
-                return self.start_ack_and_publish(stream, request);
             }
             Operation::BulkActionStep { bulk_action, offsets, next } => {
                 let record =
@@ -104,11 +96,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         }
         Ok(None)
-    }
-
-    fn start_take(&mut self, stream: StreamId, take: Exchange, out: &mut Outbox<S>) {
-        let respond = |result: Result<Exchanged, _>| done(result.and_then(Exchanged::into_taken));
-        self.start_exchange(stream, take, Box::new(respond), out);
     }
 
     /// Logs settlements. `then` receives a flag for each that says whether it is in the record. A
@@ -138,43 +125,43 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         then: Then,
-        outcome: Outcome,
+        outcome: Applied,
         out: &mut Outbox<S>,
     ) {
         let result = match (then, outcome) {
-            (Then::Take(id), Outcome::Error(error)) => {
+            (Then::Take(id), Applied::Error(error)) => {
                 return self.taken(stream, id, Err(error), out);
             }
-            (Then::Take(id), Outcome::Taken(taken)) => {
+            (Then::Take(id), Applied::Taken(taken)) => {
                 return self.taken(stream, id, Ok(taken), out);
             }
-            (Then::Exchange(index, _), Outcome::Error(error)) => {
+            (Then::Exchange(index, _), Applied::Error(error)) => {
                 return self.exchange_settled(stream, index, Err(error), out);
             }
-            (Then::Exchange(index, is_logged), Outcome::Settled { refused, .. }) => {
+            (Then::Exchange(index, is_logged), Applied::Settled { refused, .. }) => {
                 return self.exchange_settled(stream, index, Ok(results(is_logged, refused)), out);
             }
-            (_, Outcome::Error(error)) => Err(error),
-            (Then::Settle(is_logged), Outcome::Settled { refused, .. }) => {
+            (_, Applied::Error(error)) => Err(error),
+            (Then::Settle(is_logged), Applied::Settled { refused, .. }) => {
                 Ok(Done::Settled(results(is_logged, refused)))
             }
-            (_, Outcome::Published { appended: Some(run), .. }) => {
+            (_, Applied::Published { appended: Some(run), .. }) => {
                 let offsets = (run.base.0..).take(run.count as usize);
                 let messages =
                     offsets.map(|offset| Stored { offset: Offset(offset), is_repeat: false });
                 Ok(self.appended(run.topic, messages.collect()))
             }
-            (_, Outcome::Keyed { topic, rows, .. }) => {
+            (_, Applied::Keyed { topic, rows, .. }) => {
                 Ok(self.appended(topic, Stored::all(&rows).collect()))
             }
             (
                 Then::Group(follow_up),
-                Outcome::Step { result: AckAndPublishResult::Done { runs, .. }, .. },
+                Applied::Step { result: AckAndPublishResult::Done { runs, .. }, .. },
             ) => {
                 let stored = Vec::from_iter(follow_up.stored(&runs));
                 Ok(self.appended(follow_up.topic, stored))
             }
-            (_, Outcome::Step { result, .. }) => Ok(Done::Step(result)),
+            (_, Applied::Step { result, .. }) => Ok(Done::Step(result)),
             _ => Ok(Done::Nothing),
         };
         out.replies.push((stream, done(result)));
@@ -202,13 +189,4 @@ fn results(is_logged: Vec<bool>, refused: Vec<Refusal>) -> Vec<Result<(), NotSet
         }
     });
     results.collect()
-}
-
-/// Returns whether an operation only gives back the leases of a take whose response never reached
-/// its client. There is at most one such operation for each take.
-fn is_give_back(operation: &Operation) -> bool {
-    let Operation::Settle(_, items) = operation else {
-        return false;
-    };
-    matches!(items.first(), Some((.., Settlement::GiveBack)))
 }

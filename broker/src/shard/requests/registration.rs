@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{SubscriptionId, Timestamp, WireError};
-use millpond_queue::internal::{DeclarationState, Registration, Statement, TaskChoice, TaskRecord};
+use millpond_queue::{DeclarationState, Registration, Statement, TaskChoice, TaskRecord};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::{declared, subscriptions};
-use crate::shard::internal::Target;
+use crate::shard::io::Target;
 use crate::shard::respond::Origin;
 
 /// The maximum number of missing tasks that are reported to a worker.

@@ -5,7 +5,7 @@
 
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::control::LeaseName;
-use millpond_queue::internal::{Report, ReportShortage};
+use millpond_queue::{Report, ReportShortage};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;

@@ -7,13 +7,13 @@
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{ErrorCode, SubscriptionId, WireError};
-use millpond_queue::internal::{Record, Report, SaveRoom};
+use millpond_queue::{Record, Report, SaveRoom};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::subscriptions;
-use crate::shard::internal::{Done, NotSettled, Outbox, StreamId, Target, done};
+use crate::shard::io::{Done, NotSettled, Outbox, StreamId, Target, done};
 use crate::shard::refusals::{DISK_RETRY_MS, disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
 

@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{
-    Record, Settlement, TakePart, TakenMessage, Taker, TaskChoice, WorkerTake,
-};
+use millpond_queue::{Record, Settlement, TakePart, TakenMessage, Taker, TaskChoice, WorkerTake};
 use millpond_wal::storage::Storage;
 
 use super::exchange::{Budget, Exchange, Exchanged, Respond, Settled, Want};
@@ -18,7 +16,7 @@ use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::admin::messages::body_ref;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::internal::{BodyRef, Leased, Outbox, Output, StreamId, Target};
+use crate::shard::io::{BodyRef, Leased, Outbox, Output, StreamId, Target};
 use crate::shard::planted::{self, Bug};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
@@ -81,7 +79,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.note_local_responses(responses, out);
     }
 
-    pub(in crate::shard) fn start_exchange(
+    fn start_exchange(
         &mut self,
         stream: StreamId,
         exchange: Exchange,

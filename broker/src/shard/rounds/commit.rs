@@ -1,13 +1,13 @@
 //! Commits the open group: decides when, appends and syncs it, and applies its records. A full disk blocks it.
 
 use millpond_protocol::{LogIndex, Timestamp};
-use millpond_queue::internal::{Outcome, Record, RecordId};
+use millpond_queue::{Applied, Record, RecordId};
 use millpond_wal::LogError;
 use millpond_wal::storage::Storage;
 
 use super::group::Pending;
 use crate::host::clock::Clock;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::records::applying;
 use crate::shard::respond::Origin;
 use crate::shard::{CommitStats, Fatal, Shard, tables};
@@ -178,7 +178,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         place: RecordId,
         stamp: Timestamp,
         record: &Record<'_>,
-    ) -> Outcome {
+    ) -> Applied {
         let previous = self.queue.last_timestamp();
         self.clock_steps.note(previous, (place, stamp), record);
         let before = self.queue.work();

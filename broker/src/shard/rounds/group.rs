@@ -2,7 +2,7 @@
 
 use millpond_protocol::limits::{BATCH_BYTES_TARGET, SETTLE_OFFSETS_MAX};
 use millpond_protocol::{ProducerKey, Timestamp};
-use millpond_queue::internal::{PublishRecord, Record};
+use millpond_queue::{PublishRecord, Record};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;

@@ -1,12 +1,12 @@
 //! The view of the shard from which trace spans are built.
 
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
 use crate::shard::Shard;
-use crate::shard::internal::{AppendedBatch, Outbox};
+use crate::shard::io::{AppendedBatch, Outbox};
 
 /// The state of the shard at the end of a round.
 pub(crate) struct Round<'a> {

@@ -1,6 +1,6 @@
 //! How long the shard may sleep, and what it does when it wakes up much later than planned.
 
-use millpond_queue::internal::LONG_BROKER_STALL_MS;
+use millpond_queue::LONG_BROKER_STALL_MS;
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;

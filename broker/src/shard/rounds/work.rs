@@ -3,11 +3,11 @@
 //! Work is counted in table operations (see `Queue::work`). Inputs and proposals each have their own limit, so that
 //! neither can crowd out the other. The record that reaches a limit still joins the group whole.
 
-use millpond_queue::internal::{Record, SqsQueueRecord};
+use millpond_queue::{Record, SqsQueueRecord};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
-use crate::shard::internal::Input;
+use crate::shard::io::Input;
 use crate::shard::respond::Origin;
 use crate::shard::{LEASE_COMMIT_US, Shard};
 

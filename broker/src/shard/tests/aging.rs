@@ -1,11 +1,12 @@
 //! Tests that disk space follows the live bytes, and that nothing grows with the age of a broker.
 
 use millpond_protocol::message_id::MessageId;
-use millpond_queue::internal::{LeaseKind, Level, Report, Settlement};
+use millpond_queue::{LeaseKind, Level, Report, Settlement};
 
 use super::*;
 use crate::bodies::read_log;
-use crate::shard::internal::{Done, Operation, TakeOptions};
+use crate::shard::io::{Done, TakeOptions};
+use crate::shard::requests::direct;
 
 const DAY_US: u64 = 86_400 * SECOND_US;
 const DAY_MS: u64 = DAY_US / 1_000;
@@ -81,10 +82,8 @@ impl Rig {
             lease_ms: None,
             kind: LeaseKind::Native,
         };
-        let operation = Box::new(Operation::Take(target.clone(), options));
         let mut out = Outbox::default();
-        let take = Input::<()>::Operation { stream, operation };
-        self.shard.handle_input(take, &mut out);
+        direct::take(&mut self.shard, stream, target.clone(), options, &mut out);
         self.shard.dispatch_due(&mut out);
         let taken = |(_, output)| match output {
             Output::Done(result) => match *result {
@@ -151,7 +150,7 @@ impl Rig {
         self.storage.restart_process();
         let storage = self.storage.clone();
         let clock = self.clock.clone();
-        let table_bytes = millpond_queue::internal::Options::default().retry_bytes_max;
+        let table_bytes = millpond_queue::Options::default().retry_bytes_max;
         let opened = Shard::open_at(storage, clock, None, options(0), table_bytes, level.number());
         let recovered;
         (self.shard, recovered) = opened.unwrap();

@@ -3,14 +3,15 @@
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::TopicRules;
 use millpond_protocol::{SubscriptionId, TopicId};
-use millpond_queue::internal::{LeaseKind, Report, Rules, Settlement};
+use millpond_queue::{LeaseKind, Report, Requester, Rules, Settlement};
 use millpond_wal::storage::StorageFile as _;
 
 use super::*;
-use crate::shard::internal::{Operation, TakeOptions};
+use crate::shard::io::{Operation, TakeOptions};
 use crate::shard::maintain::account::{COPY_MARGIN_BYTES, DirectorySizes, DiskReading};
 use crate::shard::replication::member::{Addresses, ClusterId, EntryId, MemberId, MemberState};
 use crate::shard::replication::replica::{Entry, Proposal};
+use crate::shard::requests::direct;
 use crate::status::finding::Kind;
 
 const KIB: u64 = 1 << 10;
@@ -136,14 +137,21 @@ impl Machine {
                 lease_ms: None,
                 kind: LeaseKind::Native,
             };
-            self.operate(Operation::Take(target(), options));
+            self.rig.streams += 1;
+            let stream = StreamId(self.rig.streams);
+            direct::take(&mut self.rig.shard, stream, target(), options, &mut Outbox::default());
+            self.commit();
             let id = self.subscription();
             let offset = Offset(self.jobs);
             let delivery = Delivery(1);
             let lease = LeaseName { offset, delivery };
             let result = Report::Result(format!("{}{}", self.jobs, "0".repeat(result_bytes)));
             self.rig.shard.push_reports(id, &mut vec![(id, lease, result)]);
-            self.operate(Operation::Settle(target(), vec![(id, lease, Settlement::Ack)]));
+            self.operate(Operation::Settle(
+                Requester::default(),
+                target(),
+                vec![(id, lease, Settlement::Ack)],
+            ));
             self.jobs += 1;
             self.tick();
         }

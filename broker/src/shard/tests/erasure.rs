@@ -3,7 +3,7 @@
 use millpond_protocol::message::MessageView;
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::TopicRules;
-use millpond_queue::internal::{
+use millpond_queue::{
     LeaseKind, LeaseRange, PublishRecord, Report, ReportsRecord, Rules, SettleTakenRecord,
     Settlement, TakeRecord, TakenSettlement,
 };

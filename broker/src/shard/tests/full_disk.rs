@@ -1,9 +1,10 @@
 //! Tests of the shard on a full disk.
 
-use millpond_queue::internal::{LeaseKind, QueueChange};
+use millpond_queue::{LeaseKind, QueueChange, Requester};
 
 use super::*;
-use crate::shard::internal::{Operation, TakeOptions};
+use crate::shard::io::{Operation, TakeOptions};
+use crate::shard::requests::direct;
 
 /// Fills the disk and creates topics until a group is blocked. Returns the disk's previous capacity, and the number and
 /// the awaited reply of the topic in the blocked group.
@@ -59,8 +60,9 @@ fn a_full_disk_refuses_the_takes_that_are_waiting() {
         kind: LeaseKind::Native,
     };
     let stream = StreamId(99);
-    let operation = Box::new(Operation::Take(target, options));
-    assert!(rig.ask(Input::Operation { stream, operation }).is_empty());
+    let mut out = Outbox::default();
+    direct::take(&mut rig.shard, stream, target, options, &mut out);
+    assert!(rig.commit_twice(out).is_empty());
 
     rig.storage.fill();
     let mut out = Outbox::default();
@@ -83,7 +85,7 @@ fn a_full_disk_refuses_settlements_and_queue_changes_at_once() {
     rig.consume(None);
     fill_disk(&mut rig);
     let mut out = Outbox::default();
-    let operation = Box::new(Operation::Settle(billing_target(), Vec::new()));
+    let operation = Box::new(Operation::Settle(Requester::default(), billing_target(), Vec::new()));
     let stream = StreamId(99);
     rig.shard.handle_input(Input::<()>::Operation { stream, operation }, &mut out);
     let Some((_, Output::Done(settled))) = out.replies.pop() else {

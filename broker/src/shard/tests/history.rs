@@ -2,7 +2,7 @@
 
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::TopicRules;
-use millpond_queue::internal::Rules;
+use millpond_queue::Rules;
 
 use super::*;
 

@@ -11,7 +11,6 @@ mod group;
 mod history;
 mod maintenance;
 mod producers;
-mod released;
 mod resume;
 mod saved_values;
 mod seek;
@@ -35,13 +34,13 @@ use millpond_protocol::{
     Backoff, Delivery, Epoch, ErrorCode, Message, Offset, ProducerHandle, ProducerKey, Sequence,
     StartAt, SubscriptionConfig, SubscriptionMode, TopicConfig, WireError,
 };
-use millpond_queue::internal::StartPosition;
+use millpond_queue::StartPosition;
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::Storage as _;
 use parking_lot::Mutex;
 
 use super::admin::command::{self, AnyReply, Target, Typed};
-use super::internal::{Done, Input, Outbox, Output, done};
+use super::io::{Done, Input, Outbox, Output, done};
 use super::requests::direct;
 use super::rounds::commit::DISK_FULL_RETRY_US;
 use super::rounds::sleep::STALL_US;
@@ -434,8 +433,7 @@ fn a_message_whose_body_is_gone_is_dead_and_not_leased_for_ever() {
     assert_eq!(rig.grant(session, stream), 1);
     rig.round();
     assert_eq!(rig.shard.engine().leases_held(), 1);
-    let unread =
-        millpond_queue::internal::LeaseRange { offset: Offset(0), count: 1, delivery: Delivery(1) };
+    let unread = millpond_queue::LeaseRange { offset: Offset(0), count: 1, delivery: Delivery(1) };
     rig.ask(Input::Dropped { stream, session, ranges: vec![unread] });
     assert_eq!(rig.shard.engine().leases_held(), 0);
     let dead = rig.shard.engine().topic_id("orders.billing.dead").unwrap();

@@ -2,10 +2,10 @@
 
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::call::SavedValue;
-use millpond_queue::internal::{LeaseKind, LeaseRange, TakeRecord};
+use millpond_queue::{LeaseKind, LeaseRange, TakeRecord};
 
 use super::*;
-use crate::shard::internal::{Done, NotSettled};
+use crate::shard::io::{Done, NotSettled};
 use crate::shard::requests::saved_values::Save;
 
 /// Returns a shard whose subscription `billing` has leased its only message.

@@ -5,10 +5,11 @@ use millpond_protocol::filter::Filter;
 use millpond_protocol::message::PRIORITY_HEADER;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{LeaseKind, Requester, Rules, Settlement};
+use millpond_queue::{LeaseKind, Requester, Rules, Settlement};
 
 use super::*;
-use crate::shard::internal::{AckAndPublish, Done, Holder, Operation, TakeOptions, Target, done};
+use crate::shard::io::{AckAndPublish, Done, Holder, Operation, TakeOptions, Target, done};
+use crate::shard::requests::direct;
 use crate::shard::requests::exchange::{Budget, Exchange, Exchanged, Items, Want};
 
 const NATIVE: LeaseKind = LeaseKind::Native;
@@ -93,7 +94,12 @@ impl Jobs {
     }
 
     fn take(&mut self, kind: LeaseKind, count: u32) {
-        self.operate(Operation::Take(target("jobs"), options(kind, count)));
+        self.take_from("jobs", options(kind, count));
+    }
+
+    fn take_from(&mut self, topic: &str, options: TakeOptions) {
+        let stream = self.stream();
+        direct::take(&mut self.rig.shard, stream, target(topic), options, &mut self.out);
     }
 
     /// Starts a take that finds nothing.
@@ -130,7 +136,7 @@ impl Jobs {
 
     fn settle(&mut self, offsets: &[u64], settlement: &Settlement) {
         let items = self.items(offsets, settlement);
-        self.operate(Operation::Settle(target("jobs"), items));
+        self.operate(Operation::Settle(Requester::default(), target("jobs"), items));
     }
 
     /// Starts a worker's take from these topics, which acknowledges these messages of `jobs`.
@@ -207,8 +213,7 @@ impl Jobs {
         self.publish(&[Message::new("x")]);
         self.take(NATIVE, 1);
         self.run();
-        let result =
-            millpond_queue::internal::Report::Result(format!("{offset}{}", "0".repeat(64_000)));
+        let result = millpond_queue::Report::Result(format!("{offset}{}", "0".repeat(64_000)));
         let mut reports = vec![(self.id(), first_lease(offset), result)];
         self.rig.shard.push_reports(reports[0].0, &mut reports);
         self.settle(&[offset], &Settlement::Ack);
@@ -412,7 +417,7 @@ fn the_next_step_of_a_chain_is_leased_in_the_entry_of_its_ack_and_publish() {
     jobs.publish(&[keyed("a")]);
     jobs.run();
     jobs.wait(NATIVE, 1);
-    jobs.operate(Operation::Step(Box::new(AckAndPublish {
+    let request = AckAndPublish {
         target: target("jobs"),
         holder: Holder::Take(jobs.id()),
         lease: first_lease(0),
@@ -420,7 +425,9 @@ fn the_next_step_of_a_chain_is_leased_in_the_entry_of_its_ack_and_publish() {
         messages: encode(&[keyed("a")]),
         report: None,
         roles: Vec::new(),
-    })));
+    };
+    let stream = jobs.stream();
+    direct::ack_and_publish(&mut jobs.rig.shard, stream, request, &mut jobs.out);
     assert_eq!(jobs.run(), (1, vec![vec![1]]));
 }
 
@@ -431,14 +438,13 @@ fn a_producers_message_is_leased_in_its_entry_unless_a_session_has_credit() {
     let (stream, opened) = rig.consume_from("run", SubscriptionConfig::default(), None);
     let out = Outbox::default();
     let mut jobs = Jobs { rig, out };
-    let take = || Operation::Take(target("orders"), options(NATIVE, 1));
     let publish = |jobs: &mut Jobs, nth| {
-        jobs.operate(take());
+        jobs.take_from("orders", options(NATIVE, 1));
         let publish = nth_publish(&jobs.rig, nth, Behind::Little);
         jobs.rig.shard.handle_input(publish, &mut jobs.out);
         jobs.run()
     };
-    jobs.operate(take());
+    jobs.take_from("orders", options(NATIVE, 1));
     assert_eq!(jobs.run().1, [[0]]);
     assert_eq!(publish(&mut jobs, 2), (1, vec![vec![1]]));
 

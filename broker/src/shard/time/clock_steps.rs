@@ -14,7 +14,7 @@
 use millpond_api::timestamp::rfc3339;
 use millpond_parse::duration::format_ms;
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::{Record, RecordId};
+use millpond_queue::{Record, RecordId};
 use millpond_wal::storage::Storage;
 use serde::{Deserialize, Serialize};
 

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use millpond_protocol::{SubscriptionId, Timestamp};
-use millpond_queue::internal::Record;
+use millpond_queue::Record;
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
 use crate::shard::Shard;
-use crate::shard::internal::Target;
+use crate::shard::io::Target;
 
 /// Whether time may pass while consumers hold messages.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,5 @@
 //! Time in the shard: the steps of a real clock, the advances of a manual one, and the slots of cron schedules.
 
-#[doc(hidden)]
 pub mod calendar;
 pub(crate) mod clock_steps;
 pub(crate) mod manual_time;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::Members;
-use millpond_queue::internal::Identity;
+use millpond_queue::Identity;
 use serde::{Deserialize, Serialize};
 
 use self::agreement::{Digests, Fingerprints};
@@ -24,7 +24,7 @@ pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(15 * 60);
 const STREAK_MIN: u32 = 3;
 
 /// The highest feature level that this version supports. See `cluster/forming/upgrade.rs`.
-pub const LEVEL_MAX: u32 = millpond_queue::internal::Level::NEWEST.number();
+pub const LEVEL_MAX: u32 = millpond_queue::Level::NEWEST.number();
 
 /// Tells the client APIs whether to serve, and where to send clients otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

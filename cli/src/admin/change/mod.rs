@@ -7,7 +7,7 @@ mod estimate;
 
 use millpond_api::json;
 use millpond_client::{Client, Error, Impact, Request, Response, SubscriptionRules};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::{Value, json};
 
 use crate::admin::confirm::{self, ConfirmArgs};

@@ -10,7 +10,7 @@ use millpond_api::settings::{
     Change, Settings, Spelling, SubscriptionSettings, TopicSettings, resolve,
 };
 use millpond_client::{ScheduleSettings, StartAt, SubscriptionMode};
-use millpond_parse::internal::duration_doubt;
+use millpond_parse::doubt::duration_doubt;
 use millpond_parse::text_file::{self, TextError};
 use millpond_parse::toml_shape::{self, Part};
 use millpond_protocol::cron;
@@ -381,11 +381,10 @@ fn keys<S: Settings>() -> impl Iterator<Item = &'static str> + Clone {
 fn check_rules(
     SubscriptionSettings { config, rules }: &SubscriptionSettings,
 ) -> Result<(), String> {
-    let needs_queue =
-        config.dead_letter.is_some() || millpond_queue::internal::needs_queue_mode(rules);
+    let needs_queue = config.dead_letter.is_some() || millpond_queue::needs_queue_mode(rules);
     let conflict = match needs_queue && config.mode == SubscriptionMode::Stream {
         true => Some("a stream subscription cannot have this setting; remove it, or use a queue"),
-        false => millpond_queue::internal::rule_conflict(None, rules),
+        false => millpond_queue::rule_conflict(None, rules),
     };
     conflict.map_or(Ok(()), |text| Err(text.to_owned()))
 }

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use millpond_api::settings::kind::{self, with_text};
-use millpond_broker::calendar::CronCalendar;
+use millpond_broker::internal::calendar::CronCalendar;
 use millpond_client::{
     Client, Error, ErrorCode, MissedSlots, Overlap, ScheduleDetails, ScheduleSettings,
 };
@@ -79,8 +79,7 @@ pub(super) fn check(settings: &ScheduleSettings) -> Result<(), String> {
         (None, None) => settings.clone().cron("@daily"),
         _ => settings.clone(),
     };
-    millpond_queue::internal::check_schedule::<CronCalendar>(&complete)
-        .map_err(|error| error.message)
+    millpond_queue::check_schedule::<CronCalendar>(&complete).map_err(|error| error.message)
 }
 
 /// Returns the keys that are set, with their values.

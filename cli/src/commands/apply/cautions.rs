@@ -1,7 +1,7 @@
 //! Warns of steps that undo what an application's code declares, or that deliver finished messages again.
 
 use millpond_client::{DeclaredSetting, Request};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use super::step::Step;
 use crate::admin::replay;

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use millpond_client::{Client, Error, ErrorCode};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::json;
 
 use self::plan::Plan;

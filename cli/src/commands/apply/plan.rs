@@ -10,14 +10,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millpond_api::internal::attempts_warning;
+use millpond_api::json::attempts_warning;
 use millpond_api::settings::{
     Change, Resolved, Settings, SettingsError, Spelling, SubscriptionSettings, resolve,
 };
 use millpond_client::{StartAt, SubscriptionConfig, SubscriptionMode};
 use millpond_protocol::name::{check_topic, default_dead_letter};
 use millpond_protocol::push;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use super::cautions;
 use super::prune::{Kept, PruneArgs, Pruning};

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use super::schedules::ScheduleChange;
 use super::step::Step;

@@ -1,7 +1,7 @@
 //! Prints a plan: a diff and a summary for people, or one object for scripts.
 
 use millpond_api::json;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::{Value, json};
 
 use super::plan::Plan;

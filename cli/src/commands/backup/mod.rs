@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
-use millpond_broker::backup::{
+use millpond_broker::internal::backup::{
     Backup, BackupError, Keep, Location, Moment, Pruned, Repository, Source, Trust, Uploader,
 };
-use millpond_broker::broker::{LostMessages, restore, verify_backups};
-use millpond_broker::internal::versioned_bucket;
+use millpond_broker::internal::{LostMessages, restore, verify_backups, versioned_bucket};
 use millpond_client::{Client, Error};
 use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};

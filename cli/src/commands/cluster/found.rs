@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use millpond_broker::broker::{FoundingPlan, LOG_FOLDER};
+use millpond_broker::internal::{FoundingPlan, LOG_FOLDER};
 use millpond_broker::{BrokerBuilder, Config, Founded, StartError};
 use serde_json::json;
 
@@ -155,7 +155,7 @@ impl MemberArgs {
         format: Format,
     ) -> Result<(), Failure> {
         let data = &config.data;
-        let ca = millpond_broker::tls::ca_path(data);
+        let ca = millpond_broker::internal::tls::ca_path(data);
         // With a certificate of the operator's own, the broker has no CA.
         let ca = ca.exists().then(|| ca.display().to_string());
         if format == Format::Json {

@@ -9,7 +9,7 @@ mod search;
 use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args, Subcommand};
-use millpond_api::internal::DeadLetter;
+use millpond_api::json::DeadLetter;
 use millpond_client::{
     BulkEdit, Client, DeadLetterDetails, EditAction, EditResult, Error, ErrorCode, Request,
 };

@@ -1,8 +1,7 @@
 //! `millpond dead-letters redrive` and `cancel`.
 
 use clap::Args;
-use millpond_api::internal::Job;
-use millpond_api::json;
+use millpond_api::json::{self, Job};
 use millpond_client::{BulkEdit, Client, EditAction, EditResult, JobState, JobStatus, Request};
 
 use super::search::find;

@@ -1,7 +1,6 @@
 //! `millpond dead-letters redrives`: lists redrives.
 
-use millpond_api::internal::ListedRedrive;
-use millpond_api::json;
+use millpond_api::json::{self, ListedRedrive};
 use millpond_client::{Client, RedriveJob, RedriveTarget};
 
 use crate::args::LimitArgs;

@@ -9,7 +9,7 @@ use millpond_client::{
     Client, DeadLetter, Error, ErrorCode, Message, Offset, RedriveTarget, Replacement,
 };
 use millpond_protocol::call::ResendDeadLetter;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::json;
 
 use super::search::find;

@@ -9,7 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use millpond_broker::{BrokerBuilder, tls};
+use millpond_broker::BrokerBuilder;
+use millpond_broker::internal::tls;
 use millpond_client::{Client, TokenOptions};
 use serde_json::json;
 use tempfile::TempDir;

@@ -1,6 +1,6 @@
 //! The subcommands of `millpond job` that change the job.
 
-use millpond_api::internal::{MessageSummary, PartCounts, PartOf, SummaryState};
+use millpond_api::json::{MessageSummary, PartCounts, PartOf, SummaryState};
 use millpond_client::{
     BulkEdit, Client, Edit, EditAction, EditResult, MessageOutcome, PurgeFinished, Selection,
 };

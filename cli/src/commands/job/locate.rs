@@ -1,7 +1,6 @@
 //! Finds a job and its state from its ID.
 
-use millpond_api::internal::{MessageSummary, SummaryState};
-use millpond_api::json::Named;
+use millpond_api::json::{MessageSummary, Named, SummaryState};
 use millpond_client::{Client, Explanation, Offset};
 use millpond_protocol::message_id::MessageId;
 

@@ -2,11 +2,11 @@
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_client::{Client, EditAction, ListParts, Part, PartCounts, PartFilter};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::message_id::MessageId;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use super::locate::LocatedJob;
 use crate::args::Kinds;

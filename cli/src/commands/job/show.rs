@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use millpond_api::internal::{FullExplanation, MessageSummary, SummaryState};
-use millpond_api::json::{self, Content, Named};
+use millpond_api::json::{self, Content, FullExplanation, MessageSummary, Named, SummaryState};
 use millpond_client::{Client, Error, ErrorCode, MessageView, Selection, Timestamp};
 use millpond_protocol::message_id::MessageId;
 use serde_json::Value;

@@ -3,8 +3,7 @@
 use std::path::Path;
 
 use millpond_broker::BrokerBuilder;
-use millpond_broker::broker::LOG_FOLDER;
-use millpond_broker::internal::{Cut, CutAt, TailRecords, cut_log, plan_cut};
+use millpond_broker::internal::{Cut, CutAt, LOG_FOLDER, TailRecords, cut_log, plan_cut};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use millpond_api::json;
 use millpond_protocol::{MessageView, Timestamp};
-use millpond_queue::internal::{PublishRecord, Record, ScheduleChange};
+use millpond_queue::{PublishRecord, Record, ScheduleChange};
 use millpond_wal::storage::DirStorage;
 use millpond_wal::{Contents, DumpItem, EntryHeader, EntryKind, LogIndex};
 use serde_json::{Map, Value, json};

@@ -106,7 +106,7 @@ pub fn run(command: &LogCommand, global: &GlobalArgs) -> Result<(), Failure> {
 
 /// Opens the log, given either a data directory or the log directory inside it. Creates neither.
 fn open(dir: &Path) -> Result<DirStorage, Failure> {
-    let within = dir.join(millpond_broker::broker::LOG_FOLDER);
+    let within = dir.join(millpond_broker::internal::LOG_FOLDER);
     let path = if within.is_dir() { &within } else { dir };
     std::fs::read_dir(path).map_err(|error| Failure::Read { path: path.to_owned(), error })?;
     Ok(DirStorage::open(path, Mapping::Off)?)
@@ -129,7 +129,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), Failure> {
         Format::Json => output::json(&to_json(&report, owner))?,
         Format::Human => print_report(&report, owner)?,
     }
-    if millpond_wal::internal::has_open_end(&open(dir)?)? {
+    if millpond_wal::has_open_end(&open(dir)?)? {
         output::warn(
             format,
             "the log was not closed by a graceful shutdown, so its end cannot be checked: if the disk has replaced its \

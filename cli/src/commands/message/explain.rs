@@ -1,7 +1,6 @@
 //! `millpond message explain`: says what became of one message in a subscription, or why it is waiting.
 
-use millpond_api::internal::FullExplanation;
-use millpond_api::json::Named;
+use millpond_api::json::{FullExplanation, Named};
 use millpond_client::{
     Client, Explanation, FailedAttempt, Offset, SavedValueSummary, Timestamp, WaitReason,
 };

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use millpond_api::internal as json;
-use millpond_api::json::Named;
+use millpond_api::json::{self, Named};
 use millpond_client::{
     Client, Explanation, Filter, FoundMessage, MessageQuery, MessageState, Selection,
 };

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_client::{Client, FinishedMessage, MessageOutcome, Offset};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 

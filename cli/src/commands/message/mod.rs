@@ -8,7 +8,7 @@ mod postponed;
 mod tasks;
 
 use clap::{Args, Subcommand, ValueEnum};
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_client::{
     Client, Edit, EditAction, ListedMessage, Offset, PendingState, Selection, StartAt, Timestamp,
 };

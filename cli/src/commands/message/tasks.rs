@@ -1,7 +1,7 @@
 //! `millpond message tasks`: counts a subscription's messages by task and state.
 
 use clap::Args;
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_client::{Client, TaskCount};
 
 use crate::failure::Failure;

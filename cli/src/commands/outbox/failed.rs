@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use millpond_outbox::{Remedy, Selection};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::json;
 
 use super::DatabaseArgs;

@@ -4,8 +4,7 @@ mod settings;
 pub(super) mod show;
 
 use clap::{ArgGroup, Subcommand};
-use millpond_api::internal::Schedule;
-use millpond_api::json;
+use millpond_api::json::{self, Schedule};
 use millpond_client::{Client, ErrorCode, ScheduleDetails, ScheduleSettings};
 use millpond_protocol::call::DeleteSchedule;
 use serde_json::json;

@@ -1,7 +1,6 @@
 //! Prints schedules. People see the occurrences of a cron expression in its own time zone.
 
-use millpond_api::internal::Schedule;
-use millpond_api::json;
+use millpond_api::json::{self, Schedule};
 use millpond_client::{ScheduleDetails, Timestamp};
 use millpond_parse::duration::format_exact;
 

@@ -1,7 +1,7 @@
 //! The options with which several messages lead to one run. A JSON object's own fields override the command line's.
 
 use clap::Args;
-use millpond_api::internal::CoalesceOptions;
+use millpond_api::json::request::CoalesceOptions;
 use millpond_client::Message;
 
 use crate::failure::InputError;

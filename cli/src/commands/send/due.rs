@@ -3,7 +3,7 @@
 //! A message carries a delay, which the broker counts from when it stores the message. The delay is therefore computed
 //! as late as possible, and is rounded up, so that the message is never early by this machine's clock.
 
-use millpond_api::internal::past_due_warning;
+use millpond_api::written::past_due_warning;
 use millpond_protocol::Timestamp;
 use millpond_protocol::limits::LONG_DELAY_MS_MAX;
 

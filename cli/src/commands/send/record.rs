@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
-use millpond_api::internal::{exact_text, field_number};
+use millpond_api::written::{exact_text, field_number};
 use millpond_client::Message;
 use millpond_protocol::limits::{DELAY_MS_MAX, PRIORITY_MAX};
 use millpond_protocol::message::{RESERVED_PREFIX, is_broker_header};

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use millpond_broker::{BrokerBuilder, ConfigError, config, tls};
+use millpond_broker::internal::tls;
+use millpond_broker::{BrokerBuilder, ConfigError, config};
 use serde_json::json;
 use toml::{Table, Value};
 

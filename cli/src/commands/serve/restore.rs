@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use millpond_broker::BrokerBuilder;
-use millpond_broker::backup::{Location, Moment};
+use millpond_broker::internal::backup::{Location, Moment};
 use millpond_broker::internal::restore_once;
 use millpond_protocol::Timestamp;
 use parking_lot::Mutex;

@@ -5,7 +5,7 @@ mod watch;
 use std::time::Duration;
 
 use clap::Args;
-use millpond_api::internal::StatusWithSpace;
+use millpond_api::json;
 use millpond_client::{Client, Error, ErrorCode, LogSpace, ProblemList};
 use millpond_protocol::control::StatusView;
 
@@ -63,8 +63,8 @@ struct Status {
 }
 
 impl Status {
-    fn to_json(&self) -> StatusWithSpace<'_> {
-        StatusWithSpace::new(&self.view, self.space.as_ref(), self.problems.as_ref())
+    fn to_json(&self) -> json::Status<'_> {
+        json::Status::new(&self.view, self.space.as_ref(), self.problems.as_ref())
     }
 }
 

@@ -1,9 +1,9 @@
 //! `millpond subscription keys`: lists the keys of a subscription, with what each one waits for.
 
-use millpond_api::internal::KeyWithRate;
+use millpond_api::json::Key;
 use millpond_client::{Client, KeyStatus};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use crate::args::Kinds;
 use crate::failure::Failure;
@@ -45,7 +45,7 @@ pub async fn run(args: &KeysArgs, client: &Client, format: Format) -> Result<(),
             true => client.blocked_keys(topic, name, from, rows).await?,
             false => client.keys(topic, name, from, rows).await?,
         };
-        spinner.suspend(|| pages.print(&page.keys, KeyWithRate::from, row))?;
+        spinner.suspend(|| pages.print(&page.keys, Key::from, row))?;
         next = page.next;
         left = left.saturating_sub(page.keys.len() as u64);
     }

@@ -6,8 +6,7 @@ mod rewind;
 mod settings;
 
 use clap::{Args, Subcommand};
-use millpond_api::internal::{FullLedger, SubscriptionReport};
-use millpond_api::json;
+use millpond_api::json::{self, SubscriptionReport};
 use millpond_api::settings::{Spelling, SubscriptionSettings, stored_warning};
 use millpond_client::{Client, DeclaredSetting, ListTasks, Request, SubscriptionDetails};
 use millpond_protocol::StartAt;
@@ -124,7 +123,7 @@ pub async fn run(
                     let object = json::SubscriptionDetails::new(&all.view, &all.rules);
                     let object = object.with_state(all.breaker.as_ref(), lanes, ledger);
                     let report = SubscriptionReport::new(object, &all.declared, all.runnable);
-                    output::json(&FullLedger::within(&report, ledger))
+                    output::json(&report)
                 }
                 Format::Human => {
                     let since = filtered_since(client, &all).await;

@@ -3,7 +3,7 @@
 use clap::Args;
 use millpond_api::json::{Change, ReplayCounts};
 use millpond_client::{Client, Impact, StartAt};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::admin::{position, replay};

@@ -1,12 +1,11 @@
 //! `millpond subscription create` and `update`: the two commands that take settings.
 
-use millpond_api::internal::{attempts_warning, round_rates};
-use millpond_api::json;
-use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings};
+use millpond_api::json::{self, attempts_warning};
+use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings, round_rates};
 use millpond_client::{
     Client, ErrorCode, Request, Response, StartAt, SubscriptionDetails, SubscriptionMode,
 };
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::json;
 
 use crate::admin::change::{self, Changed};
@@ -52,7 +51,7 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
     }
     let resolved = settings::resolve_new(&given)?;
     let wanted = &resolved.settings;
-    if let Some(conflict) = millpond_queue::internal::rule_conflict(None, &wanted.rules) {
+    if let Some(conflict) = millpond_queue::rule_conflict(None, &wanted.rules) {
         return Err(Failure::Conflict(conflict.to_owned()));
     }
     if args.if_not_exists {

@@ -7,7 +7,7 @@ use millpond_client::{
     BulkEdit, Client, Edit, EditAction, EditResult, Error, ErrorCode, JobState, ListTasks,
     MessageOutcome, PendingState, PurgeFinished, Selection, TaskStatus,
 };
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde_json::{Value, json};
 
 use super::find::TaskArgs;

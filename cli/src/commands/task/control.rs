@@ -4,9 +4,10 @@
 //! be deployed.
 
 use clap::{ArgGroup, Args};
-use millpond_api::internal::{self as json, TaskSetting};
+use millpond_api::json;
+use millpond_api::settings::TaskSetting;
 use millpond_client::{Client, ControlTask, ListTasks, TaskStatus};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use super::find::TaskArgs;
 use super::overrides::OverrideArgs;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use clap::{Args, ValueEnum};
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_client::{Client, ListTasks, TaskStatus};
 
 use super::find::{QueueArgs, warn_of_counting};

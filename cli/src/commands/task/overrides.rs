@@ -2,7 +2,7 @@
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use millpond_api::internal::{TaskSetting, TaskSettingKind};
+use millpond_api::settings::{TaskSetting, TaskSettingKind};
 use millpond_client::TaskRules;
 
 /// The settings that the flags give.

@@ -2,8 +2,7 @@
 //! finished jobs again.
 
 use clap::Args;
-use millpond_api::internal::Job;
-use millpond_api::json::JobPreview;
+use millpond_api::json::{Job, JobPreview};
 use millpond_client::{
     BulkEdit, Client, EditAction, JobState, JobStatus, ListTasks, PendingState, Selection,
     TaskStatus, Timestamp,

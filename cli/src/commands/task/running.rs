@@ -1,7 +1,7 @@
 //! `millpond task running` and `workers`.
 
 use clap::Args;
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_client::{
     Client, Error, ListRunning, ListTasks, ListWorkers, RunningJob, Timestamp, WorkerStatus,
 };

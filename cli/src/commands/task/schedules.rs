@@ -1,7 +1,6 @@
 //! Finds and prints the schedules that send a task's jobs.
 
-use millpond_api::internal::Schedule;
-use millpond_api::json;
+use millpond_api::json::{self, Schedule};
 use millpond_client::{Client, Error, Overlap, ScheduleDetails, TaskStatus};
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! `millpond task show`: prints one task, the remedies of its problems, and its schedules.
 
 use clap::Args;
-use millpond_api::internal as json;
+use millpond_api::json;
 use millpond_broker::internal::{RemedyStep, task_remedy};
 use millpond_client::{
     Client, Figures, ListTasks, ScheduleDetails, SubscriptionView, TaskProblemKind, TaskStatus,

@@ -1,9 +1,9 @@
 //! Describes tasks for a terminal. Their names and errors come from clients, and may hold any character.
 
-use millpond_api::internal::{TaskSetting, TaskSettingKind};
+use millpond_api::settings::{TaskSetting, TaskSettingKind};
 use millpond_client::{TaskProblem, TaskProblemKind, TaskStatus, Timestamp};
 use millpond_protocol::limits::ERROR_BYTES_COMPARED;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 
 use crate::commands::stats::rough;
 use crate::output::terminal::printable;

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use millpond_broker::metrics::internal::count_dropped_log_line;
+use millpond_broker::internal::count_dropped_log_line;
 
 /// The most lines that wait for the reader.
 const LINES_MAX: usize = 4_096;

@@ -5,7 +5,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 
-use millpond_drill::internal::Process;
+use millpond_drill::local::Process;
 use serde_json::Value;
 
 use super::harness::{ELECTION, SMALL, assert_says, note, notes, server, wait_for_three_voters};

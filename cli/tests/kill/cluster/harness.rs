@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use millpond_drill::internal::{BrokerFlags, Process, Ready};
+use millpond_drill::local::{BrokerFlags, Process, Ready};
 use serde_json::Value;
 use tempfile::TempDir;
 

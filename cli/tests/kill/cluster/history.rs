@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use millpond_broker::clock::{SystemClock, Timestamper};
+use millpond_broker::internal::clock::{SystemClock, Timestamper};
 use serde_json::{Value, json};
 
 use super::harness::{Cluster, Member, assert_says, invite, note, notes};

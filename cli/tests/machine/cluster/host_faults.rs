@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use millpond_client::{Client, Message, TopicConfig};
 use tokio::time::timeout;
 
-use millpond_drill::internal as local;
+use millpond_drill::local;
 
 use super::hosts::SYNC_DELAY;
 use super::members::{MEMBERS, WAIT_MAX, log};

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use millpond_drill::internal::{BrokerFlags, Exit, Signal};
+use millpond_drill::local::{BrokerFlags, Exit, Signal};
 use millpond_drill::network::Network;
 use serde_json::Value;
 use tempfile::TempDir;

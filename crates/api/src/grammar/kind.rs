@@ -5,7 +5,7 @@
 
 use std::fmt::Display;
 
-use millpond_parse::internal::{duration_doubt, rate_doubt, size_doubt};
+use millpond_parse::doubt::{duration_doubt, rate_doubt, size_doubt};
 use millpond_parse::{count, duration, rate, size};
 use millpond_protocol::filter::Filter;
 use serde_json::{Value as Json, json};

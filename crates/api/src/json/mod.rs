@@ -19,26 +19,39 @@ use millpond_protocol::{ErrorClass, WireError};
 use serde::Serialize;
 use serde_json::Value;
 
+pub use self::broker::attention::*;
 pub use self::broker::clock::*;
 pub use self::broker::cluster::*;
 pub use self::broker::overview::*;
+pub use self::broker::status::*;
 pub use self::broker::tokens::*;
 pub use self::manage::dead_letters::*;
 pub use self::manage::edits::*;
 pub use self::manage::find::*;
+pub use self::manage::jobs::*;
 pub use self::messages::content::*;
 pub use self::messages::delivery::*;
+pub use self::messages::groups::*;
 pub use self::messages::history::*;
+pub use self::messages::identity::*;
+pub use self::messages::outage::*;
+pub use self::messages::published::*;
+pub use self::messages::reports::*;
+pub use self::messages::saved_values::*;
+pub use self::messages::summary::*;
+pub use self::messages::taken::*;
 pub use self::resources::changes::*;
+pub use self::resources::declared::*;
 pub use self::resources::push::*;
 pub use self::resources::schedules::*;
 pub use self::resources::subscriptions::*;
 pub use self::resources::topics::*;
+pub use self::stats::*;
+pub use self::tasks::counts::*;
+pub use self::tasks::status::*;
+pub use self::tasks::worker::*;
 use self::values::named;
 pub use self::values::{Base64, Named, Time, Word};
-pub use crate::compat::{
-    Durations, Overview, Problem, Stats, StatsPoint, SubscriptionActivity, SubscriptionRow,
-};
 
 /// Converts a response to a JSON value. Its objects list their fields by name, whatever the order in Rust.
 #[must_use]

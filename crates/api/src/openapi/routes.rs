@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 
 use super::operation::Paths;
 use super::{requests, settings};
-use crate::internal;
 use crate::json::request::{self, Selection, query};
 use crate::json::*;
 
@@ -30,7 +29,7 @@ pub(super) fn describe(api: &mut Paths<'_>) {
             $(api.add($id, stringify!($method), $path, $summary) $(.$step $(::<$type>)? ($($argument)*))+;)*
         )*};
     }
-    internal::http_routes!(add);
+    crate::http_routes!(add);
 
     // This route needs no token, so the broker serves it before it consults the table.
     let document = json!({"application/json": {"schema": {"type": "object"}}});

@@ -4,18 +4,7 @@ use std::borrow::Cow;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 
-use crate::json::messages::delivery::AttemptWithCause;
-use crate::json::{Attempt, Base64, Named, Time, Word};
-
-impl JsonSchema for Attempt<'_> {
-    fn schema_name() -> Cow<'static, str> {
-        AttemptWithCause::schema_name()
-    }
-
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        AttemptWithCause::json_schema(generator)
-    }
-}
+use crate::json::{Base64, Named, Time, Word};
 
 impl JsonSchema for Time {
     fn inline_schema() -> bool {

@@ -23,11 +23,12 @@ mod warnings;
 use serde::Serialize;
 
 pub use self::body::FieldError;
-pub use self::change::{Change, Edit};
+pub use self::change::{Change, Edit, doubts, round_rates};
 pub use self::kind::{Kind, Value};
 pub use self::resolve::{Resolved, SettingsError, resolve};
 pub use self::setting::{Setting, Storage};
 pub use self::subscription::SubscriptionSettings;
+pub use self::task::{TASK_SETTINGS, TaskSetting, TaskSettingKind};
 pub use self::topic::TopicSettings;
 pub use self::warnings::{SQS_SUBSCRIPTION, Spelling, stored_warning};
 pub use crate::grammar::kind;

@@ -284,7 +284,7 @@ fn a_rate_per_day_is_exact_in_all_its_forms() {
 #[test]
 fn a_rate_that_is_rounded_for_an_older_broker_gets_one_warning() {
     let mut given = created(json!({"rate": "1/7s", "rate_per_key": "2/h"})).change;
-    crate::internal::round_rates(&mut given);
+    crate::settings::round_rates(&mut given);
     let rules = given.on_defaults().rules;
     assert_eq!((rules.rate_per_hour, rules.rate_per_day), (Some(514), None));
     let warnings = given.warnings(Spelling::Flags);

@@ -37,7 +37,6 @@ impl TopicChange {
 
     /// Makes a creation that does not mention the history agree with a topic that has these rules. The libraries give
     /// their topics a history, which other programs that declare the same topic need not know of.
-    #[doc(hidden)]
     #[must_use]
     pub fn accepting_history_of(mut self, rules: &TopicRules) -> Self {
         if let Some(setting) = TopicSettings::setting("history").filter(|it| !self.gives(it.name)) {

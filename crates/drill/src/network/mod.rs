@@ -1,14 +1,15 @@
 //! The network between the members. Each advertises a UDP relay as its peer address.
 
-pub(crate) mod conditions;
-pub(crate) mod relays;
+mod conditions;
+mod relays;
 
 use std::io;
 use std::net::SocketAddr;
 
 use tokio::runtime::Runtime;
 
-use self::relays::Relays;
+pub use self::conditions::{Counts, Faults, Speed};
+pub use self::relays::Relays;
 use crate::load::runtime;
 
 /// Relays that run on a thread of their own until this is dropped.

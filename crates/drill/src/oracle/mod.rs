@@ -122,10 +122,11 @@ impl Violations {
 
 /// Returns the violations in `history`, in the order found.
 pub fn check_history(history: &History) -> Vec<Violation> {
-    check(history, &[])
+    check_history_with(history, &[])
 }
 
-pub(crate) fn check(history: &History, serial: &[SubNo]) -> Vec<Violation> {
+/// Like [`check_history`], where the subscriptions in `serial` have a `max_in_flight` of 1.
+pub fn check_history_with(history: &History, serial: &[SubNo]) -> Vec<Violation> {
     let mut violations = Violations::default();
     let mut published = Published::new(history);
     let mut consumed = Consumed::new(history, serial);

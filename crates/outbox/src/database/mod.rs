@@ -52,7 +52,6 @@ impl Database {
     }
 
     /// Reads the URL from a file. Unless that is a pipe, each connection reads it again, and so gets a new password.
-    #[doc(hidden)]
     pub fn from_file(path: &Path) -> Result<Self, Error> {
         let text = File::open(path)
             .map_err(TextError::Io)

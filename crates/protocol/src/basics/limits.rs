@@ -1,8 +1,5 @@
 //! Size and count limits that the client and the broker both enforce.
 
-#[doc(hidden)]
-pub use crate::compat::limit_aliases::*;
-
 use std::time::Duration;
 
 /// Maximum payload size of one message, in bytes (16 MiB).

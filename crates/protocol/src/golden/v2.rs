@@ -294,8 +294,8 @@ fn keys_and_ack_and_publish(listing: &mut Listing) {
     use crate::wire::control::{LeaseName, SessionResume};
     use crate::wire::hot::{AckKind, AckRow, PublishAck};
     use crate::wire::ack_and_publish::{AckAndPublish, OutputRun};
-    // The listing has the released name of this type.
-    use crate::step::StepResult;
+    // The listing has the name of its frame.
+    use crate::wire::ack_and_publish::AckAndPublishResult as StepResult;
 
     listing.bytes("TopicRules(history)", &TopicRules::new().history_ms(13).encode());
     listing.bytes("TopicRules(keys)", &TopicRules::new().idempotency_window_ms(11).unique_max_ms(12).encode());

@@ -2,7 +2,7 @@
 
 use millpond_protocol::{ErrorCode, WireError};
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Declared, DeclaredObject, DeclaredRecord};
@@ -40,7 +40,7 @@ impl Queue {
         Ok(())
     }
 
-    pub(in crate::apply) fn apply_declared(&mut self, record: &DeclaredRecord) -> Outcome {
+    pub(in crate::apply) fn apply_declared(&mut self, record: &DeclaredRecord) -> Applied {
         let exists = match &record.object {
             DeclaredObject::Topic(id) => self.topics.contains_key(id),
             DeclaredObject::Subscription(id) => self.subscriptions.contains_key(id),
@@ -51,7 +51,7 @@ impl Queue {
             self.declarations.insert(record.object.clone(), record.declared.clone());
             self.dirty.mark(dirty::DECLARED);
         }
-        Outcome::Done
+        Applied::Done
     }
 
     pub(crate) fn forget_declared(&mut self, object: &DeclaredObject) {

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use millpond_protocol::{Offset, Timestamp, TopicId};
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::queue::Queue;
 use crate::record::{Identity, IdentityRecord};
 use crate::state::dirty;
@@ -17,7 +17,7 @@ const EXAMINED_MIN: usize = 4_096;
 
 impl Queue {
     /// Applies an `Identity` record.
-    pub(crate) fn begin_identity(&mut self, now: Timestamp, record: IdentityRecord) -> Outcome {
+    pub(crate) fn begin_identity(&mut self, now: Timestamp, record: IdentityRecord) -> Applied {
         let run = self.identities.begin(record, now);
         let topics = self.topics.values();
         let live = topics.filter_map(|topic| Some((topic.id, Offset(topic.next.checked_sub(1)?))));
@@ -31,7 +31,7 @@ impl Queue {
         }
         self.drop_unused_runs(now, EXAMINED_MIN + 2 * ends.len());
         self.dirty.mark(dirty::IDENTITIES);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Begins the identity that a recovery hint names, if its record was among the lost entries.

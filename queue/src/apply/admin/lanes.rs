@@ -4,7 +4,7 @@ use millpond_protocol::rules::{SubscriptionRules, TaskOrder, rate_fields};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 
 use crate::apply::unknown_subscription;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::{STRAGGLERS_LISTED_MAX, WAKE_MAX};
 use crate::queue::{Queue, RecordMeta};
@@ -22,7 +22,7 @@ impl Queue {
         at: RecordMeta,
         record: &LaneRecord,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let (LaneRecord::Sort { subscription: id, .. } | LaneRecord::Wake { subscription: id }) =
             *record;
         let Some(sub) = self.subscriptions.get_mut(&id) else {
@@ -43,7 +43,7 @@ impl Queue {
             }
         }
         self.wake(id);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Returns the changes in a form that may be logged at the current feature level, or an error

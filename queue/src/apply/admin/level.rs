@@ -1,13 +1,13 @@
 //! Raises the feature level, and brings the state up to the new rules.
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::dirty;
 
 impl Queue {
     /// Applies a `Level` record.
-    pub(crate) fn raise_level(&mut self, level: u32) -> Outcome {
+    pub(crate) fn raise_level(&mut self, level: u32) -> Applied {
         let had_ledgers = self.has_level(Level::Accounting);
         let had_causes = self.has_level(Level::Causes);
         let had_tasks = self.has_level(Level::Tasks);
@@ -49,6 +49,6 @@ impl Queue {
             self.upgrade_groups();
             self.upgrade_saved_values();
         }
-        Outcome::Done
+        Applied::Done
     }
 }

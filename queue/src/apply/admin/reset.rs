@@ -18,7 +18,7 @@ use millpond_protocol::control::LostReason;
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId};
 
 use crate::apply::bulk_actions::RedriveRequest;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::limits::REVOCATIONS_MAX;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{BulkOperation, BulkRecord, Keep, Record, StartPosition};
@@ -34,7 +34,7 @@ impl Queue {
         at: RecordMeta,
         record: &BulkRecord,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         match *record {
             BulkRecord::Begin(operation) => self.begin_reset(at, operation, out),
             BulkRecord::Step { id, low, high } => self.step_reset(at, id, low.0..high.0, out),
@@ -71,7 +71,7 @@ impl Queue {
         at: RecordMeta,
         operation: BulkOperation,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(topic) = self.topic_of_reset(operation) else {
             return self.apply_record(at, &operation.record(), out);
         };
@@ -79,7 +79,7 @@ impl Queue {
             let message = format!(
                 "the limit of {RESETS_MAX} concurrent seeks, purges and deletions is reached; wait until one has finished"
             );
-            return Outcome::error(ErrorCode::LimitReached, message);
+            return Applied::error(ErrorCode::LimitReached, message);
         }
         let is_first = self.first_reset(topic).is_none();
         let reset = Reset { operation, topic, progress: None };
@@ -87,7 +87,7 @@ impl Queue {
         self.dirty.mark(dirty::RESETS);
         match is_first {
             true => self.step_reset(at, at.timestamp, 0..u64::MAX, out),
-            false => Outcome::Continues(at.timestamp),
+            false => Applied::Continues(at.timestamp),
         }
     }
 
@@ -99,10 +99,10 @@ impl Queue {
         id: Timestamp,
         left: Range<u64>,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let is_first = |reset: &&Reset| self.first_reset(reset.topic) == Some(id);
         let Some(reset) = self.resets.get(&id).filter(is_first).cloned() else {
-            return Outcome::error(ErrorCode::Malformed, "the operation is not running");
+            return Applied::error(ErrorCode::Malformed, "the operation is not running");
         };
         self.dirty.mark(dirty::RESETS);
         let mut progress = reset.progress.clone().or_else(|| self.start_reset(&reset, out));
@@ -113,7 +113,7 @@ impl Queue {
         if progress.as_ref().is_some_and(|it| it.low < it.high) {
             self.resets.insert(id, Reset { progress, ..reset });
             self.scheduler.timers.arm(Timer::Reset(id), at.timestamp);
-            return Outcome::Continues(id);
+            return Applied::Continues(id);
         }
 
         self.resets.remove(&id);
@@ -130,11 +130,11 @@ impl Queue {
             (BulkOperation::Purge(topic), Some((Action::Purge { count }, end))) => {
                 self.note_members_purged(topic, end);
                 self.stats.counters.purged += count;
-                Outcome::Purged { count }
+                Applied::Purged { count }
             }
             (operation, _) => self.apply_record(at, &operation.record(), out),
         };
-        Outcome::Completed(id, Box::new(outcome))
+        Applied::Completed(id, Box::new(outcome))
     }
 
     /// Holds an operation's subscriptions. Unless the operation is a seek, also revokes their

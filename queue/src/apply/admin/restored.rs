@@ -2,14 +2,14 @@
 //! producer keys, leases and ids that were issued after the backup, and that the restored queue has
 //! never seen.
 
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty;
 
 impl Queue {
     /// Applies a `Restored` record.
-    pub(crate) fn restored(&mut self, at: RecordMeta, out: &mut Vec<Effect>) -> Outcome {
+    pub(crate) fn restored(&mut self, at: RecordMeta, out: &mut Vec<Effect>) -> Applied {
         // The original kept issuing producer keys after the backup. A client that resumed with one
         // of those would take over an unrelated producer, and its messages would be dropped as
         // duplicates. New keys therefore start at the timestamp. No log opens a producer every
@@ -31,6 +31,6 @@ impl Queue {
         for session in sessions {
             self.session_end(at, session, true, &[], None, out);
         }
-        Outcome::Done
+        Applied::Done
     }
 }

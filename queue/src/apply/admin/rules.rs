@@ -6,7 +6,7 @@ use millpond_protocol::{ErrorCode, SubscriptionMode, TopicId, WireError};
 use super::lanes::rule_conflict;
 use crate::apply::consume::flow::needs_queue_mode;
 use crate::apply::unknown_topic;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Record, Rules, WithRules};
@@ -18,7 +18,7 @@ impl Queue {
         at: RecordMeta,
         with: &WithRules<'_>,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let (record, rules) = with.parts();
         if let Err(refused) = self.check_rules(record, rules) {
             return refused;
@@ -34,15 +34,15 @@ impl Queue {
         // On success the inner record has marked the snapshot chunk that also holds the rules.
         let outcome = self.apply_record(at, record, out);
         match (rules, record, &outcome) {
-            (Rules::Topic(rules), _, Outcome::TopicCreated(id))
-            | (Rules::Topic(rules), Record::TopicUpdate { topic: id, .. }, Outcome::Done) => {
+            (Rules::Topic(rules), _, Applied::TopicCreated(id))
+            | (Rules::Topic(rules), Record::TopicUpdate { topic: id, .. }, Applied::Done) => {
                 self.change_topic_rules(*id, rules);
             }
-            (Rules::Subscription(rules), _, Outcome::SubscriptionCreated(id))
+            (Rules::Subscription(rules), _, Applied::SubscriptionCreated(id))
             | (
                 Rules::Subscription(rules),
                 Record::SubscriptionUpdate { subscription: id, .. },
-                Outcome::Done,
+                Applied::Done,
             ) => {
                 self.change_rules(*id, rules, at.timestamp);
             }
@@ -70,22 +70,22 @@ impl Queue {
             }
         };
         match checked() {
-            Err(Outcome::Error(error)) => Err(error),
+            Err(Applied::Error(error)) => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn check_rules(&self, record: &Record<'_>, rules: &Rules) -> Result<(), Outcome> {
+    fn check_rules(&self, record: &Record<'_>, rules: &Rules) -> Result<(), Applied> {
         let rules = match rules {
             Rules::Topic(rules) => return rules.check().map_err(invalid),
             Rules::Subscription(rules) => rules,
         };
         rules.check().map_err(invalid)?;
-        self.loggable_subscription_rules(rules.clone()).map_err(Outcome::Error)?;
+        self.loggable_subscription_rules(rules.clone()).map_err(Applied::Error)?;
         if needs_queue_mode(rules) && self.configures_stream(record) {
             let text = "push delivery, order by key, fair sharing, priorities, filters, an order of tasks, rate limits, circuit breakers, \
                         limits on retries and dropping expired messages need a queue subscription, but this is a stream subscription";
-            return Err(Outcome::error(ErrorCode::WrongMode, text));
+            return Err(Applied::error(ErrorCode::WrongMode, text));
         }
         self.conflict_in(record, rules).map_or(Ok(()), |text| Err(invalid(text)))
     }
@@ -144,6 +144,6 @@ impl Queue {
     }
 }
 
-fn invalid(problem: impl ToString) -> Outcome {
-    Outcome::error(ErrorCode::InvalidPolicy, problem.to_string())
+fn invalid(problem: impl ToString) -> Applied {
+    Applied::error(ErrorCode::InvalidPolicy, problem.to_string())
 }

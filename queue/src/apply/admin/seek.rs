@@ -10,7 +10,7 @@ use millpond_protocol::SubscriptionId;
 use millpond_protocol::control::LostReason;
 
 use crate::apply::unknown_subscription;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
@@ -31,7 +31,7 @@ impl Queue {
         to: StartPosition,
         keep: Keep,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         if !self.has_level(Level::Causes) {
             return self.legacy_rebuild_at(id, to, out);
         }
@@ -160,7 +160,7 @@ impl Queue {
     }
 
     /// Resumes expiry and deliveries after a subscription's messages have been skipped and replayed.
-    pub(in crate::apply) fn complete_seek(&mut self, id: SubscriptionId, target: u64) -> Outcome {
+    pub(in crate::apply) fn complete_seek(&mut self, id: SubscriptionId, target: u64) -> Applied {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
@@ -178,7 +178,7 @@ impl Queue {
         self.scheduler.timers.arm(Timer::Subscription(id), self.last);
         self.scheduler.timers.arm(Timer::Topic(topic_id), self.last);
         self.wake(id);
-        Outcome::Done
+        Applied::Done
     }
 }
 

@@ -16,7 +16,7 @@ use millpond_protocol::{
 
 use super::lanes::rule_conflict;
 use crate::apply::unknown_subscription;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::{ALL_LABEL_BYTES_MAX, LABEL_BYTES_MAX, LABELS_MAX};
 use crate::queue::{Queue, RecordMeta};
@@ -43,7 +43,7 @@ impl Queue {
         at: RecordMeta,
         record: &SqsQueueRecord,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let result = match record {
             SqsQueueRecord::Create { topic, subscription, change } => {
                 self.create_sqs_queue(at, topic, subscription, change, out)
@@ -81,15 +81,15 @@ impl Queue {
         change: &QueueChange,
         rules: &QueueRules,
         out: &mut Vec<Effect>,
-    ) -> Result<Outcome, Outcome> {
+    ) -> Result<Applied, Applied> {
         if let Err(error) = rules.topic.check().and(rules.subscription.check()) {
-            return Err(Outcome::error(ErrorCode::InvalidPolicy, error.to_string()));
+            return Err(Applied::error(ErrorCode::InvalidPolicy, error.to_string()));
         }
         if let Some(text) = rule_conflict(None, &rules.subscription) {
-            return Err(Outcome::error(ErrorCode::InvalidPolicy, text));
+            return Err(Applied::error(ErrorCode::InvalidPolicy, text));
         }
         let created = self.create_sqs_queue(at, topic, subscription, change, out)?;
-        if let (Some(topic), Outcome::SubscriptionCreated(id)) = (self.topic_id(topic), &created) {
+        if let (Some(topic), Applied::SubscriptionCreated(id)) = (self.topic_id(topic), &created) {
             self.change_topic_rules(topic, &rules.topic);
             self.change_rules(*id, &rules.subscription, at.timestamp);
         }
@@ -103,10 +103,10 @@ impl Queue {
         subscription: &str,
         change: &QueueChange,
         out: &mut Vec<Effect>,
-    ) -> Result<Outcome, Outcome> {
+    ) -> Result<Applied, Applied> {
         let existing = self.topic_id(name);
         if existing.is_some_and(|topic| self.subscription_id(topic, subscription).is_some()) {
-            return Err(Outcome::error(
+            return Err(Applied::error(
                 ErrorCode::AlreadyExists,
                 format!("queue {name:?} already exists"),
             ));
@@ -126,14 +126,14 @@ impl Queue {
         let topic = match existing {
             Some(topic) => topic,
             None => match self.topic_create(at, name, &TopicConfig::default()) {
-                Outcome::TopicCreated(topic) => topic,
+                Applied::TopicCreated(topic) => topic,
                 error => return Err(error),
             },
         };
         let start = self.topics.get(&topic).map_or(0, |it| it.sqs_floor);
         let start = StartPosition::At(Offset(start));
         let created = self.subscription_create(at, topic, subscription, &config, start);
-        let Outcome::SubscriptionCreated(id) = created else {
+        let Applied::SubscriptionCreated(id) = created else {
             if existing.is_none() {
                 self.remove_topic(topic, out);
             }
@@ -160,10 +160,10 @@ impl Queue {
         id: SubscriptionId,
         change: &QueueChange,
         out: &mut Vec<Effect>,
-    ) -> Result<Outcome, Outcome> {
+    ) -> Result<Applied, Applied> {
         let sub = self.subscriptions.get(&id).ok_or_else(unknown_subscription)?;
         if !sub.is_queue() {
-            return Err(Outcome::error(
+            return Err(Applied::error(
                 ErrorCode::WrongMode,
                 "a stream subscription cannot be used as a queue",
             ));
@@ -174,7 +174,7 @@ impl Queue {
         if let Some(sub) = self.subscriptions.get_mut(&id).filter(|_| change.is_setting) {
             sub.sqs_queue.changed_at = Some(at.timestamp);
         }
-        Ok(Outcome::Done)
+        Ok(Applied::Done)
     }
 
     /// Checks a change to a subscription of `topic`, which is `None` if the topic has yet to be created.
@@ -184,7 +184,7 @@ impl Queue {
         config: &SubscriptionConfig,
         labels: &Labels,
         change: &QueueChange,
-    ) -> Result<Checked, Outcome> {
+    ) -> Result<Checked, Applied> {
         let link = change.dead_letter.as_ref();
         let patch = SubscriptionPatch {
             max_age_ms: change.max_age_ms.map(Some),
@@ -193,15 +193,15 @@ impl Queue {
             ..SubscriptionPatch::default()
         };
         if let Err(error) = config.patched(&patch).check() {
-            return Err(Outcome::error(ErrorCode::InvalidPolicy, error.to_string()));
+            return Err(Applied::error(ErrorCode::InvalidPolicy, error.to_string()));
         }
         let target = link.and_then(Option::as_ref).map(|link| {
             let name = &link.topic;
             let missing = format!("the dead-letter topic {name:?} does not exist; create it first");
-            let target = self.topic_id(name).ok_or_else(|| Outcome::error(ErrorCode::InvalidPolicy, missing))?;
+            let target = self.topic_id(name).ok_or_else(|| Applied::error(ErrorCode::InvalidPolicy, missing))?;
             if topic.is_some_and(|topic| self.leads_to(target, topic)) {
                 let text = format!("the dead letters of {name:?} would lead back to this queue; choose another target");
-                return Err(Outcome::error(ErrorCode::DeadLetterCycle, text));
+                return Err(Applied::error(ErrorCode::DeadLetterCycle, text));
             }
             Ok(target)
         });
@@ -212,7 +212,7 @@ impl Queue {
         })
     }
 
-    fn changed_labels(&self, current: &Labels, change: &QueueChange) -> Result<Labels, Outcome> {
+    fn changed_labels(&self, current: &Labels, change: &QueueChange) -> Result<Labels, Applied> {
         let mut labels = current.clone();
         for (key, value) in &change.labels {
             match value {
@@ -228,14 +228,14 @@ impl Queue {
                 "the queue would have {count} tags and attributes of {bytes} bytes, but the limits are {LABELS_MAX} and \
                  {LABEL_BYTES_MAX} bytes; remove some"
             );
-            return Err(Outcome::error(ErrorCode::LimitReached, text));
+            return Err(Applied::error(ErrorCode::LimitReached, text));
         }
         let all = self.subscriptions.values().map(|sub| label_bytes(&sub.sqs_queue.labels));
         if bytes > before && all.sum::<usize>() + bytes - before > ALL_LABEL_BYTES_MAX {
             let text = format!(
                 "the tags and attributes of all queues would exceed {ALL_LABEL_BYTES_MAX} bytes; remove some"
             );
-            return Err(Outcome::error(ErrorCode::LimitReached, text));
+            return Err(Applied::error(ErrorCode::LimitReached, text));
         }
         Ok(labels)
     }
@@ -270,7 +270,7 @@ impl Queue {
         at: RecordMeta,
         id: SubscriptionId,
         out: &mut Vec<Effect>,
-    ) -> Result<Outcome, Outcome> {
+    ) -> Result<Applied, Applied> {
         let topic = self.subscriptions.get(&id).ok_or_else(unknown_subscription)?.topic;
         self.give_up_backlog(id);
         self.remove_subscription(id, out);
@@ -282,7 +282,7 @@ impl Queue {
         }
         let Some(unused) = self.topics.get(&topic).filter(|topic| topic.subscriptions.is_empty())
         else {
-            return Ok(Outcome::Done);
+            return Ok(Applied::Done);
         };
         // The sources keep the target's name in their settings, for `restore_links`.
         for source in unused.sources.clone() {
@@ -292,7 +292,7 @@ impl Queue {
         if self.topics.get(&topic).is_some_and(|topic| topic.sources.is_empty()) {
             self.remove_topic(topic, out);
         }
-        Ok(Outcome::Done)
+        Ok(Applied::Done)
     }
 
     /// Restores the links to a topic that has been deleted and created again. They come from the

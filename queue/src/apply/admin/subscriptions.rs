@@ -16,7 +16,7 @@ use millpond_protocol::{
 
 use super::topics::too_many_topics;
 use crate::apply::{unknown_subscription, unknown_topic};
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::SUBSCRIPTIONS_MAX;
 use crate::queue::{Queue, RecordMeta};
@@ -35,18 +35,18 @@ impl Queue {
         name: &str,
         config: &SubscriptionConfig,
         start: StartPosition,
-    ) -> Outcome {
+    ) -> Applied {
         if let Err(error) = check_subscription(name) {
-            return Outcome::error(ErrorCode::InvalidName, error.to_string());
+            return Applied::error(ErrorCode::InvalidName, error.to_string());
         }
         if let Err(error) = config.check() {
-            return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
+            return Applied::error(ErrorCode::InvalidPolicy, error.to_string());
         }
         let Some(topic) = self.topics.get(&topic_id) else {
             return unknown_topic();
         };
         if topic.subscriptions.contains_key(name) {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::AlreadyExists,
                 format!("subscription {name:?} already exists; update it or choose another name"),
             );
@@ -56,7 +56,7 @@ impl Queue {
             let message = format!(
                 "the limit of {SUBSCRIPTIONS_MAX} subscriptions is reached; delete one first"
             );
-            return Outcome::error(ErrorCode::LimitReached, message);
+            return Applied::error(ErrorCode::LimitReached, message);
         }
         let start = topic.start_offset(start);
         let dead_topic = match self.dead_topic_for(at, topic_id, name, config) {
@@ -102,7 +102,7 @@ impl Queue {
         self.applying.topics_to_trim.insert(topic_id);
         self.scheduler.timers.arm(Timer::Topic(topic_id), at.timestamp);
         self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
-        Outcome::SubscriptionCreated(id)
+        Applied::SubscriptionCreated(id)
     }
 
     /// Returns the dead-letter topic for a subscription, creating it if necessary.
@@ -112,7 +112,7 @@ impl Queue {
         topic_id: TopicId,
         name: &str,
         config: &SubscriptionConfig,
-    ) -> Result<Option<TopicId>, Outcome> {
+    ) -> Result<Option<TopicId>, Applied> {
         let Some(target) = self.check_dead_topic(topic_id, name, config)? else {
             return Ok(None);
         };
@@ -153,8 +153,8 @@ impl Queue {
         topic_id: TopicId,
         name: &str,
         config: &SubscriptionConfig,
-    ) -> Result<Option<String>, Outcome> {
-        let cycle = |message: &str| Err(Outcome::error(ErrorCode::DeadLetterCycle, message));
+    ) -> Result<Option<String>, Applied> {
+        let cycle = |message: &str| Err(Applied::error(ErrorCode::DeadLetterCycle, message));
         let Some(topic) = self.topics.get(&topic_id) else {
             return Err(unknown_topic());
         };
@@ -163,7 +163,7 @@ impl Queue {
         if config.mode == SubscriptionMode::Stream || parks {
             return match &config.dead_letter {
                 None => Ok(None),
-                Some(_) if config.mode == SubscriptionMode::Stream => Err(Outcome::error(
+                Some(_) if config.mode == SubscriptionMode::Stream => Err(Applied::error(
                     ErrorCode::WrongMode,
                     "a stream subscription has no dead letters; omit the dead-letter topic",
                 )),
@@ -176,7 +176,7 @@ impl Queue {
         let target = config.dead_letter.as_deref().unwrap_or(&default);
         if let Err(error) = millpond_protocol::name::check_topic(target) {
             let message = format!("invalid dead-letter topic name {target:?}: {error}");
-            return Err(Outcome::error(ErrorCode::InvalidName, message));
+            return Err(Applied::error(ErrorCode::InvalidName, message));
         }
         let Some(dead) = self.topics.id_of(target) else {
             return Ok(Some(target.to_owned()));
@@ -231,7 +231,7 @@ impl Queue {
         id: SubscriptionId,
         patch: &SubscriptionPatch,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         if let Err(refused) = self.check_subscription_update(id, patch) {
             return refused;
         }
@@ -277,7 +277,7 @@ impl Queue {
         self.dirty.mark(dirty::subscription(id, 0));
         self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
         self.wake(id);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Checks an update, both for `apply` and for its preview.
@@ -285,11 +285,11 @@ impl Queue {
         &self,
         id: SubscriptionId,
         patch: &SubscriptionPatch,
-    ) -> Result<(), Outcome> {
+    ) -> Result<(), Applied> {
         let sub = self.subscriptions.get(&id).ok_or_else(unknown_subscription)?;
         let config = sub.config.patched(patch);
         if let Err(error) = config.check() {
-            return Err(Outcome::error(ErrorCode::InvalidPolicy, error.to_string()));
+            return Err(Applied::error(ErrorCode::InvalidPolicy, error.to_string()));
         }
         if let Some(target) = &patch.dead_letter {
             self.check_dead_topic_change(sub, target)?;
@@ -300,7 +300,7 @@ impl Queue {
 
     /// Refuses to change the dead-letter topic while it holds dead letters of this subscription. They are looked up
     /// through the subscription's current topic, so they would become unreachable.
-    fn check_dead_topic_change(&self, sub: &Subscription, target: &str) -> Result<(), Outcome> {
+    fn check_dead_topic_change(&self, sub: &Subscription, target: &str) -> Result<(), Applied> {
         let current = sub.dead_topic.and_then(|id| self.topics.get(&id));
         let Some(current) =
             current.filter(|current| !sub.dead.is_empty() && &*current.name != target)
@@ -316,11 +316,11 @@ impl Queue {
              to {target:?}",
             current.name
         );
-        Err(Outcome::error(ErrorCode::NotEmpty, message))
+        Err(Applied::error(ErrorCode::NotEmpty, message))
     }
 
     /// Pauses or resumes deliveries. No attempt is charged. Resuming also closes the circuit breaker.
-    pub(crate) fn pause(&mut self, id: SubscriptionId, paused: bool) -> Outcome {
+    pub(crate) fn pause(&mut self, id: SubscriptionId, paused: bool) -> Applied {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
@@ -338,7 +338,7 @@ impl Queue {
         }
         self.dirty.mark(dirty::subscription(id, 0));
         self.wake(id);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Returns those of `offsets` that stay finished for a subscription that starts or seeks before them.
@@ -375,13 +375,13 @@ impl Queue {
         at: RecordMeta,
         id: SubscriptionId,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         if !self.subscriptions.contains_key(&id) {
             return unknown_subscription();
         }
         self.leave_returned(at, id, u64::MAX, out);
         self.remove_subscription(id, out);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Removes a subscription and ends its sessions. Its dead letters and its unhandled messages are kept. Its default

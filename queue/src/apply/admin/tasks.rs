@@ -6,7 +6,7 @@ use millpond_protocol::rules::TaskRules;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, WireError};
 use smallvec::SmallVec;
 
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::limits::UNRUNNABLE_REPORTED_MS;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{TaskChange, TaskNames, TaskRecord};
@@ -26,12 +26,12 @@ impl Queue {
         at: RecordMeta,
         record: &TaskRecord,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let id = record.subscription;
         let applied = self.check_task_queue(id);
         let applied = applied.and_then(|()| self.change_tasks(at, id, &record.change, out));
         self.wake(id);
-        applied.map_or_else(Outcome::Error, |()| Outcome::Done)
+        applied.map_or_else(Applied::Error, |()| Applied::Done)
     }
 
     /// Returns the row of each job's task. Adds a row for each new name while there is room. The

@@ -6,7 +6,7 @@ use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::{ErrorCode, SubscriptionId, TopicConfig, TopicId};
 
 use crate::apply::unknown_topic;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::{STEP_ROWS_MAX, TOPICS_MAX};
 use crate::queue::{Queue, RecordMeta};
@@ -22,21 +22,21 @@ impl Queue {
         at: RecordMeta,
         name: &str,
         config: &TopicConfig,
-    ) -> Outcome {
+    ) -> Applied {
         if let Err(error) = check_topic(name) {
-            return Outcome::error(ErrorCode::InvalidName, error.to_string());
+            return Applied::error(ErrorCode::InvalidName, error.to_string());
         }
         if let Err(error) = config.check() {
-            return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
+            return Applied::error(ErrorCode::InvalidPolicy, error.to_string());
         }
         if self.topics.id_of(name).is_some() {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::AlreadyExists,
                 format!("topic {name:?} already exists; update it or choose another name"),
             );
         }
         match self.new_topic(at, name, config.clone()) {
-            Some(id) => Outcome::TopicCreated(id),
+            Some(id) => Applied::TopicCreated(id),
             None => too_many_topics(),
         }
     }
@@ -74,7 +74,7 @@ impl Queue {
         at: RecordMeta,
         id: TopicId,
         patch: &TopicPatch,
-    ) -> Outcome {
+    ) -> Applied {
         let needed = match self.has_level(Level::Causes) {
             true => self.kept(id),
             false => self.needed(id),
@@ -84,7 +84,7 @@ impl Queue {
         };
         let config = topic.config.patched(patch);
         if let Err(error) = config.check() {
-            return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
+            return Applied::error(ErrorCode::InvalidPolicy, error.to_string());
         }
         let ttl_ms = |config: &TopicConfig| config.ttl_ms.unwrap_or(u64::MAX);
         if let Some(needed) = needed
@@ -111,11 +111,11 @@ impl Queue {
         }
         self.drop_unwanted_history(id);
         self.rescan_spent(id);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Removes all current messages. Later messages continue with the next offset.
-    pub(crate) fn topic_purge(&mut self, id: TopicId, out: &mut Vec<Effect>) -> Outcome {
+    pub(crate) fn topic_purge(&mut self, id: TopicId, out: &mut Vec<Effect>) -> Applied {
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
         };
@@ -134,23 +134,23 @@ impl Queue {
         self.forget_all_finished(id);
         self.trim(id, next);
         self.stats.counters.purged += count;
-        Outcome::Purged { count }
+        Applied::Purged { count }
     }
 
     /// Deletes a topic, unless it is the dead-letter topic of a subscription.
-    pub(crate) fn topic_delete(&mut self, id: TopicId, out: &mut Vec<Effect>) -> Outcome {
+    pub(crate) fn topic_delete(&mut self, id: TopicId, out: &mut Vec<Effect>) -> Applied {
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
         };
         if !topic.sources.is_empty() {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::NotEmpty,
                 "a subscription sends its dead letters to this topic; delete that subscription or change \
                  its dead-letter topic first",
             );
         }
         self.remove_topic(id, out);
-        Outcome::Done
+        Applied::Done
     }
 
     pub(in crate::apply) fn remove_topic(&mut self, id: TopicId, out: &mut Vec<Effect>) {
@@ -237,11 +237,11 @@ impl Queue {
     }
 
     /// Applies a `BulkRecord::Trim` record.
-    pub(super) fn continue_trim(&mut self, id: TopicId) -> Outcome {
+    pub(super) fn continue_trim(&mut self, id: TopicId) -> Applied {
         if let Some(end) = self.rest_of_trim_end(id) {
             self.trim_in_steps(id, end);
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Like `trim`, but removes a bounded number of rows and leaves the rest to later records. A
@@ -329,8 +329,8 @@ impl Queue {
     }
 }
 
-pub(super) fn too_many_topics() -> Outcome {
-    Outcome::error(
+pub(super) fn too_many_topics() -> Applied {
+    Applied::error(
         ErrorCode::LimitReached,
         format!("the limit of {TOPICS_MAX} topics is reached; delete one first"),
     )

@@ -11,7 +11,7 @@ use millpond_protocol::control::{DeadReason, LostReason, RedriveTarget};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use crate::apply::{unknown_subscription, unknown_topic};
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
@@ -30,7 +30,7 @@ impl Queue {
         at: RecordMeta,
         record: &EditRecord,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         match record {
             EditRecord::Edit { collection, change, items } => {
                 let edit = |item: &EditItem| {
@@ -39,7 +39,7 @@ impl Queue {
                     edited.result = self.edit_one(at, collection, change, item.offset.0, out);
                     edited
                 };
-                Outcome::Edited(items.iter().map(edit).collect())
+                Applied::Edited(items.iter().map(edit).collect())
             }
             EditRecord::StartBulkAction(plan) => self.start_bulk_action(plan, None),
             EditRecord::StartCounted(plan, counts) => self.start_bulk_action(plan, Some(*counts)),
@@ -317,7 +317,7 @@ impl Queue {
 
     /// Addresses a topic's next message to this subscription alone, by marking its offset as
     /// `foreign` in all the others.
-    fn address_next(&mut self, id: SubscriptionId) -> Outcome {
+    fn address_next(&mut self, id: SubscriptionId) -> Applied {
         let sub = self.subscriptions.get(&id);
         let Some(topic) = sub.and_then(|sub| self.topics.get(&sub.topic)) else {
             return unknown_subscription();
@@ -327,7 +327,7 @@ impl Queue {
                 other.foreign.insert_range(topic.next..topic.next + 1);
             }
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Removes a dead letter whose edited copy has just been appended, and hides the copy from the
@@ -339,7 +339,7 @@ impl Queue {
         (dead, letter): (TopicId, Offset),
         target: RedriveTarget,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let destination = self.resend_destination(dead, letter, target);
         let Some(copy) = self.last_if_unread(id) else {
             return unknown_topic();
@@ -379,7 +379,7 @@ impl Queue {
             }
         }
         if let Err(error) = destination {
-            return Outcome::Error(error);
+            return Applied::Error(error);
         }
         if let Some(original) = self.dead_letter_at(dead, letter).map(|it| it.into_owned()) {
             let lineage = self.lineage_of_letter(dead, letter.0, &original);
@@ -390,7 +390,7 @@ impl Queue {
         }
         self.withdraw(dead, letter.0, Cause::Skipped, out);
         self.stats.counters.redriven += 1;
-        Outcome::Resent(Offset(copy))
+        Applied::Resent(Offset(copy))
     }
 
     /// Returns the offset of a topic's last message, if the previous record can have appended that

@@ -10,7 +10,7 @@ use millpond_protocol::call::EditResult;
 use millpond_protocol::{ErrorCode, Offset, Timestamp};
 
 pub(super) use self::redrive::RedriveRequest;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::MOVE_TASKS_MAX;
 use crate::planted::{self, Bug};
@@ -37,7 +37,7 @@ impl Queue {
         &mut self,
         plan: &BulkActionPlan,
         counts: Option<LetterCounts>,
-    ) -> Outcome {
+    ) -> Applied {
         let mut action = BulkAction::new(plan.clone(), self.offsets_of(&plan.collection));
         let is_plain = !plan.selection.tests_content() && !plan.selection.tests_failure();
         let is_plain_purge =
@@ -51,7 +51,7 @@ impl Queue {
             let message = format!(
                 "the limit of {limit} concurrent {noun} is reached; wait for one or cancel one"
             );
-            return Outcome::error(ErrorCode::LimitReached, message);
+            return Applied::error(ErrorCode::LimitReached, message);
         }
         if self.has_level(Level::Causes)
             && let Some((dead, topic, subscription)) = plan.counted_source()
@@ -70,7 +70,7 @@ impl Queue {
         self.add_bulk_action(action)
     }
 
-    pub(super) fn add_bulk_action(&mut self, action: BulkAction) -> Outcome {
+    pub(super) fn add_bulk_action(&mut self, action: BulkAction) -> Applied {
         self.bulk_actions.next += 1;
         self.store_bulk_action(self.bulk_actions.next, action)
     }
@@ -85,9 +85,9 @@ impl Queue {
         skipped: &[Offset],
         next: Offset,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(mut action) = self.bulk_actions.all.remove(&key) else {
-            return Outcome::Error(unknown_bulk_action(key));
+            return Applied::Error(unknown_bulk_action(key));
         };
         if !action.is_running() {
             return self.store_bulk_action(key, action);
@@ -152,15 +152,15 @@ impl Queue {
         }
     }
 
-    pub(super) fn cancel_bulk_action(&mut self, key: u64) -> Outcome {
+    pub(super) fn cancel_bulk_action(&mut self, key: u64) -> Applied {
         if let Some(mut action) = self.bulk_actions.all.remove(&key) {
             action.is_cancelled |= action.is_running();
             return self.store_bulk_action(key, action);
         }
         self.legacy_redrive_cancel(key);
         match self.bulk_action_status(key) {
-            Ok(status) => Outcome::BulkAction(Box::new(status)),
-            Err(error) => Outcome::Error(error),
+            Ok(status) => Applied::BulkAction(Box::new(status)),
+            Err(error) => Applied::Error(error),
         }
     }
 
@@ -189,7 +189,7 @@ impl Queue {
     }
 
     /// Puts a bulk action into the table, and schedules its next step.
-    fn store_bulk_action(&mut self, key: u64, action: BulkAction) -> Outcome {
+    fn store_bulk_action(&mut self, key: u64, action: BulkAction) -> Applied {
         let status = Box::new(action.status(key));
         self.scheduler.bulk_actions_to_read.remove(&key);
         if action.is_running() {
@@ -201,7 +201,7 @@ impl Queue {
         }
         self.bulk_actions.all.insert(key, action);
         self.dirty.mark(dirty::BULK_ACTIONS);
-        Outcome::BulkAction(status)
+        Applied::BulkAction(status)
     }
 
     /// Makes room in a pool for one more bulk action that has ended.

@@ -8,7 +8,7 @@ use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId};
 
 use crate::apply::{unknown_subscription, unknown_topic};
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection};
@@ -29,23 +29,23 @@ impl Queue {
         id: SubscriptionId,
         destination: Option<TopicId>,
         rate_per_s: Option<u32>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(sub) = self.subscriptions.get(&id) else {
             return unknown_subscription();
         };
         if !sub.is_queue() {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::WrongMode,
                 "messages cannot be moved out of a stream subscription",
             );
         }
         if self.moves(id).iter().any(|task| task.state == MoveState::Running) {
             let text = "this queue already has a running move task; wait for it or cancel it";
-            return Outcome::error(ErrorCode::AlreadyExists, text);
+            return Applied::error(ErrorCode::AlreadyExists, text);
         }
         if destination == Some(sub.topic) {
             let text = "messages cannot be moved to their own queue; choose another destination";
-            return Outcome::error(ErrorCode::InvalidPolicy, text);
+            return Applied::error(ErrorCode::InvalidPolicy, text);
         }
         let name = match destination.map(|topic| self.topics.get(&topic)) {
             Some(None) => return unknown_topic(),
@@ -73,7 +73,7 @@ impl Queue {
             true => self.add_move(id, task),
             false => self.legacy_add_move(id, task),
         }
-        Outcome::Move(view)
+        Applied::Move(view)
     }
 
     /// Stores a move task as a bulk action.
@@ -120,12 +120,12 @@ impl Queue {
         offsets: &[Offset],
         next: Offset,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(key) = self.bulk_action_of_move(id, task) else {
             return self.legacy_move_step(at, id, task, offsets, next, out);
         };
         self.bulk_action_step(at, key, offsets.iter().copied(), &[], next, out);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Moves one message. Returns false if it is no longer waiting, and an error if it has nowhere to go.
@@ -197,7 +197,7 @@ impl Queue {
         Ok(true)
     }
 
-    pub(in crate::apply) fn cancel_move(&mut self, id: SubscriptionId, task: u64) -> Outcome {
+    pub(in crate::apply) fn cancel_move(&mut self, id: SubscriptionId, task: u64) -> Applied {
         let view = match self.bulk_action_of_move(id, task) {
             Some(key) => {
                 self.cancel_bulk_action(key);
@@ -206,7 +206,7 @@ impl Queue {
             None => self.legacy_cancel_move(id, task),
         };
         let text = "no running move task has this id; list the queue's tasks to find it";
-        view.map_or_else(|| Outcome::error(ErrorCode::OffsetOutOfRange, text), Outcome::Move)
+        view.map_or_else(|| Applied::error(ErrorCode::OffsetOutOfRange, text), Applied::Move)
     }
 
     /// Forgets the move tasks of a subscription that has been deleted.

@@ -4,7 +4,7 @@ use millpond_protocol::control::{DeadFilter, RedriveTarget};
 use millpond_protocol::{Offset, TopicId};
 
 use crate::apply::unknown_topic;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{BulkActionPlan, BulkActionRate, Change, LetterCounts};
@@ -26,7 +26,7 @@ impl Queue {
         at: RecordMeta,
         request: RedriveRequest<'_>,
         counts: Option<LetterCounts>,
-    ) -> Outcome {
+    ) -> Applied {
         if !self.has_level(Level::Causes) {
             return self.legacy_redrive(at, request, counts);
         }
@@ -56,7 +56,7 @@ impl Queue {
         letters: &[Offset],
         next: Offset,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         match self.is_bulk_redrive(key) {
             true => {
                 as_redrive(self.bulk_action_step(at, key, letters.iter().copied(), &[], next, out))
@@ -65,7 +65,7 @@ impl Queue {
         }
     }
 
-    pub(in crate::apply) fn redrive_cancel(&mut self, key: u64) -> Outcome {
+    pub(in crate::apply) fn redrive_cancel(&mut self, key: u64) -> Applied {
         match self.is_bulk_redrive(key) {
             true => as_redrive(self.cancel_bulk_action(key)),
             false => self.legacy_redrive_cancel(key),
@@ -77,9 +77,9 @@ impl Queue {
     }
 }
 
-fn as_redrive(outcome: Outcome) -> Outcome {
+fn as_redrive(outcome: Applied) -> Applied {
     match outcome {
-        Outcome::BulkAction(status) => Outcome::Redrive(status.redrive_view()),
+        Applied::BulkAction(status) => Applied::Redrive(status.redrive_view()),
         other => other,
     }
 }

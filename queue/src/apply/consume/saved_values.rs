@@ -4,7 +4,7 @@
 
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::limits::TIMED_LEASE_MS_MAX;
 use crate::queue::{Queue, RecordMeta};
@@ -19,12 +19,12 @@ const UPGRADED_JOBS_MAX: usize = 65_536;
 impl Queue {
     /// Applies a `Save` record. The outcome is the same as for a single settlement, or an error if
     /// the values exceed a limit.
-    pub(in crate::apply) fn save_values(&mut self, at: RecordMeta, record: &SaveRecord) -> Outcome {
+    pub(in crate::apply) fn save_values(&mut self, at: RecordMeta, record: &SaveRecord) -> Applied {
         let term = self.saving_term(record.subscription, record.lease);
         if let Some(term) = term
             && let Err(error) = self.store_values(record, term.taken_at, at.timestamp)
         {
-            return Outcome::Error(error);
+            return Applied::Error(error);
         }
         // A save also renews the lease. A job needs its values most when its lease is about to
         // reach the maximum length, so that limit only shortens the renewal and does not refuse the
@@ -45,7 +45,7 @@ impl Queue {
             }],
         };
         let mut outcome = self.settle_taken(at, &renewal);
-        if let Outcome::Settled { refused, .. } = &mut outcome {
+        if let Applied::Settled { refused, .. } = &mut outcome {
             refused.retain(|refusal| refusal.code == ErrorCode::LeaseLost);
         }
         outcome

@@ -17,7 +17,7 @@ use millpond_protocol::{
 
 use super::lease_end::{EndedLease, LeaseEnd, ReleaseCause};
 use crate::apply::unknown_subscription;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::{SESSION_GRACE_MS, SESSIONS_MAX, STEP_ROWS_MAX};
 use crate::planted::tasks::TaskBug;
@@ -38,7 +38,7 @@ impl Queue {
     /// Applies a `Start` record, which resets the volatile state. Every session gets a grace period
     /// in which to resume, and every native lease gets one in which to be extended. No attempt is
     /// charged.
-    pub(crate) fn start(&mut self, at: RecordMeta, recovery_epoch: u32) -> Outcome {
+    pub(crate) fn start(&mut self, at: RecordMeta, recovery_epoch: u32) -> Applied {
         self.recovery_epoch = recovery_epoch;
         self.dirty.mark(dirty::META);
         let hold = self.scheduler.hold;
@@ -114,7 +114,7 @@ impl Queue {
         for id in expired {
             self.reclaim_past_ttl(id, at.timestamp);
         }
-        Outcome::Done
+        Applied::Done
     }
 
     pub(crate) fn session_open(
@@ -124,18 +124,18 @@ impl Queue {
         id: SessionId,
         token: u64,
         consumer: &str,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(sub) = self.subscriptions.get_mut(&sub_id) else {
             return unknown_subscription();
         };
         if self.sessions.contains_key(&id) || LeaseKind::of(id).is_some() {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::AlreadyExists,
                 "a session with this id already exists; choose a new id",
             );
         }
         if consumer.len() > CONSUMER_NAME_BYTES_MAX {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::TooLarge,
                 format!(
                     "the consumer name has {} bytes, but the limit is {CONSUMER_NAME_BYTES_MAX}; shorten it",
@@ -147,7 +147,7 @@ impl Queue {
             let message = format!(
                 "the subscription has reached the limit of {SESSIONS_MAX} consumers; close one first"
             );
-            return Outcome::error(ErrorCode::LimitReached, message);
+            return Applied::error(ErrorCode::LimitReached, message);
         }
         let is_stream = sub.config.mode == SubscriptionMode::Stream;
         let active = !is_stream || sub.active.is_none();
@@ -175,7 +175,7 @@ impl Queue {
         self.scheduler.timers.arm(Timer::Session(id), deadline);
         self.dirty.mark(dirty::subscription(sub_id, 0));
         self.dirty.mark(dirty::sessions(sub_id, 0));
-        let opened = Outcome::SessionOpened {
+        let opened = Applied::SessionOpened {
             session: id,
             topic: sub.topic,
             subscription: sub_id,
@@ -197,9 +197,9 @@ impl Queue {
         started: &[OffsetRun],
         history: Option<&FailureHistory>,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(session) = self.sessions.remove(&id) else {
-            return Outcome::error(ErrorCode::SessionEnded, "the session has already ended");
+            return Applied::error(ErrorCode::SessionEnded, "the session has already ended");
         };
         let sub_id = session.subscription;
         self.scheduler.timers.drop(Timer::Session(id));
@@ -207,7 +207,7 @@ impl Queue {
         self.dirty.mark(dirty::leases(sub_id, 0));
         self.dirty.mark(dirty::subscription(sub_id, 0));
         let Some(sub) = self.subscriptions.get_mut(&sub_id) else {
-            return Outcome::SessionEnded;
+            return Applied::SessionEnded;
         };
         sub.sessions.remove(&id);
         sub.dispatch.sessions_with_credit.remove(&id);
@@ -227,7 +227,7 @@ impl Queue {
         self.next_active(sub_id, id, out);
         self.note_subscription(sub_id);
         self.wake(sub_id);
-        Outcome::SessionEnded
+        Applied::SessionEnded
     }
 
     /// Applies an `EndLeases` record. Each lease that is still current ends as it would with its session.
@@ -236,10 +236,10 @@ impl Queue {
         at: RecordMeta,
         leases: &EndedLeases,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let id = leases.session;
         let Some(session) = self.sessions.get_mut(&id) else {
-            return Outcome::error(ErrorCode::SessionEnded, "the session has already ended");
+            return Applied::error(ErrorCode::SessionEnded, "the session has already ended");
         };
         if let Some(ending) = &mut session.live.ending {
             ending.is_proposed = false;
@@ -256,7 +256,7 @@ impl Queue {
         } else if let Some(session) = self.sessions.get_mut(&id) {
             session.leases = session.leases.saturating_sub(ended.len() as u64);
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Ends the leases of a session that has ended, either releasing each message or charging it an attempt.
@@ -353,18 +353,18 @@ impl Queue {
         id: SubscriptionId,
         session: SessionId,
         next: Offset,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
         if sub.is_queue() {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::WrongMode,
                 "a queue subscription has no offset to commit; acknowledge individual messages instead",
             );
         }
         if sub.active != Some(session) {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::NotActive,
                 "only the active consumer of a stream subscription can commit; wait to become active",
             );
@@ -374,11 +374,11 @@ impl Queue {
             let message = format!(
                 "cannot commit offset {next}, because the topic ends at {end}; commit at most {end}"
             );
-            return Outcome::error(ErrorCode::OffsetOutOfRange, message);
+            return Applied::error(ErrorCode::OffsetOutOfRange, message);
         }
         let id = sub.id;
         self.finish_below(id, next.0, Cause::Acked);
-        Outcome::Committed { next: self.subscriptions[&id].position() }
+        Applied::Committed { next: self.subscriptions[&id].position() }
     }
 
     /// Applies a `Lease` record. Deliveries that are no longer valid, because the state changed after they were
@@ -390,7 +390,7 @@ impl Queue {
         id: SessionId,
         ranges: &[LeaseRange],
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let known = self.sessions.get(&id).is_some_and(|session| session.subscription == sub_id);
         let mut lost = Vec::new();
         let mut yielded = 0;
@@ -421,7 +421,7 @@ impl Queue {
         self.dirty.mark(dirty::subscription(sub_id, 0));
         self.dirty.mark(dirty::sessions(sub_id, 0));
         self.apply_early_starts(id);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Rewinds the dispatch cursor if no cursor proposal is pending, so that refused deliveries are proposed again.

@@ -12,7 +12,7 @@ use millpond_protocol::{ErrorCode, Offset, SessionId, SubscriptionId, Timestamp,
 
 use super::lease_end::{LeaseEnd, ReleaseCause};
 use crate::apply::unknown_subscription;
-use crate::effect::{Outcome, Refusal};
+use crate::effect::{Applied, Refusal};
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
@@ -50,7 +50,7 @@ impl Queue {
         &mut self,
         at: RecordMeta,
         record: &SettleGroupsRecord,
-    ) -> Outcome {
+    ) -> Applied {
         let items = record.leases().zip(record.own_delays_ms());
         let items = items.map(|((lease, group), own_delay_ms)| SettleItem {
             lease,
@@ -69,12 +69,12 @@ impl Queue {
         session: SessionId,
         acks: &[AckRun],
         items: impl Iterator<Item = SettleItem<'a>>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(sub) = self.subscriptions.get(&sub_id) else {
             return unknown_subscription();
         };
         if !sub.is_queue() {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::WrongMode,
                 "a stream subscription does not settle individual messages; commit an offset instead",
             );
@@ -96,7 +96,7 @@ impl Queue {
         self.store.add_work(refused.len() as u64);
         self.stats.counters.settlements_late += refused.len() as u64;
         self.wake(sub_id);
-        Outcome::Settled { count, refused }
+        Applied::Settled { count, refused }
     }
 
     /// Applies the acks for a run of offsets. `ordinal` is the index of its first offset within the record.

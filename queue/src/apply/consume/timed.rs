@@ -25,7 +25,7 @@ use millpond_protocol::{ErrorCode, SessionId, SubscriptionId, Timestamp};
 use super::lease_end::{LeaseEnd, ReleaseCause};
 use super::sessions::{names, run_of};
 use crate::apply::unknown_subscription;
-use crate::effect::{Effect, Outcome, Refusal, TakenMessage};
+use crate::effect::{Applied, Effect, Refusal, TakenMessage};
 use crate::level::Level;
 use crate::limits::{TAKER_NAME, TIMED_LEASE_MS_MAX};
 use crate::planted::{self, Bug};
@@ -64,7 +64,7 @@ impl Queue {
         at: RecordMeta,
         named: &NamedRecord<'_>,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         self.applying.acting_consumer = Some(named.consumer.as_str().into());
         let outcome = self.apply_record(at, &named.record, out);
         self.applying.acting_consumer = None;
@@ -80,19 +80,19 @@ impl Queue {
         }
     }
 
-    pub(crate) fn take(&mut self, at: RecordMeta, take: &TakeRecord) -> Outcome {
+    pub(crate) fn take(&mut self, at: RecordMeta, take: &TakeRecord) -> Applied {
         match take.ranges.iter().map(|range| range.count).sum::<u32>() {
             0 | 1 => self.grant_take(at, take, TakeScope::Single),
             _ => self.grant_take(at, take, TakeScope::Batch),
         }
     }
 
-    pub(crate) fn worker_take(&mut self, at: RecordMeta, take: &TakeRecord) -> Outcome {
+    pub(crate) fn worker_take(&mut self, at: RecordMeta, take: &TakeRecord) -> Applied {
         self.grant_take(at, take, TakeScope::Worker)
     }
 
     /// Leases the messages of a take. Those that have changed since it was proposed are left out.
-    fn grant_take(&mut self, at: RecordMeta, take: &TakeRecord, scope: TakeScope) -> Outcome {
+    fn grant_take(&mut self, at: RecordMeta, take: &TakeRecord, scope: TakeScope) -> Applied {
         let id = take.subscription;
         let keeps_takes = self.has_level(Level::Accounting);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
@@ -128,7 +128,7 @@ impl Queue {
         self.rewind_dispatch(id);
         self.dirty.mark(dirty::subscription(id, 0));
         self.timed_leases_changed(id);
-        Outcome::Taken(taken)
+        Applied::Taken(taken)
     }
 
     fn taken_message(
@@ -155,14 +155,14 @@ impl Queue {
         })
     }
 
-    pub(crate) fn settle_taken(&mut self, at: RecordMeta, record: &SettleTakenRecord) -> Outcome {
+    pub(crate) fn settle_taken(&mut self, at: RecordMeta, record: &SettleTakenRecord) -> Applied {
         let id = record.subscription;
         let Some(sub) = self.subscriptions.get(&id) else {
             return unknown_subscription();
         };
         if !sub.is_queue() {
             let text = "a stream subscription does not settle individual messages";
-            return Outcome::error(ErrorCode::WrongMode, text);
+            return Applied::error(ErrorCode::WrongMode, text);
         }
         let mut refused = Vec::new();
         for (ordinal, item) in (0..).zip(&record.items) {
@@ -179,7 +179,7 @@ impl Queue {
         self.timed_leases_changed(id);
         self.wake(id);
         let count = record.items.len() as u64;
-        Outcome::Settled { count, refused }
+        Applied::Settled { count, refused }
     }
 
     fn settle_one_taken(
@@ -363,7 +363,7 @@ impl Queue {
     }
 
     /// Applies a `TimedOut` record. A lease that was settled or extended since it was proposed is left alone.
-    pub(crate) fn time_out(&mut self, at: RecordMeta, record: &TimedOutRecord) -> Outcome {
+    pub(crate) fn time_out(&mut self, at: RecordMeta, record: &TimedOutRecord) -> Applied {
         let id = record.subscription;
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
@@ -397,7 +397,7 @@ impl Queue {
         }
         self.timed_leases_changed(id);
         self.wake(id);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Returns the ending to use instead of a failed attempt when a lease has run out, but another

@@ -8,7 +8,7 @@ use millpond_protocol::control::{DeadFilter, DeadReason, LostReason, RedriveTarg
 use millpond_protocol::{Offset, SubscriptionId, TopicId};
 
 use crate::apply::unknown_topic;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
@@ -528,7 +528,7 @@ impl Queue {
         subscription: &str,
         filter: &DeadFilter,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(topic) = self.topics.get(&dead) else {
             return unknown_topic();
         };
@@ -541,6 +541,6 @@ impl Queue {
         }
         let count = chosen.len() as u64;
         self.stats.counters.purged += count;
-        Outcome::Purged { count }
+        Applied::Purged { count }
     }
 }

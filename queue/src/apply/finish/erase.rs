@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 use crate::apply::unknown_subscription;
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
@@ -25,9 +25,9 @@ impl Queue {
         id: SubscriptionId,
         offsets: &[Offset],
         before: Timestamp,
-    ) -> Outcome {
+    ) -> Applied {
         if let Err(error) = self.check_erasure_level() {
-            return Outcome::Error(error);
+            return Applied::Error(error);
         }
         let Some((sub, topic)) = self.subscription_and_topic(id) else {
             return unknown_subscription();
@@ -98,7 +98,7 @@ impl Queue {
         self.note_members_erased(id, &all);
         self.scheduler.timers.arm(Timer::Topic(topic), self.last);
         let count = all.len();
-        Outcome::Purged { count }
+        Applied::Purged { count }
     }
 
     /// Returns the originals of the copies among `offsets`, and their earlier copies. They have the same ID and body.

@@ -11,7 +11,7 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, SubscriptionId, TopicId};
 
 use crate::apply::unknown_topic;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::rules::capacity::usage::{chunk, unfinished_mask};
@@ -31,7 +31,7 @@ impl Queue {
         id: TopicId,
         first: Offset,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         if !self.has_level(Level::Causes) {
             return self.legacy_trim_by_offset(at, id, first, out);
         }
@@ -68,7 +68,7 @@ impl Queue {
             topic.is_eviction_proposed = false;
         }
         self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Evicts a subscription's messages below `end`. Returned messages are exempt, because their

@@ -12,7 +12,7 @@ use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 use crate::apply::consume::lease_end::LeaseEnd;
 use crate::apply::consume::sessions::names;
 use crate::apply::{unknown_subscription, unknown_topic};
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::EXPIRE_OVERRIDES_MAX;
 use crate::queue::{Queue, RecordMeta};
@@ -29,7 +29,7 @@ impl Queue {
         at: RecordMeta,
         expired: &Expired,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         match expired {
             Expired::Processing { subscription, session, items } => {
                 self.expire_processing(at, *subscription, *session, items, out)
@@ -58,7 +58,7 @@ impl Queue {
                     }
                 }
                 self.scheduler.timers.arm(Timer::Producers, at.timestamp);
-                Outcome::Done
+                Applied::Done
             }
         }
     }
@@ -77,7 +77,7 @@ impl Queue {
         session: SessionId,
         items: &[Overdue],
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let mut lost = Vec::new();
         for item in items {
             if !self.leased_as(id, session, item.lease) {
@@ -95,7 +95,7 @@ impl Queue {
         self.notify_lost(session, lost, LostReason::ProcessingTimeout, out);
         self.dirty.mark(dirty::sessions(id, 0));
         self.wake(id);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Takes back each unstarted lease that is still current, as a release or a recall.
@@ -107,10 +107,10 @@ impl Queue {
         ranges: &[LeaseRange],
         ending: LeaseEnd,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let lost = self.take_back(at, id, session, ranges, ending);
         self.notify_lost(session, lost, LostReason::HoldMax, out);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Ends each of these leases that is still current, and returns the ones that it ended. The
@@ -146,7 +146,7 @@ impl Queue {
     }
 
     /// Expires the messages whose own TTL has passed, in every subscription.
-    fn expire_message_ttls(&mut self, at: RecordMeta, id: TopicId, offsets: &[Offset]) -> Outcome {
+    fn expire_message_ttls(&mut self, at: RecordMeta, id: TopicId, offsets: &[Offset]) -> Applied {
         let Some(topic) = self.topics.get_mut(&id) else {
             return unknown_topic();
         };
@@ -176,11 +176,11 @@ impl Queue {
             self.discard_unclaimed(id, offset..offset + 1);
         }
         self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Advances the topic's `ttl_floor` to `below`, and expires the messages that have no TTL of their own.
-    fn expire_topic_ttl(&mut self, at: RecordMeta, id: TopicId, below: u64) -> Outcome {
+    fn expire_topic_ttl(&mut self, at: RecordMeta, id: TopicId, below: u64) -> Applied {
         let Some(topic) = self.topics.get_mut(&id) else {
             return unknown_topic();
         };
@@ -189,7 +189,7 @@ impl Queue {
         if below <= from {
             // These messages were removed in the meantime. Re-arm the timer for the ones that follow.
             self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
-            return Outcome::Done;
+            return Applied::Done;
         }
         topic.ttl_floor = below;
         self.dirty.mark(dirty::topic(id, 0));
@@ -209,7 +209,7 @@ impl Queue {
         }
         self.discard_unclaimed(id, from..below);
         self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Reclaims the messages past the TTL in a topic that has no subscriptions.
@@ -261,7 +261,7 @@ impl Queue {
     }
 
     /// Advances a subscription's `age_floor` to `below`, and dead-letters its waiting messages.
-    fn expire_age(&mut self, at: RecordMeta, id: SubscriptionId, below: u64) -> Outcome {
+    fn expire_age(&mut self, at: RecordMeta, id: SubscriptionId, below: u64) -> Applied {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
@@ -275,7 +275,7 @@ impl Queue {
         }
         self.expire_redriven(at, id);
         self.scheduler.timers.arm(Timer::Subscription(id), at.timestamp);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Dead-letters a waiting message. Leased, finished and unsorted messages are left alone, and redriven ones are
@@ -436,7 +436,7 @@ impl Queue {
         id: TopicId,
         ranges: &[OffsetRun],
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
         };
@@ -458,7 +458,7 @@ impl Queue {
             }
         }
         self.notify_leases_lost(lost, out);
-        Outcome::Done
+        Applied::Done
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use millpond_protocol::TopicId;
 
 use crate::apply::unknown_topic;
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
 use crate::state::offsets::set::{CHUNK, OffsetSet};
@@ -15,7 +15,7 @@ impl Queue {
     /// Applies a `ForgetFinished` record. It forgets the periods whose history has expired, and
     /// then the oldest messages until at most `keep` are left. It stops after `STEP_ROWS_MAX`
     /// messages that have rows, and dispatch proposes another record for the rest.
-    pub(in crate::apply) fn forget_finished(&mut self, id: TopicId, keep: u64) -> Outcome {
+    pub(in crate::apply) fn forget_finished(&mut self, id: TopicId, keep: u64) -> Applied {
         let Some(topic) = self.topics.get_mut(&id) else {
             return unknown_topic();
         };
@@ -54,7 +54,7 @@ impl Queue {
         }
         self.forget_errors(id);
         self.scheduler.timers.arm(Timer::Topic(id), self.last);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Forgets all of a topic's recently finished messages. If there are too many for one record,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use millpond_protocol::call::BulkActionState;
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{BulkOperation, Collection, EditRecord, Record};
@@ -37,9 +37,9 @@ impl Queue {
         (is_kept && !name.is_empty()).then_some(Record::Operator { name })
     }
 
-    pub(in crate::apply) fn name_operator(&mut self, name: &str) -> Outcome {
+    pub(in crate::apply) fn name_operator(&mut self, name: &str) -> Applied {
         self.history.set_operator(Task::NextRecord, name.into());
-        Outcome::Done
+        Applied::Done
     }
 
     /// Makes the operator behind `record` the current one.
@@ -54,14 +54,14 @@ impl Queue {
 
     /// Passes the current operator on to the steps that remain after a record with this outcome.
     #[inline]
-    pub(in crate::apply) fn end_for_operator(&mut self, outcome: &Outcome) {
+    pub(in crate::apply) fn end_for_operator(&mut self, outcome: &Applied) {
         if self.history.operator.is_empty() {
             return;
         }
         let name: Arc<str> = std::mem::take(&mut self.history.operator);
         match outcome {
-            Outcome::Continues(id) => self.history.set_operator(Task::Reset(*id), name),
-            Outcome::BulkAction(status) if status.state == BulkActionState::Running => {
+            Applied::Continues(id) => self.history.set_operator(Task::Reset(*id), name),
+            Applied::BulkAction(status) if status.state == BulkActionState::Running => {
                 self.history.set_operator(Task::BulkAction(status.job), name);
             }
             _ => {}

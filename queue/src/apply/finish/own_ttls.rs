@@ -8,7 +8,7 @@
 
 use millpond_protocol::TopicId;
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
@@ -33,14 +33,14 @@ impl Queue {
     }
 
     /// Applies a `RestoreExpirations` record.
-    pub(in crate::apply) fn continue_expiry_rescan(&mut self, id: TopicId) -> Outcome {
+    pub(in crate::apply) fn continue_expiry_rescan(&mut self, id: TopicId) -> Applied {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.is_rescan_proposed = false;
         }
         if let Some(&from) = self.expiry_rescans.get(&id) {
             self.restore_some_expirations(id, from);
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Ends the rescan of a topic, if it has one.

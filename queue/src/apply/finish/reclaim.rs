@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use millpond_protocol::{Offset, TopicId};
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
@@ -19,7 +19,7 @@ use crate::state::volatile::timers::Timer;
 impl Queue {
     /// Applies a `LetGo` record: reclaims these messages and handled dead letters, except any that have become needed
     /// since it was proposed. It stops at a number of messages with rows, and dispatch proposes the rest.
-    pub(crate) fn reclaim(&mut self, id: TopicId, ranges: &[OffsetRun]) -> Outcome {
+    pub(crate) fn reclaim(&mut self, id: TopicId, ranges: &[OffsetRun]) -> Applied {
         let mut rows_left = match self.has_level(Level::Accounting) {
             true => STEP_ROWS_MAX,
             false => usize::MAX,
@@ -61,7 +61,7 @@ impl Queue {
         if ranges.is_empty() {
             self.forget_selections();
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Reclaims those of these messages that are no longer needed, and the bodies that only they have referred to.

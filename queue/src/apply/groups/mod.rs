@@ -18,7 +18,7 @@ mod rights;
 
 use millpond_protocol::Timestamp;
 
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::limits::{GROUP_RECHECK_MS, GROUP_STEP_COST_MAX};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{GroupId, GroupsRecord};
@@ -55,9 +55,9 @@ impl Queue {
         at: RecordMeta,
         record: &GroupsRecord,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         if let Err(error) = self.check_group_level() {
-            return Outcome::Error(error);
+            return Applied::Error(error);
         }
         match record {
             GroupsRecord::Step => self.step_groups(at, out),
@@ -65,7 +65,7 @@ impl Queue {
                 (self.groups.rights).insert(Task::NextRecord.key(), rights.clone());
             }
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Marks the existing groups that have dead parts, so that they are kept for as long as those

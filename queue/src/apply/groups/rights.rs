@@ -4,7 +4,7 @@
 //! A `Rights` record states the rights for the next record. If that record starts a bulk action,
 //! they are passed on to each step.
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::queue::Queue;
 use crate::record::Record;
 use crate::state::history::Task;
@@ -20,13 +20,13 @@ impl Queue {
 
     /// Passes the current rights on to the steps that remain after a record with this outcome.
     #[inline]
-    pub(in crate::apply) fn end_with_rights(&mut self, outcome: &Outcome) {
+    pub(in crate::apply) fn end_with_rights(&mut self, outcome: &Applied) {
         let Some(rights) = self.groups.acting.take() else {
             return;
         };
         let number = match outcome {
-            Outcome::BulkAction(status) => status.job,
-            Outcome::Redrive(view) => view.job,
+            Applied::BulkAction(status) => status.job,
+            Applied::Redrive(view) => view.job,
             _ => return,
         };
         if self.bulk_actions.all.get(&number).is_some_and(|it| it.is_running()) {

@@ -5,7 +5,7 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, TopicId};
 
 use crate::apply::unknown_topic;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::limits::EXPIRE_MAX;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::subscription::ledger::Cause;
@@ -21,7 +21,7 @@ impl Queue {
         id: TopicId,
         first: Offset,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let kept = self.kept(id);
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
@@ -54,7 +54,7 @@ impl Queue {
             topic.is_eviction_proposed = false;
         }
         self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Evicts the oldest redriven messages below `end` and below an ack floor, for as long as the topic is over its limit.

@@ -3,7 +3,7 @@
 
 use millpond_protocol::{Offset, SubscriptionId};
 
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::limits::MOVE_TASKS_MAX;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty;
@@ -55,9 +55,9 @@ impl Queue {
         offsets: &[Offset],
         next: Offset,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(destination) = self.running_move(id, task).map(|task| task.destination) else {
-            return Outcome::Done;
+            return Applied::Done;
         };
         let mut moved = 0;
         let mut failure = None;
@@ -86,7 +86,7 @@ impl Queue {
         }
         self.dirty.mark(dirty::sqs_queue(id, 0));
         self.scheduler.timers.arm(Timer::Move(id), at.timestamp);
-        Outcome::Done
+        Applied::Done
     }
 
     fn running_move(&mut self, id: SubscriptionId, task: u64) -> Option<&mut MoveTask> {

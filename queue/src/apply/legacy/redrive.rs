@@ -6,7 +6,7 @@ use millpond_protocol::{ErrorCode, Offset};
 
 use crate::apply::bulk_actions::RedriveRequest;
 use crate::apply::unknown_topic;
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::LetterCounts;
@@ -32,7 +32,7 @@ impl Queue {
         at: RecordMeta,
         request: RedriveRequest<'_>,
         counts: Option<LetterCounts>,
-    ) -> Outcome {
+    ) -> Applied {
         let RedriveRequest { topic, source_topic, subscription, filter, rate_per_s, target } =
             request;
         let Some(dead) = self.topics.get(&topic) else {
@@ -42,7 +42,7 @@ impl Queue {
             let message = format!(
                 "the limit of {RUNNING_BULK_ACTIONS_MAX} concurrent redrives is reached; wait for one or cancel one"
             );
-            return Outcome::error(ErrorCode::LimitReached, message);
+            return Applied::error(ErrorCode::LimitReached, message);
         }
         let matcher = DeadLetterMatcher::new(source_topic, subscription, filter);
         let LetterCounts { matching, redrivable } =
@@ -75,7 +75,7 @@ impl Queue {
         self.forget_redrives();
         self.dirty.mark(dirty::LEGACY_REDRIVES);
         self.scheduler.timers.arm(Timer::BulkAction(key), at.timestamp);
-        Outcome::Redrive(view)
+        Applied::Redrive(view)
     }
 
     pub(in crate::apply) fn legacy_redrive_step(
@@ -85,14 +85,14 @@ impl Queue {
         letters: &[Offset],
         next: Offset,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
             return unknown_redrive();
         };
         redrive.pace.proposed = false;
         self.dirty.mark(dirty::LEGACY_REDRIVES);
         if redrive.finished {
-            return Outcome::Redrive(redrive.view(key));
+            return Applied::Redrive(redrive.view(key));
         }
         let redrive = redrive.clone();
         let matcher =
@@ -123,10 +123,10 @@ impl Queue {
         let view = redrive.view(key);
         self.forget_redrives();
         self.scheduler.timers.arm(Timer::BulkAction(key), at.timestamp);
-        Outcome::Redrive(view)
+        Applied::Redrive(view)
     }
 
-    pub(in crate::apply) fn legacy_redrive_cancel(&mut self, key: u64) -> Outcome {
+    pub(in crate::apply) fn legacy_redrive_cancel(&mut self, key: u64) -> Applied {
         let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
             return unknown_redrive();
         };
@@ -135,7 +135,7 @@ impl Queue {
             redrive.cancelled = true;
         }
         self.dirty.mark(dirty::LEGACY_REDRIVES);
-        Outcome::Redrive(redrive.view(key))
+        Applied::Redrive(redrive.view(key))
     }
 
     fn running_redrives(&self) -> usize {
@@ -152,8 +152,8 @@ impl Queue {
     }
 }
 
-fn unknown_redrive() -> Outcome {
-    Outcome::error(
+fn unknown_redrive() -> Applied {
+    Applied::error(
         ErrorCode::OffsetOutOfRange,
         "no redrive has this number; list the redrives to find it",
     )

@@ -6,7 +6,7 @@ use millpond_protocol::SubscriptionId;
 use millpond_protocol::control::LostReason;
 
 use crate::apply::{unknown_subscription, unknown_topic};
-use crate::effect::{Effect, Outcome};
+use crate::effect::{Applied, Effect};
 use crate::queue::Queue;
 use crate::record::StartPosition;
 use crate::state::dirty;
@@ -23,7 +23,7 @@ impl Queue {
         id: SubscriptionId,
         to: StartPosition,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         let Some(sub) = self.subscriptions.get(&id) else {
             return unknown_subscription();
         };

@@ -11,7 +11,7 @@ use millpond_protocol::{Delivery, ErrorCode, Sequence, Timestamp};
 use super::claims::{ack_rows, appended_runs};
 use super::producers::read_batch;
 use crate::apply::unknown_topic;
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{AckAndPublishRecord, PublishRecord, PublishingAck, views};
@@ -64,7 +64,7 @@ impl Queue {
         &mut self,
         at: RecordMeta,
         request: &AckAndPublishRecord<'_>,
-    ) -> Outcome {
+    ) -> Applied {
         for (publish, _) in request.publishes() {
             self.release_reservation(&publish);
         }
@@ -89,7 +89,7 @@ impl Queue {
         }
         self.remember_outputs(at, request.ack, runs.clone());
         let result = AckAndPublishResult::Done { runs, is_resent: false };
-        Outcome::Step { result, appended }
+        Applied::Step { result, appended }
     }
 
     /// Checks a request with `count` outputs, applies its ack, and returns `None`. If the request
@@ -100,14 +100,14 @@ impl Queue {
         ack: Option<PublishingAck>,
         count: u32,
         publishes: impl Iterator<Item = PublishRecord<'a>>,
-    ) -> Option<Outcome> {
+    ) -> Option<Applied> {
         // Only requests that will succeed are logged. After lost entries the lease may seem invalid, but the outputs
         // must still get the offsets that they had.
         if !self.is_recovering_gap()
             && let Some(result) = ack.and_then(|it| self.known_ack_result(it, count, at.timestamp))
         {
             let appended = Vec::new();
-            return Some(Outcome::Step { result, appended });
+            return Some(Applied::Step { result, appended });
         }
         for publish in publishes {
             if !self.topics.contains_key(&publish.topic) {
@@ -115,7 +115,7 @@ impl Queue {
             }
             if read_batch(Sequence(0), Sequence(0), publish.count, publish.messages).is_none() {
                 let text = "the outputs are malformed";
-                return Some(Outcome::error(ErrorCode::Malformed, text));
+                return Some(Applied::error(ErrorCode::Malformed, text));
             }
         }
         if let Some(ack) = ack {

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::coalesce::RecentClaims;
 use super::producers::{Batch, read_batch};
 use crate::apply::{LimitCheck, unknown_topic};
-use crate::effect::{AppendedRun, Outcome};
+use crate::effect::{AppendedRun, Applied};
 use crate::level::Level;
 use crate::limits::SWEEP_STEP_MAX;
 use crate::planted::{self, Bug};
@@ -33,7 +33,7 @@ pub(super) struct Placed<'a> {
 }
 
 impl Queue {
-    pub(crate) fn publish_keyed(&mut self, at: RecordMeta, keyed: &KeyedPublish<'_>) -> Outcome {
+    pub(crate) fn publish_keyed(&mut self, at: RecordMeta, keyed: &KeyedPublish<'_>) -> Applied {
         let KeyedPublish { publish, check } = keyed;
         let batch = match self.check_batch(publish) {
             Ok(batch) => batch,
@@ -60,16 +60,16 @@ impl Queue {
             true => rows = ack_rows(&placed),
             false => rows.extend(ack_rows(&placed)),
         }
-        Outcome::Keyed { topic: publish.topic, rows, appended }
+        Applied::Keyed { topic: publish.topic, rows, appended }
     }
 
-    fn check_batch(&mut self, publish: &PublishRecord<'_>) -> Result<Batch, Outcome> {
+    fn check_batch(&mut self, publish: &PublishRecord<'_>) -> Result<Batch, Applied> {
         if publish.has_producer() {
             return self.check_sequences(publish).map(|(batch, _)| batch);
         }
         let batch = read_batch(Sequence(0), Sequence(0), publish.count, publish.messages);
         match batch {
-            None => Err(Outcome::error(ErrorCode::Malformed, "the batch is malformed")),
+            None => Err(Applied::error(ErrorCode::Malformed, "the batch is malformed")),
             Some(_) if !self.topics.contains_key(&publish.topic) => Err(unknown_topic()),
             Some(batch) => Ok(batch),
         }
@@ -201,7 +201,7 @@ impl Queue {
         self.bound_producers(publish.producer);
     }
 
-    pub(crate) fn apply_claims(&mut self, at: RecordMeta, record: &ClaimRecord) -> Outcome {
+    pub(crate) fn apply_claims(&mut self, at: RecordMeta, record: &ClaimRecord) -> Applied {
         match *record {
             ClaimRecord::Clear { topic } => self.clear_claims(topic),
             ClaimRecord::Sweep { topic, from, through } => {
@@ -217,19 +217,19 @@ impl Queue {
                 for digest in Vec::from_iter(expired.map(|(digest, _)| digest)) {
                     topic.claims.rows.delete(digest);
                 }
-                Outcome::Done
+                Applied::Done
             }
         }
     }
 
     /// Ends every claim of a topic. It reads no rows.
-    pub(crate) fn clear_claims(&mut self, id: TopicId) -> Outcome {
+    pub(crate) fn clear_claims(&mut self, id: TopicId) -> Applied {
         let Some(topic) = self.topics.get_mut(&id) else {
             return unknown_topic();
         };
         topic.claims.rows.clear();
         self.scheduler.timers.drop(Timer::Claims(id));
-        Outcome::Done
+        Applied::Done
     }
 }
 

@@ -9,7 +9,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
 
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::limits::DELAY_ENDINGS_MAX;
 use crate::queue::Queue;
@@ -56,7 +56,7 @@ impl Queue {
     }
 
     /// Applies an `EndDelays` record.
-    pub(in crate::apply) fn end_overdue_delays(&mut self, id: TopicId) -> Outcome {
+    pub(in crate::apply) fn end_overdue_delays(&mut self, id: TopicId) -> Applied {
         let Some(topic) = self.topics.get_mut(&id) else {
             return crate::apply::unknown_topic();
         };
@@ -65,7 +65,7 @@ impl Queue {
         let max = topic.delays_per_record();
         self.end_delays(id, |delays| delays.take_ready(now, max));
         self.scheduler.timers.arm(Timer::Topic(id), now);
-        Outcome::Done
+        Applied::Done
     }
 
     /// Ends the delays that have elapsed among the messages of a lease.

@@ -7,7 +7,7 @@ use millpond_protocol::call::task_in;
 use millpond_protocol::{MessageView, Offset, TopicId};
 
 use super::claims::{Placed, appended_runs};
-use crate::effect::{AppendedRun, Outcome};
+use crate::effect::{AppendedRun, Applied};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{GroupId, GroupRecord, KeyCheck, Member, NOT_STORED, Parent, Wait, views};
@@ -28,12 +28,12 @@ impl Queue {
         &mut self,
         at: RecordMeta,
         record: &GroupRecord<'_>,
-    ) -> Outcome {
+    ) -> Applied {
         for (publish, _) in record.publishes() {
             self.release_reservation(&publish);
         }
         if let Err(error) = self.check_group_level() {
-            return Outcome::Error(error);
+            return Applied::Error(error);
         }
         let publishes = record.publishes().map(|(publish, _)| publish);
         if let Some(outcome) = self.begin_outputs(at, record.ack, record.count(), publishes) {
@@ -70,7 +70,7 @@ impl Queue {
             self.remember_outputs(at, ack, runs.clone());
         }
         let result = AckAndPublishResult::Done { runs, is_resent: false };
-        Outcome::Step { result, appended }
+        Applied::Step { result, appended }
     }
 
     /// Appends the messages that are not duplicates. Returns a run for each message, and the runs

@@ -14,7 +14,7 @@ use millpond_protocol::{
 };
 
 use crate::apply::unknown_topic;
-use crate::effect::{AppendedRun, Effect, Outcome};
+use crate::effect::{AppendedRun, Applied, Effect};
 use crate::limits::{PRODUCER_IDLE_MS, WORK_PARTS};
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
@@ -78,7 +78,7 @@ impl Queue {
         name: Option<&str>,
         resume: Option<ProducerResume>,
         out: &mut Vec<Effect>,
-    ) -> Outcome {
+    ) -> Applied {
         if !self.topics.contains_key(&topic) {
             return unknown_topic();
         }
@@ -92,7 +92,7 @@ impl Queue {
         // The client has seen acks that the broker no longer remembers, so a resend could create duplicates.
         let last_known = resume.map_or(Sequence(0), |resume| resume.last_known);
         if last_known > known.map_or(Sequence(0), |(_, _, last)| last) {
-            return Outcome::error(
+            return Applied::error(
                 ErrorCode::ProducerStateExpired,
                 "the broker no longer remembers sequences that it acknowledged to this producer; \
                  reopen the producer without resuming",
@@ -100,7 +100,7 @@ impl Queue {
         }
         let Some((key, epoch, last)) = known else {
             let key = self.new_producer(at.timestamp, topic, name);
-            return Outcome::ProducerOpened {
+            return Applied::ProducerOpened {
                 topic,
                 producer: key,
                 epoch: Epoch(1),
@@ -117,7 +117,7 @@ impl Queue {
             // If it is a late duplicate, it must not fence what was published since. Either way, keep the epoch.
             Some(Epoch(1..)) if is_repeat => epoch,
             // A client that resumes from an older epoch must not fence its successor.
-            Some(claimed) if claimed < epoch => return Outcome::Error(fenced()),
+            Some(claimed) if claimed < epoch => return Applied::Error(fenced()),
             _ => {
                 let epoch = epoch.next();
                 self.producers.update(key, at.timestamp, |producer| {
@@ -129,7 +129,7 @@ impl Queue {
                 epoch
             }
         };
-        Outcome::ProducerOpened { topic, producer: key, epoch, last_sequence: last }
+        Applied::ProducerOpened { topic, producer: key, epoch, last_sequence: last }
     }
 
     fn new_producer(
@@ -173,12 +173,12 @@ impl Queue {
         }
     }
 
-    pub(crate) fn close_producer(&mut self, key: ProducerKey, epoch: Epoch) -> Outcome {
+    pub(crate) fn close_producer(&mut self, key: ProducerKey, epoch: Epoch) -> Applied {
         let known = self.producers.get(key);
         if known.is_some_and(|producer| producer.name.is_none() && producer.epoch == epoch) {
             self.forget_producer(key);
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Applies a publish record.
@@ -187,7 +187,7 @@ impl Queue {
         at: RecordMeta,
         publish: &PublishRecord<'_>,
         check: LimitCheck,
-    ) -> Outcome {
+    ) -> Applied {
         let (batch, last) = match self.check_sequences(publish) {
             Ok(checked) => checked,
             Err(refused) => return refused,
@@ -206,7 +206,7 @@ impl Queue {
     pub(super) fn check_sequences(
         &mut self,
         publish: &PublishRecord<'_>,
-    ) -> Result<(Batch, Sequence), Outcome> {
+    ) -> Result<(Batch, Sequence), Applied> {
         let PublishRecord { topic, producer: key, epoch, previous, count, messages } = *publish;
 
         // Step 1: the producer must exist, belong to this topic and be in its current epoch.
@@ -257,18 +257,18 @@ impl Queue {
     }
 
     /// Applies a publish without a producer: every message is new.
-    pub(crate) fn append_all(&mut self, at: RecordMeta, publish: &PublishRecord<'_>) -> Outcome {
+    pub(crate) fn append_all(&mut self, at: RecordMeta, publish: &PublishRecord<'_>) -> Applied {
         let topic = publish.topic;
         let count = publish.count;
         let Some(batch) = read_batch(Sequence(0), Sequence(0), count, publish.messages) else {
-            return Outcome::error(ErrorCode::Malformed, "the batch is malformed");
+            return Applied::error(ErrorCode::Malformed, "the batch is malformed");
         };
         if !self.has_capacity(topic, count, batch.new_bytes, LimitCheck::AtAdmission) {
             return unknown_topic();
         }
         let base = Offset(self.append(at, topic, count, &batch, publish.messages));
         self.stats.counters.published += u64::from(count);
-        Outcome::Published {
+        Applied::Published {
             rows: Vec::new(),
             appended: Some(AppendedRun { topic, base, count, skip: 0 }),
             last_accepted: Sequence(0),
@@ -310,7 +310,7 @@ impl Queue {
         count: u32,
         batch: &Batch,
         messages: &[u8],
-    ) -> Outcome {
+    ) -> Applied {
         let mut rows = Vec::with_capacity(1);
         if batch.duplicates > 0 {
             self.stats.counters.dedup_hits += u64::from(batch.duplicates);
@@ -326,7 +326,7 @@ impl Queue {
         if new == 0 {
             self.producers.update(key, at.timestamp, |_| ());
             self.dirty.mark(dirty::producer(key));
-            return Outcome::Published { rows, appended: None, last_accepted };
+            return Applied::Published { rows, appended: None, last_accepted };
         }
         let base = self.append(at, id, new, batch, messages);
         self.remember(at, key, base, new, batch, messages);
@@ -338,7 +338,7 @@ impl Queue {
             count: new,
             kind: AckKind::Appended,
         });
-        Outcome::Published {
+        Applied::Published {
             rows,
             appended: Some(AppendedRun {
                 topic: id,
@@ -516,8 +516,8 @@ impl Queue {
     }
 }
 
-fn refused(last_accepted: Sequence, error: WireError) -> Outcome {
-    Outcome::PublishRefused { last_accepted, error }
+fn refused(last_accepted: Sequence, error: WireError) -> Applied {
+    Applied::PublishRefused { last_accepted, error }
 }
 
 fn fenced() -> WireError {

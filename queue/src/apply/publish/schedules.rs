@@ -3,7 +3,7 @@
 use millpond_protocol::{Offset, TopicId};
 
 use crate::apply::unknown_topic;
-use crate::effect::Outcome;
+use crate::effect::Applied;
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
@@ -17,7 +17,7 @@ use crate::state::topic::schedule::{MessageRow, ScheduleRow};
 const EARLIER_RUNS_MAX: usize = 100;
 
 impl Queue {
-    pub(crate) fn apply_schedule(&mut self, at: RecordMeta, record: &ScheduleRecord) -> Outcome {
+    pub(crate) fn apply_schedule(&mut self, at: RecordMeta, record: &ScheduleRecord) -> Applied {
         let outcome = self.store_schedule(at, record);
         // Nothing is planned during a replay or on a follower.
         let planned = &mut self.scheduler.schedules.planned;
@@ -31,7 +31,7 @@ impl Queue {
         outcome
     }
 
-    fn store_schedule(&mut self, at: RecordMeta, record: &ScheduleRecord) -> Outcome {
+    fn store_schedule(&mut self, at: RecordMeta, record: &ScheduleRecord) -> Applied {
         let name = record.name.as_str();
         if !self.topics.contains_key(&record.topic) {
             return unknown_topic();
@@ -47,7 +47,7 @@ impl Queue {
                 self.schedule_names.insert(name.into(), (record.topic, id));
                 id
             }
-            (None, _) => return Outcome::Error(unknown_schedule(name)),
+            (None, _) => return Applied::Error(unknown_schedule(name)),
         };
         let unfinished = self.unfinished_runs(record, id);
         let new_job = self.new_job(record);
@@ -100,7 +100,7 @@ impl Queue {
             }
             ScheduleChange::Delete => self.remove_schedule(name),
         }
-        Outcome::Done
+        Applied::Done
     }
 
     /// Returns the job that the previous record appended for this schedule, or `None` if the

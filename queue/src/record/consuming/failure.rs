@@ -5,7 +5,7 @@ use millpond_protocol::control::{LeaseName, Outcome};
 use serde::{Deserialize, Serialize};
 
 /// A settlement other than an ack. It carries the message's failure history, so that this record alone describes why a
-/// dead letter failed. [`Queue::enrich`](crate::internal::Queue::enrich) fills in `begun_at` (when the handler started) and
+/// dead letter failed. [`Queue::enrich`](crate::Queue::enrich) fills in `begun_at` (when the handler started) and
 /// `history`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleEntry {
@@ -26,7 +26,6 @@ pub struct FailureHistory {
 impl FailureHistory {
     /// Returns whether the last failure is the loss of a worker. That of a timed lease has the kind `SessionLost` only in its
     /// record. It is applied and shown as a `ProcessingTimeout` with a text, because programs know it by that outcome.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_worker_lost(&self) -> bool {
         let last = self.history.last();

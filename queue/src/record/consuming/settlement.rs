@@ -23,8 +23,8 @@ pub enum Settlement {
     Ack,
     /// Fails an attempt under a native lease. The message is retried after `delay_ms` or else the backoff.
     Nack { delay_ms: Option<u64>, code: u32, reason: String },
-    /// A nack of [`PUSH_CONSUMER`](crate::internal::PUSH_CONSUMER) that costs no attempt. It needs
-    /// [`Level::Causes`](crate::internal::Level::Causes).
+    /// A nack of [`PUSH_CONSUMER`](crate::PUSH_CONSUMER) that costs no attempt. It needs
+    /// [`Level::Causes`](crate::Level::Causes).
     Excused {
         excuse: Excuse,
         delay_ms: Option<u64>,

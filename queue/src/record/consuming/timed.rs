@@ -49,8 +49,7 @@ pub struct TakeRecord {
 
 /// A client's decision about a message that it has taken, as the log stores it.
 ///
-/// The crate's root exports this type as `Settlement`, so it cannot change. Requests use
-/// [`internal::Settlement`](crate::internal::Settlement).
+/// It is stored, so it cannot change. Requests use [`Settlement`](crate::Settlement).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoggedSettlement {
     /// Finishes a message under a native lease.
@@ -71,7 +70,7 @@ pub enum LoggedSettlement {
     GiveBack,
 }
 
-/// One settlement of a timed lease. [`Queue::settle_taken_record`](crate::internal::Queue::settle_taken_record) fills in
+/// One settlement of a timed lease. [`Queue::settle_taken_record`](crate::Queue::settle_taken_record) fills in
 /// `taken_at` and `history`, so that the record alone describes why a dead letter failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakenSettlement {

@@ -21,7 +21,7 @@ pub const NOT_STORED: Offset = Offset(u64::MAX);
 /// The topic and the offset of a follow-up, which identify its group.
 pub type GroupId = (TopicId, Offset);
 
-/// An admitted request that starts or grows groups. See [`Queue::admit_group`](crate::internal::Queue::admit_group).
+/// An admitted request that starts or grows groups. See [`Queue::admit_group`](crate::Queue::admit_group).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRecord<'a> {
     pub ack: Option<PublishingAck>,

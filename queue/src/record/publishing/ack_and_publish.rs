@@ -22,7 +22,7 @@ const _: () = assert!(
         <= FRAME_BYTES_MAX
 );
 
-/// An admitted request. See [`Queue::admit_ack_and_publish`](crate::internal::Queue::admit_ack_and_publish).
+/// An admitted request. See [`Queue::admit_ack_and_publish`](crate::Queue::admit_ack_and_publish).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AckAndPublishRecord<'a> {
     pub ack: PublishingAck,

@@ -7,7 +7,7 @@ use millpond_protocol::control::{DeadReason, LostReason};
 
 use crate::record::FailureKind;
 
-/// Counts since the queue was created, or since [`Queue::reset_counters`](crate::internal::Queue::reset_counters).
+/// Counts since the queue was created, or since [`Queue::reset_counters`](crate::Queue::reset_counters).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Messages appended.

@@ -10,7 +10,6 @@ pub mod finishes;
 pub mod gap_recovery;
 pub(crate) mod histogram;
 pub(crate) mod journal;
-pub mod lent;
 pub(crate) mod progress;
 pub mod sibling_events;
 pub mod stats;

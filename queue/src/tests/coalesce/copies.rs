@@ -6,7 +6,7 @@ use millpond_protocol::rules::TopicRules;
 
 use super::siblings::{NONE, failure, offsets};
 use super::*;
-use crate::internal::{BulkOperation, Change, Collection, EditRecord, Keep, SqsQueueRecord};
+use crate::{BulkOperation, Change, Collection, EditRecord, Keep, SqsQueueRecord};
 
 const BACKOFF_MS: u64 = 60_000;
 /// The ways to copy the dead letter of a subscription to its topic.
@@ -101,7 +101,7 @@ impl Case {
             letter: (dead, Offset(first.unwrap())),
             target: RedriveTarget::Subscription,
         };
-        assert!(matches!(self.rig.apply(&resent.into()), Outcome::Resent(_)));
+        assert!(matches!(self.rig.apply(&resent.into()), Applied::Resent(_)));
     }
 
     fn redrive(&mut self, target: RedriveTarget) {

@@ -14,7 +14,7 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::rules::{SubscriptionRules, TaskOrder};
 
 use super::*;
-use crate::internal::{LeaseKind, Rules, Settlement as Action, Taker};
+use crate::{LeaseKind, Rules, Settlement as Action, Taker};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -29,8 +29,8 @@ fn debounced() -> Message {
 }
 
 /// Returns the offset of each message, and whether it was stored.
-fn placed(outcome: &Outcome) -> Vec<(u64, bool)> {
-    let Outcome::Keyed { rows, .. } = outcome else {
+fn placed(outcome: &Applied) -> Vec<(u64, bool)> {
+    let Applied::Keyed { rows, .. } = outcome else {
         panic!("{outcome:?}");
     };
     let each = rows.iter().flat_map(|row| {
@@ -77,7 +77,7 @@ impl Rig {
             record = record.with_rules(Rules::Subscription(rules)).unwrap();
         }
         match self.apply(&record) {
-            Outcome::SubscriptionCreated(id) => id,
+            Applied::SubscriptionCreated(id) => id,
             other => panic!("{other:?}"),
         }
     }

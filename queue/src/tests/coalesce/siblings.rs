@@ -5,7 +5,7 @@ use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::TopicRules;
 
 use super::*;
-use crate::internal::{Change, Collection, TakePart, WorkerTake};
+use crate::{Change, Collection, TakePart, WorkerTake};
 
 pub(super) const NONE: [u64; 0] = [];
 

@@ -6,7 +6,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Backoff, SubscriptionMode};
 
 use super::*;
-use crate::internal::{
+use crate::{
     Excuse, LeaseKind, NamedRecord, PUSH_CONSUMER, Settlement as Action, retire_secret,
     rotate_secret,
 };

@@ -289,7 +289,7 @@ fn refused_settlements_are_identified_by_their_ordinal() {
     let outcome = rig.acks(sub, 1, &[(0, 1, 1), (1, 9, 1), (1, 1, 2)]);
     let refusal = |ordinal, state| Refusal { ordinal, code: ErrorCode::LeaseLost, state };
     let refused = vec![refusal(1, MessageState::Leased), refusal(3, MessageState::Ready)];
-    assert_eq!(outcome, Outcome::Settled { count: 4, refused });
+    assert_eq!(outcome, Applied::Settled { count: 4, refused });
 }
 
 #[test]
@@ -391,8 +391,8 @@ fn an_ack_counts_although_the_lease_was_lost_in_a_crash() {
 #[test]
 fn a_messages_own_attempts_may_exceed_the_default_delivery_limit() {
     for (level, failures, reason) in [
-        (crate::internal::Level::NEWEST, 150, DeadReason::MaxAttempts),
-        (crate::internal::Level::First, 100, DeadReason::MaxDeliveries),
+        (crate::Level::NEWEST, 150, DeadReason::MaxAttempts),
+        (crate::Level::First, 100, DeadReason::MaxDeliveries),
     ] {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");

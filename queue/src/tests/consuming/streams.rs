@@ -12,7 +12,7 @@ fn stream(rig: &mut Rig) -> (TopicId, SubscriptionId) {
     (topic, sub)
 }
 
-fn commit(rig: &mut Rig, subscription: SubscriptionId, session: u64, next: u64) -> Outcome {
+fn commit(rig: &mut Rig, subscription: SubscriptionId, session: u64, next: u64) -> Applied {
     rig.apply(&Record::Commit { subscription, session: SessionId(session), next: Offset(next) })
 }
 
@@ -20,16 +20,16 @@ fn commit(rig: &mut Rig, subscription: SubscriptionId, session: u64, next: u64) 
 fn one_consumer_reads_in_order_and_the_others_stand_by() {
     let mut rig = Rig::new();
     let (_, sub) = stream(&mut rig);
-    assert!(matches!(rig.open(sub, 1), Outcome::SessionOpened { active: true, .. }));
-    assert!(matches!(rig.open(sub, 2), Outcome::SessionOpened { active: false, .. }));
+    assert!(matches!(rig.open(sub, 1), Applied::SessionOpened { active: true, .. }));
+    assert!(matches!(rig.open(sub, 2), Applied::SessionOpened { active: false, .. }));
     rig.grant(1, 3);
     rig.grant(2, 3);
     let got = rig.run();
     assert!(got.iter().all(|got| got.session == 1 && got.delivery == 0));
     assert_eq!(got.iter().map(|got| got.offset).collect::<Vec<_>>(), [0, 1, 2]);
     assert_eq!(code(&commit(&mut rig, sub, 2, 1)), Some(ErrorCode::NotActive));
-    assert_eq!(commit(&mut rig, sub, 1, 2), Outcome::Committed { next: Offset(2) });
-    assert_eq!(commit(&mut rig, sub, 1, 1), Outcome::Committed { next: Offset(2) });
+    assert_eq!(commit(&mut rig, sub, 1, 2), Applied::Committed { next: Offset(2) });
+    assert_eq!(commit(&mut rig, sub, 1, 1), Applied::Committed { next: Offset(2) });
     assert_eq!(code(&commit(&mut rig, sub, 1, 9)), Some(ErrorCode::OffsetOutOfRange));
     rig.take_effects();
     rig.end(1);
@@ -112,7 +112,7 @@ fn dead_letters_are_dispatched_only_as_fast_as_they_are_sent() {
     rig.publish(topic, 1_000);
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun { offset: Offset(0), count: 1_000 }],
+        ranges: vec![crate::OffsetRun { offset: Offset(0), count: 1_000 }],
     });
     let dead = rig.queue.dead_topic("t", "s").unwrap();
     let config = SubscriptionConfig { mode: SubscriptionMode::Stream, ..plain() };
@@ -130,7 +130,6 @@ fn stream_deliveries_dropped_by_a_seek_are_not_scanned() {
     let mut rig = Rig::new();
     let (_, sub) = stream(&mut rig);
     rig.consumer(sub, 1, 5);
-    let most =
-        crate::internal::LeaseRange { offset: Offset(0), count: u32::MAX, delivery: Delivery(0) };
+    let most = crate::LeaseRange { offset: Offset(0), count: u32::MAX, delivery: Delivery(0) };
     assert_eq!(rig.queue.unreadable(SessionId(1), &[most; 1_000]), None);
 }

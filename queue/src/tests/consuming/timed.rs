@@ -3,8 +3,8 @@
 use millpond_protocol::control::{DeadReason, MessageState};
 
 use super::*;
-use crate::internal::LeaseKind::{self, Native, Visibility};
-use crate::internal::{Settlement as Action, TIMED_LEASE_MS_MAX, TakenMessage, Taker};
+use crate::LeaseKind::{self, Native, Visibility};
+use crate::{Settlement as Action, TIMED_LEASE_MS_MAX, TakenMessage, Taker};
 
 impl Rig {
     pub(in crate::tests) fn append(
@@ -16,7 +16,7 @@ impl Rig {
         let publish = PublishRecord::without_producer(topic, messages.len() as u32, &bytes);
         let record = self.queue.admit_append(publish).map_err(|error| error.code)?;
         match self.apply(&record) {
-            Outcome::Published { appended, .. } => Ok(appended.unwrap().base.0),
+            Applied::Published { appended, .. } => Ok(appended.unwrap().base.0),
             other => panic!("{other:?}"),
         }
     }
@@ -70,7 +70,7 @@ impl Rig {
         action: Action,
     ) -> Result<(), (ErrorCode, MessageState)> {
         let record = self.queue.settle_taken_record(sub, [(lease, action)]);
-        let Outcome::Settled { refused, .. } = self.apply(&record) else {
+        let Applied::Settled { refused, .. } = self.apply(&record) else {
             panic!("the record was refused");
         };
         refused.first().map_or(Ok(()), |refusal| Err((refusal.code, refusal.state)))
@@ -139,7 +139,7 @@ fn a_native_lease_that_runs_out_during_a_restart_costs_no_attempt() {
     rig.take(sub, Native, 500);
     rig.wait(5_000);
     rig.restart_from_snapshot();
-    rig.wait(crate::internal::SESSION_GRACE_MS);
+    rig.wait(crate::SESSION_GRACE_MS);
     let again = rig.take(sub, Native, 500)[0];
     assert_eq!((again.receives, again.attempt), (2, 1));
 }

@@ -3,9 +3,7 @@
 use millpond_protocol::call::WORKER_LOST_ERROR;
 
 use super::*;
-use crate::internal::{
-    LeaseKind, Settlement as Action, TIMED_LEASE_MS_MAX, TakePart, Taker, WorkerTake,
-};
+use crate::{LeaseKind, Settlement as Action, TIMED_LEASE_MS_MAX, TakePart, Taker, WorkerTake};
 
 /// Creates a topic and a subscription for each backlog. Messages get one attempt.
 fn with_backlogs(rig: &mut Rig, backlogs: &[u64]) -> Vec<SubscriptionId> {

@@ -1,8 +1,8 @@
 //! Workers without a session: poison messages, renewals, outages, names and error texts.
 
 use super::*;
-use crate::internal::LeaseKind::{Native, Visibility};
-use crate::internal::{Requester, SESSION_GRACE_MS, Settlement as Action, TIMED_LEASE_MS_MAX};
+use crate::LeaseKind::{Native, Visibility};
+use crate::{Requester, SESSION_GRACE_MS, Settlement as Action, TIMED_LEASE_MS_MAX};
 
 const RENEW: Action = Action::Extend { lease_ms: None };
 
@@ -120,7 +120,7 @@ fn take_as(rig: &mut Rig, sub: SubscriptionId, consumer: Option<&str>) -> LeaseN
         panic!("no message is ready");
     };
     match rig.apply(&rig.queue.named(name, record)) {
-        Outcome::Taken(taken) => taken[0].lease,
+        Applied::Taken(taken) => taken[0].lease,
         other => panic!("{other:?}"),
     }
 }

@@ -177,7 +177,7 @@ fn many_handled_dead_letters_are_reclaimed_in_batches() {
     rig.publish(topic, many);
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun { offset: Offset(3), count: many as u32 }],
+        ranges: vec![crate::OffsetRun { offset: Offset(3), count: many as u32 }],
     });
     assert_eq!(rig.view(sub).dead, 2 + many);
     // Handle them all at once.

@@ -51,7 +51,7 @@ pub(super) fn redrive(
         target,
     });
     match outcome {
-        Outcome::Redrive(view) => view.job,
+        Applied::Redrive(view) => view.job,
         other => panic!("{other:?}"),
     }
 }
@@ -329,7 +329,7 @@ fn removing_the_last_orphaned_dead_letter_deletes_its_topic() {
         subscription: "s",
         filter: DeadFilter::default(),
     });
-    assert_eq!(purged, Outcome::Purged { count: 1 });
+    assert_eq!(purged, Applied::Purged { count: 1 });
     assert_eq!(rig.queue.topic_id("t.s.dead"), None);
 }
 
@@ -368,7 +368,7 @@ fn purging_a_topic_spares_the_bodies_of_dead_letters() {
     let (topic, sub) = two_dead(&mut rig);
     rig.publish(topic, 2);
     rig.run();
-    assert_eq!(rig.apply(&Record::TopicPurge { topic }), Outcome::Purged { count: 2 });
+    assert_eq!(rig.apply(&Record::TopicPurge { topic }), Applied::Purged { count: 2 });
     assert_eq!(rig.view(sub).backlog, 0);
     assert!(rig.queue.is_live(topic, Offset(0)));
     assert!(!rig.queue.is_live(topic, Offset(3)));
@@ -384,7 +384,7 @@ fn a_purge_does_not_count_dead_letters_already_removed() {
     assert_eq!(rig.offsets(), [1]);
     let topic = rig.queue.topic_id("t.s.dead").unwrap();
     let purged = rig.apply(&Record::TopicPurge { topic });
-    assert_eq!(purged, Outcome::Purged { count: 1 });
+    assert_eq!(purged, Applied::Purged { count: 1 });
     assert_eq!(rig.queue.counters().purged, 1);
 }
 
@@ -398,7 +398,7 @@ fn a_corrupt_body_is_dead_lettered_as_damaged() {
     rig.run();
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun { offset: Offset(0), count: 2 }],
+        ranges: vec![crate::OffsetRun { offset: Offset(0), count: 2 }],
     });
     let reasons: Vec<_> = rig.dead_letters("t", "s").iter().map(|(_, l)| l.reason).collect();
     assert_eq!(reasons, [DeadReason::Damaged; 2]);
@@ -448,10 +448,7 @@ fn an_ack_does_not_scan_all_waiting_redriven_messages() {
     for (first, target) in [0, WAITING].into_iter().zip(targets) {
         rig.apply(&Record::Damaged {
             topic,
-            ranges: vec![crate::internal::OffsetRun {
-                offset: Offset(first),
-                count: WAITING as u32,
-            }],
+            ranges: vec![crate::OffsetRun { offset: Offset(first), count: WAITING as u32 }],
         });
         redrive(&mut rig, DeadFilter::default(), None, target);
         rig.run();
@@ -485,7 +482,7 @@ fn many_other_dead_letters_do_not_hide_orphaned_ones() {
     rig.publish(topic, many.into());
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun { offset: Offset(0), count: many }],
+        ranges: vec![crate::OffsetRun { offset: Offset(0), count: many }],
     });
     rig.apply(&Record::SubscriptionDelete { subscription });
     assert_eq!(rig.view(busy).dead, u64::from(many));
@@ -635,7 +632,7 @@ fn latest(rig: &mut Rig, name: &str, config: SubscriptionConfig) -> Subscription
         start: StartPosition::Latest,
     });
     match outcome {
-        Outcome::SubscriptionCreated(id) => id,
+        Applied::SubscriptionCreated(id) => id,
         other => panic!("{other:?}"),
     }
 }

@@ -52,7 +52,7 @@ fn a_redrive_keeps_its_pace_and_stops_half_way_without_a_loss() {
         redrive(&mut rig, DeadFilter::default(), Some(20), RedriveTarget::Subscription);
     let got = rig.run_for(2_000);
     assert!((38..=44).contains(&got.len()), "about 20 a second: {}", got.len());
-    let Outcome::Redrive(view) = rig.apply(&Record::RedriveCancel { bulk_action }) else {
+    let Applied::Redrive(view) = rig.apply(&Record::RedriveCancel { bulk_action }) else {
         panic!();
     };
     assert!(view.finished && view.cancelled);
@@ -77,7 +77,7 @@ fn a_filter_selects_dead_letters_by_offset_reason_and_limit() {
         subscription: "s",
         filter: DeadFilter { limit: Some(5), ..Default::default() },
     });
-    assert_eq!(purged, Outcome::Purged { count: 1 });
+    assert_eq!(purged, Applied::Purged { count: 1 });
     assert!(rig.dead_letters("t", "s").is_empty());
 }
 
@@ -108,7 +108,7 @@ fn filter_offsets_may_be_unordered_and_repeated() {
             ..Default::default()
         },
     });
-    assert_eq!(purged, Outcome::Purged { count: 2 });
+    assert_eq!(purged, Applied::Purged { count: 2 });
     let left = rig.dead_letters("t", "s");
     assert!(left.iter().map(|(offset, _)| *offset).eq([5]), "{left:?}");
 }

@@ -1,7 +1,7 @@
 //! Bulk actions: the steps that dispatch proposes, those that need the log, and actions that run while the level is raised.
 
 use super::*;
-use crate::internal::{MoveState, SqsQueueRecord};
+use crate::{MoveState, SqsQueueRecord};
 
 const REDRIVE: Change = Change::Redrive(RedriveTarget::Subscription);
 

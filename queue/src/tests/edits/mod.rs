@@ -9,9 +9,7 @@ use millpond_protocol::call::{
 use millpond_protocol::control::{DeadFilter, DeadReason, RedriveTarget};
 
 use super::*;
-use crate::internal::{
-    BulkActionPlan, BulkActionRate, CandidateRow, Change, Collection, EditRecord, Search,
-};
+use crate::{BulkActionPlan, BulkActionRate, CandidateRow, Change, Collection, EditRecord, Search};
 use EditResult::{Changed, Finished, Leased, NotDelayed, NotFound};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -29,7 +27,7 @@ fn a_due_time_beyond_30_days_needs_level_3_and_is_at_most_366_days_ahead() {
         let topic = rig.topic("t");
         let message = Message { delay_ms, ..Message::new("x") };
         let outcome = rig.try_publish(topic, &[message]);
-        let is_published = matches!(outcome, Outcome::Published { .. });
+        let is_published = matches!(outcome, Applied::Published { .. });
         assert_eq!(is_published, is_allowed, "{outcome:?}");
         let may_reschedule = |ms| {
             let edit = Edit::reschedule_at(rig.now.plus_ms(ms));
@@ -58,13 +56,13 @@ impl Rig {
         let offsets: Vec<_> = offsets.iter().copied().map(Offset).collect();
         let preview = self.queue.preview_edit(collection, &change, &offsets, self.now).unwrap();
         let record = self.queue.edit_record(collection.clone(), change, &offsets, self.now);
-        assert_eq!(self.apply(&record.unwrap()), Outcome::Edited(preview.clone()));
+        assert_eq!(self.apply(&record.unwrap()), Applied::Edited(preview.clone()));
         preview.iter().map(|edited| edited.result).collect()
     }
 
     fn bulk_action_record(&mut self, record: impl Into<Record<'static>>) -> BulkActionStatus {
         match self.apply(&record.into()) {
-            Outcome::BulkAction(status) => *status,
+            Applied::BulkAction(status) => *status,
             other => panic!("{other:?}"),
         }
     }
@@ -393,9 +391,9 @@ fn an_edited_copy_reaches_only_the_failed_subscription_and_only_once() {
         let letter = (dead, Offset(offset));
         rig.apply(&EditRecord::Resent { topic, letter, target }.into())
     };
-    assert_eq!(resend(0, RedriveTarget::Subscription), Outcome::Resent(Offset(2)));
+    assert_eq!(resend(0, RedriveTarget::Subscription), Applied::Resent(Offset(2)));
     assert_eq!(code(&resend(0, RedriveTarget::Topic)), Some(ErrorCode::OffsetOutOfRange));
-    assert_eq!(resend(1, RedriveTarget::Topic), Outcome::Resent(Offset(4)));
+    assert_eq!(resend(1, RedriveTarget::Topic), Applied::Resent(Offset(4)));
     rig.consumer(sub, 1, 10);
     assert_eq!((rig.offsets(), rig.view(sub).dead), (vec![2, 4], 0));
     rig.consumer(other, 2, 10);
@@ -440,7 +438,7 @@ fn handled_dead_letters_count_as_skipped_from_the_second_level_on() {
             rate_per_s: None,
             target,
         });
-        assert!(matches!(plain, Outcome::Redrive(view) if view.total == 1 + skipped));
+        assert!(matches!(plain, Applied::Redrive(view) if view.total == 1 + skipped));
         let plan = plan(&letters, Change::Redrive(target), Selection::all());
         let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(plan)).job;
         let status = rig.finish_bulk_action(bulk_action);
@@ -528,7 +526,7 @@ fn edits_that_make_no_sense_are_refused() {
 
 #[test]
 fn edit_records_have_these_bytes() {
-    let items = || vec![crate::internal::EditItem { offset: Offset(7), history: Vec::new() }];
+    let items = || vec![crate::EditItem { offset: Offset(7), history: Vec::new() }];
     let dead = Collection::DeadLetters {
         topic: TopicId(2),
         source_topic: "t".into(),

@@ -7,14 +7,14 @@ use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::SubscriptionRules;
 
 use super::*;
-use crate::internal::Rules;
+use crate::Rules;
 
 impl Rig {
     pub(super) fn set_rules(
         &mut self,
         subscription: SubscriptionId,
         rules: SubscriptionRules,
-    ) -> Outcome {
+    ) -> Applied {
         let patch = SubscriptionPatch::default();
         let update = Record::SubscriptionUpdate { subscription, patch };
         self.apply(&update.with_rules(Rules::Subscription(rules)).unwrap())
@@ -69,7 +69,7 @@ fn with_rules(
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub_with(topic, "s", config);
-    assert_eq!(rig.set_rules(sub, rules), Outcome::Done);
+    assert_eq!(rig.set_rules(sub, rules), Applied::Done);
     rig.publish(topic, count);
     rig.consumer(sub, 1, 10_000);
     (rig, sub)
@@ -101,9 +101,9 @@ fn neither_a_restart_nor_a_seek_grants_a_new_burst() {
     rig.restart_from_snapshot();
     let to = StartPosition::Earliest;
     rig.apply(&Record::SubscriptionSeek { subscription, to });
-    assert_eq!(rig.take(subscription, crate::internal::LeaseKind::Native, 1_000), []);
+    assert_eq!(rig.take(subscription, crate::LeaseKind::Native, 1_000), []);
     rig.wait(60_000);
-    assert_eq!(rig.take(subscription, crate::internal::LeaseKind::Native, 1_000).len(), 1);
+    assert_eq!(rig.take(subscription, crate::LeaseKind::Native, 1_000).len(), 1);
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn a_suspect_that_fails_as_a_probe_does_not_take_the_next_probes() {
         rig.apply(&Record::SessionEnd {
             session: SessionId(1),
             clean: false,
-            begun: vec![crate::internal::OffsetRun { offset, count }],
+            begun: vec![crate::OffsetRun { offset, count }],
             story: None,
         });
         rig.granted.clear();
@@ -284,7 +284,7 @@ fn an_explanation_gives_every_reason_that_holds() {
 
 #[test]
 fn a_late_delete_finishes_a_message_whose_timeout_an_outage_left_uncounted() {
-    use crate::internal::{LeaseKind, Settlement};
+    use crate::{LeaseKind, Settlement};
 
     let mut rig = Rig::new();
     let sub = SubscriptionId(1);
@@ -306,8 +306,8 @@ fn a_late_delete_finishes_a_message_whose_timeout_an_outage_left_uncounted() {
 
 #[test]
 fn a_late_change_of_visibility_in_an_outage_does_not_lower_the_receive_count() {
-    use crate::internal::LeaseKind::{Native, Visibility};
-    use crate::internal::Settlement;
+    use crate::LeaseKind::{Native, Visibility};
+    use crate::Settlement;
 
     let (mut rig, subscription) =
         with_rules(plain(), SubscriptionRules::new().breaker_codes([DOWN]), 1);
@@ -364,8 +364,8 @@ fn settlements_without_a_breaker_do_not_reach_its_code() {
     rig.nack(sub, 1, 1, 1);
     rig.ack(sub, 1, 1, 1);
     rig.end(1);
-    let hidden = rig.take_leases(sub, crate::internal::LeaseKind::Visibility, 10)[0];
-    rig.act(sub, hidden, crate::internal::Settlement::Delete).unwrap();
+    let hidden = rig.take_leases(sub, crate::LeaseKind::Visibility, 10)[0];
+    rig.act(sub, hidden, crate::Settlement::Delete).unwrap();
     assert_eq!(rig.view(sub).backlog, 0);
     assert_eq!(rig.queue.subscriptions[&sub].flow, Default::default());
 }

@@ -1,7 +1,7 @@
 //! The circuit breaker of subscriptions that deliver out of offset order, and its outages of single keys.
 
 use super::*;
-use crate::internal::Level;
+use crate::Level;
 use crate::state::subscription::flow::KEY_OUTAGES_MAX;
 
 /// A subscription whose messages die at their first charged failure, and the key of each message.
@@ -18,7 +18,7 @@ impl Tenants {
         let topic = rig.topic("t");
         let config = SubscriptionConfig { max_attempts: 1, max_in_flight, ..plain() };
         let sub = rig.sub_with(topic, "s", config);
-        assert_eq!(rig.set_rules(sub, rules), Outcome::Done);
+        assert_eq!(rig.set_rules(sub, rules), Applied::Done);
         rig.consumer(sub, 1, 100_000);
         let keys = Vec::new();
         Self { rig, topic, sub, keys }

@@ -5,8 +5,8 @@ use millpond_protocol::filter::Filter;
 use millpond_protocol::message::SEND_ID_HEADER;
 
 use super::*;
-use crate::internal::{AckOutput, GroupRecord, KeyCheck, Member, NOT_STORED, Parent, Wait};
 use crate::limits::GROUP_NESTING_MAX;
+use crate::{AckOutput, GroupRecord, KeyCheck, Member, NOT_STORED, Parent, Wait};
 
 impl Flows {
     /// Returns why a request is refused, and checks that it has left nothing behind.

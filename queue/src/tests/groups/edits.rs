@@ -4,7 +4,7 @@ use millpond_protocol::call::{BulkActionStatus, MessageOutcome, Selection};
 use millpond_protocol::control::DeadFilter;
 
 use super::*;
-use crate::internal::{BulkActionPlan, BulkActionRate};
+use crate::{BulkActionPlan, BulkActionRate};
 use EditResult::{Changed, NotDelayed, PartsForbidden, WaitsForParts};
 
 const TO_TOPIC: Change = Change::Redrive(RedriveTarget::Topic);
@@ -21,7 +21,7 @@ impl Flows {
             limit: None,
             rate: BulkActionRate::Unlimited,
         };
-        let Outcome::BulkAction(status) =
+        let Applied::BulkAction(status) =
             self.operate(&EditRecord::StartBulkAction(plan).into(), limits)
         else {
             panic!("the bulk action was refused");
@@ -250,7 +250,7 @@ fn a_cancel_needs_the_right_to_every_topic_that_it_reaches() {
 
     // A record without rights reaches nothing.
     let record = queue.edit_record(collection.clone(), Change::Cancel, &[Offset(2)], flows.rig.now);
-    let Outcome::Edited(results) = flows.rig.apply(&record.unwrap()) else {
+    let Applied::Edited(results) = flows.rig.apply(&record.unwrap()) else {
         panic!("the edit was refused");
     };
     assert_eq!(results[0].result, PartsForbidden);

@@ -1,7 +1,7 @@
 //! Parts that add parts with their acks.
 
 use super::*;
-use crate::internal::{Loss, NOT_STORED};
+use crate::{Loss, NOT_STORED};
 
 #[test]
 fn a_follow_up_waits_for_the_parts_that_its_last_part_adds() {

@@ -5,7 +5,7 @@ use millpond_protocol::control::DeadReason;
 use millpond_protocol::policy::{OnLimit, SubscriptionPatch};
 
 use super::*;
-use crate::internal::{BulkOperation, BulkRecord, TaskView};
+use crate::{BulkOperation, BulkRecord, TaskView};
 
 #[test]
 fn a_follow_up_runs_once_after_its_last_part() {

@@ -19,7 +19,7 @@ use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{MessageView, WireError};
 
 use super::*;
-use crate::internal::{
+use crate::{
     Change, Collection, EditRecord, GroupsRecord, LeaseKind, PublishingAck, Registration, Report,
     ReportShortage, Rules, Settlement as Action, Statement, kind,
 };
@@ -73,7 +73,7 @@ impl Flows {
             start: StartPosition::Earliest,
         };
         let record = record.with_rules(Rules::Subscription(rules)).unwrap();
-        let Outcome::SubscriptionCreated(sub) = self.rig.apply(&record) else {
+        let Applied::SubscriptionCreated(sub) = self.rig.apply(&record) else {
             panic!("the subscription was refused");
         };
         Line { name, topic, sub }
@@ -126,7 +126,7 @@ impl Flows {
                 let record =
                     queue.admit_group(ack, &topics, messages, roles, &Default::default(), now)?;
                 match self.rig.apply(&record) {
-                    Outcome::Step { result, .. } => result,
+                    Applied::Step { result, .. } => result,
                     other => panic!("{other:?}"),
                 }
             }
@@ -219,7 +219,7 @@ impl Flows {
     }
 
     /// Logs an operator's record as the broker does. It takes no step.
-    fn operate(&mut self, record: &Record<'_>, limits: &TokenLimits) -> Outcome {
+    fn operate(&mut self, record: &Record<'_>, limits: &TokenLimits) -> Applied {
         let queue = &self.rig.queue;
         let before = [queue.rights_record(record, limits), queue.operator_record(record, "ops")];
         for record in before.iter().flatten() {
@@ -233,7 +233,7 @@ impl Flows {
         let now = self.rig.now;
         let record = queue.edit_record(collection, change, &[Offset(offset)], now);
         match self.operate(&record.unwrap(), &TokenLimits::default()) {
-            Outcome::Edited(results) => results[0].result,
+            Applied::Edited(results) => results[0].result,
             other => panic!("{other:?}"),
         }
     }
@@ -284,7 +284,7 @@ impl Flows {
         let topic = line.topic;
         let record = EditRecord::Resent { topic, letter, target };
         match self.operate(&record.into(), &TokenLimits::default()) {
-            Outcome::Resent(copy) => copy.0,
+            Applied::Resent(copy) => copy.0,
             other => panic!("{other:?}"),
         }
     }
@@ -303,7 +303,7 @@ impl Flows {
     fn seek(&mut self, line: Line, to: StartPosition) {
         let subscription = line.sub;
         let outcome = self.rig.apply(&Record::SubscriptionSeek { subscription, to });
-        assert_eq!(outcome, Outcome::Done);
+        assert_eq!(outcome, Applied::Done);
     }
 
     /// Returns the counts of a follow-up as text, once they are up to date.

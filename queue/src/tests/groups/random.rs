@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::internal::{BulkOperation, BulkRecord};
 use crate::limits::GROUP_PAUSE_MS;
+use crate::{BulkOperation, BulkRecord};
 use MessageState::{Leased, Ready, Scheduled};
 
 /// A job, by the index of its queue and its offset.

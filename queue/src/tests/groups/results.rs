@@ -28,7 +28,7 @@ impl Flows {
             offsets: vec![Offset(offset)],
             before: self.rig.now.next(),
         });
-        assert_eq!(outcome, Outcome::Purged { count: 1 });
+        assert_eq!(outcome, Applied::Purged { count: 1 });
     }
 }
 

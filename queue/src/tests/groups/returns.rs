@@ -269,7 +269,7 @@ fn a_retry_reaches_the_dead_parts_of_a_follow_up_that_is_not_dead() {
     let now = flows.rig.now;
     let record = (flows.rig.queue).edit_record(collection, Change::RunAgain, &[Offset(0)], now);
     let outcome = flows.operate(&record.unwrap(), &token(&["admin:home"]));
-    assert!(matches!(outcome, Outcome::Edited(it) if it[0].result == PartsForbidden));
+    assert!(matches!(outcome, Applied::Edited(it) if it[0].result == PartsForbidden));
     assert_eq!(flows.edit(home, Change::RunAgain, 0), Changed);
     assert_eq!(flows.work_off(work, &[0]), [0]);
     flows.ack(work, leases[1]);

@@ -23,7 +23,7 @@ fn route(rig: &mut Rig, topic: TopicId, nth: u64, rules: SubscriptionRules) -> S
     };
     let rules = rules.filter(Filter::new([format!("r={nth}")]).unwrap());
     match rig.apply(&record.with_rules(Rules::Subscription(rules)).unwrap()) {
-        Outcome::SubscriptionCreated(id) => id,
+        Applied::SubscriptionCreated(id) => id,
         other => panic!("{other:?}"),
     }
 }

@@ -15,7 +15,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{MessageView, SubscriptionMode};
 
 use super::*;
-use crate::internal::{Change, Collection, LeaseKind, OffsetRun, Rules, Settlement as Action};
+use crate::{Change, Collection, LeaseKind, OffsetRun, Rules, Settlement as Action};
 
 const NONE: [u64; 0] = [];
 
@@ -44,7 +44,7 @@ impl Lanes {
         if !published.is_empty() {
             rig.publish_messages(topic, &published);
         }
-        let Outcome::SubscriptionCreated(sub) =
+        let Applied::SubscriptionCreated(sub) =
             create(&mut rig, topic, SubscriptionMode::Queue, rules)
         else {
             panic!("the subscription was refused");
@@ -154,7 +154,7 @@ fn create(
     topic: TopicId,
     mode: SubscriptionMode,
     rules: SubscriptionRules,
-) -> Outcome {
+) -> Applied {
     let backoff = Backoff::Fixed { wait_ms: 1_000 };
     let record = Record::SubscriptionCreate {
         topic,
@@ -407,7 +407,7 @@ fn rules_that_contradict_each_other_are_refused() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let code = |outcome| match outcome {
-        Outcome::Error(error) => error.code,
+        Applied::Error(error) => error.code,
         other => panic!("{other:?}"),
     };
     for rules in [

@@ -1,7 +1,7 @@
 //! The rate per key.
 
 use super::*;
-use crate::internal::Taker;
+use crate::Taker;
 use crate::tests::snapshot::tables::Disk;
 
 /// One delivery per second and key.
@@ -11,7 +11,7 @@ pub(super) fn each_second(burst: u32) -> SubscriptionRules {
 }
 
 impl Lanes {
-    pub(super) fn update(&mut self, rules: SubscriptionRules) -> Outcome {
+    pub(super) fn update(&mut self, rules: SubscriptionRules) -> Applied {
         let record =
             Record::SubscriptionUpdate { subscription: self.sub, patch: Default::default() };
         let record = record.with_rules(Rules::Subscription(rules)).unwrap();
@@ -252,7 +252,7 @@ fn limit_keys(keys: u64, budget: u64) {
     let topic = rig.topic("t");
     let disk = Disk::default();
     let rules = SubscriptionRules::new().rate_per_key_per_hour(1);
-    let Outcome::SubscriptionCreated(sub) = create(&mut rig, topic, SubscriptionMode::Queue, rules)
+    let Applied::SubscriptionCreated(sub) = create(&mut rig, topic, SubscriptionMode::Queue, rules)
     else {
         panic!("the subscription was refused");
     };

@@ -128,7 +128,7 @@ fn a_key_does_not_count_while_its_cancelled_handler_may_still_run() {
     lanes.rig.end(1);
     lanes.publish(&["a", "a"]);
     let range = LeaseRange { offset: Offset(0), count: 1, delivery: Delivery(1) };
-    let take = crate::internal::TakeRecord {
+    let take = crate::TakeRecord {
         subscription: lanes.sub,
         kind: LeaseKind::Native,
         lease_ms: 10_000,

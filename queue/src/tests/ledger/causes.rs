@@ -46,7 +46,7 @@ fn a_subscription_that_starts_late_leaves_the_backlog() {
     let left = BOTH.map(|level| {
         let mut case = with_backlog(level, "aaa");
         case.watch_from_latest();
-        let ranges = vec![crate::internal::OffsetRun { offset: Offset(0), count: 3 }];
+        let ranges = vec![crate::OffsetRun { offset: Offset(0), count: 3 }];
         case.rig.apply(&Record::LetGo { topic: case.topic, ranges });
         let shown =
             (case.unclaimed(), case.rig.queue.live_between(case.topic, Offset(0), Offset(3)));
@@ -373,7 +373,7 @@ fn a_trimmed_dead_copy_has_not_entered_a_subscription_that_it_was_not_meant_for(
 fn an_unclaimed_message_needs_room_to_run_again_where_the_limit_leaves_it_out() {
     use millpond_protocol::call::EditResult::{Changed, NoRoom};
 
-    use crate::internal::{Change, Collection};
+    use crate::{Change, Collection};
 
     let mut case = Case::new();
     case.unsubscribe();

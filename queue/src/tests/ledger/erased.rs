@@ -5,7 +5,7 @@ use millpond_protocol::call::{EditResult, PurgeFinished};
 
 use super::remembered::HOUR_MS;
 use super::*;
-use crate::internal::Erasure;
+use crate::Erasure;
 use crate::limits::STEP_ROWS_MAX;
 use crate::tests::snapshot::tables::Disk;
 
@@ -21,7 +21,7 @@ impl Case {
             offsets: erasure.offsets,
             before: erasure.before,
         }) {
-            Outcome::Purged { count } => count,
+            Applied::Purged { count } => count,
             other => panic!("{other:?}"),
         }
     }

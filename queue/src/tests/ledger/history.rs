@@ -3,9 +3,9 @@
 use millpond_protocol::call::{Explanation, MessageOutcome, Selection};
 
 use super::*;
-use crate::internal::{BulkActionPlan, BulkActionRate, EditRecord, FinishedWindow, OffsetRun};
 use crate::limits::{EARLIER_OUTCOMES_MAX, FAILURES_KEPT_MAX, REMOVED_RUNS_MAX, STEP_ROWS_MAX};
 use crate::tests::snapshot::tables::Disk;
+use crate::{BulkActionPlan, BulkActionRate, EditRecord, FinishedWindow, OffsetRun};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -47,14 +47,14 @@ impl Case {
         Vec::from_iter(told.chain(found.no_history.map(|why| why.code))).join("; ")
     }
 
-    fn by_operator(&mut self, record: &Record<'_>) -> Outcome {
+    fn by_operator(&mut self, record: &Record<'_>) -> Applied {
         let named = self.rig.queue.operator_record(record, "ops").unwrap();
         self.rig.apply(&named);
         let stepped = self.rig.queue.plan_bulk(record);
         self.rig.apply(stepped.as_ref().unwrap_or(record))
     }
 
-    fn seek_as_operator(&mut self, to: StartPosition) -> Outcome {
+    fn seek_as_operator(&mut self, to: StartPosition) -> Applied {
         let subscription = self.sub;
         self.by_operator(&Record::SubscriptionSeek { subscription, to })
     }
@@ -301,7 +301,7 @@ fn the_operator_of_a_bulk_action_is_named_by_each_of_its_steps_and_by_nothing_el
         limit: None,
         rate: BulkActionRate::Unlimited,
     };
-    let Outcome::BulkAction(status) = case.by_operator(&EditRecord::StartBulkAction(plan).into())
+    let Applied::BulkAction(status) = case.by_operator(&EditRecord::StartBulkAction(plan).into())
     else {
         panic!("the bulk action was refused");
     };
@@ -321,7 +321,7 @@ fn the_operator_of_a_bulk_action_is_named_by_each_of_its_steps_and_by_nothing_el
 fn a_seek_over_many_gaps_writes_its_history_in_bounded_steps() {
     let count = 8 * STEP_ROWS_MAX as u64;
     let mut case = Case::alternating(count);
-    let Outcome::Continues(id) = case.seek_as_operator(StartPosition::Latest) else {
+    let Applied::Continues(id) = case.seek_as_operator(StartPosition::Latest) else {
         panic!("the seek took one step");
     };
     while let Some(step) = case.rig.queue.bulk_step(id) {

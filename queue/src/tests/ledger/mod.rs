@@ -18,7 +18,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{MessageView, SubscriptionMode};
 
 use super::*;
-use crate::internal::{Change, Collection, Rules};
+use crate::{Change, Collection, Rules};
 
 /// The topic `t` with the subscription `s`, whose consumer is session 1.
 struct Case {
@@ -105,14 +105,14 @@ impl Case {
         let update =
             Record::SubscriptionUpdate { subscription: self.sub, patch: Default::default() };
         let update = update.with_rules(Rules::Subscription(rules)).unwrap();
-        assert_eq!(self.rig.apply(&update), Outcome::Done);
+        assert_eq!(self.rig.apply(&update), Applied::Done);
     }
 
     fn update_topic(&mut self, topic: TopicId, change: impl FnOnce(&mut TopicPatch)) {
         let mut patch = TopicPatch::default();
         change(&mut patch);
         let outcome = self.rig.apply(&Record::TopicUpdate { topic, patch });
-        assert_eq!(outcome, Outcome::Done);
+        assert_eq!(outcome, Applied::Done);
     }
 
     fn limit(&mut self, messages: u64, on_limit: OnLimit) {
@@ -161,7 +161,7 @@ fn subscribe(
     let create =
         Record::SubscriptionCreate { topic, name, config: plain(), start: StartPosition::Earliest };
     match rig.apply(&create.with_rules(Rules::Subscription(rules)).unwrap()) {
-        Outcome::SubscriptionCreated(id) => id,
+        Applied::SubscriptionCreated(id) => id,
         other => panic!("{other:?}"),
     }
 }

@@ -5,8 +5,8 @@ use millpond_protocol::name::default_dead_letter;
 
 use super::remembered::HOUR_MS;
 use super::*;
-use crate::internal::{BulkOperation, BulkRecord, DeadLetterLink, QueueChange, SqsQueueRecord};
 use crate::tests::dead::hooks::hook_has_run;
+use crate::{BulkOperation, BulkRecord, DeadLetterLink, QueueChange, SqsQueueRecord};
 
 /// Returns the change that names an SQS queue's dead-letter topic, or returns to the default. Below `Level::Causes`, only
 /// SQS can chain dead-letter topics.
@@ -135,7 +135,7 @@ fn a_message_that_is_parked_during_a_purge_in_steps_is_purged() {
     for (level, left) in [(Level::Causes, 1), (Level::Tasks, 0)] {
         let mut case = with_returned(level);
         let begin = Record::Bulk(BulkRecord::Begin(BulkOperation::Purge(case.topic)));
-        assert!(matches!(case.rig.apply(&begin), Outcome::Continues(_)));
+        assert!(matches!(case.rig.apply(&begin), Applied::Continues(_)));
         let kill = Change::DeadLetter { operator: "ann".into() };
         let results = case.rig.edit(&Collection::Subscription(case.sub), kill, &[0]);
         assert_eq!(results, [EditResult::Changed]);

@@ -22,7 +22,7 @@ impl Case {
         let patch = TopicPatch::default();
         let rules = Rules::Topic(TopicRules::new().history_ms(ms));
         let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
-        assert_eq!(self.rig.apply(&update.unwrap()), Outcome::Done);
+        assert_eq!(self.rig.apply(&update.unwrap()), Applied::Done);
     }
 
     /// Lets time pass. The consumer must hold no lease.
@@ -208,7 +208,7 @@ fn a_purge_counts_each_message_whose_history_it_ends() {
     let purge = Record::TopicPurge { topic: case.topic };
     let impact = case.rig.queue.impact(&purge, case.rig.now);
     assert_eq!((impact.removed, impact.dropped), (3, 1));
-    assert_eq!(case.rig.apply(&purge), Outcome::Purged { count: 3 });
+    assert_eq!(case.rig.apply(&purge), Applied::Purged { count: 3 });
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn a_history_that_replaces_a_retention_keeps_what_was_remembered() {
     let patch = TopicPatch { retention_ms, ..TopicPatch::default() };
     let rules = Rules::Topic(TopicRules::new().history_ms(HOUR_MS));
     let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
-    assert_eq!(case.rig.apply(&update.unwrap()), Outcome::Done);
+    assert_eq!(case.rig.apply(&update.unwrap()), Applied::Done);
     assert_eq!(case.story(0), ACKED);
 }
 

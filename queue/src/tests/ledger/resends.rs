@@ -4,7 +4,7 @@ use millpond_protocol::control::MessageState;
 
 use super::remembered::HOUR_MS;
 use super::*;
-use crate::internal::EditRecord;
+use crate::EditRecord;
 use crate::limits::FOREIGN_KEPT_MAX;
 
 impl Case {
@@ -19,7 +19,7 @@ impl Case {
         }
         self.publish("a");
         let resent = EditRecord::Resent { topic, letter, target };
-        assert!(matches!(self.rig.apply(&resent.into()), Outcome::Resent(_)));
+        assert!(matches!(self.rig.apply(&resent.into()), Applied::Resent(_)));
     }
 }
 

@@ -4,8 +4,8 @@ use millpond_protocol::call::{MessageOutcome, PurgeFinished, Selection};
 
 use super::remembered::HOUR_MS;
 use super::*;
-use crate::internal::{BulkActionPlan, BulkActionRate, EditRecord, SpentSearch};
 use crate::state::subscription::ledger::Cause;
+use crate::{BulkActionPlan, BulkActionRate, EditRecord, SpentSearch};
 
 impl Case {
     /// Returns a case whose message 0 is due in a month, and whose message 1 is ready.
@@ -25,7 +25,7 @@ impl Case {
             offsets: erasure.offsets,
             before: erasure.before,
         });
-        assert_eq!(outcome, Outcome::Purged { count: 1 });
+        assert_eq!(outcome, Applied::Purged { count: 1 });
     }
 
     /// Returns whether message 1 is out of the reach of reads and searches.

@@ -6,8 +6,8 @@ use millpond_protocol::rules::SubscriptionRules;
 
 use super::claims::keyed;
 use super::*;
-use crate::internal::{AckAndPublishRecord, AckOutput, KeyCheck, PublishingAck};
 use crate::limits::ACK_RESULTS_KEPT_MAX;
+use crate::{AckAndPublishRecord, AckOutput, KeyCheck, PublishingAck};
 
 impl Rig {
     /// Runs a request of session 1 for the first delivery of `offset`, with two messages for each of `topics`.
@@ -26,7 +26,7 @@ impl Rig {
         let record =
             self.queue.admit_ack_and_publish(ack, &topics, &bytes, &Default::default(), self.now);
         match self.apply(&record.map_err(|error| error.code)?) {
-            Outcome::Step { result, .. } => Ok(result),
+            Applied::Step { result, .. } => Ok(result),
             other => panic!("{other:?}"),
         }
     }
@@ -110,8 +110,8 @@ fn a_request_frees_an_ordered_key_and_its_outputs_follow() {
         config: plain(),
         start: StartPosition::Earliest,
     };
-    let rules = crate::internal::Rules::Subscription(SubscriptionRules::new().order_by_key(true));
-    let Outcome::SubscriptionCreated(sub) = rig.apply(&create.with_rules(rules).unwrap()) else {
+    let rules = crate::Rules::Subscription(SubscriptionRules::new().order_by_key(true));
+    let Applied::SubscriptionCreated(sub) = rig.apply(&create.with_rules(rules).unwrap()) else {
         panic!("the subscription is created");
     };
     rig.publish_messages(topic, &[Message::new("1").key("k"), Message::new("2").key("k")]);
@@ -129,7 +129,7 @@ fn a_replay_after_the_loss_of_the_lease_still_applies_the_request() {
     let (sub, output) = leased(&mut rig, 1);
     let result = rig.ack_and_publish(sub, 0, &[output]).unwrap();
     let (queue, outcome) = rig.replay_without(rig.log.len() - 2);
-    assert!(matches!(outcome, Outcome::Step { result: replayed, .. } if replayed == result));
+    assert!(matches!(outcome, Applied::Step { result: replayed, .. } if replayed == result));
     assert_eq!(queue.subscription_view(sub, rig.now).unwrap().backlog, 0);
 }
 
@@ -293,12 +293,12 @@ fn with_a_dead_unique_job() -> (Rig, TopicId, SubscriptionId, Message) {
 fn the_resent_copy_of_a_unique_job_hands_its_key_on_too() {
     let (mut rig, topic, sub, job) = with_a_dead_unique_job();
     rig.publish(topic, 1);
-    let resent = crate::internal::EditRecord::Resent {
+    let resent = crate::EditRecord::Resent {
         topic,
         letter: (rig.queue.dead_topic("t", "s").unwrap(), Offset(0)),
         target: millpond_protocol::control::RedriveTarget::Subscription,
     };
-    assert_eq!(rig.apply(&resent.into()), Outcome::Resent(Offset(1)));
+    assert_eq!(rig.apply(&resent.into()), Applied::Resent(Offset(1)));
     assert_eq!(rig.run_job(Worker { subscription: sub, session: 1 }, topic, &job), Ok(true));
 }
 
@@ -314,7 +314,7 @@ fn a_chain_through_two_topics_goes_on_from_a_resent_copy_or_a_dead_letter() {
             rig.publish(topic, 1);
             let letter = (dead, Offset(0));
             let target = Default::default();
-            rig.apply(&crate::internal::EditRecord::Resent { topic, letter, target }.into());
+            rig.apply(&crate::EditRecord::Resent { topic, letter, target }.into());
             Worker { subscription: sub, session: 1 }
         } else {
             let handler = rig.sub(dead, "handler");

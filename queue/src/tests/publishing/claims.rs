@@ -4,9 +4,7 @@ use millpond_protocol::hot::AckKind::{self, Appended, Duplicate, Repeat};
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 
 use super::*;
-use crate::internal::{
-    ClaimRecord, KeyCheck, KeyedPublish, Loss, QueueRules, SqsQueueRecord, kind,
-};
+use crate::{ClaimRecord, KeyCheck, KeyedPublish, Loss, QueueRules, SqsQueueRecord, kind};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -20,8 +18,8 @@ pub(super) fn keyed(keys: &str) -> Vec<Message> {
 }
 
 /// Returns the offset and the kind of ack of each message.
-pub(super) fn acks(outcome: &Outcome) -> Vec<(u64, AckKind)> {
-    let (Outcome::Keyed { rows, .. } | Outcome::Published { rows, .. }) = outcome else {
+pub(super) fn acks(outcome: &Applied) -> Vec<(u64, AckKind)> {
+    let (Applied::Keyed { rows, .. } | Applied::Published { rows, .. }) = outcome else {
         panic!("{outcome:?}");
     };
     let each = rows
@@ -35,20 +33,20 @@ impl Rig {
         &mut self,
         topic: TopicId,
         messages: &[Message],
-    ) -> Outcome {
+    ) -> Applied {
         let bytes = batch(messages, 1..);
         let publish = PublishRecord::without_producer(topic, messages.len() as u32, &bytes);
         match self.queue.admit_keyed(publish, self.now) {
             Ok(record) => self.apply(&record),
-            Err(error) => Outcome::Error(error),
+            Err(error) => Applied::Error(error),
         }
     }
 
     /// Replays the log without its entry `lost`, and returns the queue with the outcome of the last record.
-    pub(in crate::tests) fn replay_without(&self, lost: usize) -> (Queue, Outcome) {
+    pub(in crate::tests) fn replay_without(&self, lost: usize) -> (Queue, Applied) {
         let mut whole = Queue::default();
         let mut queue = Queue::default();
-        let mut outcome = Outcome::Done;
+        let mut outcome = Applied::Done;
         for (number, logged) in self.log.iter().enumerate() {
             if number == lost {
                 let index = logged.record_id.index;
@@ -141,8 +139,8 @@ fn only_the_stored_messages_of_a_batch_get_delays_and_lanes() {
         config: plain(),
         start: StartPosition::Earliest,
     };
-    let rules = crate::internal::Rules::Subscription(SubscriptionRules::new().priorities(true));
-    let Outcome::SubscriptionCreated(sub) = rig.apply(&create.with_rules(rules).unwrap()) else {
+    let rules = crate::Rules::Subscription(SubscriptionRules::new().priorities(true));
+    let Applied::SubscriptionCreated(sub) = rig.apply(&create.with_rules(rules).unwrap()) else {
         panic!("the subscription is created");
     };
     let mut messages = keyed("aabcd");
@@ -223,7 +221,7 @@ fn an_sqs_queue_is_created_with_its_rules_or_not_at_all() {
 fn a_key_finds_its_message_after_the_window_until_the_history_ends() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    let rules = crate::internal::Rules::Topic(TopicRules::new().history_ms(3 * HOUR_MS));
+    let rules = crate::Rules::Topic(TopicRules::new().history_ms(3 * HOUR_MS));
     let patch = Default::default();
     rig.apply(&Record::TopicUpdate { topic, patch }.with_rules(rules).unwrap());
     let sub = rig.sub(topic, "s");

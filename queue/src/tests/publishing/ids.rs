@@ -5,8 +5,8 @@ use millpond_protocol::message_id::MessageId;
 
 use super::claims::keyed;
 use super::*;
-use crate::internal::{Identity, Loss};
 use crate::state::identities::RECENT_MAX;
+use crate::{Identity, Loss};
 
 const STORE: [u8; 16] = [0x11; 16];
 const RECENT: u32 = RECENT_MAX as u32;

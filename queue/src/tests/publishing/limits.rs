@@ -75,7 +75,7 @@ fn a_subscription_pins_the_messages_that_only_it_needs() {
     let pinned = [0, 1].map(|nth| rig.view(subs[nth]).pinned_bytes);
     assert_eq!((size(&rig, topic), pinned), (1_100, [800, 200]));
     let purged = rig.apply(&Record::TopicPurge { topic });
-    assert_eq!(purged, Outcome::Purged { count: 3 });
+    assert_eq!(purged, Applied::Purged { count: 3 });
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_duplicate_is_acknowledged_even_if_it_would_now_be_refused() {
     rig.apply(&Record::TopicUpdate { topic, patch });
     rig.producers.get_mut(&topic).unwrap().1 = 0;
     let again = rig.try_publish(topic, &[of_size(1_000)]);
-    assert!(matches!(again, Outcome::Published { appended: None, .. }));
+    assert!(matches!(again, Applied::Published { appended: None, .. }));
 }
 
 #[test]
@@ -198,8 +198,8 @@ fn a_delay_that_no_subscription_would_outlast_is_refused() {
         message.delay_ms = 60_000;
         message.ttl_ms = own_ttl_ms;
         match (rig.try_publish(topic, &[message]), expected) {
-            (Outcome::Published { .. }, None) => {}
-            (Outcome::PublishRefused { error, .. }, Some(limit)) => {
+            (Applied::Published { .. }, None) => {}
+            (Applied::PublishRefused { error, .. }, Some(limit)) => {
                 assert_eq!(error.code, ErrorCode::InvalidPolicy);
                 assert!(error.message.contains(limit), "{error}");
             }
@@ -242,8 +242,7 @@ fn a_snapshot_without_sizes_gets_the_averages_of_its_index() {
     rig.publish_messages(topic, &[of_size(5_000), of_size(20)]);
     let chunks = rig.queue.chunks().into_iter();
     let chunks = chunks.filter(|(id, _)| *id != dirty::sizes(topic, 0));
-    let chunks = chunks
-        .filter(|(id, _)| !crate::internal::is_page(*id) && !crate::table::is_descriptor(*id));
+    let chunks = chunks.filter(|(id, _)| !crate::is_page(*id) && !crate::table::is_descriptor(*id));
     let format_2 = chunks.map(|(id, bytes)| match id {
         dirty::META => (id, [&[2], &bytes[1..]].concat().into()),
         _ => (id, bytes),
@@ -280,7 +279,7 @@ fn a_batch_that_would_not_fit_the_empty_topic_is_refused_for_good_unless_its_pro
         let topic = rig.topic_with("t", config);
         let messages = vec![Message::new("x"); 4];
         let too_large = Some(ErrorCode::TooLarge);
-        let Outcome::PublishRefused { error, .. } = rig.try_publish(topic, &messages) else {
+        let Applied::PublishRefused { error, .. } = rig.try_publish(topic, &messages) else {
             panic!("the frame was accepted");
         };
         assert_eq!(error.code, ErrorCode::BacklogLimit);

@@ -14,7 +14,7 @@ fn publish(
     epoch: u32,
     previous: u64,
     sequences: &[u64],
-) -> Outcome {
+) -> Applied {
     let messages: Vec<_> = sequences.iter().map(|_| Message::new("x")).collect();
     let bytes = batch(&messages, sequences.iter().copied());
     rig.apply(&Record::Publish {
@@ -27,8 +27,8 @@ fn publish(
     })
 }
 
-fn rows(outcome: &Outcome) -> Vec<(u64, u64, u32, AckKind)> {
-    let Outcome::Published { rows, .. } = outcome else {
+fn rows(outcome: &Applied) -> Vec<(u64, u64, u32, AckKind)> {
+    let Applied::Published { rows, .. } = outcome else {
         panic!("{outcome:?}");
     };
     let row = |row: &AckRow| (row.last_sequence.0, row.offset.0, row.count, row.kind);
@@ -58,7 +58,7 @@ fn the_new_part_of_a_repeated_batch_is_appended() {
     let more = publish(&mut rig, topic, key, 1, 0, &[1, 2, 3, 4]);
     let want = [(2, 0, 2, AckKind::Duplicate), (4, 2, 2, AckKind::Appended)];
     assert_eq!(rows(&more), want);
-    let Outcome::Published { appended, .. } = more else {
+    let Applied::Published { appended, .. } = more else {
         panic!();
     };
     let appended = appended.unwrap();
@@ -74,7 +74,7 @@ fn a_gap_is_refused_and_its_successors_too() {
     for previous in [2, 3] {
         let outcome = publish(&mut rig, topic, key, 1, previous, &[previous + 1]);
         assert_eq!(code(&outcome), Some(ErrorCode::SequenceGap));
-        let Outcome::PublishRefused { last_accepted, .. } = outcome else {
+        let Applied::PublishRefused { last_accepted, .. } = outcome else {
             panic!();
         };
         assert_eq!(last_accepted, Sequence(1));
@@ -151,7 +151,7 @@ fn an_anonymous_producers_state_lives_as_long_as_its_stream() {
         |last_known| ProducerResume { producer: key, epoch, last_known: Sequence(last_known) };
     let open = |resume| Record::OpenProducer { topic, producer_id: None, resume: Some(resume) };
     let resumed = rig.apply(&open(resume(1)));
-    assert!(matches!(resumed, Outcome::ProducerOpened { epoch: Epoch(2), .. }), "{resumed:?}");
+    assert!(matches!(resumed, Applied::ProducerOpened { epoch: Epoch(2), .. }), "{resumed:?}");
     assert_eq!(rig.apply(&open(resume(1))), resumed);
     rig.apply(&Record::CloseProducer { producer: key, epoch: Epoch(1) });
     assert!(rig.queue.producers.get(key).is_some(), "an old epoch closes nothing");

@@ -11,7 +11,7 @@ use millpond_protocol::limits::{SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_MAX};
 
 use super::snapshot::tables::Disk;
 use super::*;
-use crate::internal::{
+use crate::{
     Calendar, Change, Collection, Declared, DeclaredObject, DeclaredRecord, Level, Loss,
     SchedulePlan,
 };
@@ -56,7 +56,7 @@ impl Rig {
 
     fn apply_plan(&mut self, plan: &SchedulePlan) {
         plan.append().map(|append| self.apply(&append));
-        assert_eq!(self.apply(plan.record()), Outcome::Done);
+        assert_eq!(self.apply(plan.record()), Applied::Done);
     }
 
     fn run_now(&mut self) {
@@ -271,9 +271,7 @@ fn the_most_schedules_with_the_largest_messages_stay_within_the_memory_of_the_ta
 
 #[test]
 fn the_records_of_schedules_have_these_bytes() {
-    use crate::internal::{
-        Schedule, ScheduleChange, ScheduleProgress, ScheduleRecord, SlotCounts, Timing,
-    };
+    use crate::{Schedule, ScheduleChange, ScheduleProgress, ScheduleRecord, SlotCounts, Timing};
     let progress = ScheduleProgress {
         next: Some(Timestamp(9)),
         last_fired: Some(Timestamp(8)),

@@ -1,7 +1,7 @@
 //! An ack-and-publish that waits for a full topic costs its message nothing.
 
 use super::*;
-use crate::internal::{LeaseKind, PublishingAck, Settlement as Action};
+use crate::{LeaseKind, PublishingAck, Settlement as Action};
 
 const NATIVE: SessionId = LeaseKind::Native.holder();
 

@@ -3,7 +3,7 @@
 use millpond_protocol::call::{EditResult, PendingState, Selection};
 
 use super::*;
-use crate::internal::{Change, Collection};
+use crate::{Change, Collection};
 
 /// Returns a topic with two delayed messages, of which a consumer holds the second.
 fn with_one_run_early(level: Level) -> (Rig, TopicId, SubscriptionId) {

@@ -257,7 +257,7 @@ fn update(
     rules: SubscriptionRules,
 ) -> Record<'static> {
     let update = Record::SubscriptionUpdate { subscription, patch };
-    update.with_rules(crate::internal::Rules::Subscription(rules)).unwrap()
+    update.with_rules(crate::Rules::Subscription(rules)).unwrap()
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn a_preview_refuses_what_the_update_refuses() {
     ] {
         let refused = rig.queue.preview(&record, rig.now).unwrap_err();
         assert_eq!(refused.code, expected);
-        assert_eq!(rig.apply(&record), Outcome::Error(refused));
+        assert_eq!(rig.apply(&record), Applied::Error(refused));
     }
 }
 
@@ -330,9 +330,7 @@ fn counts_say_when_a_filter_has_yet_to_test_their_messages() {
 
 #[test]
 fn only_at_the_first_level_does_a_new_filter_put_the_backlog_at_risk() {
-    for (level, is_at_risk) in
-        [(crate::internal::Level::First, true), (crate::internal::Level::NEWEST, false)]
-    {
+    for (level, is_at_risk) in [(crate::Level::First, true), (crate::Level::NEWEST, false)] {
         let mut rig = Rig::at(level);
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");

@@ -1,7 +1,7 @@
 //! The slices in which a status is listed.
 
 use super::*;
-use crate::internal::StatusRows;
+use crate::StatusRows;
 
 /// Lists a whole status, and returns it with the number of rows in each slice.
 fn list(rig: &Rig, rows_max: usize, is_visible: fn(&str) -> bool) -> (StatusRows, Vec<usize>) {

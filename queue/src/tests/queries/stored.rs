@@ -1,7 +1,7 @@
 //! The slices in which a search walks through the stored messages.
 
 use super::*;
-use crate::internal::{Change, Collection, OffsetRun};
+use crate::{Change, Collection, OffsetRun};
 
 const END_OF_TIME: Timestamp = Timestamp(u64::MAX);
 

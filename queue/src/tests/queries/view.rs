@@ -1,8 +1,8 @@
 //! The figures that topic and subscription views report.
 
 use super::*;
-use crate::internal::{Change, Collection};
 use crate::limits::DUE_TIMES_READ_MAX;
+use crate::{Change, Collection};
 
 const HOUR: u64 = 3_600_000;
 
@@ -57,7 +57,7 @@ fn a_topic_is_read_soon_while_it_has_a_consumer_or_a_short_backlog() {
     assert!(rig.queue.is_read_soon(topic, bytes), "one has caught up");
     assert!(!rig.queue.is_read_soon(topic, 0));
 
-    let by = crate::internal::Requester { consumer: None, token: None };
+    let by = crate::Requester { consumer: None, token: None };
     rig.queue.note_consumer(subs[0], &by, rig.now);
     rig.publish(topic, 1);
     assert!(rig.queue.is_read_soon(topic, 0), "between two takes");
@@ -194,11 +194,10 @@ fn a_message_counts_as_ready_from_the_moment_its_visibility_timeout_ends() {
     let subscription = rig.sub(topic, "s");
     rig.publish(topic, 3);
     for (offset, count, lease_ms) in [(0, 2, 0), (2, 1, 1_000)] {
-        let range =
-            crate::internal::LeaseRange { offset: Offset(offset), count, delivery: Delivery(1) };
-        rig.apply(&Record::Take(crate::internal::TakeRecord {
+        let range = crate::LeaseRange { offset: Offset(offset), count, delivery: Delivery(1) };
+        rig.apply(&Record::Take(crate::TakeRecord {
             subscription,
-            kind: crate::internal::LeaseKind::Visibility,
+            kind: crate::LeaseKind::Visibility,
             lease_ms,
             ranges: vec![range],
         }));
@@ -236,7 +235,7 @@ fn the_earliest_of_more_due_times_than_a_query_reads_is_found_and_followed() {
     rig.wait(10 * HOUR);
     rig.run();
     while rig.queue.topics[&topic].delays.len() > 0 {
-        rig.apply(&Record::Bulk(crate::internal::BulkRecord::EndDelays { topic }));
+        rig.apply(&Record::Bulk(crate::BulkRecord::EndDelays { topic }));
     }
     let hours = |rig: &Rig| rig.view(sub).oldest_ready_ms.map(|ms| ms / HOUR);
     assert_eq!([hours(&rig), hours(&rig)], [Some(1), Some(9)]);

@@ -43,7 +43,7 @@ fn a_clean_close_releases_at_once_and_charges_nothing() {
     let mut rig = Rig::new();
     let sub = deliver(&mut rig, 3);
     rig.report_started(1, 2);
-    assert_eq!(rig.end(1), Outcome::SessionEnded);
+    assert_eq!(rig.end(1), Applied::SessionEnded);
     rig.consumer(sub, 2, 10);
     let got = rig.run();
     assert_eq!(got.len(), 3);
@@ -479,7 +479,7 @@ fn a_lease_record_skips_only_the_message_that_finished_before_it() {
     let proposals = rig.dispatch();
     rig.apply(&Record::Damaged {
         topic,
-        ranges: vec![crate::internal::OffsetRun { offset: Offset(1), count: 1 }],
+        ranges: vec![crate::OffsetRun { offset: Offset(1), count: 1 }],
     });
     for proposal in proposals {
         rig.enact(&proposal, &mut Vec::new());

@@ -10,7 +10,7 @@ fn a_lost_session_charges_its_only_started_message() {
     rig.queue.detach(SessionId(1), rig.now);
     rig.run_for(10_100);
     assert_eq!(retry(&rig, sub, 0).failures, 1);
-    assert_eq!(last_failure(&rig, sub, 0).kind, crate::internal::FailureKind::SessionLost);
+    assert_eq!(last_failure(&rig, sub, 0).kind, crate::FailureKind::SessionLost);
     assert_eq!((retry(&rig, sub, 1).failures, retry(&rig, sub, 1).releases), (0, 1));
 }
 

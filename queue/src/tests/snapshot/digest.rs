@@ -2,8 +2,8 @@
 
 use super::tables::Disk;
 use super::*;
-use crate::internal::{DigestPosition, DigestRecord};
 use crate::record::{DigestItem, DigestOwner};
+use crate::{DigestPosition, DigestRecord};
 
 /// Returns the hash and the start of each slice of a whole pass.
 pub fn pass(queue: &Queue, cost_max: u32) -> Vec<(u64, DigestPosition)> {

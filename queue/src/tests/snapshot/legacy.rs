@@ -32,7 +32,7 @@ fn retries_of_all_kinds() -> (Rig, SubscriptionId) {
 /// Returns the chunks of a state without its tables, under an older format number.
 fn without_tables(queue: &Queue, format: u8) -> BTreeMap<u64, Bytes> {
     let mut chunks: BTreeMap<_, _> = queue.chunks().into_iter().collect();
-    chunks.retain(|id, _| !crate::internal::is_page(*id) && !crate::table::is_descriptor(*id));
+    chunks.retain(|id, _| !crate::is_page(*id) && !crate::table::is_descriptor(*id));
     let meta = chunks[&dirty::META].slice(1..);
     chunks.insert(dirty::META, [&[format], &meta[..]].concat().into());
     chunks
@@ -90,7 +90,7 @@ fn delays_overrides_dead_letters_and_aliases_migrate_unchanged() {
     rig.publish_messages(topic, &[message]);
     let offset = Offset(0);
     let count = 2;
-    let ranges = vec![crate::internal::OffsetRun { offset, count }];
+    let ranges = vec![crate::OffsetRun { offset, count }];
     rig.apply(&Record::Damaged { topic, ranges });
     let filter = millpond_protocol::control::DeadFilter { limit: Some(1), ..Default::default() };
     crate::tests::dead::redrive(&mut rig, filter, None, RedriveTarget::Topic);

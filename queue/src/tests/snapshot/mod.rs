@@ -10,10 +10,10 @@ use millpond_protocol::control::RedriveTarget;
 use proptest::prelude::*;
 
 use super::*;
-use crate::internal::{RestoreError, SnapshotDelta};
 use crate::state::dirty::{self, SETS_SHIFT};
 use crate::state::subscription::redelivery::Retry;
 use crate::state::topic::ROW_MS;
+use crate::{RestoreError, SnapshotDelta};
 
 #[test]
 fn a_small_change_is_a_small_delta() {
@@ -255,7 +255,7 @@ fn a_lookup_by_time_skips_a_much_older_redriven_message() {
     rig.publish(topic, 1);
     let offset = Offset(0);
     let count = 1;
-    let ranges = vec![crate::internal::OffsetRun { offset, count }];
+    let ranges = vec![crate::OffsetRun { offset, count }];
     rig.apply(&Record::Damaged { topic, ranges });
     let before = rig.now;
     super::dead::redrive(&mut rig, Default::default(), None, RedriveTarget::Topic);
@@ -302,7 +302,7 @@ fn a_snapshot_holds_retries_as_they_were_when_it_began() {
                 to: StartPosition::At(Offset(0)),
             }),
         };
-        assert!(!matches!(outcome, Outcome::Error(_)), "{outcome:?}");
+        assert!(!matches!(outcome, Applied::Error(_)), "{outcome:?}");
         let serialized = rig.queue.continue_snapshot(usize::MAX).unwrap();
         assert!(serialized.removed.is_empty());
         assert_eq!(canonical(serialized.dirty), want, "{case}");
@@ -425,14 +425,10 @@ fn a_delta_includes_an_index_row_that_began_in_the_previous_chunk() {
     let edge = 1 << crate::state::dirty::ROWS_SHIFT;
     let mut rig = Rig::new();
     let topic = rig.topic("t");
-    rig.queue.skip_lost_entries(&crate::internal::Loss {
+    rig.queue.skip_lost_entries(&crate::Loss {
         from: LogIndex(1),
         to: LogIndex(1),
-        appended: Some(vec![crate::internal::LostRun {
-            topic,
-            first: Offset(0),
-            end: Offset(edge - 1),
-        }]),
+        appended: Some(vec![crate::LostRun { topic, first: Offset(0), end: Offset(edge - 1) }]),
         messages_max: 0,
     });
     assert_eq!(rig.publish(topic, 1), edge - 1);
@@ -459,7 +455,7 @@ fn one_waiting_then_finished(count: u64) -> (Rig, TopicId, SubscriptionId) {
 fn skip_offsets(rig: &mut Rig, messages_max: u64) {
     let from = LogIndex(1);
     let to = LogIndex(1);
-    rig.queue.skip_lost_entries(&crate::internal::Loss { from, to, appended: None, messages_max });
+    rig.queue.skip_lost_entries(&crate::Loss { from, to, appended: None, messages_max });
     rig.apply(&Record::Skip { from, to, messages_max });
 }
 

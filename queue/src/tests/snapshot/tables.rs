@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use super::*;
-use crate::internal::{BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, PageSource};
+use crate::{BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, PageSource};
 
 /// The chunks of the installed snapshot.
 #[derive(Clone, Default)]
@@ -26,7 +26,7 @@ impl Disk {
 
     pub fn restore(&self) -> Queue {
         let mut chunks = self.0.lock().unwrap().clone();
-        chunks.retain(|id, _| !crate::internal::is_page(*id));
+        chunks.retain(|id, _| !crate::is_page(*id));
         Queue::restore_lazily(Options::default(), chunks.into_iter(), Box::new(self.clone()))
             .unwrap()
     }
@@ -176,7 +176,7 @@ fn a_snapshot_with_a_missing_surplus_or_invalid_page_is_refused() {
     let mut rig = Rig::new();
     waits(&mut rig, PAGE, |_| 1_000);
     let chunks = BTreeMap::from_iter(rig.queue.chunks());
-    let page = *chunks.keys().find(|id| crate::internal::is_page(**id)).unwrap();
+    let page = *chunks.keys().find(|id| crate::is_page(**id)).unwrap();
     for case in 0..3 {
         let mut chunks = chunks.clone();
         match case {

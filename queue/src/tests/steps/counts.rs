@@ -6,7 +6,7 @@ use millpond_protocol::control::DeadReason;
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 
 use super::*;
-use crate::internal::{Keep, Survey};
+use crate::{Keep, Survey};
 
 const HOUR: u64 = 3_600_000;
 
@@ -81,7 +81,7 @@ fn counts_over_many_dead_letters_take_bounded_steps() {
     let redrive = redrive(topic, reason);
     let counted = rig.survey_in_steps(&redrive).counted_redrive(&redrive);
     let before = rig.queue.work();
-    let Outcome::Redrive(view) = rig.apply(&counted.unwrap()) else {
+    let Applied::Redrive(view) = rig.apply(&counted.unwrap()) else {
         panic!("the redrive was refused");
     };
     assert!(view.total == MANY && rig.queue.work() - before < 100);

@@ -10,10 +10,8 @@ mod sorting;
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
 
 use super::*;
-use crate::internal::{
-    BulkOperation, BulkRecord, CountedRedrive, EndedLeases, LetterCounts, SqsQueueRecord,
-};
 use crate::limits::{DISPATCH_WORK_MAX, STEP_ROWS_MAX};
+use crate::{BulkOperation, BulkRecord, CountedRedrive, EndedLeases, LetterCounts, SqsQueueRecord};
 
 /// Several times as many messages as one step visits.
 const MANY: u64 = 5 * STEP_ROWS_MAX as u64;
@@ -161,7 +159,7 @@ fn a_seek_in_steps_delivers_nothing_until_it_ends_even_after_a_restart() {
     // The second must wait for the first, although it asks for no steps.
     let records = [rig.queue.plan_bulk(&seek(8)).unwrap(), seek(10)];
     let outcomes = records.map(|record| rig.apply(&record));
-    let [Outcome::Continues(first), Outcome::Continues(_)] = outcomes else {
+    let [Applied::Continues(first), Applied::Continues(_)] = outcomes else {
         panic!("{outcomes:?}");
     };
     rig.apply(&rig.queue.bulk_step(first).unwrap());

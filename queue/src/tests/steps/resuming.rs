@@ -1,7 +1,7 @@
 //! Resuming a session that holds many leases.
 
 use super::*;
-use crate::internal::SESSION_GRACE_MS;
+use crate::SESSION_GRACE_MS;
 
 const SESSION: SessionId = SessionId(1);
 

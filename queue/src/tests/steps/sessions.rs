@@ -1,7 +1,7 @@
 //! The end of a session that holds many leases.
 
 use super::*;
-use crate::internal::SESSION_GRACE_MS;
+use crate::SESSION_GRACE_MS;
 use crate::limits::LEASE_ENDINGS_MAX;
 
 /// Returns a subscription whose session 1 holds `count` leases, of which it has started the first `started`.

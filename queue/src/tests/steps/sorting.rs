@@ -54,7 +54,7 @@ fn with_new_lanes(level: Level) -> (Rig, SubscriptionId, u64) {
     let (mut rig, sub) = with_dead_letters(level);
     rig.redrive_matching(DeadFilter { limit: Some(LETTERS - 9), ..DeadFilter::default() });
     let rules = SubscriptionRules::new().priorities(true);
-    let work = rig.work_of(|rig| assert_eq!(rig.set_rules(sub, rules), Outcome::Done));
+    let work = rig.work_of(|rig| assert_eq!(rig.set_rules(sub, rules), Applied::Done));
     (rig, sub, work)
 }
 
@@ -92,7 +92,7 @@ fn with_overdue_unsorted() -> (Rig, SubscriptionId) {
 fn removing_the_lanes_visits_no_redriven_message_and_the_overdue_ones_expire_in_steps() {
     let (mut rig, sub) = with_overdue_unsorted();
     let rules = SubscriptionRules::new().priorities(false);
-    let work = rig.work_of(|rig| assert_eq!(rig.set_rules(sub, rules), Outcome::Done));
+    let work = rig.work_of(|rig| assert_eq!(rig.set_rules(sub, rules), Applied::Done));
     assert!(work < 100, "{work}");
     let (rounds, _) = rig.rounds();
     assert!(rounds.len() > 8, "{rounds:?}");
@@ -130,7 +130,7 @@ fn a_stream_passes_very_many_unseen_dead_letters_without_visiting_each() {
             start: StartPosition::Earliest,
         };
         let rules = SubscriptionRules::new().filter(Filter::new(["@key=a"]).unwrap());
-        rig.apply(&create.with_rules(crate::internal::Rules::Subscription(rules)).unwrap());
+        rig.apply(&create.with_rules(crate::Rules::Subscription(rules)).unwrap());
         while rig.sort_once() {}
         let unseen = |rig: &Rig| rig.queue.topics[&dead].dead_letters.unseen.len();
         assert_eq!(unseen(&rig), LETTERS);

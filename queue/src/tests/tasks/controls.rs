@@ -1,8 +1,8 @@
 //! Pause, rate and concurrency per task, in every layout of the lanes.
 
 use super::*;
-use crate::internal::{Change, Collection};
 use crate::policy::mix;
+use crate::{Change, Collection};
 
 #[test]
 fn a_paused_task_keeps_its_jobs_and_holds_up_no_other() {

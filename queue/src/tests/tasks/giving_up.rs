@@ -3,7 +3,7 @@
 use millpond_protocol::call::Edit;
 
 use super::*;
-use crate::internal::Collection;
+use crate::Collection;
 
 fn give_up(shop: &mut Shop, offset: u64) -> Result<(), millpond_protocol::WireError> {
     let queue = &shop.rig.queue;

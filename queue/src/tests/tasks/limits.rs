@@ -1,7 +1,7 @@
 //! The limits of tasks, keys and queues, beside running jobs that are unsorted or cancelled.
 
 use super::*;
-use crate::internal::{BulkOperation, BulkRecord, Change, Collection, SaveRecord};
+use crate::{BulkOperation, BulkRecord, Change, Collection, SaveRecord};
 
 impl Shop {
     /// Turns on priorities, and sorts only the first job again.
@@ -102,7 +102,7 @@ fn a_cancelled_job_keeps_its_place_after_a_refused_save() {
             values: Vec::new(),
         };
         let outcome = shop.rig.apply(&Record::Save(save));
-        assert!(matches!(outcome, Outcome::Settled { refused, .. } if refused.len() == 1));
+        assert!(matches!(outcome, Applied::Settled { refused, .. } if refused.len() == 1));
         assert_eq!(shop.take(2), NONE);
         shop.stop(lease);
         assert_eq!(shop.take(2), [1]);

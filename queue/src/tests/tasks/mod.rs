@@ -24,7 +24,7 @@ use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::{SubscriptionRules, TaskOrder, TaskRules};
 
 use super::*;
-use crate::internal::{
+use crate::{
     LeaseKind, Registration, Rules, Settlement as Action, Statement, TakePart, Taker, TaskChoice,
     TaskView, WorkerTake,
 };
@@ -69,7 +69,7 @@ impl Shop {
             start: StartPosition::Earliest,
         };
         let record = record.with_rules(Rules::Subscription(rules)).unwrap();
-        let Outcome::SubscriptionCreated(sub) = rig.apply(&record) else {
+        let Applied::SubscriptionCreated(sub) = rig.apply(&record) else {
             panic!("the subscription was refused");
         };
         Self { rig, topic, sub, published: Vec::new(), worker: "", takes: 0 }
@@ -96,7 +96,7 @@ impl Shop {
         self.worker = id;
         assert!(self.rig.queue.refresh_worker(self.sub, id, self.rig.now));
         if let Some(record) = self.rig.queue.stated_policies(self.sub, self.rig.now) {
-            assert_eq!(self.rig.apply(&Record::Tasks(record.into())), Outcome::Done);
+            assert_eq!(self.rig.apply(&Record::Tasks(record.into())), Applied::Done);
         }
         self.sort();
     }
@@ -216,7 +216,7 @@ impl Shop {
         control.task = task.to_owned();
         change(&mut control);
         let record = self.rig.queue.control_task_record(self.sub, &control);
-        assert_eq!(self.rig.apply(&record.unwrap()), Outcome::Done);
+        assert_eq!(self.rig.apply(&record.unwrap()), Applied::Done);
         self.sort();
     }
 
@@ -228,7 +228,7 @@ impl Shop {
         let subscription = self.sub;
         let record = Record::SubscriptionUpdate { subscription, patch };
         let record = record.with_rules(Rules::Subscription(rules)).unwrap();
-        assert_eq!(self.rig.apply(&record), Outcome::Done);
+        assert_eq!(self.rig.apply(&record), Applied::Done);
         self.sort();
     }
 

@@ -20,7 +20,7 @@ impl Shop {
                     .control("a", |it| (it.rate_per_day, it.burst) = (Some(per_day), Some(burst)));
             }
         };
-        assert_eq!(self.rig.set_rules(self.sub, rules), Outcome::Done);
+        assert_eq!(self.rig.set_rules(self.sub, rules), Applied::Done);
         self.sort();
     }
 

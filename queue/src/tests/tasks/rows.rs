@@ -193,7 +193,7 @@ fn state_in_other_queues(shop: &mut Shop, queues: usize) -> usize {
         let worker = Registration::default();
         let registered = rig.queue.register_worker(id, worker, statement.clone(), rig.now);
         let record = rig.queue.stated_policies(id, rig.now);
-        registered.is_ok() && rig.apply(&Record::Tasks(record.unwrap().into())) == Outcome::Done
+        registered.is_ok() && rig.apply(&Record::Tasks(record.unwrap().into())) == Applied::Done
     };
     (0..queues).take_while(has_room).count()
 }

@@ -9,9 +9,9 @@ use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::TopicRules;
 
 use super::*;
-use crate::internal::{Change, Collection, FinishedWindow, Search};
 use crate::policy::mix;
 use crate::tests::snapshot::tables::Disk;
+use crate::{Change, Collection, FinishedWindow, Search};
 
 const MINUTE_MS: u64 = 60_000;
 const STATES: [PendingState; 4] =
@@ -48,7 +48,7 @@ impl Shop {
         let rules = Rules::Topic(TopicRules::new().history_ms(history_ms));
         let topic = self.topic;
         let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
-        assert_eq!(self.rig.apply(&update.unwrap()), Outcome::Done);
+        assert_eq!(self.rig.apply(&update.unwrap()), Applied::Done);
     }
 
     fn dead_letters(&self) -> Collection {

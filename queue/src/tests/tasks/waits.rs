@@ -3,7 +3,7 @@
 use millpond_protocol::call::{PendingState, Selection};
 
 use super::*;
-use crate::internal::{Change, Collection, Search};
+use crate::{Change, Collection, Search};
 
 const MINUTE_MS: u64 = 60_000;
 const RELEASE: Action = Action::Release { delay_ms: Some(MINUTE_MS) };

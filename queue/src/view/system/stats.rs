@@ -25,7 +25,6 @@ pub struct StatsSlice {
     /// Sources without any event or backlog are left out.
     pub rows: Vec<(StatsSource, Figures)>,
     /// The distributions of the rows that have durations.
-    #[doc(hidden)]
     pub histograms: BTreeMap<StatsSource, Histograms>,
     /// Where the next slice starts, unless this is the last one.
     pub next: Option<TopicId>,

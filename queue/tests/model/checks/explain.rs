@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
-use millpond_queue::internal::{Proposal, Record};
+use millpond_queue::{Proposal, Record};
 
 use crate::coverage::Rule;
 use crate::rules::settle::names;

@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 
 use millpond_protocol::control::{LeaseName, RedriveTarget};
 use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{
-    Expired, LAG_MS, OffsetRun, PRODUCER_IDLE_MS, Record, SESSION_GRACE_MS,
-};
+use millpond_queue::{Expired, LAG_MS, OffsetRun, PRODUCER_IDLE_MS, Record, SESSION_GRACE_MS};
 
 use crate::checks::proposals::DispatchPass;
 use crate::coverage::Rule;

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use millpond_protocol::control::{LeaseName, LostReason, Outcome as SettleOutcome};
 use millpond_protocol::limits::HISTORY_MAX;
 use millpond_protocol::{SessionId, SubscriptionId};
-use millpond_queue::internal::{Effect, FailureKind, LeaseKind, Record, SettleEntry};
+use millpond_queue::{Effect, FailureKind, LeaseKind, Record, SettleEntry};
 
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::state::*;
 
 impl Model {
     /// Checks that every revoked lease is reported exactly once, and that no other lease is.
-    pub fn check_losses(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
+    pub fn check_losses(&mut self, record: &Record<'_>, applied: &Observed<'_>) {
         let mut reported = BTreeSet::new();
         for effect in applied.effects {
             if let Effect::LeasesLost { session, leases, reason } = effect {

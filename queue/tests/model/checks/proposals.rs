@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{
+use millpond_queue::{
     DeliveryRange, Expired, LAG_MS, LeaseKind, LeaseRange, OffsetRun, PRODUCER_IDLE_MS, Proposal,
     Record, SESSION_GRACE_MS,
 };

@@ -4,14 +4,14 @@
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::limits::HISTORY_MAX;
 use millpond_protocol::{SubscriptionId, Timestamp};
-use millpond_queue::internal::{
+use millpond_queue::{
     DeliveryRange, Effect, FailureKind, HistoryItem, LeaseKind, LeaseRange, Record,
     SESSION_GRACE_MS, TakeRecord, Taker, TimedOutRecord,
 };
 
 use crate::checks::proposals::DispatchPass;
 use crate::coverage::Rule;
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::rules::settle::names;
 use crate::state::*;
 
@@ -210,7 +210,7 @@ impl Model {
     }
 
     /// Ends the takes of a deleted subscription.
-    pub fn end_takers(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
+    pub fn end_takers(&mut self, id: SubscriptionId, applied: &Observed<'_>) {
         for waiting in self.takers_of(id).copied().collect::<Vec<_>>() {
             let taker = waiting.taker.id;
             assert!(applied.effects.contains(&Effect::TakerEnded { taker }));

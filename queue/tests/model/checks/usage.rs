@@ -2,7 +2,7 @@
 
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{ErrorCode, ProducerKey, TopicId};
-use millpond_queue::internal::PublishRecord;
+use millpond_queue::PublishRecord;
 
 use crate::rules::producers::Batch;
 use crate::state::{Message, Model};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use millpond_protocol::control::{LeaseName, MessageState};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{
+use millpond_queue::{
     Change, EditRecord, LaneRecord, LeaseKind, Level, Queue, Record, StartPosition,
 };
 

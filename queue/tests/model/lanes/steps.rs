@@ -7,8 +7,8 @@ use millpond_protocol::hot::AckRun;
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{MessageView, Offset, Sequence, SessionId, SubscriptionId, TopicId};
-use millpond_queue::internal::{
-    Change, Collection, EditRecord, LeaseKind, Level, OffsetRun, Outcome, PublishRecord, Record,
+use millpond_queue::{
+    Applied, Change, Collection, EditRecord, LeaseKind, Level, OffsetRun, PublishRecord, Record,
     Rules, SettleEntry, Settlement, StartPosition, Taker,
 };
 
@@ -162,7 +162,7 @@ impl World {
             start: StartPosition::Earliest,
         };
         let rules = Rules::Subscription(rules.filter(filter(kind / 4)));
-        if let Outcome::SubscriptionCreated(id) = self.commit(&create.with_rules(rules).unwrap()) {
+        if let Applied::SubscriptionCreated(id) = self.commit(&create.with_rules(rules).unwrap()) {
             self.subs.insert(id, Sub::new(id, topic, name));
             let session = self.open_session(id);
             self.grant(session, 1, 0);

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::Case;
 use super::oracle::{Key, State, Sub, reasons};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use millpond_protocol::{Offset, Timestamp};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::oracle::{Label, State, Sub, reasons};
 

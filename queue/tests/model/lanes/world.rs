@@ -10,9 +10,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{
     LogIndex, Offset, SessionId, SubscriptionId, Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    Effect, Level, Options, Outcome, Proposal, Queue, Record, RecordId,
-};
+use millpond_queue::{Applied, Effect, Level, Options, Proposal, Queue, Record, RecordId};
 
 use super::Case;
 use super::oracle::{Label, Sub, leases_in};
@@ -94,7 +92,7 @@ impl World {
     }
 
     /// Logs and applies a record, and checks what it has done to every subscription.
-    pub fn commit(&mut self, record: &Record<'_>) -> Outcome {
+    pub fn commit(&mut self, record: &Record<'_>) -> Applied {
         let mut effects = Vec::new();
         let mut next = reset::beginning(record, self.log.len()).unwrap_or_else(|| record.clone());
         let outcome = loop {
@@ -199,7 +197,7 @@ impl World {
             token: 1,
             consumer_name: "worker",
         });
-        if matches!(opened, Outcome::SessionOpened { .. }) {
+        if matches!(opened, Applied::SessionOpened { .. }) {
             self.sessions.insert(session, Session::default());
         }
         session

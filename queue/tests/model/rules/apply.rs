@@ -10,26 +10,26 @@ use millpond_protocol::name::{check_topic, default_dead_letter};
 use millpond_protocol::{
     ErrorCode, Offset, SessionId, SubscriptionId, Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    Effect, Expired, Keep, OffsetRun, Outcome, PRODUCER_IDLE_MS, Queue, Record, RecordId, Rules,
+use millpond_queue::{
+    Applied, Effect, Expired, Keep, OffsetRun, PRODUCER_IDLE_MS, Queue, Record, RecordId, Rules,
 };
 
 use crate::rules::producers::Batch;
 use crate::state::*;
 
 /// The result of applying one record to the core.
-pub struct Applied<'a> {
+pub struct Observed<'a> {
     pub place: RecordId,
     pub stamp: Timestamp,
-    pub outcome: &'a Outcome,
+    pub outcome: &'a Applied,
     pub effects: &'a [Effect],
     pub core: &'a Queue,
 }
 
-impl Applied<'_> {
+impl Observed<'_> {
     pub fn code(&self) -> Option<ErrorCode> {
         match self.outcome {
-            Outcome::Error(error) | Outcome::PublishRefused { error, .. } => Some(error.code),
+            Applied::Error(error) | Applied::PublishRefused { error, .. } => Some(error.code),
             _ => None,
         }
     }
@@ -46,7 +46,7 @@ impl Applied<'_> {
 }
 
 impl Model {
-    pub fn apply(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
+    pub fn apply(&mut self, record: &Record<'_>, applied: &Observed<'_>) {
         if let Record::WithRules(with) = record
             && let (update @ Record::TopicUpdate { topic, .. }, Rules::Topic(rules)) = with.parts()
         {
@@ -193,7 +193,7 @@ impl Model {
     }
 
     /// Adopts the core's choice of offsets to reclaim, after checking that none of them is needed.
-    fn reclaim(&mut self, id: TopicId, ranges: &[OffsetRun], applied: &Applied<'_>) {
+    fn reclaim(&mut self, id: TopicId, ranges: &[OffsetRun], applied: &Observed<'_>) {
         assert!(applied.accepted(&[]));
         let Some(topic) = self.topics.get(&id) else {
             return;
@@ -213,7 +213,7 @@ impl Model {
         }
     }
 
-    fn adopt_reclaimed(&mut self, (id, offset): (TopicId, u64), applied: &Applied<'_>) {
+    fn adopt_reclaimed(&mut self, (id, offset): (TopicId, u64), applied: &Observed<'_>) {
         let is_kept = |topic: &Topic| offset >= topic.first && !topic.gone.contains(&offset);
         if self.topics.get(&id).is_some_and(is_kept)
             && (applied.core).is_reclaimed(id, Offset(offset), Offset(offset + 1))
@@ -286,13 +286,13 @@ impl Model {
         assert!(self.ids.insert(kind << 56 | id), "an id was used twice: {kind} {id}");
     }
 
-    fn topic_create(&mut self, name: &str, config: &TopicConfig, applied: &Applied<'_>) {
+    fn topic_create(&mut self, name: &str, config: &TopicConfig, applied: &Observed<'_>) {
         if applied.accepted(&reasons(&[
             (check_topic(name).is_err(), ErrorCode::InvalidName),
             (config.check().is_err(), ErrorCode::InvalidPolicy),
             (self.topic_named(name).is_some(), ErrorCode::AlreadyExists),
         ])) {
-            let Outcome::TopicCreated(id) = *applied.outcome else {
+            let Applied::TopicCreated(id) = *applied.outcome else {
                 panic!("a created topic has an id: {:?}", applied.outcome);
             };
             self.add_topic(id, name, config.clone(), false);
@@ -330,7 +330,7 @@ impl Model {
         id
     }
 
-    fn topic_purge(&mut self, id: TopicId, applied: &Applied<'_>) {
+    fn topic_purge(&mut self, id: TopicId, applied: &Observed<'_>) {
         if !applied.accepted(&reasons(&[(!self.topics.contains_key(&id), ErrorCode::UnknownTopic)]))
         {
             return;
@@ -369,7 +369,7 @@ impl Model {
         &mut self.subs.get_mut(&sub).unwrap().items[offset as usize]
     }
 
-    fn topic_delete(&mut self, id: TopicId, applied: &Applied<'_>) {
+    fn topic_delete(&mut self, id: TopicId, applied: &Observed<'_>) {
         let Some(topic) = self.topics.get(&id) else {
             applied.accepted(&[ErrorCode::UnknownTopic]);
             return;
@@ -396,7 +396,7 @@ impl Model {
         }
     }
 
-    pub fn remove_topic(&mut self, id: TopicId, applied: &Applied<'_>) {
+    pub fn remove_topic(&mut self, id: TopicId, applied: &Observed<'_>) {
         self.producers.retain(|_, producer| producer.topic != id);
         self.topics.remove(&id);
         assert!(
@@ -406,7 +406,7 @@ impl Model {
         );
     }
 
-    pub fn sub_delete(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
+    pub fn sub_delete(&mut self, id: SubscriptionId, applied: &Observed<'_>) {
         self.end_takers(id, applied);
         for offset in 0..self.subs.get(&id).map_or(0, |sub| sub.items.len() as u64) {
             if let Some((holder, delivery)) = self.item(id, offset).lease() {
@@ -432,7 +432,7 @@ impl Model {
     }
 
     /// Deletes a subscription's default dead-letter topic if it is now unused.
-    pub fn drop_unused(&mut self, dead: &str, topic: &str, sub: &str, applied: &Applied<'_>) {
+    pub fn drop_unused(&mut self, dead: &str, topic: &str, sub: &str, applied: &Observed<'_>) {
         if dead == default_dead_letter(topic, sub)
             && let Some(dead) = self.topic_named(dead)
             && self.is_unused(dead)
@@ -512,7 +512,7 @@ impl Model {
 
     /// Adopts each topic's first retained offset from the core, after checking that only finished or expired messages
     /// were dropped.
-    fn adopt_first(&mut self, applied: &Applied<'_>) {
+    fn adopt_first(&mut self, applied: &Observed<'_>) {
         for id in self.topics.keys().copied().collect::<Vec<_>>() {
             let first = self.topics[&id].first;
             let reported = applied.core.first_kept(id).0;

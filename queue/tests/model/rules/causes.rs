@@ -3,7 +3,7 @@
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::state::*;
 
 impl Model {
@@ -50,7 +50,7 @@ impl Model {
     }
 
     /// Keeps each returned message of a subscription that is being deleted: at its offset, or else as a copy.
-    pub fn leave_returned(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
+    pub fn leave_returned(&mut self, id: SubscriptionId, applied: &Observed<'_>) {
         let topic_id = self.subs[&id].topic;
         for (at, item) in
             (0..).zip(self.subs[&id].items.clone()).filter(|(_, item)| item.has_returned())
@@ -86,7 +86,7 @@ impl Model {
     }
 
     /// Appends a message to its topic again, for later subscriptions only.
-    pub fn add_unclaimed_copy(&mut self, topic_id: TopicId, at: u64, applied: &Applied<'_>) {
+    pub fn add_unclaimed_copy(&mut self, topic_id: TopicId, at: u64, applied: &Observed<'_>) {
         let topic = &self.topics[&topic_id];
         let message = topic.messages[at as usize].clone();
         let copy = topic.next();

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 
 use millpond_protocol::control::{DeadFilter, DeadReason, RedriveTarget};
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId};
-use millpond_queue::internal::{DeadLetter, Outcome, Record};
+use millpond_queue::{Applied, DeadLetter, Record};
 
 use crate::coverage::Rule;
-use crate::rules::apply::{Applied, reasons};
+use crate::rules::apply::{Observed, reasons};
 use crate::state::*;
 
 impl Model {
-    pub fn apply_dead_letter_record(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
+    pub fn apply_dead_letter_record(&mut self, record: &Record<'_>, applied: &Observed<'_>) {
         match record {
             Record::Redrive { topic, source_topic, subscription, filter, rate_per_s, target } => {
                 let all = DeadFilter { limit: None, ..filter.clone() };
@@ -36,7 +36,7 @@ impl Model {
                 )])) {
                     return;
                 }
-                let Outcome::Redrive(view) = applied.outcome else {
+                let Applied::Redrive(view) = applied.outcome else {
                     panic!("a redrive must return its view: {:?}", applied.outcome);
                 };
                 assert_eq!((view.total, view.done), (total, 0), "{view:?}");
@@ -78,7 +78,7 @@ impl Model {
                 if letters.is_empty() && applied.code().is_some() {
                     return;
                 }
-                assert_eq!(*applied.outcome, Outcome::Purged { count: letters.len() as u64 });
+                assert_eq!(*applied.outcome, Applied::Purged { count: letters.len() as u64 });
                 for at in &letters {
                     self.take_letter(*topic, *at, applied);
                 }
@@ -111,7 +111,7 @@ impl Model {
         &mut self,
         dead: TopicId,
         at: u64,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Option<ExpectedLetter> {
         let topic = self.topics.get_mut(&dead)?;
         let letter = topic.messages.get_mut(at as usize)?.letter.take()?;
@@ -136,7 +136,7 @@ impl Model {
         redrive: u64,
         letters: &[Offset],
         next: Offset,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(known) = self.redrives.get(&redrive).cloned() else {
             return;
@@ -191,7 +191,7 @@ impl Model {
     }
 
     /// Makes a dead message ready again. Its failure count restarts, while deliveries and releases keep counting.
-    pub fn revive(&mut self, sub: SubscriptionId, letter: &ExpectedLetter, applied: &Applied<'_>) {
+    pub fn revive(&mut self, sub: SubscriptionId, letter: &ExpectedLetter, applied: &Observed<'_>) {
         if letter.sub != sub {
             return;
         }
@@ -201,7 +201,7 @@ impl Model {
     }
 
     /// Does for any finished message what [`Self::revive`] does for a dead one.
-    pub fn make_ready_again(&mut self, sub: SubscriptionId, offset: u64, applied: &Applied<'_>) {
+    pub fn make_ready_again(&mut self, sub: SubscriptionId, offset: u64, applied: &Observed<'_>) {
         let next = self.subs[&sub].items.len() as u64;
         let item = self.item(sub, offset);
         item.state = State::Ready;
@@ -221,7 +221,7 @@ impl Model {
         item.lost_last = None;
     }
 
-    pub fn copy(&mut self, source: TopicId, letter: &ExpectedLetter, applied: &Applied<'_>) {
+    pub fn copy(&mut self, source: TopicId, letter: &ExpectedLetter, applied: &Observed<'_>) {
         let original = self
             .topics
             .get(&letter.topic)
@@ -251,7 +251,7 @@ impl Model {
         id: SubscriptionId,
         offset: u64,
         reasons: Vec<DeadReason>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let sub = &self.subs[&id];
         let topic_id = sub.topic;
@@ -284,7 +284,7 @@ impl Model {
         offset: u64,
         item: Item,
         reasons: Vec<DeadReason>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let sub = &self.subs[&id];
         let topic = self.topics.get_mut(&sub.topic).unwrap();
@@ -311,7 +311,7 @@ impl Model {
     }
 
     /// Checks I6: the core created exactly one dead letter for each message that the current record dead-lettered.
-    pub fn check_letters(&mut self, applied: &Applied<'_>) {
+    pub fn check_letters(&mut self, applied: &Observed<'_>) {
         while !self.new_dead_letters.is_empty() {
             let dead_name = self.new_dead_letters[0].dead_topic.clone();
             let dead = self.dead_topic(&dead_name, applied.core);

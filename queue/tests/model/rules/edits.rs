@@ -3,12 +3,10 @@
 use millpond_protocol::call::{BulkActionState, EditResult, PendingState};
 use millpond_protocol::control::{DeadReason, RedriveTarget};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{
-    BulkActionPlan, Change, Collection, EditItem, EditRecord, Outcome, Record,
-};
+use millpond_queue::{Applied, BulkActionPlan, Change, Collection, EditItem, EditRecord, Record};
 
 use crate::coverage::Rule;
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::state::*;
 
 /// A bulk action that changes every match in `next..end`.
@@ -49,7 +47,7 @@ impl BulkAction {
 }
 
 impl Model {
-    pub fn apply_edits(&mut self, record: &EditRecord, applied: &Applied<'_>) {
+    pub fn apply_edits(&mut self, record: &EditRecord, applied: &Observed<'_>) {
         if let Some((bulk_action, offsets, next)) = step_of(record) {
             if self.redrives.contains_key(&bulk_action) {
                 return self.redrive_step(bulk_action, &offsets, next, applied);
@@ -59,7 +57,7 @@ impl Model {
             }
         }
         match (record, applied.outcome) {
-            (EditRecord::Edit { collection, change, items }, Outcome::Edited(found)) => {
+            (EditRecord::Edit { collection, change, items }, Applied::Edited(found)) => {
                 let edit = |item: &EditItem| {
                     (item.offset, self.edit(collection, change, item.offset.0, applied))
                 };
@@ -67,7 +65,7 @@ impl Model {
                 let found: Vec<_> = found.iter().map(|one| (one.offset, one.result)).collect();
                 assert_eq!(found, expected, "{record:?}");
             }
-            (EditRecord::StartBulkAction(plan), Outcome::BulkAction(status)) => {
+            (EditRecord::StartBulkAction(plan), Applied::BulkAction(status)) => {
                 self.fresh_id(4, status.job);
                 let (next, end) = self.range_of(&plan.collection);
                 let mut bulk_action = BulkAction {
@@ -97,12 +95,12 @@ impl Model {
                 }
                 self.bulk_actions.insert(status.job, bulk_action);
             }
-            (EditRecord::BulkActionStep { bulk_action, items, next }, Outcome::BulkAction(_)) => {
+            (EditRecord::BulkActionStep { bulk_action, items, next }, Applied::BulkAction(_)) => {
                 self.bulk_action_step(*bulk_action, items, *next, applied)
             }
             (
                 EditRecord::BulkActionStepSkipping { bulk_action: key, items, expiring, next },
-                Outcome::BulkAction(_),
+                Applied::BulkAction(_),
             ) => {
                 let bulk_action = self.bulk_actions.get_mut(key).unwrap();
                 assert!(
@@ -115,7 +113,7 @@ impl Model {
                 }
                 self.bulk_action_step(*key, items, *next, applied)
             }
-            (EditRecord::CancelBulkAction { bulk_action }, Outcome::BulkAction(_)) => {
+            (EditRecord::CancelBulkAction { bulk_action }, Applied::BulkAction(_)) => {
                 let bulk_action = self.bulk_actions.get_mut(bulk_action).unwrap();
                 if bulk_action.state() == BulkActionState::Running {
                     bulk_action.is_cancelled = true;
@@ -172,7 +170,7 @@ impl Model {
         key: u64,
         items: &[EditItem],
         next: Offset,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let mut bulk_action = self.bulk_actions[&key].clone();
         if bulk_action.state() != BulkActionState::Running {
@@ -378,7 +376,7 @@ impl Model {
         collection: &Collection,
         change: &Change,
         at: u64,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> EditResult {
         let result = self.edit_result(collection, change, at, applied.stamp);
         let rule = match (result, collection) {
@@ -403,7 +401,7 @@ impl Model {
         id: TopicId,
         change: &Change,
         at: u64,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Rule {
         for sub in self.subs_of(id) {
             let item = self.subs[&sub].items.get(at as usize);
@@ -428,7 +426,7 @@ impl Model {
         id: SubscriptionId,
         change: &Change,
         at: u64,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Rule {
         if self.is_proposed(id, at) {
             self.reached.insert(Rule::EditOvertakesLease);
@@ -473,7 +471,7 @@ impl Model {
         dead: TopicId,
         change: &Change,
         at: u64,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Rule {
         let letter = self.take_letter(dead, at, applied).unwrap();
         let Change::Redrive(target) = change else {

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp};
-use millpond_queue::internal::{FailureKind, LeaseRange, Record, Rules, WithRules};
+use millpond_queue::{FailureKind, LeaseRange, Record, Rules, WithRules};
 
 use crate::checks::proposals::is_in;
 use crate::coverage::Rule;
-use crate::rules::apply::{Applied, reasons};
+use crate::rules::apply::{Observed, reasons};
 use crate::state::*;
 
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ fn rate_of(rules: &SubscriptionRules) -> Option<(u64, u64)> {
 }
 
 impl Model {
-    pub fn apply_with_rules(&mut self, with: &WithRules<'_>, applied: &Applied<'_>) {
+    pub fn apply_with_rules(&mut self, with: &WithRules<'_>, applied: &Observed<'_>) {
         let (Record::SubscriptionUpdate { subscription, .. }, Rules::Subscription(changes)) =
             with.parts()
         else {
@@ -140,7 +140,7 @@ impl Model {
         id: SubscriptionId,
         offset: u64,
         held: Option<LeaseName>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let sub = self.subs.get_mut(&id).unwrap();
         if !sub.rules.has_breaker() {
@@ -264,7 +264,7 @@ impl Model {
         id: SubscriptionId,
         offset: u64,
         delay_ms: Option<u64>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let item = self.item(id, offset);
         if item.leases.last().is_some_and(|past| past.kind().is_some()) {

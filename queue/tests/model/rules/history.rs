@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
-use millpond_queue::internal::Record;
+use millpond_queue::Record;
 
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::state::*;
 
 #[derive(Clone, Debug, Default)]
@@ -28,7 +28,7 @@ impl Topic {
 
 impl Model {
     /// Checks that nothing is forgotten early, and adopts the core's choice of what else it still remembers.
-    pub fn check_memory(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
+    pub fn check_memory(&mut self, record: &Record<'_>, applied: &Observed<'_>) {
         for (id, topic) in &mut self.topics {
             let subs = self.subs.values().filter(|sub| sub.topic == *id);
             let items = subs.flat_map(|sub| (0..).zip(&sub.items).map(|(at, it)| (sub.id, at, it)));

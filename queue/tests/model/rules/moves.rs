@@ -2,10 +2,10 @@
 
 use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{MoveState, MoveView, Outcome};
+use millpond_queue::{Applied, MoveState, MoveView};
 
 use crate::coverage::Rule;
-use crate::rules::apply::{Applied, reasons};
+use crate::rules::apply::{Observed, reasons};
 use crate::state::*;
 
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ impl Model {
         id: SubscriptionId,
         destination: Option<TopicId>,
         rate_per_s: Option<u32>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(sub) = self.subs.get(&id) else {
             applied.accepted(&[ErrorCode::UnknownSubscription]);
@@ -38,7 +38,7 @@ impl Model {
         ])) {
             return;
         }
-        let Outcome::Move(started) = applied.outcome else {
+        let Applied::Move(started) = applied.outcome else {
             panic!("a move must return its task: {:?}", applied.outcome);
         };
         let view = MoveView {
@@ -66,12 +66,12 @@ impl Model {
         self.subs.get_mut(&id).unwrap().moves.push(task);
     }
 
-    pub fn cancel_move(&mut self, id: SubscriptionId, task: u64, applied: &Applied<'_>) {
+    pub fn cancel_move(&mut self, id: SubscriptionId, task: u64, applied: &Observed<'_>) {
         let running = self.running_move(id, task);
         let refusals = reasons(&[(running.is_none(), ErrorCode::OffsetOutOfRange)]);
         if let (true, Some(task)) = (applied.accepted(&refusals), running) {
             task.view.state = MoveState::Cancelled;
-            assert_eq!(*applied.outcome, Outcome::Move(task.view.clone()));
+            assert_eq!(*applied.outcome, Applied::Move(task.view.clone()));
             self.reached.insert(Rule::MoveCancelled);
         }
     }
@@ -82,7 +82,7 @@ impl Model {
         number: u64,
         offsets: &[Offset],
         next: Offset,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(mut task) = self.running_move(id, number).cloned() else {
             return;
@@ -118,7 +118,7 @@ impl Model {
         id: SubscriptionId,
         at: u64,
         topic: TopicId,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> bool {
         let bytes = self.message(&self.subs[&id], at).bytes;
         if !self.topics.contains_key(&topic) || !self.has_room(topic, Some(bytes)) {
@@ -146,7 +146,7 @@ impl Model {
 
     /// Returns a dead letter to the subscription in which it failed, or else to that topic. Returns false if the
     /// message is no dead letter, if both are gone, or if the topic is full.
-    fn move_back(&mut self, id: SubscriptionId, at: u64, applied: &Applied<'_>) -> bool {
+    fn move_back(&mut self, id: SubscriptionId, at: u64, applied: &Observed<'_>) -> bool {
         let sub = &self.subs[&id];
         let letter = self.message(sub, at).letter.as_ref();
         if !letter.is_some_and(|letter| self.topics.contains_key(&letter.topic))

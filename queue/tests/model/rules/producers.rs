@@ -6,10 +6,10 @@ use millpond_protocol::hot::AckKind;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Epoch, ErrorCode, ProducerKey, Sequence, Timestamp, TopicId};
-use millpond_queue::internal::{Effect, Outcome, PublishRecord};
+use millpond_queue::{Applied, Effect, PublishRecord};
 
 use crate::coverage::Rule;
-use crate::rules::apply::{Applied, reasons};
+use crate::rules::apply::{Observed, reasons};
 use crate::state::*;
 
 impl Model {
@@ -18,7 +18,7 @@ impl Model {
         topic: TopicId,
         id: Option<&str>,
         resume: Option<ProducerResume>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let known = match (id, resume) {
             (Some(id), _) => {
@@ -52,7 +52,7 @@ impl Model {
         ])) {
             return;
         }
-        let Outcome::ProducerOpened { topic: of, producer: key, epoch, last_sequence } =
+        let Applied::ProducerOpened { topic: of, producer: key, epoch, last_sequence } =
             *applied.outcome
         else {
             panic!("an opened producer has an epoch: {:?}", applied.outcome);
@@ -98,7 +98,7 @@ impl Model {
         key: ProducerKey,
         epoch: Epoch,
         batch: &Batch,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(producer) = self.producers.get(&key).filter(|found| found.topic == topic) else {
             applied.accepted(&[
@@ -122,7 +122,7 @@ impl Model {
         if !rest.is_empty() && before_rest != last {
             assert!(!applied.accepted(&[ErrorCode::SequenceGap]));
             assert!(
-                matches!(*applied.outcome, Outcome::PublishRefused { last_accepted, .. } if last_accepted.0 == last)
+                matches!(*applied.outcome, Applied::PublishRefused { last_accepted, .. } if last_accepted.0 == last)
             );
             self.counts.gaps += 1;
             return;
@@ -135,7 +135,7 @@ impl Model {
                 "refused although the topic is not at its limit"
             );
             assert!(
-                matches!(*applied.outcome, Outcome::PublishRefused { last_accepted, .. } if last_accepted.0 == last)
+                matches!(*applied.outcome, Applied::PublishRefused { last_accepted, .. } if last_accepted.0 == last)
             );
             return;
         }
@@ -149,7 +149,7 @@ impl Model {
     }
 
     /// Applies a publish without a producer, which has no duplicates.
-    pub fn append_all(&mut self, publish: &PublishRecord<'_>, applied: &Applied<'_>) {
+    pub fn append_all(&mut self, publish: &PublishRecord<'_>, applied: &Observed<'_>) {
         let topic = publish.topic;
         let published = applied.stamp;
         let is_missing = !self.topics.contains_key(&topic);
@@ -157,7 +157,7 @@ impl Model {
             return;
         }
         assert!(!self.is_full(topic), "accepted although the topic is at its limit");
-        let Outcome::Published { appended: Some(run), .. } = applied.outcome else {
+        let Applied::Published { appended: Some(run), .. } = applied.outcome else {
             panic!("an append must return its offsets: {:?}", applied.outcome);
         };
         let base = self.topics[&topic].next();
@@ -172,8 +172,8 @@ impl Model {
     }
 
     /// Checks I3: one append per (producer, epoch, sequence), and a duplicate gets the original offset.
-    fn check_rows(&self, key: ProducerKey, batch: &Batch, skip: usize, applied: &Applied<'_>) {
-        let Outcome::Published { rows, appended, last_accepted } = applied.outcome else {
+    fn check_rows(&self, key: ProducerKey, batch: &Batch, skip: usize, applied: &Observed<'_>) {
+        let Applied::Published { rows, appended, last_accepted } = applied.outcome else {
             panic!("a publish must return ack rows: {:?}", applied.outcome);
         };
         let producer = &self.producers[&key];

@@ -4,7 +4,7 @@ use millpond_protocol::control::{DeadReason, RedriveTarget};
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{SubscriptionId, TopicId};
 
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::state::*;
 
 impl Model {
@@ -56,7 +56,7 @@ impl Model {
     }
 
     /// Applies a trim. It evicts messages in the order of their arrival, up to `end`, until the topic fits its limit.
-    pub fn trim(&mut self, id: TopicId, end: u64, applied: &Applied<'_>) {
+    pub fn trim(&mut self, id: TopicId, end: u64, applied: &Observed<'_>) {
         let Some(topic) =
             self.topics.get(&id).filter(|it| it.config.on_limit != OnLimit::RefusePublish)
         else {
@@ -114,7 +114,7 @@ impl Model {
         }
     }
 
-    fn evict(&mut self, id: SubscriptionId, at: u64, applied: &Applied<'_>) {
+    fn evict(&mut self, id: SubscriptionId, at: u64, applied: &Observed<'_>) {
         let sub = &self.subs[&id];
         if self.topics[&sub.topic].config.on_limit == OnLimit::DeadLetter
             && !sub.dead_topic.is_empty()
@@ -127,7 +127,7 @@ impl Model {
     }
 
     /// Ends the waiting messages that were redriven too long ago.
-    pub fn expire_redriven(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
+    pub fn expire_redriven(&mut self, id: SubscriptionId, applied: &Observed<'_>) {
         for at in 0..self.subs.get(&id).map_or(0, |sub| sub.items.len() as u64) {
             let sub = &self.subs[&id];
             let item = &sub.items[at as usize];

@@ -13,13 +13,13 @@ use millpond_protocol::policy::{Backoff, Jitter};
 use millpond_protocol::{
     Delivery, ErrorCode, Offset, SessionId, SubscriptionId, Timestamp, TopicId,
 };
-use millpond_queue::internal::{
-    Effect, Expired, FailureKind, LeaseRange, OffsetRun, Outcome, Record, Refusal, SettleEntry,
+use millpond_queue::{
+    Applied, Effect, Expired, FailureKind, LeaseRange, OffsetRun, Record, Refusal, SettleEntry,
     SettleGroupsRecord,
 };
 
 use crate::coverage::Rule;
-use crate::rules::apply::Applied;
+use crate::rules::apply::Observed;
 use crate::state::*;
 
 /// The required result of one settlement.
@@ -52,7 +52,7 @@ pub struct Settled<'a> {
 }
 
 impl Model {
-    pub fn apply_lease_record(&mut self, record: &Record<'_>, applied: &Applied<'_>) {
+    pub fn apply_lease_record(&mut self, record: &Record<'_>, applied: &Observed<'_>) {
         match record {
             Record::Lease { subscription, session, ranges } => {
                 self.lease(*subscription, *session, ranges, applied)
@@ -170,7 +170,7 @@ impl Model {
         topic: TopicId,
         offset: u64,
         reason: DeadReason,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         for sub in self.subs_of(topic) {
             if self.subs[&sub].is_queue() {
@@ -186,7 +186,7 @@ impl Model {
         sub: SubscriptionId,
         offset: u64,
         reason: DeadReason,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let item = &self.subs[&sub].items[offset as usize];
         if item.is_finished() {
@@ -207,7 +207,7 @@ impl Model {
     }
 
     /// Returns whether the current record made the core dead-letter this message, or drop it as expired.
-    fn is_removed(&self, sub: SubscriptionId, offset: u64, applied: &Applied<'_>) -> bool {
+    fn is_removed(&self, sub: SubscriptionId, offset: u64, applied: &Observed<'_>) -> bool {
         let status = applied.core.message_status(sub, Offset(offset), applied.stamp);
         match status.and_then(|status| status.state) {
             Some(MessageState::Acked) if self.subs[&sub].drops_expired => true,
@@ -223,7 +223,7 @@ impl Model {
         id: SubscriptionId,
         offset: u64,
         mut reasons: Vec<DeadReason>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         if self.subs[&id].drops_expired {
             reasons.retain(|reason| !matches!(reason, DeadReason::Expired | DeadReason::MaxAge));
@@ -237,7 +237,7 @@ impl Model {
     }
 
     /// Returns whether the current record made the core create a dead letter for this message.
-    fn is_letter_new(&self, sub: SubscriptionId, offset: u64, applied: &Applied<'_>) -> bool {
+    fn is_letter_new(&self, sub: SubscriptionId, offset: u64, applied: &Observed<'_>) -> bool {
         let Some(dead) = self.topic_named(&self.subs[&sub].dead_topic) else {
             return false;
         };
@@ -252,7 +252,7 @@ impl Model {
         id: SubscriptionId,
         session: SessionId,
         ranges: &[LeaseRange],
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let is_known = self.sessions.get(&session).is_some_and(|known| known.sub == id);
         for lease in names(ranges) {
@@ -312,7 +312,7 @@ impl Model {
         session: SessionId,
         acks: &[AckRun],
         items: &[SettleEntry],
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(sub) = self.subs.get(&id) else {
             let gone =
@@ -326,7 +326,7 @@ impl Model {
             applied.accepted(&[ErrorCode::WrongMode, ErrorCode::SessionEnded]);
             return;
         }
-        let Outcome::Settled { count, refused } = applied.outcome else {
+        let Applied::Settled { count, refused } = applied.outcome else {
             panic!("expected a Settled outcome: {:?}", applied.outcome);
         };
         assert!(refused.is_sorted_by_key(|refusal| refusal.ordinal), "{refused:?}");
@@ -361,7 +361,7 @@ impl Model {
         session: SessionId,
         settled: Settled<'_>,
         refusal: Option<&Refusal>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Settled { lease, was_started, settlement } = settled;
         let offset = lease.offset.0;
@@ -475,7 +475,7 @@ impl Model {
         session: SessionId,
         clean: bool,
         begun: &[OffsetRun],
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         if !self.sessions.contains_key(&session) {
             return;
@@ -530,7 +530,7 @@ impl Model {
     }
 
     /// Returns a message whose session was lost. The second time makes it a suspect.
-    fn interrupt(&mut self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) {
+    fn interrupt(&mut self, id: SubscriptionId, offset: u64, applied: &Observed<'_>) {
         let item = self.item(id, offset);
         item.is_suspect = item.is_suspect || item.was_interrupted;
         item.was_interrupted = true;
@@ -539,7 +539,7 @@ impl Model {
 
     /// Returns a message that a lost session had not started. Only the delivery of a suspect counts, and the third release
     /// makes a suspect.
-    fn lose_unstarted(&mut self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) {
+    fn lose_unstarted(&mut self, id: SubscriptionId, offset: u64, applied: &Observed<'_>) {
         if self.is_spared(id, offset, None, applied.stamp) {
             return self.spare(id, offset, None, applied);
         }
@@ -560,7 +560,7 @@ impl Model {
         offset: u64,
         was_started: bool,
         delay_ms: Option<u64>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let item = self.item(id, offset);
         item.was_interrupted = false;
@@ -580,7 +580,7 @@ impl Model {
         kind: FailureKind,
         code: u32,
         delay_ms: Option<u64>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         self.item(id, offset).is_retrying = true;
         if self.is_spared(id, offset, Some((kind, code)), applied.stamp) {
@@ -658,7 +658,7 @@ impl Model {
         id: SubscriptionId,
         offset: u64,
         delay_ms: Option<u64>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         match self.is_spared(id, offset, None, applied.stamp) {
             true => self.spare(id, offset, delay_ms, applied),
@@ -671,7 +671,7 @@ impl Model {
         id: SubscriptionId,
         offset: u64,
         delay_ms: Option<u64>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let max_deliveries = self.subs[&id].config.max_deliveries;
         let item = self.item(id, offset);
@@ -698,7 +698,7 @@ impl Model {
     }
 
     /// Applies a recall, which does not count toward any limit.
-    pub fn recall(&mut self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) {
+    pub fn recall(&mut self, id: SubscriptionId, offset: u64, applied: &Observed<'_>) {
         let item = self.item(id, offset);
         if !item.is_restored {
             item.deliveries -= 1;
@@ -711,7 +711,7 @@ impl Model {
     }
 
     /// Returns whether a message that expired while leased is dead-lettered now that its lease has ended.
-    fn expires_with_lease(&self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) -> bool {
+    fn expires_with_lease(&self, id: SubscriptionId, offset: u64, applied: &Observed<'_>) -> bool {
         let item = &self.subs[&id].items[offset as usize];
         let outlived = self.outlived(&self.subs[&id], offset, applied.stamp);
 

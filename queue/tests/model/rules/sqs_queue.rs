@@ -2,10 +2,10 @@
 
 use millpond_protocol::name::{check_topic, default_dead_letter};
 use millpond_protocol::{ErrorCode, Offset, SubscriptionConfig, SubscriptionId, TopicConfig};
-use millpond_queue::internal::{LABEL_BYTES_MAX, Labels, Outcome, QueueChange, SqsQueueRecord};
+use millpond_queue::{Applied, LABEL_BYTES_MAX, Labels, QueueChange, SqsQueueRecord};
 
 use crate::coverage::Rule;
-use crate::rules::apply::{Applied, reasons};
+use crate::rules::apply::{Observed, reasons};
 use crate::state::*;
 use crate::world::World;
 
@@ -13,7 +13,7 @@ use crate::world::World;
 const DELIVERIES_MAX: u32 = 1_000_000;
 
 impl Model {
-    pub fn apply_sqs_queue(&mut self, record: &SqsQueueRecord, applied: &Applied<'_>) {
+    pub fn apply_sqs_queue(&mut self, record: &SqsQueueRecord, applied: &Observed<'_>) {
         match *record {
             SqsQueueRecord::Create { ref topic, ref subscription, ref change } => {
                 self.create_queue(topic, subscription, change, applied)
@@ -37,7 +37,13 @@ impl Model {
         }
     }
 
-    fn create_queue(&mut self, name: &str, sub: &str, change: &QueueChange, applied: &Applied<'_>) {
+    fn create_queue(
+        &mut self,
+        name: &str,
+        sub: &str,
+        change: &QueueChange,
+        applied: &Observed<'_>,
+    ) {
         let config = SubscriptionConfig {
             max_attempts: 65_535,
             max_deliveries: DELIVERIES_MAX,
@@ -59,7 +65,7 @@ impl Model {
         if !applied.accepted(&refusals) {
             return;
         }
-        let Outcome::SubscriptionCreated(id) = *applied.outcome else {
+        let Applied::SubscriptionCreated(id) = *applied.outcome else {
             panic!("a created queue has an id: {:?}", applied.outcome);
         };
         let topic = existing.unwrap_or_else(|| {
@@ -86,7 +92,7 @@ impl Model {
         }
     }
 
-    fn update_queue(&mut self, id: SubscriptionId, change: &QueueChange, applied: &Applied<'_>) {
+    fn update_queue(&mut self, id: SubscriptionId, change: &QueueChange, applied: &Observed<'_>) {
         let refusals = match self.subs.get(&id) {
             None => vec![ErrorCode::UnknownSubscription],
             Some(sub) if !sub.is_queue() => vec![ErrorCode::WrongMode],
@@ -129,7 +135,7 @@ impl Model {
         ])
     }
 
-    fn change_queue(&mut self, id: SubscriptionId, change: &QueueChange, applied: &Applied<'_>) {
+    fn change_queue(&mut self, id: SubscriptionId, change: &QueueChange, applied: &Observed<'_>) {
         let sub = self.subs.get_mut(&id).unwrap();
         sub.config = changed_config(&sub.config, change);
         sub.labels = changed_labels(&sub.labels, change);
@@ -139,7 +145,7 @@ impl Model {
         }
     }
 
-    fn delete_queue(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
+    fn delete_queue(&mut self, id: SubscriptionId, applied: &Observed<'_>) {
         if !applied.accepted(&self.unknown_sub(id)) {
             return;
         }
@@ -164,7 +170,7 @@ impl Model {
     }
 
     /// Sends a subscription's dead letters to `target`, or else to its default topic unless that closes a cycle.
-    fn relink(&mut self, id: SubscriptionId, target: Option<&str>, applied: &Applied<'_>) {
+    fn relink(&mut self, id: SubscriptionId, target: Option<&str>, applied: &Observed<'_>) {
         let sub = &self.subs[&id];
         let topic = self.topics[&sub.topic].name.clone();
         let name = sub.name.clone();

@@ -7,9 +7,9 @@ use millpond_protocol::policy::{SubscriptionMode, SubscriptionPatch};
 use millpond_protocol::{
     ErrorCode, Offset, SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicId,
 };
-use millpond_queue::internal::{Effect, Keep, Outcome, StartPosition};
+use millpond_queue::{Applied, Effect, Keep, StartPosition};
 
-use crate::rules::apply::{Applied, reasons};
+use crate::rules::apply::{Observed, reasons};
 use crate::state::*;
 
 impl Model {
@@ -23,7 +23,7 @@ impl Model {
         name: &str,
         config: &SubscriptionConfig,
         start: StartPosition,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(known) = self.topics.get(&topic) else {
             applied.accepted(&[
@@ -60,7 +60,7 @@ impl Model {
             return;
         }
         self.make_readers_park(config.dead_letter.as_deref());
-        let Outcome::SubscriptionCreated(id) = *applied.outcome else {
+        let Applied::SubscriptionCreated(id) = *applied.outcome else {
             panic!("a created subscription has an id: {:?}", applied.outcome);
         };
         self.add_sub(id, topic, name, config, clamp(start, first, next), applied);
@@ -78,7 +78,7 @@ impl Model {
         name: &str,
         config: &SubscriptionConfig,
         start: u64,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         self.fresh_id(2, u64::from(id.0));
         let next = self.topics[&topic].next();
@@ -170,7 +170,7 @@ impl Model {
         &mut self,
         id: SubscriptionId,
         patch: &SubscriptionPatch,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(sub) = self.subs.get(&id) else {
             applied.accepted(&[ErrorCode::UnknownSubscription]);
@@ -203,7 +203,7 @@ impl Model {
         }
     }
 
-    pub fn pause(&mut self, id: SubscriptionId, paused: bool, applied: &Applied<'_>) {
+    pub fn pause(&mut self, id: SubscriptionId, paused: bool, applied: &Observed<'_>) {
         if applied.accepted(&self.unknown_sub(id)) {
             self.subs.get_mut(&id).unwrap().paused = paused;
             if !paused {
@@ -217,7 +217,7 @@ impl Model {
         id: SubscriptionId,
         target: StartPosition,
         keep: Keep,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(sub) = self.subs.get(&id) else {
             applied.accepted(&[ErrorCode::UnknownSubscription]);
@@ -290,7 +290,7 @@ impl Model {
         id: SubscriptionId,
         offset: u64,
         time: Timestamp,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> bool {
         let sub = &self.subs[&id];
         let item = &sub.items[offset as usize];
@@ -310,7 +310,7 @@ impl Model {
         }
     }
 
-    fn move_stream(&mut self, id: SubscriptionId, target: u64, applied: &Applied<'_>) {
+    fn move_stream(&mut self, id: SubscriptionId, target: u64, applied: &Observed<'_>) {
         let gone = self.topics[&self.subs[&id].topic].gone.clone();
         let unclaimed = self.unclaimed_from(self.subs[&id].topic, target);
         let sub = self.subs.get_mut(&id).unwrap();
@@ -336,7 +336,7 @@ impl Model {
         id: SubscriptionId,
         session: SessionId,
         token: u64,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         if !applied.accepted(&self.unknown_sub(id)) {
             return;
@@ -346,7 +346,7 @@ impl Model {
             sub.line.push(session);
         }
         let is_active = sub.is_queue() || sub.line[0] == session;
-        let Outcome::SessionOpened {
+        let Applied::SessionOpened {
             session: opened,
             topic,
             subscription,
@@ -389,7 +389,7 @@ impl Model {
         id: SubscriptionId,
         session: SessionId,
         next: Offset,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) {
         let Some(sub) = self.subs.get_mut(&id) else {
             applied.accepted(&[
@@ -404,7 +404,7 @@ impl Model {
         let end = self.topics[&sub.topic].next();
         let beyond = next.0 > end;
         if beyond && known && sub.line.first() == Some(&session) && applied.code().is_none() {
-            let clamped = Outcome::Committed { next: Offset(end) };
+            let clamped = Applied::Committed { next: Offset(end) };
             assert_eq!(
                 *applied.outcome, clamped,
                 "a commit beyond the end must be refused or clamped"
@@ -422,7 +422,7 @@ impl Model {
             while sub.gone.contains(&sub.committed) {
                 sub.committed += 1;
             }
-            assert_eq!(*applied.outcome, Outcome::Committed { next: Offset(sub.committed) });
+            assert_eq!(*applied.outcome, Applied::Committed { next: Offset(sub.committed) });
         }
     }
 }

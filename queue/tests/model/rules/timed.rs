@@ -2,13 +2,13 @@
 
 use millpond_protocol::control::{LeaseName, Outcome as SettleOutcome};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp};
-use millpond_queue::internal::{
-    FailureKind, LeaseKind, LoggedSettlement, Outcome, Refusal, SESSION_GRACE_MS,
+use millpond_queue::{
+    Applied, FailureKind, LeaseKind, LoggedSettlement, Refusal, SESSION_GRACE_MS,
     SettleTakenRecord, TakeRecord, TakenMessage, TimedOutRecord,
 };
 
 use crate::coverage::Rule;
-use crate::rules::apply::{Applied, reasons};
+use crate::rules::apply::{Observed, reasons};
 use crate::rules::settle::{Settled, names};
 use crate::state::*;
 
@@ -30,12 +30,12 @@ enum Reach {
 }
 
 impl Model {
-    pub fn take(&mut self, take: &TakeRecord, applied: &Applied<'_>) {
+    pub fn take(&mut self, take: &TakeRecord, applied: &Observed<'_>) {
         let id = take.subscription;
         if !applied.accepted(&self.unknown_sub(id)) {
             return;
         }
-        let Outcome::Taken(taken) = applied.outcome else {
+        let Applied::Taken(taken) = applied.outcome else {
             panic!("a take must return its messages: {:?}", applied.outcome);
         };
         let mut taken = taken.iter().peekable();
@@ -88,7 +88,7 @@ impl Model {
         }
     }
 
-    pub fn settle_taken(&mut self, record: &SettleTakenRecord, applied: &Applied<'_>) {
+    pub fn settle_taken(&mut self, record: &SettleTakenRecord, applied: &Observed<'_>) {
         let id = record.subscription;
         let sub = self.subs.get(&id);
         if !applied.accepted(&reasons(&[
@@ -97,7 +97,7 @@ impl Model {
         ])) {
             return;
         }
-        let Outcome::Settled { count, refused } = applied.outcome else {
+        let Applied::Settled { count, refused } = applied.outcome else {
             panic!("expected a Settled outcome: {:?}", applied.outcome);
         };
         assert_eq!(*count, record.items.len() as u64);
@@ -151,7 +151,7 @@ impl Model {
         id: SubscriptionId,
         lease: LeaseName,
         lease_ms: Option<u64>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Result<(), ErrorCode> {
         if !self.holds(id, LeaseKind::Native.holder(), lease) {
             return Err(ErrorCode::LeaseLost);
@@ -190,7 +190,7 @@ impl Model {
         id: SubscriptionId,
         lease: LeaseName,
         refusal: Option<&Refusal>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Result<(), ErrorCode> {
         let reach = self.reach(id, lease, refusal);
         self.reached.insert(match reach {
@@ -222,7 +222,7 @@ impl Model {
         lease: LeaseName,
         ms: u64,
         refusal: Option<&Refusal>,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Result<(), ErrorCode> {
         let offset = lease.offset.0;
         let now = applied.stamp;
@@ -304,7 +304,7 @@ impl Model {
         &mut self,
         id: SubscriptionId,
         lease: LeaseName,
-        applied: &Applied<'_>,
+        applied: &Observed<'_>,
     ) -> Result<(), ErrorCode> {
         if self.timed_lease(id, lease).is_some() {
             self.reached.insert(Rule::GivenBack);
@@ -317,7 +317,7 @@ impl Model {
     }
 
     /// Ends the named leases, except those that were settled or extended since the record was proposed.
-    pub fn time_out(&mut self, record: &TimedOutRecord, applied: &Applied<'_>) {
+    pub fn time_out(&mut self, record: &TimedOutRecord, applied: &Observed<'_>) {
         let id = record.subscription;
         if !applied.accepted(&self.unknown_sub(id)) {
             return;

@@ -8,7 +8,7 @@ use millpond_protocol::{
     Epoch, LogIndex, Message, ProducerKey, Sequence, SessionId, SubscriptionConfig, SubscriptionId,
     Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
+use millpond_queue::{
     LeaseKind, Options, Proposal, PublishRecord, Queue, Record, RecordId, StartPosition, Taker,
 };
 
@@ -42,7 +42,7 @@ impl World {
             sequence: 0,
         };
         world.apply(&Record::Start { recovery_epoch: 1 });
-        world.apply(&Record::Level(millpond_queue::internal::Level::NEWEST.number()));
+        world.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         world.apply(&Record::TopicCreate { name: "t", config: TopicConfig::default() });
         world.apply(&Record::SubscriptionCreate {
             topic: TopicId(1),

@@ -1,6 +1,6 @@
 //! Fuzzes the record decoder. A record that decodes must survive a round trip.
 
-use millpond_queue::internal::Record;
+use millpond_queue::Record;
 
 const OLD_LEVEL_KIND: u8 = 71;
 

@@ -4,7 +4,7 @@
 use crate::Input;
 use bytes::Bytes;
 use millpond_protocol::Timestamp;
-use millpond_queue::internal::{Options, Queue};
+use millpond_queue::{Options, Queue};
 
 pub fn check(input: &[u8]) {
     let mut input = Input(input);

@@ -8,7 +8,7 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::control::{MessageState, RedriveTarget};
 use millpond_protocol::{MessageView, Offset, SubscriptionId};
-use millpond_queue::internal::{Change, EditRecord, GroupRecord, Outcome, Queue, Record, Report};
+use millpond_queue::{Applied, Change, EditRecord, GroupRecord, Queue, Record, Report};
 
 use super::{Asked, Witness, is_changed, send_of};
 use crate::tasks::event::{Event, GroupRequest, JobNo, PartFacts, Place, job_of};
@@ -138,7 +138,7 @@ impl Witness {
     pub(super) fn follow_edits(
         &self,
         asked: Option<&Asked>,
-        outcome: &Outcome,
+        outcome: &Applied,
         events: &mut Vec<Event>,
     ) {
         let Some(Asked(
@@ -152,7 +152,7 @@ impl Witness {
         let is_cancel = *change != Change::RunAgain;
         for &follow_up in jobs.iter().filter(|job| self.follow_ups.contains_key(job)) {
             if self.jobs[follow_up].is_finished == is_cancel && is_changed(outcome, follow_up) {
-                let is_accepted = matches!(outcome, Outcome::Edited(_));
+                let is_accepted = matches!(outcome, Applied::Edited(_));
                 events.push(Event::PartsEdited { follow_up, is_cancel, is_accepted });
             }
         }
@@ -162,10 +162,10 @@ impl Witness {
     pub(super) fn add_members(
         &mut self,
         record: &GroupRecord<'_>,
-        outcome: &Outcome,
+        outcome: &Applied,
         events: &mut Vec<Event>,
     ) {
-        let Outcome::Step { result: AckAndPublishResult::Done { runs, is_resent: false }, .. } =
+        let Applied::Step { result: AckAndPublishResult::Done { runs, is_resent: false }, .. } =
             outcome
         else {
             return;

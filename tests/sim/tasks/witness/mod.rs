@@ -8,14 +8,13 @@ mod groups;
 
 use std::collections::BTreeMap;
 
-use millpond_broker::shard::internal::Target;
+use millpond_broker::shard::io::Target;
 use millpond_protocol::call::{EditResult, Explanation, MessageOutcome, PartCounts, SavedValue};
 use millpond_protocol::control::{LeaseName, MessageState};
 use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{
-    BulkOperation, BulkRecord, Change, Collection, EditRecord, FailureKind, GroupsRecord,
-    JournalEvent, Level, LoggedSettlement, Options, Outcome, Queue, Record, RecordId, SaveRecord,
-    TaskView,
+use millpond_queue::{
+    Applied, BulkOperation, BulkRecord, Change, Collection, EditRecord, FailureKind, GroupsRecord,
+    JournalEvent, Level, LoggedSettlement, Options, Queue, Record, RecordId, SaveRecord, TaskView,
 };
 
 use self::groups::is_finished;
@@ -180,12 +179,12 @@ impl Witness {
     fn requests(
         &self,
         record: &Record<'_>,
-        outcome: &Outcome,
+        outcome: &Applied,
         dues: &BTreeMap<JobNo, u64>,
     ) -> Vec<Event> {
         let now = self.queue.last_timestamp();
         match (record.unnamed(), outcome) {
-            (_, Outcome::Error(_)) => Vec::new(),
+            (_, Applied::Error(_)) => Vec::new(),
             (Record::Start { .. }, _) => vec![Event::Restarted],
             (Record::Level(level), _) if *level >= Level::Outages.number() => {
                 vec![Event::Upgraded(*level)]
@@ -200,7 +199,7 @@ impl Witness {
                     Control::logged_by(&tasks.change).map(|(task, it)| Event::Controlled(task, it));
                 stated.map(|(task, it)| Event::Stated(task, it)).chain(control).collect()
             }
-            (Record::WorkerTake(take), Outcome::Taken(taken)) => {
+            (Record::WorkerTake(take), Applied::Taken(taken)) => {
                 let Record::Named(named) = record else { panic!("every worker has a name") };
                 Vec::from_iter(taken.iter().map(|job| {
                     Event::Started {
@@ -224,7 +223,7 @@ impl Witness {
                     _ => Event::Settled(item.lease),
                 }))
             }
-            (Record::Save(save), Outcome::Settled { refused, .. }) => {
+            (Record::Save(save), Applied::Settled { refused, .. }) => {
                 saved(save, refused.is_empty(), now)
             }
             _ => Vec::from_iter(self.seeks.first().map(|_| Event::Replayed)),
@@ -232,8 +231,8 @@ impl Witness {
     }
 
     /// Reports the sends and the copies.
-    fn add_jobs(&mut self, record: &Record<'_>, outcome: &Outcome, events: &mut Vec<Event>) {
-        if let Outcome::Published { rows, .. } | Outcome::Keyed { rows, .. } = outcome {
+    fn add_jobs(&mut self, record: &Record<'_>, outcome: &Applied, events: &mut Vec<Event>) {
+        if let Applied::Published { rows, .. } | Applied::Keyed { rows, .. } = outcome {
             let mut rest = record.as_publish().expect("a publish has this outcome").messages;
             let mut runs = Vec::from_iter(rows.iter().map(|row| (row.offset, row.count)));
             // Only a publish with keys has rows.
@@ -419,12 +418,12 @@ fn change_of(asked: Option<&Asked>, job: JobNo) -> Option<&Change> {
 }
 
 /// Returns whether an edit has changed a job that it names. A bulk action's step does not tell, and may have.
-fn is_changed(outcome: &Outcome, job: JobNo) -> bool {
+fn is_changed(outcome: &Applied, job: JobNo) -> bool {
     match outcome {
-        Outcome::Edited(results) => {
+        Applied::Edited(results) => {
             results.iter().any(|it| it.offset.0 == job as u64 && it.result == EditResult::Changed)
         }
-        _ => !matches!(outcome, Outcome::Error(_)),
+        _ => !matches!(outcome, Applied::Error(_)),
     }
 }
 

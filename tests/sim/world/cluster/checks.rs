@@ -4,17 +4,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use millpond_broker::shard::internal::{Done, Input, Operation, Output};
+use millpond_broker::shard::io::{Done, Input, Output};
 use millpond_broker::shard::member::EntryId;
 use millpond_broker::shard::replica::Entry;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
-use millpond_queue::internal::{PublishRecord, Queue};
+use millpond_queue::{PublishRecord, Queue};
 use millpond_wal::{LogIndex, Payload};
 
 use super::purged;
 use crate::history::Event;
 use crate::observe::{self, SimShard};
 use crate::operations::OpenCall;
+use crate::requests::ShardInput;
 use crate::world::World;
 use crate::world::crash::Abort;
 
@@ -132,15 +133,17 @@ impl World {
     pub(super) fn check_admission(
         &mut self,
         shard: &SimShard,
-        input: &Input<()>,
+        input: &ShardInput,
     ) -> Result<(), Abort> {
         let Some(epoch) = self.process().epoch.as_mut().filter(|epoch| !epoch.has_admitted) else {
             return Ok(());
         };
-        epoch.has_admitted = match input {
-            Input::Operation { operation, .. } => matches!(**operation, Operation::Step(_)),
-            _ => matches!(input, Input::Append { .. }),
+        let ShardInput::Input(input) = input else {
+            epoch.has_admitted = matches!(input, ShardInput::AckAndPublish(..));
+            return Ok(());
         };
+        let input = &**input;
+        epoch.has_admitted = matches!(input, Input::Append { .. });
         let &Input::Publish {
             topic,
             producer,

@@ -1,7 +1,7 @@
 //! Checks that members never get different digests, whatever restarts, copies and flushes they have been through.
 
 use millpond_broker::shard::replica::Entry;
-use millpond_queue::internal::{Digest, DigestPosition, DigestRecord, Queue, Record};
+use millpond_queue::{Digest, DigestPosition, DigestRecord, Queue, Record};
 
 use crate::history::Event;
 use crate::observe::{self, SimShard};

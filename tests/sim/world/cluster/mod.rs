@@ -29,7 +29,7 @@ use bytes::Bytes;
 use millpond_broker::shard::create_member_log;
 use millpond_broker::shard::member::{Addresses, ClusterId, EntryId, MemberId, MemberState};
 use millpond_broker::shard::replica::Entry;
-use millpond_queue::internal::Digest;
+use millpond_queue::Digest;
 use millpond_wal::LogIndex;
 
 use self::consensus::Leadership;

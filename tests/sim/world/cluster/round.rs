@@ -3,7 +3,6 @@
 use millpond_protocol::Timestamp;
 
 use crate::observe::SimShard;
-use crate::requests::ShardInput;
 use crate::world::crash::Abort;
 use crate::world::{InboxEntry, World};
 
@@ -132,9 +131,7 @@ impl World {
         while let Some(InboxEntry::Input(input, note)) = self.machine.inbox.pop_front() {
             if self.is_serving(shard) {
                 self.note_input(shard);
-                if let ShardInput::Input(input) = &input {
-                    self.check_admission(shard, input)?;
-                }
+                self.check_admission(shard, &input)?;
                 self.record_input(note, shard);
             }
             input.pass_to(shard, &mut self.machine.out);

@@ -29,10 +29,6 @@ pub use self::fault_counts::FaultCounts;
 use self::rng::Rng;
 use super::{Map, SECTOR_BYTES, Storage, StorageFile, check_aligned, check_name};
 
-// The name from version 0.1.0.
-#[doc(hidden)]
-pub use self::fault_counts::FaultCounts as Fired;
-
 /// The calls of the storage traits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {

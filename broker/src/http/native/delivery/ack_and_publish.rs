@@ -1,6 +1,5 @@
 //! Acknowledges a taken message and publishes others in one atomic step.
 
-use millpond_api::internal;
 use millpond_api::json::request::{AckAndPublish, Fields, Request, Source};
 use millpond_api::json::{AckedAndPublished, Named, PublishedOutput};
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
@@ -52,11 +51,10 @@ pub(crate) async fn run(mut request: ApiRequest) -> Handled {
 
 /// Reads the receipt with its result, and the messages with their topics and their parts.
 fn read(request: &mut ApiRequest) -> Result<(AckLease, Flattened), Refusal> {
-    let given =
-        internal::AckAndPublish::read_all(request.object_with(Verbatim::ResultAndOutputs)?)?;
-    let AckAndPublish { receipt, messages } = given.request;
+    let AckAndPublish { receipt, messages, result } =
+        AckAndPublish::read_all(request.object_with(Verbatim::ResultAndOutputs)?)?;
     let mut reader = TreeReader::default();
     let output = |(index, item)| reader.read(Fields::of(item, Source::Item(index))?, 0);
     let outputs: Result<Vec<_>, WireError> = messages.into_iter().enumerate().map(output).collect();
-    Ok((AckLease::Receipt(receipt, consume::result_report(given.result)), Flattened::new(outputs?)))
+    Ok((AckLease::Receipt(receipt, consume::result_report(result)), Flattened::new(outputs?)))
 }

@@ -1,12 +1,13 @@
 //! Takes messages from a queue subscription, and settles them by their receipts.
 
-use millpond_api::internal::{ProgressField, ResultFields, StackField};
-use millpond_api::json::request::{self as given, Fields, Outcome, Request};
+use millpond_api::json::request::{
+    self as given, Fields, Outcome, ProgressField, Request, ResultFields, StackField,
+};
 use millpond_api::json::{SettlementResult, Word};
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::control::{MessageState, RejectKind};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::Report;
+use millpond_queue::Report;
 
 use super::{direct, saved_values};
 use crate::http::native::io::body::Verbatim;

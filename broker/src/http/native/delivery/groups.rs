@@ -1,8 +1,7 @@
 //! Starts groups of jobs and lists their parts. It also reads the messages of an ack, which may start or join groups.
 
-use millpond_api::internal::{self, PartPage, PartQuery};
-use millpond_api::json::request::{Fields, Request, Source, query};
-use millpond_api::json::{self, Time};
+use millpond_api::json::request::{self, Fields, PartQuery, Request, Source, query};
+use millpond_api::json::{self, PartPage, Time};
 use millpond_protocol::call::ListParts;
 use millpond_protocol::group::{After, Flattened, GroupMessage, GroupOutputs, too_deep};
 use millpond_protocol::limits::{ACK_OUTPUT_BYTES_MAX, ACK_OUTPUTS_MAX, GROUP_DEPTH_MAX};
@@ -27,12 +26,10 @@ pub(crate) async fn start(mut request: ApiRequest) -> Handled {
     let (new, ..) = encode(&mut request, flat, 0).await?;
     let started = start_group(&request.context, &request.caller, new).await;
     let started = started.inspect_err(|error| count_refusal(&request.context, error))?;
-    ok(&internal::Published {
-        common: json::Published {
-            offset: started.offset.0,
-            duplicate: started.duplicate,
-            published_at: started.published_at.map(Time),
-        },
+    ok(&json::Published {
+        offset: started.offset.0,
+        duplicate: started.duplicate,
+        published_at: started.published_at.map(Time),
         id: started.id,
     })
 }
@@ -96,7 +93,7 @@ impl TreeReader {
             );
             return Err(WireError::new(ErrorCode::TooLarge, text));
         }
-        let given = internal::Output::read(&mut fields)?;
+        let given = request::Output::read(&mut fields)?;
         let message = publish::message(given.message, &fields)?;
         fields.finish()?;
         message.check().map_err(refusal)?;
@@ -108,7 +105,7 @@ impl TreeReader {
         Ok(tree)
     }
 
-    fn after(&mut self, given: internal::After, depth: usize) -> Result<After, WireError> {
+    fn after(&mut self, given: request::After, depth: usize) -> Result<After, WireError> {
         if depth >= GROUP_DEPTH_MAX {
             return Err(too_deep());
         }

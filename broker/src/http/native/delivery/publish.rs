@@ -4,9 +4,9 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use millpond_api::internal::{self, CoalesceOptions, NewBatch, NewBatches};
 use millpond_api::json::request::{
-    BATCH_MAX, Fields, MessageOptions, NewMessage, Request, Source, query,
+    BATCH_MAX, CoalesceOptions, Fields, MessageOptions, NewBatch, NewBatches, NewMessage, Request,
+    Source, query,
 };
 use millpond_parse::duration;
 use millpond_protocol::limits::{IDEMPOTENCY_KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
@@ -101,7 +101,7 @@ fn read_messages(request: &mut ApiRequest) -> Result<SmallVec<[Message; 1]>, Ref
 }
 
 pub(crate) fn read_message(fields: &mut Fields) -> Result<Message, WireError> {
-    message(internal::NewMessage::read(fields)?, fields)
+    message(NewMessage::read(fields)?, fields)
 }
 
 pub(crate) async fn batches(mut request: ApiRequest) -> Handled {
@@ -182,12 +182,12 @@ pub(super) fn add_trace<'a>(
 }
 
 /// Checks a message of a batch. `fields` are those it was read from, and name the item in an error.
-pub(super) fn message(given: internal::NewMessage, fields: &Fields) -> Result<Message, WireError> {
-    let NewMessage { options, payload, headers } = given.message;
+pub(super) fn message(given: NewMessage, fields: &Fields) -> Result<Message, WireError> {
+    let NewMessage { options, payload, headers, coalesce } = given;
     let mut message = with_options(options, headers.unwrap_or_default(), None, fields)?;
     let problem = "is missing; give it, or give \"payload_base64\"";
     message.payload = payload.ok_or_else(|| fields.invalid("payload", problem))?;
-    coalesced(message, &given.coalesce, fields)
+    coalesced(message, &coalesce, fields)
 }
 
 fn coalesced(

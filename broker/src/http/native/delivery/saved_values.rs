@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use millpond_api::internal::SaveField;
-use millpond_api::json::request::{Fields, Outcome, Request};
+use millpond_api::json::request::{Fields, Outcome, Request, SaveField};
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::{ErrorCode, WireError};
 use serde::{Serialize, Serializer};

@@ -3,11 +3,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use millpond_api::internal::{self as json, UnreadItems};
-use millpond_api::json::request::{BATCH_MAX, Fields, Outcome, Request, Source};
+use millpond_api::json::request::{self, BATCH_MAX, Fields, Outcome, Request, Source, UnreadItems};
 use millpond_api::json::{SettlementResult, Word};
 use millpond_protocol::{ErrorCode, WireError, name};
-use millpond_queue::internal::TaskChoice;
+use millpond_queue::TaskChoice;
 
 use super::{consume, direct};
 use crate::http::native::io::body::Verbatim;
@@ -60,11 +59,12 @@ pub(crate) async fn settle(mut request: ApiRequest) -> Handled {
 }
 
 fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
-    let take = json::WorkerTake::read_all(request.object_with(REASONS)?)?;
+    let take = request::WorkerTake::read_all(request.object_with(REASONS)?)?;
     let scoped = |id: &String| Arc::from(registration::scoped_id(&request.caller, id));
     let worker = take.registered_as.as_ref().map(scoped);
     let want = |(index, item)| {
-        let part = json::SubscriptionTake::read_all(Fields::of_unread(item, Source::Item(index))?)?;
+        let part =
+            request::SubscriptionTake::read_all(Fields::of_unread(item, Source::Item(index))?)?;
         let options = TakeOptions {
             count: part.count.unwrap_or(take.count),
             bytes: TAKE_BYTES_MAX as u64,
@@ -114,7 +114,7 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
 }
 
 fn read_settle(request: &mut ApiRequest) -> Result<(service::Request, Option<Sequence>), Refusal> {
-    let given = json::WorkerSettle::read_all(request.object_with(REASONS)?)?;
+    let given = request::WorkerSettle::read_all(request.object_with(REASONS)?)?;
     let (settlements, reports, handler_reports, saves) = settlements(given.settlements);
     let settle = service::Request {
         consumer: given.consumer,
@@ -160,7 +160,7 @@ fn settlements(
         if let Outcome::Release(release) = &item.outcome
             && fields.has("task")
         {
-            let missing = json::MissingHandler::read(&mut fields)?;
+            let missing = request::MissingHandler::read(&mut fields)?;
             let report = Report::new(
                 Target::clone(&*target.clone()?),
                 missing,
@@ -190,12 +190,12 @@ fn read_target(
         fields.skip("subscription");
         return Ok(Ok(Arc::clone(same)));
     }
-    let checked = target(&json::SubscriptionName::read(fields)?).map(Arc::new);
+    let checked = target(&request::SubscriptionName::read(fields)?).map(Arc::new);
     *previous = checked.clone().ok();
     Ok(checked)
 }
 
-pub(crate) fn target(given: &json::SubscriptionName) -> Result<Target, WireError> {
+pub(crate) fn target(given: &request::SubscriptionName) -> Result<Target, WireError> {
     Ok(Target {
         topic: checked_name(&given.topic, name::check_topic)?,
         subscription: checked_name(&given.subscription, name::check_subscription)?,

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use axum::http::Uri;
 use bytes::Bytes;
-use millpond_api::internal::Unread;
 use millpond_api::json::Change;
-use millpond_api::json::request::{self as typed, BATCH_MAX, Fields, Source, query};
+use millpond_api::json::request::{self as typed, BATCH_MAX, Fields, Source, Unread, query};
 use millpond_protocol::call::Impact;
 use millpond_protocol::{ErrorCode, TraceContext, WireError, name};
 use serde_json::{Map, Value, json};

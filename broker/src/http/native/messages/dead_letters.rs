@@ -1,12 +1,11 @@
 //! Lists, groups, exports, redrives, resends and purges dead letters, and follows redrives.
 
-use millpond_api::internal::{
-    DeadLetter, DeadLetterFilter, Job as BulkAction, ListedRedrive, NewRedrive, Period, Redrive,
-    WithRate,
+use millpond_api::json::request::{
+    self as given, DeadLetterFilter, NewRedrive, Period, Resend, WithRate, query,
 };
-use millpond_api::json::request::{self as given, Resend, query};
 use millpond_api::json::{
-    self, Change, Conditions, DeadLetterGroups, DeadLetterPurgeCounts, Resent,
+    self, Change, Conditions, DeadLetter, DeadLetterGroups, DeadLetterPurgeCounts,
+    Job as BulkAction, ListedRedrive, Redrive, Resent,
 };
 use millpond_api::timestamp::rfc3339;
 use millpond_protocol::call::{
@@ -44,7 +43,7 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
     let call = FindDeadLetters { topic, subscription, selection: Selection::all(), from, limit: 1 };
     let found = request.run(FindDeadLettersWithIds::from(call)).await?;
     let respond = || {
-        let letter = letters(&found).find(|one| one.common.offset == from.0);
+        let letter = letters(&found).find(|one| one.offset == from.0);
         ok(&letter.ok_or_else(|| {
             let text = format!("this subscription has no dead letter at offset {from}");
             WireError::new(ErrorCode::OffsetOutOfRange, text)
@@ -127,7 +126,7 @@ fn letters(page: &DeadLettersWithIds) -> impl Iterator<Item = DeadLetter<'_>> {
     let with_ids = page.found.letters.iter().zip(&page.ids);
     with_ids.zip(&page.outage_failures).map(|((details, id), outage)| {
         let mut letter = DeadLetter::new(details, id, outage.as_ref());
-        letter.common.content.limit_escapes();
+        letter.content.limit_escapes();
         letter
     })
 }

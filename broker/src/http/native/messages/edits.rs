@@ -1,12 +1,14 @@
 //! Lists and changes unfinished messages, and starts and follows bulk actions. A path without a subscription concerns the
 //! topic's delayed messages.
 
-use millpond_api::internal::{
-    Edited, FailingFor, Job as BulkAction, JobStart, ListedMessage, MessagePage, NewDeadLetterJob,
-    NewMessageJob, Period, WithRate, past_due_warning,
+use millpond_api::json::request::{
+    FailingFor, JobOptions, MessageEdit, NewDeadLetterJob, NewMessageJob, Period, Selection,
+    WithRate, query,
 };
-use millpond_api::json::request::{JobOptions, MessageEdit, Selection, query};
-use millpond_api::json::{self, JobPreview};
+use millpond_api::json::{
+    Edited, Job as BulkAction, JobPreview, JobStart, ListedMessage, MessagePage,
+};
+use millpond_api::written::past_due_warning;
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
     BulkEdit, CancelBulkAction, CountMatches, Edit, EditAction, EditMessages, ListBulkActions,
@@ -32,7 +34,7 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
     let bytes = found.messages.iter().map(|one| one.message.len()).sum();
     let respond = || {
         let mut messages: Vec<_> = found.messages.iter().map(ListedMessage::from).collect();
-        messages.iter_mut().for_each(|one| one.common.content.limit_escapes());
+        messages.iter_mut().for_each(|one| one.content.limit_escapes());
         let next = found.next.map(|offset| offset.0);
         ok(&MessagePage { messages, next })
     };
@@ -50,8 +52,8 @@ pub(crate) async fn edit(mut request: ApiRequest) -> Handled {
         dry_run: preview,
     };
     let warnings = Vec::from_iter(due_warning(&call.edit));
-    let results = json::Edited::new(&request.run(call).await?.messages, !preview);
-    ok(&Edited { results, warnings })
+    let edited = Edited::new(&request.run(call).await?.messages, !preview);
+    ok(&Edited { warnings, ..edited })
 }
 
 pub(crate) async fn start_on_messages(mut request: ApiRequest) -> Handled {

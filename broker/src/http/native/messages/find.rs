@@ -1,7 +1,7 @@
 //! Searches the stored messages of one topic or of all.
 
 use bytes::Bytes;
-use millpond_api::internal::{FindById, FoundPage};
+use millpond_api::json::FoundPage;
 use millpond_api::json::request::{Selection, query};
 use millpond_protocol::call::{FindMessages, MessageQuery};
 
@@ -10,12 +10,12 @@ use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, ok};
 
 pub(crate) async fn run(mut request: ApiRequest) -> Handled {
-    let query::Find { topic, key, idempotency_key, from } = request.query()?;
+    let query::Find { topic, key, idempotency_key, from, id } = request.query()?;
     let mut query = MessageQuery::all();
     query.topic = topic;
     query.key = key.map(Bytes::from);
     query.idempotency_key = idempotency_key.map(Bytes::from);
-    query.id = request.query::<FindById>()?.id;
+    query.id = id;
     query.selection = request.query::<Selection>()?.try_into()?;
     let warnings = query.selection.filter.warnings();
     let limit = request.query::<query::Limit>()?.limit;

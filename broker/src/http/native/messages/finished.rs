@@ -1,9 +1,7 @@
 //! Lists, counts and removes the finished messages of a subscription.
 
-use millpond_api::internal::{
-    FinishedCount, FinishedFilter, FinishedPage, FinishedPurged, OfTask, Period,
-};
-use millpond_api::json::request::query;
+use millpond_api::json::request::{FinishedFilter, OfTask, Period, query};
+use millpond_api::json::{FinishedCount, FinishedPage, FinishedPurged};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{ListFinished, ListFinishedJobs, MessageOutcome, PurgeFinished};
 
@@ -41,7 +39,7 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
     let respond = || {
         let mut page = FinishedPage::from(&found);
         for message in &mut page.messages {
-            message.common.content.limit_escapes();
+            message.content.limit_escapes();
         }
         ok(&page)
     };

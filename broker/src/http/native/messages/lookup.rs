@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use millpond_api::internal::{
-    Counts, LookupResult, MessageSummary, SoughtMessage, SoughtMessages, StateQuery,
+use millpond_api::json::request::{
+    Fields, Request, SoughtMessage, SoughtMessages, Source, StateQuery,
 };
-use millpond_api::json::request::{Fields, Request, Source};
+use millpond_api::json::{Counts, LookupResult, MessageSummary};
 use millpond_protocol::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use millpond_protocol::name;
 

@@ -1,12 +1,12 @@
 //! Administers subscriptions, and shows the state of their messages.
 
 use axum::http::StatusCode;
-use millpond_api::internal::{FullExplanation, FullLedger, KeysWithRates, SubscriptionReport};
 use millpond_api::json::request::kinds::{Kind, Position};
 use millpond_api::json::request::{Replay, Seek, query};
 use millpond_api::json::{
-    Change, Deletion, Done, MessageStatus, ReadyMessage, ReplayCounts, SeekCounts, Subscription,
-    SubscriptionDeletionCounts, SubscriptionDetails, Update,
+    Change, Deletion, Done, FullExplanation, KeyPage, MessageStatus, ReadyMessage, ReplayCounts,
+    SeekCounts, Subscription, SubscriptionDeletionCounts, SubscriptionDetails, SubscriptionReport,
+    Update,
 };
 use millpond_api::settings::{Spelling, stored_warning};
 use millpond_protocol::call::{Explain, ListKeys, ListReady, ShowMessage};
@@ -32,7 +32,7 @@ pub(crate) async fn show(request: ApiRequest) -> Handled {
     let at = request.target();
     let shown = request.run(ShowSubscription { at }).await?;
     let report = SubscriptionReport::new(details(&shown), &shown.declared, Some(shown.runnable));
-    ok(&FullLedger::within(&report, shown.ledger.as_ref()))
+    ok(&report)
 }
 
 pub(crate) async fn create(mut request: ApiRequest) -> Handled {
@@ -46,8 +46,7 @@ pub(crate) async fn create(mut request: ApiRequest) -> Handled {
     let new = match request.run(create.clone()).await {
         Err(error) if error.code == ErrorCode::AlreadyExists => {
             let found = request.run(ShowSubscription { at: create.at }).await?;
-            let object = FullLedger::within(&details(&found), found.ledger.as_ref());
-            return existing(&object, &create.change);
+            return existing(&details(&found), &create.change);
         }
         result => result?,
     };
@@ -119,7 +118,7 @@ pub(crate) async fn keys(mut request: ApiRequest) -> Handled {
         from: from.unwrap_or(0),
         limit: request.query::<query::Limit>()?.limit,
     };
-    ok(&KeysWithRates::from(&*request.run(call).await?))
+    ok(&KeyPage::from(&*request.run(call).await?))
 }
 
 pub(crate) async fn message(mut request: ApiRequest) -> Handled {

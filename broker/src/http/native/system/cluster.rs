@@ -1,8 +1,7 @@
 //! Shows the broker's status, and administers its cluster.
 
-use millpond_api::internal::StatusWithSpace;
 use millpond_api::json::request::Transfer;
-use millpond_api::json::{Cluster, Handover, Invitation, Member, RemovedMember, Upgraded};
+use millpond_api::json::{Cluster, Handover, Invitation, Member, RemovedMember, Status, Upgraded};
 use millpond_protocol::call::{
     InviteMember, RemoveMember, ShowCluster, ShowLogSpace, TransferLeader, UpgradeCluster,
 };
@@ -18,7 +17,7 @@ pub(crate) async fn status(request: ApiRequest) -> Handled {
     let Overview { status, rows, topic_problems } = &mut reply.value;
     let problems = problems::list(rows, topic_problems);
     status.subscriptions = rows.drain(..).map(|row| row.view).collect();
-    ok(&StatusWithSpace::new(status, Some(&space), Some(&problems)))
+    ok(&Status::new(status, Some(&space), Some(&problems)))
 }
 
 pub(crate) async fn show(request: ApiRequest) -> Handled {

@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use millpond_api::internal::{self, Failing, SubscriptionActivity, SubscriptionRow};
 use millpond_api::json::request::query::{self, Sort};
 use millpond_api::json::{
-    self, Breaker, Counters, Lanes, Session, Time, TopicOverview, TopicRow, Totals,
+    self, Breaker, Counters, Failing, Lanes, Session, SubscriptionActivity, SubscriptionRow, Time,
+    TopicOverview, TopicRow, Totals,
 };
 use millpond_protocol::call::{ShowStats, StatsSpan, TaskProblemKind};
 use millpond_protocol::control::{SubscriptionView, TopicView};
-use millpond_queue::internal::{ConsumerInfo, TakerInfo};
+use millpond_queue::{ConsumerInfo, TakerInfo};
 
 use crate::health::problems::{self, Code, Problem, Row, Waits};
 use crate::http::native::io::request::ApiRequest;
@@ -46,7 +46,7 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
     let mut matches: Vec<_> = rows.iter().filter(is_match).collect();
     matches.sort_by_key(|row| Reverse(sort_key(sort, &row.view)));
 
-    ok(&internal::Overview {
+    ok(&json::Overview {
         broker: status.into(),
         totals: totals(&status.topics, rows),
         attention_total: attention.len(),
@@ -87,7 +87,7 @@ pub(crate) async fn activity(request: ApiRequest) -> Handled {
         now: Time(details.now),
         sessions: details.consumers.iter().map(session).collect(),
         takers: details.takers.iter().map(taker).collect(),
-        ledger: details.ledger.as_ref().map(internal::FullLedger::from),
+        ledger: details.ledger.as_ref().map(json::Ledger::from),
         lanes: details.lanes.as_ref().map(Lanes::from),
     })
 }
@@ -95,7 +95,7 @@ pub(crate) async fn activity(request: ApiRequest) -> Handled {
 pub(crate) async fn stats(mut request: ApiRequest) -> Handled {
     let query::Stats { topic, subscription, span } = request.query()?;
     let call = ShowStats { topic, subscription, span: span.unwrap_or(StatsSpan::Hour) };
-    ok(&internal::Stats::from(&*request.run(call).await?))
+    ok(&json::Stats::from(&*request.run(call).await?))
 }
 
 impl Window {
@@ -194,19 +194,19 @@ fn row(
     }
 }
 
-fn own_problem(problem: &Problem) -> Option<internal::OwnProblem<'_>> {
-    Some(internal::OwnProblem {
+fn own_problem(problem: &Problem) -> Option<json::OwnProblem<'_>> {
+    Some(json::OwnProblem {
         kind: problem.code.in_subscription()?,
         text: &problem.text,
         since: problem.since.map(Time),
     })
 }
 
-fn task_problem(problem: &Problem) -> Option<internal::ProblemOfTask<'_>> {
+fn task_problem(problem: &Problem) -> Option<json::ProblemOfTask<'_>> {
     let Code::Task(kind) = problem.code else {
         return None;
     };
-    Some(internal::ProblemOfTask {
+    Some(json::ProblemOfTask {
         task: problem.subject.task.as_deref(),
         kind: json::Word(kind),
         text: &problem.text,
@@ -217,7 +217,7 @@ fn task_problem(problem: &Problem) -> Option<internal::ProblemOfTask<'_>> {
 }
 
 /// Lists the tasks without a handler, each with the reason of the worker that released its job if there is one.
-fn waiting_tasks<'a>(waits: &'a Waits, problems: &'a [Problem]) -> Vec<internal::WaitingTask<'a>> {
+fn waiting_tasks<'a>(waits: &'a Waits, problems: &'a [Problem]) -> Vec<json::WaitingTask<'a>> {
     let missing =
         problems.iter().filter(|problem| problem.code == Code::Task(TaskProblemKind::NoHandler));
     let waiting = missing.filter_map(|problem| {
@@ -226,7 +226,7 @@ fn waiting_tasks<'a>(waits: &'a Waits, problems: &'a [Problem]) -> Vec<internal:
             Some(wait) => (&wait.reason, Time(wait.since)),
             None => (&problem.text, Time(problem.since?)),
         };
-        Some(internal::WaitingTask { task, reason, since })
+        Some(json::WaitingTask { task, reason, since })
     });
     waiting.take(TASKS_LISTED_MAX).collect()
 }

@@ -4,7 +4,7 @@ use millpond_api::json::request::{self as given, query};
 use millpond_api::json::{self, Caller, Deleted, SecretToken, SqsKeyPair, Time, Token};
 use millpond_protocol::call::{ListTokens, NewToken, ShowSqsKey};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::Level;
+use millpond_queue::Level;
 
 use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, created, ok, page};

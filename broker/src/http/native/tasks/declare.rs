@@ -6,8 +6,9 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use millpond_api::internal::{Declare, RegisterWorker};
-use millpond_api::json::request::{Fields, Request, ScheduleSettings, Source};
+use millpond_api::json::request::{
+    Declare, Fields, RegisterWorker, Request, ScheduleSettings, Source,
+};
 use millpond_protocol::name::{self, NameError};
 use millpond_protocol::{ErrorCode, WireError};
 use ring::digest::{SHA256, digest};

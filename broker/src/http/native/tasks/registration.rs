@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use millpond_api::internal::{self as json, QueueRegistration, WorkerRegistration};
-use millpond_api::json::request::{Fields, Request, Source};
+use millpond_api::json::request::{self, Fields, Request, Source};
+use millpond_api::json::{QueueRegistration, WorkerRegistration};
 use millpond_protocol::rules::TaskRules;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::internal::{Registration, Statement};
+use millpond_queue::{Registration, Statement};
 use serde_json::Value;
 
 use crate::http::native::delivery::worker;
@@ -20,7 +20,7 @@ use crate::service::tasks::registration::{self, Advice, HEARTBEAT_MS, Presence, 
 pub(crate) async fn register(mut request: ApiRequest) -> Handled {
     let bytes = request.body.len();
     let read = || {
-        let mut given: json::RegisterWorker = request.read()?;
+        let mut given: request::RegisterWorker = request.read()?;
         let items = std::mem::take(&mut given.subscriptions).into_iter().enumerate();
         let queues =
             Vec::from_iter(items.map(|item| read_queue(item, given.stopping, given.declares)));
@@ -48,7 +48,7 @@ pub(crate) async fn register(mut request: ApiRequest) -> Handled {
 }
 
 /// Returns a worker's description of itself.
-pub(super) fn read_worker(given: json::RegisterWorker, caller: &Caller) -> Registration {
+pub(super) fn read_worker(given: request::RegisterWorker, caller: &Caller) -> Registration {
     Registration {
         id: registration::scoped_id(caller, &given.worker),
         name: given.consumer.or(caller.token.clone()).unwrap_or(given.worker),
@@ -65,7 +65,7 @@ pub(super) fn read_queue(
     is_stopping: bool,
     declares: bool,
 ) -> Result<WorkerQueue, WireError> {
-    let given = json::RegisteredQueue::read_all(Fields::of(item, Source::Item(index))?)?;
+    let given = request::RegisteredQueue::read_all(Fields::of(item, Source::Item(index))?)?;
     let presence = match given.tasks {
         _ if is_stopping => Presence::Stopped,
         None => Presence::Alive,
@@ -88,7 +88,7 @@ fn read_tasks(items: Vec<Value>) -> Result<BTreeMap<String, TaskRules>, WireErro
         let invalid = |text: &str| {
             WireError::new(ErrorCode::InvalidPolicy, format!("the task {name:?}: {text}"))
         };
-        let given = json::StatedTask::read_all(Fields::of(item, Source::Item(index))?);
+        let given = request::StatedTask::read_all(Fields::of(item, Source::Item(index))?);
         let given = given.map_err(|error| match error.code {
             ErrorCode::InvalidPolicy => invalid(&error.message),
             _ => error,

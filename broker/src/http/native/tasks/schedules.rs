@@ -1,8 +1,7 @@
 //! Creates, lists, changes, runs and deletes schedules.
 
-use millpond_api::internal::Schedule;
-use millpond_api::json::Deleted;
 use millpond_api::json::request::{self as given, NewSchedule, query};
+use millpond_api::json::{Deleted, Schedule};
 use millpond_protocol::call::{
     CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap, RunSchedule,
     ScheduleDetails, ScheduleName, ScheduleSettings, ShowSchedule, UpdateSchedule,

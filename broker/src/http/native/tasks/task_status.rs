@@ -1,10 +1,9 @@
 //! Lists and controls tasks, lists their workers and running jobs, and counts a subscription's messages by task.
 
-use millpond_api::internal::{
-    RunningPage, TaskControl, TaskCount, TaskCounts, TaskOptions, TaskPage, TaskQuery, TaskScope,
-    TaskStatus, TaskWindow, WorkerOptions, WorkerPage,
+use millpond_api::json::request::{
+    TaskControl, TaskOptions, TaskQuery, TaskScope, TaskWindow, WorkerOptions, query,
 };
-use millpond_api::json::request::query;
+use millpond_api::json::{RunningPage, TaskCount, TaskCounts, TaskPage, TaskStatus, WorkerPage};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{self, ControlTask, CountTasks, ListRunning, ListTasks, ListWorkers};
 

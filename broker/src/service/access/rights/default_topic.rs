@@ -6,7 +6,7 @@
 
 use millpond_protocol::name::{check_subscription, default_dead_letter};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use crate::service::Context;
 use crate::service::access::auth::{Action, Caller};

@@ -22,7 +22,7 @@ use crate::service::admin::command::{CreateQueue, ShowStatus, StartMove, Target,
 use crate::service::admin::queues::{DeadLetterLink, QueueChange};
 use crate::service::admin::session::AdminSession;
 use crate::service::admin::wire::{WireRequest, WireResponse};
-use crate::shard::internal::Output;
+use crate::shard::io::Output;
 
 /// The scopes that allow a request about the topic `t`. This restates the table in `docs/operate/tokens.md`.
 #[derive(Copy, Clone, Debug)]

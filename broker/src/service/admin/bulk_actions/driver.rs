@@ -17,7 +17,7 @@ use crate::service::admin::scan::Scan;
 use crate::service::admin::{query, run_own};
 use crate::service::ask::Ask;
 use crate::service::warnings::Warnings;
-use crate::shard::internal::Operation;
+use crate::shard::io::Operation;
 
 /// The pause after a step that failed, for example because the disk is full.
 const RETRY_AFTER: Duration = Duration::from_millis(100);

@@ -7,7 +7,7 @@ mod driver;
 
 use millpond_protocol::WireError;
 use millpond_protocol::call::{CountMatches, MatchCount};
-use millpond_queue::internal::{Change, Collection, Queue};
+use millpond_queue::{Change, Collection, Queue};
 
 pub use self::driver::drive_bulk_actions;
 use super::query;

@@ -5,7 +5,7 @@ use futures_util::future::try_join_all;
 use millpond_protocol::call::{Explain, Fate, FoundMessage, Value};
 use millpond_protocol::limits::{FATES_MAX, RESPONSE_BYTES_MAX};
 use millpond_protocol::{Offset, Timestamp, TopicId, WireError};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::Position;
 use crate::outbound::push::Origins;

@@ -21,7 +21,7 @@ use millpond_protocol::call::{FindMessages, FoundPage, MessageQuery, tasks_of_fi
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, MessageView, Offset, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{STORED_SLICE_MAX, StoredSlice, Unsearched};
+use millpond_queue::{STORED_SLICE_MAX, StoredSlice, Unsearched};
 
 use self::describe::{BATCH_MAX, Match, describe, size};
 use super::scan::SCAN_TIME;

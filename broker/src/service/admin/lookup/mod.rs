@@ -16,7 +16,7 @@ use futures_util::FutureExt;
 use millpond_protocol::call::{Explanation, Ledger};
 use millpond_protocol::limits::RESULT_BYTES_MAX;
 use millpond_protocol::{ErrorCode, Offset, WireError};
-use millpond_queue::internal::StateCounts;
+use millpond_queue::StateCounts;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

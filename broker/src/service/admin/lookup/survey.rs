@@ -6,7 +6,7 @@
 use millpond_protocol::call::{Explain, Explanation};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
-use millpond_queue::internal::Queue;
+use millpond_queue::Queue;
 
 use super::{Found, Lookup, MessageName};
 use crate::outbound::push::Origins;

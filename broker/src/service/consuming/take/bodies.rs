@@ -18,7 +18,7 @@ use crate::service::Context;
 use crate::service::access::auth::Caller;
 use crate::service::consuming::dead_letter::FailureReader;
 use crate::service::consuming::take::receipt;
-use crate::shard::internal::{Input, Leased};
+use crate::shard::io::{Input, Leased};
 use crate::status::cluster_state::Serving;
 
 /// The bytes read ahead at once. Most takes need one read.

@@ -19,8 +19,8 @@ use futures_util::future::join_all;
 use millpond_protocol::call::{PartCounts, PartOf};
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
-use millpond_queue::internal::{AttemptFlags, Requester};
-pub use millpond_queue::internal::{LeaseKind, Settlement};
+use millpond_queue::{AttemptFlags, Requester};
+pub use millpond_queue::{LeaseKind, Settlement};
 use tokio::sync::oneshot;
 
 pub use self::receipt::ReceiptText;
@@ -35,9 +35,9 @@ use crate::service::Context;
 use crate::service::access::auth::{Action, Caller};
 use crate::service::ask::{Ask, outcome_unknown};
 use crate::service::message_id::MessageId;
-pub(crate) use crate::shard::internal::Membership;
-use crate::shard::internal::{Input, Leased, Operation};
-pub use crate::shard::internal::{NotSettled, TakeOptions, Target};
+pub(crate) use crate::shard::io::Membership;
+use crate::shard::io::{Input, Leased, Operation};
+pub use crate::shard::io::{NotSettled, TakeOptions, Target};
 pub(crate) use crate::shard::requests::exchange::{Budget, Want};
 use crate::shard::requests::exchange::{Exchange, Exchanged};
 use crate::status::cluster_state::Serving;
@@ -451,9 +451,8 @@ pub(in crate::service) async fn give_back(
     subscription: SubscriptionId,
     leases: Vec<LeaseName>,
 ) {
-    let items = leases.into_iter().map(|lease| (subscription, lease, Settlement::GiveBack));
     if let Ok(ask) = Ask::new(context).await {
-        let _ = ask.operate(Operation::Settle(target, items.collect())).await;
+        let _ = ask.operate(Operation::GiveBack(target, subscription, leases)).await;
     }
 }
 

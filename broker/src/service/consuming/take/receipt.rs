@@ -21,7 +21,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf, BufMut};
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{Delivery, Offset, SubscriptionId, WireError};
-use millpond_queue::internal::Identity;
+use millpond_queue::Identity;
 
 use crate::service::Context;
 use crate::service::ask::stopped;

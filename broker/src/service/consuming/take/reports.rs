@@ -7,7 +7,7 @@ use std::time::Duration;
 use millpond_protocol::control::cut_reason;
 use millpond_protocol::error_text::prefix;
 use millpond_protocol::limits::{PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, STACK_BYTES_MAX};
-use millpond_queue::internal::Report;
+use millpond_queue::Report;
 
 use super::receipt::Receipts;
 use crate::service::Context;

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use millpond_protocol::call::{ReadSavedValues, SaveValues, SavedValue, SavedValueList};
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{ErrorCode, SubscriptionId, WireError};
-use millpond_queue::internal::{Report, SavedSize, Settlement};
+use millpond_queue::{Report, SavedSize, Settlement};
 use serde::de::IgnoredAny;
 
 use super::receipt::Receipts;
@@ -20,7 +20,7 @@ use crate::service::Context;
 use crate::service::access::auth::{Action, Caller};
 use crate::service::ask::{Ask, outcome_unknown, stopped, unexpected};
 use crate::shard::admin::subscriptions;
-use crate::shard::internal::Done;
+use crate::shard::io::Done;
 use crate::shard::requests::saved_values::Save;
 
 /// The fields of a value in a response, other than its name and its text.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use millpond_protocol::control::{LeaseName, MessageState, cut_reason};
 use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, WireError};
-use millpond_queue::internal::{Settlement, TAKE_MESSAGES_MAX};
+use millpond_queue::{Settlement, TAKE_MESSAGES_MAX};
 
 use super::receipt::Receipts;
 use super::reports::{self, ReceiptReports};
@@ -15,7 +15,7 @@ use crate::service::Context;
 use crate::service::access::auth::{Action, Caller};
 use crate::service::ask::{Ask, outcome_unknown, unexpected};
 use crate::service::tasks::waiting_tasks::Report;
-use crate::shard::internal::{Done, NotSettled, Operation, Target};
+use crate::shard::io::{Done, NotSettled, Operation, Target};
 use crate::shard::requests::exchange::{Exchange, Items, Settled};
 use crate::shard::requests::registration::Unrunnable;
 
@@ -66,7 +66,7 @@ pub async fn settle(
         };
         return ask.exchange(exchange).await?.settled.pop().ok_or_else(outcome_unknown)?;
     }
-    match ask.operate(Operation::SettleAs(by, target, items)).await? {
+    match ask.operate(Operation::Settle(by, target, items)).await? {
         Done::Settled(results) => Ok(results),
         other => Err(unexpected(&other)),
     }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use millpond_api::internal::Problem as Kind;
+use millpond_api::json::Problem as Kind;
 
 use crate::health::Trouble;
 use crate::health::problems::{Code, Errors, Problem, remedy};

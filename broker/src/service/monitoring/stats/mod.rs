@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use millpond_protocol::call::{ShowStats, Stats, StatsSpan, TokenLimits};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{Queue, StatsSource};
+use millpond_queue::{Queue, StatsSource};
 
 use self::series::{Interval, Row, Series};
 use crate::runner::thread::Stopped;

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::{Figures, StatsPoint};
-use millpond_queue::internal::{Histograms, StatsSource};
+use millpond_queue::{Histograms, StatsSource};
 
 pub(super) type Row = (StatsSource, Figures, Histograms);
 

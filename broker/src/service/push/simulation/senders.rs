@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use millpond_protocol::push::PUSH_BREAKER_CODES;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{Settlement, TakenMessage, TaskPolicy, backoff_wait_ms};
+use millpond_queue::{Settlement, TakenMessage, TaskPolicy, backoff_wait_ms};
 use tokio::time::Instant;
 
 use super::super::control::{Controller, Report, Ticket};

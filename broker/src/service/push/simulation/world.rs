@@ -7,8 +7,8 @@ use millpond_protocol::{
     LogIndex, Message, MessageView, Sequence, SubscriptionConfig, SubscriptionId, Timestamp,
     TopicConfig, TopicId,
 };
-use millpond_queue::internal::{
-    LeaseKind, Level, Options, Outcome, PUSH_CONSUMER, Proposal, PublishRecord, Queue, Record,
+use millpond_queue::{
+    Applied, LeaseKind, Level, Options, PUSH_CONSUMER, Proposal, PublishRecord, Queue, Record,
     RecordId, Requester, Rules, Settlement, StartPosition, TakenMessage, Taker, TaskChange,
     TaskPolicy, TaskRecord,
 };
@@ -45,7 +45,7 @@ impl World {
         world.apply(&Record::Level(Level::NEWEST.number()));
         let name = "t";
         let config = TopicConfig::default();
-        let Outcome::TopicCreated(topic) = world.apply(&Record::TopicCreate { name, config })
+        let Applied::TopicCreated(topic) = world.apply(&Record::TopicCreate { name, config })
         else {
             panic!("the topic was refused");
         };
@@ -64,7 +64,7 @@ impl World {
             Keys::Fair(_) => rules.fair(true),
         };
         let create = create.with_rules(Rules::Subscription(rules));
-        let Outcome::SubscriptionCreated(sub) = world.apply(&create.expect("it takes rules"))
+        let Applied::SubscriptionCreated(sub) = world.apply(&create.expect("it takes rules"))
         else {
             panic!("the subscription was refused");
         };
@@ -79,7 +79,7 @@ impl World {
             TaskChange::State { default_attempts: None, policies: vec![(TASK.to_owned(), policy)] };
         let subscription = self.sub;
         let record = TaskRecord { subscription, change };
-        assert_eq!(self.apply(&Record::Tasks(record.into())), Outcome::Done);
+        assert_eq!(self.apply(&Record::Tasks(record.into())), Applied::Done);
     }
 
     /// Moves the clock to at least this many seconds after the start.
@@ -97,7 +97,7 @@ impl World {
         let publish = PublishRecord::without_producer(self.topic, count, &bytes);
         let record = self.queue.admit_append(publish).expect("there is no limit");
         let outcome = self.apply(&record);
-        assert!(matches!(outcome, Outcome::Published { .. }), "{outcome:?}");
+        assert!(matches!(outcome, Applied::Published { .. }), "{outcome:?}");
         while let Some(mut step) = self.queue.sort_step() {
             while let Some((_, offset)) = step.next_body() {
                 let mut bytes = BytesMut::new();
@@ -127,7 +127,7 @@ impl World {
         while self.queue.dispatch(self.now, 1_000, &mut proposals) || !proposals.is_empty() {
             for proposal in proposals.drain(..) {
                 if let Proposal::Take { record, .. } | Proposal::Log(record) = proposal
-                    && let Outcome::Taken(messages) = self.apply(&record)
+                    && let Applied::Taken(messages) = self.apply(&record)
                 {
                     assert!(!messages.is_empty(), "{record:?} was refused");
                     taken.extend(messages);
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    fn apply(&mut self, record: &Record<'_>) -> Outcome {
+    fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
         self.records = self.records + 1;
         let id = RecordId { index: LogIndex(self.records), record: 0 };

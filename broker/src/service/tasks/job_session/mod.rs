@@ -15,7 +15,7 @@ use millpond_protocol::call::{OpenJobs, SESSION_JOBS_MAX};
 use millpond_protocol::control::{ConsumerNotice, ConsumerOpened, LeaseName, SessionResume};
 use millpond_protocol::limits::{CONSUMER_NAME_BYTES_MAX, DELAY_MS_MAX};
 use millpond_protocol::{ErrorCode, Offset, SessionId, SubscriptionId, WireError};
-use millpond_queue::internal::{TAKE_MESSAGES_MAX, TaskChoice};
+use millpond_queue::{TAKE_MESSAGES_MAX, TaskChoice};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;

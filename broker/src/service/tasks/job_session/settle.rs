@@ -1,10 +1,10 @@
 //! Settles and renews the jobs of a session, by the receipts in its table.
 
-use millpond_api::internal::MissingHandler;
+use millpond_api::json::request::MissingHandler;
 use millpond_protocol::call::JobSettlement;
 use millpond_protocol::control::{ConsumerNotice, LeaseName, LostReason, MessageState, Outcome};
 use millpond_protocol::{Delivery, ErrorCode, WireError};
-use millpond_queue::internal::{Report, TAKE_MESSAGES_MAX};
+use millpond_queue::{Report, TAKE_MESSAGES_MAX};
 use serde::de::IgnoredAny;
 use tokio::time::Instant;
 

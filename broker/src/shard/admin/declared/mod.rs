@@ -12,9 +12,7 @@ use std::collections::BTreeSet;
 use millpond_api::settings::{SubscriptionSettings, TopicSettings};
 use millpond_protocol::call::{self, ScheduleName};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
-use millpond_queue::internal::{
-    DeclarationState, Declared, DeclaredObject, DeclaredRecord, Queue, Record,
-};
+use millpond_queue::{DeclarationState, Declared, DeclaredObject, DeclaredRecord, Queue, Record};
 use millpond_wal::storage::Storage;
 
 use self::values::Current;

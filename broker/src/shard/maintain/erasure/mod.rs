@@ -17,15 +17,14 @@
 mod segments;
 
 use millpond_protocol::{Timestamp, TopicId};
-use millpond_queue::internal::{Level, PageSweep, Record, SpentSearch};
-use millpond_wal::LogIndex;
-use millpond_wal::internal::PackOutcome;
+use millpond_queue::{Level, PageSweep, Record, SpentSearch};
 use millpond_wal::storage::Storage;
+use millpond_wal::{LogIndex, PackOutcome};
 
 use self::segments::Segments;
 use super::{ReclaimRequest, SCAN_INTERVAL_US};
 use crate::host::clock::Clock;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::{Fatal, Shard, tables};
 use crate::status::finding::{Finding, Kind};
 

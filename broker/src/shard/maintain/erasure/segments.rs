@@ -12,15 +12,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use millpond_protocol::{Offset, SubscriptionId};
-use millpond_queue::internal::{blank_errors, blank_messages};
-use millpond_wal::internal::{Eraser, PackOutcome};
+use millpond_queue::{blank_errors, blank_messages};
 use millpond_wal::storage::Storage;
-use millpond_wal::{LogIndex, Row, SegmentId, Stage};
+use millpond_wal::{Eraser, LogIndex, PackOutcome, Row, SegmentId, Stage};
 use parking_lot::Mutex;
 
 use super::{Obstacle, POLL_US, STEP_PAUSE_US, Step};
 use crate::host::clock::Clock;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::{Fatal, Shard};
 
 /// The number of failures that one step checks.

@@ -1,12 +1,12 @@
 //! Turns a shard into a cluster member, while no broker is running on it.
 
-use millpond_queue::internal::{Level, Record};
+use millpond_queue::{Level, Record};
 use millpond_wal::storage::Storage;
 use millpond_wal::{Log, LogError, LogIndex, Options, Payload, ReplayError};
 
 use super::{EntryId, MemberState, Membership, Vote};
 use crate::host::clock::Clock;
-use crate::shard::internal::Outbox;
+use crate::shard::io::Outbox;
 use crate::shard::replication::replica::{Entry, Replica};
 use crate::shard::respond::Origin;
 use crate::shard::{Fatal, OpenShardError, Shard};

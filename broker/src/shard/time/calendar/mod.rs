@@ -24,7 +24,7 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp as Instant};
 pub use millpond_api::timestamp::time_zone;
 use millpond_protocol::{Timestamp, cron};
-use millpond_queue::internal::Calendar;
+use millpond_queue::Calendar;
 
 const SECOND: SignedDuration = SignedDuration::from_secs(1);
 

@@ -19,7 +19,7 @@ use clap::{ArgGroup, Args};
 use millpond_broker::internal::PurgedTopic;
 use millpond_client::internal::reopened_by_caller;
 use millpond_client::{Client, Error, Offset, Producer, Receipt, Sequence, Timestamp};
-use millpond_queue::internal::{PRODUCER_IDLE_MS, counted};
+use millpond_queue::{PRODUCER_IDLE_MS, counted};
 
 use self::copy::Copier;
 use self::evidence::Evidence;

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use millpond_broker::internal::PurgedTopic;
 use millpond_client::Message;
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use serde::Serialize;
 
 use crate::failure::Failure;

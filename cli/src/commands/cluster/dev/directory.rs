@@ -10,7 +10,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use millpond_broker::broker::LOG_FOLDER;
+use millpond_broker::internal::LOG_FOLDER;
 use millpond_drill::port::free_ports;
 use millpond_wal::storage::{DirStorage, Mapping};
 use tempfile::TempDir;

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use millpond_broker::{BrokerBuilder, tls};
+use millpond_broker::BrokerBuilder;
+use millpond_broker::internal::tls;
 use millpond_client::Client;
 use millpond_protocol::call::ClusterView;
 use tokio::time::{sleep, timeout};

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use millpond_broker::internal::variable_names;
-use millpond_drill::internal::{BrokerFlags, Process, Signal, millpond};
+use millpond_drill::local::{BrokerFlags, Process, Signal, millpond};
 
 use super::directory::Slot;
 use crate::failure::{ClusterError, CommandExit, Failure};

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use millpond_client::{Client, Error, ListTasks, TaskStatus};
-use millpond_queue::internal::counted;
+use millpond_queue::counted;
 use tokio::time::sleep;
 
 use super::shop::{CHARGE, SUBSCRIPTION, Shop, TOPIC};

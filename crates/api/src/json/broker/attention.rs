@@ -1,13 +1,11 @@
-//! The summaries that say which subscriptions need attention. They replace the types of the same names in `compat.rs`,
-//! whose list of problems cannot grow.
+//! The summaries that say which subscriptions need attention.
 
 use millpond_protocol::call;
 use serde::Serialize;
 
-use crate::json::resources::ledger::FullLedger;
 use crate::json::tasks::counts::WaitingTask;
 use crate::json::{
-    Breaker, Broker, Counters, Lanes, Session, Subscription, Taker, Time, Totals, Word,
+    Breaker, Broker, Counters, Lanes, Ledger, Session, Subscription, Taker, Time, Totals, Word,
 };
 
 /// A broker's totals, what needs attention, and a page of subscriptions.
@@ -184,7 +182,7 @@ pub struct SubscriptionActivity<'a> {
     /// The first 100 HTTP and SQS consumers that hold messages, or have given their name within a minute.
     pub takers: Vec<Taker<'a>>,
     /// Null in a cluster at feature level 1.
-    pub ledger: Option<FullLedger>,
+    pub ledger: Option<Ledger>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Lanes<'a>"))]
     pub lanes: Option<Lanes<'a>>,

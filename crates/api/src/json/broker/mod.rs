@@ -1,8 +1,8 @@
 //! A broker as a whole: its status, problems, disk space, cluster, tokens and clock.
 
 pub(crate) mod attention;
-pub(super) mod clock;
-pub(super) mod cluster;
-pub(super) mod overview;
-pub(crate) mod space;
-pub(super) mod tokens;
+pub(crate) mod clock;
+pub(crate) mod cluster;
+pub(crate) mod overview;
+pub(crate) mod status;
+pub(crate) mod tokens;

@@ -1,19 +1,9 @@
-//! The status of a broker, and the summaries that a dashboard polls.
+//! The figures of a broker, and the summaries that a dashboard polls.
 
 use millpond_protocol::control::StatusView;
 use serde::Serialize;
 
-use crate::json::{Subscription, Time, Topic};
-
-/// A broker with its topics and subscriptions.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Status<'a> {
-    #[serde(flatten)]
-    pub broker: Broker<'a>,
-    pub topics: Vec<Topic<'a>>,
-    pub subscriptions: Vec<Subscription<'a>>,
-}
+use crate::json::{Time, Topic};
 
 /// The figures of a broker itself.
 #[derive(Serialize)]
@@ -125,16 +115,6 @@ pub struct TopicRow<'a> {
     pub topic: Topic<'a>,
     pub backlog: u64,
     pub dead: u64,
-}
-
-impl<'a> From<&'a StatusView> for Status<'a> {
-    fn from(view: &'a StatusView) -> Self {
-        Self {
-            broker: view.into(),
-            topics: view.topics.iter().map(Topic::from).collect(),
-            subscriptions: view.subscriptions.iter().map(Subscription::from).collect(),
-        }
-    }
 }
 
 impl<'a> From<&'a StatusView> for Broker<'a> {

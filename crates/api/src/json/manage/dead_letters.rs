@@ -1,10 +1,10 @@
-//! Dead letters, their groups, and redrives.
+//! Dead letters and their groups.
 
-use millpond_protocol::call::{self, DeadLetterDetails, JobState};
-use millpond_protocol::control::{DeadReason, HistoryView, RedriveTarget, RedriveView};
+use millpond_protocol::call::{self, DeadLetterDetails, FailureCause};
+use millpond_protocol::control::{DeadReason, HistoryView};
 use serde::Serialize;
 
-use crate::json::{Attempt, Content, Time, Word};
+use crate::json::{Attempt, Content, Identity, OutageFailures, Time, Word};
 
 /// A dead-lettered message and its failures.
 #[derive(Serialize)]
@@ -31,6 +31,9 @@ pub struct DeadLetter<'a> {
     pub history: Vec<Attempt<'a>>,
     #[serde(flatten)]
     pub content: Content<'a>,
+    pub outage_failures: Option<OutageFailures<'a>>,
+    #[serde(flatten)]
+    pub identity: Identity<'a>,
 }
 
 /// The dead letters that have the same reason, code, and error text or shape.
@@ -72,50 +75,25 @@ pub struct Resent {
     pub offset: u64,
 }
 
-/// The progress of a redrive.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Redrive {
-    pub job: u64,
-    pub total: u64,
-    pub done: u64,
-    pub finished: bool,
-    pub cancelled: bool,
-}
-
-/// A redrive in a list.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct RedriveJob<'a> {
-    #[serde(flatten)]
-    pub progress: Redrive,
-    pub topic: &'a str,
-    pub subscription: &'a str,
-    pub target: Word<RedriveTarget>,
-    pub state: Word<JobState>,
-    pub rate_per_s: Option<u32>,
-    /// The rate if it is not a whole number per second.
-    pub rate_per_hour: Option<u64>,
-}
-
-#[must_use]
-pub const fn redrive_state(job: &call::RedriveJob) -> JobState {
-    match (job.cancelled, job.finished) {
-        (true, _) => JobState::Cancelled,
-        (false, true) => JobState::Finished,
-        (false, false) => JobState::Running,
-    }
-}
-
-impl<'a> From<&'a DeadLetterDetails> for DeadLetter<'a> {
-    fn from(DeadLetterDetails { letter, errors }: &'a DeadLetterDetails) -> Self {
-        let attempt = |(nth, item): (usize, &'a HistoryView)| Attempt {
-            at: Time(item.at),
-            duration_ms: item.duration_ms,
-            consumer: &item.consumer,
-            outcome: &item.outcome,
-            code: item.code,
-            error: errors.get(nth).map_or("", String::as_str),
+impl<'a> DeadLetter<'a> {
+    #[must_use]
+    pub fn new(
+        details: &'a DeadLetterDetails,
+        id: &'a str,
+        outage: Option<&'a call::OutageFailures>,
+    ) -> Self {
+        let DeadLetterDetails { letter, errors } = details;
+        let attempt = |(nth, item): (usize, &'a HistoryView)| {
+            let error = errors.get(nth).map_or("", String::as_str);
+            Attempt {
+                at: Time(item.at),
+                duration_ms: item.duration_ms,
+                consumer: &item.consumer,
+                outcome: &item.outcome,
+                cause: FailureCause::of(&item.outcome, error).map(Word),
+                code: item.code,
+                error,
+            }
         };
         Self {
             offset: letter.offset.0,
@@ -135,6 +113,8 @@ impl<'a> From<&'a DeadLetterDetails> for DeadLetter<'a> {
             dead_at: Time(letter.dead_at),
             history: letter.history.iter().enumerate().map(attempt).collect(),
             content: Content::decode(&letter.message),
+            outage_failures: outage.map(Into::into),
+            identity: Identity::new(id, &letter.message),
         }
     }
 }
@@ -160,38 +140,6 @@ impl<'a> From<&'a call::DeadLetterGroups> for DeadLetterGroups<'a> {
         Self {
             groups: counted.groups.iter().map(DeadLetterGroup::from).collect(),
             next: counted.next.map(|offset| offset.0),
-        }
-    }
-}
-
-impl From<&RedriveView> for Redrive {
-    fn from(job: &RedriveView) -> Self {
-        Self {
-            job: job.job,
-            total: job.total,
-            done: job.done,
-            finished: job.finished,
-            cancelled: job.cancelled,
-        }
-    }
-}
-
-impl<'a> From<&'a call::RedriveJob> for RedriveJob<'a> {
-    fn from(job: &'a call::RedriveJob) -> Self {
-        Self {
-            progress: Redrive {
-                job: job.job,
-                total: job.total,
-                done: job.done,
-                finished: job.finished,
-                cancelled: job.cancelled,
-            },
-            topic: &job.topic,
-            subscription: &job.subscription,
-            target: Word(job.target),
-            state: Word(redrive_state(job)),
-            rate_per_s: job.rate_per_s,
-            rate_per_hour: job.rate_per_hour,
         }
     }
 }

@@ -3,7 +3,7 @@
 use millpond_protocol::call;
 use serde::Serialize;
 
-use crate::json::{Content, Explanation, Time};
+use crate::json::{Content, Explanation, Identity, OutageFailures, Time};
 
 /// A page of a search.
 #[derive(Serialize)]
@@ -35,6 +35,8 @@ pub struct FoundMessage<'a> {
     pub subscriptions: Vec<Fate<'a>>,
     /// The number of further ones.
     pub more_subscriptions: u32,
+    #[serde(flatten)]
+    pub identity: Identity<'a>,
 }
 
 /// The state and the history of a message in one subscription.
@@ -44,16 +46,18 @@ pub struct Fate<'a> {
     pub subscription: &'a str,
     #[serde(flatten)]
     pub explanation: Explanation<'a>,
+    pub outage_failures: Option<OutageFailures<'a>>,
 }
 
-impl<'a> From<&'a call::FoundPage> for FoundPage<'a> {
-    fn from(page: &'a call::FoundPage) -> Self {
+impl<'a> FoundPage<'a> {
+    #[must_use]
+    pub fn new(page: &'a call::FoundPage, warnings: Vec<String>) -> Self {
         Self {
             messages: page.messages.iter().map(FoundMessage::from).collect(),
             next: page.next.as_deref(),
             examined: page.examined,
             remaining: page.remaining,
-            warnings: Vec::new(),
+            warnings,
         }
     }
 }
@@ -63,6 +67,7 @@ impl<'a> From<&'a call::FoundMessage> for FoundMessage<'a> {
         let fate = |fate: &'a call::Fate| Fate {
             subscription: &fate.subscription,
             explanation: Explanation::from(&fate.explanation),
+            outage_failures: fate.explanation.outage_failures.as_ref().map(Into::into),
         };
         Self {
             topic: &found.topic,
@@ -71,6 +76,7 @@ impl<'a> From<&'a call::FoundMessage> for FoundMessage<'a> {
             content: Content::decode(&found.message),
             subscriptions: found.subscriptions.iter().map(fate).collect(),
             more_subscriptions: found.more_subscriptions,
+            identity: Identity::new(&found.id, &found.message),
         }
     }
 }

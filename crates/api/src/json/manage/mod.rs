@@ -1,7 +1,6 @@
 //! What an operator sees of messages and does to them: listings, searches, edits, dead letters and bulk actions.
 
-pub(super) mod dead_letters;
-pub(super) mod edits;
-pub(super) mod find;
+pub(crate) mod dead_letters;
+pub(crate) mod edits;
+pub(crate) mod find;
 pub(crate) mod jobs;
-pub(crate) mod listings;

@@ -1,30 +1,11 @@
-//! Messages as they are published, taken, settled, read and explained.
+//! Messages as they are received, settled, read and explained.
 
 use millpond_protocol::Offset;
 use millpond_protocol::call::{self, FailedAttempt, FailureCause, MessageOutcome};
 use millpond_protocol::control::{self, DeadReason, MessageState};
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use crate::json::{Content, EarlierOutcome, Error, NoHistory, Time, Word};
-
-/// A message that is durable.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Published {
-    /// For a duplicate, the offset of the message that claimed the key.
-    pub offset: u64,
-    /// The message was not stored, because its key was claimed.
-    pub duplicate: bool,
-    /// Null for a duplicate.
-    pub published_at: Option<Time>,
-}
-
-/// The messages of a batch, in the order of the request.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct PublishedBatch {
-    pub messages: Vec<Published>,
-}
 
 /// The result of an ack-and-publish request.
 #[derive(Serialize)]
@@ -53,39 +34,6 @@ pub struct ReceivedMessage<'a> {
     pub published_at: Time,
     #[serde(flatten)]
     pub content: Content<'a>,
-}
-
-/// A leased message.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "openapi", schemars(transform = super::saved_values::describe_taken_values))]
-pub struct TakenMessage<'a> {
-    #[serde(flatten)]
-    pub message: ReceivedMessage<'a>,
-    /// Settles this delivery.
-    pub receipt: &'a str,
-    /// A UUID, which the message keeps through retries, as a dead letter and after a redrive.
-    pub id: String,
-    /// Includes this one. Unlike `attempt`, it also counts the deliveries that ended without a failure.
-    pub deliveries: u32,
-    /// A nack now dead-letters the message.
-    pub last_attempt: bool,
-    /// The message may have crashed a worker. A worker should run one suspect at a time.
-    pub suspect: bool,
-    /// Present if the stored message is corrupt.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub damaged: bool,
-}
-
-/// The messages of a take.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Taken<'a> {
-    pub messages: Vec<TakenMessage<'a>>,
-    /// The length of the leases. Null if there is no message.
-    pub lease_ms: Option<u64>,
-    /// The subscription's limit for one attempt, which the worker has to enforce. Null if there is no message.
-    pub processing_timeout_ms: Option<u64>,
 }
 
 /// The results of a list of settlements.
@@ -190,42 +138,16 @@ pub struct Explanation<'a> {
 
 /// A failed attempt.
 #[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Attempt"))]
-pub(crate) struct AttemptWithCause<'a> {
-    at: Time,
-    duration_ms: u64,
-    consumer: &'a str,
-    outcome: &'a str,
-    /// Present if the worker was lost, although `outcome` may be `processing_timeout`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schemars(with = "Word<FailureCause>"))]
-    cause: Option<Word<FailureCause>>,
-    code: u32,
-    /// At most 256 bytes. Empty if there is none.
-    error: &'a str,
-}
-
-impl Serialize for Attempt<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let attempt = AttemptWithCause {
-            at: self.at,
-            duration_ms: self.duration_ms,
-            consumer: self.consumer,
-            outcome: self.outcome,
-            cause: FailureCause::of(self.outcome, self.error).map(Word),
-            code: self.code,
-            error: self.error,
-        };
-        attempt.serialize(serializer)
-    }
-}
-
-/// A failed attempt. Its JSON also has the `cause` that follows from `outcome` and `error`.
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Attempt<'a> {
     pub at: Time,
     pub duration_ms: u64,
     pub consumer: &'a str,
     pub outcome: &'a str,
+    /// Present if the worker was lost, although `outcome` may be `processing_timeout`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Word<FailureCause>"))]
+    pub cause: Option<Word<FailureCause>>,
     pub code: u32,
     /// At most 256 bytes. Empty if there is none.
     pub error: &'a str,
@@ -302,6 +224,7 @@ impl<'a> From<&'a FailedAttempt> for Attempt<'a> {
             duration_ms: attempt.duration_ms,
             consumer: &attempt.consumer,
             outcome: &attempt.outcome,
+            cause: FailureCause::of(&attempt.outcome, &attempt.error).map(Word),
             code: attempt.code,
             error: &attempt.error,
         }

@@ -3,7 +3,7 @@
 use millpond_protocol::call::{self, MessageOutcome};
 use serde::Serialize;
 
-use crate::json::{Attempt, Content, Time, Word};
+use crate::json::{Attempt, Content, Identity, OutageFailures, Time, Word};
 
 /// How a message had finished before a redrive, a seek or an operator made it unfinished again.
 #[derive(Serialize)]
@@ -43,6 +43,9 @@ pub struct FinishedMessage<'a> {
     pub published_at: Option<Time>,
     #[serde(flatten)]
     pub content: Content<'a>,
+    pub outage_failures: Option<OutageFailures<'a>>,
+    #[serde(flatten)]
+    pub identity: Identity<'a>,
 }
 
 /// A page of finished messages, by falling offset.
@@ -54,6 +57,27 @@ pub struct FinishedPage<'a> {
     pub next: Option<u64>,
     /// Null if the subscription keeps a history.
     pub no_history: Option<NoHistory<'a>>,
+}
+
+/// A part of a count of finished messages.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct FinishedCount {
+    pub count: u64,
+    /// The `from` that continues the count, unless it is complete.
+    pub next: Option<u64>,
+}
+
+/// One step of the removal of finished messages, or its preview.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct FinishedPurged {
+    /// False for a preview.
+    pub done: bool,
+    /// The messages that this request removes. It may be 0 although more follow.
+    pub purged: u64,
+    /// The `from` of the next request. Null once all messages have been examined.
+    pub next: Option<u64>,
 }
 
 impl<'a> From<&'a call::EarlierOutcome> for EarlierOutcome<'a> {
@@ -84,6 +108,8 @@ impl<'a> From<&'a call::FinishedMessage> for FinishedMessage<'a> {
             error: &message.error,
             published_at: message.published_at.map(Time),
             content: Content::decode(&message.message),
+            outage_failures: message.outage_failures.as_ref().map(Into::into),
+            identity: Identity::new(&message.id, &message.message),
         }
     }
 }

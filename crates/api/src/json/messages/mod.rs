@@ -3,7 +3,8 @@
 pub(crate) mod content;
 pub(crate) mod delivery;
 pub(crate) mod groups;
-pub(super) mod history;
+pub(crate) mod history;
+pub(crate) mod identity;
 pub(crate) mod outage;
 pub(crate) mod published;
 pub(crate) mod reports;

@@ -1,15 +1,19 @@
-//! The responses to a publish. They extend the released types of the same names.
+//! The responses to a publish.
 
 use serde::Serialize;
 
-use crate::json::Error;
+use crate::json::{Error, Time};
 
 /// A message that is durable.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Published {
-    #[serde(flatten)]
-    pub common: crate::json::Published,
+    /// For a duplicate, the offset of the message that claimed the key.
+    pub offset: u64,
+    /// The message was not stored, because its key was claimed.
+    pub duplicate: bool,
+    /// Null for a duplicate.
+    pub published_at: Option<Time>,
     /// The UUID that consumers see, and that `GET /messages` finds. For a duplicate, that of the message that claimed the key.
     pub id: String,
 }

@@ -48,7 +48,7 @@ fn summary_text(saved: &call::SavedValueSummary) -> String {
     text
 }
 
-/// Adds the field `saved` to the schema of a taken message, whose released type cannot have it.
+/// Adds the field `saved` to the schema of a taken message, whose values the broker writes as they were saved.
 #[cfg(feature = "openapi")]
 pub(super) fn describe_taken_values(schema: &mut schemars::Schema) {
     let item = serde_json::json!({

@@ -1,15 +1,30 @@
-//! The response to a take. These extend the released types of the same names.
+//! The response to a take.
 
 use serde::Serialize;
 
+use super::delivery::ReceivedMessage;
 use super::groups::{PartCounts, PartOf};
 
 /// A leased message.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "openapi", schemars(transform = super::saved_values::describe_taken_values))]
 pub struct TakenMessage<'a> {
     #[serde(flatten)]
-    pub common: crate::json::TakenMessage<'a>,
+    pub message: ReceivedMessage<'a>,
+    /// Settles this delivery.
+    pub receipt: &'a str,
+    /// A UUID, which the message keeps through retries, as a dead letter and after a redrive.
+    pub id: String,
+    /// Includes this one. Unlike `attempt`, it also counts the deliveries that ended without a failure.
+    pub deliveries: u32,
+    /// A nack now dead-letters the message.
+    pub last_attempt: bool,
+    /// The message may have crashed a worker. A worker should run one suspect at a time.
+    pub suspect: bool,
+    /// Present if the stored message is corrupt.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub damaged: bool,
     /// The delay with which to release a job that this worker cannot run, or 0 once it has waited an hour for a deployment.
     /// Present from feature level 6 on, if it is a task's job that has been released before.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -66,7 +66,6 @@ impl Fields {
         Self::of_unread(Unread::Tree(value), source)
     }
 
-    #[doc(hidden)]
     pub fn of_unread(value: Unread, source: Source) -> Result<Self, WireError> {
         match (value.into_fields(), source) {
             (Some(values), _) => Ok(Self { values, source }),
@@ -84,7 +83,6 @@ impl Fields {
     }
 
     /// Returns whether a field is this string.
-    #[doc(hidden)]
     #[must_use]
     pub fn is(&self, name: &str, text: &str) -> bool {
         self.values.is_text(name, |it| it == text)
@@ -95,7 +93,6 @@ impl Fields {
     }
 
     /// Returns the length of a field that is an array.
-    #[doc(hidden)]
     #[must_use]
     pub fn item_count(&self, name: &str) -> Option<usize> {
         self.values.item_count(name)
@@ -106,7 +103,6 @@ impl Fields {
     }
 
     /// Drops a field whose value is known.
-    #[doc(hidden)]
     pub fn skip(&mut self, name: &str) {
         self.values.remove(name);
     }

@@ -21,11 +21,26 @@ pub(crate) mod tasks;
 use millpond_protocol::WireError;
 
 pub use self::admin::clock::*;
+pub use self::admin::declare::*;
 pub use self::admin::setup::*;
+pub use self::body::document::Syntax;
 pub use self::body::text;
+pub use self::body::unread::{Unread, UnreadItems};
 pub use self::fields::{Fields, Source};
 pub use self::manage::edits::*;
+pub use self::manage::finished::*;
+pub use self::manage::jobs::*;
+pub use self::messages::batches::*;
+pub use self::messages::coalesce::*;
 pub use self::messages::delivery::*;
+pub use self::messages::groups::*;
+pub use self::messages::lookup::*;
+pub use self::messages::reports::*;
+pub use self::messages::saved_values::*;
+pub use self::tasks::counts::*;
+pub use self::tasks::registration::*;
+pub use self::tasks::status::*;
+pub use self::tasks::worker::*;
 
 /// A JSON object or a query string.
 pub trait Request: Sized {

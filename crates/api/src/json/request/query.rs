@@ -74,6 +74,8 @@ request! {
         idempotency_key: Option<String> = Text, where {"minLength": 1, "maxLength": limits::IDEMPOTENCY_KEY_BYTES_MAX};
         /// The `next` of the previous page.
         from: Option<String> = Text;
+        /// The UUID that a publish returns and a consumer sees. It is looked up without a scan.
+        id: Option<String> = Text, where {"format": "uuid"};
     }
 
     pub struct Finished {

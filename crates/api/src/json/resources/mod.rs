@@ -1,13 +1,10 @@
 //! Topics, subscriptions and schedules, and the results of changing or declaring them.
 
-pub(super) mod changes;
+pub(crate) mod changes;
 pub(crate) mod declared;
-pub(crate) mod keys;
-pub(crate) mod ledger;
-pub(super) mod push;
-pub(crate) mod scheduled_jobs;
-pub(super) mod schedules;
+pub(crate) mod push;
+pub(crate) mod schedules;
 #[cfg(feature = "openapi")]
 mod stored;
-pub(super) mod subscriptions;
-pub(super) mod topics;
+pub(crate) mod subscriptions;
+pub(crate) mod topics;

@@ -1,6 +1,6 @@
 //! Schedules.
 
-use millpond_protocol::call::{self, MissedSlots, Overlap, ScheduleDetails};
+use millpond_protocol::call::{self, MissedSlots, Overlap, ScheduleDetails, ScheduledJobState};
 use serde::Serialize;
 
 use crate::json::{Content, Time, Word};
@@ -36,6 +36,12 @@ pub struct Schedule<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "ScheduledMessage<'a>"))]
     pub message: Option<ScheduledMessage<'a>>,
+    /// The task that its message names in the header `millpond-task`.
+    pub task: Option<&'a str>,
+    /// The message at `last_offset`.
+    pub last_job: Option<ScheduledJob<'a>>,
+    /// Why an occurrence that came now would be dropped as an overlap.
+    pub overlapping: Option<&'a str>,
 }
 
 /// The occurrences that published nothing, by cause.
@@ -54,6 +60,21 @@ pub struct ScheduledMessage<'a> {
     pub priority: Option<u32>,
     #[serde(flatten)]
     pub content: Content<'a>,
+}
+
+/// A schedule's last message.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct ScheduledJob<'a> {
+    pub id: &'a str,
+    pub offset: u64,
+    /// `succeeded` means that every subscription that got it has acked it. A `forgotten` job is finished, but the broker
+    /// does not know how.
+    pub state: Word<ScheduledJobState>,
+    /// When it ended, or else when it was published.
+    pub at: Option<Time>,
+    /// Its last error, or the outcome of a `removed` job.
+    pub error: Option<&'a str>,
 }
 
 impl<'a> From<&'a ScheduleDetails> for Schedule<'a> {
@@ -82,6 +103,9 @@ impl<'a> From<&'a ScheduleDetails> for Schedule<'a> {
             },
             message_bytes: details.message_bytes,
             message: details.message.as_ref().map(ScheduledMessage::from),
+            task: details.task.as_deref(),
+            last_job: details.last_job.as_ref().map(ScheduledJob::from),
+            overlapping: details.overlapping.as_deref(),
         }
     }
 }
@@ -93,6 +117,18 @@ impl<'a> From<&'a call::ScheduledMessage> for ScheduledMessage<'a> {
         Self {
             priority: message.priority,
             content: Content::new(&message.key, headers.collect(), &message.payload),
+        }
+    }
+}
+
+impl<'a> From<&'a call::ScheduledJob> for ScheduledJob<'a> {
+    fn from(job: &'a call::ScheduledJob) -> Self {
+        Self {
+            id: &job.id,
+            offset: job.offset.0,
+            state: Word(job.state),
+            at: job.at.map(Time),
+            error: job.error.as_deref(),
         }
     }
 }

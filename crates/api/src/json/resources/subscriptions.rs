@@ -52,7 +52,7 @@ pub struct SubscriptionDetails<'a> {
     pub lanes: Option<Lanes<'a>>,
     /// Null in a cluster at feature level 1. Absent from the response that creates the subscription.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schemars(with = "Option<super::ledger::FullLedger>"))]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<Ledger>"))]
     pub ledger: Option<Option<Ledger>>,
     /// Present if settings, or conditions of the filter, may not do what they appear to say.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -118,6 +118,8 @@ pub struct Ledger {
     pub purged: u64,
     /// Passed by a seek, or taken away by a move task, a redrive or a resend.
     pub skipped: u64,
+    /// Replaced by a newer message with the same coalesce key.
+    pub replaced: u64,
 }
 
 /// A key that has unfinished messages or is blocked.
@@ -139,6 +141,8 @@ pub struct Key<'a> {
     /// Whether it waits for a holder that has failed or is not due, for a dead letter, for its limit of leases, or for
     /// its rate.
     pub blocked: bool,
+    /// When the rate per key next allows a delivery. Null if it allows one now.
+    pub rate_limited_until: Option<Time>,
 }
 
 /// A page of keys.
@@ -245,6 +249,7 @@ impl From<&call::Ledger> for Ledger {
             dropped: ledger.dropped,
             purged: ledger.purged,
             skipped: ledger.skipped,
+            replaced: ledger.replaced,
         }
     }
 }
@@ -261,6 +266,7 @@ impl<'a> From<&'a KeyStatus> for Key<'a> {
             holder_failures: status.holder_failures,
             dead_letters: status.dead_letters,
             blocked: status.is_blocked,
+            rate_limited_until: status.rate_limited_until.map(Time),
         }
     }
 }
@@ -270,6 +276,21 @@ impl<'a> From<&'a KeyList> for KeyPage<'a> {
         Self {
             keys: list.keys.iter().map(Key::from).collect(),
             next: list.next.map(|next| next.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json::value;
+
+    #[test]
+    fn a_ledger_has_a_field_for_every_cause() {
+        let ledger = call::Ledger::default();
+        let object = value(&Ledger::from(&ledger));
+        for (cause, count) in ledger.finished() {
+            assert_eq!(object[cause], count, "{cause}");
         }
     }
 }

@@ -6,8 +6,7 @@ use millpond_protocol::policy::TopicConfig;
 use millpond_protocol::rules::TopicRules;
 use serde::Serialize;
 
-use super::ledger::FullLedger;
-use crate::json::Time;
+use crate::json::{Ledger, Time};
 
 /// A topic and its figures.
 #[derive(Serialize)]
@@ -43,14 +42,13 @@ pub struct TopicDetails<'a> {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "openapi", schemars(rename = "TopicDetails"))]
-#[doc(hidden)]
 pub struct TopicReport<'a> {
     #[serde(flatten)]
     details: TopicDetails<'a>,
     /// Unhandled messages that no subscription awaits. They stay for the next one.
     unclaimed: u64,
     /// Counts each message once, under its first outcome. Null in a cluster below feature level 3.
-    ledger: Option<FullLedger>,
+    ledger: Option<Ledger>,
 }
 
 impl<'a> From<&'a TopicView> for Topic<'a> {
@@ -79,12 +77,11 @@ impl<'a> TopicDetails<'a> {
 impl<'a> TopicReport<'a> {
     #[must_use]
     pub fn new(details: TopicDetails<'a>, unclaimed: u64, ledger: Option<&call::Ledger>) -> Self {
-        Self { details, unclaimed, ledger: ledger.map(FullLedger::from) }
+        Self { details, unclaimed, ledger: ledger.map(Ledger::from) }
     }
 }
 
 /// Returns the warning for a new subscription that leaves out this many unclaimed messages, if there are any.
-#[doc(hidden)]
 #[must_use]
 pub fn unclaimed_warning(count: u64) -> Option<String> {
     let text = "earlier messages that no subscription awaits stay in the topic";

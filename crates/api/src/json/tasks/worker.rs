@@ -2,8 +2,7 @@
 
 use serde::Serialize;
 
-use crate::json::messages::taken::Taken;
-use crate::json::{Error, SettlementResult};
+use crate::json::{Error, SettlementResult, Taken};
 
 /// The result of a take over many subscriptions.
 #[derive(Serialize)]

@@ -8,8 +8,9 @@ mod tests;
 
 use std::borrow::Cow;
 
-use millpond_api::internal::{PartCounts, PartOf, has_many_escapes};
-use millpond_api::json::{self, Base64, SettlementResult, Time, Word};
+use millpond_api::json::{
+    self, Base64, PartCounts, PartOf, SettlementResult, Time, Word, has_many_escapes,
+};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::message::{Headers, SEND_ID_HEADER};
 use millpond_protocol::message_id::MessageId;

@@ -1,20 +1,20 @@
 //! Compares each response with the text of its documented type.
 
 use bytes::{Bytes, BytesMut};
-use millpond_api::internal::{
-    self, BatchResult, BatchResults, SubscriptionTaken, Taken, WorkerTaken,
+use millpond_api::json::{
+    BatchResult, BatchResults, Content, ReceivedMessage, Settled, SubscriptionTaken, Taken,
+    WorkerTaken,
 };
-use millpond_api::json::{Content, ReceivedMessage, Settled};
 use millpond_protocol::message::put_header;
 use millpond_protocol::{ErrorCode, Message, Offset, Sequence, Timestamp, TopicId};
-use millpond_queue::internal::AttemptFlags;
+use millpond_queue::AttemptFlags;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 use crate::http::native::delivery::consume;
 use crate::service::consuming::take::NotSettled;
-use crate::shard::internal::Stored;
+use crate::shard::io::Stored;
 
 #[track_caller]
 fn assert_same(direct: &impl Serialize, documented: &impl Serialize) {
@@ -59,7 +59,7 @@ fn encoded(message: &Message) -> Bytes {
     bytes.freeze()
 }
 
-fn documented_message(taken: &service::TakenMessage) -> internal::TakenMessage<'_> {
+fn documented_message(taken: &service::TakenMessage) -> json::TakenMessage<'_> {
     let view = MessageView::split(&taken.message).ok().map(|it| it.0);
     let own = view.iter().flat_map(MessageView::headers);
     let mut content = Content::new(
@@ -68,7 +68,7 @@ fn documented_message(taken: &service::TakenMessage) -> internal::TakenMessage<'
         view.map_or(&[], |it| it.payload()),
     );
     content.limit_escapes();
-    let common = json::TakenMessage {
+    json::TakenMessage {
         message: ReceivedMessage {
             offset: taken.offset.0,
             attempt: taken.attempt,
@@ -81,9 +81,6 @@ fn documented_message(taken: &service::TakenMessage) -> internal::TakenMessage<'
         last_attempt: taken.flags.is_last,
         suspect: taken.flags.is_suspect,
         damaged: view.is_none(),
-    };
-    internal::TakenMessage {
-        common,
         misfit_wait_ms: taken.flags.misfit_wait_ms,
         parts: taken.parts().map(Into::into),
         part_of: taken.part_of().map(Into::into),
@@ -205,17 +202,15 @@ fn publishes_have_their_documented_text() {
     let stored = outcomes.map(|(offset, is_repeat)| Stored { offset: Offset(offset), is_repeat });
     let durable = Published::new(stored.into(), at, vec![message_id(8), message_id(2)]);
     let messages = || {
-        Vec::from(outcomes.map(|(offset, duplicate)| internal::Published {
-            common: json::Published {
-                offset,
-                duplicate,
-                published_at: (!duplicate).then_some(Time(at)),
-            },
+        Vec::from(outcomes.map(|(offset, duplicate)| json::Published {
+            offset,
+            duplicate,
+            published_at: (!duplicate).then_some(Time(at)),
             id: message_id(offset).to_string(),
         }))
     };
     assert_same(&published(&durable, 1), &messages()[1]);
-    let documented = internal::PublishedBatch { messages: messages() };
+    let documented = json::PublishedBatch { messages: messages() };
     assert_same(&batch(Ok(&durable)), &documented);
 
     let refusal = Refusal::from(error());

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::io::Read;
 
 use bytes::Bytes;
-use millpond_api::internal::{Syntax, Unread, quote_reports, quote_saved_values};
 use millpond_api::json::request::text::{
     quote_values, quote_values_where, replace_broken_characters,
 };
+use millpond_api::json::request::{Syntax, Unread, quote_reports, quote_saved_values};
 use millpond_parse::encoding::Decoder;
 use millpond_parse::json_shape::JsonShape;
 use millpond_protocol::limits::GROUP_DEPTH_MAX;

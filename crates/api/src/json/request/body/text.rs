@@ -16,7 +16,6 @@ pub fn quote_values<'a>(text: &'a [u8], name: &str, depth: usize) -> Cow<'a, [u8
 }
 
 /// Like [`quote_values`], for the objects at every depth that passes a test.
-#[doc(hidden)]
 #[must_use]
 pub fn quote_values_where<'a>(
     text: &'a [u8],

@@ -69,32 +69,10 @@ request! {
         rate: Option<u64> = PerHour;
     }
 
-    pub struct NewMessageJob where {"examples": [{"action": "run_now"}]} {
+    pub struct NewDelayedJob where {"examples": [{"action": "run_now"}]} {
         /// `dead_letter` needs a subscription.
         action: EditAction = Required(OneOf(MESSAGE_JOB_ACTIONS));
         options: JobOptions = inline();
-    }
-
-    pub struct NewDeadLetterJob where {"examples": [{"action": "redrive", "code": 503}]} {
-        action: EditAction = Required(OneOf(DEAD_LETTER_ACTIONS));
-        options: JobOptions = inline();
-    }
-
-    /// Without a condition, it selects all dead letters.
-    pub struct DeadLetterFilter {
-        /// Offsets in the dead-letter topic.
-        offsets: Option<Vec<Offset>> = Offsets, where {"maxItems": limits::DEAD_OFFSETS_MAX};
-        reason: Option<DeadReason> = word();
-        /// At most this many, oldest first.
-        limit: Option<u64> = AtLeast(1);
-    }
-
-    /// Without a condition, it selects all dead letters.
-    pub struct NewRedrive {
-        filter: DeadLetterFilter = inline();
-        rate_per_s: Option<u32> = PerSecond;
-        /// With `topic`, every subscription receives them as new messages.
-        target: Option<RedriveTarget> = word();
     }
 
     /// A missing field keeps its original value. The given fields may take 1 MiB together.

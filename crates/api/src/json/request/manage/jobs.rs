@@ -1,4 +1,4 @@
-//! The requests that start a job. They extend the released types of the same names.
+//! The requests that start a bulk action.
 
 use millpond_parse::rate;
 use millpond_protocol::call::{self, EditAction};

@@ -1,6 +1,5 @@
 //! An operator's requests about messages: searches, edits, bulk actions and removals.
 
-pub(super) mod edits;
-pub(crate) mod find;
+pub(crate) mod edits;
 pub(crate) mod finished;
 pub(crate) mod jobs;

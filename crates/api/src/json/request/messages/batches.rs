@@ -2,7 +2,7 @@
 
 use std::marker::PhantomData;
 
-use super::coalesce::NewMessage;
+use super::delivery::NewMessage;
 use crate::json::request::body::unread::UnreadItems;
 use crate::json::request::kinds::*;
 use crate::json::request::{BATCH_MAX, request};

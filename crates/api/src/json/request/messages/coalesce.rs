@@ -1,4 +1,4 @@
-//! The fields of a new message with which several messages lead to one run. They extend the released requests.
+//! The fields of a new message with which several messages lead to one run.
 
 use std::time;
 
@@ -19,11 +19,6 @@ request! {
         debounce_max_ms: Option<u64> = Quotable(Duration(DEBOUNCE_MS_MAX));
     }
 
-    /// Needs `payload` or `payload_base64`.
-    pub struct NewMessage where {"examples": [{"payload": "hello", "key": "customer-7"}]} {
-        message: super::delivery::NewMessage = inline();
-        coalesce: CoalesceOptions = inline();
-    }
 }
 
 impl CoalesceOptions {

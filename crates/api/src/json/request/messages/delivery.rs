@@ -8,7 +8,7 @@ use millpond_protocol::{WireError, limits};
 use serde_json::Value;
 
 use crate::json::request::kinds::*;
-use crate::json::request::{Fields, Request, request};
+use crate::json::request::{CoalesceOptions, Fields, Request, ResultFields, request};
 
 /// The maximum number of messages or settlements in one request.
 pub const BATCH_MAX: u32 = 1_000;
@@ -43,6 +43,7 @@ request! {
         payload: Option<Bytes> = Data, where {"type": null};
         /// At most 64 KiB.
         headers: Option<Vec<(String, Bytes)>> = Headers(limits::HEADERS_MAX);
+        coalesce: CoalesceOptions = inline();
     }
 
     /// Needs `value` or `value_base64`.
@@ -51,16 +52,11 @@ request! {
         value: Option<Bytes> = Scalar(Data);
     }
 
-    /// A new message with its topic. Needs `payload` or `payload_base64`.
-    pub struct Output where {"examples": [{"topic": "invoices", "payload": "hello", "key": "customer-7"}]} {
-        topic: String = Required(Text), where {"minLength": 1, "maxLength": limits::NAME_BYTES_MAX};
-        message: NewMessage = inline();
-    }
-
     pub struct AckAndPublish {
         receipt: String = Required(Text);
         /// At most 1,000 with their parts, of 16 MiB, to at most 16 topics.
         messages: Vec<Value> = Items(limits::ACK_OUTPUTS_MAX, PhantomData::<super::groups::Output>);
+        result: ResultFields = inline();
     }
 
     pub struct Take {

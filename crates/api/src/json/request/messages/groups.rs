@@ -4,7 +4,7 @@ use bytes::Bytes;
 use millpond_protocol::call::PartFilter;
 use millpond_protocol::{WireError, limits};
 
-use super::coalesce::NewMessage;
+use super::delivery::NewMessage;
 use crate::json::request::body::unread::UnreadItems;
 use crate::json::request::kinds::*;
 use crate::json::request::{Fields, Request, Source, request};

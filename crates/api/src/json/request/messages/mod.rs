@@ -2,7 +2,7 @@
 
 pub(crate) mod batches;
 pub(crate) mod coalesce;
-pub(super) mod delivery;
+pub(crate) mod delivery;
 pub(crate) mod groups;
 pub(crate) mod lookup;
 pub(crate) mod reports;

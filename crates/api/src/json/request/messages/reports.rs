@@ -27,10 +27,6 @@ request! {
         stack: Option<String> = Text;
     }
 
-    pub struct AckAndPublish {
-        request: super::delivery::AckAndPublish = inline();
-        result: ResultFields = inline();
-    }
 }
 
 /// Any JSON value, as its text. The body must have passed through [`quote_reports`].

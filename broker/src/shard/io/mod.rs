@@ -1,21 +1,29 @@
-//! The shard's inputs and outputs as they were released. The public path of this module is `shard::io`.
+//! The shard's inputs and outputs. They are plain data without runtime types, so that a deterministic simulation can
+//! drive the shard.
+
+mod operation;
 
 use bytes::Bytes;
 use millpond_protocol::control::{
-    ConsumerNotice, ConsumerOpened, OpenConsumer, OpenProducer, SettleItem,
+    ConsumerNotice, ConsumerOpened, OpenConsumer, OpenProducer, Response, SettleItem,
 };
 use millpond_protocol::hot::{AckRow, AckRun, Behind, ConsumerCredit};
 use millpond_protocol::{
-    Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId, WireError,
+    Delivery, Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
+    Timestamp, TopicId, WireError,
 };
-use millpond_queue::internal::{LeaseRange, StartPosition};
+use millpond_queue::{DeadLetter, LeaseRange, RecordId, StartPosition};
+use millpond_wal::storage::Storage;
 
-use super::operation::{Done, Operation};
-#[doc(hidden)]
-pub use crate::compat::shard_io_aliases::*;
-pub use crate::shard::internal::{
-    AppendedBatch, BodyRef, DeliveryRun, PeekPage, ShardResponse, StreamId,
+pub use self::operation::{
+    AckAndPublish, Done, Holder, Leased, Membership, NotSettled, Operation, Stored, TakeOptions,
+    Target,
 };
+use crate::shard::{CommitStats, Job};
+
+/// Identifies the stream that sent an input, so that the response can be routed back. Unique within a process.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StreamId(pub u64);
 
 /// A request or event for the shard.
 ///
@@ -105,13 +113,8 @@ pub enum Input<K> {
         stream: StreamId,
         session: SessionId,
     },
-    /// Remains for programs that drive a shard. It runs as a command.
-    Request {
-        stream: StreamId,
-        id: u64,
-        request: ResolvedRequest,
-    },
-    /// Looks a token up. In a cluster, its response also proves that this member still leads.
+    /// Looks up a token. In a cluster, the response also proves that this member is still the
+    /// leader.
     Authenticate {
         stream: StreamId,
         hash: Option<[u8; 32]>,
@@ -140,6 +143,31 @@ pub enum Input<K> {
     CancelTake {
         stream: StreamId,
     },
+}
+
+/// The results of one round of the shard, in order.
+pub struct Outbox<S: Storage> {
+    pub replies: Vec<(StreamId, Output)>,
+    /// Batches that were just appended. The cache of recent bodies takes those marked `is_wanted`.
+    pub fresh: Vec<AppendedBatch>,
+    /// Slow work for the maintenance thread. Each result comes back through [`Shard::job_done`](crate::shard::Shard::job_done).
+    pub jobs: Vec<Job<S>>,
+    /// Names of tokens that have just been revoked.
+    pub revoked: Vec<String>,
+    /// Sizes and sync times of the groups committed in this round.
+    pub commits: Vec<CommitStats>,
+}
+
+impl<S: Storage> Default for Outbox<S> {
+    fn default() -> Self {
+        Self {
+            replies: Vec::new(),
+            fresh: Vec::new(),
+            jobs: Vec::new(),
+            revoked: Vec::new(),
+            commits: Vec::new(),
+        }
+    }
 }
 
 /// A message from the shard to one stream.
@@ -182,7 +210,7 @@ pub enum Output {
         refused: Vec<(u64, ErrorCode, millpond_protocol::control::MessageState)>,
     },
     SessionClosed,
-    /// The response to an `Input::Request`, or the announcement of a command's reply.
+    /// Announces that a command's reply is ready.
     Response {
         id: u64,
         answer: Box<ShardResponse>,
@@ -199,4 +227,69 @@ pub enum Output {
     End(WireError),
     /// The result of an append or an operation.
     Done(Box<Result<Done, WireError>>),
+}
+
+/// Consecutive messages of one topic to be delivered to one consumer. The session reads their bodies.
+#[derive(Clone, Debug)]
+pub struct DeliveryRun {
+    pub topic: TopicId,
+    pub offset: Offset,
+    pub count: u32,
+    /// The delivery number, or 0 in stream mode.
+    pub delivery: Delivery,
+    pub attempt: u32,
+    /// Set if the body is stored at another offset. `count` is then 1.
+    pub elsewhere: Option<Box<BodyRef>>,
+}
+
+/// The location of a body that is stored at another offset. Dead letters, and messages redriven to their topic, refer
+/// to the original message instead of copying it.
+#[derive(Clone, Debug)]
+pub struct BodyRef {
+    pub topic: TopicId,
+    pub offset: Offset,
+    /// The failure details, if the message is a dead letter.
+    pub letter: Option<DeadLetter>,
+}
+
+/// The result of a command, for a caller that reads only the shard's outputs, as the simulator does.
+#[derive(Debug)]
+pub enum ShardResponse {
+    Ready(Box<Result<Response, WireError>>),
+    /// The encoded reply to a call.
+    Reply(Result<Bytes, WireError>),
+}
+
+/// The range of offsets that the session must read for one page of a peek.
+#[derive(Debug)]
+pub struct PeekPage {
+    pub topic: TopicId,
+    pub first: Offset,
+    /// The end of the range, exclusive.
+    pub end: Offset,
+    /// The topic's next offset.
+    pub next: Offset,
+    /// The offsets in the range whose bodies are stored at another offset, at most `limit` of them.
+    pub elsewhere: Vec<(Offset, BodyRef)>,
+    pub limit: u32,
+}
+
+/// A batch that was just appended, offered to the cache of recent bodies.
+#[derive(Clone, Debug)]
+pub struct AppendedBatch {
+    pub topic: TopicId,
+    pub base: Offset,
+    pub count: u32,
+    /// The publish time.
+    pub stamp: Timestamp,
+    /// The log record that holds the batch.
+    pub place: RecordId,
+    /// The accepted messages.
+    pub messages: Bytes,
+    /// Whether a consumer is likely to read the bodies before the cache evicts them.
+    pub is_wanted: bool,
+}
+
+pub(in crate::shard) fn done(result: Result<Done, WireError>) -> Output {
+    Output::Done(Box::new(result))
 }

@@ -1,5 +1,5 @@
 //! The counter of log lines that standard error did not take. It belongs to the process, whose log starts before any
-//! broker. Only the `millpond` command uses this module, which carries no compatibility promise.
+//! broker. Only the `millpond` command counts them.
 
 use std::sync::LazyLock;
 

@@ -1,6 +1,6 @@
 //! Operations: the inputs of clients that make one request at a time and keep no session, and their results.
 //!
-//! Each [`Operation`] gets exactly one [`Output::Done`](super::io::Output::Done), unless the shard stops or loses the
+//! Each [`Operation`] gets exactly one [`Output::Done`](super::Output::Done), unless the shard stops or loses the
 //! lead first.
 
 use std::collections::BTreeMap;
@@ -13,12 +13,12 @@ use millpond_protocol::control::{LeaseName, MessageState, SessionResume};
 use millpond_protocol::hot::{AckKind, AckRow};
 use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{
-    AttemptFlags, Identity, LeaseKind, MoveView, QueueInfo, Report, Requester, SavedSize,
-    Settlement, SortStep, TakenMessage,
+use millpond_queue::{
+    AttemptFlags, Identity, LeaseKind, Report, Requester, SavedSize, Settlement, SortStep,
+    TakenMessage,
 };
 
-use super::io::BodyRef;
+use super::BodyRef;
 
 /// A subscription, by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -30,17 +30,12 @@ pub struct Target {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "an input boxes it whole")]
 pub enum Operation {
-    /// Waits for messages and leases them. The result is [`Done::Taken`].
-    Take(Target, TakeOptions),
     /// Settles timed leases, each named with the id of the subscription that granted it. The result is
     /// [`Done::Settled`].
-    Settle(Target, Vec<(SubscriptionId, LeaseName, Settlement)>),
-    /// Like `Take`, for a client whose name or token may be known.
-    TakeAs(Requester, Target, TakeOptions),
-    /// Like `Settle`, for a client whose name or token may be known.
-    SettleAs(Requester, Target, Vec<(SubscriptionId, LeaseName, Settlement)>),
-    /// Acknowledges a message and publishes others. The result is [`Done::Step`].
-    Step(Box<AckAndPublish>),
+    Settle(Requester, Target, Vec<(SubscriptionId, LeaseName, Settlement)>),
+    /// Ends the leases of a take whose response never reached its client. There is at most one such operation for each
+    /// take, so a full disk does not refuse it. The result is [`Done::Settled`].
+    GiveBack(Target, SubscriptionId, Vec<LeaseName>),
     /// Waits until a bulk action needs messages to be read. Only one stream may wait at a time.
     AwaitBulkAction,
     /// Changes a bulk action's next matches, and makes it continue at `next`.
@@ -51,6 +46,7 @@ pub enum Operation {
     Sort(SortStep),
 }
 
+/// Acknowledges a message and publishes others. The result is [`Done::Step`].
 #[derive(Debug)]
 pub struct AckAndPublish {
     pub target: Target,
@@ -101,11 +97,6 @@ pub enum Done {
     Taken(Option<Leased>),
     Settled(Vec<Result<(), NotSettled>>),
     Step(AckAndPublishResult),
-    /// This variant and the next two are returned only by operations of the released API (see
-    /// `compat/requests.rs`).
-    Queue(QueueInfo),
-    Names(Vec<String>),
-    Moves(Vec<MoveView>),
 }
 
 /// The result of publishing one message.

@@ -5,15 +5,16 @@ use millpond_protocol::control::StatusView;
 use serde::Serialize;
 
 use super::attention::QueueProblem;
-use crate::json::Status;
+use crate::json::{Broker, Subscription, Topic};
 
 /// A broker with its topics and subscriptions.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "openapi", schemars(rename = "Status"))]
-pub struct StatusWithSpace<'a> {
+pub struct Status<'a> {
     #[serde(flatten)]
-    status: Status<'a>,
+    broker: Broker<'a>,
+    topics: Vec<Topic<'a>>,
+    subscriptions: Vec<Subscription<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "LogSpace"))]
     log_space: Option<LogSpace>,
@@ -88,7 +89,7 @@ struct HistorySize {
     bytes: u64,
 }
 
-impl<'a> StatusWithSpace<'a> {
+impl<'a> Status<'a> {
     /// Joins the replies. A broker before version 0.3.0 has no `space`, and one before 0.4.0 no `problems`.
     #[must_use]
     pub fn new(
@@ -101,7 +102,9 @@ impl<'a> StatusWithSpace<'a> {
         Self {
             directory_bytes: whole.map(call::LogSpace::directory_bytes),
             copy_bytes: whole.map(|it| it.copy_bytes).filter(|bytes| *bytes > 0),
-            status: view.into(),
+            broker: view.into(),
+            topics: view.topics.iter().map(Topic::from).collect(),
+            subscriptions: view.subscriptions.iter().map(Subscription::from).collect(),
             problems: problems.map(|list| list.problems.iter().map(Into::into).collect()),
             problems_total: problems.map(|list| list.total),
             log_space: space.map(|space| LogSpace {

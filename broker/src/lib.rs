@@ -6,7 +6,7 @@
 // ARCHITECTURE.md draws the layers of these modules. System calls that only Linux has are in `host::platform`, beside
 // their fallbacks, here as in `wal` and `cli`.
 
-// Imports point down only, which `tests/e2e/layering.rs` checks. `shard` and `internal` are public for the project's own
+// Imports point down only, which `tests/e2e/layering/` checks. `shard` and `internal` are public for the project's own
 // tools and tests.
 
 mod backup;

@@ -1,6 +1,6 @@
 //! Everything that a script can see of the binary, as a set of facts. Today's set must contain the released one.
 //!
-//! `surface.txt` was written by this test from the released binary:
+//! Delete a fact only if the changelog gives its upgrade step. This test writes `surface.txt` from the released binary:
 //!
 //! ```text
 //! MILLPOND_BINARY=RELEASED MILLPOND_BLESS=1 cargo test --test cli released::

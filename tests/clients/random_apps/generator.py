@@ -3,6 +3,9 @@
 Applications run in batches, to share the cost of a broker and its workers. So `BATCH` consecutive seeds have the same
 events. An application has one queue and the tasks `main`, `part` and `last`, and each sends only later ones, except
 that the first part of a group may add further parts.
+
+A send for the ack may differ from run to run. If it `varies` by "time", it is due at now plus its delay. If by "data",
+it names the run that has made it. The `on_error` of a `try` sends a job that must never exist, because its run fails.
 """
 
 import itertools
@@ -25,6 +28,7 @@ FAMILY_MAX = 10
 """The jobs that one job of `main` may lead to, with itself."""
 TIMEOUT_MS = 700
 _HOUR_MS = 3_600_000
+_PLAIN_SEND = {"delay_ms": None, "parts": None, "partial": False, "varies": None}
 
 
 def events_of(seed: int) -> list[str]:
@@ -96,7 +100,7 @@ class _Generator:
         statements = {"main": self._random.randint(2, 4), "part": self._random.randint(1, 2), "last": 1}[name]
         body = [op for _ in range(statements) for op in self._statement()]
         if name == "part" and self._chance(0.4):
-            join = self._op("send", task="part", how="join", delay_ms=None, parts=None, partial=False)
+            join = self._op("send", task="part", how="join", **_PLAIN_SEND)
             joins = self._loop([*self._work(), join, self._op("save")]) if self._chance(0.5) else join
             body.append(self._op("if", suffix="/0", body=[joins]))
         return {
@@ -122,12 +126,17 @@ class _Generator:
             case "transaction":
                 ops = [self._transaction()]
             case "send":
-                ops = [*self._send(), *self._work()]
+                ops = [*self._send(), *([self._step()] if self._chance(0.5) else []), *self._work()]
             case "block":
                 ops = [self._op("block", ms=self._random.randint(1, 30)), self._op("effect")]
             case _:
                 ops = self._work()
-        return [self._op("try", body=ops)] if self._chance(0.3) else ops
+        return [self._op("try", body=ops, on_error=self._error_branch())] if self._chance(0.3) else ops
+
+    def _error_branch(self) -> list[Json]:
+        if self._task == "last" or self._chance(0.3):
+            return []
+        return [self._op("send", task="last", how="ack", **_PLAIN_SEND), self._op("step", body=[])]
 
     def _branch(self) -> Json:
         if self._chance(0.6):
@@ -152,7 +161,12 @@ class _Generator:
         return self._op("loop", count=self._random.randint(2, 3), body=body)
 
     def _step(self) -> Json:
-        return self._op("step", body=[*self._work(), *(self._send("now") if self._chance(0.15) else [])])
+        ops = self._work()
+        if self._chance(0.35):
+            # If the send comes before the call, the step may fail after it.
+            position = self._random.choice([0, len(ops)])
+            ops[position:position] = self._send()
+        return self._op("step", body=ops)
 
     def _transaction(self, *last: Json) -> Json:
         return self._op("transaction", is_imported=self._chance(0.5), body=[self._op("effect"), self._call(), *last])
@@ -173,9 +187,11 @@ class _Generator:
         parts = self._random.randint(0, 3) if self._task == "main" and self._chance(0.35) else None
         task = "part" if self._task == "main" and parts is None else "last"
         how = how or self._pick({"ack": 2, "now": 1})
-        delay_ms = 3_000 if parts is None and self._chance(0.2) else None
+        varies = self._pick({"": 2, "data": 2, "time": int(parts is None)}) if how == "ack" else ""
+        delay_ms = 3_000 if varies == "time" or (parts is None and self._chance(0.2)) else None
         partial = parts is not None and self._chance(0.3)
-        return [self._op("send", task=task, how=how, delay_ms=delay_ms, parts=parts, partial=partial)]
+        options = {"delay_ms": delay_ms, "parts": parts, "partial": partial, "varies": varies or None}
+        return [self._op("send", task=task, how=how, **options)]
 
     def _op(self, kind: str, **fields: object) -> Json:
         return {"op": kind, "name": f"{kind}{next(self._numbers)}", **fields}

@@ -6,10 +6,11 @@ import { connect } from "node:net";
 import { Millpond, Reject, Release } from "millpond";
 
 /** @import { ActiveJob, Task } from "millpond" */
+/** @typedef {{ id: string, sender?: string }} Data */
 /**
  * @typedef {object} Run
- * @property {ActiveJob<{ id: string }>} job
- * @property {Record<string, Task<{ id: string }, string>>} tasks
+ * @property {ActiveJob<Data>} job
+ * @property {Record<string, Task<Data, string>>} tasks
  * @property {{ app: string, id: string, run: string }} labels
  * @property {{ name: string, round: number }} [loop]
  * @property {object[]} [transaction]
@@ -27,13 +28,13 @@ class GaveUp extends Error {}
 
 /** @param {object} row */
 function write(row) {
-  writeSync(table, `${JSON.stringify({ worker: plan.worker, ...row })}\n`);
+  writeSync(table, `${JSON.stringify({ worker: plan.worker, ms: Date.now(), ...row })}\n`);
 }
 
 /** @param {Run} run @param {any[]} body */
 async function handle(run, body) {
   const { job, labels, tasks } = run;
-  write({ ...labels, kind: "start", task: job.task, job: job.id, attempt: job.attempt });
+  write({ ...labels, kind: "start", task: job.task, job: job.id, attempt: job.attempt, sender: job.data.sender });
   try {
     if (job.parts) {
       const results = [];
@@ -114,7 +115,9 @@ const operations = {
       await runBlock(run, op.body);
     } catch (error) {
       const row = { ...run.labels, kind: "compensated", is_signalled: run.job.signal.aborted, error: String(error) };
-      if (!(error instanceof GaveUp)) write(row);
+      if (error instanceof GaveUp) throw error;
+      write(row);
+      await runBlock(run, op.on_error).catch(() => undefined);
       throw error;
     }
   },
@@ -124,11 +127,13 @@ const operations = {
   async send({ job, labels, tasks }, op, name) {
     const id = `${labels.id}/${name}`;
     const after = Array.from({ length: op.parts ?? 0 }, (_, number) => tasks.part.message({ id: `${id}/${number}` }));
+    const timing = op.varies === "time" ? { at: new Date(Date.now() + op.delay_ms) } : { delay: `${op.delay_ms}ms` };
     const options = {
-      ...(op.delay_ms !== null && { delay: `${op.delay_ms}ms` }),
+      ...(op.delay_ms !== null && timing),
       ...(op.parts !== null && { after, partial: op.partial }),
     };
-    if (op.how === "ack") return job.sendOnAck(tasks[op.task], { id }, options);
+    const data = op.varies === "data" ? { id, sender: labels.run } : { id };
+    if (op.how === "ack") return job.sendOnAck(tasks[op.task], data, options);
     if (op.how === "join") return job.sendOnAck(tasks[op.task], { id }, { ...options, join: true, partKey: id });
     try {
       await tasks[op.task].send({ id }, { ...options, idempotencyKey: id });

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -40,7 +41,7 @@ class GaveUp(BaseException):
 
 
 def write(row: Json) -> None:
-    os.write(TABLE, (json.dumps({"worker": PLAN["worker"], **row}) + "\n").encode())
+    os.write(TABLE, (json.dumps({"worker": PLAN["worker"], "ms": time.time_ns() // 1_000_000, **row}) + "\n").encode())
 
 
 def complete(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -62,8 +63,8 @@ class Run:
     """The name of the enclosing loop, and its round."""
     transaction: list[Json] | None = None
 
-    async def handle(self, body: list[Json]) -> str:
-        self.write("start", task=self.job.task, job=self.job.id, attempt=self.job.attempt)
+    async def handle(self, body: list[Json], sender: str | None) -> str:
+        self.write("start", task=self.job.task, job=self.job.id, attempt=self.job.attempt, sender=sender)
         outcome, text = "stopped", None
         try:
             if self.job.parts:
@@ -132,6 +133,8 @@ class Run:
                     await self.block(body)
                 except Exception as error:
                     self.write("compensated", is_signalled=job.signal.is_set(), error=repr(error))
+                    with suppress(Exception):
+                        await self.block(op["on_error"])
                     raise
             case "if":
                 await self.block(body if self.labels["id"].endswith(op["suffix"]) else [])
@@ -175,14 +178,16 @@ class Run:
     async def send(self, op: Json, child: str) -> None:
         options: Json = {"now": {"idempotency_key": child}, "ack": {}, "join": {"join": True, "part_key": child}}
         options = options[op["how"]]
-        if op["delay_ms"] is not None:
+        if op["varies"] == "time":
+            options["at"] = datetime.now(UTC) + timedelta(milliseconds=op["delay_ms"])
+        elif op["delay_ms"] is not None:
             options["delay"] = op["delay_ms"] / 1000
         if op["parts"] is not None:
             options["after"] = [self.tasks["part"].message(f"{child}/{number}") for number in range(op["parts"])]
             options["partial"] = op["partial"]
         sender = self.tasks[op["task"]].options(**options)
         if op["how"] != "now":
-            sender.send_on_ack(child)
+            sender.send_on_ack(child, self.labels["run"] if op["varies"] == "data" else None)
             return
         try:
             await sender.asend(child) if self.is_async else sender.send(child)
@@ -200,12 +205,12 @@ def declare(spec: Json) -> None:
     tasks: dict[str, millpond.Task[..., Any]] = {}
 
     def declare_task(name: str, task: Json) -> millpond.Task[..., Any]:
-        def run(id: str) -> str:
-            return complete(run_async(id))
+        def run(id: str, sender: str | None = None) -> str:
+            return complete(run_async(id, sender))
 
-        async def run_async(id: str) -> str:
+        async def run_async(id: str, sender: str | None = None) -> str:
             labels = {"app": spec["queue"], "id": id, "run": uuid4().hex[:12]}
-            return await Run(millpond.current_job(), tasks, task["is_async"], labels).handle(task["body"])
+            return await Run(millpond.current_job(), tasks, task["is_async"], labels).handle(task["body"], sender)
 
         if not task["is_deployed"]:
             return queue.task(run, name=name, remote=True)

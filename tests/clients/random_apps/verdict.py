@@ -1,7 +1,8 @@
 """Judges an application with tasks by its table, once all its jobs have ended.
 
 Of the broker it takes only which jobs are dead or were cancelled. Every other job has reported success, and must have
-done its work. It demands no more than docs/start/guarantees.md and the guides promise, however slow the machine is.
+done its work. It demands no more than docs/start/guarantees.md and the guides promise. Its only
+assumption about time is that a run which took less than half of its timeout has not exceeded it.
 """
 
 import math
@@ -39,15 +40,19 @@ class Verdict:
     def __init__(self, app: Json, rows: list[Json]) -> None:
         self._app = app
         self._rows: dict[str, list[Json]] = defaultdict(list)
+        self._tasks = {
+            job: task for row in rows if row["kind"] == "sent" for task, job in family(app, "main", row["id"])
+        }
+        self._strays = {row["id"] for row in rows if "id" in row} - self._tasks.keys()
+        """The jobs that only an error branch sends."""
         runs: dict[str, Run] = {}
-        for row in rows:
+        for row in (row for row in rows if row.get("id") not in self._strays):
             self._rows[row["kind"]].append(row)
             if row["kind"] == "reply":
                 runs[row["run"]].replies.add(row["reply"])
             elif "run" in row:
                 runs.setdefault(row["run"], Run([])).rows.append(row)
         self._runs = list(runs.values())
-        self._tasks = {job: task for row in self._rows["sent"] for task, job in family(app, "main", row["id"])}
         self._sends = {
             child: (job, op) for job, task in self._tasks.items() for _, child, op in children(app, task, job)
         }
@@ -60,6 +65,7 @@ class Verdict:
             "a job that succeeds has all its effects": self._missing_effects,
             "a job that succeeds has sent its jobs": self._missing_jobs,
             "an ack sends its jobs once, and nothing else sends them": self._extra_jobs,
+            "a failed run sends only what its steps and saves have stored": self._outdated_jobs,
             "only a failure is compensated": self._needless_compensations,
             "a stored step keeps its result": self._changed_steps,
             "a follow-up waits for its parts, and gets their results": self._wrong_parts,
@@ -83,6 +89,26 @@ class Verdict:
             acks = len(self._copies(parent)) - (parent in self._failed)
             if op["how"] != "now" and len(self._copies(job)) > max(acks, 0):
                 yield f"{job} exists {len(self._copies(job))} times, but {parent} has succeeded {acks} times"
+
+    def _outdated_jobs(self) -> Iterator[str]:
+        yield from (f"{job} exists, but only an error branch sends it" for job in sorted(self._strays))
+        for run in self._runs:
+            if (sender := run.start.get("sender")) and sender not in self._senders(run.start["id"]):
+                yield f"{run} has the data of run {sender}, which neither succeeded nor stored it"
+
+    def _senders(self, job: str) -> set[str]:
+        """Returns the runs from which a job may have its data."""
+        parent, send = self._sends[job]
+        runs = self._runs_of(parent)
+        around = [op for op in operations(self._policy(parent)["body"]) if send in operations(op.get("body", []))]
+        if steps := [op["name"] for op in around if op["op"] == "step"]:
+            _, dash, round_number = job.rpartition("/")[2].partition("-")
+            # The value of a step is the run that has stored it.
+            return {
+                row["value"] for run in runs for row in run.all("step") if row["name"] == steps[0] + dash + round_number
+            }
+        is_saved = any(one["op"] == "save" for op in around if op["op"] == "loop" for one in operations(op["body"]))
+        return {run.start["run"] for run in runs if is_saved or any(row["outcome"] == "ok" for row in run.all("end"))}
 
     def _needless_compensations(self) -> Iterator[str]:
         for run in self._runs:
@@ -174,9 +200,14 @@ class Verdict:
 
     def _failures(self, job: str) -> float:
         """Returns the most attempts that a job can have used."""
-        if self._policy(job)["timeout_ms"] or self._rows["overdue"]:
+        if self._rows["overdue"]:
             return math.inf
-        return sum(map(self._has_failed, self._runs_of(job)))
+        return sum(self._has_failed(run) or self._may_have_timed_out(run) for run in self._runs_of(job))
+
+    def _may_have_timed_out(self, run: Run) -> bool:
+        """A worker's timer starts a little before the run's first row, and stops a little after its last."""
+        timeout_ms, ends = self._policy(run.start["id"])["timeout_ms"], run.all("end")
+        return timeout_ms is not None and (not ends or ends[0]["ms"] - run.start["ms"] >= timeout_ms / 2)
 
     def _has_failed(self, run: Run) -> bool:
         errors = [row["error"] for row in run.all("end") if row["outcome"] == "error"]
@@ -185,8 +216,7 @@ class Verdict:
         return bool(has_missed_broker or run.replies & {"error", "reject"})
 
     def _may_be_stopped(self, run: Run) -> bool:
-        job = run.start["id"]
-        return self._may_lose_lease(run) or job in self._cancelled or bool(self._policy(job)["timeout_ms"])
+        return self._may_lose_lease(run) or run.start["id"] in self._cancelled or self._may_have_timed_out(run)
 
     def _may_lose_lease(self, run: Run) -> bool:
         """A job that was on its way to a worker during an event may start after it, so the next event is the bound."""

@@ -55,7 +55,7 @@ pub enum Op {
     Loop { name: String, count: u32, body: Vec<Op> },
     Save,
     Transaction { body: Vec<Op> },
-    Try { body: Vec<Op> },
+    Try { body: Vec<Op>, on_error: Vec<Op> },
     If { suffix: String, body: Vec<Op> },
     Send(SendOp),
 }
@@ -68,6 +68,14 @@ pub struct SendOp {
     pub delay_ms: Option<u64>,
     pub parts: Option<u32>,
     pub partial: Option<bool>,
+    pub varies: Option<Varies>,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Varies {
+    Time,
+    Data,
 }
 
 #[derive(Copy, Clone, Deserialize)]

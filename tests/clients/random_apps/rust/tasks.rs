@@ -3,7 +3,7 @@
 //! A task's queue and name are constants, so each possible task has a type. [`AnyJob`] hides it from the interpreter.
 
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -14,7 +14,7 @@ use millpond_client::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::plan::{App, How, Op, PLAN, SendOp, TaskPlan};
+use crate::plan::{App, How, Op, PLAN, SendOp, TaskPlan, Varies};
 use crate::world::{RETRY, Run, Shutdown, write};
 
 const NAMES: [&str; 3] = ["main", "part", "last"];
@@ -52,6 +52,8 @@ pub async fn run(client: &Client, shutdown: &Shutdown) -> Result<(), Error> {
 #[derive(Serialize, Deserialize)]
 struct Arguments {
     id: String,
+    /// The run that has sent the job, if its data varies.
+    sender: Option<String>,
 }
 
 /// The task `NAMES[N]` of the queue `QUEUES[Q]`.
@@ -123,7 +125,7 @@ fn with_queue<const Q: usize>(tasks: Tasks<Client>) -> Tasks<Client> {
 
 fn with_hook(tasks: Tasks<Client>, queue: &'static str) -> Tasks<Client> {
     tasks.on_dead(queue, move |dead, _| async move {
-        let Arguments { id } = dead.json()?;
+        let Arguments { id, .. } = dead.json()?;
         write(json!({ "kind": "on_dead", "app": queue, "id": id }));
         anyhow::Ok(())
     })
@@ -134,8 +136,9 @@ fn with_task<const Q: usize, const N: usize>(tasks: Tasks<Client>) -> Tasks<Clie
         return tasks;
     };
     tasks.handle(move |job: TaskJob<Of<Q, N>>, client| {
-        let id = job.args.0.id.clone();
-        let run = Run::start(QUEUES[Q], id, NAMES[N], job.id(), job.attempt());
+        let Arguments { id, sender } = &job.args.0;
+        let run =
+            Run::start(QUEUES[Q], id.clone(), NAMES[N], job.id(), job.attempt(), sender.as_deref());
         handle(Box::new(job), client, run, plan).boxed()
     })
 }
@@ -149,7 +152,7 @@ trait AnyJob: Send + Sync {
     fn position(&self, name: &str) -> Result<Option<u32>, HandlerError>;
     /// Returns `None` unless it is a follow-up.
     fn succeeded_parts(&self) -> Option<Parts>;
-    fn send(&self, client: &Client, op: &SendOp, id: &str) -> Done<'static>;
+    fn send(&self, client: &Client, op: &SendOp, args: Arguments) -> Done<'static>;
 }
 
 impl<const Q: usize, const N: usize> AnyJob for TaskJob<Of<Q, N>> {
@@ -169,11 +172,11 @@ impl<const Q: usize, const N: usize> AnyJob for TaskJob<Of<Q, N>> {
         (self.parts()).map(|_| self.part_results(PartFilter::Succeeded))
     }
 
-    fn send(&self, client: &Client, op: &SendOp, id: &str) -> Done<'static> {
+    fn send(&self, client: &Client, op: &SendOp, args: Arguments) -> Done<'static> {
         match op.task.as_str() {
-            "main" => send::<Q, N, 0>(self, client, op, id),
-            "part" => send::<Q, N, 1>(self, client, op, id),
-            _ => send::<Q, N, 2>(self, client, op, id),
+            "main" => send::<Q, N, 0>(self, client, op, args),
+            "part" => send::<Q, N, 1>(self, client, op, args),
+            _ => send::<Q, N, 2>(self, client, op, args),
         }
     }
 }
@@ -182,9 +185,10 @@ fn send<const Q: usize, const N: usize, const TO: usize>(
     job: &TaskJob<Of<Q, N>>,
     client: &Client,
     op: &SendOp,
-    id: &str,
+    args: Arguments,
 ) -> Done<'static> {
-    let args = Of::<Q, TO>(Arguments { id: id.to_owned() });
+    let args = Of::<Q, TO>(args);
+    let id = args.0.id.as_str();
     let new = || with_options(NewJob::new(&args), op, id);
     ready(match op.how {
         How::Now => return send_now(with_options(client.send(&args), op, id), id),
@@ -210,8 +214,11 @@ fn with_options<const Q: usize, const TO: usize, Sender>(
     op: &SendOp,
     id: &str,
 ) -> NewJob<Of<Q, TO>, Sender> {
-    if let Some(ms) = op.delay_ms {
-        job = job.delay(Duration::from_millis(ms));
+    if let Some(delay) = op.delay_ms.map(Duration::from_millis) {
+        job = match op.varies {
+            Some(Varies::Time) => job.at(SystemTime::now() + delay),
+            _ => job.delay(delay),
+        };
     }
     match op.parts {
         Some(count) => job.after(parts::<Q>(id, count)).partial(op.partial == Some(true)),
@@ -221,7 +228,7 @@ fn with_options<const Q: usize, const TO: usize, Sender>(
 
 fn parts<const Q: usize>(of: &str, count: u32) -> Vec<NewJob<Of<Q, PART>>> {
     let ids = (0..count).map(|nth| format!("{of}/{nth}"));
-    ids.map(|id| NewJob::new(&Of(Arguments { id }))).collect()
+    ids.map(|id| NewJob::new(&Of(Arguments { id, sender: None }))).collect()
 }
 
 async fn handle(
@@ -311,16 +318,23 @@ impl<'a> Scope<'a> {
                     self.run.effect(&name);
                 }
             }
-            Op::Try { body } => self.all(body).await.inspect_err(|error| {
-                let error = error.reason();
-                let row = json!({ "kind": "compensated", "is_signalled": false, "error": error });
-                self.run.write(row);
-            })?,
+            Op::Try { body, on_error } => {
+                if let Err(error) = self.all(body).await {
+                    let reason = error.reason();
+                    let row =
+                        json!({ "kind": "compensated", "is_signalled": false, "error": reason });
+                    self.run.write(row);
+                    // The run ends with the first error, whatever becomes of this branch.
+                    let _ = self.all(on_error).await;
+                    return Err(error);
+                }
+            }
             Op::If { suffix, body } if self.run.id.ends_with(suffix) => self.all(body).await?,
             Op::If { .. } => {}
             Op::Send(op) => {
                 let id = format!("{}/{}", self.run.id, self.name(&op.name));
-                self.job.send(self.client, op, &id).await?;
+                let sender = (op.varies == Some(Varies::Data)).then(|| self.run.name.clone());
+                self.job.send(self.client, op, Arguments { id, sender }).await?;
             }
         }
         Ok(())

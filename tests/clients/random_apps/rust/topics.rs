@@ -221,7 +221,7 @@ impl Application {
 
 fn start(topic: &'static str, message: &Received) -> Run {
     let id = String::from_utf8_lossy(message.payload()).into_owned();
-    Run::start(topic, id, "consume", &message.offset().0.to_string(), 1)
+    Run::start(topic, id, "consume", &message.offset().0.to_string(), 1, None)
 }
 
 async fn handle(topic: &'static str, message: &Received) -> Result<(), HandlerError> {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use millpond_client::HandlerError;
 use serde_json::{Value, json};
@@ -24,6 +24,7 @@ pub fn write(mut row: Value) {
         table.expect("the test's directory exists")
     });
     row["worker"] = PLAN.worker.as_str().into();
+    row["ms"] = json!(UNIX_EPOCH.elapsed().expect("it is after 1970").as_millis());
     let written = (&*TABLE).write_all(format!("{row}\n").as_bytes());
     written.expect("the table can be written");
 }
@@ -55,12 +56,19 @@ pub struct Run {
 }
 
 impl Run {
-    pub fn start(app: &'static str, id: String, task: &str, job: &str, attempt: u32) -> Self {
+    pub fn start(
+        app: &'static str,
+        id: String,
+        task: &str,
+        job: &str,
+        attempt: u32,
+        sender: Option<&str>,
+    ) -> Self {
         static RUNS: AtomicU64 = AtomicU64::new(0);
         let name = format!("{}-{}", PLAN.worker, RUNS.fetch_add(1, Ordering::Relaxed));
         let result = None;
         let run = Self { app, id, name, result };
-        run.write(json!({ "kind": "start", "task": task, "job": job, "attempt": attempt }));
+        run.write(json!({ "kind": "start", "task": task, "job": job, "attempt": attempt, "sender": sender }));
         run
     }
 

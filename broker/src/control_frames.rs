@@ -5,6 +5,7 @@ use millpond_protocol::call::{CallFrame, ReplyFrame};
 use millpond_protocol::control::{Hello, RequestFrame, ResponseFrame, Welcome};
 use millpond_protocol::frame::{Frame, FrameError, FrameType, encode};
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
+use millpond_protocol::release::OLDEST_RELEASE;
 use millpond_protocol::{ErrorCode, VERSION_MAX, VERSION_MIN, WireError};
 
 use crate::service::admin::wire::{WireRequest, WireResponse};
@@ -13,8 +14,13 @@ use crate::status::cluster_state::Serving;
 /// Checks a client's protocol versions and its name.
 pub fn check_hello(hello: &Hello) -> Result<(), WireError> {
     if hello.version_min > VERSION_MAX || hello.version_max < VERSION_MIN {
+        let advice = match hello.version_max < VERSION_MIN {
+            true => format!("upgrade the client to {OLDEST_RELEASE} or later"),
+            false => "upgrade the broker".to_owned(),
+        };
         let text = format!(
-            "this broker speaks protocol versions {VERSION_MIN} to {VERSION_MAX}; use a client that does"
+            "the client speaks protocol versions {} to {}, but this broker needs version {VERSION_MAX}; {advice}",
+            hello.version_min, hello.version_max
         );
         return Err(WireError::new(ErrorCode::Version, text));
     }

@@ -331,7 +331,7 @@ fn a_closed_pipe_ends_receive_quietly_and_loses_nothing() {
     let broker = Broker::fresh();
     broker.good("topic create orders");
     broker.good("subscription create orders work");
-    let mut command = broker.command("receive orders work --count 1");
+    let mut command = broker.command("receive orders work --limit 1");
     command.stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     drop(child.stdout.take());
@@ -339,7 +339,7 @@ fn a_closed_pipe_ends_receive_quietly_and_loses_nothing() {
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert!(output.stderr.is_empty(), "{output:?}");
-    assert_eq!(broker.good("receive orders work --count 1").out, "precious\n");
+    assert_eq!(broker.good("receive orders work --limit 1").out, "precious\n");
 }
 
 #[test]
@@ -358,7 +358,7 @@ fn receive_warns_that_a_closed_pipe_may_have_lost_acknowledged_messages() {
     assert!(ended.err.contains("after 2 messages"), "{ended:?}");
     assert_eq!(broker.good("receive orders work --limit 1").out, "c\n");
     let help = broker.good("receive -h").out;
-    assert!(help.contains("head") && help.contains("--count"), "{help}");
+    assert!(help.contains("head") && help.contains("--limit"), "{help}");
 }
 
 #[test]
@@ -428,7 +428,7 @@ fn a_terminated_worker_leaves_new_messages_to_other_consumers() {
     // Give the worker time to handle the signal.
     std::thread::sleep(Duration::from_secs(1));
     std::fs::write(quick, "go\n").unwrap();
-    let next = broker.good("receive orders work --count 1 --timeout 10s");
+    let next = broker.good("receive orders work --limit 1 --timeout 10s");
     std::fs::write(slow, "go\n").unwrap();
     assert_eq!(worker.end(), (0, String::new()));
     assert_eq!(next.out, "c\n");
@@ -461,9 +461,9 @@ fn receive_exits_even_if_the_broker_never_responds_to_its_ack() {
         receiver
     };
     let mut receivers = [
-        receive("counted", "--count 1"),
+        receive("counted", "--limit 1"),
         receive("terminated", ""),
-        receive("counted-stream", "--mode stream --count 1"),
+        receive("counted-stream", "--mode stream --limit 1"),
         receive("terminated-stream", "--mode stream"),
     ];
     signal(broker.pid(), "STOP");
@@ -530,7 +530,7 @@ fn a_receiver_rereads_its_ca_file() {
     let mut broker = Broker::fresh();
     broker.good("topic create orders");
     broker.good("subscription create orders work");
-    let receive = broker.command("receive orders work --count 1 --timeout 20s");
+    let receive = broker.command("receive orders work --limit 1 --timeout 20s");
     let receiver = Running::start(receive);
     broker.wait_for_consumers("orders", "work", 1);
     restart_with_another_ca(&mut broker);
@@ -550,7 +550,7 @@ fn a_closed_worker_output_fails_no_message() {
     let (parent, socket) = UnixStream::pair().unwrap();
     drop((reader, parent));
     for output in [OwnedFd::from(pipe), OwnedFd::from(socket)] {
-        let mut command = broker.command("receive orders work --count 2 --exec cat");
+        let mut command = broker.command("receive orders work --limit 2 --exec cat");
         command.stdout(output);
         let worked = run(command);
         assert_eq!(worked.code, 0, "{worked:?}");
@@ -588,7 +588,7 @@ fn a_worker_that_cannot_run_commands_ends_and_fails_no_message() {
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 1");
     broker.good("send orders a");
-    let mut command = broker.command("receive orders work --count 1 --exec true");
+    let mut command = broker.command("receive orders work --limit 1 --exec true");
     command.env("PATH", "/nonexistent");
     let worked = run(command);
     assert_eq!(worked.code, 1, "{worked:?}");
@@ -604,7 +604,7 @@ fn a_worker_takes_as_many_descriptors_as_its_commands_need() {
     broker.good("subscription create orders work");
     let texts = vec!["a"; 40].join(" ");
     broker.good(&format!("send orders {texts}"));
-    let mut worker = broker.command("receive orders work --count 40 --concurrency 40");
+    let mut worker = broker.command("receive orders work --limit 40 --concurrency 40");
     worker.args(["--exec", "sleep 1"]);
     let worked = run(in_shell("ulimit -S -n 64 &&", &worker));
     assert_eq!(worked.code, 0, "{worked:?}");

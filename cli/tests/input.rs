@@ -145,9 +145,9 @@ fn every_export_imports_as_the_same_messages() {
 
     let exports = [
         "peek orders",
-        "receive orders work --count 4 --nack",
+        "receive orders work --limit 4 --nack",
         "dead-letters list orders work",
-        "receive dead audit --create --count 4",
+        "receive dead audit --create --limit 4",
     ];
     for (number, export) in exports.into_iter().enumerate() {
         let exported = broker.good(&format!("{export} --output json")).out;
@@ -202,7 +202,7 @@ fn a_send_to_a_full_topic_says_why_it_waits() {
     let mut stderr = BufReader::new(sender.stderr.take().unwrap());
     stderr.read_line(&mut warning).unwrap();
     assert!(warning.starts_with("warning: topic \"orders\" is full"), "{warning}");
-    broker.good("receive orders work --count 1");
+    broker.good("receive orders work --limit 1");
     assert!(sender.wait().unwrap().success());
 }
 

@@ -123,7 +123,7 @@ impl Load {
         let connection = self.peers.connect(at, "localhost").unwrap().await.unwrap();
         let mut control = RawStream::open(&connection).await;
         let hello =
-            Hello { version_min: 1, version_max: 1, token: None, client_name: "raw".to_owned() };
+            Hello { version_min: 2, version_max: 2, token: None, client_name: "raw".to_owned() };
         control.write(FrameType::Hello, &hello).await;
         let _: Welcome = control.read().await;
         RawConnection { connection, _streams: Vec::new(), _control: control }

@@ -277,7 +277,7 @@ impl Damaged {
 fn everything(broker: &Broker) -> (BTreeMap<u64, String>, Vec<u64>) {
     let mut there = BTreeMap::new();
     let mut damaged = Vec::new();
-    let run = broker.good(&format!("peek orders --count {PRINTED_MAX} --output json"));
+    let run = broker.good(&format!("peek orders --limit {PRINTED_MAX} --output json"));
     let mut next = 0;
     for message in run.json_lines() {
         let at = message["offset"].as_u64().unwrap();

@@ -52,7 +52,7 @@ fn tables_follow_the_terminal_and_give_a_pipe_one_line_per_row() {
     let payload = "p".repeat(150);
     broker.good(&format!("subscription create orders {name} --max-attempts 1"));
     broker.good(&format!("send orders {payload} two\nlines\x1b[2J"));
-    broker.good(&format!("receive orders {name} --count 2 --nack"));
+    broker.good(&format!("receive orders {name} --limit 2 --nack"));
     let list = format!("dead-letters list orders {name}");
 
     let table = piped(&broker, &list);
@@ -89,7 +89,7 @@ fn peek_last_counts_messages_and_not_the_holes_between_them() {
     let broker = broker();
     broker.good("subscription create orders work --max-attempts 1");
     send_numbers(&broker, 12);
-    broker.good("receive orders work --count 12 --nack");
+    broker.good("receive orders work --limit 12 --nack");
     let holes = [3, 5, 6, 7, 8, 10, 11].map(|offset| format!("--offset {offset}"));
     broker.good(&format!("dead-letters purge orders work {}", holes.join(" ")));
     for (last, expected) in [(1, &[9][..]), (3, &[2, 4, 9]), (6, &[0, 1, 2, 4, 9])] {
@@ -152,7 +152,7 @@ fn follow_warns_once_about_missed_messages_and_not_about_ctrl_c() {
     for _ in 0..2 {
         signal(follow.child.id(), "STOP");
         let missed = broker.json("send orders missed")["first_offset"].as_u64();
-        broker.good("receive orders work --count 2");
+        broker.good("receive orders work --limit 2");
         wait::until(WAIT_MAX, || {
             let first = broker.json("topic show orders")["first_offset"].as_u64();
             (first > missed).then_some(()).ok_or(format!("the topic starts at {first:?}"))

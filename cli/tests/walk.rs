@@ -48,7 +48,7 @@ fn a_failing_message_is_retried_with_backoff_then_dead_lettered_then_redriven() 
 
     let redrive = broker.json("dead-letters redrive orders work --all --wait");
     assert_eq!((&redrive["done"], &redrive["finished"]), (&json!(1), &json!(true)));
-    let again = broker.good("receive orders work --count 1 --output json");
+    let again = broker.good("receive orders work --limit 1 --output json");
     let again = again.json_lines();
     assert_eq!((&again[0]["offset"], &again[0]["attempt"]), (&json!(1), &json!(1)));
     assert_eq!(broker.json("subscription show orders work")["backlog"], 0);
@@ -77,7 +77,7 @@ fn dead_letters_stay_reachable_when_their_subscription_changes_or_is_deleted() {
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 1");
     broker.good("send orders a");
-    broker.good("receive orders work --nack --count 1");
+    broker.good("receive orders work --nack --limit 1");
     let moved = broker.run("subscription update orders work --dead-letter elsewhere");
     assert_eq!(moved.code, 1);
     assert!(moved.err.contains("redrive or purge them"), "{moved:?}");
@@ -93,7 +93,7 @@ fn dead_letters_stay_reachable_when_their_subscription_changes_or_is_deleted() {
         }
     }
     broker.good("dead-letters redrive orders work --all --wait --to-topic");
-    assert_eq!(broker.good("receive orders work --count 1").out, "a\n");
+    assert_eq!(broker.good("receive orders work --limit 1").out, "a\n");
 }
 
 #[test]
@@ -104,15 +104,15 @@ fn redriving_a_consumed_dead_letter_is_refused() {
     broker.good("topic update orders.work.dead --retention 1h");
     broker.good("subscription create orders.work.dead handler");
     broker.good("send orders a");
-    broker.good("receive orders work --nack --count 1");
-    broker.good("receive orders.work.dead handler --count 1");
+    broker.good("receive orders work --nack --limit 1");
+    broker.good("receive orders.work.dead handler --limit 1");
     let refused = broker.run("dead-letters redrive orders work --offset 0");
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(refused.err.contains("already consumed"), "{refused:?}");
     assert_eq!(refused.out, "");
 
     broker.good("send orders b");
-    broker.good("receive orders work --nack --count 1");
+    broker.good("receive orders work --nack --limit 1");
     let partial = broker.run("dead-letters redrive orders work --offset 0 --offset 1 --wait");
     assert_eq!(partial.code, 5, "{partial:?}");
     assert!(partial.err.contains("1 of 2"), "{partial:?}");
@@ -124,7 +124,7 @@ fn a_cancelled_redrive_exits_as_partial() {
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 1");
     broker.good("send orders a b c d e f");
-    broker.good("receive orders work --nack --count 6");
+    broker.good("receive orders work --nack --limit 6");
     let mut redrive = broker.command("dead-letters redrive orders work --all --rate 1 --wait");
     let redrive = redrive.spawn().unwrap();
     let cancel = || match broker.run("dead-letters cancel 1 --output json") {
@@ -154,8 +154,8 @@ fn listings_skip_long_gaps_in_the_offsets() {
         broker.good(&format!("subscription create orders {name} {shared}"));
     }
     broker.good(&format!("send orders --file {}", input.display()));
-    broker.good(&format!("receive orders work --nack --count {total}"));
-    broker.good("receive orders audit --nack --count 1");
+    broker.good(&format!("receive orders work --nack --limit {total}"));
+    broker.good("receive orders audit --nack --limit 1");
 
     let letters = broker.json("dead-letters list orders audit");
     assert_eq!(letters.as_array().unwrap().len(), 1);
@@ -204,7 +204,7 @@ fn a_received_message_has_the_fields_that_scripts_rely_on() {
     fs::write(&input, b"text\n\xff\xfe\n").unwrap();
     broker.good("topic create orders");
     broker.good(&format!("send orders --key k --header color=red --file {}", input.display()));
-    let received = broker.good("receive orders work --create --count 2 --output json").json_lines();
+    let received = broker.good("receive orders work --create --limit 2 --output json").json_lines();
     assert_eq!(received[0]["offset"], 0);
     assert_eq!(received[0]["attempt"], 1);
     assert_eq!(received[0]["key"], "k");
@@ -221,7 +221,7 @@ fn a_nack_uses_up_an_attempt_and_a_release_does_not() {
     broker.good("subscription create orders work --backoff-initial 300ms --jitter none");
     broker.good("send orders a");
     let attempt = |how: &str| -> Value {
-        let run = broker.good(&format!("receive orders work --count 1 {how} --output json"));
+        let run = broker.good(&format!("receive orders work --limit 1 {how} --output json"));
         run.json_lines()[0]["attempt"].clone()
     };
     assert_eq!(attempt("--release"), 1);
@@ -240,7 +240,7 @@ fn release_uses_up_no_attempts_however_many_messages_and_however_long() {
     let input = dir.path().join("input");
     fs::write(&input, "m\n".repeat(1_500)).unwrap();
     broker.good(&format!("send orders --file {}", input.display()));
-    let shown = broker.good("receive orders work --release --count 1500 --timeout 10s");
+    let shown = broker.good("receive orders work --release --limit 1500 --timeout 10s");
     assert_eq!(shown.out.lines().count(), 1_500);
     let shown = broker.good("receive orders work --release --timeout 3s");
     assert_eq!(shown.out.lines().count(), 1_500);
@@ -258,7 +258,7 @@ fn a_slow_reader_uses_up_no_attempts() {
     // More than a pipe holds.
     fs::write(&input, format!("{}\n", "m".repeat(4 << 10)).repeat(300)).unwrap();
     broker.good(&format!("send orders --file {}", input.display()));
-    let mut receiver = Running::start(broker.command("receive orders work --count 300"));
+    let mut receiver = Running::start(broker.command("receive orders work --limit 300"));
     assert!(receiver.line().is_some());
     std::thread::sleep(Duration::from_secs(3));
     let (code, rest) = receiver.end();
@@ -273,10 +273,10 @@ fn release_stops_at_the_max_in_flight() {
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-in-flight 2");
     broker.good("send orders a b c");
-    let shown = broker.good("receive orders work --release --count 3");
+    let shown = broker.good("receive orders work --release --limit 3");
     assert_eq!(shown.out, "a\nb\n");
     assert!(shown.err.contains("these 2 messages"), "{}", shown.err);
-    let shown = broker.good("receive orders work --release --count 3 --output json");
+    let shown = broker.good("receive orders work --release --limit 3 --output json");
     let warned: Value = serde_json::from_str(&shown.err).unwrap();
     assert!(text(&warned["warning"]["message"]).contains("these 2 messages"));
 }
@@ -287,10 +287,10 @@ fn receive_with_a_count_prefetches_no_extra_message() {
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 1");
     broker.good("send orders a b c d e f");
-    assert_eq!(broker.good("receive orders work --count 2").out, "a\nb\n");
-    broker.good("receive orders work --exec true --count 1");
+    assert_eq!(broker.good("receive orders work --limit 2").out, "a\nb\n");
+    broker.good("receive orders work --exec true --limit 1");
     // A message that had been prefetched and released would show two deliveries.
-    broker.good("receive orders work --nack --count 3");
+    broker.good("receive orders work --nack --limit 3");
     let letters = broker.json("dead-letters list orders work");
     let letters = letters.as_array().unwrap();
     assert_eq!(letters.len(), 3);
@@ -303,8 +303,8 @@ fn a_stream_is_read_in_order_and_resumes_at_its_commit() {
     broker.good("topic create events");
     broker.good("subscription create events audit --mode stream");
     broker.good("send events a b c d");
-    assert_eq!(broker.good("receive events audit --count 2").out, "a\nb\n");
-    assert_eq!(broker.good("receive events audit --count 2").out, "c\nd\n");
+    assert_eq!(broker.good("receive events audit --limit 2").out, "a\nb\n");
+    assert_eq!(broker.good("receive events audit --limit 2").out, "c\nd\n");
     assert_eq!(broker.json("subscription show events audit")["backlog"], 0);
 }
 

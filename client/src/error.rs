@@ -72,8 +72,8 @@ pub enum Error {
         /// The offset after the last corrupt one.
         next: Offset,
     },
-    /// The client and the broker have no protocol version in common, or the operation needs a newer broker.
-    #[error("the client and the broker have no protocol version in common: {0}")]
+    /// The broker is older than 0.6.0, or the operation needs a newer broker or a higher feature level.
+    #[error("{0}")]
     Version(String),
     /// No connection could be made. The text gives the cause.
     #[error("{0}")]

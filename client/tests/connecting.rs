@@ -8,6 +8,7 @@ use millpond_client::{
     Receipt, Request, Response, SettleReceipt, StreamSubscription, Subscription, TopicConfig,
     WireError,
 };
+use millpond_protocol::control::Welcome;
 use millpond_protocol::frame::FrameType;
 use rcgen::date_time_ymd;
 
@@ -305,18 +306,22 @@ async fn closing_the_client_tells_the_broker() {
 }
 
 #[tokio::test]
-async fn a_call_to_a_broker_of_version_1_fails_without_being_sent() {
-    let broker = FakeBroker::start();
-    let builder = broker.client();
-    let url = broker.url();
-    let (client, mut connection) = tokio::join!(builder.connect(&url), broker.accept());
-    let client = client.unwrap();
-    let error = client.redrive_jobs(None, None).await.unwrap_err();
-    assert!(matches!(error, Error::Version(_)), "{error:?}");
-    let responding = async {
-        let (id, request) = connection.request().await;
-        assert_eq!(request, Request::Ping);
-        connection.respond(id, Ok(Response::Done)).await;
-    };
-    tokio::join!(client.ping(), responding).0.unwrap();
+async fn a_broker_before_0_6_is_refused_with_the_advice_to_upgrade_it() {
+    for (version, release) in [(1, "0.1.0"), (2, "0.5.0")] {
+        let broker = FakeBroker::start();
+        let accepting = async {
+            let (connection, _, mut control) = broker.hello().await;
+            let broker_version = release.to_owned();
+            let welcome = Welcome { version, store_id: [7; 16], recovery_epoch: 1, broker_version };
+            control.write(FrameType::Welcome, &welcome).await;
+            (connection, control)
+        };
+        let url = broker.url();
+        let connecting = Box::pin(broker.client().connect(&url));
+        let (connected, _connection) = tokio::join!(connecting, accepting);
+        let expected = format!(
+            "the broker has version {release}, but this client needs 0.6.0 or later; upgrade the broker"
+        );
+        assert_eq!(connected.unwrap_err(), Error::Version(expected));
+    }
 }

@@ -40,7 +40,7 @@ const CREATED_AGAIN: Store = Store { topic: Some(2), ..FORGOTTEN };
 impl Store {
     fn welcome(&self) -> Welcome {
         Welcome {
-            version: 1,
+            version: 2,
             store_id: [self.id; 16],
             recovery_epoch: 1,
             broker_version: "fake".to_owned(),

@@ -101,7 +101,7 @@ def rows(broker, *args):
 
 def stored(broker):
     """Returns the offset and the start of every message. Reading a message checks its checksum."""
-    return [(row["offset"], row["payload"][:16]) for row in rows(broker, "peek", "orders", "--count", "100000")]
+    return [(row["offset"], row["payload"][:16]) for row in rows(broker, "peek", "orders", "--limit", "100000")]
 
 
 def restore(target, url, *args):
@@ -183,10 +183,10 @@ def test_a_backup_of_single_jobs_costs_little_more_than_their_payloads(brokers, 
     for _ in range(jobs):
         post(original, "orders/messages/batch", [{"payload_base64": b64encode(os.urandom(1024)).decode()}])
         assert settle(original, take(original, 1), "ack")["failed"] == 0
-    expected = original.cli("peek", "orders", "--count", "1000")
+    expected = original.cli("peek", "orders", "--limit", "1000")
     original.stop()
     assert jobs * 1024 < size_of(tmp_path / "backups") < 1.5 * jobs * 1024
-    found = restore(brokers("restored"), url).cli("peek", "orders", "--count", "1000")
+    found = restore(brokers("restored"), url).cli("peek", "orders", "--limit", "1000")
     assert [row["payload_base64"] for row in found] == [row["payload_base64"] for row in expected]
     assert len(found) == jobs
 

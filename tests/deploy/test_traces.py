@@ -130,7 +130,7 @@ def test_one_trace_has_the_publish_each_attempt_the_dead_letter_and_the_redrive(
     began = time.time_ns()
     post(broker, "messages", data="order", headers=CONTEXT)
     failing = 'echo "$TRACEPARENT $TRACESTATE"; sleep 0.05; echo "card declined" >&2; exit 3'
-    output = millpond(broker, "receive", "orders", "billing", "--count=2", "--exec", failing)
+    output = millpond(broker, "receive", "orders", "billing", "--limit=2", "--exec", failing)
     assert output.splitlines() == [" ".join(CONTEXT.values())] * 2
     broker.cli("dead-letters", "redrive", "orders", "billing", "--all")
     assert take(broker, {"outcome": "ack"})[0]["headers"] == CONTEXT
@@ -193,7 +193,7 @@ def test_a_stream_delivery_and_a_lease_that_a_seek_ends_have_spans(sink, broker)
     create(broker)
     broker.cli("subscription", "create", "orders", "audit", "--mode=stream")
     post(broker, "messages", data="order", headers=CONTEXT)
-    millpond(broker, "receive", "orders", "audit", "--count=1")
+    millpond(broker, "receive", "orders", "audit", "--limit=1")
     take(broker)
     broker.cli("subscription", "seek", "orders", "billing", "latest")
     assert outline(sink.wait_for(3)[1:]) == [("deliver orders", None, ""), ("attempt orders", "lost", "")]

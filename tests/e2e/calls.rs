@@ -2,13 +2,9 @@
 
 use bytes::Bytes;
 use millpond_client::{
-    ErrorCode, Filter, Nack, Offset, Request, StartAt, SubscriptionConfig, SubscriptionPatch,
-    SubscriptionRules,
+    ErrorCode, Nack, Offset, Request, StartAt, SubscriptionConfig, SubscriptionPatch,
 };
-use millpond_protocol::call::{
-    BulkEdit, CallFrame, CancelJob, Configure, Describe, Described, EditAction, JobList, JobStatus,
-    ListJobs, ListRedrives, Method, ReplyFrame, Selection, ShowJob, UnknownTags, Value,
-};
+use millpond_protocol::call::{CallFrame, ListRedrives, Method, ReplyFrame};
 use millpond_protocol::control::Welcome;
 use millpond_protocol::frame::FrameType;
 
@@ -97,16 +93,6 @@ async fn an_unknown_method_or_field_is_refused_and_the_connection_stays() {
 }
 
 #[tokio::test]
-async fn a_connection_of_version_1_has_no_calls() {
-    let (broker, _client) = broker().await;
-    let mut raw = Peer::new(&broker).connect(&broker).await;
-    let call = CallFrame { id: 1, method: ListRedrives::NUMBER, fields: Bytes::from_static(&[0]) };
-    raw.control.control(FrameType::Call, &call).await;
-    assert_eq!(raw.control.refusal().await.code, ErrorCode::Malformed);
-    broker.shutdown().await.unwrap();
-}
-
-#[tokio::test]
 async fn more_attempts_than_the_default_deliveries_all_happen() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(0, 103)).await;
@@ -139,62 +125,5 @@ async fn max_deliveries_follows_max_attempts_unless_it_was_chosen() {
     let config = SubscriptionConfig { max_deliveries: 7, ..quick_retries(1, 300) };
     let view = client.create_subscription("orders", "audit", config, StartAt::Latest);
     assert_eq!(view.await.unwrap().config.max_deliveries, 7);
-    broker.shutdown().await.unwrap();
-}
-
-/// Makes a call, and returns the fields of its reply.
-async fn call<M: Method>(raw: &mut RawConnection, call: M) -> Bytes {
-    let id = 1;
-    let method = M::NUMBER;
-    let fields = call.encode().into();
-    raw.control.control(FrameType::Call, &CallFrame { id, method, fields }).await;
-    let reply: ReplyFrame = raw.control.expect(FrameType::Reply).await;
-    reply.result.unwrap()
-}
-
-#[tokio::test]
-async fn a_client_that_has_no_quotes_can_read_a_quoted_filter_and_send_it_back() {
-    // Decoded in this way, a filter stays as it was sent.
-    fn as_sent<T: Value>(fields: &[u8]) -> T {
-        T::decode(fields, UnknownTags::Refuse).unwrap()
-    }
-    let (broker, client) = broker().await;
-    let quoted = Filter::new([r#"team=="Sales, EMEA""#]).unwrap();
-    let rules = SubscriptionRules::new().filter(quoted.clone());
-    let config = SubscriptionConfig::default();
-    let created =
-        client.create_subscription_with("orders", "billing", config, StartAt::Earliest, rules);
-    created.await.unwrap();
-    let mut raw = Peer::new(&broker).connect_as(&broker, 2).await;
-    let topic = "orders".to_owned();
-    let name = "billing".to_owned();
-
-    let describe = Describe { topic: topic.clone(), subscription: Some(name.clone()) };
-    let fields = call(&mut raw, describe).await;
-    let described = Described::decode(&fields, UnknownTags::Skip).unwrap();
-    assert_eq!(described.subscription_rules.filter.as_ref(), Some(&quoted));
-    let subscription_rules =
-        as_sent::<millpond_protocol::call::Description>(&fields).subscription_rules;
-    let wrapped = subscription_rules.filter.clone().unwrap();
-    assert!(wrapped.conditions().eq([r#"mp-quoted!=team=="Sales, EMEA""#]));
-
-    let selection = Selection::all().filter(wrapped.clone());
-    let edit = BulkEdit::new(&topic, Some(&name), EditAction::Cancel, selection);
-    let started: JobStatus = as_sent(&call(&mut raw, edit).await);
-    let job = started.job;
-    let shown: JobStatus = as_sent(&call(&mut raw, ShowJob { job }).await);
-    let cancelled: JobStatus = as_sent(&call(&mut raw, CancelJob { job }).await);
-    let mut listed: JobList = as_sent(&call(&mut raw, ListJobs::default()).await);
-    for status in [started, shown, cancelled, listed.jobs.remove(0)] {
-        assert_eq!(status.selection.filter, wrapped);
-    }
-    assert_eq!(client.job_status(job).await.unwrap().selection.filter, quoted);
-
-    let patch = SubscriptionPatch::default();
-    let request = Some(Request::SubscriptionUpdate { topic, name, patch });
-    call(&mut raw, Configure { request, subscription_rules, ..Configure::default() }).await;
-    // The wrapped condition, taken literally, would let this message through.
-    publish(&client, &["no team"]).await;
-    crate::common::wait_until(&client, |view| view.backlog == 0).await;
     broker.shutdown().await.unwrap();
 }

@@ -273,16 +273,17 @@ async fn invalid_batches_are_refused_and_nothing_is_appended() {
 }
 
 #[tokio::test]
-async fn an_unsupported_version_is_refused_with_the_supported_range() {
+async fn an_unsupported_version_is_refused_with_what_to_upgrade() {
     let (broker, client) = broker().await;
     let peer = Peer::new(&broker);
-    for (min, max) in [(3, 9), (0, 0), (u16::MAX, u16::MAX), (1, 0)] {
+    for (min, max) in [(3, 9), (0, 0), (1, 1), (u16::MAX, u16::MAX), (1, 0)] {
         let connection = peer.dial(&broker).await.unwrap();
         let mut control = RawStream::open(&connection).await;
         control.control(FrameType::Hello, &hello(min, max)).await;
         let error = control.refusal().await;
         assert_eq!(error.code, ErrorCode::Version, "{min} to {max}: {error}");
-        assert!(error.message.contains("1 to 2"), "{error}");
+        let advice = if max < 2 { "upgrade the client to 0.6.0" } else { "upgrade the broker" };
+        assert!(error.message.contains(advice), "{error}");
         let raw = RawConnection { connection, control };
         assert_closed(&raw, ErrorCode::Version).await;
     }

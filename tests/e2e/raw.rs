@@ -105,17 +105,13 @@ impl Peer {
         timeout(TIMEOUT, connecting.unwrap()).await.unwrap()
     }
 
-    /// Connects and completes the hello exchange for protocol 1.
+    /// Connects and completes the hello exchange.
     pub async fn connect(&self, broker: &EmbeddedBroker) -> RawConnection {
-        self.connect_as(broker, 1).await
-    }
-
-    pub async fn connect_as(&self, broker: &EmbeddedBroker, version: u16) -> RawConnection {
         let connection = self.dial(broker).await.unwrap();
         let mut control = RawStream::open(&connection).await;
-        control.control(FrameType::Hello, &hello(1, version)).await;
+        control.control(FrameType::Hello, &hello(2, 2)).await;
         let welcome: Welcome = control.expect(FrameType::Welcome).await;
-        assert_eq!(welcome.version, version);
+        assert_eq!(welcome.version, 2);
         RawConnection { connection, control }
     }
 }

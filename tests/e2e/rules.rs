@@ -67,17 +67,15 @@ async fn consumers_are_notified_when_the_breaker_opens_and_closes() {
     created.await.unwrap();
     // These consumers grant no credit, so they get only notices.
     let peer = Peer::new(&broker);
-    let old = peer.connect(&broker).await;
-    let new = peer.connect_as(&broker, 2).await;
-    let (mut of_protocol_1, _) = old.consumer("s").await;
-    let (mut early, _) = new.consumer("s").await;
+    let raw = peer.connect(&broker).await;
+    let (mut early, _) = raw.consumer("s").await;
 
     publish(&client, &["fails"]).await;
     let mut subscription = client.subscribe("orders", "s").open().await.unwrap();
     let delivery = subscription.next().await.unwrap().unwrap();
     delivery.nack(Nack::new("down").code(69)).await.unwrap();
-    let (mut late, _) = new.consumer("s").await;
-    for consumer in [&mut of_protocol_1, &mut early, &mut late] {
+    let (mut late, _) = raw.consumer("s").await;
+    for consumer in [&mut early, &mut late] {
         assert!(pause_reason(consumer).await.contains("circuit breaker"));
     }
 
@@ -85,10 +83,6 @@ async fn consumers_are_notified_when_the_breaker_opens_and_closes() {
     for consumer in [&mut early, &mut late] {
         assert_eq!(pause_reason(consumer).await, "");
     }
-    let delivery = subscription.next().await.unwrap().unwrap();
-    delivery.nack(Nack::new("down").code(69)).await.unwrap();
-    let reason = pause_reason(&mut of_protocol_1).await;
-    assert_ne!(reason, "", "protocol 1 has no notice for the end of a pause");
 }
 
 async fn pause_reason(consumer: &mut RawStream) -> String {

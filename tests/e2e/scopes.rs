@@ -43,7 +43,7 @@ async fn client(broker: &EmbeddedBroker, options: TokenOptions) -> Client {
 async fn raw(broker: &EmbeddedBroker, token: String) -> RawConnection {
     let connection = Peer::new(broker).dial(broker).await.unwrap();
     let mut control = RawStream::open(&connection).await;
-    let hello = Hello { token: Some(token), ..hello(1, 1) };
+    let hello = Hello { token: Some(token), ..hello(2, 2) };
     control.control(FrameType::Hello, &hello).await;
     let _: Welcome = control.expect(FrameType::Welcome).await;
     RawConnection { connection, control }

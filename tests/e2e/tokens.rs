@@ -230,7 +230,7 @@ fn assert_unauthorized(closed: ConnectionError) {
 }
 
 fn hello_with_token(token: &str) -> Hello {
-    Hello { token: Some(token.to_owned()), ..hello(1, 1) }
+    Hello { token: Some(token.to_owned()), ..hello(2, 2) }
 }
 
 #[tokio::test]

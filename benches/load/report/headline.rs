@@ -13,22 +13,17 @@ use crate::runner::Results;
 use crate::workloads::Workload;
 
 /// A workload's main value, its baselines in the same unit, and the value divided by each.
-///
-/// The `serde` names are the JSON keys of version 0.1.0.
 #[derive(Clone, Debug, Serialize)]
 pub struct Headline {
     pub value: Spread,
     pub unit: &'static str,
     /// The same work done without a broker, or by a broker under easier conditions. `baseline_name` says which. `None`
     /// if nothing is comparable, or if the baseline was not measured.
-    #[serde(rename = "floor")]
     pub baseline: Option<Spread>,
     pub baseline_name: Option<&'static str>,
     pub ratio: Option<Spread>,
     /// The baseline program's value, if it does comparable work.
-    #[serde(rename = "bare")]
     pub program: Option<Spread>,
-    #[serde(rename = "of_bare")]
     pub program_ratio: Option<Spread>,
 }
 

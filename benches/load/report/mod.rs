@@ -1,7 +1,4 @@
 //! Summarizes a run's results for output as text or JSON.
-//!
-//! Scripts depend on the JSON keys of version 0.1.0, so fields that have been renamed since keep theirs through
-//! `serde(rename)`.
 
 pub mod environment;
 pub mod growth;
@@ -22,24 +19,17 @@ use crate::workloads::Workload;
 
 #[derive(Serialize)]
 pub struct Report {
-    #[serde(rename = "facts")]
     pub environment: Environment,
-    #[serde(rename = "floors")]
     pub baselines: Vec<Line>,
     /// Each workload's value and ratios, by name.
-    #[serde(rename = "workloads")]
     pub headlines: BTreeMap<&'static str, Headline>,
-    #[serde(rename = "scenarios")]
     pub workloads: Vec<Line>,
-    /// Always `null`. Version 0.1.0 compared results with fixed targets here, and scripts may expect the key.
-    verdicts: (),
 }
 
 /// The results of one baseline or workload.
 #[derive(Serialize)]
 pub struct Line {
     pub name: &'static str,
-    #[serde(rename = "what")]
     pub description: &'static str,
     /// `None` if every round failed.
     pub summary: Option<Summary>,
@@ -95,7 +85,6 @@ impl Report {
                     Line::new(row.kind.name(), row.kind.description(), row, headline)
                 })
                 .collect(),
-            verdicts: (),
         }
     }
 

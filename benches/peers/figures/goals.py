@@ -62,7 +62,7 @@ def _over_server(peer: str, workload: str) -> Callable[[Any], float | None]:
 
 
 def _share(workload: str) -> Callable[[Any], float]:
-    return lambda report: float(report["workloads"][workload]["of_bare"]["median"])
+    return lambda report: float(report["headlines"][workload]["program_ratio"]["median"])
 
 
 GOALS = [

@@ -143,7 +143,7 @@ def _task_outage(report: Any) -> dict[str, str]:
 
 
 def _rates(report: Any) -> dict[str, str]:
-    summaries = {line["name"]: line["summary"] for line in report["floors"] + report["scenarios"]}
+    summaries = {line["name"]: line["summary"] for line in report["baselines"] + report["workloads"]}
     rates = {name: str(Spread(**summary["per_second"])) for name, summary in summaries.items()}
     return rates | {
         f"{name}_ms": number(summaries[name]["p50_us"]["median"] / 1000) for name in ("sync_4k", "ack_alone")
@@ -151,11 +151,11 @@ def _rates(report: Any) -> dict[str, str]:
 
 
 def _costs(report: Any, tasks: Any) -> dict[str, str]:
-    costs = report["workloads"]
+    costs = report["headlines"]
     ratios = {name: costs[name]["ratio"]["median"] for name in FEATURES if name in costs}
     lines = [[*FEATURES[name], str(Spread(**costs[name]["value"])), number(ratio)] for name, ratio in ratios.items()]
     highest = max(ratios, key=lambda name: ratios[name])
-    plain_us, task_us = costs["cost_retries"]["floor"]["median"], Spread.of(tasks["us_per_job"])
+    plain_us, task_us = costs["cost_retries"]["baseline"]["median"], Spread.of(tasks["us_per_job"])
     return {
         "costs": table(["feature", "work", "CPU, µs", "in plain messages"], lines),
         "plain_us": number(plain_us),
@@ -168,7 +168,7 @@ def _costs(report: Any, tasks: Any) -> dict[str, str]:
 
 
 def _outage(report: Any) -> dict[str, str]:
-    figures = report["scenarios"][0]["summary"]["figures"]
+    figures = report["workloads"][0]["summary"]["figures"]
     names = ["messages", "peak_mib", "tenth_peak_mib", "restart_ms"]
     return {f"outage_{name}": number(figures[name]["median"]) for name in names}
 

@@ -77,9 +77,9 @@ def measured(redis_per_s: float = 500) -> dict[str, Any]:
         "failures": [],
     }
     names = RATES.split(",")
-    shares = {"publish_128": {"of_bare": spread(0.75)}, "consume_ack_1k": {"of_bare": spread(0.5)}}
+    shares = {"publish_128": {"program_ratio": spread(0.75)}, "consume_ack_1k": {"program_ratio": spread(0.5)}}
     lines = [{"name": name, "summary": {"per_second": spread(5000), "p50_us": spread(400)}} for name in names]
-    cost = {"value": spread(5), "floor": spread(1)}
+    cost = {"value": spread(5), "baseline": spread(1)}
     outage = dict.fromkeys(["messages", "peak_mib", "tenth_peak_mib", "restart_ms"], spread(100))
     backlog = dict.fromkeys(["rows", "commits_per_s", "relayed_per_s", "peak_memory_mib"], 100)
     reports = {
@@ -98,11 +98,11 @@ def measured(redis_per_s: float = 500) -> dict[str, Any]:
         },
         "servers": servers({**rates, ("postgres", "strict"): 200, ("beanstalkd", "strict"): 300}),
         "clusters": {**servers({("millpond", "strict"): 1000, ("rabbitmq", "strict"): 100}), "cluster": cluster},
-        "rates": {"floors": lines[:1], "scenarios": lines[1:], "workloads": shares},
+        "rates": {"baselines": lines[:1], "workloads": lines[1:], "headlines": shares},
         "costs": {
-            "workloads": {"cost_retries": {**cost, "ratio": spread(5)}, "cost_order": {**cost, "ratio": spread(20)}}
+            "headlines": {"cost_retries": {**cost, "ratio": spread(5)}, "cost_order": {**cost, "ratio": spread(20)}}
         },
-        "outage": {"scenarios": [{"summary": {"figures": outage}}]},
+        "outage": {"workloads": [{"summary": {"figures": outage}}]},
         "outbox": {"postgres": "15.1", "backlogs": [backlog], "one_key": {"one_key_per_s": 100}},
         "push": {"hanging": 100, "rounds": [{"wrk_per_s": 9, "alone_per_s": 3, "beside_hanging_per_s": 2}]},
     }

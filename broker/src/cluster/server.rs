@@ -19,7 +19,7 @@ use super::leading::election;
 use super::node::{Node, VERSION};
 use super::peer::caller::Caller;
 use super::peer::credentials;
-use super::peer::messages::{Append, AppendResult, Ballot, CopyOffer, Reply, Request};
+use super::peer::messages::{Append, AppendResult, Ballot, Reply, Request};
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
 use super::peer::version::Greeting;
 use super::raft::convert;
@@ -108,7 +108,7 @@ async fn serve_connection(
 async fn serve_guest(node: &Node, connection: &Connection) -> io::Result<()> {
     let arriving = async {
         let (send, mut recv) = connection.accept_bi().await?;
-        io::Result::Ok((send, transport::read_visit(connection, &mut recv).await?))
+        io::Result::Ok((send, transport::read_visit(&mut recv).await?))
     };
     let (mut send, (request, greeting)) = timeout(GUEST_TIMEOUT, arriving).await??;
     let reply = reply_to_guest(node, connection, request, &greeting).await?;
@@ -169,14 +169,8 @@ async fn serve_member(
             node.tunnels.offer(&caller.connection, send, recv).await;
             return Ok(());
         }
-        Request::FetchCopy(replaced) | Request::AskForCopy(replaced) => {
-            let is_resumable = matches!(request, Request::AskForCopy(_));
-            let recv = is_resumable.then_some(recv);
+        Request::AskForCopy(replaced) => {
             return Box::pin(repair::send_copy(node, replaced, send, recv)).await;
-        }
-        Request::Copy(vote, header) => {
-            node.offers.submit(vote, CopyOffer::whole(header), (send, recv));
-            return Ok(());
         }
         Request::OfferCopy(vote, offer) => {
             node.offers.submit(vote, offer, (send, recv));

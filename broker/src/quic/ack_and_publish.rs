@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use millpond_protocol::ack_and_publish::{AckAndPublish, AckAndPublishResult};
-use millpond_protocol::call::{CALLS_SINCE_VERSION, FinishJob, GroupRole, OutputTopic};
+use millpond_protocol::call::{FinishJob, GroupRole, OutputTopic};
 use millpond_protocol::frame::{Frame, FrameError, FrameType};
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
@@ -37,9 +37,6 @@ pub async fn run(
     first: Frame,
 ) {
     let serving = async {
-        if peer.version < CALLS_SINCE_VERSION {
-            return Err(FrameError::Unexpected { found: first.kind }.into());
-        }
         let frame: AckAndPublish = first.decode()?;
         let request = Request {
             names: (frame.topic, frame.subscription),

@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use millpond_protocol::call::CALLS_SINCE_VERSION;
 use millpond_protocol::control::Hello;
 use millpond_protocol::frame::FrameType;
 use millpond_protocol::{ErrorCode, WireError};
@@ -30,7 +29,7 @@ use crate::status::cluster_state::Serving;
 
 /// With this many handshakes in progress, a new client must first prove its address with a QUIC Retry.
 const HANDSHAKES_BEFORE_RETRY: usize = 256;
-/// The frame types that may start a stream. All are small but the first, which protocol 1 lacks.
+/// The frame types that may start a stream. All are small but the first.
 const OPENING_FRAMES: [FrameType; 5] = [
     FrameType::Call,
     FrameType::AckAndPublish,
@@ -219,7 +218,6 @@ async fn welcome(
             let peer = Peer {
                 client_name: hello.client_name,
                 caller,
-                version: welcome.version,
                 serving,
                 windows: Arc::new(windows),
                 connection,
@@ -295,7 +293,7 @@ async fn authenticate(
         }
     };
     let members = cluster.members();
-    if let Some(members) = members.as_ref().filter(|_| hello.version_max >= CALLS_SINCE_VERSION) {
+    if let Some(members) = &members {
         control::write_members(writer, members).await?;
     }
     let leader = members.and_then(|members| members.leader);
@@ -336,10 +334,7 @@ async fn open_stream(
     let deadline = context.config.quic.handshake_deadline();
     let mut late_code = ErrorCode::Malformed;
     let reading = async {
-        let kinds = match peer.version >= CALLS_SINCE_VERSION {
-            true => &OPENING_FRAMES[..],
-            false => &OPENING_FRAMES[1..],
-        };
+        let kinds = &OPENING_FRAMES[..];
         match reader.header_of(kinds).await? {
             Some((FrameType::Call, _)) => {
                 // It may be waiting for memory, which is no fault of the client's.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use millpond_protocol::call::CALLS_SINCE_VERSION;
 use millpond_protocol::control::{ConsumerNotice, ConsumerOpened};
 use millpond_protocol::frame::{self, Frame, FrameType};
 use millpond_protocol::hot::{ConsumerCredit, Credit};
@@ -223,11 +222,6 @@ impl DeliveryWriter<'_> {
     }
 
     async fn notice(&mut self, notice: ConsumerNotice) -> Result<(), StreamError> {
-        // A client of protocol 1 would report the end of a pause as another pause.
-        let ends_pause = matches!(&notice, ConsumerNotice::Paused { reason } if reason.is_empty());
-        if ends_pause && self.peer.version < CALLS_SINCE_VERSION {
-            return Ok(());
-        }
         if let ConsumerNotice::Active { .. } = notice {
             // Deliveries from before this activation are void.
             let void = self.pending.drain(..).map(|run| range(&run, run.count));

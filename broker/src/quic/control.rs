@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
 use millpond_protocol::WireError;
-use millpond_protocol::call::{CALLS_SINCE_VERSION, Members, Value};
+use millpond_protocol::call::{Members, Value};
 use millpond_protocol::control::GoAway;
 use millpond_protocol::frame::FrameType;
 use tokio::sync::watch;
@@ -69,10 +69,7 @@ impl ControlStream<'_> {
     /// Submits requests until the client ends the stream. Stops reading while too many are in flight.
     async fn read(&self, mut reader: FrameReader) -> Result<(), StreamError> {
         let share = &self.peer.caller.share;
-        let kinds: &[FrameType] = match self.peer.version >= CALLS_SINCE_VERSION {
-            true => &[FrameType::Request, FrameType::Call],
-            false => &[FrameType::Request],
-        };
+        let kinds = &[FrameType::Request, FrameType::Call];
         while let Some((frame, permit)) =
             inbound::read_frame(self.context, &mut reader, share, kinds).await?
         {
@@ -92,7 +89,7 @@ impl ControlStream<'_> {
         let mut draining = self.context.draining.clone();
         let mut drain_seen = false;
         let cluster = &self.context.cluster;
-        let mut members = cluster.members().filter(|_| self.peer.version >= CALLS_SINCE_VERSION);
+        let mut members = cluster.members();
         loop {
             let output = tokio::select! {
                 output = outputs.recv() => output,

@@ -14,8 +14,6 @@ use crate::status::cluster_state::Serving;
 pub struct Peer {
     pub client_name: String,
     pub caller: Caller,
-    /// The negotiated protocol version.
-    pub version: u16,
     /// The period of serving in which the client connected. The connection ends with it.
     pub serving: Serving,
     pub windows: Arc<Windows>,

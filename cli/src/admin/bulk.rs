@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use millpond_api::json::{self, Job};
 use millpond_api::written::past_due_warning;
-use millpond_client::{BulkEdit, Client, Edit, EditAction, Error, JobState, JobStatus, MatchCount};
+use millpond_client::{BulkEdit, Client, Edit, EditAction, JobState, JobStatus, MatchCount};
 use millpond_protocol::control::RedriveView;
 use millpond_queue::counted;
 use serde_json::{Value, json};
@@ -147,18 +147,7 @@ pub fn check_complete(status: &JobStatus) -> Result<(), Failure> {
     }
 }
 
-/// Updates a bulk action's progress. Older brokers report the total of a redrive only by the request of protocol 1.
-async fn refresh(client: &Client, status: JobStatus) -> Result<JobStatus, Error> {
-    let is_redrive = status.edit.action.redrive_target().is_some();
-    let known = match client.job_status(status.job).await {
-        Ok(newer) if is_redrive && newer.total == 0 => newer,
-        Err(Error::Version(_)) if is_redrive => status,
-        result => return result,
-    };
-    Ok(of_redrive(client, &client.redrive_status(known.job).await?, known).await)
-}
-
-/// Returns the status of a redrive with this progress. `known` supplies what an older broker does not report.
+/// Returns the status of a redrive with this progress. `known` supplies the fields that the view lacks.
 pub async fn of_redrive(client: &Client, view: &RedriveView, mut known: JobStatus) -> JobStatus {
     // A running job moves on between two requests, so only the status of one that has ended fits the view.
     if view.finished
@@ -191,7 +180,7 @@ pub async fn follow(
         ));
         progress.set_position(percent.into());
         tokio::time::sleep(JOB_POLL).await;
-        status = match refresh(client, status).await {
+        status = match client.job_status(job).await {
             Ok(status) => status,
             // Repeating the command would start a second job, so this must not look like a retriable failure.
             Err(cause) => return Err(Failure::JobUnwatched { job, cause }),

@@ -1,33 +1,10 @@
-//! Reads topics and subscriptions with their rules, which a broker of protocol version 1 does not have, and formats
-//! those details.
+//! Formats the rules, lanes and ledgers of topics and subscriptions.
 
 use millpond_api::settings::{Kind, Setting, Settings, Storage, Value};
-use millpond_client::{
-    Client, Error, LaneCounts, Ledger, SubscriptionDetails, SubscriptionRules, TopicDetails,
-};
+use millpond_client::{LaneCounts, Ledger, SubscriptionRules};
 
 use crate::values::duration::format_ms;
 use crate::values::{text, timestamp};
-
-/// Returns a topic with the details that the broker has.
-pub async fn topic(client: &Client, name: &str) -> Result<TopicDetails, Error> {
-    match client.topic_details(name).await {
-        Err(Error::Version(_)) => Ok(client.topic(name).await?.into()),
-        details => details,
-    }
-}
-
-/// Returns a subscription with the details that the broker has.
-pub async fn subscription(
-    client: &Client,
-    topic: &str,
-    name: &str,
-) -> Result<SubscriptionDetails, Error> {
-    match client.subscription_details(topic, name).await {
-        Err(Error::Version(_)) => Ok(client.subscription(topic, name).await?.into()),
-        details => details,
-    }
-}
 
 /// Returns the lines that `show` prints for the rules that are set.
 pub fn rule_fields<S: Settings>(settings: &S) -> Vec<(String, String)> {

@@ -23,8 +23,6 @@ pub trait Kinds {
     fn per_day(self) -> Self;
     /// Makes this a setting that is on or off. [`spelling`] adds the forms `--no-NAME` and `--NAME false`.
     fn switch(self) -> Self;
-    /// Makes this the earlier name of another option. It is not an alias, because scripts look for its entry in `--help`.
-    fn old_name_of(self, option: &'static str) -> Self;
 }
 
 impl Kinds for Arg {
@@ -49,13 +47,6 @@ impl Kinds for Arg {
             .num_args(0..=1)
             .require_equals(true)
             .default_missing_value("true")
-    }
-
-    fn old_name_of(self, option: &'static str) -> Self {
-        self.help(format!("An older name for --{option}"))
-            .value_name("N")
-            .hide_short_help(true)
-            .conflicts_with(option)
     }
 }
 

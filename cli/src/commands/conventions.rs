@@ -47,8 +47,7 @@ const SHARED: &[Convention] = &[
 ];
 
 /// The start of a command's path, and an option that has long meant something else there.
-const OTHER_MEANINGS: &[(&str, &str)] =
-    &[("backup", "from"), ("log dump", "from"), ("peek", "offset")];
+const OTHER_MEANINGS: &[(&str, &str)] = &[("backup", "from"), ("log dump", "from")];
 
 /// Names that must not be used for a shared idea, each with the proper one. A command may keep one beside the proper name.
 const IMPROPER: &[(&str, &str)] = &[
@@ -276,8 +275,6 @@ fn only_names_and_switches_are_rewritten() {
         "subscription show orders/billing billing",
         "subscription create orders billing --fair --no-fair",
         "subscription create orders billing --no-lease",
-        "peek orders --limit 1 --count 2",
-        "peek orders --from 1 --offset 2",
         "send orders a --delay 1h --at @1769851800",
         "dead-letters redrive orders billing --all --wait --no-wait",
     ] {

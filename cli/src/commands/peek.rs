@@ -24,16 +24,12 @@ pub struct PeekArgs {
     /// Where to start: `earliest`, `latest`, an offset, or a time [default: earliest].
     #[arg(long, value_name = "POSITION", value_parser = timestamp::parse_start)]
     from: Option<StartAt>,
-    #[arg(long, old_name_of("from"))]
-    offset: Option<u64>,
     /// Start with the newest N messages that the topic still has.
-    #[arg(long, value_name = "N", conflicts_with_all = ["from", "offset"])]
+    #[arg(long, value_name = "N", conflicts_with = "from")]
     last: Option<u64>,
     /// Stop after N messages [default: 10; no limit with --last or --follow].
     #[arg(long, limit())]
     limit: Option<u64>,
-    #[arg(long, old_name_of("limit"))]
-    count: Option<u64>,
     /// Wait for new messages until interrupted, also across broker restarts. A message that consumers
     /// finish quickly may be removed before it is seen, unless the topic has a --retention.
     #[arg(short, long)]
@@ -42,18 +38,17 @@ pub struct PeekArgs {
 
 /// Prints the messages as a table, or as one JSON object per line.
 pub async fn run(args: &PeekArgs, client: &Client, format: Format) -> Result<(), Failure> {
-    let given = args.limit.or(args.count);
     let limit = match args.last {
-        _ if args.follow => given.unwrap_or(u64::MAX),
-        Some(last) => given.unwrap_or(last).min(last),
-        None => given.unwrap_or(COUNT_DEFAULT),
+        _ if args.follow => args.limit.unwrap_or(u64::MAX),
+        Some(last) => args.limit.unwrap_or(last).min(last),
+        None => args.limit.unwrap_or(COUNT_DEFAULT),
     };
-    let start = args.from.or(args.offset.map(Offset).map(StartAt::Offset));
+    let start = args.from.unwrap_or(StartAt::Earliest);
     let from = match args.last {
         Some(last) => start_of_last(client, &args.topic, last).await?,
-        None => position::in_topic(client, &args.topic, start.unwrap_or(StartAt::Earliest)).await?,
+        None => position::in_topic(client, &args.topic, start).await?,
     };
-    if let Some(StartAt::Offset(offset)) = start {
+    if let StartAt::Offset(offset) = start {
         position::warn_past_the_end(client, &args.topic, offset, format).await?;
     }
     let mut reader = Reader {

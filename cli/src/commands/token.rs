@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use millpond_api::json;
 use millpond_client::{
-    Action, Client, CreatedToken, Error, Request, Scope, SqsKeyPair, TokenDetails, TokenOptions,
+    Action, Client, Error, Request, Scope, SqsKeyPair, TokenDetails, TokenOptions,
 };
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use serde_json::json;
@@ -64,7 +64,7 @@ pub async fn run(command: TokenCommand, client: &Client, format: Format) -> Resu
     match command {
         TokenCommand::New(args) => new(args, client, format).await,
         TokenCommand::List(limit) => {
-            let tokens = limit.first(list(client).await?);
+            let tokens = limit.first(client.token_details().await?);
             match format {
                 Format::Json => output::json_list(tokens.iter().map(json::Token::from)),
                 Format::Human => table(&tokens),
@@ -107,16 +107,7 @@ async fn new(mut args: NewArgs, client: &Client, format: Format) -> Result<(), F
     if let Some(per_s) = args.publish_rate {
         options = options.publish_rate(per_s);
     }
-    let is_unlimited = options == TokenOptions::new();
-    let created = match client.new_token_with(&name, options).await {
-        // An older broker has only tokens with full rights, and no key pairs.
-        Err(Error::Version(_)) if is_unlimited => {
-            let mut created = CreatedToken::default();
-            created.token = client.new_token(&name).await?;
-            created
-        }
-        result => result?,
-    };
+    let created = client.new_token_with(&name, options).await?;
     for text in created.limits.warnings() {
         output::warn(format, text);
     }
@@ -139,27 +130,12 @@ async fn new(mut args: NewArgs, client: &Client, format: Format) -> Result<(), F
 }
 
 async fn find(client: &Client, name: &str) -> Result<TokenDetails, Error> {
-    let found = list(client).await?.into_iter().find(|it| it.name == name);
+    let found = client.token_details().await?.into_iter().find(|it| it.name == name);
     found.ok_or_else(|| {
         let text =
             format!("there is no token {name:?}; list the tokens with `millpond token list`");
         WireError::new(ErrorCode::UnknownToken, text).into()
     })
-}
-
-/// Returns all tokens. Those of an older broker have no limits.
-async fn list(client: &Client) -> Result<Vec<TokenDetails>, Error> {
-    match client.token_details().await {
-        Err(Error::Version(_)) => {}
-        result => return result,
-    }
-    let tokens = client.tokens().await?.into_iter().map(|view| {
-        let mut details = TokenDetails::default();
-        details.name = view.name;
-        details.created_at = view.created_at;
-        details
-    });
-    Ok(tokens.collect())
 }
 
 async fn revoke(
@@ -168,7 +144,7 @@ async fn revoke(
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let tokens = list(client).await?;
+    let tokens = client.token_details().await?;
     let admins: Vec<_> = tokens.iter().filter(|token| is_admin(token)).collect();
     let is_last = matches!(admins[..], [only] if only.name == name);
     let last = match tokens.len() {

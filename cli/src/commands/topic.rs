@@ -75,7 +75,7 @@ pub async fn run(command: TopicCommand, client: &Client, format: Format) -> Resu
             }
         }
         TopicCommand::Show { name } => {
-            let topic = details::topic(client, &name).await?;
+            let topic = client.topic_details(&name).await?;
             match format {
                 Format::Json => {
                     let details = json::TopicDetails::new(&topic.view, &topic.rules);
@@ -117,7 +117,7 @@ async fn create(
     let resolved = settings::resolve_new(change)?;
     let view = match settings::create_topic(client, name, &resolved.settings).await {
         Err(error) if if_not_exists && error.code() == Some(ErrorCode::AlreadyExists) => {
-            let TopicDetails { view, rules, .. } = details::topic(client, name).await?;
+            let TopicDetails { view, rules, .. } = client.topic_details(name).await?;
             let change = change.clone().accepting_history_of(&rules);
             let requested = json!(settings::resolve_new(&change)?.settings);
             let what = format!("topic {name}");
@@ -143,7 +143,7 @@ async fn update(
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let TopicDetails { view: old, rules, .. } = details::topic(client, &name).await?;
+    let TopicDetails { view: old, rules, .. } = client.topic_details(&name).await?;
     let config = old.config;
     let resolved = settings::resolve_update(&TopicSettings { config, rules }, change)?;
     let (patch, rules) = resolved.update();
@@ -168,12 +168,12 @@ async fn update(
     } else {
         change::ask(client, &request, &SubscriptionRules::new(), confirm, format).await?;
         let (view, impact) = client.update_topic_with(&name, patch, rules).await?;
-        Changed::exact(request, Response::Topic(view), impact)
+        Changed::new(request, Response::Topic(view), impact)
     };
     let Response::Topic(view) = &changed.response else {
         return Err(Changed::unexpected());
     };
-    if changed.counts.impact().is_some_and(|impact| impact.blocks_publishes) {
+    if changed.impact.blocks_publishes {
         output::warn(
             format,
             "the topic is at or over its limit, so publishes are refused until consumers catch up",

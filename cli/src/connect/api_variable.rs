@@ -5,10 +5,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use millpond_client::{Client, Error, Welcome};
+use millpond_client::Welcome;
 
 use super::{connect_within, http, variable};
-use crate::failure::Failure;
 use crate::global::{DEFAULT_SERVER, GlobalArgs, ServerSource};
 use crate::output;
 
@@ -46,7 +45,7 @@ pub async fn warn_if_other(global: &GlobalArgs, reached: Option<Welcome>) {
 
 /// Returns `None` if the broker at `api` does not say who it is.
 async fn is_same(global: &GlobalArgs, api: String, reached: &Welcome) -> Option<bool> {
-    let urls = http::parse_urls(&api).ok()?;
+    http::parse_urls(&api).ok()?;
     // Only the token that the libraries would send there is meant for that URL.
     let other = GlobalArgs {
         server: api,
@@ -57,13 +56,5 @@ async fn is_same(global: &GlobalArgs, api: String, reached: &Welcome) -> Option<
     };
     let limit = global.connect_timeout.unwrap_or(COMPARE_TIMEOUT);
     let connected = tokio::time::timeout(limit, connect_within(&other, limit)).await.ok()?;
-    match connected.as_ref().map(Client::welcome) {
-        Ok(welcome) => Some(welcome?.store_id == reached.store_id),
-        // An older broker cannot be asked. It is taken for the local one if that is old too.
-        Err(Failure::Client(Error::Version(_))) => {
-            let is_old = |prefix| reached.broker_version.starts_with(prefix);
-            Some(["0.2.", "0.3."].into_iter().any(is_old) && urls.iter().all(http::is_loopback))
-        }
-        Err(_) => None,
-    }
+    Some(connected.ok()?.welcome()?.store_id == reached.store_id)
 }

@@ -13,6 +13,7 @@ use millpond_client::limits::SEEDS_MAX;
 use millpond_client::{Client, ClientBuilder, Error, ErrorCode, WireError};
 use millpond_protocol::frame::HEADER_BYTES;
 use millpond_protocol::limits::RESPONSE_BYTES_MAX;
+use millpond_protocol::release::OLDEST_RELEASE;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Response, StatusCode, Url, redirect, retry};
@@ -175,8 +176,7 @@ impl ApiListener {
         Err(match serde_json::from_slice::<ApiError>(&body) {
             Ok(error) if status == StatusCode::NOT_FOUND && error.code == ErrorCode::Malformed => {
                 PostError::Unsent(Error::Version(format!(
-                    "commands over HTTP need version 0.4.0, and the broker at {} or its leader is older; upgrade it, or \
-                     use --server millpond://HOST:PORT",
+                    "the broker at {} or its leader is older than {OLDEST_RELEASE}; upgrade the broker",
                     self.shown
                 )))
             }

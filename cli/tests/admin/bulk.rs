@@ -44,7 +44,7 @@ fn a_redrive_to_the_topic_keeps_what_every_filter_would_discard() {
     broker.ends_with(5, &format!("{redrive} --wait"));
     let left = broker.json("dead-letters list orders work");
     assert_eq!(left.as_array().unwrap().len(), 5);
-    assert_eq!(broker.good("receive orders us --count 1").out, "f\n");
+    assert_eq!(broker.good("receive orders us --limit 1").out, "f\n");
 }
 
 #[test]

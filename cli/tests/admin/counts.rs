@@ -23,7 +23,7 @@ fn an_offset_past_the_end_is_refused_and_changes_nothing() {
     }
     assert_eq!(backlog(&broker), 5);
     assert_eq!(broker.json("topic show orders")["subscriptions"], 1);
-    let peeked = broker.good("peek orders --offset 1769851800");
+    let peeked = broker.good("peek orders --from 1769851800");
     assert!(peeked.err.contains("Unix time"), "{peeked:?}");
     broker.good("subscription seek orders work 5");
 }
@@ -101,13 +101,6 @@ fn redrives_are_listed_with_their_progress_under_new_and_old_names() {
     assert_eq!(broker.run("dead-letters redrives odrers").code, 1);
     let late = broker.good("bulk cancel 1").err;
     assert!(late.contains("bulk action 1 had already ended"), "{late}");
-
-    assert_eq!(broker.json("dead-letters jobs orders/work"), jobs);
-    let old = broker.good("job list orders/work");
-    let new = broker.good("bulk list");
-    assert_eq!((&old.out, &*new.err), (&new.out, ""));
-    assert!(old.err.contains("`millpond task list`"), "{old:?}");
-    assert_eq!(broker.good("job list -o json").err, "");
 }
 
 #[test]

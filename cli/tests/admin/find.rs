@@ -34,7 +34,7 @@ fn a_match_has_the_state_that_a_list_selects() {
     let broker = with_backlog();
     broker.good("subscription update orders work --backoff-fixed 1h");
     broker.good("send orders later --delay 1h");
-    broker.good("receive orders work --count 1 --nack");
+    broker.good("receive orders work --limit 1 --nack");
     let shown = broker.good("message find").out;
     for (offset, state) in [("0", "retrying"), ("5", "delayed")] {
         let mut rows = shown.lines().map(|row| Vec::from_iter(row.split_whitespace()));
@@ -55,7 +55,7 @@ fn an_empty_history_does_not_deny_that_messages_were_finished() {
     let broker = with_backlog();
     broker.good("topic update orders --retention 0");
     broker.good("subscription create orders slow");
-    broker.good("receive orders work --count 1");
+    broker.good("receive orders work --limit 1");
     broker.good("topic update orders --retention 1d");
     let listed = broker.good("message finished orders work");
     assert!(listed.out.contains("in the history"), "{listed:?}");
@@ -65,7 +65,7 @@ fn an_empty_history_does_not_deny_that_messages_were_finished() {
 fn a_last_failure_without_a_text_is_named_by_its_kind() {
     let broker = with_backlog();
     broker.good("subscription update orders work --processing-timeout 1s --backoff-fixed 1h");
-    let mut worker = broker.command("receive orders work --count 1");
+    let mut worker = broker.command("receive orders work --limit 1");
     worker.args(["--exec", "sleep 600"]);
     let _worker = Running::start(worker);
     wait::until(WAIT_MAX, || {

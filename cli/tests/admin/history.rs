@@ -8,10 +8,10 @@ use crate::common::{Broker, millpond, run, text};
 #[test]
 fn the_history_is_shown_and_survives_a_kill_and_a_restore() {
     let mut broker = with_backlog();
-    broker.good("receive orders work --count 1 --exec false");
+    broker.good("receive orders work --limit 1 --exec false");
     broker.good("message reschedule orders work --offset 1,2,3,4 --in 1h");
     broker.good("message run-now orders work --offset 0");
-    broker.good("receive orders work --count 1");
+    broker.good("receive orders work --limit 1");
     let token = text(&broker.json("token new ops")["token"]);
     let as_ops = |line: &str| format!("{line} --token {token}");
     broker.good(&as_ops("message cancel orders work --offset 1"));
@@ -61,7 +61,7 @@ fn without_a_retention_both_commands_say_how_to_keep_a_history() {
     broker.good("topic create orders");
     broker.good("subscription create orders work");
     broker.good("send orders a b");
-    broker.good("receive orders work --count 1");
+    broker.good("receive orders work --limit 1");
     let remedy = "topic update orders --history 1d";
     for line in ["explain orders work 0", "finished orders work"] {
         let shown = broker.good(&format!("message {line}")).out;
@@ -71,7 +71,7 @@ fn without_a_retention_both_commands_say_how_to_keep_a_history() {
         |offset| broker.json(&format!("message explain orders work {offset}"))["outcome"].take();
     assert_eq!(outcome(0), json!(null));
     broker.good(remedy);
-    broker.good("receive orders work --count 1");
+    broker.good("receive orders work --limit 1");
     assert_eq!(outcome(1), "acked");
 }
 

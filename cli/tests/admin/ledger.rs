@@ -15,7 +15,7 @@ fn the_ledger_is_shown_and_survives_a_kill() {
     broker.good("subscription update orders work --filter !test");
     broker.good("send orders --header test=1 f");
     broker.good("message cancel orders work --offset 4");
-    broker.good("receive orders work --count 2");
+    broker.good("receive orders work --limit 2");
     broker.wait_for(SHOW, |shown| shown["ledger"]["filtered"] == 1);
     broker.kill();
     broker.restart();
@@ -78,7 +78,7 @@ fn a_new_subscription_is_refused_if_its_backlog_would_evict_a_waiting_message() 
     broker.good("send orders --delay 1h waiting");
     for _ in 0..3 {
         broker.good("send orders a b");
-        broker.good("receive orders work --count 2");
+        broker.good("receive orders work --limit 2");
     }
     for create in [
         "subscription create orders audit",
@@ -90,7 +90,7 @@ fn a_new_subscription_is_refused_if_its_backlog_would_evict_a_waiting_message() 
         assert!(error.contains("evict"), "{create}: {error}");
     }
     broker.good("subscription create orders audit --from 5");
-    broker.good("receive orders audit --count 2");
+    broker.good("receive orders audit --limit 2");
     let counts = json!({"unfinished": 1, "dropped": 0});
     assert_has(&broker.json(SHOW)["ledger"], &counts);
 }
@@ -158,7 +158,7 @@ fn a_job_reports_the_messages_that_it_leaves_because_they_would_expire() {
     assert_has(&preview, &json!({"matched": 5, "skipped": 1}));
     let text = broker.ends_with(5, reschedule).out;
     assert!(text.contains("skipping 1") && text.contains("expire"), "{text}");
-    assert_eq!(broker.good("receive orders work --count 1").out, "f\n");
+    assert_eq!(broker.good("receive orders work --limit 1").out, "f\n");
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn explain_gives_the_command_that_frees_a_blocked_key() {
     let explained = broker.good("message explain orders work 2").out;
     assert!(explained.contains(command), "{explained}");
     broker.good(&format!("{command} --wait"));
-    let received = broker.good("receive orders work --count 3").out;
+    let received = broker.good("receive orders work --limit 3").out;
     assert!(received.ends_with("second\n"), "{received}");
 }
 
@@ -242,7 +242,7 @@ fn a_breaker_that_is_open_for_one_key_is_reported_without_consumers() {
     broker.good("topic create orders");
     broker.good("subscription create orders work --fair --breaker-code 1 --breaker-probe 50s");
     broker.good("send orders --key a 1 2 3");
-    broker.run("receive orders work --count 1 --exec false");
+    broker.run("receive orders work --limit 1 --exec false");
     broker.wait_for_consumers("orders", "work", 0);
     let shown = broker.good(SHOW).out;
     assert!(shown.contains("open for some keys"), "{shown}");

@@ -26,7 +26,7 @@ fn every_listing_starts_at_a_time_an_offset_or_an_end() {
     let listed = |line: String| offsets(broker.json(&line).as_array().unwrap());
     let later = text(&peeked("--from 5 --limit 1")[0]["published_at"]);
     assert_eq!(offsets(&peeked(&format!("--from {later}"))), [5, 6]);
-    assert_eq!(offsets(&peeked("--offset 2 --count 2")), [2, 3]);
+    assert_eq!(offsets(&peeked("--from 2 --limit 2")), [2, 3]);
     assert!(peeked("--from latest").is_empty());
     assert_eq!(listed(format!("message list orders/work --from {later}")), [5, 6]);
     let future = broker.ends_with(1, "peek orders --from 2999-01-01T00:00:00Z");

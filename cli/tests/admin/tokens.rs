@@ -26,17 +26,17 @@ fn send_and_receive_need_only_their_own_action() {
     let worker = new_token(&broker, "worker --allow consume:ord*");
     broker.good(&format!("send orders f --token {shop}"));
     for line in [
-        "orders work --count 1",
-        "orders work --count 1 --release",
-        "orders own --create --from earliest --count 1",
-        "orders tail --create --mode stream --from earliest --count 1",
+        "orders work --limit 1",
+        "orders work --limit 1 --release",
+        "orders own --create --from earliest --limit 1",
+        "orders tail --create --mode stream --from earliest --limit 1",
     ] {
         let received = broker.good(&format!("receive {line} --token {worker}"));
         assert_eq!(received.out.lines().count(), 1, "{line}: {received:?}");
     }
     for (line, token, scope) in [
         ("send orders g", &worker, "publish:orders"),
-        ("receive orders work --count 1", &shop, "consume:orders"),
+        ("receive orders work --limit 1", &shop, "consume:orders"),
         ("token list", &shop, "admin:*"),
     ] {
         let denied = broker.ends_with(1, &format!("{line} --token {token}"));

@@ -50,7 +50,7 @@ fn an_ambiguous_filter_is_refused_everywhere_and_its_quoted_form_matches_literal
     for team in ["Sales", "Sales, EMEA"] {
         run_with(&broker, "send orders", &[team, "--header", &format!("team={team}")]);
     }
-    assert_eq!(broker.good("receive orders sales --count 1").out, "Sales, EMEA\n");
+    assert_eq!(broker.good("receive orders sales --limit 1").out, "Sales, EMEA\n");
     assert_eq!(broker.json("status")["remarks"], json!([]));
 }
 
@@ -74,7 +74,7 @@ fn a_filter_that_may_well_be_meant_works_with_a_warning_everywhere() {
         assert_eq!(warnings.matches(cause).count(), 1, "{line}: {warnings}");
     }
     broker.good("send orders --header user=auth0|123 f");
-    assert_eq!(broker.good("receive orders one --count 1").out, "f\n");
+    assert_eq!(broker.good("receive orders one --limit 1").out, "f\n");
     assert!(broker.good("status").out.contains("orders/work is doubtful"));
     let quoted = run_with(&broker, "subscription update orders work", &["--filter", r#"@"key"=a"#]);
     assert_eq!((quoted.code, &*quoted.err), (0, ""));

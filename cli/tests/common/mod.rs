@@ -169,7 +169,7 @@ impl Server {
 
     /// Returns the offset and payload of every stored message of a topic.
     pub fn messages(&self, topic: &str) -> Vec<(u64, String)> {
-        let run = self.good(&format!("peek {topic} --count 1000000 --output json"));
+        let run = self.good(&format!("peek {topic} --limit 1000000 --output json"));
         let message = |value: &Value| (value["offset"].as_u64().unwrap(), text(&value["payload"]));
         run.json_lines().iter().map(message).collect()
     }

@@ -57,7 +57,7 @@ fn a_broker_crash_costs_running_commands_no_attempt() {
     let mut command = broker.command("receive orders work --concurrency 4");
     // Each command runs long enough that some are always in progress.
     let script = "echo $MILLPOND_OFFSET $MILLPOND_ATTEMPT; sleep 0.02";
-    command.args(["--exec", script, "--count", &total.to_string()]);
+    command.args(["--exec", script, "--limit", &total.to_string()]);
     let mut receiver = Running::start(command);
     let mut runs = BTreeMap::<u64, u64>::new();
     let mut started = 0;
@@ -74,7 +74,7 @@ fn a_broker_crash_costs_running_commands_no_attempt() {
         }
     }
     assert_eq!((receiver.end().0, kills), (0, rounds()));
-    // A message whose lease was lost in the crash ran twice. That uses up `--count`, so another message remains.
+    // A message whose lease was lost in the crash ran twice. That uses up `--limit`, so another message remains.
     let again: u64 = runs.values().map(|times| times - 1).sum();
     assert_eq!(started, total);
     let left = broker.json("subscription show orders work");
@@ -92,7 +92,7 @@ fn a_redrive_resumes_after_a_kill_without_loss_or_duplicates() {
     broker.good("topic create orders");
     broker.good("subscription create orders work --max-attempts 1");
     broker.good(&format!("send orders --file {}", input.path().display()));
-    broker.good(&format!("receive orders work --nack --count {total}"));
+    broker.good(&format!("receive orders work --nack --limit {total}"));
     assert_eq!(broker.wait_for_empty("orders", "work")["dead"], json!(total));
     let redrive = "dead-letters redrive orders work --all --rate 100 --wait --output json";
     let mut waiting = Running::start(broker.command(redrive));
@@ -111,7 +111,7 @@ fn a_redrive_resumes_after_a_kill_without_loss_or_duplicates() {
     assert_eq!((&job["done"], &job["finished"]), (&json!(total), &json!(true)));
     assert_eq!(waiting.end().0, 0);
     wait_for_dead_below(&broker, total, 1);
-    let receive = format!("receive orders work --count {total} --timeout 10s --output json");
+    let receive = format!("receive orders work --limit {total} --timeout 10s --output json");
     let messages = broker.good(&receive).json_lines();
     let mut offsets: Vec<u64> =
         messages.iter().map(|message| message["offset"].as_u64().unwrap()).collect();
@@ -195,7 +195,7 @@ fn delayed_messages_are_never_early_across_kills() {
     let path = input.path().display();
     broker.good(&format!("send orders --file {path} --delay 4s"));
     let mut receiver =
-        Running::start(broker.command(&format!("receive orders work --count {total}")));
+        Running::start(broker.command(&format!("receive orders work --limit {total}")));
     broker.wait_for_consumers("orders", "work", 1);
     for _ in 0..rounds() {
         broker.kill();

@@ -47,7 +47,7 @@ const SCRIPT: &[&str] = &[
     "send missing a",
     "send t a --delay soon",
     "peek t",
-    "receive t s --count 2 --nack",
+    "receive t s --limit 2 --nack",
     "dead-letters list t s",
     "dead-letters show t s 0",
     "status",

@@ -1,4 +1,4 @@
-//! Inspects the messages of a queue subscription without delivering them, and removes finished ones. Needs protocol version 2.
+//! Inspects the messages of a queue subscription without delivering them, and removes finished ones.
 
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
@@ -6,7 +6,6 @@ use millpond_protocol::call::{
     MessageOutcome, MessageStatus, PurgeFinished, ReadMessages, ReadyList, ShowMessage,
 };
 use millpond_protocol::control::Response;
-use millpond_protocol::limits::PAGE_ROWS_MAX;
 
 use crate::admin::PeekPage;
 use crate::client::Client;
@@ -17,7 +16,7 @@ impl Client {
     /// [`read_messages`](Self::read_messages) returns their contents.
     ///
     /// # Errors
-    /// `Version` if the broker is too old; `Rejected` for a stream subscription.
+    /// `Rejected` for a stream subscription.
     pub async fn ready_messages(
         &self,
         topic: &str,
@@ -32,7 +31,7 @@ impl Client {
     /// Like [`peek`](Self::peek), but `from` may also be a redriven message below the topic's first offset.
     ///
     /// # Errors
-    /// `Version` if the broker is too old.
+    /// As [`request`](Self::request).
     pub async fn read_messages(
         &self,
         topic: &str,
@@ -101,21 +100,13 @@ impl Client {
             before,
             limit,
         };
-        let mut call = ListFinishedJobs::new(all, task);
-        match self.call(&call).await {
-            // A broker before 0.5.0 can list only the jobs of all tasks.
-            Err(Error::Version(_)) => call.of.limit = PAGE_ROWS_MAX,
-            page => return page,
-        }
-        let mut page = self.call(&call.of).await?;
-        page.keep_task(task, limit.max(1) as usize);
-        Ok(page)
+        self.call(&ListFinishedJobs::new(all, task)).await
     }
 
     /// Like [`finished_jobs`](Self::finished_jobs), and can also select by the time at which the jobs were finished.
     ///
     /// # Errors
-    /// The same as [`ready_messages`](Self::ready_messages), and `Version` for a broker before 0.5.0.
+    /// The same as [`ready_messages`](Self::ready_messages).
     pub async fn list_finished_jobs(&self, list: &ListFinishedJobs) -> Result<FinishedPage, Error> {
         self.call(list).await
     }

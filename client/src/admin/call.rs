@@ -1,4 +1,4 @@
-//! Typed calls of protocol version 2. Against an older broker they fail with `Error::Version` and send nothing.
+//! Makes calls, and previews or carries out changes that affect messages.
 
 use millpond_protocol::StartAt;
 use millpond_protocol::call::{
@@ -17,7 +17,7 @@ impl Client {
     /// that also changes rules, use [`preview_subscription_update`](Self::preview_subscription_update).
     ///
     /// # Errors
-    /// `Version` if the broker is too old; `Rejected` for any other kind of request.
+    /// `Rejected` for any other kind of request.
     pub async fn preview(&self, request: Request) -> Result<Impact, Error> {
         let request = Some(request);
         self.call(&Preview { request }).await
@@ -38,7 +38,7 @@ impl Client {
     /// Delivers a subscription's finished messages again, from a position on, and counts them. It skips no message.
     ///
     /// # Errors
-    /// `Version` if the broker is too old; `Rejected` below feature level 4, or if the topic's limit would evict waiting
+    /// `Rejected` below feature level 4, or if the topic's limit would evict waiting
     /// messages to make room.
     pub async fn replay(&self, topic: &str, name: &str, from: StartAt) -> Result<Impact, Error> {
         self.call(&Replay::new(topic, name, from)).await
@@ -61,7 +61,7 @@ impl Client {
     /// allow this, and says what is counted.
     ///
     /// # Errors
-    /// As the call itself; `Version` if the broker is too old; `Rejected` for any other kind of call.
+    /// As the call itself; `Rejected` for any other kind of call.
     pub async fn dry_run(&self, call: &impl Method) -> Result<Impact, Error> {
         self.call(&DryRun::of_call(call)).await
     }
@@ -78,7 +78,7 @@ impl Client {
     /// select jobs by where their messages failed.
     ///
     /// # Errors
-    /// `Version` if the broker is too old.
+    /// As [`request`](Self::request).
     pub async fn redrive_jobs(
         &self,
         topic: Option<&str>,

@@ -1,5 +1,4 @@
-//! Administers a cluster. A single broker refuses these calls with `WrongMode`, and a broker of version 0.1.0 makes
-//! them fail with `Error::Version`.
+//! Administers a cluster. A single broker refuses these calls with `WrongMode`.
 
 use millpond_protocol::call::{
     ClusterView, Invitation, InviteMember, MemberView, RemoveMember, ShowCluster, TransferLeader,

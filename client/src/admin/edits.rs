@@ -1,5 +1,4 @@
-//! Lists and changes unfinished messages and dead letters, by offset or as jobs. Against a broker of version 0.1.0
-//! these methods fail with `Error::Version`.
+//! Lists and changes unfinished messages and dead letters, by offset or as jobs.
 //!
 //! Where the subscription is optional, `None` means the topic's delayed messages that are not due yet. A change to
 //! those holds for every queue subscription, present and future.
@@ -32,9 +31,9 @@ const JOB_POLL: Duration = Duration::from_millis(100);
 pub struct DeadLetterMatches {
     /// The dead letters, oldest first.
     pub letters: Vec<DeadLetterDetails>,
-    /// For each dead letter, the UUID that consumers see. The list is empty if the broker is too old to report them.
+    /// For each dead letter, the UUID that consumers see.
     pub ids: Vec<String>,
-    /// For each dead letter, the failures that cost it no attempt. This list too is empty if the broker is too old.
+    /// For each dead letter, the failures that cost it no attempt.
     pub outage_failures: Vec<Option<OutageFailures>>,
     /// Where the next page starts, unless this is the last one.
     pub next: Option<Offset>,
@@ -167,7 +166,7 @@ impl Client {
     /// Returns the running jobs and the latest finished ones, oldest first, including all redrives.
     ///
     /// # Errors
-    /// `Version` if the broker is too old.
+    /// As [`request`](Self::request).
     pub async fn jobs(
         &self,
         topic: Option<&str>,
@@ -231,13 +230,13 @@ impl Client {
             from,
             limit,
         });
-        let (found, ids, outage_failures) = match self.call(&call).await {
-            Err(Error::Version(_)) => (self.call(&call.of).await?, Vec::new(), Vec::new()),
-            page => page.map(|page| (page.found, page.ids, page.outage_failures))?,
-        };
-        let letters = found.letters;
-        let next = found.next;
-        Ok(DeadLetterMatches { letters, ids, outage_failures, next })
+        let page = self.call(&call).await?;
+        Ok(DeadLetterMatches {
+            letters: page.found.letters,
+            ids: page.ids,
+            outage_failures: page.outage_failures,
+            next: page.found.next,
+        })
     }
 
     /// Counts the selected dead letters by reason, code and error text, and returns the groups, largest first.

@@ -1,11 +1,10 @@
-//! Searches the stored messages. Against a broker that is too old, this fails with `Error::Version`.
+//! Searches the stored messages.
 
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
     FindMessages, FoundMessage, FoundPage, ListParts, LocateMessage, MessageLocation, MessageQuery,
     PartPage, ShowMessageId,
 };
-use millpond_protocol::message_id::MessageId;
 
 use crate::client::Client;
 use crate::error::Error;
@@ -93,17 +92,9 @@ impl Client {
     /// acknowledged: an offset that is still free gets another ID if the broker restarts.
     ///
     /// # Errors
-    /// `Rejected` if the topic does not exist; `Connect` if the connection breaks meanwhile.
+    /// `Rejected` if the topic does not exist.
     pub async fn message_id(&self, topic: &str, offset: Offset) -> Result<String, Error> {
         let call = ShowMessageId { topic: topic.to_owned(), offset };
-        match self.call(&call).await {
-            // The IDs of an older broker come from its store ID.
-            Err(Error::Version(_)) => {}
-            shown => return shown.map(|shown| shown.id),
-        }
-        let topic = self.topic(topic).await?.id;
-        let broken = || Error::Connect("the connection has just broken; try again".to_owned());
-        let store_id = self.welcome().ok_or_else(broken)?.store_id;
-        Ok(MessageId::new(&store_id, topic, offset).to_string())
+        Ok(self.call(&call).await?.id)
     }
 }

@@ -31,7 +31,7 @@ impl Client {
     /// Returns the problems of the broker, or of all members of its cluster, each with its remedy.
     ///
     /// # Errors
-    /// `Version` if the broker is too old; `Rejected` if the token lacks the scope `read:*`.
+    /// `Rejected` if the token lacks the scope `read:*`.
     pub async fn check_health(&self) -> Result<HealthReport, Error> {
         self.call(&CheckHealth {}).await
     }
@@ -39,7 +39,7 @@ impl Client {
     /// Returns the problems of the subscriptions that the token may see, and of their tasks.
     ///
     /// # Errors
-    /// `Version` if the broker is too old.
+    /// As [`request`](Self::request).
     pub async fn problems(&self) -> Result<ProblemList, Error> {
         self.call(&ListProblems {}).await
     }
@@ -47,7 +47,7 @@ impl Client {
     /// Has the broker post a test to its alert webhook and send a heartbeat. The reply says whether each has arrived.
     ///
     /// # Errors
-    /// `Version` if the broker is too old; `Rejected` if the token lacks the scope `admin:*`.
+    /// `Rejected` if the token lacks the scope `admin:*`.
     pub async fn test_alerts(&self) -> Result<AlertsTested, Error> {
         self.call(&TestAlerts {}).await
     }
@@ -55,7 +55,7 @@ impl Client {
     /// Returns what holds the disk space of the broker's log.
     ///
     /// # Errors
-    /// `Version` if the broker is too old.
+    /// As [`request`](Self::request).
     pub async fn log_space(&self) -> Result<LogSpace, Error> {
         self.call(&ShowLogSpace {}).await
     }

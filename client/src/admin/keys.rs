@@ -12,7 +12,7 @@ impl Client {
     /// so a page may be short or empty although more follow.
     ///
     /// # Errors
-    /// `Rejected` if the subscription has neither order by key nor fair sharing; `Version` if the broker is too old.
+    /// `Rejected` if the subscription has neither order by key nor fair sharing.
     pub async fn keys(
         &self,
         topic: &str,

@@ -10,7 +10,7 @@ impl Client {
     /// Returns the active secrets of a queue subscription, whether or not it has a URL yet.
     ///
     /// # Errors
-    /// `UnknownTopic` or `UnknownSubscription`; `WrongMode` for a stream subscription; `Version` if the broker is too old.
+    /// `UnknownTopic` or `UnknownSubscription`; `WrongMode` for a stream subscription.
     pub async fn push_secrets(&self, topic: &str, name: &str) -> Result<PushSecrets, Error> {
         self.call(&ShowPushSecrets { topic: topic.to_owned(), subscription: name.to_owned() }).await
     }

@@ -1,5 +1,4 @@
-//! Sets and reads rules, the settings that `TopicConfig` and `SubscriptionConfig` have no field for. Against a broker
-//! of version 0.1.0 these methods fail with `Error::Version` and change nothing.
+//! Sets and reads rules, the settings that `TopicConfig` and `SubscriptionConfig` have no field for.
 
 use millpond_protocol::call::{
     BreakerStatus, Configure, CreateTogether, DeclaredSetting, DescribeFully, Description, Impact,
@@ -21,8 +20,7 @@ pub struct TopicDetails {
     pub view: TopicView,
     /// The rules that are in force.
     pub rules: TopicRules,
-    /// The counts of its messages, by their first outcome. `None` if the broker is older than 0.3.0, or its cluster is below
-    /// feature level 3.
+    /// The counts of its messages, by their first outcome. `None` in a cluster below feature level 3.
     pub ledger: Option<Ledger>,
     /// The unhandled messages that no subscription awaits.
     pub unclaimed: u64,
@@ -45,34 +43,12 @@ pub struct SubscriptionDetails {
     /// priorities or a filter.
     pub lanes: Option<LaneCounts>,
     /// The ready messages that could be delivered now if there were enough consumers, under the subscription's order,
-    /// limits, rates and circuit breaker. `None` if the broker is older than 0.3.0.
+    /// limits, rates and circuit breaker. Always `Some`.
     pub runnable: Option<u64>,
-    /// The counts of its messages, by outcome. `None` if the broker is older than 0.2.0, or its cluster is at feature level 1.
+    /// The counts of its messages, by outcome. `None` in a cluster at feature level 1.
     pub ledger: Option<Ledger>,
     /// The settings that an application's code states through the Python or TypeScript library.
     pub declared: Vec<DeclaredSetting>,
-}
-
-/// Gives a view empty details, as for a broker of protocol version 1.
-impl From<TopicView> for TopicDetails {
-    fn from(view: TopicView) -> Self {
-        Self { view, rules: TopicRules::new(), ledger: None, unclaimed: 0, declared: Vec::new() }
-    }
-}
-
-/// Gives a view empty details, as for a broker of protocol version 1.
-impl From<SubscriptionView> for SubscriptionDetails {
-    fn from(view: SubscriptionView) -> Self {
-        Self {
-            view,
-            rules: SubscriptionRules::new(),
-            breaker: None,
-            lanes: None,
-            runnable: None,
-            ledger: None,
-            declared: Vec::new(),
-        }
-    }
 }
 
 impl Client {
@@ -118,7 +94,7 @@ impl Client {
     /// Returns a topic's settings, rules and current state.
     ///
     /// # Errors
-    /// `UnknownTopic`; `Version` if the broker is too old to have rules.
+    /// `UnknownTopic`.
     pub async fn topic_details(&self, name: &str) -> Result<TopicDetails, Error> {
         let described = self.describe(name, None).await?;
         Ok(TopicDetails {
@@ -200,7 +176,7 @@ impl Client {
     /// that it would affect now. Changes nothing.
     ///
     /// # Errors
-    /// As that update; `Version` if the broker is too old to preview rules.
+    /// As that update.
     pub async fn preview_subscription_update(
         &self,
         topic: &str,
@@ -221,7 +197,7 @@ impl Client {
     /// Returns a subscription's settings, rules and current state.
     ///
     /// # Errors
-    /// `UnknownTopic` or `UnknownSubscription`; `Version` if the broker is too old to have rules.
+    /// `UnknownTopic` or `UnknownSubscription`.
     pub async fn subscription_details(
         &self,
         topic: &str,

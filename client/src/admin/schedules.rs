@@ -34,7 +34,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Version` if the broker is too old, as for all methods on schedules. `Rejected` with `AlreadyExists`,
+    /// `Rejected` with `AlreadyExists`,
     /// `UnknownTopic`, `InvalidPolicy`, `TooLarge`, or `LimitReached` at 10,000 schedules.
     pub async fn create_schedule(
         &self,

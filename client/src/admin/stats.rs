@@ -9,8 +9,7 @@ impl Client {
     /// Returns the rates, backlogs and times of a subscription, of a topic, or of all topics that the token may see.
     ///
     /// # Errors
-    /// `Rejected` if there is no such topic or subscription, or a subscription comes without its topic; `Version` if
-    /// the broker is too old.
+    /// `Rejected` if there is no such topic or subscription, or a subscription comes without its topic.
     pub async fn stats(
         &self,
         topic: Option<&str>,

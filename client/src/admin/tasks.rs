@@ -1,5 +1,4 @@
-//! Lists and controls tasks, and lists their workers and running jobs. Against a broker that is too old, these methods
-//! fail with `Error::Version`.
+//! Lists and controls tasks, and lists their workers and running jobs.
 
 use millpond_protocol::Offset;
 use millpond_protocol::call::{

@@ -59,7 +59,7 @@ impl Client {
     /// Creates an API token with restrictions, and returns it with its SQS key pair. The token cannot be read again.
     ///
     /// # Errors
-    /// `Version` if the broker is too old. `Rejected` with `AlreadyExists`, with `InvalidPolicy` for an option that is
+    /// `Rejected` with `AlreadyExists`, with `InvalidPolicy` for an option that is
     /// out of range, or with `Unauthorized` if this client's token may not create that token.
     pub async fn new_token_with(
         &self,
@@ -77,7 +77,7 @@ impl Client {
     /// Returns the API tokens with their restrictions, in name order.
     ///
     /// # Errors
-    /// `Version` if the broker is too old; `Rejected` with `Unauthorized` without the scope `admin:*`.
+    /// `Rejected` with `Unauthorized` without the scope `admin:*`.
     pub async fn token_details(&self) -> Result<Vec<TokenDetails>, Error> {
         let mut tokens: Vec<TokenDetails> = Vec::new();
         for _ in 0..LIST_PAGES_MAX {
@@ -94,7 +94,7 @@ impl Client {
     /// Returns the SQS key pair of this client's own token.
     ///
     /// # Errors
-    /// `Version` if the broker is too old; `Rejected` with `WrongMode` if the client has no token.
+    /// `Rejected` with `WrongMode` if the client has no token.
     pub async fn sqs_key_pair(&self) -> Result<SqsKeyPair, Error> {
         self.call(&ShowSqsKey {}).await
     }

@@ -435,7 +435,6 @@ impl Client {
             return Box::pin(http::attempt(link, request, deadline)).await;
         }
         let link = shared.link(deadline).await.map_err(RequestFailure::Final)?;
-        request.check_version(&link.welcome).map_err(RequestFailure::Final)?;
         let _using = link.users.token();
         let (reply, response) = oneshot::channel();
         let pending = PendingRequest { request: request.clone(), reply };

@@ -7,10 +7,8 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use millpond_protocol::WireError;
-use millpond_protocol::call::{
-    CALLS_SINCE_VERSION, CallFrame, Members, ReplyFrame, UnknownTags, Value,
-};
-use millpond_protocol::control::{GoAway, Request, RequestFrame, Response, ResponseFrame, Welcome};
+use millpond_protocol::call::{CallFrame, Members, ReplyFrame, UnknownTags, Value};
+use millpond_protocol::control::{GoAway, Request, RequestFrame, Response, ResponseFrame};
 use millpond_protocol::frame::{Frame, FrameError, FrameType};
 use quinn::SendStream;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -47,17 +45,6 @@ impl ControlRequest {
             Self::Request(request) => is_idempotent(request),
             Self::Call { is_idempotent, .. } => *is_idempotent,
         }
-    }
-
-    /// Fails if the connection's protocol version does not support this request.
-    pub fn check_version(&self, welcome: &Welcome) -> Result<(), Error> {
-        if matches!(self, Self::Request(_)) || welcome.version >= CALLS_SINCE_VERSION {
-            return Ok(());
-        }
-        Err(Error::Version(format!(
-            "this operation needs protocol version {CALLS_SINCE_VERSION}, but the broker speaks version {}; upgrade the broker",
-            welcome.version
-        )))
     }
 
     pub(super) fn encode(self, id: u64) -> Result<Bytes, StreamEnd> {

@@ -13,13 +13,14 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use millpond_protocol::call::ReplyFrame;
-use millpond_protocol::control::{Hello, ResponseFrame, Welcome};
+use millpond_protocol::control::{ResponseFrame, Welcome};
 use millpond_protocol::frame::{self, Frame, FrameError, FrameType};
-use millpond_protocol::{ErrorClass, ErrorCode, VERSION_MAX, VERSION_MIN, WireError};
+use millpond_protocol::{ErrorClass, ErrorCode, WireError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::control::{ControlRequest, ControlResponse};
+use super::handshake;
 use super::{DialSettings, blocking};
 use crate::error::Error;
 use crate::limits::ELECTION_POLL_SLOW;
@@ -103,12 +104,7 @@ impl HttpLink {
             Some(source) => Some(blocking(move || source.load()).await?),
             None => None,
         };
-        let hello = Hello {
-            version_min: VERSION_MIN,
-            version_max: VERSION_MAX,
-            token: None,
-            client_name: settings.name,
-        };
+        let hello = handshake::hello(settings.name, None);
         let hello = io::encode(FrameType::Hello, &hello)?;
         let link = Self {
             listeners,
@@ -215,6 +211,7 @@ impl HttpLink {
             }
         };
         let welcome = frame.expect(FrameType::Welcome)?.decode()?;
+        handshake::check(&welcome)?;
         self.welcome.get_or_init(|| welcome);
         self.current.store(index, Ordering::Relaxed);
         Ok(())

@@ -6,6 +6,7 @@
 pub(crate) mod breaker;
 pub(crate) mod control;
 pub(crate) mod failover;
+mod handshake;
 pub(crate) mod hearing;
 pub(crate) mod http;
 pub(crate) mod opening;
@@ -21,10 +22,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use millpond_protocol::call::Members;
-use millpond_protocol::control::{Hello, Welcome};
+use millpond_protocol::control::Welcome;
 use millpond_protocol::frame::{Frame, FrameType};
 use millpond_protocol::limits::{ACK_DELAY_MAX, ACK_EVERY_PACKETS, UDP_PAYLOAD_MIN};
-use millpond_protocol::{ErrorCode, VERSION_MAX, VERSION_MIN, WireError};
+use millpond_protocol::{ErrorCode, WireError};
 use parking_lot::Mutex;
 use quinn::{
     AckFrequencyConfig, ClientConfig, Connecting, Connection, ConnectionError, Endpoint,
@@ -66,37 +67,6 @@ pub struct Link {
 }
 
 impl Link {
-    /// Returns the error for a delay of more than 30 days, if the broker is too old for one. Such a broker would end the
-    /// producer, and leave all its messages in doubt.
-    pub fn refusal_of_long_delay(&self) -> Option<Error> {
-        let version = &self.welcome.broker_version;
-        (version.starts_with("0.1.") || version.starts_with("0.2.")).then(|| {
-            let text = "a delay of more than 30 days needs version 0.3.0";
-            Error::Version(format!("{text}, but the broker has {version}"))
-        })
-    }
-
-    /// Fails if the broker is too old to serve the workers and the handles of tasks over QUIC.
-    pub fn check_tasks(&self) -> Result<(), WireError> {
-        self.check_release_for("tasks")
-    }
-
-    /// Fails if the broker is too old for a job that runs after others.
-    pub fn check_groups(&self) -> Result<(), WireError> {
-        self.check_release_for("jobs that run after others")
-    }
-
-    fn check_release_for(&self, what: &str) -> Result<(), WireError> {
-        let version = &self.welcome.broker_version;
-        let mut numbers = version.split('.').map(str::parse::<u32>);
-        if matches!((numbers.next(), numbers.next()), (Some(Ok(0)), Some(Ok(..5)))) {
-            let text =
-                format!("{what} need version 0.5.0, but the broker has {version}; upgrade it");
-            return Err(WireError::new(ErrorCode::Version, text));
-        }
-        Ok(())
-    }
-
     /// Returns true if no new work should start on this connection.
     pub fn is_closing(&self) -> bool {
         self.connection.close_reason().is_some() || self.leaving.is_cancelled()
@@ -300,12 +270,7 @@ impl Dialer {
             }
         })?;
         let welcome: Welcome = welcome.decode()?;
-        if !(VERSION_MIN..=VERSION_MAX).contains(&welcome.version) {
-            return Err(Error::Version(format!(
-                "the broker chose version {}, this client speaks {VERSION_MIN} to {VERSION_MAX}",
-                welcome.version
-            )));
-        }
+        handshake::check(&welcome)?;
         let leaving = CancellationToken::new();
         let (control, stream) = ControlStream::new(send, reader, leaving.clone(), named);
         let link = Link {
@@ -328,12 +293,7 @@ impl Dialer {
         connection: &Connection,
         on_members: impl Fn(Members),
     ) -> Result<(SendStream, FrameReader, Frame), StreamEnd> {
-        let hello = Hello {
-            version_min: VERSION_MIN,
-            version_max: VERSION_MAX,
-            token: self.token.lock().clone(),
-            client_name: self.settings.name.clone(),
-        };
+        let hello = handshake::hello(self.settings.name.clone(), self.token.lock().clone());
         let (send, mut reader) = io::begin(connection, FrameType::Hello, &hello).await?;
         loop {
             let frame = reader.next().await?;

@@ -10,7 +10,7 @@ use millpond_protocol::ack_and_publish::{AckAndPublish, AckAndPublishResult};
 use millpond_protocol::call::{FinishJob, OutputTopic};
 use millpond_protocol::frame::{Frame, FrameType};
 use millpond_protocol::group::{Flattened, GroupOutputs};
-use millpond_protocol::limits::{ACK_OUTPUT_BYTES_MAX, DELAY_MS_MAX};
+use millpond_protocol::limits::ACK_OUTPUT_BYTES_MAX;
 use millpond_protocol::message::FIXED_BYTES;
 use millpond_protocol::{Message, Offset, TraceContext};
 
@@ -85,7 +85,6 @@ pub(super) async fn run(
 ) -> Result<Vec<OutputReceipt>, Error> {
     let messages = &outputs.messages;
     messages.iter().try_for_each(|(_, it)| it.check())?;
-    let has_long_delay = messages.iter().any(|(_, it)| it.delay_ms > DELAY_MS_MAX);
     let GroupOutputs { outputs, roles, .. } = outputs.encode()?;
     let origin = &session.origin;
     let shared = origin.shared.upgrade().ok_or(Error::Closed)?;
@@ -110,7 +109,6 @@ pub(super) async fn run(
     let what = "the ack with its messages";
     let messages = outputs.messages.clone();
     let mut record = OutputsCall::new(shared, what, first_frame, messages);
-    record.has_long_delay = has_long_delay;
     match record.send(read_result).await {
         Ok(AckAndPublishResult::Done { runs, .. }) => {
             let mismatch = || {

@@ -164,7 +164,7 @@ impl Delivery {
     ///
     /// # Errors
     /// `LeaseLost` if the message is finished or leased to another consumer. Otherwise the error returns the delivery:
-    /// `Backpressure` if a topic stayed full, `Rejected` if one does not exist, and `Version` if the broker is too old.
+    /// `Backpressure` if a topic stayed full, and `Rejected` if one does not exist.
     /// The message's own topic may grow to twice its limit. Beyond that the error is `Rejected`, and calls for a nack.
     /// After `Ambiguous`, call this again or release the delivery. A plain ack could lose the outputs.
     /// If that second call fails with `LeaseLost`, the first may have succeeded, so do not send the outputs by other means.

@@ -145,7 +145,6 @@ async fn open_once(
     let (delivery_send, mut deliveries) = match jobs {
         None => io::begin(connection, FrameType::OpenConsumer, &*request).await?,
         Some((worker, receipts)) => {
-            link.check_tasks().map_err(StreamEnd::Refused)?;
             let call = io::call_frame(&open_jobs(request, worker, receipts));
             io::begin(connection, FrameType::Call, &call).await?
         }

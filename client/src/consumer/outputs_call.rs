@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use millpond_protocol::call::CALLS_SINCE_VERSION;
 use millpond_protocol::frame::{self, Frame, FrameType};
 use millpond_protocol::{ErrorClass, ErrorCode};
 use tokio::time::{Instant, sleep};
@@ -25,8 +24,6 @@ pub struct OutputsCall {
     first_frame: Bytes,
     messages: Bytes,
     deadline: Instant,
-    pub has_long_delay: bool,
-    pub has_groups: bool,
     /// Whether it may be sent again while it is in doubt.
     pub may_resend: bool,
     /// An attempt may have reached the broker, and got no result.
@@ -47,8 +44,6 @@ impl OutputsCall {
             what,
             first_frame,
             messages,
-            has_long_delay: false,
-            has_groups: false,
             may_resend: true,
             is_in_doubt: false,
         }
@@ -63,19 +58,6 @@ impl OutputsCall {
         let mut backoff = RetryBackoff::default();
         loop {
             let link = shared.link(deadline).await?;
-            if self.has_groups {
-                link.check_groups()?;
-            }
-            if link.welcome.version < CALLS_SINCE_VERSION {
-                return Err(Error::Version(format!(
-                    "an ack that publishes needs protocol version {CALLS_SINCE_VERSION}; upgrade the broker"
-                )));
-            }
-            if self.has_long_delay
-                && let Some(error) = link.refusal_of_long_delay()
-            {
-                return Err(error);
-            }
             let attempt = shared.progress.wait(self.attempt(&link, read), deadline, renewal).await;
             let (error, wait) = match attempt.map_err(|_| Error::Timeout { what })? {
                 Ok(result) => return Ok(result),

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use millpond_protocol::control::{ProducerOpened, PublishRefused};
 use millpond_protocol::hot::PublishAck;
-use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::{Message, ProducerHandle, Sequence, TopicId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -52,8 +51,6 @@ struct CoreState {
     /// True once the producer accepts no more messages.
     closing: bool,
     ended: Option<Error>,
-    /// Set if the last broker that the producer was opened on is too old for a delay of more than 30 days.
-    refusal_of_long_delay: Option<Error>,
 }
 
 impl CoreState {
@@ -85,7 +82,6 @@ impl Core {
                 senders_waiting: 0,
                 closing: false,
                 ended: None,
-                refusal_of_long_delay: None,
             }),
             capacity: Notify::new(),
             progress: Notify::new(),
@@ -103,11 +99,6 @@ impl Core {
         }
         if state.closing {
             return Err(Error::Closed);
-        }
-        if message.delay_ms > DELAY_MS_MAX
-            && let Some(error) = &state.refusal_of_long_delay
-        {
-            return Err(error.clone());
         }
         let slot = state.pipeline.push(message, sequence, Instant::now)?;
         let writer = if state.pipeline.is_coalescing() { None } else { state.idle_writer() };
@@ -211,8 +202,7 @@ impl Core {
     }
 
     /// Starts writing to a stream.
-    pub fn begin(&self, slot: StreamSlot, refusal_of_long_delay: Option<Error>) {
-        self.state.lock().refusal_of_long_delay = refusal_of_long_delay;
+    pub fn begin(&self, slot: StreamSlot) {
         let mut state = self.state.lock();
         state.slot = Some(slot.clone());
         state.writer_idle = false;

@@ -34,7 +34,7 @@ impl OpenedProducer {
     pub fn begin(&mut self, core: &Arc<Core>) {
         self.registration.attach(Arc::clone(core));
         core.record_opening(self.opened.topic);
-        core.begin(self.registration.slot(), self.link.refusal_of_long_delay());
+        core.begin(self.registration.slot());
     }
 }
 

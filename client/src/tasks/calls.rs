@@ -32,7 +32,7 @@ impl From<ItemError> for Error {
     }
 }
 
-/// Fails if the broker is too old for tasks, so that a worker creates nothing there.
+/// Fails if the connection cannot serve tasks, so that a worker creates nothing there.
 pub(super) async fn check_broker(shared: &Shared) -> Result<(), Error> {
     let deadline = Instant::now() + shared.request_timeout;
     link(shared, deadline).await.map(drop)
@@ -101,9 +101,7 @@ async fn link(shared: &Shared, deadline: Instant) -> Result<Arc<Link>, Error> {
         let text = "the workers and the handles of tasks need a connection over QUIC";
         return Err(Error::Version(text.to_owned()));
     }
-    let link = shared.link(deadline).await?;
-    link.check_tasks()?;
-    Ok(link)
+    shared.link(deadline).await
 }
 
 async fn once<M: Method>(link: &Link, call: &M) -> Result<M::Reply, StreamEnd> {

@@ -224,7 +224,6 @@ pub(super) async fn send(client: &Client, mut tree: JobTree) -> Result<Sent, Err
         let first = first_frame.clone();
         let messages = group.outputs.messages.clone();
         let mut call = OutputsCall::new(shared, "the send of the group", first, messages);
-        call.has_groups = true;
         // A unique key is free again once its job is finished, so below feature level 6 a resend could run the group twice.
         call.may_resend = is_unique != Some(true);
         match call.send(read_reply).await {

@@ -45,7 +45,7 @@ impl Client {
 /// Refers to one job of the task `T`. Dropping it, or one of its futures, does not cancel the job.
 ///
 /// Its methods need the token's right to `read` the queue, and a cancel also `admin`. They fail with
-/// [`Error::Version`] if the broker is older than 0.5.0.
+/// [`Error::Version`] if the client is connected over HTTP.
 pub struct JobHandle<T> {
     client: Client,
     origin: Origin,

@@ -182,8 +182,7 @@ impl Registration {
         }
     }
 
-    /// Once `stop` is cancelled, keeps telling the broker that the worker drains, so that a new leader learns it too. This is
-    /// no part of the heartbeat, which an older broker would then refuse.
+    /// Once `stop` is cancelled, keeps telling the broker that the worker drains, so that a new leader learns it too.
     pub async fn announce_drain(&self, stop: &CancellationToken) -> Infallible {
         stop.cancelled().await;
         sleep(DRAIN_NOTICE_DELAY).await;

@@ -101,7 +101,7 @@ impl TaskWorkerBuilder {
     /// # Errors
     /// - `InvalidTask` for a mistake in a task, and `Rejected` for one in the settings of a queue or a schedule.
     /// - `Rejected` if the token may not consume a queue, or may not create a missing one.
-    /// - `Version` if the broker is older than 0.5.0.
+    /// - `Version` if the client is connected over HTTP.
     /// - `Connect`, `Timeout` or `CircuitOpen` if the broker is unreachable.
     pub async fn start(self) -> Result<RunningWorker, Error> {
         // Boxed, so that the caller's future stays small.

@@ -81,7 +81,7 @@ impl FakeBroker {
     pub async fn accept_in_epoch(&self, recovery_epoch: u32) -> FakeConnection {
         let (connection, _, mut control) = self.hello().await;
         let welcome = Welcome {
-            version: 1,
+            version: 2,
             store_id: [7; 16],
             recovery_epoch,
             broker_version: "fake".to_owned(),

@@ -253,8 +253,8 @@ async fn an_example_has_the_parts_that_a_test_gives_it_and_records_the_groups_th
     assert_eq!(sum(job, ()).await.unwrap(), 5);
 }
 
-/// Runs a test against a scripted broker of this version.
-async fn with_fake(version: &str, test: impl AsyncFnOnce(Client, quinn::Connection)) {
+/// Runs a test against a scripted broker.
+async fn with_fake(test: impl AsyncFnOnce(Client, quinn::Connection)) {
     let broker = FakeBroker::start();
     let accepting = async {
         let (connection, _, mut control) = broker.hello().await;
@@ -262,7 +262,7 @@ async fn with_fake(version: &str, test: impl AsyncFnOnce(Client, quinn::Connecti
             version: 2,
             store_id: [7; 16],
             recovery_epoch: 1,
-            broker_version: version.to_owned(),
+            broker_version: "0.6.0".to_owned(),
         };
         control.write(FrameType::Welcome, &welcome).await;
         (connection, control)
@@ -274,18 +274,8 @@ async fn with_fake(version: &str, test: impl AsyncFnOnce(Client, quinn::Connecti
 }
 
 #[tokio::test]
-async fn an_older_broker_is_not_sent_a_group() {
-    with_fake("0.4.0", async |client, _connection| {
-        let error = client.send(&Sum).after([number(1)]).await.unwrap_err();
-        let expected = "jobs that run after others need version 0.5.0, but the broker has 0.4.0";
-        assert!(matches!(&error, Error::Version(text) if text.starts_with(expected)), "{error}");
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_group_whose_response_is_lost_is_sent_again_unless_it_has_a_unique_key() {
-    with_fake("0.5.0", async |client, connection| {
+    with_fake(async |client, connection| {
         let receive = async || {
             let (first, mut stream) = accept_stream(&connection).await.unwrap();
             let call: CallFrame = first.decode().unwrap();

@@ -2,10 +2,7 @@
 
 use std::io::Write;
 
-use millpond_client::{
-    Error, ErrorCode, ListWorkers, Offset, QueueSettings, TaskPolicy, TokenOptions, Welcome,
-};
-use millpond_protocol::frame::FrameType;
+use millpond_client::{ErrorCode, ListWorkers, Offset, QueueSettings, TaskPolicy, TokenOptions};
 use tokio::sync::Semaphore;
 
 use super::*;
@@ -250,31 +247,6 @@ async fn narrow_tokens_suffice_for_a_queue_that_exists() {
     let _worker = work(&consumer, tasks).await;
     let id = job.id().unwrap();
     assert_eq!(admin.job::<Add>(id).result(TIMEOUT).await, Ok(3));
-}
-
-#[tokio::test]
-async fn an_older_broker_gives_an_error_that_names_both_versions() {
-    let broker = FakeBroker::start();
-    let accepting = async {
-        let (connection, _, mut control) = broker.hello().await;
-        let welcome = Welcome {
-            version: 2,
-            store_id: [7; 16],
-            recovery_epoch: 1,
-            broker_version: "0.4.0".to_owned(),
-        };
-        control.write(FrameType::Welcome, &welcome).await;
-        (connection, control)
-    };
-    let url = broker.url();
-    let (client, _connection) = tokio::join!(broker.client().connect(&url), accepting);
-    let client = client.unwrap();
-    let started = client.task_worker(Tasks::new(()).handle(add)).start().await;
-    let looked = client.job_by_key::<Add>("k").status().await;
-    for error in [started.unwrap_err(), looked.unwrap_err()] {
-        assert!(matches!(error, Error::Version(_)));
-        assert!(error.to_string().contains("need version 0.5.0, but the broker has 0.4.0"));
-    }
 }
 
 #[derive(Clone, Default)]

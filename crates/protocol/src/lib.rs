@@ -23,7 +23,7 @@ pub use basics::ids::{
     Delivery, Epoch, LogIndex, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
     SubscriptionId, Timestamp, TopicId,
 };
-pub use basics::{error, error_text, ids, limits, message_id, name, padding};
+pub use basics::{error, error_text, ids, limits, message_id, name, padding, release};
 pub use content::message::{Message, MessageBuilder, MessageError, MessageView};
 pub use content::trace::TraceContext;
 pub use content::{coalesce, message, trace};
@@ -36,6 +36,6 @@ pub use wire::{ack_and_publish, control, frame, hot, policy};
 /// The ALPN protocol name. It is the same for every protocol version; `Hello` and `Welcome` negotiate the version.
 pub const ALPN: &[u8] = b"millpond/1";
 /// The lowest protocol version this build speaks.
-pub const VERSION_MIN: u16 = 1;
+pub const VERSION_MIN: u16 = 2;
 /// The highest protocol version this build speaks.
 pub const VERSION_MAX: u16 = 2;

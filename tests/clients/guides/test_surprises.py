@@ -145,7 +145,7 @@ def test_a_replay_warns_of_messages_that_were_removed_before_the_retention_was_s
     broker.cli("topic", "create", "late", "--history", "1d")
     broker.cli("subscription", "create", "late", "run")
     broker.cli("send", "late", "first")
-    broker.cli("receive", "late", "run", "--count", "1")
+    broker.cli("receive", "late", "run", "--limit", "1")
     wait_until(lambda: broker.cli("topic", "show", "late")["first_offset"] == 1)
     broker.cli("topic", "update", "late", "--retention", "1d")
     warning = "can replay nothing before offset 1"

@@ -27,7 +27,7 @@ def test_a_taken_message_is_what_receive_prints_plus_its_lease(broker, api):
     for message in taken:
         assert message.pop("receipt") and message.pop("id")
         assert [message.pop(name) for name in ["deliveries", "last_attempt", "suspect"]] == [1, False, False]
-    assert taken == broker.cli("receive", "orders", "audit", "--count", "2")
+    assert taken == broker.cli("receive", "orders", "audit", "--limit", "2")
     assert published == {"offset": 0, "duplicate": False, "published_at": taken[0]["published_at"]}
     assert (taken[0]["key"], taken[0]["payload"]) == ("ké", '<b>\r\n\x00"\\')
     assert taken[0]["header_list"] == [{"name": "a", "value": "1=2"}, {"name": "a", "value": "3"}]
@@ -125,7 +125,7 @@ def test_failures_are_retried_then_dead_lettered_and_can_be_redriven(broker):
 
     job = api.ok("POST", f"{BILLING}/dead/redrive", {"reason": "max_attempts"})["job"]
     wait_until(lambda: api.ok("GET", f"/v1/redrives/{job}")["finished"])
-    assert api.ok("GET", "/v1/redrives?topic=orders") == broker.cli("dead-letters", "jobs")
+    assert api.ok("GET", "/v1/redrives?topic=orders") == broker.cli("dead-letters", "redrives")
     (message,) = api.take(wait="20s")
     assert api.settle(message, "reject", kind="undecodable")["settled"]
     assert api.ok("POST", f"{BILLING}/dead/purge?preview=true") == {"done": False, "exact": True, "purged": 1}

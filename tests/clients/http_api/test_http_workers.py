@@ -153,7 +153,7 @@ def test_dead_letters_are_found_by_the_exception_of_python_and_node(broker: Brok
     frames = '  File "tasks.py", line 41, in charge\n    return gateway.charge(order)\n' * 40
     api.settle(api.take()[0], "nack", reason=f"Traceback (most recent call last):\n{frames}CardDeclined: no funds\n")
     script = "node -e 'throw new Error(\"gateway timed out\")'"
-    broker.cli("receive", "orders", "billing", "--count", "1", "--exec", script)
+    broker.cli("receive", "orders", "billing", "--limit", "1", "--exec", script)
     groups = api.ok("GET", f"{BILLING}/dead/groups")["groups"]
     assert {group["error"] for group in groups} == {"CardDeclined: no funds", "Error: gateway timed out"}
     assert len(api.ok("GET", f"{BILLING}/dead?error_contains=carddeclined")) == 1

@@ -126,7 +126,7 @@ def test_a_prefetching_consumer_gets_a_successor_only_after_the_run_before_it(br
     api.ok("POST", MESSAGES, b"other")
 
     def receive():
-        return broker.run("receive", "orders", "billing", "--count", "1").stdout.split()
+        return broker.run("receive", "orders", "billing", "--limit", "1").stdout.split()
 
     assert receive() == ["other"]
     assert "coalesce_key" in [reason["code"] for reason in api.ok("GET", f"{BILLING}/messages/1/explain")["reasons"]]

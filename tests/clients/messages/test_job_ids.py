@@ -125,12 +125,11 @@ def test_an_id_finds_a_job_beyond_its_history_and_after_a_redrive_to_the_topic(b
     assert shop.take() == []
 
 
-def test_numbers_and_names_keep_their_meaning(broker: Broker, shop: Shop) -> None:
+def test_a_number_or_a_topic_is_not_taken_for_an_id(broker: Broker, shop: Shop) -> None:
     job = ended(shop, "reject")
     number = str(broker.cli("task", "retry", "charge")["dead_letters"]["job"])
     for command in ("show", "wait", "cancel"):
-        assert broker.cli("job", command, number) == broker.cli("bulk", command, number)
-    assert broker.cli("job", "list", "tasks") == broker.cli("bulk", "list")
+        assert "`millpond bulk`" in refusal(broker, "job", command, number, code=2)
     # A topic may be named like an ID.
     broker.cli("topic", "create", job)
     broker.cli("send", job, "later", "--delay", "1h")

@@ -241,7 +241,7 @@ def test_native_and_sqs_clients_share_a_topic(sqs, broker, tmp_path):
 
     queue.send_message(MessageBody="from sqs", MessageAttributes={"a": {"DataType": "String", "StringValue": "b"}})
     for name in ("sqs", "audit"):
-        native = broker.cli("receive", "orders", name, "--count", "1")
+        native = broker.cli("receive", "orders", name, "--limit", "1")
         assert (native["payload"], native["headers"]) == ("from sqs", {"a": "b"})
 
     (tmp_path / "binary").write_bytes(b"\xff\0")
@@ -254,7 +254,7 @@ def test_native_and_sqs_clients_share_a_topic(sqs, broker, tmp_path):
     assert binary["MessageAttributes"] == {"millpond.encoding": {"DataType": "String", "StringValue": "base64"}}
 
     queue.delete_queue()
-    assert broker.cli("receive", "orders", "audit", "--count", "1")["payload"] == "text"
+    assert broker.cli("receive", "orders", "audit", "--limit", "1")["payload"] == "text"
 
 
 def test_a_native_consumer_of_a_queue_backs_off_and_a_receiver_does_not(broker):

@@ -13,7 +13,6 @@ use crate::runner::growth::SeriesResults;
 
 #[derive(Serialize)]
 pub struct GrowthReport {
-    #[serde(rename = "facts")]
     pub environment: Environment,
     pub series: Vec<SeriesReport>,
 }
@@ -22,7 +21,6 @@ pub struct GrowthReport {
 #[derive(Serialize)]
 pub struct SeriesReport {
     pub name: &'static str,
-    #[serde(rename = "what")]
     pub description: &'static str,
     /// The parameter that grows.
     pub axis: &'static str,

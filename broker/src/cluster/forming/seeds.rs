@@ -24,7 +24,6 @@ use crate::cluster::peer::credentials::{self, Authority, random};
 use crate::cluster::peer::messages::{Admission, Reply, Request, SeedReply};
 use crate::cluster::peer::secret::{ASKER, ClusterSecret, SEED};
 use crate::cluster::peer::transport::{self, GUEST_MESSAGE_BYTES_MAX, Transport};
-use crate::cluster::peer::version;
 use crate::host::clock::{Clock, SystemClock};
 use crate::shard::member::{Addresses, ClusterId, MemberId};
 
@@ -99,9 +98,7 @@ impl Newcomer {
                     // The seed is a member, whatever has become of the leader that it names.
                     Ok(SeedReply::Member(Some(leader))) if !self.has_data => {
                         match self.ask(&leader).await {
-                            Ok(SeedReply::Waiting(_) | SeedReply::WaitingAt(..)) => {
-                                Ok(SeedReply::Member(None))
-                            }
+                            Ok(SeedReply::WaitingAt(..)) => Ok(SeedReply::Member(None)),
                             reply => reply,
                         }
                     }
@@ -109,7 +106,6 @@ impl Newcomer {
                 };
                 let obstacle = match reply {
                     Ok(SeedReply::Admitted(cluster, admission)) => return Formed::Join(cluster, admission),
-                    Ok(SeedReply::Waiting(seeds)) if seeds == self.seeds => continue,
                     Ok(SeedReply::WaitingAt(seeds, wall)) if seeds == self.seeds => {
                         clocks.push(wall.0.abs_diff(wall_clock().0));
                         continue;
@@ -193,12 +189,7 @@ impl Newcomer {
         let (mut send, mut recv) = connection.accept_bi().await?;
         let reply = match transport::read_message(&mut recv, GUEST_MESSAGE_BYTES_MAX).await? {
             Request::Seed { proof, .. } => {
-                let waiting = async {
-                    match version::of(&connection) {
-                        1 => SeedReply::Waiting(self.seeds.clone()),
-                        _ => SeedReply::WaitingAt(self.seeds.clone(), wall_clock()),
-                    }
-                };
+                let waiting = async { SeedReply::WaitingAt(self.seeds.clone(), wall_clock()) };
                 self.secret.respond(&connection, &proof, waiting).await?
             }
             _ => Reply::Refused("this broker belongs to no cluster yet".to_owned()),
@@ -343,7 +334,7 @@ mod tests {
             for _ in 0..6 {
                 let connection = member.accept().await.unwrap().await.unwrap();
                 let (mut send, mut recv) = connection.accept_bi().await.unwrap();
-                let visit = transport::read_visit(&connection, &mut recv).await;
+                let visit = transport::read_visit(&mut recv).await;
                 let Ok((Request::Seed { proof, .. }, _)) = visit else {
                     panic!("the request is not for a seed");
                 };

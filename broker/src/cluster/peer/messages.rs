@@ -7,7 +7,7 @@
 //!
 //! The group number is reserved for clusters with several Raft groups. The encoding has no field names, so fields
 //! never change and variants are only added at the end. A new request needs a new [`version`](super::version) of the
-//! protocol, and the transport fails with `ErrorKind::Unsupported` instead of sending it to a member that predates it.
+//! protocol.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,13 +36,13 @@ pub enum Request {
         to: MemberId,
         last: Option<EntryId>,
     },
-    /// Followed by the files.
+    /// No longer sent. It keeps the numbers of the later variants.
     Copy(Vote, CopyHeader),
     /// From a follower to the leader.
     Reclaim(Vec<ReclaimRequest>),
     /// The receiver's removal has been committed.
     Removed,
-    /// Asks for a copy, to replace a log that ends at this entry. The reply is `Copy` and the files, or `Corrupt`.
+    /// No longer sent. It keeps the numbers of the later variants.
     FetchCopy(EntryId),
     /// A running member asks the leader whether it may stop now to be repaired.
     MayRepair(MemberId),
@@ -56,9 +56,10 @@ pub enum Request {
         /// The broker's addresses, if it can join.
         joining: Option<Addresses>,
     },
-    /// Like `Copy`, but the receiver first says which bytes it wants. See [`copy`](super::copy).
+    /// Offers a copy of the leader's log. The receiver first says which bytes it wants. See [`copy`](super::copy).
     OfferCopy(Vote, CopyOffer),
-    /// Like `FetchCopy`, but the reply is `CopyStep::Offer`, and the exchange goes on as after `OfferCopy`.
+    /// Asks for a copy, to replace a log that ends at this entry. The reply is `Corrupt` or `CopyStep::Offer`, after which
+    /// the exchange goes on as after `OfferCopy`.
     AskForCopy(EntryId),
     /// Asks the receiver to measure its sync time for its next report.
     ProbeDisk,
@@ -182,7 +183,7 @@ pub enum Reply {
     Removed,
     /// The copy arrived, but its files fail verification in this way.
     CorruptCopy(String),
-    /// Followed by the files.
+    /// No longer sent. It keeps the numbers of the later variants.
     Copy(CopyHeader),
     /// The receiver has no copy to give, because it is corrupt itself.
     Corrupt(Corruption),
@@ -198,14 +199,14 @@ pub enum Reply {
 
 #[derive(Serialize, Deserialize)]
 pub enum SeedReply {
-    /// The receiver belongs to no cluster either, and has these seeds.
+    /// No longer sent. It keeps the numbers of the later variants.
     Waiting(Vec<String>),
     /// The receiver is a member. This is its leader's peer address, if it has a leader.
     Member(Option<String>),
     Admitted(ClusterId, Admission),
     /// The leader cannot add the broker, for this reason.
     Declined(String),
-    /// `Waiting`, with the receiver's wall clock. It is sent from version 2 on.
+    /// The receiver belongs to no cluster either, and has these seeds and this wall clock.
     WaitingAt(Vec<String>, Timestamp),
 }
 
@@ -235,39 +236,6 @@ impl Ballot {
     /// That leader's term is the one before the candidate's, and a term has one leader, so the ballot need not name it.
     pub fn authorized_by(&self, own: Option<Vote>) -> Option<Vote> {
         own.filter(|own| self.is_transfer && own.is_elected && own.term + 1 == self.vote.term)
-    }
-}
-
-impl CopyOffer {
-    /// Stands for the header of a member that speaks version 1 of the protocol, and sends all files unasked.
-    pub fn whole(header: CopyHeader) -> Self {
-        Self { header, fingerprints: Vec::new() }
-    }
-
-    pub fn is_resumable(&self) -> bool {
-        !self.fingerprints.is_empty()
-    }
-}
-
-impl Request {
-    /// Returns the version of the protocol that introduced this request.
-    pub fn version(&self) -> u32 {
-        let is_first = matches!(
-            self,
-            Self::Join { .. }
-                | Self::Append(_)
-                | Self::Vote(_)
-                | Self::Transfer { .. }
-                | Self::Copy(..)
-                | Self::Reclaim(_)
-                | Self::Removed
-                | Self::FetchCopy(_)
-                | Self::MayRepair(_)
-                | Self::Scrub
-                | Self::Tunnel
-                | Self::Seed { .. }
-        );
-        if is_first { 1 } else { 2 }
     }
 }
 

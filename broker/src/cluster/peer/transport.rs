@@ -126,7 +126,6 @@ impl Transport {
         payloads: &[Bytes],
     ) -> io::Result<Reply> {
         let connection = self.connect(id, address, lane).await?;
-        check_version(&connection, request)?;
         let mut exchange = pin!(async {
             let (mut send, mut recv) = connection.open_bi().await?;
             write_message(&mut send, request, payloads).await?;
@@ -249,36 +248,19 @@ pub async fn dial_as_guest(tls: QuicClientConfig, address: &str) -> io::Result<C
 
 /// Sends a guest's one request, and closes the connection.
 pub async fn ask_as_guest(connection: &Connection, request: &Request) -> io::Result<Reply> {
-    check_version(connection, request)?;
     let (mut send, mut recv) = connection.open_bi().await?;
     write_message(&mut send, request, &[]).await?;
-    if version::of(connection) > 1 {
-        write_message(&mut send, &Greeting::own(), &[]).await?;
-    }
+    write_message(&mut send, &Greeting::own(), &[]).await?;
     let reply = read_message(&mut recv, GUEST_MESSAGE_BYTES_MAX).await;
     connection.close(VarInt::from_u32(0), b"");
     reply
 }
 
 /// Reads a guest's request and its greeting.
-pub async fn read_visit(
-    connection: &Connection,
-    recv: &mut RecvStream,
-) -> io::Result<(Request, Greeting)> {
+pub async fn read_visit(recv: &mut RecvStream) -> io::Result<(Request, Greeting)> {
     let request = read_message(recv, GUEST_MESSAGE_BYTES_MAX).await?;
-    let greeting = match version::of(connection) {
-        1 => Greeting::of_first_version(),
-        _ => read_message(recv, GUEST_MESSAGE_BYTES_MAX).await?,
-    };
+    let greeting = read_message(recv, GUEST_MESSAGE_BYTES_MAX).await?;
     Ok((request, greeting))
-}
-
-fn check_version(connection: &Connection, request: &Request) -> io::Result<()> {
-    if version::of(connection) < request.version() {
-        let text = "the member's version predates this request";
-        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-    }
-    Ok(())
 }
 
 /// Raises the limits of a connection whose other end has shown a member's certificate.

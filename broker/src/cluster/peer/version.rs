@@ -1,34 +1,17 @@
-//! The versions of the peer protocol. The TLS handshake (ALPN) selects the newest that both ends speak.
-//!
-//! | version | spoken since | adds |
-//! |---|---|---|
-//! | 1 | 0.1.0 | |
-//! | 2 | 0.2.0 | a guest's [`Greeting`], and the requests for which [`Request::version`] is 2 |
-//!
-//! [`Request::version`]: super::messages::Request::version
+//! The version of the peer protocol, which the TLS handshake (ALPN) checks, and the release of a broker that asks to join.
 
 use std::io;
 
-use quinn::crypto::rustls::HandshakeData;
-use quinn::{Connection, ConnectionError, TransportErrorCode};
+use millpond_protocol::release::{OLDEST_RELEASE, is_too_old};
+use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 use serde::{Deserialize, Serialize};
 
 use crate::status::cluster_state::LEVEL_MAX;
 
-/// The versions that this broker speaks, newest first, and their ALPN names.
-const SPOKEN: [(u32, &[u8]); 2] = [(2, b"millpond-peer/2"), (1, b"millpond-peer/1")];
-
+/// Returns the names of the versions that this broker speaks.
 pub fn alpn_protocols() -> Vec<Vec<u8>> {
-    SPOKEN.iter().map(|(_, name)| name.to_vec()).collect()
-}
-
-/// Returns the version that a connection speaks.
-pub fn of(connection: &Connection) -> u32 {
-    let data = connection.handshake_data();
-    let name = data.and_then(|data| data.downcast::<HandshakeData>().ok()?.protocol);
-    let spoken = SPOKEN.iter().find(|(_, spoken)| name.as_deref() == Some(spoken));
-    spoken.map_or(1, |&(version, _)| version)
+    vec![b"millpond-peer/2".to_vec()]
 }
 
 /// Explains a failed handshake with `address`.
@@ -38,7 +21,7 @@ pub fn handshake_error(address: &str, error: ConnectionError) -> io::Error {
         ConnectionError::ConnectionClosed(close) if close.error_code == mismatch => {
             io::Error::other(format!(
                 "{address} is not a peer address, or its broker's version is too far from this one's ({}); \
-                 check the port, and upgrade a cluster one release at a time",
+                 check the port, and upgrade a broker that is older than {OLDEST_RELEASE}",
                 env!("CARGO_PKG_VERSION")
             ))
         }
@@ -58,13 +41,14 @@ impl Greeting {
         Self { release: env!("CARGO_PKG_VERSION").to_owned(), level_max: LEVEL_MAX }
     }
 
-    /// Stands for a guest that speaks version 1, and so sends no greeting.
-    pub fn of_first_version() -> Self {
-        Self { release: "0.1.0".to_owned(), level_max: 1 }
-    }
-
     /// Returns why this guest cannot be a member of a cluster at the feature level `level`, if it cannot.
     pub fn refusal(&self, level: u32) -> Option<String> {
+        if is_too_old(&self.release) {
+            return Some(format!(
+                "the new broker has version {}, but a member needs {OLDEST_RELEASE} or later; upgrade the new broker",
+                self.release.escape_debug()
+            ));
+        }
         (self.level_max < level).then(|| {
             format!(
                 "the cluster is at feature level {level}, but version {} supports only level {}; install version {} \
@@ -89,8 +73,8 @@ mod tests {
     use crate::cluster::peer::transport::{self, Transport};
     use crate::shard::member::MemberId;
 
-    /// Sends a request as a guest that offers these ALPN names. Returns the version and the greeting that a member sees.
-    async fn visit(names: &[&str]) -> io::Result<(u32, Greeting)> {
+    /// Sends a request as a guest that offers these ALPN names. Returns the greeting that a member sees.
+    async fn visit(names: &[&str]) -> io::Result<Greeting> {
         let authority = Authority::temporary()?;
         let member = Transport::new(UdpSocket::bind("127.0.0.1:0")?, &authority, MemberId(1))?;
         let address = member.local_addr()?.to_string();
@@ -111,8 +95,8 @@ mod tests {
             loop {
                 if let Ok(connection) = member.accept().await.unwrap().await {
                     let (_send, mut recv) = connection.accept_bi().await?;
-                    let (_, greeting) = transport::read_visit(&connection, &mut recv).await?;
-                    return Ok((of(&connection), greeting));
+                    let (_, greeting) = transport::read_visit(&mut recv).await?;
+                    return Ok(greeting);
                 }
             }
         };
@@ -124,24 +108,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_common_version_is_spoken() {
+    async fn a_peer_may_offer_other_versions_too() {
         let both = visit(&["millpond-peer/1", "millpond-peer/2", "millpond-peer/9"]).await;
-        assert_eq!(both.unwrap(), (2, Greeting::own()));
-        let old = visit(&["millpond-peer/1"]).await;
-        assert_eq!(old.unwrap(), (1, Greeting::of_first_version()));
+        assert_eq!(both.unwrap(), Greeting::own());
     }
 
     #[tokio::test]
     async fn a_peer_without_a_common_version_is_told_the_cause() {
-        let error = visit(&["millpond-peer/9"]).await.unwrap_err().to_string();
-        assert!(error.contains("one release at a time"), "{error}");
+        for name in ["millpond-peer/1", "millpond-peer/9"] {
+            let error = visit(&[name]).await.unwrap_err().to_string();
+            assert!(error.contains("upgrade a broker that is older than 0.6.0"), "{error}");
+        }
     }
 
     #[test]
-    fn a_guest_must_support_the_clusters_level() {
+    fn a_guest_needs_a_supported_release_and_the_clusters_level() {
         assert_eq!(Greeting::own().refusal(LEVEL_MAX), None);
-        assert_eq!(Greeting::of_first_version().refusal(1), None);
-        let refusal = Greeting::of_first_version().refusal(2).unwrap();
-        assert!(refusal.contains("0.1.0 supports only level 1"), "{refusal}");
+        let guest = |release: &str| Greeting { release: release.to_owned(), level_max: 6 };
+        assert_eq!(guest("0.6.0").refusal(6), None);
+        let refusal = guest("0.6.0").refusal(7).unwrap();
+        assert!(refusal.contains("0.6.0 supports only level 6"), "{refusal}");
+        let refusal = guest("0.5.0").refusal(1).unwrap();
+        assert!(refusal.ends_with("needs 0.6.0 or later; upgrade the new broker"), "{refusal}");
     }
 }

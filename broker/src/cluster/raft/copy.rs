@@ -11,9 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{Context, LogCopy, Types, convert};
 use crate::cluster::peer::copy::{Activity, Rate, Source, room_after};
-use crate::cluster::peer::messages::{CopyHeader, CopyStep, Reply, Request};
+use crate::cluster::peer::messages::{CopyStep, Reply, Request};
 use crate::cluster::peer::transport::{self, Lane, MESSAGE_BYTES_MAX};
-use crate::cluster::peer::version;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{MemberId, Vote};
 use crate::status::copy_state::CopyState;
@@ -71,9 +70,6 @@ impl Push<'_> {
         let source = Source::new(export, self.rate);
         self.context.update_peer(self.id, |peer| peer.copy_index = Some(index));
         let connection = self.connect().await?;
-        if version::of(&connection) == 1 {
-            return send_whole(&connection, vote, header, source).await;
-        }
         let lengths = header.file_bytes.clone();
         let request = Request::OfferCopy(vote, source.offer(header, Activity::default()).await?);
         let (mut send, mut recv) = connection.open_bi().await?;
@@ -114,24 +110,6 @@ impl Push<'_> {
         self.context.update_peer(self.id, |peer| std::mem::swap(&mut peer.copy, &mut state));
         state
     }
-}
-
-/// Sends a copy to a member that speaks version 1 of the protocol.
-async fn send_whole(
-    connection: &Connection,
-    vote: Vote,
-    header: CopyHeader,
-    source: Source<'_>,
-) -> io::Result<Reply> {
-    let (mut send, mut recv) = connection.open_bi().await?;
-    transport::write_message(&mut send, &Request::Copy(vote, header), &[]).await?;
-    match source.send_whole(&mut send).await {
-        // The receiver has stopped reading, and its reply says why.
-        Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {}
-        sent => sent?,
-    }
-    drop(send);
-    transport::read_reply(&mut recv).await
 }
 
 /// Waits for the reply to a copy that has arrived whole. The files are closed, so the wait costs nothing, and it lasts

@@ -19,9 +19,6 @@ use crate::cluster::state::offers::Offered;
 
 /// How often the task checks whether an unfinished copy is still needed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a leader that speaks version 1 of the protocol waits for the refusal of a copy that does not fit. It sends
-/// the first megabytes unasked with every attempt.
-const REFUSAL_DELAY: Duration = Duration::from_secs(20);
 /// How long the disk's monitor takes to notice that the old log is gone.
 const DISK_NOTICE: Duration = Duration::from_secs(1);
 
@@ -72,15 +69,12 @@ async fn install_copy(node: &Node, offered: &mut Offered) -> io::Result<Reply> {
         return Ok(Reply::Installed(vote));
     }
     let plan = node.copies.plan(offer, &mut offered.send).await?;
-    let streams = (&mut offered.send, &mut offered.recv);
-    let received = match node.copies.receive(plan, streams, "the leader's log").await {
+    let receiving =
+        node.copies.receive(plan, &mut offered.send, &mut offered.recv, "the leader's log");
+    let received = match receiving.await {
         Ok(received) => received,
-        Err(ReceiveError::NoSpace { needed_bytes, free_bytes }) if offer.is_resumable() => {
+        Err(ReceiveError::NoSpace { needed_bytes, free_bytes }) => {
             return Ok(Reply::Copying(CopyStep::NoSpace { needed_bytes, free_bytes }));
-        }
-        Err(error @ ReceiveError::NoSpace { .. }) => {
-            node.copies.wait_for_room(REFUSAL_DELAY).await;
-            return Ok(Reply::Refused(error.to_string()));
         }
         Err(error @ ReceiveError::Corrupt(_)) => return Ok(Reply::CorruptCopy(error.to_string())),
         Err(ReceiveError::Io(error)) => return Err(error),

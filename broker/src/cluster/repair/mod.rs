@@ -36,16 +36,12 @@ use super::leading::leadership::best_successor;
 use super::node::Node;
 use super::peer::copy::{self, Activity, ReceiveError, Received, Receiver, Source};
 use super::peer::credentials::Authority;
-use super::peer::messages::{CopyHeader, CopyOffer, CopyStep, Reply, Request};
-use super::peer::transport::{self, Lane, MESSAGE_BYTES_MAX, Transport};
-use super::peer::version;
+use super::peer::messages::{CopyHeader, CopyStep, Reply, Request};
+use super::peer::transport::{self, Lane, Transport};
 use super::raft::convert;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{self, Corruption, EntryId, MemberError, MemberId, MemberState};
 use crate::status::copy_state::CopyState;
-
-/// How long a peer that speaks version 1 of the protocol, and so reports no progress, may take to check its log.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many times all peers are asked without progress, and the pause between. They may be electing a leader.
 const FETCH_ROUNDS: u32 = 3;
 const FETCH_PAUSE: Duration = Duration::from_millis(700);
@@ -167,12 +163,12 @@ pub(super) fn permit(node: &Node, member: MemberId) -> Reply {
     Reply::Done
 }
 
-/// Answers a stopped member's request for a copy. `recv` is `None` if it speaks version 1 of the protocol.
+/// Answers a stopped member's request for a copy.
 pub(super) async fn send_copy(
     node: &Node,
     replaced: EntryId,
     mut send: SendStream,
-    recv: Option<RecvStream>,
+    mut recv: RecvStream,
 ) -> io::Result<()> {
     let corruption = *node.context.corruption.lock();
     if let Some(corruption) = corruption {
@@ -193,9 +189,8 @@ pub(super) async fn send_copy(
         let source = Source::new(export, &node.copy_rate);
         io::Result::Ok((source.offer(header, activity.clone()).await?, source))
     };
-    let reports = recv.is_some().then_some(&mut send);
-    match (activity.report(reports, Box::pin(checked_copy)).await, recv) {
-        (Ok((offer, source)), Some(mut recv)) => {
+    match activity.report(&mut send, Box::pin(checked_copy)).await {
+        Ok((offer, source)) => {
             copy::write_step(&mut send, CopyStep::Offer(offer)).await?;
             let bytes = source.bytes();
             let reply = source.send_wanted(&mut send, &mut recv, |_| ()).await?;
@@ -204,11 +199,7 @@ pub(super) async fn send_copy(
             }
             Ok(())
         }
-        (Ok((offer, source)), None) => {
-            transport::write_message(&mut send, &Reply::Copy(offer.header), &[]).await?;
-            source.send_whole(&mut send).await
-        }
-        (Err(error), _) => {
+        Err(error) => {
             let refusal = Reply::Refused(error.to_string());
             transport::write_message(&mut send, &refusal, &[]).await
         }
@@ -324,16 +315,8 @@ async fn fetch(
 ) -> io::Result<Fetched> {
     let connection = transport.connect(id, address, Lane::Copy).await?;
     let (mut send, mut recv) = connection.open_bi().await?;
-    let reply = if version::of(&connection) == 1 {
-        transport::write_message(&mut send, &Request::FetchCopy(last), &[]).await?;
-        let reply = transport::read_message(&mut recv, MESSAGE_BYTES_MAX);
-        timeout(FETCH_TIMEOUT, reply).await??
-    } else {
-        transport::write_message(&mut send, &Request::AskForCopy(last), &[]).await?;
-        copy::next_reply(&mut recv).await?
-    };
-    let offer = match reply {
-        Reply::Copy(header) => CopyOffer::whole(header),
+    transport::write_message(&mut send, &Request::AskForCopy(last), &[]).await?;
+    let offer = match copy::next_reply(&mut recv).await? {
         Reply::Copying(CopyStep::Offer(offer)) => offer,
         Reply::Corrupt(corruption) => return Ok(Fetched::Corrupt(corruption)),
         other => return Err(other.into_error()),
@@ -342,13 +325,12 @@ async fn fetch(
     if accept == Accept::Continuation && plan.is_wasteful() {
         return Err(io::Error::other("its copy has other files"));
     }
-    let streams = (&mut send, &mut recv);
-    match copies.receive(plan, streams, "another member's log").await {
+    match copies.receive(plan, &mut send, &mut recv, "another member's log").await {
         Ok(received) => Ok(Fetched::Copy(Box::new((offer.header, received)))),
         Err(ReceiveError::NoSpace { needed_bytes, free_bytes }) => {
             // The sender may be able to make its log smaller.
             let step = CopyStep::NoSpace { needed_bytes, free_bytes };
-            if offer.is_resumable() && copy::write_step(&mut send, step).await.is_ok() {
+            if copy::write_step(&mut send, step).await.is_ok() {
                 let _ = send.finish();
                 let _ = timeout(FETCH_PAUSE, send.stopped()).await;
             }

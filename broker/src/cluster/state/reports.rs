@@ -90,13 +90,13 @@ impl Reports {
         }
     }
 
-    /// Records the outcome of an exchange. It is `None` if the member can be reached, but its version has no reports.
-    pub fn note(&self, id: MemberId, outcome: io::Result<Option<Heard>>) {
+    /// Records the outcome of an exchange.
+    pub fn note(&self, id: MemberId, outcome: io::Result<Heard>) {
         let decode = |heard: Heard| {
             let report: Report = serde_json::from_str(&heard.report)?;
             io::Result::Ok((report, heard))
         };
-        let outcome = outcome.and_then(|heard| heard.map(decode).transpose());
+        let outcome = outcome.and_then(decode);
         let (mut contacts, now) = (self.contacts.lock(), Instant::now());
         let (contact, counted_at) = contacts.entry(id).or_default();
         if contact.error.is_some() != outcome.is_err() {
@@ -112,8 +112,7 @@ impl Reports {
                 contact.error = Some(error.to_string());
                 contact.round_trips.clear();
             }
-            Ok(None) => (contact.error, contact.is_old, contact.report) = (None, true, None),
-            Ok(Some((report, heard))) => {
+            Ok((report, heard)) => {
                 if contact.round_trips.len() == ROUND_TRIPS_KEPT {
                     contact.round_trips.pop_front();
                 }
@@ -124,7 +123,6 @@ impl Reports {
                     elections.add(term, Duration::from_millis(age_ms), now);
                 }
                 contact.error = None;
-                contact.is_old = false;
                 contact.report = Some(Arc::new(report));
                 self.heard_at.lock().insert(id, tokio::time::Instant::now());
             }

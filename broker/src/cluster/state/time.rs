@@ -28,8 +28,8 @@ pub struct Time {
 
 pub struct State {
     pub kept: Option<KeptTime>,
-    /// The other members' readings, each with the boot time at which it arrived. A member of version 1 has none to give.
-    pub heard: BTreeMap<MemberId, (Option<ClockReading>, u64)>,
+    /// The other members' readings, each with the boot time at which it arrived.
+    pub heard: BTreeMap<MemberId, (ClockReading, u64)>,
     /// The status of the time in this member's latest leader epoch.
     pub support: Support,
 }
@@ -55,14 +55,14 @@ impl Time {
     }
 
     /// Takes note of another member's reading, which arrived `round_trip` after it was asked for.
-    pub fn note(&self, member: MemberId, reading: Option<ClockReading>, round_trip: Duration) {
+    pub fn note(&self, member: MemberId, reading: ClockReading, round_trip: Duration) {
         if round_trip > ROUND_TRIP_MAX {
             return;
         }
         let mut state = self.state.lock();
         let heard = (reading, self.clock.boottime_us());
         state.heard.insert(member, heard);
-        if let Some(now) = reading.and_then(|it| it.kept.filter(|_| it.is_confirmed)) {
+        if let Some(now) = reading.kept.filter(|_| reading.is_confirmed) {
             state.kept = Some(KeptTime::new(now, &self.clock));
         }
     }

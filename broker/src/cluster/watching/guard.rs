@@ -30,8 +30,8 @@ use tokio::time::timeout;
 
 use crate::cluster::node::{Node, is_majority};
 use crate::cluster::peer::caller::{Caller, resident};
+use crate::cluster::peer::credentials;
 use crate::cluster::peer::messages::{Append, Ballot, CopyOffer, Reply, Request, Standing};
-use crate::cluster::peer::{credentials, version};
 use crate::cluster::raft::Context;
 use crate::cluster::state::clones::Suspicion;
 use crate::cluster::state::guard::Dispute;
@@ -79,9 +79,9 @@ pub async fn check(node: &Node, caller: &Caller, request: &Request) -> Option<Re
         _ if guard.has_diverged.load(Ordering::Relaxed) => Err(io::Error::other(
             "this member has committed entries of another history, and is stopping",
         )),
-        Request::Append(append) => check_append(node, caller, append).await,
-        Request::Copy(vote, header) | Request::OfferCopy(vote, CopyOffer { header, .. }) => {
-            check_copy(node, caller, *vote, header.last).await
+        Request::Append(append) => check_append(node, append).await,
+        Request::OfferCopy(vote, CopyOffer { header, .. }) => {
+            check_copy(node, *vote, header.last).await
         }
         Request::Compare(other) => {
             // A removal in another history says nothing about the caller's.
@@ -174,7 +174,7 @@ fn compare(node: &Node, other: &Standing) -> Result<(), Dispute> {
     result
 }
 
-async fn check_append(node: &Node, caller: &Caller, append: &Append) -> io::Result<()> {
+async fn check_append(node: &Node, append: &Append) -> io::Result<()> {
     let leader = append.vote;
     let is_accepted = *node.guard.accepted.lock() == Some(leader);
     // Even a leader of an earlier term is refused here, because Raft's reply would depose it in its own history.
@@ -203,14 +203,14 @@ async fn check_append(node: &Node, caller: &Caller, append: &Append) -> io::Resu
     if let Some(term) = own_term.filter(|_| !is_accepted) {
         // Nor do they show where a later term began, so the comparison must also cover the leader's last commit.
         let term = term.max(append.committed.map_or(0, |id| id.term));
-        wait_for_comparison(node, caller, leader.candidate, term).await?;
+        wait_for_comparison(node, leader.candidate, term).await?;
     }
     *node.guard.accepted.lock() = Some(leader);
     Ok(())
 }
 
 /// Checks a copy of the leader's log that ends at `last`. It would replace all of this member's data.
-async fn check_copy(node: &Node, caller: &Caller, leader: Vote, last: EntryId) -> io::Result<()> {
+async fn check_copy(node: &Node, leader: Vote, last: EntryId) -> io::Result<()> {
     let (conflict, has_entries) = {
         let own = node.context.lineage.lock();
         (own.conflict_with_entry(last), own.last().is_some())
@@ -219,20 +219,11 @@ async fn check_copy(node: &Node, caller: &Caller, leader: Vote, last: EntryId) -
         return Ok(());
     }
     check_conflict(conflict)?;
-    wait_for_comparison(node, caller, leader.candidate, leader.term).await
+    wait_for_comparison(node, leader.candidate, leader.term).await
 }
 
 /// Waits until a lineage that `leader` had in `term` or later has agreed with this member's.
-async fn wait_for_comparison(
-    node: &Node,
-    caller: &Caller,
-    leader: MemberId,
-    term: u64,
-) -> io::Result<()> {
-    // A leader that speaks version 1 has no lineage.
-    if version::of(&caller.connection) == 1 {
-        return Ok(());
-    }
+async fn wait_for_comparison(node: &Node, leader: MemberId, term: u64) -> io::Result<()> {
     let mut compared = node.guard.compared.subscribe();
     let agreed = compared.wait_for(|all| matches!(all.get(&leader), Some(&Ok(at)) if at >= term));
     timeout(COMPARISON_WAIT, agreed).await.map(drop).map_err(|_| {

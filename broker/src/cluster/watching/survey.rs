@@ -113,8 +113,8 @@ async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
             };
             // The clock and the report of another history say nothing about this one.
             guard::take_reply(node, &other).await.map(|()| {
-                node.time.note(id, Some(other.clock), heard.round_trip);
-                Some(heard)
+                node.time.note(id, other.clock, heard.round_trip);
+                heard
             })
         }
         // A learner never campaigns, so this is how one that was down learns of its removal.
@@ -124,10 +124,6 @@ async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
             return id;
         }
         Ok(Ok(other)) => Err(other.into_error()),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => {
-            node.time.note(id, None, Duration::ZERO);
-            Ok(None)
-        }
         Ok(Err(error)) => Err(error),
         Err(_) => Err(io::Error::other(format!("no response from {address} (UDP)"))),
     };

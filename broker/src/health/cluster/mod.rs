@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use millpond_protocol::call::STALLED_PREFIX;
+use millpond_protocol::release::{OLDEST_RELEASE, is_too_old};
 
 use crate::status::cluster_state::{
     ELECTIONS_WINDOW, MemberHealth, PeerHealth, Replication, Report, Role, STALL_MIN, Settings,
@@ -278,14 +279,15 @@ fn of_peer(member: &MemberHealth, peer: &PeerHealth, settings: &Settings) -> Vec
         )];
     }
     let mut found = of_replication(peer, state);
-    if peer.contact.is_old || state.version != env!("CARGO_PKG_VERSION") {
+    if state.version != env!("CARGO_PKG_VERSION") {
         let theirs = &state.version;
         let ours = env!("CARGO_PKG_VERSION");
-        let problem = match theirs == ours {
-            true => format!("member {address} runs an older build than the leader"),
-            false => format!("member {address} runs version {theirs}, and the leader {ours}"),
+        let problem = format!("member {address} runs version {theirs}, and the leader {ours}");
+        let remedy = match is_too_old(theirs) {
+            true => format!("upgrade it now, because a member needs {OLDEST_RELEASE} or later"),
+            false => "finish the rolling upgrade".to_owned(),
         };
-        found.push(Kind::VersionsDiffer.finding(&problem, "finish the rolling upgrade"));
+        found.push(Kind::VersionsDiffer.finding(&problem, &remedy));
     }
     if let Some(report) = peer.contact.current() {
         found.extend(of_links(member, peer, report));

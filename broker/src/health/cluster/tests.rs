@@ -220,7 +220,7 @@ fn a_missing_backup_is_reported_even_while_the_configured_member_is_down() {
 #[test]
 fn another_version_is_no_finding_beyond_the_version() {
     expect(&[("versions_differ", "version 0.1.0")], |member| {
-        member.peers[0].contact = Contact { is_old: true, ..Contact::default() };
+        member.peers[0].contact = Contact::default();
         replication(member, 0).version = "0.1.0".to_owned();
         report(member, 1).settings.insert("new".to_owned(), None);
     });

@@ -1,7 +1,7 @@
 //! Converts the requests of protocol 1 and the calls of protocol 2 to commands, and the replies back.
 //!
-//! Only this file knows the wire's forms: requests inside calls, rules apart from their configuration, filters for
-//! clients without quotes, and configurations that cannot tell a chosen value from the default.
+//! Only this file knows the wire's forms: requests inside calls, rules apart from their configuration, and
+//! configurations that cannot tell a chosen value from the default.
 
 use bytes::Bytes;
 use millpond_api::settings::{SubscriptionChange, TopicChange};
@@ -11,7 +11,6 @@ use millpond_protocol::call::{
     Preview, PreviewConfigure, Replay, Selection, UnknownTags, Value, has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
-use millpond_protocol::filter::Filter;
 use millpond_protocol::limits::CALL_BYTES_MAX;
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{ErrorCode, StartAt, SubscriptionConfig, WireError};
@@ -212,11 +211,7 @@ fn redrive_progress(status: BulkActionStatus) -> Response {
 }
 
 #[rustfmt::skip]
-fn convert_call(mut call: Call) -> Result<Converted<Bytes>, WireError> {
-    if let Some(filter) = filter_mut(&mut call) {
-        *filter = filter.unwrapped();
-    }
-    let bulk_action = |status| fields(wrapped(status));
+fn convert_call(call: Call) -> Result<Converted<Bytes>, WireError> {
     Ok(match_call!(call, same, {
         Call::Preview(Preview { request }) => previewed(carried(request)?),
         Call::Execute(Execute { request }) => executed(carried(request)?),
@@ -226,13 +221,10 @@ fn convert_call(mut call: Call) -> Result<Converted<Bytes>, WireError> {
             convert(ShowSubscription { at: Target { topic, subscription } }, describe_subscription)
         }
         Call::ReadMessages(call) => convert(call, |page| fields(MessagesRead { response: Some(messages(page)) })),
-        Call::BulkEdit(call) => convert(call, bulk_action),
-        Call::ShowJob(call) => convert(call, bulk_action),
-        Call::CancelJob(call) => convert(call, bulk_action),
-        Call::ListJobs(call) => convert(call, |mut list| {
-            list.jobs = list.jobs.into_iter().map(wrapped).collect();
-            fields(list)
-        }),
+        Call::BulkEdit(call) => same(call),
+        Call::ShowJob(call) => same(call),
+        Call::CancelJob(call) => same(call),
+        Call::ListJobs(call) => same(call),
     }))
 }
 
@@ -258,13 +250,12 @@ fn carried(request: Option<Request>) -> Result<Converted<Response>, WireError> {
 }
 
 fn configured(call: Configure) -> Result<Converted<Response>, WireError> {
-    let Configure { request, topic_rules, subscription_rules: mut rules } = call;
+    let Configure { request, topic_rules, subscription_rules: rules } = call;
     if rules.push_secret_versions.is_some() {
         return Err(malformed(
             "the versions of the push secret cannot be set; rotate or retire a secret instead",
         ));
     }
-    rules.filter = rules.filter.map(|filter| filter.unwrapped());
     let request = request.filter(|request| match request {
         Request::TopicCreate { .. } | Request::TopicUpdate { .. } => rules.is_empty(),
         Request::SubscriptionCreate { .. } | Request::SubscriptionUpdate { .. } => {
@@ -325,7 +316,7 @@ fn describe_topic(details: TopicDetails) -> Bytes {
 fn describe_subscription(details: SubscriptionDetails) -> Bytes {
     let SubscriptionDetails {
         view,
-        mut rules,
+        rules,
         topic_rules,
         breaker,
         lanes,
@@ -333,7 +324,6 @@ fn describe_subscription(details: SubscriptionDetails) -> Bytes {
         ledger,
         declared,
     } = details;
-    rules.filter = rules.filter.map(|filter| filter.wrapped());
     let mut described = Description::default();
     described.response = Some(Response::Subscription(view));
     described.topic_rules = topic_rules;
@@ -344,26 +334,6 @@ fn describe_subscription(details: SubscriptionDetails) -> Bytes {
     described.runnable = Some(runnable);
     described.declared = declared;
     fields(described)
-}
-
-/// Gives a bulk action's filter the form that every client can decode.
-fn wrapped(mut status: BulkActionStatus) -> BulkActionStatus {
-    status.selection.filter = status.selection.filter.wrapped();
-    status
-}
-
-/// Returns the filter of a call's selection, which a client may have sent back in that form.
-fn filter_mut(call: &mut Call) -> Option<&mut Filter> {
-    Some(match call {
-        Call::BulkEdit(call) => &mut call.selection.filter,
-        Call::CountMatches(call) => &mut call.job.selection.filter,
-        Call::ListMessages(call) => &mut call.selection.filter,
-        Call::FindMessages(call) => &mut call.query.selection.filter,
-        Call::FindDeadLetters(call) => &mut call.selection.filter,
-        Call::GroupDeadLetters(call) => &mut call.selection.filter,
-        Call::GroupDeadLetterShapes(call) => &mut call.of.selection.filter,
-        _ => return None,
-    })
 }
 
 fn malformed(text: &str) -> WireError {

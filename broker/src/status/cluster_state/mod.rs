@@ -140,8 +140,6 @@ pub struct Replication {
 pub struct Contact {
     /// Its last report, however old.
     pub report: Option<Arc<Report>>,
-    /// Its version has no reports.
-    pub is_old: bool,
     /// Why the last request failed.
     pub error: Option<String>,
     /// The number of requests in a row that have failed or succeeded like the last one.

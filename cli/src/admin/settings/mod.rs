@@ -1,7 +1,4 @@
 //! Resolves the settings that a command gives, and sends them to the broker.
-//!
-//! The command line resolves a change itself, so that it also works with a broker of protocol version 1. Such a broker
-//! has no rules, so the calls for rules are used only when there are some.
 
 mod flags;
 

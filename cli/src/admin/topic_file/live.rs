@@ -12,7 +12,6 @@ use millpond_client::{
 };
 
 use super::{normalized, schedules};
-use crate::admin::details;
 use crate::output::{Format, progress};
 
 /// The number of topics that are read at once.
@@ -26,7 +25,7 @@ pub struct LiveTopic {
     pub settings: TopicSettings,
     pub subscriptions: BTreeMap<String, LiveSubscription>,
     pub schedules: BTreeMap<String, ScheduleSettings>,
-    /// The number of messages that no subscription has finished, unless the broker is too old to say.
+    /// The number of messages that no subscription has finished, unless the cluster's feature level is too low to count them.
     pub unhandled: Option<u64>,
     /// The settings and schedules that an application's code declares.
     pub declared: Vec<DeclaredSetting>,
@@ -79,7 +78,7 @@ async fn topic(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
 
 /// Reads a topic without its subscriptions and schedules.
 pub async fn topic_alone(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
-    let TopicDetails { view, rules, ledger, declared, .. } = details::topic(client, topic).await?;
+    let TopicDetails { view, rules, ledger, declared, .. } = client.topic_details(topic).await?;
     let config = view.config.clone();
     Ok(LiveTopic {
         view,
@@ -93,7 +92,7 @@ pub async fn topic_alone(client: &Client, topic: &str) -> Result<LiveTopic, Erro
 
 async fn subscription(client: &Client, topic: &str, name: &str) -> Result<LiveSubscription, Error> {
     let SubscriptionDetails { view, rules, declared, .. } =
-        details::subscription(client, topic, name).await?;
+        client.subscription_details(topic, name).await?;
     let config = view.config.clone();
     Ok(LiveSubscription {
         view,

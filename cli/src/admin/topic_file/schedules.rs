@@ -138,15 +138,12 @@ pub fn explicit(mut settings: ScheduleSettings) -> ScheduleSettings {
     settings
 }
 
-/// Reads the schedules that the token may read, by topic and name. An older broker has none.
+/// Reads the schedules that the token may read, by topic and name.
 pub async fn read(
     client: &Client,
     format: Format,
 ) -> Result<BTreeMap<String, BTreeMap<String, ScheduleSettings>>, Error> {
-    let listed = match client.schedules(None).await {
-        Err(Error::Version(_)) => Vec::new(),
-        listed => listed?,
-    };
+    let listed = client.schedules(None).await?;
     let bar = progress::bar(format, listed.len() as u64, "reading schedules");
     let read = |one: ScheduleDetails| async move { client.schedule(&one.name).await };
     let mut results = stream::iter(listed).map(read).buffered(CONCURRENCY);

@@ -27,9 +27,9 @@ use self::prune::PruneArgs;
 use self::step::Step;
 use crate::admin::change;
 use crate::admin::confirm::{self, ConfirmArgs};
+use crate::admin::settings;
 use crate::admin::topic_file::live::{self, unless_deleted};
 use crate::admin::topic_file::read::TopicFile;
-use crate::admin::{rates, settings};
 use crate::connect;
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
@@ -56,7 +56,7 @@ pub struct ApplyArgs {
 
 pub async fn run(args: &ApplyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     // Until the handlers are installed, a signal ends a wait for standard input.
-    let mut file = TopicFile::load(&args.file)?;
+    let file = TopicFile::load(&args.file)?;
     for (line, text) in &file.warnings {
         output::warn(global.output, format!("{}:{line}: {text}", file.name));
     }
@@ -66,7 +66,6 @@ pub async fn run(args: &ApplyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let applying = async {
         let client = connect::connect(global).await?;
-        rates::fit_file(&client, &mut file, global.output).await;
         let result = apply(args, &file, &client, global.output).await;
         client.close().await;
         result
@@ -143,14 +142,14 @@ async fn count_messages(
         let Some(request) = step.request() else {
             continue;
         };
-        step.counts = match change::preview(client, request, &step.subscription_rules).await {
+        step.impact = match change::preview(client, request, &step.subscription_rules).await {
             // A read-only token may see the differences, but not preview them.
             Err(error)
                 if args.confirm.is_dry_run() && error.code() == Some(ErrorCode::Unauthorized) =>
             {
                 None
             }
-            counts => Some(counts?),
+            impact => Some(impact?),
         };
     }
     Ok(())

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use super::plan::Plan;
 use super::prune::Kept;
 use super::step::Step;
-use crate::admin::change::Counts;
 use crate::admin::topic_file::{Difference, write};
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -42,8 +41,8 @@ pub fn diff_text(plan: &Plan) -> String {
             _ => format!("    {key} = {} -> {}", shown(from), shown(to)),
         }));
         lines.extend(step.losses().map(|losses| format!("    ! {losses}")));
-        match step.counts.as_ref().map(Counts::impact) {
-            Some(Some(impact)) if impact.blocks_publishes => {
+        match &step.impact {
+            Some(impact) if impact.blocks_publishes => {
                 lines.push("    ! publishes will be refused until consumers catch up".to_owned());
             }
             None if step.is_destructive_kind() => {
@@ -98,8 +97,8 @@ fn step_json(step: &Step) -> Value {
     if let Some(name) = step.schedule() {
         object["schedule"] = json!(name);
     }
-    if let Some((request, counts)) = step.request().zip(step.counts.as_ref()) {
-        for (name, count) in json::counts(request, counts.impact()) {
+    if let Some((request, impact)) = step.request().zip(step.impact.as_ref()) {
+        for (name, count) in json::counts(request, impact) {
             object[name] = count;
         }
         object["estimate"] = json!(step.is_estimate);

@@ -25,7 +25,7 @@ pub async fn check<'a>(steps: &'a [Step], client: &Client) -> Result<Option<Deni
     let mut denied = Vec::new();
     let mut is_read_only = true;
     for (topic, index) in first {
-        // The broker checks rights before it looks for the topic. A broker without previews has no scopes either.
+        // The broker checks rights before it looks for the topic.
         let name = topic.to_owned();
         let patch = TopicPatch::default();
         match client.preview(Request::TopicUpdate { name, patch }).await {
@@ -34,7 +34,7 @@ pub async fn check<'a>(steps: &'a [Step], client: &Client) -> Result<Option<Deni
                     && !client.topic(topic).await.is_err_and(|error| is_refusal(&error));
                 denied.push((index, error));
             }
-            Err(error) if error.code().is_none() && !matches!(error, Error::Version(_)) => {
+            Err(error) if error.code().is_none() => {
                 return Err(error);
             }
             _ => is_read_only = false,

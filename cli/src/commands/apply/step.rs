@@ -2,13 +2,13 @@
 
 use millpond_api::settings::{Resolved, SubscriptionSettings, TopicSettings};
 use millpond_client::{
-    Client, Error, ErrorCode, Request, SubscriptionRules, TopicRules, WireError,
+    Client, Error, ErrorCode, Impact, Request, SubscriptionRules, TopicRules, WireError,
 };
 use millpond_protocol::name::default_dead_letter;
 
 use super::order::Timing;
 use super::schedules::ScheduleChange;
-use crate::admin::change::{self, Counts};
+use crate::admin::change;
 use crate::admin::settings;
 use crate::admin::topic_file::live::unless_deleted;
 use crate::admin::topic_file::read::DeclaredSubscription;
@@ -22,8 +22,8 @@ pub struct Step {
     change: Change,
     pub differences: Vec<Difference>,
     /// The messages that the step affects, once they have been counted.
-    pub counts: Option<Counts>,
-    /// Whether other steps may change what `counts` says.
+    pub impact: Option<Impact>,
+    /// Whether other steps may change what `impact` says.
     pub is_estimate: bool,
     pub timing: Timing,
     topic_rules: TopicRules,
@@ -115,7 +115,7 @@ impl Step {
             line: None,
             change,
             differences: Vec::new(),
-            counts: None,
+            impact: None,
             is_estimate: false,
             timing: Timing::default(),
             topic_rules: TopicRules::new(),
@@ -181,7 +181,7 @@ impl Step {
         if let Change::Schedule(_, ScheduleChange::Delete) = self.change {
             return Some("its message will no longer be published".to_owned());
         }
-        let losses = change::losses(self.request()?, self.counts.as_ref()?)?;
+        let losses = change::losses(self.request()?, self.impact.as_ref()?)?;
         Some(match self.is_estimate {
             true => {
                 losses

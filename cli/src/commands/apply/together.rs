@@ -31,7 +31,6 @@ pub fn leading(steps: &[&Step]) -> Vec<Configure> {
 /// Makes the creations. Each must then be [completed](complete), which also finds the one that caused a refusal.
 pub async fn create(client: &Client, all: Vec<Configure>) -> Result<(), Error> {
     match client.create_together(all).await {
-        Err(Error::Version(_)) => Ok(()),
         // Another client has created one of them, perhaps with other settings.
         Err(error) if error.code() == Some(ErrorCode::AlreadyExists) => Err(error),
         Err(error) if error.code().is_some() => Ok(()),

@@ -66,8 +66,6 @@ pub enum BackupCommand {
         /// Show only this many of the newest.
         #[arg(long, limit())]
         limit: Option<usize>,
-        #[arg(long, old_name_of("limit"))]
-        count: Option<usize>,
     },
     /// Check that the backups can be restored.
     ///
@@ -162,9 +160,7 @@ async fn dispatch(command: BackupCommand, global: &GlobalArgs) -> Result<(), Fai
             };
             Box::pin(create(&location("--to", &to)?, keys, global)).await
         }
-        BackupCommand::List { from, limit, count } => {
-            list(&from.open()?, limit.or(count), format).await
-        }
+        BackupCommand::List { from, limit } => list(&from.open()?, limit, format).await,
         BackupCommand::Verify(args) => Box::pin(verify(args, global)).await,
         BackupCommand::Prune { from, keep, confirm } => {
             let repository = from.open()?;

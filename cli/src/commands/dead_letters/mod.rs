@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use clap::{ArgGroup, Args, Subcommand};
 use millpond_api::json::DeadLetter;
 use millpond_client::{
-    BulkEdit, Client, DeadLetterDetails, EditAction, EditResult, Error, ErrorCode, Request,
+    BulkEdit, Client, DeadLetterDetails, EditAction, EditResult, ErrorCode, Request,
 };
 use millpond_protocol::call::task_of;
 use millpond_protocol::control::{DeadLetterView, DeadReason, HistoryView};
@@ -54,7 +54,6 @@ pub enum DeadLettersCommand {
     Resend(resend::ResendArgs),
     /// List the running redrives and the latest 64 finished ones.
     #[command(mut_arg("limit", |arg| arg.help("List only the newest N [default: all]")))]
-    #[command(alias = "jobs")]
     Redrives {
         /// Only the redrives for this topic.
         topic: Option<String>,
@@ -177,10 +176,7 @@ pub async fn run(
                 return bulk::run(client, &job, extent, confirm, format).await;
             };
             if !is_named && has_many(client, &topic, &subscription).await {
-                match bulk::run(client, &job, extent, confirm, format).await {
-                    Err(Failure::Client(Error::Version(_))) => {}
-                    result => return result,
-                }
+                return bulk::run(client, &job, extent, confirm, format).await;
             }
             let request = Request::DeadPurge { topic, subscription, filter };
             change::run(client, request, confirm, format).await?.print(format, json!({}))
@@ -190,27 +186,12 @@ pub async fn run(
 
 /// Prints how many dead letters a redrive or a purge would change.
 async fn dry_run(client: &Client, job: &BulkEdit, format: Format) -> Result<(), Failure> {
-    let Some(filter) = named::filter(job) else {
+    if named::filter(job).is_none() {
         return bulk::run(client, job, Extent::DryRun, ConfirmArgs::default(), format).await;
-    };
+    }
     let action = job.edit.action;
-    let results = match named::preview(client, job).await {
-        // An older broker previews only the changes of messages in this way. It can count a purge as a plain request.
-        Err(Failure::Client(error)) if error.code() == Some(ErrorCode::Malformed) => {
-            if action != EditAction::Purge {
-                let text = "the broker is too old for a dry run of a redrive with --offset; upgrade it, or select the dead letters in another way";
-                return Err(Error::Version(text.to_owned()).into());
-            }
-            let request = Request::DeadPurge {
-                topic: job.topic.clone(),
-                subscription: job.subscription.clone().unwrap_or_default(),
-                filter,
-            };
-            vec![EditResult::Changed; client.preview(request).await?.removed as usize]
-        }
-        results => results?,
-    };
-    // Only the count of a job tests the filters at the destination, but older brokers take no offsets in it.
+    let results = named::preview(client, job).await?;
+    // Only the count of a bulk action tests the filters at the destination.
     let is_gone = |code| [ErrorCode::UnknownTopic, ErrorCode::UnknownSubscription].contains(&code);
     let count = match client.count_matches(job, |_| {}).await {
         Err(error) if error.code().is_some_and(is_gone) => return Err(error.into()),

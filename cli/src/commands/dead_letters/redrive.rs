@@ -6,7 +6,7 @@ use millpond_client::{BulkEdit, Client, EditAction, EditResult, JobState, JobSta
 
 use super::search::find;
 use super::{FilterArgs, dry_run, named};
-use crate::admin::{bulk, rates};
+use crate::admin::bulk;
 use crate::args::{DryRunArgs, Kinds, WaitArgs};
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -35,7 +35,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
         false => EditAction::Redrive,
     };
     let mut job = args.selection.job(&args.topic, &args.subscription, action, format)?;
-    if let Some(rate) = rates::fit(client, args.rate, format).await {
+    if let Some(rate) = args.rate {
         job = job.rate_per_day(rate);
     }
     // Check that every named offset exists before redriving any.
@@ -93,7 +93,7 @@ pub async fn cancel(
     bulk::print(&bulk::of_redrive(client, &view, known).await, format)
 }
 
-/// Starts the redrive, if possible by the request that brokers of every release understand.
+/// Starts the redrive, if possible by a plain request, which a cluster accepts at every feature level.
 async fn start(client: &Client, job: &BulkEdit) -> Result<JobStatus, Failure> {
     let plain = job.selection.to_dead_filter(job.limit);
     let (Some(filter), Some(name), None) = (plain, &job.subscription, job.rate_per_hour) else {
@@ -117,7 +117,7 @@ async fn warn_of_skipping(client: &Client, job: &BulkEdit, format: Format) -> Op
         bulk::warn_of_skipping(client, job, format).await;
         return None;
     }
-    // An older broker has no such preview, and the redrive itself reports any other error.
+    // The redrive itself reports any error.
     let mut results = named::preview(client, job).await.ok()?;
     results.retain(|result| *result != EditResult::Handled);
     let count = named::count(&results, job.limit);

@@ -59,7 +59,7 @@ enum Grouping {
     Text,
 }
 
-/// A dead letter and its message's ID, which is empty if the broker is too old to report it.
+/// A dead letter and its message's ID.
 pub struct Found {
     pub details: DeadLetterDetails,
     pub id: String,
@@ -111,10 +111,7 @@ pub async fn groups(client: &Client, args: &GroupsArgs, format: Format) -> Resul
     let groups = match (args.by, format) {
         // Scripts pass a group's text to `--error`, and expect it to select the whole group.
         (Some(Grouping::Text), _) | (None, Format::Json) => by_text.await?,
-        _ => match by_shape.await {
-            Err(Error::Version(_)) if args.by.is_none() => by_text.await?,
-            groups => groups?,
-        },
+        _ => by_shape.await?,
     };
     progress.finish_and_clear();
     if format == Format::Json {
@@ -148,7 +145,7 @@ pub async fn find_with_id(
     subscription: &str,
     offset: Offset,
 ) -> Result<Found, Failure> {
-    let (letters, _) = page(client, (topic, subscription), &Selection::all(), offset, 1).await?;
+    let (letters, _) = page(client, topic, subscription, &Selection::all(), offset, 1).await?;
     let found = letters.into_iter().find(|one| one.details.letter.offset == offset);
     found.ok_or(Failure::NoSuchDeadLetter(offset.0))
 }
@@ -159,10 +156,9 @@ async fn for_each_page(
     selection: &Selection,
     mut print: impl FnMut(&[Found]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let search = &args.search_args;
-    let names = (&*search.topic, &*search.subscription);
+    let SearchArgs { topic, subscription, .. } = &args.search_args;
     let first_from = async |mut from: Offset| loop {
-        let (letters, next) = page(client, names, &Selection::all(), from, 1).await?;
+        let (letters, next) = page(client, topic, subscription, &Selection::all(), from, 1).await?;
         match (letters.first().map(|one| &one.details), next) {
             (None, Some(next)) => from = next,
             (first, _) => return Ok(first.map(|one| (one.letter.offset, one.letter.dead_at))),
@@ -173,42 +169,39 @@ async fn for_each_page(
     let mut left = args.limit.unwrap_or(u64::MAX);
     while let Some(from) = next.filter(|_| left > 0) {
         let letters;
-        (letters, next) =
-            page(client, names, selection, from, left.min(PAGE_ROWS_MAX.into()) as u32).await?;
+        (letters, next) = page(
+            client,
+            topic,
+            subscription,
+            selection,
+            from,
+            left.min(PAGE_ROWS_MAX.into()) as u32,
+        )
+        .await?;
         left = left.saturating_sub(letters.len() as u64);
         print(&letters)?;
     }
     Ok(())
 }
 
-/// Returns a page and the start of the next. Without conditions, it also works with a broker of protocol version 1.
+/// Returns a page and the start of the next.
 async fn page(
     client: &Client,
-    (topic, subscription): (&str, &str),
+    topic: &str,
+    subscription: &str,
     selection: &Selection,
     from: Offset,
     limit: u32,
 ) -> Result<(Vec<Found>, Option<Offset>), Error> {
-    let (letters, ids, outages, next) =
-        match client.find_dead_letters(topic, subscription, selection, from, limit).await {
-            Err(Error::Version(_)) if *selection == Selection::all() => {
-                let page = client.dead_letters(topic, subscription, from, limit).await?;
-                let details = |letter| DeadLetterDetails { letter, errors: Vec::new() };
-                let letters = page.letters.into_iter().map(details).collect();
-                (letters, Vec::new(), Vec::new(), page.more.then_some(page.next))
-            }
-            found => {
-                found.map(|found| (found.letters, found.ids, found.outage_failures, found.next))?
-            }
-        };
-    let mut ids = ids.into_iter();
-    let mut outages = outages.into_iter();
+    let page = client.find_dead_letters(topic, subscription, selection, from, limit).await?;
+    let mut ids = page.ids.into_iter();
+    let mut outages = page.outage_failures.into_iter();
     let found = |details| Found {
         details,
         id: ids.next().unwrap_or_default(),
         outage: outages.next().flatten(),
     };
-    Ok((letters.into_iter().map(found).collect(), next))
+    Ok((page.letters.into_iter().map(found).collect(), page.next))
 }
 
 fn no_matches(selection: &Selection) -> &'static str {

@@ -11,9 +11,8 @@ mod render;
 use std::time::Duration;
 
 use clap::Args;
-use millpond_client::{Client, Error, Finding, HealthReport, Probe, ProblemList, Severity};
+use millpond_client::{Finding, HealthReport, Probe, ProblemList, Severity};
 
-use crate::commands::status::unless_too_old;
 use crate::commands::stopping::until_stopped;
 use crate::connect;
 use crate::failure::Failure;
@@ -93,20 +92,18 @@ async fn ask_broker(
     global: &GlobalArgs,
 ) -> Result<(HealthReport, Option<ProblemList>), Failure> {
     let client = connect::connect(global).await?;
-    let mut result = check(&client).await;
+    let mut result = client.check_health().await;
     for _ in 1..CHECKS_MAX {
         if !result.as_ref().is_ok_and(|report| problems(report) > 0) {
             break;
         }
         tokio::time::sleep(CHECK_PAUSE).await;
-        result = check(&client).await;
+        result = client.check_health().await;
     }
     // A broker that is not ready may not respond about its subscriptions.
     let is_critical = |one: &Finding| one.severity == Severity::Critical;
     let of_queues = match &result {
-        Ok(report) if !report.findings.iter().any(is_critical) => {
-            unless_too_old(client.problems().await)
-        }
+        Ok(report) if !report.findings.iter().any(is_critical) => client.problems().await.map(Some),
         _ => Ok(None),
     };
     client.close().await;
@@ -119,23 +116,6 @@ async fn ask_broker(
         }
         list => Ok((report, Some(list?.unwrap_or_default()))),
     }
-}
-
-/// Asks for the broker's report. For a broker that predates reports, makes one of the warnings in its status.
-async fn check(client: &Client) -> Result<HealthReport, Error> {
-    match client.check_health().await {
-        Err(Error::Version(_)) => {}
-        result => return result,
-    }
-    let status = client.status().await?;
-    let version = &status.broker_version;
-    let problem = format!("the broker runs version {version}, which is too old for most checks");
-    let old = Finding::new("old_broker", Severity::Warning, &problem, "upgrade it");
-    let warning = |text: &String| Finding::new("status", Severity::Warning, text, "");
-    let mut report = HealthReport::default();
-    report.findings.push(old);
-    report.findings.extend(status.remarks.iter().map(warning));
-    Ok(report)
 }
 
 fn problems(report: &HealthReport) -> usize {

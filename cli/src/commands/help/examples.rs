@@ -89,7 +89,6 @@ pub const ALL: &[(&str, &[&str])] = &[
     ("job reschedule", &["millpond job reschedule abf94b00-0000-8001-8000-00000000002c --in 2h"]),
     ("job give-up", &["millpond job give-up abf94b00-0000-8001-8000-00000000002c"]),
     ("job remove", &["millpond job remove abf94b00-0000-8001-8000-00000000002c"]),
-    ("job list", &["millpond job list"]),
     ("schedule", &[
         "millpond schedule create report jobs --cron '0 9 * * 1-5' 'daily report'",
         "millpond schedule list",

@@ -24,8 +24,7 @@ pub fn command() -> Command {
     groups::sorted(with_help(definition(), "")).term_width(width(Screen::detect()))
 }
 
-/// Returns the response to a request for help, with the commands in groups. Unlike `-h`, completions and man pages,
-/// `--help` also lists the older names of commands, which someone may have found in a script.
+/// Returns the response to a request for help, with the commands in groups.
 pub fn full(shown: &clap::Error, words: &[OsString]) -> Option<clap::Error> {
     if !matches!(
         shown.kind(),
@@ -35,21 +34,7 @@ pub fn full(shown: &clap::Error, words: &[OsString]) -> Option<clap::Error> {
     }
     let has = |word: &str| words.contains(&word.into());
     let mut command = groups::with_headings(command(), has("--help") || has("help"));
-    if has("--help") {
-        command =
-            command.mut_subcommand("dead-letters", |it| with_older_name(it, "redrives", "jobs"));
-    }
     spelling::matches(&mut command, words).err()
-}
-
-/// Turns the only alias of a subcommand into an entry of its own, at the end of the list.
-fn with_older_name(parent: Command, name: &str, older: &'static str) -> Command {
-    let parent = parent.mut_subcommand(name, |it| it.alias(None));
-    let entry = parent.find_subcommand(name).cloned().map(|it| {
-        let about = format!("The older name of `{name}`");
-        it.name(older).about(about).display_order(usize::MAX)
-    });
-    parent.subcommands(entry)
 }
 
 fn width(screen: Screen) -> usize {

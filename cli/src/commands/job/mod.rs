@@ -1,6 +1,4 @@
 //! `millpond job`: shows and changes one job, given its ID.
-//!
-//! It was once the name of `millpond bulk`. A number in place of an ID still means a bulk action, and so does `job list`.
 
 pub mod by_id;
 mod change;
@@ -15,15 +13,11 @@ use millpond_client::{Client, Edit, EditAction, Timestamp};
 use millpond_protocol::message_id::MessageId;
 
 use self::locate::LocatedJob;
-use super::bulk::{self, BulkCommand};
 use crate::admin::confirm::ConfirmArgs;
 use crate::args::{DryRunArgs, parse_time};
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::output::Format;
 use crate::values::duration;
-
-const MEANS_BULK: &str = "`millpond job list`, and `millpond job` with a number, are old names of `millpond bulk`; for the \
-                          jobs of your tasks, see `millpond task list` and `millpond task jobs TASK`";
 
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {
@@ -92,15 +86,13 @@ pub enum JobCommand {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// The older name of `bulk list`. To list jobs, use `task jobs`.
-    List(bulk::ListArgs),
 }
 
 #[derive(Copy, Clone, Debug, Args)]
 pub struct TargetArgs {
-    /// The job's ID, as a send returns it and as the listings print it. A number means a bulk action, as in `millpond bulk`.
-    #[arg(value_name = "ID", value_parser = parse_target)]
-    target: Target,
+    /// The job's ID, as a send returns it and as the listings print it.
+    #[arg(value_parser = parse_id)]
+    id: MessageId,
 }
 
 #[derive(Copy, Clone, Debug, Args)]
@@ -112,47 +104,22 @@ pub struct ChangeArgs {
     preview: DryRunArgs,
 }
 
-#[derive(Copy, Clone, Debug)]
-enum Target {
-    Job(MessageId),
-    BulkAction(u64),
-}
-
 fn parse_id(text: &str) -> Result<MessageId, &'static str> {
+    if text.parse::<u64>().is_ok() {
+        return Err("a job's ID is a UUID; for the number of a bulk action, use `millpond bulk`");
+    }
     let advice = "a job's ID is a UUID, such as abf94b00-0000-8001-8000-00000000002c; `millpond task jobs TASK` lists them";
     text.trim().parse().or(Err(advice))
 }
 
-fn parse_target(text: &str) -> Result<Target, &'static str> {
-    let number = text.parse().map(Target::BulkAction);
-    number.or_else(|_| parse_id(text).map(Target::Job))
-}
-
 /// Runs a `job` subcommand.
 pub async fn run(command: JobCommand, client: &Client, format: Format) -> Result<(), Failure> {
-    let as_bulk = async |command: BulkCommand| {
-        if format == Format::Human {
-            output::warn(format, MEANS_BULK);
-        }
-        bulk::run(command, client, format).await
-    };
     let (ChangeArgs { id, preview }, edit) = match command {
-        JobCommand::List(args) => return as_bulk(BulkCommand::List(args)).await,
         JobCommand::Parts(args) => return parts::list(client, &args, format).await,
-        JobCommand::Show(args) => {
-            return match args.target {
-                Target::Job(id) => {
-                    show::run(client, &LocatedJob::find(client, id).await?, format).await
-                }
-                Target::BulkAction(job) => as_bulk(BulkCommand::Show { job }).await,
-            };
+        JobCommand::Show(TargetArgs { id }) => {
+            return show::run(client, &LocatedJob::find(client, id).await?, format).await;
         }
-        JobCommand::Wait(args) => {
-            return match args.target {
-                Target::Job(id) => show::wait(client, id, format).await,
-                Target::BulkAction(job) => as_bulk(BulkCommand::Wait { job }).await,
-            };
-        }
+        JobCommand::Wait(TargetArgs { id }) => return show::wait(client, id, format).await,
         JobCommand::Retry { job, succeeded } => {
             let found = LocatedJob::find(client, job.id).await?;
             return change::retry(client, &found, succeeded, job.preview, format).await;
@@ -161,15 +128,9 @@ pub async fn run(command: JobCommand, client: &Client, format: Format) -> Result
             let found = LocatedJob::find(client, id).await?;
             return change::remove(client, &found, confirm, format).await;
         }
-        JobCommand::Cancel { job, running, preview, .. } => match job.target {
-            Target::Job(id) => (ChangeArgs { id, preview }, forced(EditAction::Cancel, running)),
-            Target::BulkAction(job) if running => {
-                return Err(Failure::Conflict(format!(
-                    "--running needs a job's ID, but {job} is the number of a bulk action"
-                )));
-            }
-            Target::BulkAction(job) => return as_bulk(BulkCommand::Cancel { job, preview }).await,
-        },
+        JobCommand::Cancel { job, running, preview, .. } => {
+            (ChangeArgs { id: job.id, preview }, forced(EditAction::Cancel, running))
+        }
         JobCommand::GiveUp { job, running } => (job, forced(EditAction::DeadLetter, running)),
         JobCommand::RunNow(job) => (job, EditAction::RunNow.into()),
         JobCommand::Reschedule { job, at: Some(at), .. } => (job, Edit::reschedule_at(at)),

@@ -16,7 +16,7 @@ use crate::values::{text, timestamp};
 
 /// Prints segments, entries and records. With JSON, each is one object on its own line.
 pub fn run(args: &DumpArgs, storage: &DirStorage, format: Format) -> Result<(), Failure> {
-    let mut left = args.limit.or(args.count).unwrap_or(u64::MAX);
+    let mut left = args.limit.unwrap_or(u64::MAX);
     let mut result = Ok(());
     let mut corrupt = 0;
     millpond_wal::dump(storage, LogIndex(args.from), |item| {

@@ -72,8 +72,6 @@ pub struct DumpArgs {
     /// Print at most N entries [default: all].
     #[arg(long, limit())]
     limit: Option<u64>,
-    #[arg(long, old_name_of("limit"))]
-    count: Option<u64>,
 }
 
 /// The kind of broker that a log belongs to. It decides the remedy for corruption.

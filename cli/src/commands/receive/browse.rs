@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use millpond_client::{Client, ErrorClass, PeekedMessage, ReadyMessage, SubscriptionConfig};
+use millpond_client::{Client, PeekedMessage, ReadyMessage, SubscriptionConfig};
 use millpond_protocol::message::Headers;
 use millpond_protocol::{MessageView, Offset};
 use tokio::time::{Instant, sleep};
@@ -16,21 +16,14 @@ use super::{HELD_MAX, ReceiveArgs, RunLimits, stopped};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-/// Whether the broker could show messages without delivering them.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Browsed {
-    Done,
-    BrokerTooOld,
-}
-
-/// Prints each ready message once, until the count, the timeout or a signal ends the command.
+/// Prints each ready message once, until the limit, the timeout or a signal ends the command.
 pub async fn run(
     args: &ReceiveArgs,
     client: &Client,
     config: &SubscriptionConfig,
     limits: &mut RunLimits,
     format: Format,
-) -> Result<Browsed, Failure> {
+) -> Result<(), Failure> {
     let mut browser = Browser {
         args,
         client,
@@ -39,15 +32,9 @@ pub async fn run(
         shown_max: HELD_MAX.min(config.max_in_flight) as usize,
     };
     let mut signals = limits.signals.clone();
-    let result = tokio::select! {
+    tokio::select! {
         result = browser.follow(limits) => result,
         stop = signals.requested() => stopped(stop),
-    };
-    match result {
-        Err(Failure::Client(error)) if error.class() == ErrorClass::Version => {
-            Ok(Browsed::BrokerTooOld)
-        }
-        result => result.map(|()| Browsed::Done),
     }
 }
 

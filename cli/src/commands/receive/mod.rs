@@ -24,7 +24,6 @@ use millpond_client::{
 };
 use tokio::time::Instant;
 
-use self::browse::Browsed;
 use self::notices::PauseNotice;
 use crate::args::Kinds;
 use crate::connect::{connect, require_quic};
@@ -49,8 +48,6 @@ pub struct ReceiveArgs {
     /// Exit after N messages.
     #[arg(long, limit(), value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    #[arg(long, old_name_of("limit"), value_parser = clap::value_parser!(u64).range(1..))]
-    count: Option<u64>,
     /// Exit after this long without a message, at least 50ms [default: wait forever].
     #[arg(short, long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<Duration>,
@@ -137,7 +134,7 @@ fn parse_timeout(text: &str) -> Result<Duration, TimeoutError> {
 #[group(id = "settlement", multiple = false)]
 struct SettlementArgs {
     /// Acknowledge each printed message (the default). Whatever is written to a pipe counts as printed, so `| head -1`
-    /// loses messages. To take only some, use --limit (or --count).
+    /// loses messages. To take only some, use --limit.
     #[arg(long)]
     ack: bool,
     /// Nack each printed message, so that it is retried after its backoff.
@@ -228,16 +225,7 @@ async fn print_queue(
     format: Format,
 ) -> Result<(), Failure> {
     if args.settlement.release {
-        if browse::run(args, client, config, &mut limits, format).await? == Browsed::Done {
-            return Ok(());
-        }
-        let text = format!(
-            "this broker is too old to show messages without delivering them: --release uses up one of each \
-             message's {} deliveries, and the last one makes it a dead letter; upgrade the broker, or use \
-             `millpond peek`",
-            config.max_deliveries
-        );
-        output::warn(format, text);
+        return browse::run(args, client, config, &mut limits, format).await;
     }
     queue::run(args, client, config, limits, format).await
 }
@@ -324,7 +312,7 @@ impl ReceiveArgs {
         response: impl Future<Output = Result<(), Error>>,
         is_last: bool,
     ) -> Result<(), Failure> {
-        if self.count.is_none() && self.timeout.is_none() {
+        if self.limit.is_none() && self.timeout.is_none() {
             return Ok(response.await?);
         }
         let limit = if is_last { LAST_RESPONSE_WAIT } else { RESPONSE_WAIT };
@@ -401,7 +389,7 @@ impl RunLimits {
     fn new(args: &ReceiveArgs, signals: Signals) -> Self {
         let mut limits = Self {
             signals,
-            left: args.limit.or(args.count).unwrap_or(u64::MAX),
+            left: args.limit.unwrap_or(u64::MAX),
             timeout: args.timeout,
             deadline: None,
         };

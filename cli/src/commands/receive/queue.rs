@@ -13,8 +13,8 @@ use tokio::time::sleep;
 
 use super::message::ReceivedMessage;
 use super::{
-    HELD_MAX, LAST_RESPONSE_WAIT, PREFETCH_MAX, PRINT_BYTES, PRINT_MESSAGES, ReceiveArgs,
-    RunLimits, Settlement, Wake, on_idle_timeout, root_cause, stopped, with_timeout,
+    LAST_RESPONSE_WAIT, PREFETCH_MAX, PRINT_BYTES, PRINT_MESSAGES, ReceiveArgs, RunLimits,
+    Settlement, Wake, on_idle_timeout, root_cause, stopped, with_timeout,
 };
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -27,35 +27,23 @@ pub async fn run(
     mut limits: RunLimits,
     format: Format,
 ) -> Result<(), Failure> {
-    let settlement = args.settlement.settlement();
-    let mut subscribe = client.subscribe(&args.topic, &args.subscription);
-    let mut max_count = PREFETCH_MAX;
-    if settlement == Settlement::Release {
-        // Twice the limit, so that the next message always fits until the limit is reached, however large it is.
-        subscribe = subscribe.prefetch_bytes(2 * HELD_BYTES_MAX as u64);
-        max_count = HELD_MAX;
-    }
-    let prefetch = u32::try_from(limits.left).unwrap_or(max_count).min(max_count);
+    let subscribe = client.subscribe(&args.topic, &args.subscription);
+    let prefetch = u32::try_from(limits.left).unwrap_or(PREFETCH_MAX).min(PREFETCH_MAX);
     let subscribe = subscribe.prefetch(prefetch).at_most(limits.left);
     let mut subscription = subscribe.open().await?;
     // Opening may take longer than the user's timeout.
     limits.reset_timeout();
-    let mut held = HeldDeliveries::new(config);
-    let mut settling = FuturesUnordered::new();
-    let mut lost = LostLeases::new(format);
-    let printed = print(
-        settlement,
-        client,
-        &mut subscription,
-        &mut held,
-        (&mut settling, &mut lost),
-        limits,
-        format,
-    );
+    let held = HeldDeliveries::new(config);
+    let mut settlements = Settlements {
+        kind: args.settlement.settlement(),
+        pending: FuturesUnordered::new(),
+        lost: LostLeases::new(format),
+    };
+    let printed = print(client, &mut subscription, &held, &mut settlements, limits, format);
     let result = printed.await.map_err(|failure| root_cause(failure, subscription.next()));
     let settled = async {
-        while let Some(settled) = settling.next().await {
-            lost.absorb(settled.map_err(Failure::from))?;
+        while let Some(settled) = settlements.pending.next().await {
+            settlements.lost.absorb(settled.map_err(Failure::from))?;
         }
         Ok(())
     };
@@ -69,23 +57,30 @@ pub async fn run(
 
 type Settled = Result<(), Failure>;
 
+/// The acks or nacks of the printed messages.
+struct Settlements {
+    kind: Settlement,
+    pending: FuturesUnordered<SettleReceipt>,
+    lost: LostLeases,
+}
+
 async fn print(
-    settlement: Settlement,
     client: &Client,
     subscription: &mut Subscription,
-    held: &mut HeldDeliveries,
-    (settling, lost): (&mut FuturesUnordered<SettleReceipt>, &mut LostLeases),
+    held: &HeldDeliveries,
+    settlements: &mut Settlements,
     mut limits: RunLimits,
     format: Format,
 ) -> Result<(), Failure> {
+    let Settlements { kind, pending, lost } = settlements;
     let mut result = Ok(());
     let mut printed = 0;
-    while !limits.is_count_reached() && !held.is_full() {
+    while !limits.is_count_reached() {
         let next = async {
             tokio::select! {
                 biased;
-                Some(settled) = settling.next() => PrintEvent::Settled(settled.map_err(Failure::from)),
-                next = subscription.next(), if settling.len() < SETTLING_MAX => PrintEvent::Message(next),
+                Some(settled) = pending.next() => PrintEvent::Settled(settled.map_err(Failure::from)),
+                next = subscription.next(), if pending.len() < SETTLING_MAX => PrintEvent::Message(next),
             }
         };
         let first = match limits.wait_for(next).await {
@@ -113,20 +108,15 @@ async fn print(
             result = Err(failure);
             break;
         }
-        if settlement != Settlement::Release {
-            let shown = held.take().into_iter();
-            printed += shown.len();
-            settling.extend(shown.map(|delivery| match settlement {
-                Settlement::Nack => delivery.nack(Nack::new("nacked by millpond receive")),
-                _ => delivery.ack(),
-            }));
-        }
+        let shown = held.take().into_iter();
+        printed += shown.len();
+        pending.extend(shown.map(|delivery| match kind {
+            Settlement::Nack => delivery.nack(Nack::new("nacked by millpond receive")),
+            _ => delivery.ack(),
+        }));
     }
     // A pipe does not tell how much of what its reader took was used, so all that remains is to say so.
-    if settlement == Settlement::Ack
-        && printed > 1
-        && !limits.is_count_reached()
-        && output::is_closed()
+    if *kind == Settlement::Ack && printed > 1 && !limits.is_count_reached() && output::is_closed()
     {
         let text = format!(
             "the output was closed after {printed} messages were written and acknowledged, and its reader may not have \
@@ -134,49 +124,26 @@ async fn print(
         );
         output::warn(format, text);
     }
-    if result.is_ok() && held.is_full() && !limits.is_count_reached() {
-        let text = format!(
-            "stopping after {} messages, the maximum that can be held at once; they are released",
-            held.count()
-        );
-        output::warn(format, text);
-    }
     result
 }
 
-/// Deliveries that are being printed or are waiting to be released. With `--release` they are held until the command
-/// ends, so that no message is printed twice.
-struct HeldDeliveries {
-    deliveries: Arc<Mutex<Vec<Delivery>>>,
-    bytes: usize,
-    /// The maximum number of deliveries. A subscription never leases more than its `max_in_flight`.
-    max_count: usize,
-}
+/// The deliveries that are being printed.
+struct HeldDeliveries(Arc<Mutex<Vec<Delivery>>>);
 
 impl HeldDeliveries {
     fn new(config: &SubscriptionConfig) -> Self {
         let deliveries = Arc::default();
         let every = Duration::from_millis(config.processing_timeout_ms.max(3) / 3);
         tokio::spawn(extend(Arc::downgrade(&deliveries), every));
-        Self { deliveries, bytes: 0, max_count: HELD_MAX.min(config.max_in_flight) as usize }
+        Self(deliveries)
     }
 
-    fn count(&self) -> usize {
-        self.deliveries.lock().len()
+    fn put(&self, batch: Vec<Delivery>) {
+        self.0.lock().extend(batch);
     }
 
-    fn is_full(&self) -> bool {
-        self.count() >= self.max_count || self.bytes >= HELD_BYTES_MAX
-    }
-
-    fn put(&mut self, batch: Vec<Delivery>) {
-        self.bytes += batch.iter().map(bytes_of).sum::<usize>();
-        self.deliveries.lock().extend(batch);
-    }
-
-    fn take(&mut self) -> Vec<Delivery> {
-        self.bytes = 0;
-        std::mem::take(&mut *self.deliveries.lock())
+    fn take(&self) -> Vec<Delivery> {
+        std::mem::take(&mut *self.0.lock())
     }
 }
 
@@ -193,12 +160,6 @@ async fn extend(held: Weak<Mutex<Vec<Delivery>>>, every: Duration) {
             drop(delivery.extend());
         }
     }
-}
-
-fn bytes_of(delivery: &Delivery) -> usize {
-    let headers = delivery.headers();
-    let headers: usize = headers.map(|(name, value)| name.len() + value.len()).sum();
-    delivery.payload().len() + headers
 }
 
 /// Counts settlements that failed because the lease was already lost. They do not stop the command; one warning is
@@ -283,5 +244,3 @@ pub fn received(delivery: &Delivery) -> ReceivedMessage<'_> {
 
 /// The maximum number of settlements in flight.
 const SETTLING_MAX: usize = 8_192;
-/// `--release` stops once it holds this many bytes of messages.
-const HELD_BYTES_MAX: usize = 64 << 20;

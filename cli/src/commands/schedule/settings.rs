@@ -53,7 +53,6 @@ impl SettingsArgs {
     /// Returns the settings that are given. `text` is the payload, unless a file holds it.
     pub async fn read(self, text: Option<String>) -> Result<ScheduleSettings, Failure> {
         let mut settings = ScheduleSettings::new();
-        // An older broker knows only the standard spellings.
         settings.cron = self.cron.as_deref().map(cron::standard_expression);
         settings.time_zone = self.tz.as_deref().map(cron::standard_zone);
         settings.every_ms = self.every;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use millpond_api::json;
-use millpond_client::{Client, Error, ErrorCode, LogSpace, ProblemList};
+use millpond_client::{Client, Error, LogSpace, ProblemList};
 use millpond_protocol::control::StatusView;
 
 use crate::commands::{polling, subscription, topic};
@@ -55,48 +55,39 @@ pub async fn run(args: &StatusArgs, client: &Client, format: Format) -> Result<(
     }
 }
 
-/// The broker's replies. An old broker has only the first.
+/// The broker's replies.
 struct Status {
     view: StatusView,
-    space: Option<LogSpace>,
-    problems: Option<ProblemList>,
+    space: LogSpace,
+    problems: ProblemList,
 }
 
 impl Status {
     fn to_json(&self) -> json::Status<'_> {
-        json::Status::new(&self.view, self.space.as_ref(), self.problems.as_ref())
+        json::Status::new(&self.view, Some(&self.space), Some(&self.problems))
     }
 }
 
 async fn fetch(client: &Client) -> Result<Status, Error> {
     Ok(Status {
         view: client.status().await?,
-        space: unless_too_old(client.log_space().await)?,
-        problems: unless_too_old(client.problems().await)?,
+        space: client.log_space().await?,
+        problems: client.problems().await?,
     })
-}
-
-/// Returns a reply, or `None` if the broker is too old to know the call.
-pub fn unless_too_old<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
-    match result {
-        Err(error) if error.code() == Some(ErrorCode::Version) => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn to_text(status: &Status) -> String {
     let view = &status.view;
-    let space = status.space.as_ref();
     let mut fields = fields(view).to_vec();
     let after_log = fields.iter().position(|(name, _)| *name == "log");
     let after_log = after_log.map_or(0, |at| at + 1);
-    fields.splice(after_log..after_log, space.into_iter().flat_map(space_fields));
+    fields.splice(after_log..after_log, space_fields(&status.space));
     let mut sections = vec![
         output::fields_text(&fields),
         topic::table(&view.topics),
         subscription::table(&view.subscriptions),
     ];
-    let remarks = view.remarks.iter().cloned().chain(problem_lines(status));
+    let remarks = view.remarks.iter().cloned().chain(problem_lines(&status.problems));
     let remarks = Vec::from_iter(remarks.map(|remark| format!("! {remark}")));
     if !remarks.is_empty() {
         sections.push(remarks.join("\n"));
@@ -104,15 +95,8 @@ fn to_text(status: &Status) -> String {
     sections.join("\n\n")
 }
 
-/// Returns the problems of the subscriptions and tasks. An old broker reports only stalls.
-fn problem_lines(status: &Status) -> Vec<String> {
-    let Some(list) = &status.problems else {
-        let stalls = status.view.subscriptions.iter().filter_map(|view| {
-            let reason = view.stalled.as_ref()?;
-            Some(format!("{}/{} is stalled: {reason}", view.topic, view.name))
-        });
-        return stalls.collect();
-    };
+/// Returns the problems of the subscriptions and tasks.
+fn problem_lines(list: &ProblemList) -> Vec<String> {
     let more = list.total.saturating_sub(list.problems.len() as u64);
     let rest = (more > 0).then(|| format!("{more} less urgent problems are not shown"));
     let texts = list.problems.iter().map(|problem| printable(&problem.text));
@@ -148,7 +132,6 @@ fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
         (space.unused_bytes, "unused"),
     ];
     let mut fields = Vec::from_iter(sizes_text(&holders).map(|text| ("held by", text)));
-    // An older broker counts only its log.
     if space.directory_bytes() > space.log_bytes() {
         let parts = sizes_text(&[
             (space.log_bytes(), "log"),

@@ -104,7 +104,7 @@ pub async fn run(
             }
         }
         SubscriptionCommand::Show { topic, name } => {
-            let all = details::subscription(client, &topic, &name).await?;
+            let all = client.subscription_details(&topic, &name).await?;
             let lanes = all.lanes.as_ref();
             let ledger = all.ledger.as_ref();
             if format == Format::Human
@@ -241,7 +241,7 @@ const fn mode(view: &SubscriptionView) -> &'static str {
     }
 }
 
-/// Describes the time from which the broker has counted a subscription's filtered messages. An older one does not tell it.
+/// Describes the time from which the broker has counted a subscription's filtered messages.
 async fn filtered_since(client: &Client, all: &SubscriptionDetails) -> String {
     let SubscriptionView { topic, name, .. } = &all.view;
     if all.rules.filter.is_some()

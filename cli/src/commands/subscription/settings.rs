@@ -1,7 +1,7 @@
 //! `millpond subscription create` and `update`: the two commands that take settings.
 
 use millpond_api::json::{self, attempts_warning};
-use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings, round_rates};
+use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings};
 use millpond_client::{
     Client, ErrorCode, Request, Response, StartAt, SubscriptionDetails, SubscriptionMode,
 };
@@ -12,7 +12,7 @@ use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::settings::{self, SETTINGS, SettingsArgs};
 use crate::admin::topic_file::live;
-use crate::admin::{details, existence, position, rates, replay};
+use crate::admin::{existence, position, replay};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -45,18 +45,14 @@ pub struct UpdateArgs {
 
 pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Result<(), Failure> {
     let CreateArgs { topic, name, .. } = args;
-    let mut given = args.settings.change.clone();
-    if rates::need_rounding(client, &given.on_defaults().rules).await {
-        round_rates(&mut given);
-    }
-    let resolved = settings::resolve_new(&given)?;
+    let resolved = settings::resolve_new(&args.settings.change)?;
     let wanted = &resolved.settings;
     if let Some(conflict) = millpond_queue::rule_conflict(None, &wanted.rules) {
         return Err(Failure::Conflict(conflict.to_owned()));
     }
     if args.if_not_exists {
         // An existing subscription keeps its position, so `--from` does not have to be valid for it.
-        match details::subscription(client, topic, name).await {
+        match client.subscription_details(topic, name).await {
             Ok(existing) => return report_existing(&existing, wanted, format),
             Err(error) if error.code() == Some(ErrorCode::UnknownSubscription) => {}
             Err(error) => return Err(error.into()),
@@ -66,7 +62,7 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
     let before = live::topic_alone(client, topic).await?;
     let view = match settings::create_subscription(client, topic, name, wanted, args.from).await {
         Err(error) if args.if_not_exists && error.code() == Some(ErrorCode::AlreadyExists) => {
-            let existing = details::subscription(client, topic, name).await?;
+            let existing = client.subscription_details(topic, name).await?;
             return report_existing(&existing, wanted, format);
         }
         created => created?,
@@ -108,10 +104,7 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     if args.no_filter {
         given.clear(SubscriptionSettings::setting("filter").expect("the table has the filter"));
     }
-    if rates::need_rounding(client, &given.on_defaults().rules).await {
-        round_rates(&mut given);
-    }
-    let current = details::subscription(client, topic, name).await?;
+    let current = client.subscription_details(topic, name).await?;
     let config = current.view.config;
     let rules = current.rules;
     let resolved = settings::resolve_update(&SubscriptionSettings { config, rules }, &given)?;
@@ -135,7 +128,7 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     } else {
         change::ask(client, &request, &rules, args.confirm, format).await?;
         let (view, impact) = client.update_subscription_with(topic, name, patch, rules).await?;
-        Changed::exact(request, Response::Subscription(view), impact)
+        Changed::new(request, Response::Subscription(view), impact)
     };
     let Response::Subscription(view) = &changed.response else {
         return Err(Changed::unexpected());

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use millpond_client::{
-    BulkEdit, Client, Edit, EditAction, EditResult, Error, ErrorCode, JobState, ListTasks,
-    MessageOutcome, PendingState, PurgeFinished, Selection, TaskStatus,
+    BulkEdit, Client, Edit, EditAction, EditResult, JobState, ListTasks, MessageOutcome,
+    PendingState, PurgeFinished, Selection, TaskStatus,
 };
 use millpond_queue::counted;
 use serde_json::{Value, json};
@@ -341,16 +341,7 @@ impl Change<'_> {
         call.finished_before = self.selection.until;
         loop {
             call.limit = Some(left);
-            let part = match client.purge_finished(&call).await {
-                // An older broker does not accept this outcome.
-                Err(error)
-                    if state == State::Dead && error.code() == Some(ErrorCode::Malformed) =>
-                {
-                    let text = "removing dead jobs needs version 0.5.0; upgrade the broker, or run `millpond dead-letters purge`, which leaves their history";
-                    return Err(Error::Version(text.to_owned()).into());
-                }
-                result => result?,
-            };
+            let part = client.purge_finished(&call).await?;
             tally.add(state, part.count, 0);
             left = left.saturating_sub(part.count);
             match part.next {

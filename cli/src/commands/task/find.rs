@@ -148,7 +148,7 @@ impl QueueArgs {
         let loaded = self.load(client, query).await;
         let named = self.one();
         let (topic, subscription) = match (loaded, named) {
-            (Ok(TaskPage { total: 0, .. }) | Err(Error::Version(_)), Some(names)) => names,
+            (Ok(TaskPage { total: 0, .. }), Some(names)) => names,
             (loaded, _) => return Ok(loaded?.into()),
         };
         let counts = match client.count_tasks(topic, subscription).await {
@@ -204,9 +204,9 @@ impl QueueArgs {
         mut query: ListTasks,
     ) -> Result<Found<Vec<TaskStatus>>, Failure> {
         query.task = Some(name.to_owned());
-        match self.load(client, query).await {
-            Ok(TaskPage { total: 0, .. }) | Err(Error::Version(_)) => {}
-            found => return Ok(found?.into()),
+        let page = self.load(client, query).await?;
+        if page.total > 0 {
+            return Ok(page.into());
         }
         let mut found = self.load_or_count(client, ListTasks::default()).await?;
         let is_named = |task: &TaskStatus| task.task.as_deref() == Some(name);

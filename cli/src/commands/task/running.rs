@@ -91,11 +91,7 @@ pub async fn workers(client: &Client, args: &WorkersArgs, format: Format) -> Res
     output::table(&WORKER_COLUMNS, rows, &empty)?;
 
     query.lost = true;
-    let (lost, now) = match load_workers(client, query).await {
-        // A broker before 0.5.0 lists none.
-        Err(Error::Version(_)) => return Ok(()),
-        loaded => loaded?,
-    };
+    let (lost, now) = load_workers(client, query).await?;
     if lost.is_empty() {
         return Ok(());
     }

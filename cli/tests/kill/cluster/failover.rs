@@ -42,7 +42,7 @@ fn a_new_leader_has_the_history_of_finished_messages() {
     cluster.good("topic create orders --retention 1d");
     cluster.good("subscription create orders work");
     cluster.good("send orders a b");
-    cluster.good("receive orders work --count 1");
+    cluster.good("receive orders work --limit 1");
     cluster.good("subscription seek orders work latest");
     let list = "message finished orders work";
     let finished = cluster.json(list);

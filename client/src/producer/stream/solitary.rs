@@ -21,7 +21,7 @@ impl<'a> SolitarySlot<'a> {
     pub fn begin(core: &'a Core, handle: ProducerHandle) -> Self {
         let stream = Arc::default();
         let slot = StreamSlot { stream, handle };
-        core.begin(slot.clone(), None);
+        core.begin(slot.clone());
         Self { core, slot }
     }
 

@@ -8,3 +8,4 @@ pub mod limits;
 pub mod message_id;
 pub mod name;
 pub mod padding;
+pub mod release;

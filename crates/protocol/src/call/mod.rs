@@ -116,9 +116,6 @@ use crate::wire::control::{RedriveTarget, Request, Response};
 use crate::wire::fields::tagged;
 pub use crate::wire::fields::{DecodeError, UnknownTags, Value};
 
-/// The first protocol version that has calls.
-pub const CALLS_SINCE_VERSION: u16 = 2;
-
 /// The body of a `Call` frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallFrame {

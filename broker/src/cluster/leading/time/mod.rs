@@ -99,7 +99,6 @@ pub async fn maintain(node: Arc<Node>) {
     let mut saved = node.time.state.lock().kept;
     loop {
         sleep(CHECK_INTERVAL).await;
-        keep_time_of_old_leader(&node);
         let (readings, _) = readings(&node);
         let own = readings[0].wall;
         let common = common_wall(&readings, cluster_time(&node)).filter(|&it| !agree(it, own));
@@ -129,17 +128,6 @@ pub async fn maintain(node: Arc<Node>) {
     }
 }
 
-/// Keeps the time of a leader that speaks version 1, and so confirms none.
-fn keep_time_of_old_leader(node: &Node) {
-    let Some(leader) = node.context.vote().filter(|vote| vote.is_elected) else {
-        return;
-    };
-    let heard = node.time.state.lock().heard.get(&leader.candidate).copied();
-    if let Some((None, _)) = heard {
-        node.time.keep(cluster_time(node));
-    }
-}
-
 /// Returns the members' current readings, with this one's first, and whether a majority of the voters has been heard.
 fn readings(node: &Node) -> (Vec<ClockReading>, bool) {
     let members = node.metrics().membership_config;
@@ -149,13 +137,9 @@ fn readings(node: &Node) -> (Vec<ClockReading>, bool) {
     state.heard.retain(|id, (_, at_us)| {
         members.get_node(id).is_some() && now_us.saturating_sub(*at_us) <= READING_AGE_MAX_US
     });
-    readings.extend(state.heard.values().filter_map(|&(reading, at_us)| {
+    readings.extend(state.heard.values().map(|&(reading, at_us)| {
         let aged = |time: Timestamp| Timestamp(time.0.saturating_add(now_us.saturating_sub(at_us)));
-        reading.map(|reading| ClockReading {
-            wall: aged(reading.wall),
-            kept: reading.kept.map(aged),
-            ..reading
-        })
+        ClockReading { wall: aged(reading.wall), kept: reading.kept.map(aged), ..reading }
     }));
     let is_heard = |id: MemberId| id == node.context.id || state.heard.contains_key(&id);
     (readings, is_majority(&members, is_heard))

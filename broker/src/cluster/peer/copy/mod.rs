@@ -9,8 +9,7 @@
 //!                                               verifies every checksum
 //! ```
 //!
-//! The exchange is the same whether a leader offers the copy or a repair requests it. A member that speaks version 1
-//! of the protocol has only the first and the third step, so its copies start over, and only the rate paces them.
+//! The exchange is the same whether a leader offers the copy or a repair requests it.
 //!
 //! No step has a time limit of its own. Each end gives up after [`STALL_TIMEOUT`] without progress from the other,
 //! which reports its work on the disk with `Working`.
@@ -52,20 +51,14 @@ impl Activity {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// Runs `work` to its end, and reports its steps on `send`, if there is one.
-    pub async fn report<T>(
-        &self,
-        mut send: Option<&mut SendStream>,
-        work: impl Future<Output = T>,
-    ) -> T {
+    /// Runs `work` to its end, and reports its steps on `send`.
+    pub async fn report<T>(&self, send: &mut SendStream, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             if let Ok(result) = timeout(REPORT_INTERVAL, &mut work).await {
                 return result;
             }
-            if let Some(send) = &mut send
-                && self.0.swap(false, Ordering::Relaxed)
-            {
+            if self.0.swap(false, Ordering::Relaxed) {
                 // The next step of the exchange notices a broken stream.
                 let _ = write_step(send, CopyStep::Working).await;
             }

@@ -63,8 +63,7 @@ pub enum ReceiveError {
 /// The stream from which the files are read.
 struct Inflow<'a> {
     recv: &'a mut RecvStream,
-    /// `None` if the sender expects no reports.
-    send: Option<&'a mut SendStream>,
+    send: &'a mut SendStream,
     received: u64,
 }
 
@@ -99,7 +98,6 @@ impl Receiver {
             let copy = Received { import: Some(import), _in_use: in_use };
             Ok(Plan { files, stale, copy })
         });
-        let send = offer.is_resumable().then_some(send);
         activity.report(send, survey).await?
     }
 
@@ -107,11 +105,11 @@ impl Receiver {
     pub async fn receive(
         &self,
         mut plan: Plan,
-        (send, recv): (&mut SendStream, &mut RecvStream),
+        send: &mut SendStream,
+        recv: &mut RecvStream,
         source: &str,
     ) -> Result<Received, ReceiveError> {
-        let is_resumable = plan.files.iter().any(|file| file.fingerprint.is_some());
-        let mut inflow = Inflow { recv, send: is_resumable.then_some(send), received: 0 };
+        let mut inflow = Inflow { recv, send, received: 0 };
         let transferred = self.transfer(&mut plan, &mut inflow, source).await;
         let needed_bytes = plan.needed_bytes();
         let verified = match transferred {
@@ -178,8 +176,7 @@ impl Receiver {
                 false => Err(io::Error::from(io::ErrorKind::StorageFull)),
             }
         });
-        let send = inflow.send.as_deref_mut();
-        activity.report(send, making_room).await??;
+        activity.report(inflow.send, making_room).await??;
 
         let bytes = plan.total_bytes();
         let kept_bytes = plan.held_bytes();
@@ -192,10 +189,8 @@ impl Receiver {
             }));
         };
         report(0);
-        if let Some(send) = &mut inflow.send {
-            let starts = plan.files.iter().map(|file| file.held).collect();
-            write_step(send, CopyStep::Wanted(starts)).await?;
-        }
+        let starts = plan.files.iter().map(|file| file.held).collect();
+        write_step(inflow.send, CopyStep::Wanted(starts)).await?;
         for file in &mut plan.files {
             if file.held < file.bytes {
                 self.transfer_file(file, inflow, &report).await?;
@@ -323,9 +318,7 @@ impl Inflow<'_> {
                 let read = read.ok_or(io::ErrorKind::UnexpectedEof)?;
                 filled += read;
                 self.received += read as u64;
-                if let Some(send) = &mut self.send {
-                    unless_stalled(write_step(send, CopyStep::Received(self.received))).await?;
-                }
+                unless_stalled(write_step(self.send, CopyStep::Received(self.received))).await?;
             }
             io::Result::Ok(())
         };

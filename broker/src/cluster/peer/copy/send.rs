@@ -48,12 +48,6 @@ impl<'a> Source<'a> {
         self.export.files.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Sends the files whole, to a member that speaks version 1 of the protocol.
-    pub async fn send_whole(self, send: &mut SendStream) -> io::Result<()> {
-        let starts = vec![0; self.export.files.len()];
-        self.write_files(send, &starts, None).await
-    }
-
     /// Sends what the receiver of the offer wants. Returns `None` once all of it has arrived, or the reply with which the
     /// receiver has ended the exchange earlier.
     pub async fn send_wanted(
@@ -90,7 +84,7 @@ impl<'a> Source<'a> {
         });
         tokio::select! {
             reply = &mut reading => reply,
-            written = self.write_files(send, &starts, Some(&window)) => match written {
+            written = self.write_files(send, &starts, &window) => match written {
                 Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error),
                 // If the receiver has stopped reading, its reply says why.
                 _ => reading.await,
@@ -102,7 +96,7 @@ impl<'a> Source<'a> {
         &self,
         send: &mut SendStream,
         starts: &[u64],
-        window: Option<&watch::Sender<Window>>,
+        window: &watch::Sender<Window>,
     ) -> io::Result<()> {
         for (number, &start) in starts.iter().enumerate() {
             let bytes = self.export.files[number].1;
@@ -123,16 +117,14 @@ impl<'a> Source<'a> {
         &self,
         send: &mut SendStream,
         mut chunk: Bytes,
-        window: Option<&watch::Sender<Window>>,
+        window: &watch::Sender<Window>,
     ) -> io::Result<()> {
         while !chunk.is_empty() {
             let piece = chunk.split_to(chunk.len().min(PIECE_BYTES));
             let bytes = piece.len() as u64;
             self.rate.take(bytes).await;
-            if let Some(window) = window {
-                let _ = window.subscribe().wait_for(Window::has_room).await;
-                window.send_modify(|window| window.on_sent(bytes, Instant::now()));
-            }
+            let _ = window.subscribe().wait_for(Window::has_room).await;
+            window.send_modify(|window| window.on_sent(bytes, Instant::now()));
             unless_stalled(send.write_chunk(piece)).await?;
         }
         Ok(())

@@ -143,24 +143,20 @@ impl<T> Update<T> {
     }
 }
 
-/// Returns the counts that apply to a purge, a deletion, a seek or an update. Without an `impact` they are null.
+/// Returns the counts that apply to a purge, a deletion, a seek or an update.
 #[must_use]
-pub fn counts(request: &Request, impact: Option<&Impact>) -> Map<String, Value> {
-    let known = &impact.cloned().unwrap_or_default();
+pub fn counts(request: &Request, impact: &Impact) -> Map<String, Value> {
     let counts = match request {
-        Request::DeadPurge { .. } => value(&DeadLetterPurgeCounts::from(known)),
-        Request::SubscriptionSeek { .. } => value(&SeekCounts::from(known)),
+        Request::DeadPurge { .. } => value(&DeadLetterPurgeCounts::from(impact)),
+        Request::SubscriptionSeek { .. } => value(&SeekCounts::from(impact)),
         Request::TopicUpdate { .. } | Request::SubscriptionUpdate { .. } => {
-            value(&UpdateCounts::from(known))
+            value(&UpdateCounts::from(impact))
         }
-        Request::SubscriptionDelete { .. } => value(&SubscriptionDeletionCounts::from(known)),
-        Request::TopicDelete { .. } => value(&TopicDeletionCounts::from(known)),
-        _ => value(&TopicPurgeCounts::from(known)),
+        Request::SubscriptionDelete { .. } => value(&SubscriptionDeletionCounts::from(impact)),
+        Request::TopicDelete { .. } => value(&TopicDeletionCounts::from(impact)),
+        _ => value(&TopicPurgeCounts::from(impact)),
     };
-    let counts = counts.as_object().into_iter().flatten();
-    counts
-        .map(|(name, count)| (name.clone(), impact.map_or(Value::Null, |_| count.clone())))
-        .collect()
+    counts.as_object().cloned().unwrap_or_default()
 }
 
 #[derive(Serialize)]

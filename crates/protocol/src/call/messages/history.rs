@@ -5,7 +5,6 @@ use bytes::Bytes;
 use super::explain::{FailedAttempt, OutageFailures, WaitReason};
 use crate::basics::ids::{Offset, Timestamp};
 use crate::call::Method;
-use crate::call::tasks::task_counts::task_of;
 use crate::wire::fields::{named, tagged};
 
 named! {
@@ -97,19 +96,6 @@ tagged! {
         2 => next: Option<Offset>,
         /// Why the subscription keeps no history, if it keeps none.
         3 => no_history: Option<WaitReason>,
-    }
-}
-
-impl FinishedPage {
-    /// Keeps only the first `limit` messages of one task. If that leaves some out, the next page has them.
-    #[doc(hidden)]
-    pub fn keep_task(&mut self, task: &str, limit: usize) {
-        let messages = &mut self.messages;
-        messages.retain(|one| task_of(&one.message) == Some(task));
-        if let Some(left_out) = messages.get(limit) {
-            self.next = Some(left_out.offset.next());
-        }
-        messages.truncate(limit);
     }
 }
 

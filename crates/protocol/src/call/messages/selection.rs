@@ -155,17 +155,6 @@ impl Selection {
         self
     }
 
-    /// Selects only these offsets. An empty list is no condition, and so selects every offset.
-    #[deprecated(
-        since = "0.6.0",
-        note = "an empty list selects everything; use `only_offsets`, whose empty list selects nothing"
-    )]
-    #[must_use]
-    pub fn offsets(mut self, offsets: impl IntoIterator<Item = Offset>) -> Self {
-        self.offsets = offsets.into_iter().collect();
-        self
-    }
-
     /// Returns the conditions of a filter, which leaves out its limit.
     #[doc(hidden)]
     #[must_use]

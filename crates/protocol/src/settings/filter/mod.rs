@@ -144,7 +144,7 @@ impl Filter {
         }
     }
 
-    /// Returns whether a condition uses quotes, which older brokers cannot read.
+    /// Returns whether a condition uses quotes, which need feature level 2.
     #[must_use]
     pub fn has_quotes(&self) -> bool {
         self.0.iter().any(Condition::has_quotes)
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_has_no_quoted_condition_and_decodes_to_the_same_filter() {
+    fn a_wrapped_reply_decodes_to_the_same_filter() {
         let long = format!(r#"a=="{}""#, "b".repeat(FILTER_BYTES_MAX - 30));
         for conditions in [
             [r#"team=="Sales, EMEA""#, "a=b"],
@@ -416,7 +416,7 @@ mod tests {
             [&long, r#"c==",""#],
         ] {
             let filter = Filter::new(conditions).unwrap();
-            let wrapped = filter.wrapped();
+            let wrapped = Filter(filter.0.iter().map(Condition::without_quotes).collect());
             let texts: Vec<_> = wrapped.conditions().collect();
             assert!(!stored(&texts).has_quotes() && texts.concat().len() <= FILTER_BYTES_MAX);
             let decoded = Filter::decode(&wrapped.encode(), UnknownTags::Skip);

@@ -1,31 +1,15 @@
-//! Carries quoted conditions through clients that have no quotes, and would fail to decode a whole reply because of one.
+//! Reads the wrapped form in which a broker of 0.6.0 sends a quoted condition.
 //!
-//! In a reply, `team=="Sales, EMEA"` becomes `mp-quoted!=team=="Sales, EMEA"`. To such a client that is a plain condition on a
-//! header which no message has. It can show the condition, and send it back. The operator is `!=` so that the condition
-//! discards nothing if it reaches a broker that has no quotes either.
-//!
-//! Calls and the log use the quoted spelling, which an older broker refuses. The log is never unwrapped.
+//! In its replies, `team=="Sales, EMEA"` is `mp-quoted!=team=="Sales, EMEA"`. That form also defines a filter's size. The log
+//! has the quoted spelling, and is never unwrapped.
 
-use super::{Condition, FILTER_BYTES_MAX, Filter};
+use super::{Condition, Filter};
 
 const WRAPPER: &str = "mp-quoted!=";
 
 impl Filter {
-    /// Returns the form for a reply, which every client can decode. Use it for nothing else, as it matches other messages.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn wrapped(&self) -> Self {
-        let wrapped: Vec<_> = self.0.iter().map(Condition::wrapped).collect();
-        match wrapped.iter().map(|one| one.text.len()).sum() {
-            0..=FILTER_BYTES_MAX => Self(wrapped),
-            _ => Self(self.0.iter().map(Condition::without_quotes).collect()),
-        }
-    }
-
-    /// Reverses [`wrapped`](Self::wrapped).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unwrapped(&self) -> Self {
+    /// Returns the filter with its wrapped conditions in their quoted spelling.
+    pub(super) fn unwrapped(&self) -> Self {
         let unwrap = |condition: &Condition| {
             let inner = condition.text.strip_prefix(WRAPPER);
             let inner = inner.and_then(Condition::parse);
@@ -36,7 +20,7 @@ impl Filter {
 }
 
 impl Condition {
-    /// Returns the shortest form that every client can decode. Its length is what counts towards the filter's limit.
+    /// Returns the shortest form that has no quotes. Its length is what counts towards the filter's limit.
     pub(super) fn without_quotes(&self) -> Self {
         self.plain().unwrap_or_else(|| self.wrapped())
     }

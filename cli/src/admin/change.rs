@@ -1,9 +1,5 @@
 //! Runs a request that can destroy messages: asks for confirmation on a terminal, and reports how many messages the
 //! request affected, or in a dry run would affect.
-//!
-//! The broker does the counting. For a broker of protocol version 1, the counts are estimated from its views.
-
-mod estimate;
 
 use millpond_api::json;
 use millpond_client::{Client, Error, Impact, Request, Response, SubscriptionRules};
@@ -17,17 +13,8 @@ use crate::output::{self, Format};
 /// A completed change.
 pub struct Changed {
     pub response: Response,
-    pub counts: Counts,
+    pub impact: Impact,
     request: Request,
-}
-
-/// The messages that a change affects.
-pub enum Counts {
-    Exact(Impact),
-    /// The broker is too old to count.
-    Estimated(Impact),
-    /// The broker is too old to count, and its views allow no estimate.
-    Unknown,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -60,19 +47,15 @@ pub async fn dry_run(
     object: Value,
     format: Format,
 ) -> Result<(), Failure> {
-    let counts = preview(client, request, rules).await?;
-    match &counts {
-        Counts::Exact(impact) if impact.blocks_publishes => output::warn(
+    let impact = preview(client, request, rules).await?;
+    if impact.blocks_publishes {
+        output::warn(
             format,
             "the topic would be at or over its limit, and refuse publishes until consumers catch up",
-        ),
-        Counts::Exact(_) => {}
-        Counts::Estimated(_) | Counts::Unknown => {
-            output::warn(format, "the broker is too old to check this request, and may refuse it")
-        }
+        );
     }
-    let action = sentence(request, &counts, Tense::Conditional);
-    output::dry_run(format, &action, with_counts(object, request, &counts))
+    let action = sentence(request, &impact, Tense::Conditional);
+    output::dry_run(format, &action, with_counts(object, request, &impact))
 }
 
 /// Carries out a purge, a deletion, a seek or an update.
@@ -83,11 +66,8 @@ pub async fn run(
     format: Format,
 ) -> Result<Changed, Failure> {
     ask(client, &request, &SubscriptionRules::new(), confirm, format).await?;
-    let (response, counts) = match client.execute(request.clone()).await {
-        Err(Error::Version(_)) => estimate::execute(client, &request).await?,
-        executed => executed.map(|(response, impact)| (response, Counts::Exact(impact)))?,
-    };
-    Ok(Changed { response, counts, request })
+    let (response, impact) = client.execute(request.clone()).await?;
+    Ok(Changed { response, impact, request })
 }
 
 /// Asks for confirmation if the request loses messages and there is a terminal to ask on. `rules` are those
@@ -102,9 +82,9 @@ pub async fn ask(
     if !confirm.asks(format) {
         return Ok(());
     }
-    let counts = preview(client, request, rules).await?;
-    if needs_confirmation(request, &counts) {
-        confirm::ask(&sentence(request, &counts, Tense::Future)).await?;
+    let impact = preview(client, request, rules).await?;
+    if needs_confirmation(request, &impact) {
+        confirm::ask(&sentence(request, &impact, Tense::Future)).await?;
     }
     Ok(())
 }
@@ -114,43 +94,34 @@ pub async fn preview(
     client: &Client,
     request: &Request,
     rules: &SubscriptionRules,
-) -> Result<Counts, Error> {
+) -> Result<Impact, Error> {
     if let Request::SubscriptionUpdate { topic, name, patch } = request
         && !rules.is_empty()
     {
-        let preview = client.preview_subscription_update(topic, name, patch.clone(), rules.clone());
-        match preview.await {
-            // An older broker counts without the rules, which is right unless they decide the fate of messages.
-            Err(Error::Version(_)) if rules.drop_expired.is_none() && rules.filter.is_none() => {}
-            Err(Error::Version(_)) => return Ok(Counts::Unknown),
-            impact => return impact.map(Counts::Exact),
-        }
+        return client.preview_subscription_update(topic, name, patch.clone(), rules.clone()).await;
     }
-    match client.preview(request.clone()).await {
-        Err(Error::Version(_)) => estimate::before(client, request).await,
-        impact => impact.map(Counts::Exact),
-    }
+    client.preview(request.clone()).await
 }
 
 /// Describes what a request will do to messages, if that needs a confirmation.
 #[must_use]
-pub fn losses(request: &Request, counts: &Counts) -> Option<String> {
-    needs_confirmation(request, counts).then(|| all_effects(request, counts, Tense::Future))
+pub fn losses(request: &Request, impact: &Impact) -> Option<String> {
+    needs_confirmation(request, impact).then(|| all_effects(request, impact, Tense::Future))
 }
 
 impl Changed {
     /// Describes a change that the caller has carried out itself.
     #[must_use]
-    pub const fn exact(request: Request, response: Response, impact: Impact) -> Self {
-        Self { response, counts: Counts::Exact(impact), request }
+    pub const fn new(request: Request, response: Response, impact: Impact) -> Self {
+        Self { response, impact, request }
     }
 
     /// Prints what was done. With JSON, the counts are added to `object`.
     pub fn print(&self, format: Format, object: Value) -> Result<(), Failure> {
         if format == Format::Human {
-            return output::line(sentence(&self.request, &self.counts, Tense::Past));
+            return output::line(sentence(&self.request, &self.impact, Tense::Past));
         }
-        output::json(&with_counts(object, &self.request, &self.counts))
+        output::json(&with_counts(object, &self.request, &self.impact))
     }
 
     /// Returns the error for a response of the wrong kind.
@@ -160,32 +131,20 @@ impl Changed {
     }
 }
 
-impl Counts {
-    #[must_use]
-    pub const fn impact(&self) -> Option<&Impact> {
-        match self {
-            Self::Exact(impact) | Self::Estimated(impact) => Some(impact),
-            Self::Unknown => None,
-        }
-    }
-}
-
-fn with_counts(mut object: Value, request: &Request, counts: &Counts) -> Value {
-    object["exact"] = json!(matches!(counts, Counts::Exact(impact) if !impact.depends_on_filter));
-    for (name, count) in json::counts(request, counts.impact()) {
+fn with_counts(mut object: Value, request: &Request, impact: &Impact) -> Value {
+    object["exact"] = json!(!impact.depends_on_filter);
+    for (name, count) in json::counts(request, impact) {
         object[name] = count;
     }
     object
 }
 
-/// A deletion always asks, because it also destroys settings. Other changes ask if they lose messages, or may.
-fn needs_confirmation(request: &Request, counts: &Counts) -> bool {
+/// A deletion always asks, because it also destroys settings. Other changes ask if they lose messages.
+fn needs_confirmation(request: &Request, impact: &Impact) -> bool {
     let is_deletion =
         matches!(request, Request::TopicDelete { .. } | Request::SubscriptionDelete { .. });
-    let loses = |impact: &Impact| {
-        [impact.removed, impact.dropped, impact.dead_lettered, impact.expire_before_due] != [0; 4]
-    };
-    is_deletion || counts.impact().map_or_else(|| may_lose_messages(request), loses)
+    let lost = [impact.removed, impact.dropped, impact.dead_lettered, impact.expire_before_due];
+    is_deletion || lost != [0; 4]
 }
 
 /// Returns false for an update that cannot affect existing messages.
@@ -204,20 +163,20 @@ pub fn may_lose_messages(request: &Request) -> bool {
 }
 
 /// Returns the action of a dry run, the question before a change, or the report after it.
-fn sentence(request: &Request, counts: &Counts, tense: Tense) -> String {
+fn sentence(request: &Request, impact: &Impact, tense: Tense) -> String {
     let (imperative, past, mut object) = action(request);
-    let effects = all_effects(request, counts, tense);
-    if let Some((from, to)) = counts.impact().and_then(|impact| impact.from.zip(impact.to)) {
+    let effects = all_effects(request, impact, tense);
+    if let Some((from, to)) = impact.from.zip(impact.to) {
         // The position is the first unfinished offset, so a seek to it can still replay later messages.
         object += &match from == to {
             true => format!(" to offset {to}"),
             false => format!(" from offset {from} to {to}"),
         };
     }
-    match (tense, request, counts) {
+    match (tense, request) {
         (Tense::Conditional, ..) => format!("{} {object}: {effects}", imperative.to_lowercase()),
         (Tense::Future, ..) => format!("{}.\n{imperative} {object}?", capitalized(&effects)),
-        (Tense::Past, Request::DeadPurge { .. }, Counts::Exact(impact)) => {
+        (Tense::Past, Request::DeadPurge { .. }) => {
             format!("purged {}", counted(impact.removed, "dead letter"))
         }
         (Tense::Past, ..) if may_lose_messages(request) => {
@@ -228,19 +187,12 @@ fn sentence(request: &Request, counts: &Counts, tense: Tense) -> String {
 }
 
 /// Describes the affected messages in one phrase.
-fn all_effects(request: &Request, counts: &Counts, tense: Tense) -> String {
-    let effects = match counts.impact() {
-        Some(impact) => effects(request, impact, tense).join("; "),
-        None => "the broker is too old to count the affected messages".to_owned(),
-    };
-    let note = match counts {
-        Counts::Estimated(_) => " (estimated: the broker is too old to count)",
-        Counts::Exact(impact) if impact.depends_on_filter => {
-            " (a filter will skip the messages that do not match it)"
-        }
-        Counts::Exact(_) | Counts::Unknown => "",
-    };
-    effects + note
+fn all_effects(request: &Request, impact: &Impact, tense: Tense) -> String {
+    let effects = effects(request, impact, tense).join("; ");
+    match impact.depends_on_filter {
+        true => effects + " (a filter will skip the messages that do not match it)",
+        false => effects,
+    }
 }
 
 /// Returns a request's verb, as an imperative and in the past tense, and its object.

@@ -53,7 +53,7 @@ fn untidy_files_give_the_same_messages_as_the_clean_file() {
         ("-f FILE", "\u{feff}caf\u{e9}\r\ntwo\r\n".into()),
         ("-f FILE", "caf\u{e9}\rtwo\r".into()),
         ("-f FILE", utf16("\u{feff}caf\u{e9}\r\ntwo\r\n")),
-        ("-", utf16("caf\u{e9}\ntwo")),
+        ("-", utf16("\u{feff}caf\u{e9}\ntwo")),
         ("-", "\ncaf\u{e9}\n \ntwo\n\n".into()),
     ];
     for (source, input) in &inputs {
@@ -66,6 +66,8 @@ fn untidy_files_give_the_same_messages_as_the_clean_file() {
     let cut = with_input(&broker, "send orders -", b"\xff\xfea\0\n\0b");
     assert_eq!(cut.code, 5, "{cut:?}");
     assert!(cut.err.contains("line 2: the input starts as UTF-16"), "{cut:?}");
+    let unmarked = with_input(&broker, "send orders -", utf16("one\ntwo"));
+    assert!(unmarked.code == 5 && unmarked.err.contains("save it as UTF-8"), "{unmarked:?}");
 }
 
 #[test]

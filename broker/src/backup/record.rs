@@ -71,7 +71,7 @@ impl Backup {
         Self {
             number,
             time: plan.time,
-            store_id: plan.store_id.iter().map(|byte| format!("{byte:02x}")).collect(),
+            store_id: hex::encode(plan.store_id),
             index: plan.index,
             fingerprint: plan.fingerprint,
             description: Base64(plan.description.into()),

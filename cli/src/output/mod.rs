@@ -167,22 +167,9 @@ pub fn fields_text(fields: &[(&str, String)]) -> String {
     lines.join("\n")
 }
 
-/// Formats an ID in lower-case hexadecimal.
-#[must_use]
-pub fn hex(bytes: &[u8]) -> String {
-    let digit = |nibble: u8| char::from_digit(u32::from(nibble), 16).unwrap_or_default();
-    let digits = |byte: &u8| [digit(byte >> 4), digit(byte & 0xf)];
-    bytes.iter().flat_map(digits).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_id_is_formatted_in_hexadecimal() {
-        assert_eq!(hex(&[0, 0x0f, 0xff]), "000fff");
-    }
 
     #[test]
     fn a_table_without_rows_is_a_sentence() {

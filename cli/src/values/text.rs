@@ -21,22 +21,6 @@ pub fn short(bytes: &[u8], max_chars: usize) -> String {
     shown
 }
 
-/// Returns the Levenshtein distance.
-pub fn edit_distance(from: &str, to: &str) -> usize {
-    // `row[n]` is the distance from the characters of `from` so far to the first `n` of `to`.
-    let mut row = Vec::from_iter(0..=to.chars().count());
-    for old in from.chars() {
-        let mut diagonal = row[0];
-        row[0] += 1;
-        for (at, new) in to.chars().enumerate() {
-            let replaced = diagonal + usize::from(old != new);
-            diagonal = row[at + 1];
-            row[at + 1] = replaced.min(diagonal + 1).min(row[at] + 1);
-        }
-    }
-    row[row.len() - 1]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

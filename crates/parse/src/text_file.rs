@@ -1,4 +1,4 @@
-//! Reads a whole text file that a person has written, in any common encoding and with any line endings.
+//! Reads a whole text file that a person has written, in UTF-8 or UTF-16 and with any line endings.
 
 use std::io::{self, Read};
 

@@ -13,7 +13,6 @@ use ring::{digest, hmac};
 
 use super::error::{Kind, SqsError};
 use super::signature::{ALGORITHM, Malformed, RequestHead, Signature};
-use super::text::hex;
 use crate::service::Context;
 use crate::service::access::auth::{self, Caller};
 
@@ -125,7 +124,7 @@ fn check_time(signature: &Signature, now: Timestamp) -> Result<(), SqsError> {
 }
 
 fn is_authentic(signature: &Signature, head: &RequestHead<'_>, body: &[u8], secret: &str) -> bool {
-    let sha256 = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes).as_ref());
+    let sha256 = |bytes: &[u8]| hex::encode(digest::digest(&digest::SHA256, bytes));
     let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
     let scope = [signature.day(), &signature.region, &signature.service, "aws4_request"];
     let request = sha256(&signature.canonical_request(head, &sha256(body)));

@@ -10,7 +10,7 @@ use ring::digest::{SHA256, digest};
 use super::error::SqsError;
 use super::request::{SendMessage, required};
 use super::settings::{CONTENT_DEDUPLICATION, DEDUPLICATION_SCOPE};
-use super::text::{hex, is_identifier};
+use super::text::is_identifier;
 use crate::service::admin::queues::{Labels, QueueRules};
 
 /// The time for which a deduplication ID is remembered.
@@ -77,5 +77,5 @@ pub fn sequence_number(offset: Offset) -> String {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    hex(digest(&SHA256, bytes).as_ref())
+    hex::encode(digest(&SHA256, bytes))
 }

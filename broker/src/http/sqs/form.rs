@@ -14,28 +14,9 @@ pub fn pairs(input: &[u8]) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
 }
 
 /// Decodes `+` and `%XX`. A `%` that two hexadecimal digits do not follow stands for itself.
-fn decode(mut input: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(input.len());
-    while let Some(at) = input.iter().position(|byte| matches!(byte, b'%' | b'+')) {
-        out.extend_from_slice(&input[..at]);
-        let escaped = input.get(at + 1..at + 3).and_then(hex_byte);
-        let (byte, length) = match (input[at], escaped) {
-            (b'+', _) => (b' ', 1),
-            (_, Some(byte)) => (byte, 3),
-            (_, None) => (b'%', 1),
-        };
-        out.push(byte);
-        input = &input[at + length..];
-    }
-    out.extend_from_slice(input);
-    out
-}
-
-/// Decodes exactly two hexadecimal digits.
-pub fn hex_byte(digits: &[u8]) -> Option<u8> {
-    let &[high, low] = digits else { return None };
-    let digit = |byte| char::from(byte).to_digit(16);
-    Some((digit(high)? << 4 | digit(low)?) as u8)
+fn decode(input: &[u8]) -> Vec<u8> {
+    let spaced = Vec::from_iter(input.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }));
+    percent_encoding::percent_decode(&spaced).collect()
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use millpond_protocol::message::RESERVED_PREFIX;
 
 use super::error::SqsError;
 use super::request::{AttributeValue, MESSAGE_ATTRIBUTES_MAX, MessageAttributes};
-use super::text::{as_sqs_text, excerpt, first_invalid, hex, starts_with_any_case};
+use super::text::{as_sqs_text, excerpt, first_invalid, starts_with_any_case};
 
 pub const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
 pub const TRACE_HEADER: &str = "sqs:AWSTraceHeader";
@@ -124,7 +124,7 @@ pub fn attribute_bytes(attributes: &MessageAttributes) -> usize {
 }
 
 pub fn md5_of_body(body: &str) -> String {
-    hex(&Md5::digest(body))
+    hex::encode(Md5::digest(body))
 }
 
 /// Returns the MD5 of attributes that are sorted by name, or `None` if there are none.
@@ -147,7 +147,7 @@ pub fn md5_of_attributes<'a>(sorted: impl IntoIterator<Item = Attribute<'a>>) ->
             md5.update(field);
         }
     }
-    md5.map(|md5| hex(&md5.finalize()))
+    md5.map(|md5| hex::encode(md5.finalize()))
 }
 
 /// Returns the data type and the bytes of a valid attribute value.

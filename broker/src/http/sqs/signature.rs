@@ -106,10 +106,7 @@ impl Signature {
         if day != &timestamp[..8] {
             return Err(Malformed("The day in the credential must be that of X-Amz-Date."));
         }
-        let tag = fields.tag.and_then(|text| {
-            let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(form::hex_byte).collect();
-            bytes?.try_into().ok()
-        });
+        let tag = fields.tag.and_then(|text| hex::decode(text).ok()?.try_into().ok());
         Ok(Self {
             access_key: access_key.to_owned(),
             region: region.to_owned(),

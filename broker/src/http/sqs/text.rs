@@ -41,14 +41,6 @@ pub fn excerpt(text: &str) -> Cow<'_, str> {
     format!("{}...", &text[..end.unwrap_or(0)]).into()
 }
 
-/// Encodes bytes in lower-case hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(2 * bytes.len());
-    let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    out.extend(nibbles.map(|nibble| char::from(b"0123456789abcdef"[usize::from(nibble)])));
-    out
-}
-
 pub fn starts_with_any_case(text: &str, prefix: &str) -> bool {
     text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
 }

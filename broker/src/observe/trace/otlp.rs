@@ -4,14 +4,9 @@
 //! once, when it ends, and a request is its spans one after another.
 
 use millpond_protocol::TraceContext;
+use prost::Message;
 
-const VARINT: u64 = 0;
-const FIXED_64: u64 = 1;
-const DELIMITED: u64 = 2;
-const FIXED_32: u64 = 5;
-/// The capacity of a new span's buffer, which most spans fit into.
-const SPAN_BYTES: usize = 512;
-const STATUS_ERROR: u64 = 2;
+const STATUS_ERROR: i32 = 2;
 
 #[derive(Copy, Clone)]
 pub enum Kind {
@@ -20,151 +15,166 @@ pub enum Kind {
     Consumer = 5,
 }
 
-/// A `Span` that is being encoded.
-pub struct Span(Vec<u8>);
+/// A span that has not ended yet.
+#[derive(Message)]
+pub struct Span {
+    #[prost(bytes = "vec", tag = "1")]
+    trace_id: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    span_id: Vec<u8>,
+    #[prost(string, tag = "3")]
+    trace_state: String,
+    #[prost(bytes = "vec", tag = "4")]
+    parent_span_id: Vec<u8>,
+    #[prost(string, tag = "5")]
+    name: String,
+    #[prost(int32, tag = "6")]
+    kind: i32,
+    #[prost(fixed64, tag = "7")]
+    start_ns: u64,
+    #[prost(fixed64, tag = "8")]
+    end_ns: u64,
+    #[prost(message, repeated, tag = "9")]
+    attributes: Vec<KeyValue>,
+    #[prost(message, optional, tag = "15")]
+    status: Option<Status>,
+}
 
 impl Span {
     /// Starts a span in the trace of `parent`. If `id` is the parent's own, the span is the root.
     pub fn new(parent: &TraceContext, id: [u8; 8], kind: Kind, name: [&str; 2]) -> Self {
-        let mut out = Vec::with_capacity(SPAN_BYTES);
-        put_bytes(&mut out, 1, &parent.trace_id());
-        put_bytes(&mut out, 2, &id);
-        if !parent.state().is_empty() {
-            put_bytes(&mut out, 3, parent.state().as_bytes());
+        let is_root = id == parent.span_id();
+        Self {
+            trace_id: parent.trace_id().into(),
+            span_id: id.into(),
+            trace_state: parent.state().to_owned(),
+            parent_span_id: if is_root { Vec::new() } else { parent.span_id().into() },
+            name: name.join(" "),
+            kind: kind as i32,
+            ..Self::default()
         }
-        if id != parent.span_id() {
-            put_bytes(&mut out, 4, &parent.span_id());
-        }
-        put_bytes(&mut out, 5, name.join(" ").as_bytes());
-        put_number(&mut out, 6, kind as u64);
-        Self(out)
     }
 
     /// Adds a string attribute.
     pub fn text(&mut self, key: &str, value: &str) -> &mut Self {
-        put_text_attribute(&mut self.0, 9, key, value);
+        self.attributes.push(KeyValue::text(key, value));
         self
     }
 
     /// Adds an integer attribute.
     pub fn number(&mut self, key: &str, value: u64) -> &mut Self {
-        put_message(&mut self.0, 9, |out| {
-            put_bytes(out, 1, key.as_bytes());
-            put_message(out, 2, |out| put_number(out, 3, value.min(i64::MAX as u64)));
-        });
+        let number = Some(i64::try_from(value).unwrap_or(i64::MAX));
+        let value = AnyValue { text: None, number };
+        self.attributes.push(KeyValue { key: key.to_owned(), value });
         self
     }
 
     /// Sets the status to an error.
     pub fn fail(&mut self, message: &str) {
-        put_message(&mut self.0, 15, |out| {
-            put_bytes(out, 2, message.as_bytes());
-            put_number(out, 3, STATUS_ERROR);
-        });
+        self.status = Some(Status { message: message.to_owned(), code: STATUS_ERROR });
     }
 
     /// Sets the times, in nanoseconds since 1970, and returns the encoded span.
     pub fn finish(mut self, start_ns: u64, end_ns: u64) -> Vec<u8> {
-        for (field, time) in [(7, start_ns), (8, end_ns.max(start_ns))] {
-            put_varint(&mut self.0, (field << 3) | FIXED_64);
-            self.0.extend(time.to_le_bytes());
-        }
-        self.0
+        self.start_ns = start_ns;
+        self.end_ns = end_ns.max(start_ns);
+        self.encode_to_vec()
     }
 }
 
 /// Encodes an `ExportTraceServiceRequest` with one resource and one scope.
 pub fn request(resource: &[(String, String)], spans: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_message(&mut out, 1, |out| {
-        put_message(out, 1, |out| {
-            for (key, value) in resource {
-                put_text_attribute(out, 1, key, value);
-            }
-        });
-        put_message(out, 2, |out| {
-            put_message(out, 1, |out| {
-                put_bytes(out, 1, b"millpond");
-                put_bytes(out, 2, env!("CARGO_PKG_VERSION").as_bytes());
-            });
-            spans.iter().for_each(|span| put_bytes(out, 2, span));
-        });
-    });
-    out
+    let attributes = resource.iter().map(|(key, value)| KeyValue::text(key, value)).collect();
+    let scope =
+        Scope { name: "millpond".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
+    let scope_spans = ScopeSpans { scope, spans: spans.to_vec() };
+    let resource_spans = ResourceSpans { resource: Resource { attributes }, scope_spans };
+    ExportRequest { resource_spans }.encode_to_vec()
 }
 
 /// Returns the number of spans that an `ExportTraceServiceResponse` reports as rejected, if it reports any.
 pub fn rejected_spans(response: &[u8]) -> Option<u64> {
-    let mut partial_success = find_field(response, 1, DELIMITED)?;
-    let length = usize::try_from(take_varint(&mut partial_success)?).ok()?;
-    take_varint(&mut find_field(partial_success.get(..length)?, 1, VARINT)?)
+    let partial_success = ExportResponse::decode(response).ok()?.partial_success?;
+    partial_success.rejected_spans.try_into().ok()
 }
 
-/// Returns the bytes that follow a field's tag.
-fn find_field(mut input: &[u8], field: u64, wire_type: u64) -> Option<&[u8]> {
-    loop {
-        let tag = take_varint(&mut input)?;
-        if tag == (field << 3) | wire_type {
-            return Some(input);
-        }
-        let skipped = match tag & 7 {
-            VARINT => take_varint(&mut input).map(|_| 0)?,
-            FIXED_64 => 8,
-            DELIMITED => usize::try_from(take_varint(&mut input)?).ok()?,
-            FIXED_32 => 4,
-            _ => return None,
-        };
-        input = input.get(skipped..)?;
+#[derive(Message)]
+struct ExportRequest {
+    #[prost(message, required, tag = "1")]
+    resource_spans: ResourceSpans,
+}
+
+#[derive(Message)]
+struct ResourceSpans {
+    #[prost(message, required, tag = "1")]
+    resource: Resource,
+    #[prost(message, required, tag = "2")]
+    scope_spans: ScopeSpans,
+}
+
+#[derive(Message)]
+struct Resource {
+    #[prost(message, repeated, tag = "1")]
+    attributes: Vec<KeyValue>,
+}
+
+#[derive(Message)]
+struct ScopeSpans {
+    #[prost(message, required, tag = "1")]
+    scope: Scope,
+    /// Already encoded. On the wire, bytes and a nested message look the same.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    spans: Vec<Vec<u8>>,
+}
+
+#[derive(Message)]
+struct Scope {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    version: String,
+}
+
+#[derive(Message)]
+struct Status {
+    #[prost(string, tag = "2")]
+    message: String,
+    #[prost(int32, tag = "3")]
+    code: i32,
+}
+
+#[derive(Message)]
+struct ExportResponse {
+    #[prost(message, optional, tag = "1")]
+    partial_success: Option<PartialSuccess>,
+}
+
+#[derive(Message)]
+struct PartialSuccess {
+    #[prost(int64, tag = "1")]
+    rejected_spans: i64,
+}
+
+#[derive(Message)]
+struct AnyValue {
+    #[prost(string, optional, tag = "1")]
+    text: Option<String>,
+    #[prost(int64, optional, tag = "3")]
+    number: Option<i64>,
+}
+
+#[derive(Message)]
+struct KeyValue {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(message, required, tag = "2")]
+    value: AnyValue,
+}
+
+impl KeyValue {
+    fn text(key: &str, value: &str) -> Self {
+        Self { key: key.to_owned(), value: AnyValue { text: Some(value.to_owned()), number: None } }
     }
-}
-
-fn take_varint(input: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = *input.split_off_first()?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
-}
-
-fn put_text_attribute(out: &mut Vec<u8>, field: u64, key: &str, value: &str) {
-    put_message(out, field, |out| {
-        put_bytes(out, 1, key.as_bytes());
-        put_message(out, 2, |out| put_bytes(out, 1, value.as_bytes()));
-    });
-}
-
-/// Appends a nested message, whose fields `write` appends.
-fn put_message(out: &mut Vec<u8>, field: u64, write: impl FnOnce(&mut Vec<u8>)) {
-    put_varint(out, (field << 3) | DELIMITED);
-    let start = out.len();
-    write(out);
-    // The length is known only now, so it is appended and then rotated to the front.
-    let length = out.len() - start;
-    put_varint(out, length as u64);
-    out[start..].rotate_left(length);
-}
-
-fn put_bytes(out: &mut Vec<u8>, field: u64, bytes: &[u8]) {
-    put_varint(out, (field << 3) | DELIMITED);
-    put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
-fn put_number(out: &mut Vec<u8>, field: u64, value: u64) {
-    put_varint(out, (field << 3) | VARINT);
-    put_varint(out, value);
-}
-
-fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
 }
 
 #[cfg(test)]
@@ -173,13 +183,9 @@ mod tests {
 
     #[test]
     fn rejected_spans_are_found_behind_other_fields_and_never_in_a_cut_response() {
-        let mut response = Vec::new();
-        put_number(&mut response, 7, 1);
-        put_message(&mut response, 1, |out| {
-            put_bytes(out, 2, &[b'x'; 200]);
-            put_number(out, 1, 300);
-        });
-        assert_eq!(rejected_spans(&response), Some(300));
+        // An unknown field 7, and then a partial success with the message "x" and 300 rejected spans.
+        let response = b"\x38\x01\x0a\x06\x12\x01x\x08\xac\x02";
+        assert_eq!(rejected_spans(response), Some(300));
         for end in 0..response.len() {
             assert_eq!(rejected_spans(&response[..end]), None, "{end}");
         }

@@ -104,7 +104,6 @@ mod tests {
         let zeros = format!("mp_{}", "A".repeat(43));
         let expected = "66687aadf862bd776c8fc18b8e9f8e20089714856ee233b3902a591d0d5f2925";
         let bytes = hash(&zeros).unwrap();
-        let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
-        assert_eq!(hex, expected);
+        assert_eq!(hex::encode(bytes), expected);
     }
 }

@@ -367,7 +367,7 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
             "time": time,
             "index": restored.index,
             "data": data.display().to_string(),
-            "store_id": output::hex(&restored.store_id),
+            "store_id": hex::encode(restored.store_id),
             "has_keys": base.has_keys(),
         }));
     }

@@ -148,7 +148,7 @@ const fn is_corruption(finding: &Finding) -> bool {
 
 fn to_json(report: &VerifyReport, owner: Owner) -> Value {
     json!({
-        "store_id": output::hex(&report.store),
+        "store_id": hex::encode(report.store),
         "cluster_member": owner == Owner::Member,
         "recovery_epoch": report.epoch,
         "segments": report.segments,
@@ -177,7 +177,7 @@ fn finding_json(finding: &Finding, owner: Owner) -> Value {
 fn print_report(report: &VerifyReport, owner: Owner) -> Result<(), Failure> {
     let none = || "none".to_owned();
     output::fields(&[
-        ("store", output::hex(&report.store)),
+        ("store", hex::encode(report.store)),
         ("epoch", report.epoch.to_string()),
         ("segments", report.segments.to_string()),
         ("entries", report.entries.to_string()),

@@ -44,7 +44,7 @@ use crate::values::duration;
 /// Send messages.
 ///
 /// Each TEXT is one message, as is each line of a file or of standard input. Line endings and byte-order marks are
-/// removed, UTF-16 and UTF-32 are converted to UTF-8, and blank lines are skipped. A payload is at most 16 MiB.
+/// removed, UTF-16 with a mark is converted to UTF-8, and blank lines are skipped. A payload is at most 16 MiB.
 /// If TRACEPARENT is set, the messages become part of that trace.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

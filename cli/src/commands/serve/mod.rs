@@ -21,7 +21,6 @@ use crate::output::{self, Format};
 use crate::process::logging::{self, LogFormat, log_to_stderr};
 use crate::process::signal::Signals;
 use crate::process::{build, parent, platform};
-use crate::values::text::edit_distance;
 
 /// Run the broker.
 ///
@@ -255,7 +254,7 @@ fn load_with_warnings(
     let warnings = loaded.unknown_variables.iter().map(|name| {
         // A name that lacks only its first words is closer than any misspelling.
         let ending = name.trim_start_matches("MILLPOND_BROKER");
-        let measure = |known: &'static str| (edit_distance(name, known), known);
+        let measure = |known: &'static str| (strsim::levenshtein(name, known), known);
         let longer = variable_names().filter(|known| known.ends_with(ending));
         let closest = longer.map(measure).min().or_else(|| {
             let nearest = variable_names().map(measure).min();

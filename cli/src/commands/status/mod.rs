@@ -110,7 +110,7 @@ fn fields(view: &StatusView) -> [(&'static str, String); 7] {
             "broker",
             format!("{ready}, version {}, up {}", view.broker_version, format_ms(view.uptime_ms)),
         ),
-        ("store", format!("{}, epoch {}", output::hex(&view.store_id), view.recovery_epoch)),
+        ("store", format!("{}, epoch {}", hex::encode(view.store_id), view.recovery_epoch)),
         ("connections", view.connections.to_string()),
         ("log", format!("{} in {} segments", size::format(view.log_bytes), view.segments)),
         ("watermark", format!("durable {} of {} appended", view.durable, view.appended)),

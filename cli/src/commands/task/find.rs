@@ -17,7 +17,6 @@ use millpond_protocol::name;
 use super::words::queue_name;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::values::text::edit_distance;
 
 /// The subscription that the libraries give every queue.
 pub const RUN: &str = "run";
@@ -334,7 +333,7 @@ fn similar<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a st
     let edits_max = (wanted.chars().count() / 3).clamp(1, 3);
     let close = names.filter_map(|name| {
         let lower = name.to_lowercase();
-        let edits = edit_distance(&wanted, &lower);
+        let edits = strsim::levenshtein(&wanted, &lower);
         (edits <= edits_max || lower.contains(&wanted)).then_some((edits, name))
     });
     let close = BTreeSet::from_iter(close).into_iter().take(SUGGESTIONS_MAX);

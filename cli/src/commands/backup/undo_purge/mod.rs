@@ -102,7 +102,7 @@ async fn undo(args: &UndoPurgeArgs, client: &Client, global: &GlobalArgs) -> Res
     drop(meter);
 
     let status = client.status().await?;
-    if output::hex(&status.store_id) != purged.store_id {
+    if hex::encode(status.store_id) != purged.store_id {
         return Err(Failure::Refused(
             "these backups are not of this broker, so it is unknown which of their jobs it has; a restored broker needs \
              backups of its own"

@@ -59,7 +59,7 @@ impl Verbatim {
     }
 }
 
-/// Parses JSON in UTF-8, UTF-16 or UTF-32, with or without a byte order mark. Returns `None` for a blank body.
+/// Parses JSON in UTF-8, or in UTF-16 with a byte-order mark. Returns `None` for a blank body.
 pub(crate) fn parse(body: Bytes, verbatim: Verbatim) -> Result<Option<Unread>, Refusal> {
     let mut text = Vec::from(body);
     if text.iter().take(4).any(|&byte| byte == 0 || byte >= 0x80) {

@@ -156,12 +156,12 @@ fn encodings_and_line_endings_do_not_matter() {
         marked.as_bytes().to_vec(),
         marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-        text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
     ] {
         let expected = json!({"payload": "caf\u{e9} \u{1f986}"});
         assert_eq!(plain(&body).unwrap(), Some(expected));
     }
     assert_eq!(plain("\u{feff}\r\n".as_bytes()).unwrap(), None);
+    assert!(message(b"[\0]\0").contains("UTF-16 without a byte-order mark"));
     assert!(message(b"[\"caf\xe9\"]").contains("save it as UTF-8"));
 }
 

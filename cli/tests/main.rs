@@ -6,8 +6,10 @@
 
 mod admin;
 mod bad_record;
+mod bench;
 mod closed_output;
 mod common;
+mod demo;
 mod errors;
 mod host;
 #[path = "../../tests/common/http.rs"]
@@ -17,6 +19,7 @@ mod kill;
 mod machine;
 mod memory;
 mod over_http;
+mod push_allow;
 mod released;
 mod salvage;
 mod stalled_output;

@@ -1,10 +1,8 @@
 //! Tests of the administrative commands: counts of affected messages, conflicting settings and confirmation prompts.
 
 mod apply;
-mod bench;
 mod bulk;
 mod counts;
-mod demo;
 mod dry_run;
 mod exactly_once;
 mod find;
@@ -16,7 +14,6 @@ mod ledger;
 mod positions;
 mod prompts;
 mod push;
-mod push_allow;
 mod settings;
 mod steps;
 mod tokens;

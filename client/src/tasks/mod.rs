@@ -15,7 +15,6 @@
 //! The broker applies attempts, backoff, outages and limits. Only the rules that need the application's code are here.
 
 mod ack_sends;
-mod attempt;
 mod calls;
 mod codec;
 pub(crate) mod dead;
@@ -27,7 +26,6 @@ pub(crate) mod parts;
 pub(crate) mod policy;
 mod producers;
 pub(crate) mod queue;
-mod registration;
 pub(crate) mod registry;
 mod saves;
 pub(crate) mod send;
@@ -36,7 +34,6 @@ mod steps;
 mod stored_form;
 mod stored_sends;
 pub(crate) mod summary;
-mod timeout;
 mod tree;
 mod waits;
 pub(crate) mod worker;

@@ -1,5 +1,9 @@
 //! The worker of tasks: a registration, and one ordinary worker for each queue.
 
+mod attempt;
+mod registration;
+mod timeout;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -11,9 +15,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::attempt::Router;
+use self::attempt::Router;
+use self::registration::{Registration, Series};
 use super::dead::HookWorker;
-use super::registration::{Registration, Series};
 use super::registry::{Catalog, Tasks};
 use super::{SUBSCRIPTION, calls};
 use crate::backoff::{RetryBackoff, RetryLog, random};

@@ -18,11 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::job::Effects;
-use super::registry::{Handler, OutageTest};
 use super::timeout::{Clock, time_is_up, time_out_if_blocked, wait_for_work};
-use super::tree::JobTree;
-use super::{codec, producers, saves, steps};
 use crate::backoff::WARNING_EVERY;
 use crate::client::Client;
 use crate::consumer::delivery::{Nack, Reject};
@@ -31,6 +27,10 @@ use crate::consumer::outcome::{IntoOutcome, OUTAGE_CODE, Outcome};
 use crate::consumer::settle::Report;
 use crate::limits::TASK_ABORT_TIMEOUT_MIN;
 use crate::message::received::{Received, TASK_HEADER};
+use crate::tasks::job::Effects;
+use crate::tasks::registry::{Handler, OutageTest};
+use crate::tasks::tree::JobTree;
+use crate::tasks::{codec, producers, saves, steps};
 
 /// A job that does not fit waits for 1 s, and for twice as long each further time, up to this. From feature level 6 on, the
 /// broker keeps that count.

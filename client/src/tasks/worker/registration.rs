@@ -14,14 +14,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::calls::{self, ItemError};
-use super::policy::TaskPolicy;
-use super::registry::{Catalog, without_nulls};
-use super::{SUBSCRIPTION, millis, queue, random_name};
 use crate::backoff::{RetryBackoff, random};
 use crate::client::Client;
 use crate::consumer::driver::RegisteredWorker;
 use crate::error::Error;
+use crate::tasks::calls::{self, ItemError};
+use crate::tasks::policy::TaskPolicy;
+use crate::tasks::registry::{Catalog, without_nulls};
+use crate::tasks::{SUBSCRIPTION, millis, queue, random_name};
 
 /// The wait after a failed heartbeat or declaration, and the shortest one between any two.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

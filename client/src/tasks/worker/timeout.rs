@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::job::{Effects, EffectsState};
 use crate::consumer::delivery::Nack;
 use crate::consumer::job::Job;
 use crate::consumer::outcome::in_step;
+use crate::tasks::job::{Effects, EffectsState};
 
 /// How long the worker's runtime may be late, because a thread is blocked, before that changes an outcome.
 const BLOCKED_GRACE: Duration = Duration::from_secs(1);

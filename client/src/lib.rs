@@ -1,6 +1,39 @@
 //! The Tokio client for Millpond, a durable message queue with retries and dead letters.
 //!
-//! A *task* is a struct of arguments, and its handler is an async function:
+//! A *producer* publishes messages to a topic, and a *consumer* receives them from a subscription of that topic:
+//!
+//! ```no_run
+//! use millpond_client::{Client, Message, Nack, StartAt, SubscriptionConfig, TopicConfig};
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let client = Client::from_env().await?;
+//!     client.ensure_topic("orders", TopicConfig::default()).await?;
+//!     let policy = SubscriptionConfig { max_attempts: 5, ..SubscriptionConfig::default() };
+//!     client.ensure_subscription("orders", "billing", policy, StartAt::Earliest).await?;
+//!
+//!     // A send returns once the message is on disk.
+//!     let producer = client.producer("orders").open().await?;
+//!     producer.send(Message::new("order 7")).await?;
+//!
+//!     let mut billing = client.subscribe("orders", "billing").open().await?;
+//!     while let Some(delivery) = billing.next().await {
+//!         let delivery = delivery?;
+//!         match bill(delivery.payload()).await {
+//!             Ok(()) => delivery.ack().await?,
+//!             // It is retried with backoff, and becomes a dead letter after its fifth failure.
+//!             Err(error) => delivery.nack(Nack::new(error.to_string())).await?,
+//!         }
+//!     }
+//!     Ok(())
+//! }
+//! # async fn bill(_: &[u8]) -> std::io::Result<()> { Ok(()) }
+//! ```
+//!
+//! # Tasks
+//!
+//! Tasks are built on topics, and add typed arguments and results. A *task* is a struct of arguments, and its handler is an
+//! async function:
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -46,16 +79,25 @@
 //! # impl Bank { async fn charge(&self, _: u64) -> Result<String, BankError> { Err(BankError) } }
 //! ```
 //!
-//! Tasks share their queues with the Python and TypeScript libraries. Below them are topics and subscriptions, which you
-//! can also use directly, with messages of any format.
+//! Tasks share their queues with the Python and TypeScript libraries.
 //!
 //! # Where to start
+//!
+//! For topics:
+//!
+//! | To | Use |
+//! |---|---|
+//! | connect | [`Client`], [`ClientBuilder`], [`Error`] |
+//! | declare topics and subscriptions | [`Client::ensure_topic`], [`TopicConfig`], [`SubscriptionConfig`], [`SubscriptionRules`] |
+//! | publish | [`Producer`], [`Message`] |
+//! | run a handler for each message | [`WorkerBuilder`], [`Job`] |
+//! | settle messages yourself | [`Subscription`], [`Delivery`] |
+//! | read in order and commit offsets | [`StreamSubscription`], [`StreamCheckpoint`] |
 //!
 //! For tasks:
 //!
 //! | To | Use |
 //! |---|---|
-//! | connect | [`Client`], [`ClientBuilder`], [`Error`] |
 //! | declare a task, with its retries, limits and schedule | [`Task`], [`TaskPolicy`], [`QueueSettings`], [`ScheduleSettings`] |
 //! | run tasks | [`Tasks`], [`Client::task_worker`], [`RunningWorker`] |
 //! | write a handler, resume it in steps, or test it | [`TaskJob`], [`HandlerError`], [`HandlerResultExt`] |
@@ -63,20 +105,10 @@
 //! | send a job: now, later, after others, or in a database transaction | [`Client::send`], [`NewJob`] |
 //! | get a job's result, or cancel it | [`JobHandle`], [`JobSummary`], [`JobPhase`], [`JobError`] |
 //!
-//! For plain topics:
-//!
-//! | To | Use |
-//! |---|---|
-//! | declare topics and subscriptions | [`Client::ensure_topic`], [`TopicConfig`], [`SubscriptionConfig`], [`SubscriptionRules`] |
-//! | publish | [`Producer`], [`Message`] |
-//! | run a handler for each message | [`WorkerBuilder`], [`Job`] |
-//! | settle messages yourself | [`Subscription`], [`Delivery`] |
-//! | read in order and commit offsets | [`StreamSubscription`], [`StreamCheckpoint`] |
-//!
 //! [`admin`] has the types with which a program inspects and manages a broker, and [`limits`] has the limits and defaults.
 //! To test against a real broker, use `EmbeddedBroker` in the `millpond-broker` crate.
 //!
-//! The package's `examples` directory has complete tasks, an outage, a producer, worker, outbox relay, stream reader and test.
+//! The package's `examples` directory has complete programs for a running broker: `producer`, `worker`, `stream` and `outbox`.
 //!
 //! # Guarantees
 //!
@@ -103,19 +135,24 @@
 #[cfg(not(any(feature = "ring", feature = "aws-lc-rs")))]
 compile_error!("millpond-client needs its feature `ring` or `aws-lc-rs`");
 
-pub mod admin;
 mod backoff;
 mod client;
 mod compat;
 mod completion;
 mod connection;
-mod consumer;
 mod error;
 pub mod limits;
 mod message;
-mod producer;
-mod tasks;
 mod transport;
+
+// The documentation lists the methods of `Client` in the order of these modules. Blank lines keep rustfmt from sorting them.
+mod producer;
+
+mod consumer;
+
+mod tasks;
+
+pub mod admin;
 
 /// The items that only Millpond's own programs use. They may change in any release.
 #[doc(hidden)]

@@ -6,6 +6,7 @@ use crate::client::Client;
 use crate::error::Error;
 
 #[doc(hidden)]
+/// # Backups
 impl Client {
     pub async fn begin_backup(&self, call: &BeginBackup) -> Result<BackupPlan, Error> {
         self.call(call).await

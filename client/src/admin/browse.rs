@@ -11,6 +11,7 @@ use crate::admin::PeekPage;
 use crate::client::Client;
 use crate::error::Error;
 
+/// # Inspecting a subscription's messages
 impl Client {
     /// Returns one page of the messages at or after `from` that a consumer could get now. Takes no lease.
     /// [`read_messages`](Self::read_messages) returns their contents.

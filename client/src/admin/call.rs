@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::connection::control::{ControlRequest, ControlResponse};
 use crate::error::Error;
 
+/// # Previews, replays and dry runs
 impl Client {
     /// Counts the messages that a purge, a deletion, a seek or an update would affect now. Changes nothing. For an update
     /// that also changes rules, use [`preview_subscription_update`](Self::preview_subscription_update).

@@ -8,6 +8,7 @@ use millpond_protocol::call::{
 use crate::client::Client;
 use crate::error::Error;
 
+/// # Managing a cluster
 impl Client {
     /// Returns the members of the cluster and their state, as the leader sees them.
     ///

@@ -49,6 +49,7 @@ impl DeadLetterMatches {
     }
 }
 
+/// # Changing messages, and bulk actions
 impl Client {
     /// Returns up to `limit` (at most 1,000) of the selected unfinished messages, from offset `from` on. Takes no lease.
     ///

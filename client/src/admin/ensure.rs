@@ -18,6 +18,7 @@ macro_rules! differences {
     }};
 }
 
+/// # Declaring topics and subscriptions
 impl Client {
     /// Creates a topic unless it exists, and returns it. Never changes an existing topic.
     ///

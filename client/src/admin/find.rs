@@ -9,6 +9,7 @@ use millpond_protocol::call::{
 use crate::client::Client;
 use crate::error::Error;
 
+/// # Finding messages
 impl Client {
     /// Returns up to `limit` (at most 1,000) of the messages that match, newest first, each with its state in every
     /// subscription. `from` is the `next` of the previous page. A finished message is found while its topic retains it.

@@ -27,6 +27,7 @@ pub struct Probe {
     pub error: Option<Error>,
 }
 
+/// # Health and disk space
 impl Client {
     /// Returns the problems of the broker, or of all members of its cluster, each with its remedy.
     ///

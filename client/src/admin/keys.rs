@@ -5,6 +5,7 @@ use millpond_protocol::call::{KeyList, ListKeys};
 use crate::client::Client;
 use crate::error::Error;
 
+/// # Keys
 impl Client {
     /// Returns up to `limit` (at most 1,000) of the keys that have unfinished messages or are blocked by dead letters.
     ///

@@ -97,6 +97,7 @@ macro_rules! expect_response {
     };
 }
 
+/// # Managing topics, subscriptions and dead letters
 impl Client {
     /// Checks that the broker responds.
     pub async fn ping(&self) -> Result<(), Error> {

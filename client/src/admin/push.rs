@@ -6,6 +6,7 @@ use millpond_protocol::call::{PushSecrets, RetirePushSecret, RotatePushSecret, S
 use crate::client::Client;
 use crate::error::Error;
 
+/// # Push secrets
 impl Client {
     /// Returns the active secrets of a queue subscription, whether or not it has a URL yet.
     ///

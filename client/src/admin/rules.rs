@@ -51,6 +51,7 @@ pub struct SubscriptionDetails {
     pub declared: Vec<DeclaredSetting>,
 }
 
+/// # Rules of topics and subscriptions
 impl Client {
     /// Creates a topic with rules, in one atomic step.
     ///

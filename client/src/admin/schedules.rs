@@ -16,6 +16,7 @@ use crate::limits::LIST_PAGES_MAX;
 const MEMORY_RETRIES_MAX: usize = 100;
 const MEMORY_WAIT: Duration = Duration::from_millis(100);
 
+/// # Schedules
 impl Client {
     /// Creates a schedule that publishes to `topic`. Its name must be unique among the schedules of all topics.
     ///

@@ -5,6 +5,7 @@ use millpond_protocol::call::{ShowStats, Stats, StatsSpan};
 use crate::client::Client;
 use crate::error::Error;
 
+/// # Statistics
 impl Client {
     /// Returns the rates, backlogs and times of a subscription, of a topic, or of all topics that the token may see.
     ///

@@ -9,6 +9,7 @@ use millpond_protocol::call::{
 use crate::client::Client;
 use crate::error::Error;
 
+/// # Managing tasks and workers
 impl Client {
     /// Returns a page of the tasks of the queues that the token may read or consume. To get the next page, raise `skip`
     /// by the length of this one.

@@ -55,6 +55,7 @@ impl TokenOptions {
     }
 }
 
+/// # Scoped tokens
 impl Client {
     /// Creates an API token with restrictions, and returns it with its SQS key pair. The token cannot be read again.
     ///

@@ -329,6 +329,7 @@ impl Drop for ClientInner {
     }
 }
 
+/// # Connecting and closing
 impl Client {
     /// Returns a builder with the default settings.
     #[must_use]

@@ -53,6 +53,7 @@ pub struct SubscribeBuilder {
     waits_for_token: bool,
 }
 
+/// # Consuming
 impl Client {
     /// Returns a builder for a consumer of a subscription.
     pub fn subscribe(

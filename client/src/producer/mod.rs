@@ -54,6 +54,7 @@ pub struct ProducerBuilder {
 /// A function that returns the trace context of its caller.
 type CurrentContext = fn() -> Option<TraceContext>;
 
+/// # Publishing
 impl Client {
     /// Returns a builder for a producer that publishes to `topic`.
     pub fn producer(&self, topic: impl Into<String>) -> ProducerBuilder {

@@ -28,6 +28,7 @@ const LAST_LOOK: Duration = Duration::from_secs(2);
 /// How often a cancel follows a job that has changed meanwhile.
 const CANCEL_TRIES_MAX: usize = 8;
 
+/// # Following jobs
 impl Client {
     /// Returns the handle of the job with this [ID](JobHandle::id). It does no I/O. A job of another task is unknown.
     pub fn job<T: Task>(&self, id: impl Into<String>) -> JobHandle<T> {

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::message::inherited_trace;
 use crate::message::received::TASK_HEADER;
 
+/// # Sending jobs
 impl Client {
     /// Sends a job when the returned value is awaited. Set its options before that. The task's queue is created if it is
     /// missing.

@@ -26,6 +26,7 @@ use crate::consumer::worker::{OpenWorker, WorkerStats};
 use crate::error::Error;
 use crate::limits::{SETTING_MAX, TASK_CONCURRENCY, TASK_CONCURRENCY_MAX, TASK_DRAIN_TIMEOUT};
 
+/// # Running tasks
 impl Client {
     /// Returns a builder for a worker that runs the jobs of these tasks, and of no others.
     pub fn task_worker<S>(&self, tasks: Tasks<S>) -> TaskWorkerBuilder {

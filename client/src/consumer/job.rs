@@ -11,10 +11,11 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::delivery::{Extender, SettleReceipt};
+use super::error_hints::DecodeErrorTracker;
 use super::settle::Report;
 use crate::client::{Client, ClientInner};
 use crate::error::Error;
-use crate::message::json::{DecodeError, DecodeErrorTracker};
+use crate::message::json::DecodeError;
 use crate::message::received::Received;
 
 /// A delivery passed to a handler. The worker settles it according to the handler's return value.

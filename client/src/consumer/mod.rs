@@ -7,6 +7,7 @@ pub(crate) mod ack_and_publish;
 pub(crate) mod checkpoint;
 pub(crate) mod delivery;
 pub(crate) mod driver;
+pub(crate) mod error_hints;
 pub(crate) mod job;
 pub(crate) mod outcome;
 pub(crate) mod outputs_call;

@@ -1,6 +1,5 @@
 //! Handler results: the [`Outcome`] of a job, and the return types that convert into one.
 
-use std::cell::Cell;
 use std::error::Error as StdError;
 use std::fmt::{self, Display};
 use std::time::Duration;
@@ -9,8 +8,9 @@ use millpond_protocol::error_text::prefix;
 use millpond_protocol::limits::REASON_BYTES_MAX;
 
 use super::delivery::{Nack, Reject};
+use super::error_hints::{self, DecodeErrorTracker};
 use super::unreachable::causes;
-use crate::message::json::{DecodeError, DecodeErrorTracker};
+use crate::message::json::DecodeError;
 
 /// The code of a failure that means an outage. It is `EX_UNAVAILABLE` of `sysexits.h`.
 pub(crate) const OUTAGE_CODE: u32 = 69;
@@ -67,20 +67,10 @@ impl<T: IntoOutcome, E: Display> IntoOutcome for Result<T, E> {
             Ok(done) => return done.into_outcome(),
             Err(error) => error,
         };
-        DISPLAYED.set(None);
-        // The alternate format makes an `anyhow::Error` include its causes.
-        let reason = format!("{error:#}");
-        let (retry, code) = DISPLAYED.take().unwrap_or((Retry::WithBackoff, 0));
+        let (reason, decision) = error_hints::display(&error);
+        let (retry, code) = decision.unwrap_or((Retry::WithBackoff, 0));
         retry.outcome(reason, code)
     }
-}
-
-thread_local! {
-    /// The retry decision and the code of the [`HandlerError`] that this thread has last displayed.
-    ///
-    /// The implementation above covers every `Display` type, so `HandlerError` cannot have its own. Nor can the error be
-    /// downcast there, because it may borrow. Its `Display` is thus the only way for it to pass its decision on.
-    static DISPLAYED: Cell<Option<(Retry, u32)>> = const { Cell::new(None) };
 }
 
 /// A handler failure that also says whether and when to retry.
@@ -117,7 +107,7 @@ pub struct HandlerError {
 type BoxError = Box<dyn StdError + Send + Sync>;
 
 #[derive(Copy, Clone, Debug)]
-enum Retry {
+pub(super) enum Retry {
     WithBackoff,
     After(Duration),
     Released(Duration),
@@ -290,7 +280,7 @@ impl IntoOutcome for HandlerError {
 impl Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reason = self.reason();
-        DISPLAYED.set(Some((self.decision(), self.sent_code())));
+        error_hints::note_displayed(self.decision(), self.sent_code());
         f.pad(&reason)
     }
 }

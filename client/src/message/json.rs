@@ -1,6 +1,6 @@
-//! Decodes JSON payloads, and tracks decode errors so that a worker can tell when a handler returns one.
+//! Decodes JSON payloads.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
 use serde::Deserialize;
 
@@ -12,8 +12,8 @@ use serde::Deserialize;
 #[error("the payload cannot be decoded as JSON: {cause}")]
 pub struct DecodeError {
     cause: serde_json::Error,
-    /// Counted by the job's [`DecodeErrorTracker`] for as long as this error exists.
-    job: Weak<()>,
+    /// Lets the job's worker count this error for as long as it exists. See `consumer/error_hints.rs`.
+    pub(crate) job: Weak<()>,
 }
 
 impl DecodeError {
@@ -26,23 +26,4 @@ impl DecodeError {
 
 pub(crate) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, DecodeError> {
     serde_json::from_slice(payload).map_err(|cause| DecodeError { cause, job: Weak::new() })
-}
-
-/// Counts the [`DecodeError`]s of one job that have not been dropped yet.
-///
-/// A handler's error type only has to implement `Display`, so the worker cannot downcast it. The count lets the worker
-/// find a `DecodeError` inside any wrapper, such as `anyhow::Error` or the application's own enum: if the count falls
-/// when the handler's return value is dropped, that value contained one.
-#[derive(Clone, Default)]
-pub(crate) struct DecodeErrorTracker(Arc<()>);
-
-impl DecodeErrorTracker {
-    pub fn track(&self, mut error: DecodeError) -> DecodeError {
-        error.job = Arc::downgrade(&self.0);
-        error
-    }
-
-    pub fn live_errors(&self) -> usize {
-        Arc::weak_count(&self.0)
-    }
 }

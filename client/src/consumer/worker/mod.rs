@@ -25,6 +25,7 @@ use self::failures::FailureLog;
 use self::gate::Gate;
 use self::running::{Running, TaskEnd};
 use super::delivery::{Delivery, Lease, Nack, SettleReceipt, release};
+use super::error_hints::DecodeErrorTracker;
 use super::job::{Job, JobOutputs, JobSource, SharedOutputs};
 use super::outcome::{IntoOutcome, Outcome, outcome_of};
 use super::session::Session;
@@ -33,7 +34,6 @@ use super::{SubscribeBuilder, Subscription};
 use crate::error::Error;
 use crate::limits::{DRAIN_TIMEOUT, DROPPED_DELAY_MS};
 use crate::message::inherited_trace;
-use crate::message::json::DecodeErrorTracker;
 
 /// How long a stopping worker waits for the handlers that it has cancelled. A blocking handler is left behind.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -16,7 +16,7 @@ pub async fn serve(role: Role, args: &Args) -> Result<()> {
     let dir = args.dir.as_deref().context("--child requires --dir")?;
     match role {
         Role::Broker | Role::LargeBroker | Role::ApiBroker => broker(role, dir, args.mtu).await,
-        Role::BackupJob => Box::pin(crate::workloads::backup::run_job(dir)).await,
+        Role::BackupOperation => Box::pin(crate::workloads::backup::run_operation(dir)).await,
         Role::QuinnSink | Role::ProgramSink => sink(role, dir, args.mtu).await,
     }
 }

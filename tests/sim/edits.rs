@@ -9,7 +9,7 @@ use millpond_protocol::call::{
 };
 use millpond_queue::Queue;
 
-use crate::history::{Edit, EditKind, Event, JobSeen};
+use crate::history::{BulkActionSeen, Edit, EditKind, Event};
 use crate::observe::{self, SimShard};
 use crate::sessions::InputNote;
 use crate::world::World;
@@ -169,7 +169,7 @@ impl World {
     }
 
     fn record_job(&mut self, status: &JobStatus) {
-        self.record(Event::Job(JobSeen {
+        self.record(Event::BulkAction(BulkActionSeen {
             job: status.job,
             changed: status.changed,
             is_finished: status.state == JobState::Finished,

@@ -32,7 +32,7 @@ pub enum Role {
     #[value(alias = "bare-sink")]
     ProgramSink,
     /// No server: one backup or restore, of the `backup` workload.
-    BackupJob,
+    BackupOperation,
 }
 
 /// The details that a client needs to connect to a child.

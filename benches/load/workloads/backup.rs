@@ -24,11 +24,11 @@ use crate::harness::settings::WINDOW_DEEP;
 use crate::workloads::publish::{self, Pipeline};
 
 const MESSAGE_BYTES: usize = 1_024;
-const JOB_FILE: &str = "backup-job.json";
+const OPERATION_FILE: &str = "backup-operation.json";
 
 /// The work of a child process.
 #[derive(Serialize, Deserialize)]
-enum Job {
+enum Operation {
     Create {
         broker: ListenInfo,
         to: PathBuf,
@@ -70,7 +70,7 @@ pub async fn backup_and_restore(bench: &Bench<'_>) -> Result<Sample> {
     let scratch = tempfile::tempdir_in(bench.settings.dir())?;
     let broker = bench.broker.listen.clone();
     let under = scratch.path().to_owned();
-    let mut backups = spawn(scratch.path(), &Job::Repeat { broker, under })?;
+    let mut backups = spawn(scratch.path(), &Operation::Repeat { broker, under })?;
     let during = publish_to(bench, &client, "during").await?;
     ensure!(backups.try_wait()?.is_none(), "the backup failed during the measurement");
     backups.kill().await?;
@@ -91,17 +91,17 @@ pub async fn backup_and_restore(bench: &Bench<'_>) -> Result<Sample> {
         .with("quarter_broker_mib", quarter.broker_mib))
 }
 
-/// The entry point of a child process: runs the job that is described in `dir`.
-pub async fn run_job(dir: &Path) -> Result<()> {
-    match serde_json::from_slice(&std::fs::read(dir.join(JOB_FILE))?)? {
-        Job::Create { broker, to } => create(&broker, to).await,
-        Job::Repeat { broker, under } => {
+/// The entry point of a child process: runs the operation that is described in `dir`.
+pub async fn run_operation(dir: &Path) -> Result<()> {
+    match serde_json::from_slice(&std::fs::read(dir.join(OPERATION_FILE))?)? {
+        Operation::Create { broker, to } => create(&broker, to).await,
+        Operation::Repeat { broker, under } => {
             for number in 0_u64.. {
                 create(&broker, under.join(number.to_string())).await?;
             }
             Ok(())
         }
-        Job::Restore { from, data } => {
+        Operation::Restore { from, data } => {
             let repository = Repository::open(&Location::Directory(from))?;
             let selected = repository.select(Moment::Newest).await?;
             let builder = Broker::builder(Config { data, ..Config::default() });
@@ -119,13 +119,13 @@ async fn costs(bench: &Bench<'_>) -> Result<Costs> {
     let broker_peak = AnonPeak::watch(bench.broker.pid);
     let broker = bench.broker.listen.clone();
     let to = path("backups");
-    let (create, create_mib) = run(scratch.path(), &Job::Create { broker, to }).await?;
+    let (create, create_mib) = run(scratch.path(), &Operation::Create { broker, to }).await?;
     let broker_mib = mib(broker_peak.finish());
 
     // Both read from the page cache, and both end with their files on the disk.
     let from = path("backups");
     let data = path("restored");
-    let (restore, restore_mib) = run(scratch.path(), &Job::Restore { from, data }).await?;
+    let (restore, restore_mib) = run(scratch.path(), &Operation::Restore { from, data }).await?;
     let began = Instant::now();
     let mut copy = Command::new("sh");
     copy.args(["-c", "cp -r --reflink=never restored copy && sync --file-system copy"]);
@@ -141,10 +141,10 @@ async fn publish_to(bench: &Bench<'_>, client: &Client, topic: &str) -> Result<S
     driver::measure(bench.settings.timing, MESSAGE_BYTES, pipeline, bench.server()).await
 }
 
-/// Runs a job to its end, and returns its duration and its peak memory in MiB.
-async fn run(dir: &Path, job: &Job) -> Result<(Duration, f64)> {
+/// Runs an operation to its end, and returns its duration and its peak memory in MiB.
+async fn run(dir: &Path, operation: &Operation) -> Result<(Duration, f64)> {
     let began = Instant::now();
-    let mut child = spawn(dir, job)?;
+    let mut child = spawn(dir, operation)?;
     let peak = AnonPeak::watch(child.id().context("the child process exited immediately")?);
     let status = child.wait().await?;
     let took = began.elapsed();
@@ -152,10 +152,10 @@ async fn run(dir: &Path, job: &Job) -> Result<(Duration, f64)> {
     Ok((took, mib(peak.finish())))
 }
 
-fn spawn(dir: &Path, job: &Job) -> Result<Child> {
-    std::fs::write(dir.join(JOB_FILE), serde_json::to_vec(job)?)?;
+fn spawn(dir: &Path, operation: &Operation) -> Result<Child> {
+    std::fs::write(dir.join(OPERATION_FILE), serde_json::to_vec(operation)?)?;
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--child", "backup-job", "--dir"]).arg(dir);
+    command.args(["--child", "backup-operation", "--dir"]).arg(dir);
     Ok(command.env_remove(TUNABLES).kill_on_drop(true).spawn()?)
 }
 

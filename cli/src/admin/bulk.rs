@@ -15,7 +15,7 @@ use crate::output::progress;
 use crate::output::{self, Format};
 
 /// How often a command that waits asks for the bulk action's progress.
-const JOB_POLL: Duration = Duration::from_millis(100);
+const PROGRESS_POLL: Duration = Duration::from_millis(100);
 
 /// How far a command takes its bulk action.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -179,11 +179,11 @@ pub async fn follow(
             "bulk action {job}: {changed} changed (Ctrl-C leaves it running)"
         ));
         progress.set_position(percent.into());
-        tokio::time::sleep(JOB_POLL).await;
+        tokio::time::sleep(PROGRESS_POLL).await;
         status = match client.job_status(job).await {
             Ok(status) => status,
             // Repeating the command would start a second job, so this must not look like a retriable failure.
-            Err(cause) => return Err(Failure::JobUnwatched { job, cause }),
+            Err(cause) => return Err(Failure::BulkActionUnwatched { job, cause }),
         };
     }
     Ok(status)

@@ -88,7 +88,7 @@ pub enum Failure {
     #[error(
         "bulk action {job} has started, but its progress cannot be read: {cause}; follow it with `millpond bulk wait {job}`"
     )]
-    JobUnwatched { job: u64, cause: Error },
+    BulkActionUnwatched { job: u64, cause: Error },
     #[error(
         "a stream subscription is read in order, one message at a time, so it does not support --nack, --reject-exit-code or --concurrency"
     )]
@@ -199,7 +199,7 @@ impl Failure {
             Self::PartlyReturned { .. } | Self::NotReturned(_) => PARTIAL,
             Self::Outbox(millpond_outbox::Error::Url(_)) => USAGE,
             Self::Outbox(error) if error.is_retriable() => RETRY,
-            Self::JobUnwatched { .. } => OUTCOME_UNKNOWN,
+            Self::BulkActionUnwatched { .. } => OUTCOME_UNKNOWN,
             Self::Unapplied { done: 0, cause, .. } => cause.exit_code(),
             Self::Unapplied { .. } => PARTIAL,
             Self::Corrupt { .. } | Self::CorruptBackups { .. } | Self::Violated => CORRUPT,

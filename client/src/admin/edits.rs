@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::message::dead_letter::DeadLetter;
 
 /// How often [`Client::wait_for_job`] asks for the job's progress.
-const JOB_POLL: Duration = Duration::from_millis(100);
+const PROGRESS_POLL: Duration = Duration::from_millis(100);
 
 /// One page of selected dead letters. The broker limits the time of a search, so a page may be short or empty although
 /// more follow.
@@ -196,7 +196,7 @@ impl Client {
             if status.state != BulkActionState::Running {
                 return Ok(status);
             }
-            tokio::time::sleep(JOB_POLL).await;
+            tokio::time::sleep(PROGRESS_POLL).await;
         }
     }
 

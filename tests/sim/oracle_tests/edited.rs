@@ -46,7 +46,8 @@ fn a_rescheduled_message_waits_unless_a_later_edit_may_have_moved_it() {
 
 #[test]
 fn a_job_keeps_its_progress_and_finishes() {
-    let job = |changed, is_finished| Event::Job(JobSeen { job: 1, changed, is_finished });
+    let job =
+        |changed, is_finished| Event::BulkAction(BulkActionSeen { job: 1, changed, is_finished });
     let violated =
         |seen: &[Event]| violated_after(|events| drop(events.splice(1..1, seen.to_vec())));
     assert_eq!(violated(&[job(2, false), job(3, true)]), []);

@@ -6,7 +6,7 @@ use millpond_client::Timestamp;
 use serde_json::Value;
 
 use crate::output::Format;
-use crate::process::exec::Job;
+use crate::process::exec::CommandInput;
 
 /// The printable fields of a queue delivery, a stream message or a browsed message.
 pub struct ReceivedMessage<'a> {
@@ -38,9 +38,9 @@ impl ReceivedMessage<'_> {
     }
 
     /// Returns the data that an `--exec` command gets.
-    pub fn job(&self, topic: &str, subscription: &str) -> Job {
+    pub fn command_input(&self, topic: &str, subscription: &str) -> CommandInput {
         let header = |(name, value): &(&str, &[u8])| ((*name).to_owned(), value.to_vec());
-        Job {
+        CommandInput {
             topic: topic.to_owned(),
             subscription: subscription.to_owned(),
             offset: self.offset,

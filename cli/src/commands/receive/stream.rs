@@ -128,14 +128,14 @@ async fn execute(
     mut signals: Signals,
     format: Format,
 ) -> Result<(), Failure> {
-    let job = received(message).job(&args.topic, &args.subscription);
+    let input = received(message).command_input(&args.topic, &args.subscription);
     let grace_over = async {
         let stop = signals.requested().await;
         tokio::time::sleep(EXEC_GRACE).await;
         warn_unfinished(1, format);
         stop
     };
-    let stop = match runner.run(job, grace_over).await? {
+    let stop = match runner.run(input, grace_over).await? {
         CommandOutcome::Success => {
             log.succeeded();
             return Ok(());

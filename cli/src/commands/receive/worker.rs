@@ -162,7 +162,7 @@ impl Worker<'_> {
 
     async fn handle(&self, delivery: Delivery, is_last: bool) -> Handled {
         let args = self.args;
-        let job = received(&delivery).job(&args.topic, &args.subscription);
+        let input = received(&delivery).command_input(&args.topic, &args.subscription);
         let interruption = async {
             tokio::select! {
                 reason = delivery.must_stop() => StopReason::LeaseLost(reason),
@@ -171,9 +171,9 @@ impl Worker<'_> {
         };
         let mut output = None;
         let ended = match &args.forward {
-            None => self.runner.run(job, interruption).await,
+            None => self.runner.run(input, interruption).await,
             Some(topic) => {
-                let ended = self.runner.run_capturing(job, OUTPUT_BYTES_MAX, interruption).await;
+                let ended = self.runner.run_capturing(input, OUTPUT_BYTES_MAX, interruption).await;
                 ended.map(|(ended, captured)| {
                     output = captured.map(|captured| (topic, captured));
                     ended

@@ -36,7 +36,7 @@ use crate::output::{self, Format};
 
 /// The message data that is passed to a command.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub struct CommandInput {
     pub topic: String,
     pub subscription: String,
     pub offset: u64,
@@ -83,22 +83,22 @@ impl Runner {
     /// its standard output is gone.
     pub async fn run<Reason>(
         &self,
-        job: Job,
+        input: CommandInput,
         stop: impl Future<Output = Reason>,
     ) -> Result<CommandOutcome<Reason>, Failure> {
-        self.run_with(job, None, stop).await
+        self.run_with(input, None, stop).await
     }
 
     /// Like [`run`](Self::run), but collects up to `bytes_max` of the command's standard output instead of printing it.
     /// The output is returned if the command succeeds.
     pub async fn run_capturing<Reason>(
         &self,
-        job: Job,
+        input: CommandInput,
         bytes_max: usize,
         stop: impl Future<Output = Reason>,
     ) -> Result<(CommandOutcome<Reason>, Option<Result<Vec<u8>, CaptureError>>), Failure> {
         let (capture, stdout) = Capture::start(bytes_max).map_err(cannot_supervise)?;
-        Ok(match self.run_with(job, Some(stdout), stop).await? {
+        Ok(match self.run_with(input, Some(stdout), stop).await? {
             CommandOutcome::Success => (CommandOutcome::Success, Some(capture.finish().await)),
             outcome => (outcome, None),
         })
@@ -106,11 +106,11 @@ impl Runner {
 
     async fn run_with<Reason>(
         &self,
-        job: Job,
+        input: CommandInput,
         stdout: Option<OwnedFd>,
         stop: impl Future<Output = Reason>,
     ) -> Result<CommandOutcome<Reason>, Failure> {
-        let (_registered, mut link) = self.start(&job, stdout).await.map_err(cannot_supervise)?;
+        let (_registered, mut link) = self.start(&input, stdout).await.map_err(cannot_supervise)?;
         let mut shell = None;
         let mut why = None;
         let mut stop = std::pin::pin!(stop);
@@ -127,7 +127,7 @@ impl Runner {
                 }
             }
         };
-        let outcome = self.outcome(report, shell, why, job.offset)?;
+        let outcome = self.outcome(report, shell, why, input.offset)?;
         if matches!(outcome, CommandOutcome::Failure { .. }) && output::is_closed() {
             return Err(Failure::Stdout(io::ErrorKind::BrokenPipe.into()));
         }
@@ -136,12 +136,12 @@ impl Runner {
 
     async fn start(
         &self,
-        job: &Job,
+        input: &CommandInput,
         stdout: Option<OwnedFd>,
     ) -> io::Result<(children::Registered, WorkerEnd)> {
-        let (registered, socket) = children::spawn_supervisor(environment(job), stdout)?;
+        let (registered, socket) = children::spawn_supervisor(environment(input), stdout)?;
         let mut link = WorkerEnd::new(socket)?;
-        link.start(&self.command, self.kill_after, &job.payload).await?;
+        link.start(&self.command, self.kill_after, &input.payload).await?;
         Ok((registered, link))
     }
 
@@ -199,23 +199,23 @@ const fn cannot_supervise(error: io::Error) -> Failure {
     Failure::System { what: "cannot start the process that supervises the command", error }
 }
 
-fn environment(job: &Job) -> Vec<(String, OsString)> {
-    let mut variables = Vec::with_capacity(job.headers.len() + 5);
-    for (name, value) in &job.headers {
+fn environment(input: &CommandInput) -> Vec<(String, OsString)> {
+    let mut variables = Vec::with_capacity(input.headers.len() + 5);
+    for (name, value) in &input.headers {
         let name = format!("MILLPOND_HEADER_{}", variable(name));
         variables.push((name, os_string(value)));
     }
-    let headers = job.headers.iter().map(|(name, value)| (&**name, &**value));
+    let headers = input.headers.iter().map(|(name, value)| (&**name, &**value));
     if let Some(context) = TraceContext::from_headers(headers) {
         let headers = context.headers();
         variables.extend(headers.map(|(name, value)| (variable(&name), value.into())));
     }
     variables.extend([
-        ("MILLPOND_TOPIC".to_owned(), job.topic.clone().into()),
-        ("MILLPOND_SUBSCRIPTION".to_owned(), job.subscription.clone().into()),
-        ("MILLPOND_OFFSET".to_owned(), job.offset.to_string().into()),
-        ("MILLPOND_ATTEMPT".to_owned(), job.attempt.to_string().into()),
-        ("MILLPOND_KEY".to_owned(), os_string(&job.key)),
+        ("MILLPOND_TOPIC".to_owned(), input.topic.clone().into()),
+        ("MILLPOND_SUBSCRIPTION".to_owned(), input.subscription.clone().into()),
+        ("MILLPOND_OFFSET".to_owned(), input.offset.to_string().into()),
+        ("MILLPOND_ATTEMPT".to_owned(), input.attempt.to_string().into()),
+        ("MILLPOND_KEY".to_owned(), os_string(&input.key)),
     ]);
     variables
 }

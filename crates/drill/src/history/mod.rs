@@ -252,7 +252,7 @@ pub enum Event {
         changed: Vec<u64>,
     },
     /// The durable progress of a job of edits.
-    Job(JobSeen),
+    BulkAction(BulkActionSeen),
 
     /// An admin operation. It is recorded when the shard receives it and again once it is applied. A crash in between
     /// leaves it unknown whether it was applied.
@@ -405,7 +405,7 @@ pub enum EditKind {
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct JobSeen {
+pub struct BulkActionSeen {
     pub job: u64,
     pub changed: u64,
     pub is_finished: bool,

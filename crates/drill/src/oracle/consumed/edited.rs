@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{Ack, Consumed, SubState};
-use crate::history::{Delivery, Edit, EditKind, Event, JobSeen, SubNo};
+use crate::history::{BulkActionSeen, Delivery, Edit, EditKind, Event, SubNo};
 use crate::oracle::Invariant::I15;
 use crate::oracle::Violations;
 
@@ -15,7 +15,7 @@ pub struct Edits {
     /// The edits that await a response, by ID, each with the index of its event.
     pending: BTreeMap<u64, (usize, Edit)>,
     /// The last acknowledged progress of each job.
-    jobs: BTreeMap<u64, JobSeen>,
+    jobs: BTreeMap<u64, BulkActionSeen>,
 }
 
 /// The latest acknowledged edit that holds a message back.
@@ -49,9 +49,9 @@ impl Consumed {
                     }
                 }
             }
-            Event::Job(seen) => {
+            Event::BulkAction(seen) => {
                 let before = self.edits.jobs.insert(seen.job, *seen);
-                let is_lost = |before: JobSeen| {
+                let is_lost = |before: BulkActionSeen| {
                     seen.changed < before.changed || before.is_finished && !seen.is_finished
                 };
                 violations.check(!before.is_some_and(is_lost), I15, || {

@@ -342,7 +342,7 @@ impl Consumed {
                 self.subs[*sub].check_floor(now, *sub, *floor, violations);
             }
             Event::Explained(seen) => self.explained(now, seen, violations),
-            Event::EditTaken { .. } | Event::Edited { .. } | Event::Job(_) => {
+            Event::EditTaken { .. } | Event::Edited { .. } | Event::BulkAction(_) => {
                 self.observe_edits(now, event, violations)
             }
             Event::Admin(admin) => self.admin_operation(now, *admin),

@@ -12,7 +12,8 @@ use crate::workloads::publish::{Pipeline, message, open};
 /// Measures the rate with keys, and adds the rate without them as a figure.
 pub async fn compare_with_no_keys(
     bench: &Bench<'_>,
-    (message_bytes, window): (usize, usize),
+    message_bytes: usize,
+    window: usize,
 ) -> Result<Sample> {
     let client = bench.connect("bench-publisher").await?;
     let pipeline = async |topic| {

@@ -315,11 +315,12 @@ impl Workload {
             }
             Self::Publish1k8 => publish::pipelined(bench, 8, 1_024, 8 * WINDOW as usize).await,
             Self::Idempotent1k => {
-                idempotent::compare_with_no_keys(bench, Self::Publish1k.size_and_window()?).await
+                let (message_bytes, window) = Self::Publish1k.size_and_window()?;
+                idempotent::compare_with_no_keys(bench, message_bytes, window).await
             }
             Self::Idempotent128 => {
-                idempotent::compare_with_no_keys(bench, Self::Publish128Deep.size_and_window()?)
-                    .await
+                let (message_bytes, window) = Self::Publish128Deep.size_and_window()?;
+                idempotent::compare_with_no_keys(bench, message_bytes, window).await
             }
             Self::Topics1000 => {
                 many_topics::compare_with_one_topic(bench, TOPICS_MANY, 1_024, TOPICS_WINDOW).await

@@ -54,8 +54,7 @@ impl ServerCertVerifier for Roots {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let presented = (certificate, intermediates);
-        let verified = self.trusted.verify(presented, &self.algorithms, now);
+        let verified = self.trusted.verify(certificate, intermediates, &self.algorithms, now);
         let parsed = verified.map_err(|error| match chain::is_marked_as_ca(&error) {
             true => CertificateError::UnknownIssuer.into(),
             false => error,

@@ -26,7 +26,8 @@ pub fn warn_of_emptied_payload(owner: &str, old: &[u8], new: &[u8], format: Form
 /// that are about to be removed. `offsets` are theirs, or empty if they are selected in another way.
 pub async fn warn_of_unread_dead_letters(
     client: &Client,
-    (topic, subscription): (&str, &str),
+    topic: &str,
+    subscription: &str,
     offsets: &[Offset],
     format: Format,
 ) {

@@ -252,9 +252,8 @@ impl Client {
         selection: &Selection,
         progress: impl FnMut(u64),
     ) -> Result<Vec<DeadLetterGroup>, Error> {
-        let names = (topic, subscription);
         let counter = GroupCounter::default();
-        self.count_groups(names, selection, counter, |call| call, progress).await
+        self.count_groups(topic, subscription, selection, counter, |call| call, progress).await
     }
 
     /// Like [`group_dead_letters`](Self::group_dead_letters), but counts the errors together that differ only in IDs,
@@ -269,15 +268,15 @@ impl Client {
         selection: &Selection,
         progress: impl FnMut(u64),
     ) -> Result<Vec<DeadLetterGroup>, Error> {
-        let names = (topic, subscription);
         let counter = GroupCounter::by_shape();
         let method = |of| GroupDeadLetterShapes { of };
-        self.count_groups(names, selection, counter, method, progress).await
+        self.count_groups(topic, subscription, selection, counter, method, progress).await
     }
 
     async fn count_groups<M: Method<Reply = DeadLetterGroups>>(
         &self,
-        (topic, subscription): (&str, &str),
+        topic: &str,
+        subscription: &str,
         selection: &Selection,
         mut counter: GroupCounter,
         method: impl Fn(GroupDeadLetters) -> M,

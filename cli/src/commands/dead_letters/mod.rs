@@ -163,9 +163,9 @@ pub async fn run(
         DeadLettersCommand::Purge { topic, subscription, selection, wait, confirm } => {
             let extent = Extent::of(confirm.is_dry_run(), wait.choice().unwrap_or(true));
             let job = selection.job(&topic, &subscription, EditAction::Purge, format)?;
-            let source = (&*topic, &*subscription);
             let offsets = &job.selection.offsets;
-            losses::warn_of_unread_dead_letters(client, source, offsets, format).await;
+            losses::warn_of_unread_dead_letters(client, &topic, &subscription, offsets, format)
+                .await;
             if confirm.is_dry_run() {
                 return dry_run(client, &job, format).await;
             }

@@ -81,9 +81,15 @@ pub async fn remove(
     };
     if has_letter {
         check_dead_letter(client, job, EditAction::Purge).await?;
-        let source = (&*job.topic, &*job.subscription);
         let offsets = [job.dead_letter()?];
-        losses::warn_of_unread_dead_letters(client, source, &offsets, format).await;
+        losses::warn_of_unread_dead_letters(
+            client,
+            &job.topic,
+            &job.subscription,
+            &offsets,
+            format,
+        )
+        .await;
     }
     let dry_run = confirm.is_dry_run();
     if !dry_run && confirm.asks(format) {

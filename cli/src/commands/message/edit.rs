@@ -79,8 +79,7 @@ pub async fn run(
         )
         .await;
     }
-    let place = (topic.as_str(), subscription);
-    by_offset(client, place, edit, &args.offset, is_dry_run, format).await
+    by_offset(client, topic, subscription, edit, &args.offset, is_dry_run, format).await
 }
 
 pub async fn run_again(
@@ -88,16 +87,17 @@ pub async fn run_again(
     args: &RunAgainArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let place = (args.topic.as_str(), Some(args.subscription.as_str()));
+    let subscription = Some(args.subscription.as_str());
     let edit = EditAction::RunAgain.into();
     let is_dry_run = args.preview.dry_run;
     replay::warn_of_known_ids(client, &args.topic, &args.subscription, format).await;
-    by_offset(client, place, edit, &args.offset, is_dry_run, format).await
+    by_offset(client, &args.topic, subscription, edit, &args.offset, is_dry_run, format).await
 }
 
 async fn by_offset(
     client: &Client,
-    (topic, subscription): (&str, Option<&str>),
+    topic: &str,
+    subscription: Option<&str>,
     edit: Edit,
     offsets: &[u64],
     is_dry_run: bool,

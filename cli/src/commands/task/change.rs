@@ -152,8 +152,14 @@ impl Change<'_> {
             object
         };
         if self.states.contains(&State::Dead) && self.task.dead > 0 {
-            let source = (&*self.task.topic, &*self.task.subscription);
-            losses::warn_of_unread_dead_letters(client, source, &[], format).await;
+            losses::warn_of_unread_dead_letters(
+                client,
+                &self.task.topic,
+                &self.task.subscription,
+                &[],
+                format,
+            )
+            .await;
         }
         if confirm.is_dry_run() {
             let count = self.count(client, format).await?;

@@ -34,8 +34,7 @@ impl Verifier {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let presented = (certificate, intermediates);
-        let parsed = self.roots.verify(presented, &self.algorithms, now)?;
+        let parsed = self.roots.verify(certificate, intermediates, &self.algorithms, now)?;
         let is_valid_for = |alias: &str| {
             ServerName::try_from(alias)
                 .is_ok_and(|alias| verify_server_name(&parsed, &alias).is_ok())

@@ -49,8 +49,10 @@ pub enum Storage {
 
 impl<S> Setting<S> {
     pub(super) const fn new(
-        (name, field): (&'static str, &'static str),
-        (kind, storage): (Kind, Storage),
+        name: &'static str,
+        field: &'static str,
+        kind: Kind,
+        storage: Storage,
         get: fn(&S) -> Option<Value>,
         set: fn(&mut S, Option<Value>),
     ) -> Self {

@@ -14,8 +14,10 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 /// # Errors
 /// Those of rustls. [`is_marked_as_ca`] holds if the certificate is a CA's and is not in `trusted`.
 pub fn verify<'a>(
-    (certificate, intermediates): (&'a CertificateDer<'a>, &[CertificateDer<'_>]),
-    (anchors, trusted): (&RootCertStore, &[CertificateDer<'static>]),
+    certificate: &'a CertificateDer<'a>,
+    intermediates: &[CertificateDer<'_>],
+    anchors: &RootCertStore,
+    trusted: &[CertificateDer<'static>],
     algorithms: &WebPkiSupportedAlgorithms,
     now: UnixTime,
 ) -> Result<ParsedCertificate<'a>, Error> {

@@ -65,11 +65,18 @@ impl Roots {
     /// Those of [`chain::verify`].
     pub fn verify<'a>(
         &self,
-        presented: (&'a CertificateDer<'a>, &[CertificateDer<'_>]),
+        certificate: &'a CertificateDer<'a>,
+        intermediates: &[CertificateDer<'_>],
         algorithms: &WebPkiSupportedAlgorithms,
         now: UnixTime,
     ) -> Result<ParsedCertificate<'a>, Error> {
-        let trusted = (&self.anchors, self.certificates());
-        chain::verify(presented, trusted, algorithms, now)
+        chain::verify(
+            certificate,
+            intermediates,
+            &self.anchors,
+            self.certificates(),
+            algorithms,
+            now,
+        )
     }
 }

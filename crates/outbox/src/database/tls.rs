@@ -150,7 +150,7 @@ impl ServerCertVerifier for Verifier {
         let Some(roots) = &self.roots else {
             return Ok(ServerCertVerified::assertion());
         };
-        let parsed = roots.verify((certificate, intermediates), &self.algorithms, now)?;
+        let parsed = roots.verify(certificate, intermediates, &self.algorithms, now)?;
         if self.mode == Mode::VerifyFull {
             match verify_server_name(&parsed, name) {
                 // PostgreSQL's manual makes certificates that have only a common name.

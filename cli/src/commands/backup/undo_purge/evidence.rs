@@ -96,12 +96,12 @@ impl Evidence {
         let mut queues = subscriptions.iter();
         let queue = queues.find(|it| it.config.mode == SubscriptionMode::Queue);
         if let Some(queue) = queue.filter(|_| settle(purged, own, others).0 == Fate::Unknown) {
-            let at = (name.as_str(), queue.name.as_str());
             let keep = |fate| evidence.fates.push(fate);
-            own = ask(client, at, offsets(old), jobs, format, keep).await?;
+            own = ask(client, name, &queue.name, offsets(old), jobs, format, keep).await?;
             if own.purged < purged {
                 let later = later.map(|offset| Ok(Offset(offset)));
-                others = ask(client, at, later, others.unknown, format, drop).await?;
+                others =
+                    ask(client, name, &queue.name, later, others.unknown, format, drop).await?;
             }
         }
         (evidence.unnamed, evidence.beyond_backups) = settle(purged, own, others);
@@ -148,7 +148,8 @@ fn offsets(old: &PurgedTopic) -> impl Iterator<Item = Result<Offset, Failure>> {
 /// Asks the broker about each of `total` offsets, and passes the answers to `keep` in order.
 async fn ask(
     client: &Client,
-    (topic, subscription): (&str, &str),
+    topic: &str,
+    subscription: &str,
     offsets: impl Iterator<Item = Result<Offset, Failure>>,
     total: u64,
     format: Format,

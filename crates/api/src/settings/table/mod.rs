@@ -7,8 +7,10 @@ pub(super) use self::topic::OF_TOPIC;
 macro_rules! config {
     ($name:literal, $field:ident, $kind:expr) => {
         Row::new(
-            ($name, stringify!($field)),
-            ($kind, Storage::Config),
+            $name,
+            stringify!($field),
+            $kind,
+            Storage::Config,
             |s| Some(s.config.$field.to_value()),
             |s, value| {
                 s.config.$field = value.map_or_else(|| Config::default().$field, Field::from_value)
@@ -21,8 +23,10 @@ macro_rules! config {
 macro_rules! optional {
     ($name:literal, $field:ident, $kind:expr, $storage:expr) => {
         Row::new(
-            ($name, stringify!($field)),
-            ($kind, $storage),
+            $name,
+            stringify!($field),
+            $kind,
+            $storage,
             |s| s.config.$field.as_ref().map(Field::to_value),
             |s, value| s.config.$field = value.map(Field::from_value),
         )
@@ -32,8 +36,10 @@ macro_rules! optional {
 macro_rules! rule {
     ($name:literal, $field:ident, $kind:expr) => {
         Row::new(
-            ($name, stringify!($field)),
-            ($kind, Storage::Rule),
+            $name,
+            stringify!($field),
+            $kind,
+            Storage::Rule,
             |s| s.rules.$field.as_ref().map(Field::to_value),
             |s, value| s.rules.$field = Some(value.map(Field::from_value).unwrap_or_default()),
         )
@@ -46,8 +52,10 @@ macro_rules! rate {
         Row {
             daily_field: Some(stringify!($daily)),
             ..Row::new(
-                ($name, stringify!($hourly)),
-                (Kind::Rate, Storage::Rule),
+                $name,
+                stringify!($hourly),
+                Kind::Rate,
+                Storage::Rule,
                 |s| s.rules.$read().map(Value::of_rate),
                 |s, value| {
                     let per_day = value.and_then(|value| value.rate_per_day());
@@ -64,8 +72,10 @@ macro_rules! rate {
 macro_rules! backoff {
     ($name:literal, $kind:expr, $get:expr, $set:expr) => {
         Row::new(
-            ($name, "backoff"),
-            ($kind, Storage::Backoff),
+            $name,
+            "backoff",
+            $kind,
+            Storage::Backoff,
             |s| $get(&s.config.backoff).map(|part| part.to_value()),
             |s, value| {
                 let replace = |value| $set(&s.config.backoff, Field::from_value(value));

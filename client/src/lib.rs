@@ -137,7 +137,6 @@ compile_error!("millpond-client needs its feature `ring` or `aws-lc-rs`");
 
 mod backoff;
 mod client;
-mod compat;
 mod completion;
 mod connection;
 mod error;
@@ -183,8 +182,6 @@ pub use crate::admin::health::Probe;
 #[doc(hidden)]
 pub use crate::admin::*;
 pub use crate::client::{Client, ClientBuilder};
-#[doc(hidden)]
-pub use crate::compat::{JobState, JobStatus, RedriveJob, Stamp};
 pub use crate::consumer::ack_and_publish::{AckAndSendError, OutputReceipt};
 pub use crate::consumer::checkpoint::StreamCheckpoint;
 pub use crate::consumer::delivery::{Delivery, Nack, Reject, SettleReceipt};

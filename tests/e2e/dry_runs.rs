@@ -2,7 +2,7 @@
 
 use millpond_client::{Error, ErrorCode, Nack, Offset, Request};
 use millpond_protocol::call::{
-    BulkEdit, CancelJob, Configure, CreateSchedule, DeleteSchedule, EditAction, JobState,
+    BulkActionState, BulkEdit, CancelJob, Configure, CreateSchedule, DeleteSchedule, EditAction,
     RemoveMember, ResendDeadLetter, RunSchedule, ScheduleName, ScheduleSettings, Selection,
 };
 use millpond_protocol::policy::TopicPatch;
@@ -90,7 +90,7 @@ async fn a_dry_run_leaves_a_dead_letter_in_place_and_a_job_running() {
     let slow = BulkEdit::new("orders", Some("billing"), EditAction::Cancel, Selection::all());
     let job = client.start_job(&slow.rate_per_s(1)).await.unwrap().job;
     client.dry_run(&CancelJob { job }).await.unwrap();
-    assert_eq!(client.job_status(job).await.unwrap().state, JobState::Running);
+    assert_eq!(client.job_status(job).await.unwrap().state, BulkActionState::Running);
     assert_eq!(
         code(client.dry_run(&CancelJob { job: job + 1 }).await),
         code(client.cancel_job(job + 1).await)

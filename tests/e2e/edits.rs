@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use millpond_client::{
-    BulkEdit, Client, DeadFilter, DeadReason, Edit, EditAction, EditResult, ErrorCode, Filter,
-    JobState, JobStatus, Message, Nack, Offset, PendingState, RedriveTarget, Reject, Replacement,
-    Request, Selection, StartAt, SubscriptionRules,
+    BulkActionState, BulkActionStatus, BulkEdit, Client, DeadFilter, DeadReason, Edit, EditAction,
+    EditResult, ErrorCode, Filter, Message, Nack, Offset, PendingState, RedriveTarget, Reject,
+    Replacement, Request, Selection, StartAt, SubscriptionRules,
 };
 use tokio::time::timeout;
 
@@ -52,7 +52,7 @@ pub async fn listed(client: &Client, selection: &Selection) -> Vec<u64> {
     offsets
 }
 
-async fn run(client: &Client, action: EditAction, selection: Selection) -> JobStatus {
+async fn run(client: &Client, action: EditAction, selection: Selection) -> BulkActionStatus {
     let job = BulkEdit::new("orders", BILLING, action, selection);
     let count = client.count_matches(&job, |_| {}).await.unwrap();
     let started = client.start_job(&job).await.unwrap();
@@ -117,9 +117,12 @@ async fn a_job_with_a_filter_continues_after_a_restart_and_changes_each_match_on
     let broker = broker.restart().await.unwrap();
     let client = connect(&broker).await;
     let ended = timeout(3 * TIMEOUT, client.wait_for_job(job)).await.unwrap().unwrap();
-    assert_eq!((ended.state, ended.changed, ended.percent), (JobState::Finished, 1_000, 100));
+    assert_eq!(
+        (ended.state, ended.changed, ended.percent),
+        (BulkActionState::Finished, 1_000, 100)
+    );
     let stopped = client.cancel_job(slow).await.unwrap();
-    assert_eq!(stopped.state, JobState::Cancelled);
+    assert_eq!(stopped.state, BulkActionState::Cancelled);
     assert!(stopped.changed > 0, "{stopped:?}");
     assert_eq!(client.jobs(Some("orders"), None).await.unwrap(), [stopped.clone(), ended]);
     let is_left = |nth: &u64| nth % 3 == 2 || (nth.is_multiple_of(3) && nth / 3 >= stopped.changed);
@@ -197,7 +200,7 @@ async fn a_purge_of_protocol_1_fails_with_its_count_if_its_job_is_cancelled() {
     let (purged, status) = tokio::join!(purge, timeout(3 * TIMEOUT, cancel));
     let status = status.unwrap();
     // The purge needs 40 commits and the cancellation one, so the purge hardly ever wins.
-    if status.state == JobState::Cancelled {
+    if status.state == BulkActionState::Cancelled {
         let error = purged.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::NotEmpty));
         let count = format!("removed {} of", status.changed);
@@ -219,7 +222,7 @@ async fn a_job_that_searches_takes_short_steps() {
     let started = Instant::now();
     let mut stops = BTreeSet::new();
     let mut status = client.start_job(&job).await.unwrap();
-    while status.state == JobState::Running {
+    while status.state == BulkActionState::Running {
         assert!(started.elapsed() < 6 * TIMEOUT, "{status:?}");
         stops.extend(Some(status.percent).filter(|percent| *percent > 0));
         status = client.job_status(status.job).await.unwrap();

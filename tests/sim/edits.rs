@@ -5,7 +5,7 @@ use millpond_broker::internal::command::{Command, Kind, Mutation};
 use millpond_broker::shard::io::{Input, Operation, Output, ShardResponse, StreamId};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
-    self, EditAction, EditResult, Edited, JobState, JobStatus, UnknownTags, Value,
+    self, BulkActionState, BulkActionStatus, EditAction, EditResult, Edited, UnknownTags, Value,
 };
 use millpond_queue::Queue;
 
@@ -138,7 +138,7 @@ impl World {
                 offsets.into_iter().filter(|_| has_changed_all).collect()
             }
             (EditNote::StartJob, _) => {
-                if let Some(status) = reply_of::<JobStatus>(output) {
+                if let Some(status) = reply_of::<BulkActionStatus>(output) {
                     self.stats.counts.jobs += 1;
                     self.record_job(&status);
                 }
@@ -168,11 +168,11 @@ impl World {
         }
     }
 
-    fn record_job(&mut self, status: &JobStatus) {
+    fn record_job(&mut self, status: &BulkActionStatus) {
         self.record(Event::BulkAction(BulkActionSeen {
             job: status.job,
             changed: status.changed,
-            is_finished: status.state == JobState::Finished,
+            is_finished: status.state == BulkActionState::Finished,
         }));
     }
 

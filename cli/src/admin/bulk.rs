@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use millpond_api::json::{self, Job};
 use millpond_api::written::past_due_warning;
-use millpond_client::{BulkEdit, Client, Edit, EditAction, JobState, JobStatus, MatchCount};
+use millpond_client::{
+    BulkActionState, BulkActionStatus, BulkEdit, Client, Edit, EditAction, MatchCount,
+};
 use millpond_protocol::control::RedriveView;
 use millpond_queue::counted;
 use serde_json::{Value, json};
@@ -133,22 +135,30 @@ pub fn no_room(topic: &str, count: &MatchCount) -> String {
 }
 
 /// Follows a bulk action until it ends, and prints its result. Fails if it did not change every match.
-pub async fn wait(client: &Client, status: JobStatus, format: Format) -> Result<(), Failure> {
+pub async fn wait(
+    client: &Client,
+    status: BulkActionStatus,
+    format: Format,
+) -> Result<(), Failure> {
     let status = follow(client, status, format).await?;
     print(&status, format)?;
     check_complete(&status)
 }
 
 /// Fails if a bulk action that has ended did not change every match.
-pub fn check_complete(status: &JobStatus) -> Result<(), Failure> {
+pub fn check_complete(status: &BulkActionStatus) -> Result<(), Failure> {
     match status.state {
-        JobState::Finished => fail_if_skipped(status.edit.action, status.skipped),
+        BulkActionState::Finished => fail_if_skipped(status.edit.action, status.skipped),
         _ => Err(Failure::PartlyChanged(format!("bulk action {} was cancelled", status.job))),
     }
 }
 
 /// Returns the status of a redrive with this progress. `known` supplies the fields that the view lacks.
-pub async fn of_redrive(client: &Client, view: &RedriveView, mut known: JobStatus) -> JobStatus {
+pub async fn of_redrive(
+    client: &Client,
+    view: &RedriveView,
+    mut known: BulkActionStatus,
+) -> BulkActionStatus {
     // A running job moves on between two requests, so only the status of one that has ended fits the view.
     if view.finished
         && let Ok(status) = client.job_status(view.job).await
@@ -159,9 +169,9 @@ pub async fn of_redrive(client: &Client, view: &RedriveView, mut known: JobStatu
     known.total = view.total;
     known.changed = view.done;
     known.state = match (view.finished, view.cancelled) {
-        (_, true) => JobState::Cancelled,
-        (true, false) => JobState::Finished,
-        (false, false) => JobState::Running,
+        (_, true) => BulkActionState::Cancelled,
+        (true, false) => BulkActionState::Finished,
+        (false, false) => BulkActionState::Running,
     };
     known
 }
@@ -169,12 +179,12 @@ pub async fn of_redrive(client: &Client, view: &RedriveView, mut known: JobStatu
 /// Shows a bulk action's progress until it ends.
 pub async fn follow(
     client: &Client,
-    mut status: JobStatus,
+    mut status: BulkActionStatus,
     format: Format,
-) -> Result<JobStatus, Failure> {
+) -> Result<BulkActionStatus, Failure> {
     let progress = progress::bar(format, 100, "");
-    while status.state == JobState::Running {
-        let JobStatus { job, percent, changed, .. } = status;
+    while status.state == BulkActionState::Running {
+        let BulkActionStatus { job, percent, changed, .. } = status;
         progress.set_message(format!(
             "bulk action {job}: {changed} changed (Ctrl-C leaves it running)"
         ));
@@ -190,11 +200,11 @@ pub async fn follow(
 }
 
 /// Prints what stopping a bulk action would do. `object` is the JSON form of the bulk action.
-pub fn print_stop(status: &JobStatus, object: Value, format: Format) -> Result<(), Failure> {
+pub fn print_stop(status: &BulkActionStatus, object: Value, format: Format) -> Result<(), Failure> {
     let job = status.job;
     let done = describe(status.edit.action, status.changed).1;
     let action = match status.state {
-        JobState::Running => {
+        BulkActionState::Running => {
             format!("stop bulk action {job} at {}%: so far, it {done}", status.percent)
         }
         _ => format!("change nothing, because bulk action {job} has already ended"),
@@ -203,7 +213,7 @@ pub fn print_stop(status: &JobStatus, object: Value, format: Format) -> Result<(
 }
 
 /// Prints a bulk action's progress in one line.
-pub fn print(status: &JobStatus, format: Format) -> Result<(), Failure> {
+pub fn print(status: &BulkActionStatus, format: Format) -> Result<(), Failure> {
     let job = status.job;
     let action = status.edit.action;
     if format == Format::Json {
@@ -219,16 +229,16 @@ pub fn print(status: &JobStatus, format: Format) -> Result<(), Failure> {
     let changed = status.changed;
     let total = status.redrive_view().total;
     output::line(match status.state {
-        JobState::Running if is_redrive && total > 0 => {
+        BulkActionState::Running if is_redrive && total > 0 => {
             format!("redriving {total} dead letters (bulk action {job}, {changed} done)")
         }
-        JobState::Finished if is_redrive => {
+        BulkActionState::Finished if is_redrive => {
             format!("redrove {changed} of {total} dead letters{}", skipped(action, status.skipped))
         }
-        JobState::Running => {
+        BulkActionState::Running => {
             format!("bulk action {job} is running; follow it with `millpond bulk wait {job}`")
         }
-        JobState::Cancelled => {
+        BulkActionState::Cancelled => {
             format!("bulk action {job} was stopped at {}%: it {done}", status.percent)
         }
         _ => done,

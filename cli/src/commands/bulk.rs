@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use millpond_api::json::{self, Job};
-use millpond_client::{Client, JobState, JobStatus};
+use millpond_client::{BulkActionState, BulkActionStatus, Client};
 use millpond_protocol::call::CancelJob;
 use serde_json::Value;
 
@@ -78,7 +78,7 @@ pub async fn run(command: BulkCommand, client: &Client, format: Format) -> Resul
         }
         BulkCommand::Cancel { job, .. } => {
             let status = client.cancel_job(job).await?;
-            if !matches!(status.state, JobState::Running | JobState::Cancelled) {
+            if !matches!(status.state, BulkActionState::Running | BulkActionState::Cancelled) {
                 output::warn(format, format!("bulk action {job} had already ended"));
             }
             bulk::print(&status, format)
@@ -86,7 +86,7 @@ pub async fn run(command: BulkCommand, client: &Client, format: Format) -> Resul
     }
 }
 
-fn show(job: &JobStatus, format: Format) -> Result<(), Failure> {
+fn show(job: &BulkActionStatus, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&Job::from(job));
     }
@@ -110,7 +110,7 @@ const COLUMNS: [Column; 8] = [
     Column::Text("SELECTION"),
 ];
 
-fn row(job: &JobStatus) -> Vec<String> {
+fn row(job: &BulkActionStatus) -> Vec<String> {
     vec![
         job.job.to_string(),
         bulk::place(&job.topic, job.subscription.as_deref()),
@@ -123,7 +123,7 @@ fn row(job: &JobStatus) -> Vec<String> {
     ]
 }
 
-fn conditions(job: &JobStatus, chars_max: usize) -> String {
+fn conditions(job: &BulkActionStatus, chars_max: usize) -> String {
     let mut selection = json::value(&json::Conditions::from(&job.selection));
     if !job.selection.offsets.is_empty() {
         selection["offsets"] = json::value(&job.selection.offsets);

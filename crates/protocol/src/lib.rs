@@ -17,8 +17,6 @@ mod settings;
 mod wire;
 
 pub use basics::error::{ErrorClass, ErrorCode, WireError};
-#[doc(hidden)]
-pub use basics::ids::Stamp;
 pub use basics::ids::{
     Delivery, Epoch, LogIndex, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
     SubscriptionId, Timestamp, TopicId,

@@ -1,6 +1,6 @@
 //! Jobs across a change of leader.
 
-use millpond_client::{BulkEdit, EditAction, JobState, Selection};
+use millpond_client::{BulkActionState, BulkEdit, EditAction, Selection};
 
 use super::create_orders;
 use super::harness::{Cluster, eventually, text};
@@ -20,7 +20,7 @@ async fn the_next_leader_finishes_a_job() {
     cluster.stop(leader).await;
     let ended =
         eventually("the job ends", async || match client.job_status(job).await.map_err(text)? {
-            status if status.state == JobState::Running => Err(format!("{status:?}")),
+            status if status.state == BulkActionState::Running => Err(format!("{status:?}")),
             status => Ok(status),
         });
     assert_eq!(ended.await.changed, 200);

@@ -2,7 +2,9 @@
 
 use clap::Args;
 use millpond_api::json::{self, Job};
-use millpond_client::{BulkEdit, Client, EditAction, EditResult, JobState, JobStatus, Request};
+use millpond_client::{
+    BulkActionState, BulkActionStatus, BulkEdit, Client, EditAction, EditResult, Request,
+};
 
 use super::search::find;
 use super::{FilterArgs, dry_run, named};
@@ -52,7 +54,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
     };
     let mut status = start(client, &job).await?;
     let named = named::filter(&job).map_or(0, |filter| filter.offsets.len() as u64);
-    if status.state != JobState::Running && status.changed == 0 && named > 0 {
+    if status.state != BulkActionState::Running && status.changed == 0 && named > 0 {
         return Err(Failure::NothingToRedrive);
     }
     if waits {
@@ -68,7 +70,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
     let total = status.total.max(job.limit.map_or(named, |_| 0));
     match status.state {
         _ if done < total => Err(Failure::NotRedriven { done, total }),
-        JobState::Cancelled => {
+        BulkActionState::Cancelled => {
             Err(Failure::PartlyChanged(format!("bulk action {} was cancelled", status.job)))
         }
         _ => Ok(()),
@@ -88,13 +90,13 @@ pub async fn cancel(
         return bulk::print_stop(&status, json::value(&Job::from(&status)), format);
     }
     let view = client.cancel_redrive(job).await?;
-    let mut known = JobStatus::default();
+    let mut known = BulkActionStatus::default();
     known.edit = EditAction::Redrive.into();
     bulk::print(&bulk::of_redrive(client, &view, known).await, format)
 }
 
 /// Starts the redrive, if possible by a plain request, which a cluster accepts at every feature level.
-async fn start(client: &Client, job: &BulkEdit) -> Result<JobStatus, Failure> {
+async fn start(client: &Client, job: &BulkEdit) -> Result<BulkActionStatus, Failure> {
     let plain = job.selection.to_dead_filter(job.limit);
     let (Some(filter), Some(name), None) = (plain, &job.subscription, job.rate_per_hour) else {
         return Ok(client.start_job(job).await?);
@@ -102,7 +104,7 @@ async fn start(client: &Client, job: &BulkEdit) -> Result<JobStatus, Failure> {
     let target = job.edit.action.redrive_target().unwrap_or_default();
     let view = client.redrive(&job.topic, name, filter, job.rate_per_s, target).await?;
     let job = job.clone();
-    let mut known = JobStatus::default();
+    let mut known = BulkActionStatus::default();
     known.topic = job.topic;
     known.subscription = job.subscription;
     known.edit = job.edit;

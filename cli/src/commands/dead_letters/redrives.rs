@@ -1,7 +1,7 @@
 //! `millpond dead-letters redrives`: lists redrives.
 
 use millpond_api::json::{self, ListedRedrive};
-use millpond_client::{Client, RedriveJob, RedriveTarget};
+use millpond_client::{Client, RedriveStatus, RedriveTarget};
 
 use crate::args::LimitArgs;
 use crate::failure::Failure;
@@ -39,7 +39,7 @@ pub async fn list(
     output::table(&columns, jobs.iter().map(row), "no redrives")
 }
 
-fn row(job: &RedriveJob) -> Vec<String> {
+fn row(job: &RedriveStatus) -> Vec<String> {
     let target = match job.target {
         RedriveTarget::Subscription => "subscription",
         RedriveTarget::Topic => "topic",
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn a_job_that_ended_before_its_last_dead_letter_is_not_shown_as_finished() {
-        let mut job = RedriveJob::default();
+        let mut job = RedriveStatus::default();
         job.total = 100;
         job.done = 6;
         job.finished = true;

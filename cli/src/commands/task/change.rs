@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use millpond_client::{
-    BulkEdit, Client, Edit, EditAction, EditResult, JobState, ListTasks, MessageOutcome,
+    BulkActionState, BulkEdit, Client, Edit, EditAction, EditResult, ListTasks, MessageOutcome,
     PendingState, PurgeFinished, Selection, TaskStatus,
 };
 use millpond_queue::counted;
@@ -326,7 +326,7 @@ impl Change<'_> {
         let status = bulk::follow(client, client.start_job(&job).await?, format).await?;
         tally.add(state, status.changed, status.skipped);
         match status.state {
-            JobState::Finished => Ok(()),
+            BulkActionState::Finished => Ok(()),
             _ => bulk::check_complete(&status),
         }
     }

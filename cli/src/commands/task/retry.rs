@@ -4,8 +4,8 @@
 use clap::Args;
 use millpond_api::json::{Job, JobPreview};
 use millpond_client::{
-    BulkEdit, Client, EditAction, JobState, JobStatus, ListTasks, PendingState, Selection,
-    TaskStatus, Timestamp,
+    BulkActionState, BulkActionStatus, BulkEdit, Client, EditAction, ListTasks, PendingState,
+    Selection, TaskStatus, Timestamp,
 };
 use serde_json::{Value, json};
 
@@ -83,7 +83,7 @@ pub async fn run(client: &Client, args: &RetryArgs, format: Format) -> Result<()
         if format == Format::Human {
             bulk::print(&job, format)?;
         }
-        if job.state != JobState::Running {
+        if job.state != BulkActionState::Running {
             complete = complete.and(bulk::check_complete(&job));
         }
     }
@@ -207,8 +207,8 @@ async fn preview(
 }
 
 /// Starts the actions, and reports a failure as partial if one has started before it.
-async fn start(client: &Client, edits: &[BulkEdit]) -> Result<Vec<JobStatus>, Failure> {
-    let mut jobs = Vec::<JobStatus>::new();
+async fn start(client: &Client, edits: &[BulkEdit]) -> Result<Vec<BulkActionStatus>, Failure> {
+    let mut jobs = Vec::<BulkActionStatus>::new();
     for edit in edits {
         match (client.start_job(edit).await, jobs.first()) {
             (Ok(job), _) => jobs.push(job),

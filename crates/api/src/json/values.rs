@@ -3,8 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use millpond_protocol::call::{
-    EditAction, EditResult, FailureCause, JobState, MessageOutcome, MissedSlots, Overlap,
-    PendingState, ScheduledJobState,
+    BulkActionState as JobState, EditAction, EditResult, FailureCause, MessageOutcome, MissedSlots,
+    Overlap, PendingState, ScheduledJobState,
 };
 use millpond_protocol::control::{DeadReason, MessageState, RedriveTarget, RejectKind};
 use millpond_protocol::policy::SubscriptionMode;
@@ -79,6 +79,7 @@ macro_rules! named {
 }
 pub(crate) use named;
 
+// A schema is named after its type, and that of `BulkActionState` is `JobState`.
 named!(DeadReason, EditAction, EditResult, JobState);
 named!(MessageOutcome, MissedSlots, Overlap, PendingState);
 named!(FailureCause, ScheduledJobState);

@@ -80,9 +80,6 @@ number! {
     Timestamp(u64)
 }
 
-#[doc(hidden)]
-pub use Timestamp as Stamp;
-
 impl Timestamp {
     /// Adds `ms` milliseconds, saturating at the maximum.
     #[must_use]

@@ -101,12 +101,10 @@ pub use self::tasks::task_status::{
     ControlTask, ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, TaskFailure,
     TaskOutage, TaskPage, TaskProblem, TaskProblemKind, TaskStatus, WorkerPage, WorkerStatus,
 };
-// The released names. Three of them also name their calls, in `Call` and in the protocol's specification.
+// The names of these calls in `Call` and in the protocol's specification.
 #[doc(hidden)]
 pub use self::{
-    BulkActionList as JobList, BulkActionState as JobState, BulkActionStatus as JobStatus,
-    CancelBulkAction as CancelJob, ListBulkActions as ListJobs, RedriveStatus as RedriveJob,
-    ShowBulkAction as ShowJob,
+    CancelBulkAction as CancelJob, ListBulkActions as ListJobs, ShowBulkAction as ShowJob,
 };
 use crate::basics::error::{ErrorCode, WireError};
 pub use crate::basics::error_text::compared_error;

@@ -17,7 +17,7 @@ fn protocol_2_has_these_bytes() {
         returned_kept: 0,
         scheduled_kept: 0,
     };
-    let job = || RedriveJob {
+    let job = || RedriveStatus {
         job: 11, topic: "t".into(), subscription: "s".into(), target: RedriveTarget::Topic, rate_per_s: Some(12),
         total: 13, done: 14, finished: true, cancelled: true, rate_per_hour: None, rate_per_day: None,
     };
@@ -30,9 +30,9 @@ fn protocol_2_has_these_bytes() {
         .error_contains("c").filter(crate::settings::filter::Filter::new(["a=b"]).unwrap()).search("s");
     let edit = || Edit { action: EditAction::Reschedule, at: Some(Timestamp(11)), delay_ms: Some(12), running: false };
     let bulk = || BulkEdit::new("t", Some("s"), edit(), selection()).limit(13).rate_per_s(14);
-    let status = || JobStatus {
+    let status = || BulkActionStatus {
         total: 0, job: 11, topic: "t".into(), subscription: Some("s".into()), edit: edit(), selection: selection(), rate_per_s: Some(12),
-        state: JobState::Running, changed: 13, skipped: 14, percent: 15, rate_per_hour: None, rate_per_day: None,
+        state: BulkActionState::Running, changed: 13, skipped: 14, percent: 15, rate_per_hour: None, rate_per_day: None,
     };
     let replacement = Replacement::new().key("k").headers(vec![("h".into(), "v".into())]).payload("p");
     let schedule = || ScheduleName { name: "n".into(), topic: Some("t".into()) };
@@ -99,7 +99,7 @@ fn protocol_2_has_these_bytes() {
                 exchange(&mut listing, name, arguments, &reply)
             }
             Call::ListRedrives(arguments) => {
-                exchange(&mut listing, name, arguments, &RedriveList { jobs: vec![job(), RedriveJob::default()] })
+                exchange(&mut listing, name, arguments, &RedriveList { jobs: vec![job(), RedriveStatus::default()] })
             }
             Call::ListReady(arguments) => {
                 let messages = vec![ReadyMessage { offset: Offset(500), attempt: 11 }];
@@ -136,9 +136,9 @@ fn protocol_2_has_these_bytes() {
             Call::CountMatches(arguments) => {
                 exchange(&mut listing, name, arguments, &MatchCount { matched: 11, skipped: 12, next: Some(Offset(501)), room: None })
             }
-            Call::ListJobs(arguments) => exchange(&mut listing, name, arguments, &JobList { jobs: vec![JobStatus::default()] }),
-            Call::ShowJob(arguments) => exchange(&mut listing, name, arguments, &JobStatus::default()),
-            Call::CancelJob(arguments) => exchange(&mut listing, name, arguments, &JobStatus::default()),
+            Call::ListJobs(arguments) => exchange(&mut listing, name, arguments, &BulkActionList { jobs: vec![BulkActionStatus::default()] }),
+            Call::ShowJob(arguments) => exchange(&mut listing, name, arguments, &BulkActionStatus::default()),
+            Call::CancelJob(arguments) => exchange(&mut listing, name, arguments, &BulkActionStatus::default()),
             Call::FindDeadLetters(arguments) => {
                 let letter = crate::wire::control::DeadLetterView {
                     offset: Offset(1), source_topic: "t".into(), source_offset: Offset(2), subscription: "s".into(),

@@ -341,6 +341,8 @@ send_window_bytes = 4194304
     #[test]
     fn an_endless_file_is_refused() {
         let error = Config::load(Some(Path::new("/dev/zero"))).unwrap_err().to_string();
+        assert!(error.contains("NUL byte"), "{error}");
+        let error = parse("#".repeat(5 << 20)).unwrap_err().to_string();
         assert!(error.contains("limit of 4 MiB"), "{error}");
     }
 }

@@ -132,7 +132,8 @@ fn a_file_with_any_problem_changes_nothing() {
     assert_says(&moved.err, &["topics.toml:3: ", "1 dead letter in orders.work.dead"]);
     let empty = broker.ends_with(1, &format!("{} --prune --force", file(&broker, "")));
     assert_says(&empty.err, &["the file has no topics"]);
-    assert_says(&broker.ends_with(1, "apply -f /dev/zero").err, &["limit of 64 MiB"]);
+    assert_says(&broker.ends_with(1, "apply -f /dev/zero").err, &["NUL byte"]);
+    assert_says(&refused(&"#".repeat(65 << 20)).err, &["limit of 64 MiB"]);
     assert_eq!(broker.good("export").out, before);
 }
 

@@ -67,7 +67,7 @@ fn untidy_files_give_the_same_messages_as_the_clean_file() {
     assert_eq!(cut.code, 5, "{cut:?}");
     assert!(cut.err.contains("line 2: the input starts as UTF-16"), "{cut:?}");
     let unmarked = with_input(&broker, "send orders -", utf16("one\ntwo"));
-    assert!(unmarked.code == 5 && unmarked.err.contains("save it as UTF-8"), "{unmarked:?}");
+    assert!(unmarked.code == 1 && unmarked.err.contains("save it as UTF-8"), "{unmarked:?}");
 }
 
 #[test]

@@ -388,7 +388,7 @@ impl Inner {
     }
 }
 
-/// Moves each delivery that was overtaken before the later delivery of its message.
+/// Moves each delivery that was overtaken before the later delivery of its message, and ends its lease there.
 ///
 /// Two connections have no common order. If one is slow, its lease can end while the message is still on its way, and
 /// the next delivery can reach another consumer first. A number that was seen before, or that follows a restart, stays.
@@ -408,9 +408,13 @@ fn in_order_of_sending(events: Vec<Event>) -> Vec<Event> {
                 earlier.push((new, place.unwrap_or(places.len())));
                 if let Some(place) = place {
                     let place = &mut places[place];
-                    let session = new.session;
+                    let lost = Event::LeasesLost {
+                        sub: new.sub,
+                        session: new.session,
+                        leases: vec![(new.offset, new.delivery)],
+                    };
                     let at = place.len() - 1;
-                    place.splice(at..at, [event, Event::SessionLeft { session }]);
+                    place.splice(at..at, [event, lost]);
                     continue;
                 }
             }
@@ -430,6 +434,30 @@ mod tests {
     use jiff::SignedDuration;
 
     use super::*;
+    use crate::oracle::Invariant;
+
+    #[test]
+    fn an_overtaken_delivery_ends_no_other_lease_of_its_consumer() {
+        let broken_by = |deliveries: &[(u64, u64, u32)]| {
+            let rules = SubRules { max_attempts: 1, max_deliveries: 2, ..SubRules::default() };
+            let recorder = Recorder::new(vec![TopicRules::default()], vec![rules]);
+            for sequence in 1..=2 {
+                let sent = Sent { sequence, digest: sequence, delay_ms: 0, ttl_ms: 0 };
+                recorder.sent(ProducerIdentity { key: 1, epoch: 0 }, 0, sent, Persistent::Yes);
+            }
+            for &(session, offset, delivery) in deliveries {
+                let digest = Some(offset + 1);
+                let new = Delivery { sub: 0, session, offset, delivery, attempt: 1, digest, at: 0 };
+                // `Recorder::delivered` would allow for a broken connection.
+                recorder.lock().push(Event::Delivered(new));
+            }
+            let broken = check_history(&recorder.history(None));
+            Vec::from_iter(broken.into_iter().map(|it| it.invariant))
+        };
+        // Session 1 holds message 0, and its delivery of message 1 arrives after that of session 2.
+        assert_eq!(broken_by(&[(1, 0, 1), (2, 1, 2), (1, 1, 1)]), []);
+        assert_eq!(broken_by(&[(1, 0, 1), (2, 1, 2), (1, 1, 1), (2, 0, 2)]), [Invariant::I6]);
+    }
 
     #[test]
     fn a_logged_failover_keeps_its_time_if_the_wall_clock_is_set_back_later() {

@@ -7,7 +7,7 @@ use millpond_broker::shard::io::{
 };
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::control::{LeaseName, RejectKind};
-use millpond_protocol::{Offset, SubscriptionId};
+use millpond_protocol::{ErrorClass, Offset, SubscriptionId};
 use millpond_queue::{LeaseKind, Requester, Settlement};
 
 use crate::history::{
@@ -223,7 +223,13 @@ impl World {
                     self.give_back(stream, leased);
                 }
             }
-            (_, Err(error)) => self.trace_line(|| format!("refused: {error}")),
+            (call, Err(error)) => {
+                self.trace_line(|| format!("refused: {error}"));
+                let is_ack = call.is_some_and(|it| matches!(it.note, CallNote::AckAndPublish(_)));
+                if is_ack && error.code.class() == ErrorClass::Backpressure {
+                    self.record(Event::AckBlocked { id: stream.0 });
+                }
+            }
             (None, Ok(_)) => {}
         }
         if is_connected {

@@ -76,6 +76,24 @@ fn an_ack_may_be_refused_if_a_later_request_has_ended_its_lease() {
 }
 
 #[test]
+fn a_release_counts_as_a_delivery_unless_backpressure_has_refused_the_ack() {
+    let uncounted_after = |response: Vec<Event>, later: Vec<Event>| {
+        let items = vec![Receipt { offset: 0, delivery: 1, how: ReceiptUse::Ack }];
+        let ack = vec![Event::ReceiptsSent { id: 8, sub: 0, items, at: 0 }];
+        let release = receipt(ReceiptUse::Release { delay_ms: None }, Some(&[]));
+        let mut again = take(false, 2, 1, SECOND);
+        if let Some(Event::Taken(take)) = again.last_mut() {
+            let (_, receives) = &mut take.messages[0];
+            *receives = 1;
+        }
+        violated_by(&[take(false, 1, 1, 0), ack, response, release, later, again])
+    };
+    assert_eq!(uncounted_after(vec![], vec![]), [Invariant::I6]);
+    assert_eq!(uncounted_after(vec![Event::AckBlocked { id: 8 }], vec![]), []);
+    assert_eq!(uncounted_after(vec![], restart()), []);
+}
+
+#[test]
 fn taking_a_deleted_message_breaks_i7() {
     let after = |refused| {
         let delete = receipt(ReceiptUse::Delete, refused);

@@ -211,6 +211,10 @@ pub enum Event {
         refused: Vec<usize>,
         at: u64,
     },
+    /// That batch was an ack that publishes, and backpressure has refused it, as it does for a full topic.
+    AckBlocked {
+        id: u64,
+    },
 
     /// Stream mode: the session became the active reader, starting at `from`.
     Active {

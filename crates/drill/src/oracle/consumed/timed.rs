@@ -36,6 +36,8 @@ pub struct TimedLease {
     process: u64,
     /// The settlements sent for it and not refused, in order. Any unconfirmed one may have taken effect.
     uses: Vec<SentUse>,
+    /// Backpressure has refused its ack.
+    is_ack_blocked: bool,
 }
 
 #[derive(Copy, Clone, Debug)]
@@ -90,6 +92,14 @@ impl TimedLease {
 
     fn was_released(&self) -> (bool, bool) {
         self.was(|how| matches!(how, ReceiptUse::Release { .. }))
+    }
+
+    /// Returns whether it may have been released after backpressure had refused its ack. That delivery is not counted.
+    fn may_be_released_for_room(&self, process: u64) -> bool {
+        let (has_sent_ack, _) = self.was(|how| how == ReceiptUse::Ack);
+        let may_lack_response = has_sent_ack && self.process != process;
+        let (may_be_released, _) = self.was_released();
+        may_be_released && (self.is_ack_blocked || may_lack_response)
     }
 
     /// Returns the number of failures that the end of this lease may have added.
@@ -173,6 +183,11 @@ impl Consumed {
                     }
                 }
             }
+            Event::AckBlocked { id } => {
+                if let Some(batch) = self.receipts.remove(id) {
+                    self.subs[batch.sub].ack_blocked(*id, &batch);
+                }
+            }
             _ => {}
         }
     }
@@ -200,9 +215,7 @@ impl Consumed {
         if let Some(before) = sub.end_timed_lease(now, process, new, violations) {
             let unseen = new.delivery.saturating_sub(before.delivery.delivery + 1);
             let (may_be_given_back, _) = before.was(|how| how == ReceiptUse::GiveBack);
-            // A release is not counted if a full topic has refused the lease's ack.
-            let may_have_waited =
-                before.was(|how| how == ReceiptUse::Ack).0 && before.was_released().0;
+            let may_have_waited = before.may_be_released_for_room(process);
             let least = before.receives + u32::from(!may_be_given_back && !may_have_waited);
             let is_counted = (least..=before.receives + 1 + unseen).contains(&receives);
             violations.check(is_counted, I6, || {
@@ -234,6 +247,7 @@ impl Consumed {
             event: now,
             process,
             uses: Vec::new(),
+            is_ack_blocked: false,
         });
     }
 }
@@ -327,6 +341,15 @@ impl SubState {
             format!("event {now}: {item:?} was refused at {at}, despite {lease:?}")
         });
         lease.uses.retain(|sent| sent.id != id);
+    }
+
+    fn ack_blocked(&mut self, id: u64, batch: &ReceiptBatch) {
+        for item in &batch.items {
+            let message = self.messages.get_mut(&item.offset);
+            if let Some(lease) = message.and_then(|it| it.timed.as_mut()) {
+                lease.is_ack_blocked |= lease.uses.iter().any(|sent| sent.id.0 == id);
+            }
+        }
     }
 
     fn receipt_accepted(&mut self, id: (u64, usize), batch: &ReceiptBatch, at: u64) {

@@ -20,11 +20,13 @@ pub enum Level {
     Outages = 5,
     /// The rules of data format 12: only a failure makes a dead letter.
     Failures = 6,
+    /// The rules of data format 13: a job's wait counts towards its `outage_max` while its task is held.
+    Holds = 7,
 }
 
 impl Level {
     /// The highest level that this version can apply.
-    pub const NEWEST: Self = Self::Failures;
+    pub const NEWEST: Self = Self::Holds;
 
     /// Returns the highest known level that `number` includes.
     pub(crate) const fn at(number: u32) -> Self {
@@ -34,7 +36,8 @@ impl Level {
             3 => Self::Causes,
             4 => Self::Tasks,
             5 => Self::Outages,
-            6.. => Self::Failures,
+            6 => Self::Failures,
+            7.. => Self::Holds,
         }
     }
 

@@ -19,7 +19,7 @@ use crate::driver::{Driver, STREAM};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "12-queues";
+const NEWEST: &str = "13-queues";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -33,6 +33,7 @@ fn format_6_opens_with_its_leases_labels_tasks_breakers_and_tokens() {
     check(&read("9-queues"));
     check(&read("10-queues"));
     check(&read("11-queues"));
+    check(&read("12-queues"));
     check(&made);
 }
 

@@ -22,7 +22,7 @@ use crate::format_6::{operate, result_of, start_take, take};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "12-keys";
+const NEWEST: &str = "13-keys";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -35,6 +35,7 @@ fn format_7_opens_with_its_lanes_claims_and_schedules() {
     check(&read("9-keys"));
     check(&read("10-keys"));
     check(&read("11-keys"));
+    check(&read("12-keys"));
     check(&made);
 }
 

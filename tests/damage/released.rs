@@ -126,6 +126,19 @@ fn level_5_still_writes_the_bytes_of_format_11() {
     assert_stored("11-outages", &format_11::make(level));
 }
 
+#[test]
+fn level_6_still_writes_the_bytes_of_format_12() {
+    let level = Level::Failures;
+    assert_stored("12", &golden::make_at(level).contents);
+    assert_stored("12-queues", &format_6::make(level));
+    assert_stored("12-keys", &format_7::make(level));
+    assert_stored("12-ledger", &format_8::make(level));
+    assert_stored("12-causes", &format_9::make(level));
+    assert_stored("12-jobs", &format_9_jobs::make(level));
+    assert_stored("12-tasks", &format_10::make(level));
+    assert_stored("12-outages", &format_11::make(level));
+}
+
 /// Re-encodes messages as formats 1 and 2 stored them: a plain message had the full fixed header, padded with zeros.
 fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
     let mut out = Vec::new();
@@ -161,4 +174,5 @@ fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
 /// - Format 10 has feature level 4.
 /// - Format 11 has feature level 5.
 /// - Format 12 has feature level 6.
-const NEWEST: u32 = 12;
+/// - Format 13 has feature level 7.
+const NEWEST: u32 = 13;

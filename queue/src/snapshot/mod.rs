@@ -53,6 +53,7 @@ const fn format_at(level: Level) -> u32 {
         Level::Tasks => 7,
         Level::Outages => 8,
         Level::Failures => 9,
+        Level::Holds => 10,
     }
 }
 

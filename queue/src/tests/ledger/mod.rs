@@ -266,6 +266,7 @@ fn each_level_writes_its_own_snapshot_format() {
         (Level::Tasks, 7),
         (Level::Outages, 8),
         (Level::Failures, 9),
+        (Level::Holds, 10),
     ] {
         let case = Case::with(level, SubscriptionRules::new());
         let chunks = case.rig.queue.chunks();

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use millpond_protocol::SubscriptionId;
+use serde::de::DeserializeOwned;
 
 use super::read::{ORPHAN, decode};
 use super::{RestoreError, encode};
@@ -12,6 +13,7 @@ use crate::state::subscription::Subscription;
 use crate::state::subscription::lanes::{Format, Lanes, Layout, Progress};
 use crate::state::subscription::sorting::Sorting;
 use crate::state::subscription::tasks::Stored;
+use crate::table::codec::Decoder;
 
 type Figures = (Progress, [u64; 2]);
 
@@ -31,22 +33,28 @@ pub(super) fn encode_lanes(sub: &Subscription) -> Option<Bytes> {
 /// Returns `None` unless the subscription is a queue of tasks.
 pub(super) fn encode_tasks(sub: &Subscription) -> Option<Bytes> {
     let stored = sub.tasks()?.stored();
-    match (stored.rules_beyond_rows(), stored.releases()) {
-        (rules, releases) if !releases.is_empty() => encode(&(stored, rules, releases)),
-        (rules, _) if !rules.is_empty() => encode(&(stored, rules)),
+    // Empty lists at the end are left out, so that each level writes the bytes of its own format.
+    match (stored.rules_beyond_rows(), stored.releases(), stored.held_times()) {
+        (rules, releases, held) if !held.is_empty() => encode(&(stored, rules, releases, held)),
+        (rules, releases, _) if !releases.is_empty() => encode(&(stored, rules, releases)),
+        (rules, ..) if !rules.is_empty() => encode(&(stored, rules)),
         _ => encode(stored),
     }
 }
 
 fn decode_tasks(chunk: u64, bytes: &[u8]) -> Result<Stored, RestoreError> {
-    decode(chunk, bytes).or_else(|_| {
-        let without_releases = |(stored, rules)| (stored, rules, Vec::new());
-        let parts = decode(chunk, bytes).map(without_releases);
-        let (stored, rules, releases): (Stored, _, _) = parts.or_else(|_| decode(chunk, bytes))?;
-        let stored = stored.with_rules(rules);
-        let stored = stored.and_then(|it| it.with_releases(releases));
-        stored.ok_or(RestoreError::Chunk { chunk })
-    })
+    let input = &mut Decoder(bytes);
+    let stored = input.value().and_then(|stored: Stored| {
+        let stored = stored.with_rules(list_or_end(input)?)?;
+        let stored = stored.with_releases(list_or_end(input)?)?;
+        stored.with_held_times(list_or_end(input)?)
+    });
+    stored.filter(|_| input.0.is_empty()).ok_or(RestoreError::Chunk { chunk })
+}
+
+/// Reads a list, which is empty if the chunk has ended. Returns `None` if it is invalid.
+fn list_or_end<T: DeserializeOwned>(input: &mut Decoder<'_>) -> Option<Vec<T>> {
+    if input.0.is_empty() { Some(Vec::new()) } else { input.value() }
 }
 
 fn decode_figures(chunk: u64, bytes: &[u8]) -> Result<(Sorting, Figures), RestoreError> {

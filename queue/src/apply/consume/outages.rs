@@ -1,9 +1,9 @@
 //! The rule of outages: an outage error costs a job no attempt until that job has been failing for `outage_max`.
 //!
-//! `tasks/clock.rs` defines which time counts towards that limit, and it depends only on the job
-//! itself. This module also tracks *streaks*, which are the failures of a task or a key since its
-//! last success. The leader uses them only to set the pace of deliveries. It may *hold* a task, and
-//! the only effect of that here is that more of the task's failures count as outage errors.
+//! `tasks/clock.rs` defines which time counts towards that limit. This module also tracks *streaks*,
+//! which are the failures of a task or a key since its last success. The leader uses them to set the
+//! pace of deliveries, and may *hold* a task. More of the task's failures then count as outage errors,
+//! and a part of its jobs' waits counts towards their limit.
 
 use std::sync::Arc;
 
@@ -81,6 +81,7 @@ impl Queue {
     ) -> Option<(u64, OutageFailures)> {
         let offset = ended.offset;
         let task = failure.task;
+        let counts_held_time = self.has_level(Level::Holds);
         let sub = self.subscriptions.get_mut(&ended.sub)?;
         let scope = (task, sub.fair_key(offset));
         let outages = sub.tasks()?.outages();
@@ -92,6 +93,11 @@ impl Queue {
             return None;
         }
         let retry = sub.retries.get(offset).unwrap_or_default().into_owned();
+        if is_outage_error && counts_held_time {
+            let started_at = ended.run.logged_start().unwrap_or(now);
+            let is_probe = sub.held_jobs(scope) > HeldJobs::None;
+            sub.note_held_time(task, is_probe.then_some(started_at), now);
+        }
         sub.continue_streaks(scope, &retry, is_outage_error, now);
 
         let clock_from = sub
@@ -107,6 +113,7 @@ impl Queue {
             first_at: retry.unrecovered_since().unwrap_or(now),
             last_at: now,
             clock: Clock::From(clock_from),
+            task_held_ms: sub.task_held_ms(task),
             code: failure.code,
             error: failure.error.clone(),
         };
@@ -145,8 +152,7 @@ impl Subscription {
 
     /// Returns whether a job's task or key is held, by a streak or by the breaker of a queue with fair keys.
     fn holds_job(&self, scope: Scope, offset: u64) -> bool {
-        let streaks = self.tasks().into_iter().flat_map(|it| it.outages().streaks_of(scope));
-        let is_held = match streaks.map(|(_, it)| it.held).max().unwrap_or_default() {
+        let is_held = match self.held_jobs(scope) {
             HeldJobs::None => false,
             HeldJobs::Failing => self.retries.get(offset).is_some_and(|it| it.outage().is_some()),
             HeldJobs::All => true,
@@ -154,6 +160,12 @@ impl Subscription {
         is_held
             || !self.rules.is_push()
                 && (self.flow.outage.is_some() || self.key_in_outage(offset).is_some())
+    }
+
+    /// Returns which jobs of a task and key their streaks hold.
+    fn held_jobs(&self, scope: Scope) -> HeldJobs {
+        let streaks = self.tasks().into_iter().flat_map(|it| it.outages().streaks_of(scope));
+        streaks.map(|(_, it)| it.held).max().unwrap_or_default()
     }
 
     /// Adds a failure to the streaks of a job's task and key. `retry` must not include that failure

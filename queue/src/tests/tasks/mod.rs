@@ -3,6 +3,7 @@
 mod controls;
 mod dependency;
 mod giving_up;
+mod held_time;
 mod idle_workers;
 mod legacy_outages;
 mod limits;

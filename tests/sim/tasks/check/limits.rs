@@ -17,6 +17,8 @@ pub(super) struct Task {
     pub policy: Option<Policy>,
     /// The keys whose jobs have had an outage error.
     pub failed_keys: BTreeSet<Option<u8>>,
+    /// Its last failure at level 7 while it, or one of its keys, may have been held.
+    pub probed_at: u64,
     is_paused: bool,
     rate_override: Option<Rate>,
     max_in_flight_override: Option<u32>,

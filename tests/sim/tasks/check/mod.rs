@@ -107,6 +107,7 @@ pub struct Checker {
     /// The feature level is at least 5.
     is_upgraded: bool,
     has_level_6: bool,
+    has_level_7: bool,
     /// The open commit has changed settings, or has had a seek.
     is_reconfigured: bool,
     pub counts: TaskCounts,
@@ -171,7 +172,11 @@ impl Checker {
             Event::Restarted => {
                 self.runs.values_mut().for_each(|run| run.spans_restart = true);
             }
-            Event::Upgraded(level) => (self.is_upgraded, self.has_level_6) = (true, level >= 6),
+            Event::Upgraded(level) => {
+                self.is_upgraded = true;
+                self.has_level_6 = level >= 6;
+                self.has_level_7 = level >= 7;
+            }
             Event::Committed { is_sorted } => {
                 self.check_turns(is_sorted)?;
                 self.is_reconfigured = false;

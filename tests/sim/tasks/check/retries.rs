@@ -12,6 +12,8 @@ use crate::tasks::policy::Policy;
 
 /// At most this much of a run counts towards `outage_max`, in microseconds.
 const COUNTED_RUN_US: u64 = 600_000_000;
+/// One wait counts for at most one part in this many of `outage_max`.
+const WAIT_PARTS_OF_MAX: u64 = 4;
 
 /// A job's runs since it was sent or brought back.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +29,8 @@ pub(super) struct Attempts {
     started_at: u64,
     /// When it began to fail in an outage, plus the time since then that does not count.
     failing_since: Option<u64>,
+    /// The most that its waits since then can count, because its task's probes failed meanwhile.
+    held_us: u64,
     /// When a resume restarted that clock.
     resumed_at: Option<u64>,
     has_failed_before_upgrade: bool,
@@ -52,8 +56,12 @@ impl Checker {
 
     /// Takes the time for which a job that starts has been due off its clock.
     pub(super) fn skip_untried_time(&mut self, no: JobNo, due: Option<u64>) {
-        let job = &mut self.jobs[no].attempts;
         if let Some(due) = due.filter(|_| self.has_level_6) {
+            // Excuse: held wait.
+            let held_us = self.tasks[self.jobs[no].options.task].probed_at.saturating_sub(due);
+            let held_us = held_us.min(self.outage_max_us(no) / WAIT_PARTS_OF_MAX);
+            let job = &mut self.jobs[no].attempts;
+            job.held_us += held_us;
             let untried_us = self.now.saturating_sub(due);
             let is_night = job.failing_since.is_some() && untried_us >= 1_000_000;
             self.counts.nights_in_outage += u64::from(is_night);
@@ -90,6 +98,10 @@ impl Checker {
             options.task != PLAIN_TASK || !failure.is_task_held,
             "a task without outage errors is held"
         );
+        let may_be_held = failure.is_task_held || self.rules.is_fair();
+        if self.has_level_7 && may_be_held {
+            self.tasks[options.task].probed_at = self.now;
+        }
         self.skip_working_time(no);
         self.check_cost(no, failure)?;
 
@@ -109,8 +121,7 @@ impl Checker {
 
     /// Checks that a failure is free exactly if the rule for outages says so.
     fn check_cost(&mut self, no: JobNo, failure: Failure) -> Checked {
-        let max_ms = self.policy_of(no).outage_max_ms.or(self.rules.breaker_max_ms);
-        let max_us = max_ms.expect("every queue states its breaker_max") * 1_000;
+        let max_us = self.outage_max_us(no);
         let SendOptions { task, key, .. } = self.jobs[no].options;
         let failed_keys = &mut self.tasks[task].failed_keys;
         let job = &mut self.jobs[no].attempts;
@@ -208,6 +219,11 @@ impl Checker {
         }
     }
 
+    fn outage_max_us(&self, no: JobNo) -> u64 {
+        let max_ms = self.policy_of(no).outage_max_ms.or(self.rules.breaker_max_ms);
+        max_ms.expect("every queue states its breaker_max") * 1_000
+    }
+
     fn policy_of(&self, no: JobNo) -> Policy {
         let task = &self.tasks[self.jobs[no].options.task];
         task.policy.expect("a worker states its tasks before it takes a job")
@@ -230,8 +246,11 @@ impl Attempts {
 
     /// Notes an outage error, and returns for how long the job has been failing.
     fn fail_in_outage(&mut self, now: u64) -> RangeInclusive<u64> {
+        if self.failing_since.is_none() {
+            self.held_us = 0;
+        }
         let since = *self.failing_since.get_or_insert(now);
         // Excuse: resumed clock.
-        now - since..=now - self.resumed_at.unwrap_or(since)
+        now - since..=now - self.resumed_at.unwrap_or(since) + self.held_us
     }
 }

@@ -15,6 +15,8 @@ pub struct OutageFailures {
     pub first_at: Timestamp,
     pub last_at: Timestamp,
     pub clock: Clock,
+    /// The time for which its task had been held in all at `last_at`. Always 0 below `Level::Holds`.
+    pub task_held_ms: u64,
     /// These two are of the last one.
     pub code: u32,
     pub error: Arc<str>,
@@ -88,6 +90,10 @@ impl OutageFailures {
             out.fixed(it.first_at.0);
             out.difference(it.last_at.0, it.first_at.0);
             out.difference(it.clock.to_number(), it.first_at.0);
+            // Without this, the row has the bytes of data format 12.
+            if it.task_held_ms > 0 {
+                out.number(it.task_held_ms);
+            }
         }
     }
 
@@ -105,6 +111,7 @@ impl OutageFailures {
             first_at: Timestamp(first),
             last_at: Timestamp(input.difference(first)?),
             clock: Clock::of_number(input.difference(first)?),
+            task_held_ms: if input.0.is_empty() { 0 } else { input.number()? },
             code,
             error,
         })))

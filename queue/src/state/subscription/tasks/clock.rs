@@ -2,10 +2,14 @@
 //!
 //! The clock starts at a job's first outage error. From `Level::Failures` on, it runs only while there is evidence that
 //! the job still fails: not while the job is due and untried, not late in a long run, and not after a sign of work.
+//!
+//! From `Level::Holds` on, the failed probes of a held task are such evidence for the jobs that wait behind them. It is
+//! weaker than a failure of the job's own, so one wait counts for only a part of `outage_max`.
 
 use millpond_protocol::Timestamp;
 
-use super::TaskId;
+use super::task::HeldTime;
+use super::{BreakerRules, TaskId};
 use crate::level::Level;
 use crate::planted::tasks::TaskBug;
 use crate::state::subscription::Subscription;
@@ -14,9 +18,14 @@ use crate::state::subscription::redelivery::{Clock, Retry};
 
 /// A run that has lasted this long is taken to work, and not to hang. Replaying a log depends on this value.
 pub const WORKING_RUN_MS: u64 = 600_000;
+/// One wait counts for at most one part in this many of `outage_max`. Replaying a log depends on this value.
+const WAIT_PARTS_OF_MAX: u64 = 4;
+/// How much later than `breaker_probe` the next probe may start, because no job is due sooner. Any further gap means that
+/// nothing was probing. Replaying a log depends on this value.
+const PROBE_LATE_MS: u64 = 60_000;
 
 impl Subscription {
-    /// Takes the time since a job was due off its clock. It has just been leased.
+    /// Takes the time since a job was due off its clock, except while its task's probes failed. It has just been leased.
     pub(in crate::state) fn skip_untried_time(
         &mut self,
         offset: u64,
@@ -24,8 +33,28 @@ impl Subscription {
         now: Timestamp,
     ) {
         if !TaskBug::UntriedTimeCounts.is_injected() {
-            self.skip_time_since(offset, due, now);
+            let counted_ms = self.held_wait_ms(offset, due).unwrap_or(0);
+            self.skip_time_since(offset, due.plus_ms(counted_ms), now);
         }
+    }
+
+    /// Notes an outage error of a task. If it is that of a probe which began at `probed_at`, the time since the task's
+    /// previous one is held time, as far as probes were running.
+    pub fn note_held_time(&mut self, id: TaskId, probed_at: Option<Timestamp>, now: Timestamp) {
+        let gap_ms = BreakerRules::of(&self.rules).probe_ms + PROBE_LATE_MS;
+        let covered_ms = probed_at.map_or(0, |at| gap_ms + now.ms_since(at).min(WORKING_RUN_MS));
+        if let Some(tasks) = self.tasks_mut() {
+            let held = &mut tasks.row_mut(id).held;
+            let total_ms =
+                held.map_or(0, |it| it.total_ms + now.ms_since(it.counted_to).min(covered_ms));
+            *held = Some(HeldTime { total_ms, counted_to: now });
+        }
+    }
+
+    /// Returns for how long a task has been held in all while its probes failed.
+    pub fn task_held_ms(&self, id: TaskId) -> u64 {
+        let held = self.tasks().and_then(|tasks| tasks.row(id).held);
+        held.map_or(0, |it| it.total_ms)
     }
 
     /// Takes the rest of a long run off its job's clock. The run has just ended.
@@ -115,6 +144,17 @@ impl Subscription {
         let mut by_age = tasks.failing_by_age(id, before);
         let (since, _) = by_age.find(|(_, offset)| working.binary_search(offset).is_err())?;
         Some((count.saturating_sub(working.len() as u64), since))
+    }
+
+    /// Returns how much of a failing job's wait since `due` counts.
+    fn held_wait_ms(&self, offset: u64, due: Timestamp) -> Option<u64> {
+        let retry = self.retries.get(offset)?;
+        let summary = retry.outage()?;
+        let task = self.task_id(offset)?;
+        let since_error_ms = self.task_held_ms(task).saturating_sub(summary.task_held_ms);
+        // The task may have been held before the job was due, and that time is on the clock already.
+        let since_due_ms = since_error_ms.saturating_sub(due.ms_since(summary.last_at));
+        Some(since_due_ms.min(self.outage_max_ms(task) / WAIT_PARTS_OF_MAX))
     }
 
     fn skip_time_since(&mut self, offset: u64, since: Timestamp, now: Timestamp) {

@@ -1,11 +1,12 @@
 //! The settings of tasks in a snapshot. A row has level 4's layout. The tasks whose settings do not fit that are listed again
 //! after the rows, with tagged fields. At level 4 there are none, and the list is left out. From level 6, a second list may
-//! follow, with the tasks that release their jobs.
+//! follow, with the tasks that release their jobs, and from level 7 a third, with the times for which tasks were held.
 
 use millpond_protocol::Timestamp;
 use millpond_protocol::rules::TaskRules;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::task::HeldTime;
 use super::{Stored, Task};
 use crate::record::{StoredRules, TaskLimits, TaskPolicy};
 
@@ -48,6 +49,20 @@ impl Stored {
     pub fn with_releases(mut self, all: Vec<(u16, Timestamp)>) -> Option<Self> {
         for (row, since) in all {
             self.rows.get_mut(usize::from(row))?.released_since = Some(since);
+        }
+        Some(self)
+    }
+
+    /// Returns each row that has a held time.
+    pub fn held_times(&self) -> Vec<(u16, HeldTime)> {
+        let rows = (0..).zip(&self.rows);
+        Vec::from_iter(rows.filter_map(|(row, task)| Some((row, task.held?))))
+    }
+
+    /// Reverses [`Self::held_times`]. Returns `None` if a row is missing.
+    pub fn with_held_times(mut self, all: Vec<(u16, HeldTime)>) -> Option<Self> {
+        for (row, held) in all {
+            self.rows.get_mut(usize::from(row))?.held = Some(held);
         }
         Some(self)
     }

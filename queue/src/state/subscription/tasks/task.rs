@@ -41,8 +41,20 @@ pub struct Task {
     /// The first release with a delay since the last success, from `Level::Failures` on. It is stored after the rows.
     #[serde(skip)]
     pub released_since: Option<Timestamp>,
+    /// `None` until its first outage error at `Level::Holds`. It is stored after the rows.
+    #[serde(skip)]
+    pub held: Option<HeldTime>,
     #[serde(skip)]
     pub activity: Activity,
+}
+
+/// The time for which a task has been held while its probes failed. No success resets it, so that each job can compare it
+/// with an earlier reading.
+#[derive(Copy, Clone, Debug, Serialize, Deserialize)]
+pub struct HeldTime {
+    pub total_ms: u64,
+    /// The task's last outage error. The time since then is not in the total.
+    pub counted_to: Timestamp,
 }
 
 /// A task's unfinished jobs.

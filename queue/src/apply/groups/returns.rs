@@ -78,7 +78,9 @@ impl Queue {
         self.move_member(topic, id, link, letter.source_offset.0, copy);
         let runner = self.runner(id);
         let runner = runner.filter(|it| !it.is_finished(copy)).map(|it| it.id);
-        if self.is_unreleased((topic, Offset(copy))) {
+        // A follow-up that was released is about to wait again, unless its subscription is gone.
+        let will_wait = link.is_follow_up && runner.is_some() && self.has_level(Level::Holds);
+        if will_wait || self.is_unreleased((topic, Offset(copy))) {
             self.keep_from_other_queues(topic, copy, runner);
         }
         match runner {

@@ -111,6 +111,32 @@ fn copies_take_the_places_of_a_dead_part_and_of_its_follow_up() {
 }
 
 #[test]
+fn no_other_subscription_gets_the_copy_of_a_follow_up_that_died_in_its_own_run() {
+    let ways: [fn(&mut Flows); 2] = [
+        |flows| _ = flows.resend(flows.home, 0, RedriveTarget::Topic),
+        |flows| assert_eq!(flows.edit_dead(flows.home, TO_TOPIC, 0), Changed),
+    ];
+    for copy in ways {
+        for (level, in_other) in [(Level::Failures, &[1][..]), (Level::NEWEST, &[])] {
+            let mut flows = Flows::on(Rig::at(level));
+            let home = flows.home;
+            let work = flows.work;
+            let other = Line { sub: flows.rig.sub(home.topic, "other"), ..home };
+            flows.start_with(1);
+            flows.work_off(work, &[]);
+            assert_eq!(flows.work_off(home, &[0]), [0]);
+            flows.edit(work, Change::RunAgain, 0);
+            copy(&mut flows);
+            assert!(flows.is_waiting(home, 1));
+            assert_eq!(flows.work_off(other, &[]), in_other);
+            flows.work_off(work, &[]);
+            assert_eq!(flows.work_off(home, &[]), [1]);
+            assert_eq!(flows.work_off(other, &[]), NONE);
+        }
+    }
+}
+
+#[test]
 fn a_subscription_that_is_created_again_takes_over_its_groups() {
     let mut flows = Flows::new();
     let home = flows.home;

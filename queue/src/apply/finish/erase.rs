@@ -47,9 +47,16 @@ impl Queue {
         all.extend(offsets.filter(has_lasting_result));
 
         let takes_originals = self.has_level(Level::Failures);
+        // The topic may still remember a message whose history went with a deleted subscription.
+        let forgets_all = self.has_level(Level::Holds);
+        let mut unrecorded = OffsetSet::default();
         if takes_originals {
-            let earlier = self.earlier_forms(topic, &erased);
+            let earlier = self.earlier_forms(topic, if forgets_all { &all } else { &erased });
             erased.extend(earlier.iter().filter(is_selected));
+            let is_unrecorded = |at: &u64| {
+                forgets_all && sub.is_finished(*at) && sub.history.endings(*at, topic).is_empty()
+            };
+            unrecorded.extend(all.iter().chain(earlier.iter()).filter(is_unrecorded));
         }
 
         // Keep a body if the history of another subscription may need it. Below `Level::Failures`,
@@ -65,7 +72,7 @@ impl Queue {
             };
             !takes_originals && topic.aliases.contains(at) || others.iter().any(keeps)
         };
-        freed.extend(erased.iter().filter(|at| !is_kept(*at)));
+        freed.extend(erased.iter().chain(unrecorded.iter()).filter(|at| !is_kept(*at)));
         // For a part of a group, the result may be all that is left to erase. Its body can still be
         // stored because an earlier message is unfinished, so reclaim that too.
         let mut unread = freed.clone();

@@ -249,3 +249,28 @@ fn a_removed_part_cannot_be_read_in_a_topic_without_a_history() {
     flows.erase(work, 1);
     assert_eq!(flows.rig.queue.removed_runs(topic, 0..2, 9).pop(), Some(1..2));
 }
+
+#[test]
+fn a_removed_part_cannot_be_read_after_its_subscription_was_created_again() {
+    for (level, is_readable) in [(Level::Failures, true), (Level::NEWEST, false)] {
+        let mut flows = Flows::on(Rig::at(level));
+        let work = flows.work;
+        flows.start_with(3);
+        let leases = flows.take(work);
+        flows.ack_with(work, leases[0], "0");
+        flows.ack_with(work, leases[1], "1");
+        // The third part succeeds as a copy, at offset 3.
+        flows.reject(work, leases[2]);
+        flows.edit_dead(work, Change::Redrive(RedriveTarget::Topic), 2);
+        let copy = flows.take(work)[0];
+        flows.ack_with(work, copy, "2");
+        flows.delete(work);
+        let work = flows.recreate(work);
+        flows.erase(work, 0);
+        flows.erase(work, 3);
+        flows.settle();
+        let remembers = |at| flows.rig.queue.remembers(work.topic, Offset(at));
+        assert!(remembers(1));
+        assert_eq!([0, 2, 3].map(remembers), [is_readable; 3]);
+    }
+}

@@ -143,10 +143,11 @@ impl Queue {
         new: u64,
         due: Timestamp,
     ) {
+        let level = self.rule_level();
         if let Some(topic) = self.topics.get_mut(&id) {
             let window_ms = topic.rules.idempotency_window_or_default_ms();
             let until = due.plus_ms(window_ms.max(topic.history_ms()));
-            topic.claims.note_replacement(sub, old, new, until);
+            topic.claims.note_replacement(sub, old, new, until, level);
             self.arm_sweep(id, self.last);
         }
     }

@@ -7,6 +7,7 @@ use millpond_protocol::{Offset, Timestamp, TopicId};
 use crate::queue::Queue;
 use crate::rules::messages::demands::Demands;
 use crate::state::subscription::Subscription;
+use crate::state::subscription::ledger::Cause;
 use crate::state::topic::Topic;
 
 /// The maximum number of series that a lookup follows. A *series* is a chain of messages that
@@ -33,12 +34,18 @@ impl Queue {
             Some(name) => topic.subscriptions.get(name).copied(),
             None => queues.next().filter(|_| queues.next().is_none()).map(|sub| sub.id),
         };
-        // A replaced message is unfinished again if an operator has asked for that.
-        let sub = sub.and_then(|id| self.subscriptions.get(&id));
+        let sub = sub.and_then(|id| self.subscriptions.get(&id)).filter(|sub| sub.is_queue());
+        // An operator may have brought a replaced message back. It then has a state and an outcome of its own.
+        let has_own_fate = |at: u64| {
+            sub.is_some_and(|sub| {
+                let last = sub.history.endings(at, topic).pop().map(|ending| ending.cause);
+                !sub.is_finished(at) || matches!(last, Some(Cause::Acked | Cause::DeadLettered))
+            })
+        };
         let next = |at: &u64| {
-            let in_sub = sub.filter(|sub| sub.is_finished(*at));
-            let in_sub = in_sub.and_then(|sub| topic.claims.replacement_of(Some(sub.id), *at));
-            in_sub.or_else(|| topic.claims.replacement_of(None, *at))
+            let in_sub = sub.and_then(|sub| topic.claims.replacement_of(Some(sub.id), *at));
+            let newer = in_sub.or_else(|| topic.claims.replacement_of(None, *at));
+            newer.filter(|_| !has_own_fate(*at))
         };
         let newer = std::iter::successors(next(&offset.0), next);
         newer.take(SERIES_FOLLOWED_MAX).last().map(Offset)

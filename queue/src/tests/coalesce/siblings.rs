@@ -192,6 +192,55 @@ fn each_subscription_merges_and_runs_at_its_own_pace() {
     assert!(rig.queue.topics[&topic].coalesced.offsets().is_empty());
 }
 
+/// Returns a subscription with a history, in which job 0 has been replaced by 1, and that by 2, which has succeeded.
+fn with_finished_series(level: Level) -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::at(level);
+    let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
+    let topic = rig.topic_with("t", config);
+    let sub = rig.sub(topic, "s");
+    rig.send_coalescing(topic, unique());
+    for _ in 0..2 {
+        let running = rig.take_granted(sub, 1);
+        rig.act(sub, running[0], failure(Some(1_000))).unwrap();
+        rig.send_coalescing(topic, unique());
+        rig.run_for(1_000);
+    }
+    assert_eq!(rig.work_off(sub), [2]);
+    (rig, topic, sub)
+}
+
+fn replacements(rig: &Rig, topic: TopicId) -> [Option<u64>; 3] {
+    [0, 1, 2].map(|at| rig.queue.replacement_in(topic, None, Offset(at)).map(|it| it.0))
+}
+
+#[test]
+fn a_job_that_is_replaced_again_leaves_the_others_their_successor() {
+    for (level, again, expected) in [
+        (Level::Failures, 0, [Some(3), Some(3), None]),
+        (Level::NEWEST, 0, [Some(3), Some(2), None]),
+        (Level::NEWEST, 1, [Some(2), Some(3), None]),
+        (Level::NEWEST, 2, [Some(3); 3]),
+    ] {
+        let (mut rig, topic, sub) = with_finished_series(level);
+        rig.edit(&Collection::Subscription(sub), Change::RunAgain, &[again]);
+        let running = rig.take_granted(sub, 1);
+        rig.act(sub, running[0], failure(Some(60_000))).unwrap();
+        // The success of a newer job replaces the retry.
+        rig.send_coalescing(topic, unique());
+        assert_eq!(rig.work_off(sub), [3]);
+        assert_eq!(replacements(&rig, topic), expected, "{level:?}, job {again}");
+    }
+}
+
+#[test]
+fn a_replaced_job_that_runs_again_has_its_own_outcome() {
+    let (mut rig, topic, sub) = with_finished_series(Level::NEWEST);
+    rig.edit(&Collection::Subscription(sub), Change::RunAgain, &[0]);
+    assert_eq!(replacements(&rig, topic), [None, Some(2), None]);
+    assert_eq!(rig.work_off(sub), [0]);
+    assert_eq!(replacements(&rig, topic), [None, Some(2), None]);
+}
+
 #[test]
 fn updates_before_the_first_subscription_leave_one_job() {
     for update in updates() {

@@ -4,14 +4,16 @@
 //! newest, and those of the others name the first. Two lookups thus lead from any of them to the newest. A series
 //! belongs to one subscription, or with `None` to the whole topic.
 //!
-//! Offsets rise within a series. A copy that a job at a lower offset replaces therefore has a separate row, which names that job.
+//! Offsets rise within a series, and each message joins it once. A *separate* row names the successor of a message that does
+//! not fit: a copy that a job at a lower offset replaces, or a job that an operator has brought back since it was replaced.
 
 use millpond_protocol::{SubscriptionId, Timestamp};
 
 use super::{Claim, Claims, salted_digest};
+use crate::level::Level;
 
-/// Added to the offset of such a copy, it gives the key of that row.
-const BACKWARD: u64 = 1 << 63;
+/// Added to a message's offset, it gives the key of its separate row.
+const SEPARATE: u64 = 1 << 63;
 
 impl Claims {
     /// Returns the last claim on a coalesce key, which may have ended.
@@ -44,11 +46,15 @@ impl Claims {
         old: u64,
         new: u64,
         expires_at: Timestamp,
+        level: Level,
     ) {
+        // Extending the series of a job that has returned would give its other members a wrong successor.
+        let was_replaced = |offset| self.replacement_of(sub, offset).is_some();
+        let has_returned = level >= Level::Holds && (was_replaced(old) || was_replaced(new));
         let first = self.link(sub, old).unwrap_or(old).min(old);
-        let links: &[_] = match old < new {
+        let links: &[_] = match old < new && !has_returned {
             true => &[(old, first), (new, first), (first, new)],
-            false => &[(old | BACKWARD, new)],
+            false => &[(old | SEPARATE, new)],
         };
         for &(from, offset) in links {
             let link = Claim { offset, expires_at, is_unique: false, overtime_ms: 0 };
@@ -56,10 +62,9 @@ impl Claims {
         }
     }
 
-    /// Returns the newest message of the series, if the one at `offset` was replaced and that is still known.
+    /// Returns a successor of the message at `offset`, if it was replaced and that is still known. In a series, that is the newest.
     pub fn replacement_of(&self, sub: Option<SubscriptionId>, offset: u64) -> Option<u64> {
-        let later = self.later_in_series(sub, offset);
-        later.or_else(|| self.link(Some(sub?), offset | BACKWARD))
+        self.link(sub, offset | SEPARATE).or_else(|| self.later_in_series(sub, offset))
     }
 
     fn later_in_series(&self, sub: Option<SubscriptionId>, offset: u64) -> Option<u64> {

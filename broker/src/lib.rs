@@ -11,12 +11,11 @@
 
 mod backup;
 mod bodies;
-#[warn(missing_docs)]
-mod broker;
 mod cluster;
 #[warn(missing_docs)]
 pub mod config;
 mod control_frames;
+mod data_dir;
 #[warn(missing_docs)]
 pub mod embedded;
 mod health;
@@ -24,12 +23,15 @@ mod host;
 mod http;
 mod observe;
 mod outbound;
+mod push;
 mod quic;
 #[cfg(test)]
 mod reference_tests;
 mod resources;
 mod runner;
 mod security;
+#[warn(missing_docs)]
+mod server;
 mod service;
 #[doc(hidden)]
 pub mod shard;
@@ -40,16 +42,10 @@ mod status;
 /// Exports for the project's own programs. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::backup::LostMessages;
-    pub use crate::broker::cutting::{Cut, CutAt, cut_log, plan_cut};
-    pub use crate::broker::environment::{Loaded, load_settings, unquote, variable_names};
-    pub use crate::broker::purged_topic::{PurgedMessage, PurgedTopic};
-    pub use crate::broker::restoring::once::restore_once;
-    pub use crate::broker::restoring::{Restored, restore};
-    pub use crate::broker::runtime::configured_workers;
-    pub use crate::broker::stopping::{Stopped, shut_down};
-    pub use crate::broker::verifying::verify_backups;
-    pub use crate::broker::{FoundingPlan, LOG_FOLDER};
+    pub use crate::backup::{LostMessages, PurgedMessage, PurgedTopic, Restored, verify_backups};
+    pub use crate::cluster::FoundingPlan;
+    pub use crate::data_dir::LOG_FOLDER;
+    pub use crate::data_dir::cutting::{Cut, CutAt};
     pub use crate::health::backup::versioned_bucket;
     pub use crate::health::problems::{RemedyStep, remedy, task_remedy};
     pub use crate::host::clock;
@@ -59,6 +55,10 @@ pub mod internal {
     pub use crate::quic::transport;
     pub use crate::resources::disk;
     pub use crate::security::tls;
+    pub use crate::server::environment::{Loaded, load_settings, unquote, variable_names};
+    pub use crate::server::offline::{cut_log, plan_cut, restore, restore_once};
+    pub use crate::server::runtime::configured_workers;
+    pub use crate::server::stop::{Stopped, shut_down};
     pub use crate::shard::admin::declared::{
         DeclaredPart, Name as DeclaredName, observe as observe_declared,
     };
@@ -87,11 +87,12 @@ pub mod internal {
     }
 }
 
-pub use broker::runtime::runtime;
-pub use broker::{Broker, BrokerBuilder, BrokerError, Founded};
+pub use cluster::Founded;
 pub use config::{
     AlertFormat, AlertsConfig, ApiConfig, ApiTls, BackupConfig, ClusterConfig, Config, ConfigError,
     ErasureConfig, ProblemsConfig, PushConfig, PushOriginConfig, TracesConfig,
 };
 pub use embedded::{ClockError, DrainError, EmbeddedBroker};
+pub use server::runtime::runtime;
+pub use server::{Broker, BrokerBuilder, BrokerError};
 pub use start_error::{Listener, StartError};

@@ -147,7 +147,7 @@ fn metrics_of_a_busy_broker() -> String {
     let mut samples = metrics::of_status(&status);
     samples.extend(metrics::of_counters(&counters));
     samples.extend(metrics::of_log_space(&Default::default()));
-    samples.extend(metrics::of_erasure((0, 0)));
+    samples.extend(metrics::of_erasure(0, 0));
     samples.extend([metrics::of_topics(1), metrics::of_clock(0)]);
     samples.push(metrics::of_token_expiry(Timestamp(0)));
     samples.push(metrics::of_drops(&status.topics[0], 1));

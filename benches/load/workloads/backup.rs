@@ -105,7 +105,7 @@ pub async fn run_operation(dir: &Path) -> Result<()> {
             let repository = Repository::open(&Location::Directory(from))?;
             let selected = repository.select(Moment::Newest).await?;
             let builder = Broker::builder(Config { data, ..Config::default() });
-            Box::pin(restore(builder, (&repository, &selected), LostMessages::Refuse, &|_, _| ()))
+            Box::pin(restore(builder, &repository, &selected, LostMessages::Refuse, &|_, _| ()))
                 .await?;
             Ok(())
         }

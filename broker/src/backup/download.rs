@@ -112,7 +112,7 @@ impl Repository {
 
         self.download_files(base, storage, &advance).await?;
         let (rebuild, end) =
-            self.extend(rebuild, (segments, selected.time), storage, &advance).await?;
+            self.extend(rebuild, segments, selected.time, storage, &advance).await?;
         let index = rebuild.index().0;
         // Unless the entries went on past the moment or to the end of the later backup, one that is needed may be gone.
         if let Some(later) = &selected.later
@@ -167,8 +167,8 @@ impl Repository {
             }
             let segments = later_segments(&mut rebuild, &backup)?;
             total.set(total.get() + segments.iter().map(|(_, part)| part.bytes()).sum::<u64>());
-            let all = (segments, Timestamp(u64::MAX));
-            (rebuild, _) = self.extend(rebuild, all, storage, &advance).await?;
+            (rebuild, _) =
+                self.extend(rebuild, segments, Timestamp(u64::MAX), storage, &advance).await?;
             match rebuild.index().0 >= backup.index {
                 true => reach.time = backup.time,
                 false => reach.has_gap = true,
@@ -205,7 +205,8 @@ impl Repository {
     async fn extend<S: Storage>(
         &self,
         mut rebuild: Rebuild<S>,
-        (segments, until): (Vec<(LaterSegment, &Part)>, Timestamp),
+        segments: Vec<(LaterSegment, &Part)>,
+        until: Timestamp,
         storage: &S,
         advance: &impl Fn(u64),
     ) -> Result<(Rebuild<S>, ExtendEnd), BackupError> {

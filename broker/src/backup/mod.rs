@@ -1,4 +1,4 @@
-//! Backups in an object store: writing, listing, verifying, pruning and downloading them.
+//! Backups in an object store: writing, listing, verifying, pruning and restoring them.
 //!
 //! ```text
 //! PREFIX/backups/NUMBER              one backup: its time, its manifest, and the parts of its files
@@ -14,20 +14,25 @@
 //! - The backups of one prefix are states of one log, in order.
 //! - Every object carries a checksum, and no byte is used before it has passed.
 //!
-//! This module knows no shard. A [`Source`] supplies the bytes, from this process or over a connection.
+//! A [`Source`] supplies the bytes, from this process or over a connection. Only three modules know the broker:
+//! `continuous` keeps a running one's backup up to date, `restoring` makes a data directory from a backup, and
+//! `purged_topic` reads the messages that a purge has removed.
 //!
 //! The log's side is `wal/src/log/capture.rs` and `wal/src/rebuild/mod.rs`.
 
 mod bucket;
+mod continuous;
 mod directory;
 mod download;
 mod error;
 mod location;
 mod piece;
 mod prune;
+mod purged_topic;
 mod record;
 mod refusal;
 mod repository;
+pub(crate) mod restoring;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -35,24 +40,20 @@ mod trial;
 mod upload;
 mod verify;
 
+pub(crate) use self::continuous::ContinuousBackup;
 pub use self::download::{LostMessages, Moment, Selected};
 pub use self::error::BackupError;
-pub use self::location::Location;
+pub(crate) use self::location::{check_environment, check_outside};
 pub use self::prune::{Keep, Pruned};
-pub(crate) use self::record::ALLOWS_COMPRESSION;
+pub use self::purged_topic::{PurgedMessage, PurgedTopic};
 pub use self::record::Backup;
 pub use self::repository::Repository;
+pub use self::restoring::Restored;
+pub use self::restoring::scratch::verify_backups;
 pub(crate) use self::trial::{Loss, Scratch};
 pub use self::upload::{Created, Source, Trust, Uploader};
 pub use self::verify::Verified;
+pub use crate::config::location::Location;
 
 /// Receives the amount of work that is done, and the total.
 pub type Progress<'a> = &'a (dyn Fn(u64, u64) + Sync);
-
-/// The files in `tls/` that a backup with keys holds. The server's own certificate is generated again from them.
-pub(crate) const KEY_FILES: [&str; 3] = ["ca.key", "ca.pem", "sqs.key"];
-
-/// Returns a number that no other process or call chooses.
-pub(crate) fn random_id() -> u64 {
-    getrandom::u64().expect("the system has a source of randomness")
-}

@@ -18,7 +18,8 @@ use object_store::ObjectMeta;
 
 use super::piece::Piece;
 use super::repository::{DATA, PENDING, PRUNING, backup_name};
-use super::{BackupError, Progress, Repository, random_id};
+use super::{BackupError, Progress, Repository};
+use crate::host::random_id;
 
 /// How long the claim of an unfinished backup protects its pieces.
 pub(super) const PENDING_LIFETIME: Duration = Duration::from_secs(24 * 3600);

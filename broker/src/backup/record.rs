@@ -21,15 +21,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::BackupError;
+use crate::service::backup::ALLOWS_COMPRESSION;
 
 const MAGIC: &str = "millpond-backup";
 const FORMAT: &str = "1";
 const COMPRESSED_FORMAT: &str = "2";
-
-/// Ends the description of a capture that no release without compression can open. Other backups stay plain, because
-/// a rollback or a member of the older release may need them. `BackupPlan` cannot gain a field, and a description's
-/// readers ignore the bytes after its manifest.
-pub(crate) const ALLOWS_COMPRESSION: &[u8] = b"\0compression allowed";
 
 /// One complete backup. It has no `Debug`, because it may hold private keys.
 #[derive(Clone, Serialize, Deserialize)]

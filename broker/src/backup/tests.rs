@@ -10,6 +10,7 @@ use millpond_protocol::{Timestamp, WireError};
 use tempfile::TempDir;
 
 use super::*;
+use crate::service::backup::ALLOWS_COMPRESSION;
 
 /// A log whose parts have ten bytes each.
 #[derive(Default)]

@@ -15,7 +15,8 @@ use super::piece::{PIECE_BYTES_MAX, Piece, Tile, split};
 use super::prune::PENDING_LIFETIME;
 use super::record::{Backup, Part};
 use super::repository::{LATEST, PENDING};
-use super::{BackupError, Progress, Repository, random_id};
+use super::{BackupError, Progress, Repository};
+use crate::host::random_id;
 
 /// The most uploads in flight. Each holds one piece in memory.
 const UPLOADS_MAX: usize = 4;

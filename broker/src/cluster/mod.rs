@@ -1,4 +1,4 @@
-//! Replication: makes a broker one member of a Raft group. A single broker never uses this module.
+//! Replication: makes a broker one member of a Raft group. A single broker only passes through `start`.
 //!
 //! The shard's log is the Raft log, and one commit group is one entry. Only the leader serves clients.
 //!
@@ -12,6 +12,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `start` | founds, joins or repairs before the member runs |
 //! | `server`, `admin` | handle the requests of other members, and those of the service layer |
 //! | `forming` | founds a cluster, and admits, promotes and removes its members |
 //! | `repair` | finds a corrupt log or a diverged state, and replaces it with a copy from another member |
@@ -32,8 +33,9 @@ mod leading;
 mod node;
 mod peer;
 mod raft;
-pub mod repair;
+mod repair;
 mod server;
+mod start;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -51,7 +53,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::forming::membership;
-pub use self::forming::{seeds, setup};
+pub use self::forming::setup::sqs_key;
 use self::leading::{election, leadership};
 use self::node::Node;
 pub use self::peer::copy::Receiver as CopyReceiver;
@@ -60,14 +62,18 @@ pub use self::peer::secret::ClusterSecret;
 use self::peer::transport::{Socket, Transport};
 pub use self::raft::Recovered;
 use self::repair::{announcement, divergence, install, scrub};
-pub use self::state::{former, time};
+pub use self::start::founding::{Founded, FoundingPlan, Origin, found_cluster, plan_founding};
+pub(crate) use self::start::member::{check_settings, join, prepare};
+pub(crate) use self::start::opening::open_shard;
+pub(crate) use self::start::seeding::form;
+pub use self::state::time::forget_without_anchor;
 use self::watching::{addresses, guard, monitor, progress, survey};
 use crate::config::ClusterConfig;
 use crate::health::Health;
+use crate::push::Pushing;
 use crate::runner::replica::SharedStatus;
 use crate::runner::thread::ShardHandle;
 use crate::service::cluster::Cluster;
-use crate::service::push::Pushing;
 use crate::status::cluster_state::MemberHealth;
 
 /// How long a leader that shuts down waits for a successor, as a multiple of the election timeout.
@@ -106,15 +112,9 @@ impl Member {
         let context = raft::Context::new(parts.recovered, parts.shard, parts.status, transport);
         progress::load(data, &context);
         divergence::load(data, &context)?;
-        let node = Node::start(
-            data,
-            config,
-            (authority, parts.secret),
-            parts.copies,
-            context,
-            parts.health,
-        )
-        .await?;
+        let node =
+            Node::start(data, config, authority, parts.secret, parts.copies, context, parts.health)
+                .await?;
         let mut tasks = JoinSet::new();
         tasks.spawn(server::run(node.clone()));
         tasks.spawn(addresses::keep_known(node.clone()));

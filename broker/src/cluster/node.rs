@@ -26,8 +26,8 @@ use super::state::time::Time;
 use super::tunnel;
 use crate::config::ClusterConfig;
 use crate::health::Health;
+use crate::push::Pushing;
 use crate::service::consuming::handover::TakeGate;
-use crate::service::push::Pushing;
 use crate::shard::member::MemberId;
 use crate::status::cluster_state::{MemberHealth, Role, Routing};
 
@@ -88,7 +88,8 @@ impl Node {
     pub async fn start(
         data: &Path,
         config: &ClusterConfig,
-        (authority, secret): (Authority, Option<ClusterSecret>),
+        authority: Authority,
+        secret: Option<ClusterSecret>,
         copies: Receiver,
         context: Arc<Context>,
         health: Health,

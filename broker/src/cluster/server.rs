@@ -173,7 +173,7 @@ async fn serve_member(
             return Box::pin(repair::send_copy(node, replaced, send, recv)).await;
         }
         Request::OfferCopy(vote, offer) => {
-            node.offers.submit(vote, offer, (send, recv));
+            node.offers.submit(vote, offer, send, recv);
             return Ok(());
         }
         request => request,

@@ -80,6 +80,35 @@ impl Default for ApiConfig {
     }
 }
 
+impl Config {
+    /// Refuses an API listener that other machines could reach without a token.
+    pub(crate) fn check_api_exposure(&self) -> Result<(), ConfigError> {
+        match self.api.exposed_address() {
+            Some(address) if self.require_tokens == Some(false) => Err(ConfigError::Value {
+                key: "require_tokens",
+                problem: format!(
+                    "cannot be false while `api.listen` is {address}, which other machines can reach: \
+                     remove it, or listen on 127.0.0.1"
+                ),
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds the settings that the API listener implies: the need for tokens, and names for the certificate.
+    pub(crate) fn apply_api(&mut self) {
+        if self.api.needs_tokens() {
+            self.require_tokens.get_or_insert(true);
+        }
+        if self.api.uses_tls() && self.tls.cert.is_none() {
+            let address = self.api.listen.filter(|at| !at.ip().is_unspecified());
+            let names = &mut self.tls.names;
+            names.extend(address.map(|at| at.ip().to_string()));
+            names.extend(self.api.public_host().map(str::to_owned));
+        }
+    }
+}
+
 impl ApiConfig {
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let invalid = |key, problem| Err(ConfigError::Value { key, problem });
@@ -106,33 +135,6 @@ impl ApiConfig {
         check_range("api.max_body_bytes", self.max_body_bytes, 64 << 10..=16 << 20)?;
         check_range("api.idle_timeout_ms", self.idle_timeout_ms, 1_000..=3_600_000)?;
         check_range("api.stall_timeout_ms", self.stall_timeout_ms, 100..=60_000)
-    }
-
-    /// Refuses a listener that other machines could use without a token.
-    pub(crate) fn check_with(&self, config: &Config) -> Result<(), ConfigError> {
-        match self.exposed_address() {
-            Some(address) if config.require_tokens == Some(false) => Err(ConfigError::Value {
-                key: "require_tokens",
-                problem: format!(
-                    "cannot be false while `api.listen` is {address}, which other machines can reach: \
-                     remove it, or listen on 127.0.0.1"
-                ),
-            }),
-            _ => Ok(()),
-        }
-    }
-
-    /// Adds what the listener implies to the core settings: the need for tokens, and names for the certificate.
-    pub(crate) fn apply_to(&self, config: &mut Config) {
-        if self.needs_tokens() {
-            config.require_tokens.get_or_insert(true);
-        }
-        if self.uses_tls() && config.tls.cert.is_none() {
-            let address = self.listen.filter(|at| !at.ip().is_unspecified());
-            let names = &mut config.tls.names;
-            names.extend(address.map(|at| at.ip().to_string()));
-            names.extend(self.public_host().map(str::to_owned));
-        }
     }
 
     /// Returns whether other machines can reach the listener, directly or through a proxy.
@@ -201,29 +203,30 @@ mod tests {
             ("listen = ':1'\ntls = 'off'", false, true),
             ("listen = '10.0.0.1:1'\ntls = 'proxy'", false, true),
         ] {
-            let api = parse(text);
-            let mut config = Config::default();
-            api.apply_to(&mut config);
-            assert_eq!(api.uses_tls(), uses_tls, "{text}");
+            let mut config = Config { api: parse(text), ..Config::default() };
+            config.apply_api();
+            assert_eq!(config.api.uses_tls(), uses_tls, "{text}");
             assert_eq!(config.tokens_required(), needs_tokens, "{text}");
         }
     }
 
     #[test]
     fn tokens_can_be_turned_off_only_on_loopback() {
-        let config = Config { require_tokens: Some(false), ..Config::default() };
+        let check = |api| {
+            Config { api, require_tokens: Some(false), ..Config::default() }.check_api_exposure()
+        };
         let local = parse("listen = 'localhost:1'\ntls = 'proxy'");
-        local.check_with(&config).unwrap();
+        check(local).unwrap();
         let exposed = parse("listen = ':1'\ntls = 'proxy'");
-        let error = exposed.check_with(&config).unwrap_err().to_string();
+        let error = check(exposed).unwrap_err().to_string();
         assert!(error.contains("`api.listen` is 0.0.0.0:1"), "{error}");
     }
 
     #[test]
     fn the_certificate_names_the_address_and_the_public_host() {
         let api = parse("listen = '10.0.0.1:1'\npublic_url = 'https://q.example.org:8443/'");
-        let mut config = Config::default();
-        api.apply_to(&mut config);
+        let mut config = Config { api, ..Config::default() };
+        config.apply_api();
         assert_eq!(config.tls.names, ["10.0.0.1", "q.example.org"]);
     }
 

@@ -1,11 +1,8 @@
 //! The `[backup]` section of the configuration.
 
-use std::path::Path;
-
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{ConfigError, check_range, values};
-use crate::backup::{Location, Repository};
+use super::{ConfigError, Location, check_range, values};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -44,25 +41,6 @@ impl BackupConfig {
         }
         check_range("backup.lag_ms", self.lag_ms, 100..=DAY_MS)?;
         check_range("backup.pinned_bytes", self.pinned_bytes, 1 << 20..=1 << 40)
-    }
-
-    /// Checks that the continuous backup would outlive the data directory.
-    pub(crate) fn check_outside(&self, data: &Path) -> Result<(), ConfigError> {
-        let checked = self.location()?.map(|location| location.check_outside(data));
-        checked
-            .unwrap_or(Ok(()))
-            .map_err(|problem| ConfigError::Value { key: "backup.to", problem })
-    }
-
-    /// Checks that the environment has what a bucket needs. A directory is created when it is first written.
-    pub(crate) fn check_environment(&self) -> Result<(), ConfigError> {
-        let Some(location @ Location::Bucket { .. }) = self.location()? else {
-            return Ok(());
-        };
-        Repository::open(&location).map(drop).map_err(|error| ConfigError::Value {
-            key: "backup.to",
-            problem: format!("is set, but the broker {error}"),
-        })
     }
 
     /// Returns the location of the continuous backup, or `None` if it is off.

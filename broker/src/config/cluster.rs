@@ -129,13 +129,6 @@ impl ClusterConfig {
         let default = SocketAddr::new(listen.ip(), port.unwrap_or(Self::PEER_PORT));
         self.peer_listen.unwrap_or(default)
     }
-
-    pub(crate) fn fit_disk(&mut self, disk_bytes: u64) {
-        // Some file systems report no size.
-        if disk_bytes > 0 {
-            self.catch_up_bytes = self.catch_up_bytes.min(disk_bytes / 8);
-        }
-    }
 }
 
 fn normalize(

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::{Config, ConfigError, Extension, values};
+use super::{Config, ConfigError, values};
 
 /// A value from an environment variable, which replaces the file's.
 pub(crate) struct Override<'a> {
@@ -38,10 +38,7 @@ pub(super) fn insert<'a>(table: &mut DeTable<'a>, key: &'a str, value: DeValue<'
 
 /// Reads the file at `path`, if there is one, applies `overrides`, and checks the result. Each override must have the
 /// type of its setting.
-pub(crate) fn load<E: Extension>(
-    path: Option<&Path>,
-    overrides: &[Override<'_>],
-) -> Result<(Config, E), ConfigError> {
+pub(crate) fn load(path: Option<&Path>, overrides: &[Override<'_>]) -> Result<Config, ConfigError> {
     let text = path.map(read).transpose()?.unwrap_or_default();
     let path = path.unwrap_or(Path::new(""));
     if !toml_shape::is_small(&text) {
@@ -56,9 +53,9 @@ pub(crate) fn load<E: Extension>(
         for Override { key, value, .. } in overrides {
             insert(root.get_mut(), key, value.clone());
         }
-        deserialize::<E>(root)
+        Config::deserialize(Deserializer::from(root))
     });
-    let (config, extension) = parsed.map_err(|error| ConfigError::Invalid {
+    let config = parsed.map_err(|error| ConfigError::Invalid {
         path: path.to_owned(),
         detail: hide_urls(&describe(&error, &text)),
     })?;
@@ -74,8 +71,7 @@ pub(crate) fn load<E: Extension>(
             tracing::warn!("{name}: {doubt}");
         }
     }
-    let checked = config.check().and_then(|()| extension.check());
-    checked.map_err(|mut error| {
+    config.check().map_err(|mut error| {
         if let ConfigError::Value { key, problem } = &mut error {
             if let Some(found) = overrides.iter().find(|it| it.key == *key) {
                 *problem = format!("{problem} (from {})", found.name);
@@ -86,23 +82,7 @@ pub(crate) fn load<E: Extension>(
         }
         error
     })?;
-    Ok((config, extension))
-}
-
-/// Splits the top-level keys between `Config` and `E`. Both halves keep their positions for error messages.
-pub(super) fn deserialize<E: Extension>(
-    root: Spanned<DeTable<'_>>,
-) -> Result<(Config, E), toml::de::Error> {
-    let span = root.span();
-    let mut core = DeTable::new();
-    let mut extended = DeTable::new();
-    for (key, value) in root.into_inner() {
-        let is_extended = E::KEYS.contains(&key.get_ref().as_ref());
-        let table = if is_extended { &mut extended } else { &mut core };
-        table.insert(key, value);
-    }
-    let deserializer = |table| Deserializer::from(Spanned::new(span.clone(), table));
-    Ok((Config::deserialize(deserializer(core))?, E::deserialize(deserializer(extended))?))
+    Ok(config)
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
@@ -197,60 +177,6 @@ mod tests {
         Config::load(Some(file.path()))
     }
 
-    #[derive(Debug, Default, Deserialize)]
-    #[serde(deny_unknown_fields, default)]
-    struct Example {
-        archive: Archive,
-    }
-
-    #[derive(Debug, Default, Deserialize)]
-    #[serde(deny_unknown_fields, default)]
-    struct Archive {
-        #[serde(deserialize_with = "crate::config::values::ms")]
-        interval_ms: u64,
-    }
-
-    impl Extension for Example {
-        const KEYS: &[&str] = &["archive"];
-
-        fn check(&self) -> Result<(), ConfigError> {
-            crate::config::check_range("archive.interval_ms", self.archive.interval_ms, 0..=60_000)
-        }
-    }
-
-    fn parse_extended(text: &str) -> Result<(Config, Example), ConfigError> {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), text).unwrap();
-        load(Some(file.path()), &[])
-    }
-
-    #[test]
-    fn an_extension_adds_keys_that_a_bare_config_refuses() {
-        let text = "read_threads = 3\n[archive]\ninterval_ms = \"5s\"\n[quic]\nstreams_max = 8";
-        let (config, extension) = parse_extended(text).unwrap();
-        assert_eq!((config.read_threads, config.quic.streams_max), (3, 8));
-        assert_eq!(extension.archive.interval_ms, 5_000);
-        assert_eq!(parse_extended("").unwrap().1.archive.interval_ms, 0);
-
-        let error = parse(text).unwrap_err().to_string();
-        assert!(error.contains("unknown field `archive`"), "{error}");
-    }
-
-    #[test]
-    fn errors_beside_and_inside_an_extension_name_the_key_and_the_line() {
-        for (text, expected) in [
-            ("\narchive.intervall = 1", "line 2, `archive.intervall`: unknown field"),
-            (
-                "\narchive.interval_ms = \"1h\"",
-                "`archive.interval_ms` is 1h, but must be from 0ms to 1m (line 2 of ",
-            ),
-            ("archive.interval_ms = 1\nlisen = 1", "line 2, `lisen`: unknown field"),
-        ] {
-            let error = parse_extended(text).unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
-        }
-    }
-
     const WITH_UNITS: &str = r#"listen = "localhost:7401"
 http = ":8081"
 shutdown_grace_ms = "10s"
@@ -328,6 +254,11 @@ send_window_bytes = 4194304
             (
                 b"\n\nshutdown_grace_ms = \"1h\"",
                 "`shutdown_grace_ms` is 1h, but must be from 0ms to 10m (line 3 of ",
+            ),
+            (b"\nbackup.lagg = 1", "line 2, `backup.lagg`: unknown field"),
+            (
+                b"\nbackup.lag_ms = \"2d\"",
+                "`backup.lag_ms` is 2d, but must be from 100ms to 1d (line 2 of ",
             ),
             (b"read_threads =\xc2\xa02", "no-break space"),
             (b"\n# caf\xe9", "line 2 is not UTF-8"),

@@ -10,10 +10,10 @@ mod backup;
 mod cgroup;
 mod cluster;
 mod erasure;
-mod extended;
 mod file;
 mod headers_file;
 mod keys;
+pub(crate) mod location;
 mod memory;
 mod problems;
 mod process;
@@ -39,9 +39,8 @@ pub use self::api::{ApiConfig, ApiTls};
 pub use self::backup::BackupConfig;
 pub use self::cluster::ClusterConfig;
 pub use self::erasure::ErasureConfig;
-use self::extended::NoExtension;
-pub(crate) use self::extended::{ExtendedConfig, Extension};
 pub(crate) use self::file::load as load_file;
+pub(crate) use self::location::Location;
 pub use self::memory::{MEMORY_BYTES_MIN, MemoryConfig, SHARE_BYTES_MIN};
 pub use self::problems::ProblemsConfig;
 pub use self::process::ProcessConfig;
@@ -50,9 +49,9 @@ pub(crate) use self::shared::shared_settings;
 pub use self::traces::TracesConfig;
 pub use self::values::with_unit;
 
-/// The broker's core settings. `Config::default()` is what `millpond serve` runs with.
+/// The broker's settings, in the layout of its file. `Config::default()` is what `millpond serve` runs with.
 ///
-/// This type never gains a field. [`BrokerBuilder`](crate::BrokerBuilder) carries it together with any newer settings.
+/// A release may add fields, so end a literal with `..Config::default()`.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
@@ -91,6 +90,24 @@ pub struct Config {
     pub disk: DiskConfig,
     /// The `[quic]` section.
     pub quic: QuicConfig,
+    /// The `[alerts]` section.
+    pub alerts: AlertsConfig,
+    /// The `[api]` section.
+    pub api: ApiConfig,
+    /// The `[backup]` section.
+    pub backup: BackupConfig,
+    /// The `[cluster]` section.
+    pub cluster: ClusterConfig,
+    /// The `[erasure]` section.
+    pub erasure: ErasureConfig,
+    /// The `[problems]` section.
+    pub problems: ProblemsConfig,
+    /// The `[process]` section.
+    pub process: ProcessConfig,
+    /// The `[push]` section.
+    pub push: PushConfig,
+    /// The `[traces]` section.
+    pub traces: TracesConfig,
 }
 
 impl Default for Config {
@@ -108,6 +125,15 @@ impl Default for Config {
             log: LogConfig::default(),
             disk: DiskConfig::default(),
             quic: QuicConfig::default(),
+            alerts: AlertsConfig::default(),
+            api: ApiConfig::default(),
+            backup: BackupConfig::default(),
+            cluster: ClusterConfig::default(),
+            erasure: ErasureConfig::default(),
+            problems: ProblemsConfig::default(),
+            process: ProcessConfig::default(),
+            push: PushConfig::default(),
+            traces: TracesConfig::default(),
         }
     }
 }
@@ -293,7 +319,7 @@ impl Config {
     /// # Errors
     /// Fails if the file cannot be read, is not TOML, or has an unknown key or a value out of range.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
-        file::load::<NoExtension>(path, &[]).map(|(config, _)| config)
+        file::load(path, &[])
     }
 
     /// Validates every range and every relation between settings. The broker calls this again at startup, because
@@ -321,10 +347,19 @@ impl Config {
         self.memory.check()?;
         self.log.check()?;
         self.disk.check(&self.log)?;
-        self.quic.check()
+        self.quic.check()?;
+        self.alerts.check()?;
+        self.api.check()?;
+        self.backup.check()?;
+        self.erasure.check()?;
+        self.problems.check()?;
+        self.process.user_ids()?;
+        self.push.check()?;
+        self.traces.check()?;
+        self.cluster.check()
     }
 
-    /// Lowers the log's sizes and the disk reserve to fit a disk of `disk_bytes`. The broker calls this at startup.
+    /// Lowers the log's sizes, the disk reserve and `cluster.catch_up_bytes` to fit a disk of `disk_bytes`. The broker calls this at startup.
     ///
     /// A segment can be deleted only once two snapshots cover it. If that much log did not fit next to the spare
     /// segments and the reserve, publishes would be refused forever.
@@ -341,6 +376,7 @@ impl Config {
         let spares = SPARE_PARTS * part / log.segment_bytes;
         log.spare_segments = log.spare_segments.min(spares as usize);
         self.disk.reserve_bytes = self.disk.reserve_bytes.min(2 * part);
+        self.cluster.catch_up_bytes = self.cluster.catch_up_bytes.min(disk_bytes / 8);
     }
 
     /// Returns whether only this machine can reach the broker.

@@ -3,10 +3,9 @@
 //! A new setting is compared unless it is listed here. Its value is sent to other members and shown in the status, so a
 //! secret must be listed.
 
-use serde::Serialize;
 use serde_json::Value;
 
-use super::with_unit;
+use super::{Config, with_unit};
 use crate::status::cluster_state::Settings;
 
 /// The keys and sections that describe one machine, or that have no effect once a member has joined. So does every key
@@ -37,8 +36,13 @@ const OWN: &[&str] = &[
 /// Each member may have its own receiver, whose URL may hold a key. Only its presence is compared.
 const ENDPOINT: &str = "traces.endpoint";
 
-/// Returns the shared settings of a configuration that serializes to the layout of its file.
-pub(crate) fn shared_settings(config: &impl Serialize) -> Settings {
+/// Returns the settings that the members of a cluster compare. Call it before any is fitted to the disk.
+pub(crate) fn shared_settings(config: &Config) -> Settings {
+    let mut config = config.clone();
+    config.apply_api();
+    config.require_tokens = Some(config.tokens_required());
+    config.push.summarize();
+    config.alerts.summarize();
     let mut settings = Settings::new();
     let all = serde_json::to_value(config).unwrap_or_default();
     let mut pending = vec![(String::new(), all)];

@@ -7,11 +7,12 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use serde::Deserialize;
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeTable, DeValue, Deserializer};
 
 use super::file::{self, Override};
-use super::{Config, ConfigError, ExtendedConfig, keys};
+use super::{Config, ConfigError, keys};
 
 /// The start of the name of every variable that is meant for the broker.
 pub(crate) const PREFIX: &str = "MILLPOND_BROKER_";
@@ -19,8 +20,7 @@ pub(crate) const PREFIX: &str = "MILLPOND_BROKER_";
 /// The key of every setting, by the name of its variable.
 pub(crate) static KEYS: LazyLock<BTreeMap<String, String>> = LazyLock::new(|| {
     let name = |key: &str| format!("{PREFIX}{}", key.replace('.', "_").to_uppercase());
-    let all = [keys::of::<Config>(), keys::of::<ExtendedConfig>()].concat();
-    all.into_iter().map(|key| (name(&key), key)).collect()
+    keys::of::<Config>().into_iter().map(|key| (name(&key), key)).collect()
 });
 
 /// Converts the text of the variable `name` to the first form that its setting accepts: a string, a TOML value, a
@@ -43,7 +43,7 @@ pub(crate) fn read<'a>(
     for value in forms {
         let mut alone = DeTable::new();
         file::insert(&mut alone, key, value.clone());
-        match file::deserialize::<ExtendedConfig>(Spanned::new(0..0, alone)) {
+        match Config::deserialize(Deserializer::from(Spanned::new(0..0, alone))) {
             Ok(_) => return Ok(Override { name, key, value }),
             Err(error) => first_error = first_error.or(Some(error)),
         }
@@ -78,7 +78,6 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::BrokerBuilder;
 
     #[test]
     fn a_switch_takes_the_usual_words_and_a_number_stays_one() {
@@ -95,11 +94,11 @@ mod tests {
 
     #[test]
     fn every_setting_has_a_variable_of_its_own() {
-        let count = keys::of::<Config>().len() + keys::of::<ExtendedConfig>().len();
+        let count = keys::of::<Config>().len();
         assert_eq!(KEYS.len(), count, "two keys share a variable");
         assert_eq!(KEYS["MILLPOND_BROKER_PUSH_ORIGINS"], "push.origins");
 
-        let defaults = serde_json::to_value(BrokerBuilder::load(None).unwrap()).unwrap();
+        let defaults = serde_json::to_value(Config::default()).unwrap();
         let mut pending = vec![(String::new(), defaults)];
         while let Some((key, value)) = pending.pop() {
             if let Value::Object(section) = value {

@@ -16,8 +16,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 pub use self::drain::DrainError;
 pub use self::manual_clock::ClockError;
-use crate::broker::{Broker, BrokerBuilder, BrokerError};
 use crate::config::{Config, ConfigError};
+use crate::server::{Broker, BrokerBuilder, BrokerError};
 use crate::start_error::StartError;
 
 const PORT_WAIT: Duration = Duration::from_secs(10);

@@ -44,7 +44,8 @@ impl Figures {
             totals.extend(metrics::of_tables(queue.table_usage()));
             totals.extend(metrics::of_schedules(queue.schedule_totals()));
             totals.extend(metrics::of_log_space(&shard.log_space()));
-            totals.extend(metrics::of_erasure(shard.erasure_lag_ms()));
+            let (lag_ms, overdue_ms) = shard.erasure_lag_ms();
+            totals.extend(metrics::of_erasure(lag_ms, overdue_ms));
         }
     }
 

@@ -6,6 +6,7 @@
 //! `push` decides which origins and addresses push delivery may contact.
 
 pub(crate) mod push;
+pub(crate) mod retry_after;
 mod roots;
 
 use std::error::Error;

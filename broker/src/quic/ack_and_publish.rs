@@ -23,7 +23,8 @@ use crate::service::tasks::job_session::result_report;
 
 /// The first frame of a request, in either of its forms.
 struct Request {
-    names: (String, String),
+    topic: String,
+    subscription: String,
     lease: AckLease,
     topics: Vec<(String, u32)>,
     roles: Vec<GroupRole>,
@@ -39,7 +40,8 @@ pub async fn run(
     let serving = async {
         let frame: AckAndPublish = first.decode()?;
         let request = Request {
-            names: (frame.topic, frame.subscription),
+            topic: frame.topic,
+            subscription: frame.subscription,
             lease: AckLease::OfSession(frame.session, frame.lease),
             topics: frame.topics,
             roles: Vec::new(),
@@ -60,7 +62,8 @@ pub async fn finish_job(
 ) {
     let report = result_report(call.result, call.result_error).map(reports::limited);
     let request = Request {
-        names: (call.topic, call.subscription),
+        topic: call.topic,
+        subscription: call.subscription,
         lease: AckLease::Receipt(call.receipt.clone(), report),
         topics: topics_of(call.topics),
         roles: call.roles,
@@ -78,15 +81,15 @@ async fn serve(
     context: &Context,
     peer: &Peer,
     reader: &mut FrameReader,
-    Request { names, lease, topics, roles }: Request,
+    Request { topic, subscription, lease, topics, roles }: Request,
 ) -> Result<AckAndPublishResult, StreamError> {
     let result_bytes = match &lease {
         AckLease::Receipt(_, Some(report)) => report.text().len(),
         _ => 0,
     };
-    let new = read_messages(context, peer, reader, (topics, roles), result_bytes).await?;
+    let new = read_messages(context, peer, reader, topics, roles, result_bytes).await?;
     let (count, bytes) = new.size();
-    let result = ack_and_publish(context, &peer.caller, names, lease, new).await?;
+    let result = ack_and_publish(context, &peer.caller, topic, subscription, lease, new).await?;
     context.metrics.received(count, bytes);
     Ok(result)
 }
@@ -101,7 +104,8 @@ pub(super) async fn read_messages(
     context: &Context,
     peer: &Peer,
     reader: &mut FrameReader,
-    (topics, roles): (Vec<(String, u32)>, Vec<GroupRole>),
+    topics: Vec<(String, u32)>,
+    roles: Vec<GroupRole>,
     other_bytes: usize,
 ) -> Result<NewMessages, StreamError> {
     let role_bytes = roles.iter().map(|role| {

@@ -25,7 +25,8 @@ pub async fn run(
     peer: Peer,
     handler: JsonHandler,
     (mut writer, mut reader): Halves,
-    (first, permit): (Frame, Option<Permit>),
+    first: Frame,
+    permit: Option<Permit>,
 ) {
     let (id, call) = match Call::read(first) {
         Ok(read) => read,
@@ -33,7 +34,7 @@ pub async fn run(
     };
     let result = match call {
         Call::OpenJobs(open) => {
-            let serving = jobs::run(context, peer, handler, (writer, reader), (open, permit));
+            let serving = jobs::run(context, peer, handler, (writer, reader), open, permit);
             return Box::pin(serving).await;
         }
         Call::FinishJob(call) => {
@@ -45,7 +46,7 @@ pub async fn run(
         Call::StartGroup(call) => {
             // Likewise, it reserves its roles again with its messages.
             drop(permit);
-            let serving = groups::start(&context, &peer, (writer, reader), (id, call));
+            let serving = groups::start(&context, &peer, writer, reader, id, call);
             return Box::pin(serving).await;
         }
         Call::SaveValues(call) => {

@@ -363,7 +363,7 @@ async fn open_stream(
     Some(match first.kind {
         FrameType::Call => {
             let halves = (writer, reader);
-            Box::pin(calls::run(context, peer, handler, halves, (first, permit)))
+            Box::pin(calls::run(context, peer, handler, halves, first, permit))
         }
         FrameType::OpenProducer => Box::pin(producer::run(context, peer, writer, reader, first)),
         FrameType::OpenConsumer => Box::pin(consumer::run(context, peer, writer, reader, first)),

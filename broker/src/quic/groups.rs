@@ -14,8 +14,10 @@ use crate::service::tasks::groups::start_group;
 pub async fn start(
     context: &Context,
     peer: &Peer,
-    (mut writer, mut reader): (FrameWriter, FrameReader),
-    (id, call): (u64, StartGroup),
+    mut writer: FrameWriter,
+    mut reader: FrameReader,
+    id: u64,
+    call: StartGroup,
 ) {
     let result = match serve(context, peer, &mut reader, call).await {
         Ok(started) => {
@@ -34,8 +36,7 @@ async fn serve(
     reader: &mut FrameReader,
     call: StartGroup,
 ) -> Result<GroupStarted, StreamError> {
-    let listed = (topics_of(call.topics), call.roles);
-    let new = read_messages(context, peer, reader, listed, 0).await?;
+    let new = read_messages(context, peer, reader, topics_of(call.topics), call.roles, 0).await?;
     let (count, bytes) = new.size();
     let started = start_group(context, &peer.caller, new).await?;
     context.metrics.received(count, bytes);

@@ -1,4 +1,4 @@
-//! A copy of the push subscriptions, which the shard thread keeps current for `service::push`.
+//! A copy of the push subscriptions, which the shard thread keeps current for `crate::push`.
 //!
 //! The copy is replaced before the responses of a round are sent. So a pusher that gets a message can already see
 //! every change that preceded its lease.

@@ -17,7 +17,7 @@ use crate::shard::requests::saved_values::Save;
 use crate::status::cluster_state::Serving;
 
 /// One request to the shard, within one period of serving.
-pub(super) struct Ask<'a> {
+pub(crate) struct Ask<'a> {
     context: &'a Context,
     pub stream: StreamId,
     pub serving: Serving,
@@ -154,7 +154,7 @@ pub fn outcome_unknown() -> WireError {
     WireError::new(ErrorCode::Ambiguous, text)
 }
 
-pub(super) fn unexpected(result: &dyn std::fmt::Debug) -> WireError {
+pub(crate) fn unexpected(result: &dyn std::fmt::Debug) -> WireError {
     debug_assert!(false, "unexpected result: {result:?}");
     let text = "the broker produced the wrong kind of response; please report this bug";
     WireError::new(ErrorCode::Ambiguous, text)

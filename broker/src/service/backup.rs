@@ -24,13 +24,18 @@ use super::Context;
 use super::access::auth::Caller;
 use super::access::rights::{self, Need};
 use super::cluster::Cluster;
-use crate::backup::{ALLOWS_COMPRESSION, KEY_FILES, random_id};
+use crate::host::random_id;
 use crate::host::small_file::read_if_exists;
 use crate::runner::thread::ControlMessage;
 use crate::runner::view::ShardView;
-use crate::security::tls;
+use crate::security::{KEY_FILES, tls};
 use crate::shard::admin::command::{Command, Kind, Task};
 use crate::status::cluster_state::Serving;
+
+/// Ends the description of a capture that no release without compression can open. Other backups stay plain, because
+/// a rollback or a member of the older release may need them. `BackupPlan` cannot gain a field, and a description's
+/// readers ignore the bytes after its manifest.
+pub(crate) const ALLOWS_COMPRESSION: &[u8] = b"\0compression allowed";
 
 /// The most captures at a time. A new one ends the one that has been unused for longest.
 const CAPTURES_MAX: usize = 4;
@@ -44,8 +49,6 @@ const YIELDING_BYTES_PER_S: f64 = (32 << 20) as f64;
 
 /// The open captures of a broker.
 pub struct Captures {
-    /// The setting `backup.with_keys`.
-    pub with_keys: bool,
     open: Mutex<Vec<OpenCapture>>,
     opened: Notify,
     /// The time of a client's last read, and the load that publishers had caused by then.
@@ -63,7 +66,6 @@ struct OpenCapture {
 impl Captures {
     pub fn new() -> Self {
         Self {
-            with_keys: false,
             open: Mutex::default(),
             opened: Notify::new(),
             last_read: Mutex::new((Instant::now(), 0)),
@@ -90,7 +92,7 @@ impl Captures {
 /// Makes a client's backup include the private keys, if `backup.with_keys` is set and the caller could ask for them.
 pub(super) async fn add_configured_keys(context: &Context, caller: &Caller, command: &mut Command) {
     if let Kind::Task(Task::BeginBackup(call)) = &mut command.kind
-        && context.captures.with_keys
+        && context.config.backup.with_keys
     {
         call.with_keys |= rights::check(context, caller, Need::Unlimited).await.is_ok();
     }

@@ -12,7 +12,6 @@
 //! | `declare` | makes settings and schedules follow the code that declares them |
 //! | `monitoring` | keeps the figures that dashboards poll, and posts alerts |
 //! | `publishing` | validates batches, and publishes them with or without a producer |
-//! | `push` | posts the messages of push subscriptions to their URLs |
 //! | `tasks` | registers and serves the workers of tasks, and starts groups of jobs |
 //! | `ask` | runs one request for a client that keeps no stream |
 //! | `backup` | holds the captures of the log that backups read |
@@ -22,7 +21,7 @@
 
 pub mod access;
 pub mod admin;
-mod ask;
+pub(crate) mod ask;
 pub(crate) mod backup;
 pub mod cluster;
 pub mod consuming;
@@ -30,9 +29,8 @@ pub(crate) mod declare;
 pub(crate) mod json_calls;
 pub mod monitoring;
 pub mod publishing;
-pub(crate) mod push;
 pub mod tasks;
-mod warnings;
+pub(crate) mod warnings;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,7 +82,7 @@ pub struct Context {
     pub(crate) tracer: Option<Arc<Tracer>>,
     /// The origins to which messages may be pushed.
     pub(crate) push_origins: Origins,
-    pub(crate) alerts: Option<Arc<alerts::Alerts>>,
+    pub(crate) alerts: Arc<alerts::Alerts>,
     pub(crate) captures: backup::Captures,
     stats: stats::Statistics,
     contests: declare::Contests,
@@ -98,41 +96,51 @@ pub struct Context {
     next_id: AtomicU64,
 }
 
+/// The parts of a broker that its [`Context`] is made of.
+pub(crate) struct ContextParts {
+    pub config: Config,
+    pub shard: ShardHandle<DirStorage>,
+    pub bodies: Bodies<DirStorage>,
+    pub health: Health,
+    pub cluster: Cluster,
+    pub audit: AuditLog,
+    pub sqs_keys: SqsKeys,
+    pub alerts: Arc<alerts::Alerts>,
+    pub tracer: Option<Arc<Tracer>>,
+    pub push_origins: Origins,
+    pub has_manual_clock: bool,
+    pub pressure: watch::Receiver<Pressure>,
+    pub draining: watch::Receiver<bool>,
+}
+
 impl Context {
-    pub fn new(
-        shard: ShardHandle<DirStorage>,
-        bodies: Bodies<DirStorage>,
-        health: Health,
-        config: Config,
-        cluster: Cluster,
-        (audit, sqs_keys): (AuditLog, SqsKeys),
-        (pressure, draining): (watch::Receiver<Pressure>, watch::Receiver<bool>),
-    ) -> Self {
+    pub(crate) fn new(parts: ContextParts) -> Self {
+        let ContextParts { config, health, .. } = parts;
         Self {
-            shard,
-            bodies,
+            shard: parts.shard,
+            bodies: parts.bodies,
             memory: health.memory.clone(),
             metrics: health.metrics.clone(),
             stats: stats::Statistics::new(config.memory.stats_bytes()),
             digests: declare::Digests::new(config.memory.budget_bytes),
             config,
-            cluster,
+            cluster: parts.cluster,
             tasks: TaskTracker::new(),
-            pressure,
-            draining,
+            pressure: parts.pressure,
+            draining: parts.draining,
             health,
-            audit,
+            audit: parts.audit,
             label_edits: tokio::sync::Mutex::new(()),
-            tracer: None,
-            push_origins: Origins::default(),
-            alerts: None,
+            tracer: parts.tracer,
+            push_origins: parts.push_origins,
+            alerts: parts.alerts,
             captures: backup::Captures::new(),
             contests: declare::Contests::default(),
             looks: Default::default(),
             workers: Default::default(),
             job_sessions: Default::default(),
-            has_manual_clock: false,
-            sqs_keys,
+            has_manual_clock: parts.has_manual_clock,
+            sqs_keys: parts.sqs_keys,
             next_id: AtomicU64::new(1),
         }
     }

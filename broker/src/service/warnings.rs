@@ -9,7 +9,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Limits the warnings about failed steps.
 #[derive(Default)]
-pub(super) struct Warnings {
+pub(crate) struct Warnings {
     last: Option<Instant>,
     failures: u64,
 }

@@ -12,9 +12,9 @@ type Layers = &'static [&'static [&'static str]];
 
 const BROKER: Layers = &[
     &["embedded"],
-    &["broker"],
-    &["quic", "http", "cluster"],
-    &["control_frames"],
+    &["server"],
+    &["quic", "http", "cluster", "backup"],
+    &["push", "data_dir", "control_frames"],
     &["service"],
     &["health"],
     &["runner"],
@@ -22,13 +22,12 @@ const BROKER: Layers = &[
     &["bodies", "start_error"],
     &["resources"],
     &["shard", "config"],
-    &["backup"],
     &["outbound"],
     &["host", "status"],
 ];
 
 const CLUSTER: Layers = &[
-    &["server", "admin"],
+    &["start", "server", "admin"],
     &["forming"],
     &["repair"],
     &["watching"],
@@ -87,6 +86,7 @@ const CHECKED: &[(&str, Layers)] = &[
     ("broker::security", &[]),
     ("broker::status", &[]),
     ("broker::cluster", CLUSTER),
+    ("broker::cluster::start", &[]),
     ("broker::cluster::forming", &[]),
     ("broker::cluster::repair", &[]),
     ("broker::cluster::watching", &[]),

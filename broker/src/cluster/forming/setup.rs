@@ -41,16 +41,20 @@ pub fn found(
 /// only to join.
 pub async fn join(
     data: &Path,
-    (storage, options): (DirStorage, Options),
+    storage: DirStorage,
+    options: Options,
     token: &str,
     addresses: impl FnOnce() -> io::Result<Addresses>,
 ) -> io::Result<()> {
     let token = JoinToken::decode(token).ok_or_else(|| {
         io::Error::other("the token is incomplete or is not a join token; copy all that `millpond cluster invite` prints")
     })?;
-    let probe = (storage.clone(), options.clone());
+    let probed_storage = storage.clone();
+    let probed_options = options.clone();
     let former = Former::load(data);
-    if spawn_blocking(move || has_joined(token.cluster, &former, probe)).await?? {
+    if spawn_blocking(move || has_joined(token.cluster, &former, probed_storage, probed_options))
+        .await??
+    {
         return Ok(());
     }
     let addresses = addresses()?;
@@ -66,14 +70,16 @@ pub async fn join(
     let Reply::Admitted(admission) = reply else {
         return Err(reply.into_error());
     };
-    save_admission(data, (storage, options), (token.cluster, addresses), admission).await
+    save_admission(data, storage, options, token.cluster, addresses, admission).await
 }
 
 /// Makes an empty data directory that of a member which a leader has just admitted.
 pub async fn save_admission(
     data: &Path,
-    (storage, options): (DirStorage, Options),
-    (cluster, addresses): (ClusterId, Addresses),
+    storage: DirStorage,
+    options: Options,
+    cluster: ClusterId,
+    addresses: Addresses,
     admission: Admission,
 ) -> io::Result<()> {
     let data = data.to_owned();
@@ -95,9 +101,7 @@ pub async fn save_admission(
 }
 
 /// Returns whether the log has a single broker's entries, or `None` if it is a member's or its manifest is unreadable.
-pub async fn has_single_data(
-    (storage, options): (DirStorage, Options),
-) -> io::Result<Option<bool>> {
+pub async fn has_single_data(storage: DirStorage, options: Options) -> io::Result<Option<bool>> {
     let probe = move || {
         if storage.list()?.is_empty() {
             return Ok(Some(false));
@@ -152,7 +156,8 @@ pub fn advertised(configured: Option<&str>, listen: SocketAddr, flag: &str) -> i
 fn has_joined(
     cluster: ClusterId,
     former: &Former,
-    (storage, options): (DirStorage, Options),
+    storage: DirStorage,
+    options: Options,
 ) -> io::Result<bool> {
     let log = Log::open_for_repair(storage, options).map_err(io::Error::other)?;
     let Some(replica) = log.replica() else {

@@ -108,7 +108,7 @@ impl Recovered {
         let purged = state.purged.map_or(LogIndex::NONE, |id| id.index);
         if let Some(last) = last.filter(|last| last.index > purged) {
             let first = read(purged.next())?.unwrap_or(last);
-            terms::last_entries((first, last), |index| Ok(reader.entry(index)?.0))?;
+            terms::last_entries(first, last, |index| Ok(reader.entry(index)?.0))?;
         }
         // Raft also asks for the snapshot's ID, and searches the unapplied entries for memberships.
         let unapplied = (log.applied().0 + 1..log.durable().0).map(LogIndex);

@@ -126,9 +126,10 @@ impl RaftLogReader<Types> for LogStore {
         range: RangeInclusive<LogIdOf<Types>>,
     ) -> io::Result<Vec<LogIdOf<Types>>> {
         let (first, last) = range.into_inner();
-        let ends = (convert::entry_id(first), convert::entry_id(last));
+        let first = convert::entry_id(first);
+        let last = convert::entry_id(last);
         let reader = self.0.reader.clone();
-        let search = move || terms::last_entries(ends, |index| Ok(reader.entry(index)?.0));
+        let search = move || terms::last_entries(first, last, |index| Ok(reader.entry(index)?.0));
         let found = tokio::task::spawn_blocking(search).await?;
         let found = found.map_err(io::Error::other)?;
         Ok(found.into_iter().map(convert::log_id).collect())

@@ -9,7 +9,8 @@ use crate::shard::member::EntryId;
 
 /// Returns the last entry of each term from `first` to `last`. Fails if a term may end at a corrupt entry.
 pub(super) fn last_entries(
-    (mut first, last): (EntryId, EntryId),
+    mut first: EntryId,
+    last: EntryId,
     read_term: impl Fn(LogIndex) -> Result<u64, ReadError>,
 ) -> Result<Vec<EntryId>, ReadError> {
     let mut found = Vec::new();
@@ -66,7 +67,7 @@ mod tests {
             let needed = [4, 5, 6, 9, 10];
             let is_known = needed.iter().all(|index| corrupt & (1 << index) == 0);
             assert_eq!(
-                last_entries((id(0), id(11)), read_term).ok(),
+                last_entries(id(0), id(11), read_term).ok(),
                 is_known.then(|| [4, 5, 9, 11].map(id).to_vec()),
                 "{corrupt:b}"
             );

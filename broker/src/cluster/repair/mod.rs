@@ -82,7 +82,8 @@ enum Accept {
 /// Replaces a member's log with a peer's copy. `local_ip` is the address from which it reaches its peers.
 pub async fn repair(
     data: &Path,
-    (storage, options): (DirStorage, Options),
+    storage: DirStorage,
+    options: Options,
     local_ip: IpAddr,
     copies: &Receiver,
 ) -> io::Result<Repair> {

@@ -26,7 +26,7 @@ pub struct Offered {
 
 impl Offers {
     /// Passes a leader's offer and its streams to the task.
-    pub fn submit(&self, vote: Vote, offer: CopyOffer, (send, recv): (SendStream, RecvStream)) {
+    pub fn submit(&self, vote: Vote, offer: CopyOffer, send: SendStream, recv: RecvStream) {
         *self.waiting.lock() = Some(Offered { vote, offer, send, recv });
         self.arrived.notify_one();
     }

@@ -86,9 +86,14 @@ impl World {
         let founder = self.node(0);
         let data = self.new_directory();
         let admission = membership::add_learner(&founder, addresses(host)).await;
-        let log = (open_storage(&data), log_options());
-        let identity = (founder.context.cluster, addresses(host));
-        let saved = setup::save_admission(&data, log, identity, admission.unwrap());
+        let saved = setup::save_admission(
+            &data,
+            open_storage(&data),
+            log_options(),
+            founder.context.cluster,
+            addresses(host),
+            admission.unwrap(),
+        );
         saved.await.unwrap();
         data
     }

@@ -61,7 +61,8 @@ pub(super) struct Connection {
 /// Serves a connection until it is closed or evicted.
 pub(super) async fn serve(
     server: Arc<ApiServer>,
-    (stream, client): (TcpStream, SocketAddr),
+    stream: TcpStream,
+    client: SocketAddr,
     tls: Option<Arc<rustls::ServerConfig>>,
     seat: Seat,
     evicted: CancellationToken,

@@ -114,7 +114,8 @@ pub(super) async fn send(
         };
         let attempt = async {
             let mut tunnel = timeout_at(deadline, cluster.open_tunnel(&leader)).await??;
-            let request = (&parts, &mut body, &permits, &share);
+            let request =
+                Outgoing { parts: &parts, body: &mut body, permits: &permits, share: &share };
             exchange(server, state, &mut tunnel, request, &mut may_be_applied).await
         };
         let abandoned = async {
@@ -181,12 +182,20 @@ fn is_take(parts: &Parts) -> bool {
         && parts.uri.path().ends_with("/take")
 }
 
+/// A request on its way to the leader, with the memory that it holds.
+struct Outgoing<'a> {
+    parts: &'a Parts,
+    body: &'a mut Bytes,
+    permits: &'a RequestPermits,
+    share: &'a Share,
+}
+
 /// Sends a request and reads the response. Returns `None` if the other member does not lead.
 async fn exchange(
     server: &ApiServer,
     state: &ApiState,
     tunnel: &mut Tunnel,
-    (parts, body, permits, share): (&Parts, &mut Bytes, &RequestPermits, &Share),
+    Outgoing { parts, body, permits, share }: Outgoing<'_>,
     may_be_applied: &mut bool,
 ) -> io::Result<Option<Response<Bytes>>> {
     let head = encode(&ForwardedRequest {

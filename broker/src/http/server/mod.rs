@@ -113,7 +113,7 @@ impl ApiServer {
         let mut connections = JoinSet::new();
         let accepting = async {
             loop {
-                let accepted = match listener.accept().await {
+                let (stream, client) = match listener.accept().await {
                     Ok(accepted) => accepted,
                     Err(error) if is_connection_error(&error) => continue,
                     Err(error) => {
@@ -128,7 +128,7 @@ impl ApiServer {
                     continue;
                 };
                 let tls = tls.as_ref().map(|current| current.borrow().clone());
-                let serving = connection::serve(self.clone(), accepted, tls, seat, evicted);
+                let serving = connection::serve(self.clone(), stream, client, tls, seat, evicted);
                 connections.spawn(context.tasks.track_future(serving));
             }
         };

@@ -36,7 +36,7 @@ pub(crate) fn of_log_space(space: &LogSpace) -> Vec<Sample> {
     ]
 }
 
-pub(crate) fn of_erasure((lag_ms, overdue_ms): (u64, u64)) -> [Sample; 2] {
+pub(crate) fn of_erasure(lag_ms: u64, overdue_ms: u64) -> [Sample; 2] {
     let lag = "The longest time for which a removed message may have been in the log's files";
     let overdue = "The part of that time which exceeds the deadline of erasure";
     [

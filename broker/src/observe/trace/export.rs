@@ -36,7 +36,8 @@ pub(crate) struct Exporter {
 impl Exporter {
     /// Starts exporting. The shard's thread must run the returned recorder, and `tasks` gets the task that reads bodies.
     pub fn start(
-        (config, receiver): (&TracesConfig, Receiver),
+        config: &TracesConfig,
+        receiver: Receiver,
         metrics: Arc<BrokerMetrics>,
         bodies: Bodies<DirStorage>,
         tasks: &mut JoinSet<()>,

@@ -102,10 +102,10 @@ impl Recorder {
             messages: batch.messages.clone(),
             pinned: 0,
         };
-        let times = (now.wall_ns_of(batch.stamp), now.wall_ns);
+        let start_ns = now.wall_ns_of(batch.stamp);
         for (stored, message) in stored_in(batch.topic, &run) {
             if let Some(parent) = self.tracer.parent(stored, &message) {
-                (self.tracer).publish(&parent, (topic, stored.offset), &message, times);
+                self.tracer.publish(&parent, topic, stored.offset, &message, start_ns, now.wall_ns);
             }
         }
     }

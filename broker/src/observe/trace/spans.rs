@@ -37,9 +37,11 @@ impl Tracer {
     pub(super) fn publish(
         &self,
         parent: &Parent,
-        (topic, offset): (&str, Offset),
+        topic: &str,
+        offset: Offset,
         message: &MessageView<'_>,
-        (start_ns, end_ns): (u64, u64),
+        start_ns: u64,
+        end_ns: u64,
     ) {
         self.emit(|id| {
             let (context, id) = match parent {

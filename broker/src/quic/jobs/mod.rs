@@ -46,7 +46,8 @@ pub async fn run(
     peer: Peer,
     handler: JsonHandler,
     (mut writer, reader): Halves,
-    (mut open, permit): (OpenJobs, Option<Permit>),
+    mut open: OpenJobs,
+    permit: Option<Permit>,
 ) {
     let opening = async {
         let mut opened = register(&context, &peer, handler, &mut open).await?;

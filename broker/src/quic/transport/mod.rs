@@ -25,11 +25,11 @@ use std::time::Duration;
 use millpond_protocol::limits::{ACK_DELAY_MAX, ACK_EVERY_PACKETS};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
-use socket2::{Domain, Protocol, Socket, Type};
 
 pub(crate) use self::send_window::Traffic;
 pub use self::windows::Windows;
 use crate::config::{Config, QuicConfig};
+use crate::host::udp::open_udp;
 use crate::security::tls;
 use crate::start_error::{Listener, StartError};
 
@@ -126,24 +126,6 @@ pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, StartError> {
     open_udp(address).map_err(|error| StartError::listen(Listener::Quic, address, error))
 }
 
-/// Binds a UDP socket with large buffers.
-pub(crate) fn open_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    socket.bind(&address.into())?;
-    for (direction, raised) in [
-        ("receive", socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)),
-        ("send", socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)),
-    ] {
-        if let Err(error) = raised {
-            tracing::warn!(%error, direction, "cannot enlarge the UDP socket's buffer");
-        }
-    }
-    Ok(socket.into())
-}
-
 fn var(value: u64) -> VarInt {
     VarInt::from_u64(value).unwrap_or(VarInt::MAX)
 }
@@ -162,9 +144,6 @@ const INCOMING_BYTES_MAX: u64 = 64 << 10;
 const INCOMING_BYTES_TOTAL_MAX: u64 = 8 << 20;
 /// Waiting attempts may use 1/64 of the memory budget. It comes out of the part left for allocator overhead.
 const INCOMING_BUDGET_DIVISOR: u64 = 64;
-/// Enough for a burst of about 3,000 full packets between two wake-ups.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-
 #[cfg(test)]
 pub(crate) mod tests {
     use std::time::SystemTime;

@@ -32,9 +32,7 @@ properties! {
 impl Handler for TestAlerts {
     async fn run(self, context: &Context, _: &Caller) -> Result<AlertsTested, WireError> {
         let mut tested = AlertsTested::default();
-        if let Some(alerts) = &context.alerts {
-            tested.requests = Box::pin(alerts.test()).await;
-        }
+        tested.requests = Box::pin(context.alerts.test()).await;
         Ok(tested)
     }
 }

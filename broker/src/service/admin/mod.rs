@@ -15,24 +15,15 @@
 mod backups;
 pub(crate) mod bulk_actions;
 pub(crate) mod clock;
-mod dead_letters;
-mod erase;
 mod find;
-mod finished;
 mod health;
-mod identity;
-mod keys;
-mod locate;
 pub(crate) mod lookup;
 mod members;
 mod messages;
-mod parts;
 mod push;
 pub mod queues;
-mod scan;
 pub mod session;
 pub(super) mod subscriptions;
-mod task_counts;
 mod task_status;
 mod tasks;
 mod tokens;
@@ -106,7 +97,7 @@ impl HasProperties for Command {
 
 impl Properties<'_> {
     /// Starts the command's entry in the audit log.
-    pub(super) fn audit(self, caller: &Caller) -> PendingEntry {
+    pub(crate) fn audit(self, caller: &Caller) -> PendingEntry {
         audit::begin(caller, self.name, self.target).detail(self.detail)
     }
 }
@@ -160,8 +151,7 @@ pub(super) async fn run_any(
     let running = async {
         let ask = Ask::new(context).await?;
         let asking = async {
-            let (started, submission) =
-                start(context, caller, command, (ask.stream, 0), None).await;
+            let (started, submission) = start(context, caller, command, ask.stream, 0, None).await;
             ask.command(submission).await.map(|()| started)
         };
         ask.while_serving(asking).await?
@@ -199,7 +189,8 @@ async fn start(
     context: &Context,
     caller: &Caller,
     command: Command,
-    (stream, id): (StreamId, u64),
+    stream: StreamId,
+    id: u64,
     permit: Option<Permit>,
 ) -> (Started, Box<Submission>) {
     let (result, of_shard) = oneshot::channel();

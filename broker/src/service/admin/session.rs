@@ -94,9 +94,8 @@ impl<'a> AdminSession<'a> {
     ) -> Result<(), Stopped> {
         let WireRequest { command, encode } = request;
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let address = (self.registration, number);
         let (started, submission) =
-            start(self.context, self.caller, *command, address, permit).await;
+            start(self.context, self.caller, *command, self.registration, number, permit).await;
         let in_flight = InFlight { id, started, encode, slot };
         self.in_flight.lock().insert(number, in_flight);
         self.context.shard.send(Envelope::Command(submission, None)).await

@@ -59,15 +59,22 @@ impl Declarer {
     }
 }
 
+/// The application that sends a declaration.
+pub struct Sender<'a> {
+    pub declarer: &'a Declarer,
+    /// Whether the declaration of another object has shown the code to be new.
+    pub is_deployment: bool,
+}
+
 /// Merges a declaration with an object's settings. `current` needs only those that are declared, now or before.
 ///
-/// `is_deployment` says that the declaration of another object has shown the code to be new.
 /// `contests` is `None` if the caller's token may change nothing. Such a caller must not delay or speed up a rollback.
 pub fn merge(
     name: &Name,
     wish: &Wish,
-    (declarer, is_deployment): (&Declarer, bool),
-    (seen, current): (&Observed, &Values),
+    Sender { declarer, is_deployment }: Sender<'_>,
+    seen: &Observed,
+    current: &Values,
     contests: Option<&Contests>,
     now: Timestamp,
 ) -> Merge {

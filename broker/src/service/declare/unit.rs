@@ -10,7 +10,7 @@ use millpond_protocol::call::Impact;
 use millpond_protocol::{Timestamp, WireError};
 use millpond_queue::{DeclarationState, DeclaredRecord};
 
-use super::merge::{Merge, is_new_code, merge};
+use super::merge::{Merge, Sender, is_new_code, merge};
 use super::{Name, Run, Wish, may_pass, notices};
 use crate::service::access::auth::Action;
 use crate::service::admin;
@@ -96,9 +96,9 @@ impl Run<'_> {
         let contests = is_admin.then_some(&self.context.contests);
         let part = |(name, wish, seen): (&'a Name, &'a Wish, Observed)| {
             let current = wish.current_values(&seen);
-            let by = (&self.declarer, is_deployment);
+            let by = Sender { declarer: &self.declarer, is_deployment };
             Part {
-                merge: merge(name, wish, by, (&seen, &current), contests, now),
+                merge: merge(name, wish, by, &seen, &current, contests, now),
                 name,
                 wish,
                 seen,

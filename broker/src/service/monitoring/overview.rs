@@ -57,7 +57,8 @@ pub(crate) async fn overview(
 pub(crate) async fn details(
     context: &Context,
     caller: &Caller,
-    (topic, subscription): (String, String),
+    topic: String,
+    subscription: String,
 ) -> Result<Details, WireError> {
     let at = Target { topic, subscription };
     let shown = admin::run(context, caller, ShowSubscription { at }).await?;

@@ -26,7 +26,8 @@ pub enum AckLease {
 pub async fn ack_and_publish(
     context: &Context,
     caller: &Caller,
-    (topic, subscription): (String, String),
+    topic: String,
+    subscription: String,
     lease: AckLease,
     new: NewMessages,
 ) -> Result<AckAndPublishResult, WireError> {

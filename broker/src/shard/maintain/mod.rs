@@ -329,8 +329,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             JobResult::Snapshot(result) => {
                 self.maintenance.snapshot_running = false;
                 self.maintenance.room.note_snapshot(result.is_ok());
-                let time = (self.timestamper.peek(), self.timestamper.clock().boottime_us());
-                self.maintenance.erasure.note_snapshot(result.is_ok(), time);
+                let now = self.timestamper.peek();
+                let clock_us = self.timestamper.clock().boottime_us();
+                self.maintenance.erasure.note_snapshot(result.is_ok(), now, clock_us);
                 match result {
                     Ok(done) => {
                         self.log.install_snapshot(done)?;

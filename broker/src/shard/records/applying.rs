@@ -63,7 +63,8 @@ pub fn current_record() -> Option<(LoggedRecord, RecordStep)> {
 /// Calls [`Queue::apply`].
 pub(in crate::shard) fn apply(
     queue: &mut Queue,
-    (id, time): (RecordId, Timestamp),
+    id: RecordId,
+    time: Timestamp,
     record: &Record<'_>,
     effects: &mut Vec<Effect>,
 ) -> Applied {

@@ -40,7 +40,8 @@ impl<S: Storage> BeforePurge<S> {
     /// Replays the log up to the first purge of `topic` after `moment`. The log's snapshot must not
     /// be later than `moment`. No broker may be started on this log afterwards.
     pub fn find(
-        (storage, options): (S, Options),
+        storage: S,
+        options: Options,
         table_bytes: u64,
         topic: &str,
         moment: Timestamp,

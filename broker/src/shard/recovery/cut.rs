@@ -52,7 +52,8 @@ pub(crate) type MessageSink<'a> =
 /// Replays the log up to the record `at`, and reads the rest. It writes nothing. On a member, the tail includes the
 /// entries that are not known to be committed.
 pub(crate) fn read_tail<S: Storage>(
-    (storage, options): (S, Options),
+    storage: S,
+    options: Options,
     table_bytes: u64,
     at: Position,
     sink: MessageSink<'_>,

@@ -65,6 +65,13 @@ pub struct Recovered {
     replay_work: u64,
 }
 
+/// The state that replaying a log has built.
+struct ReplayedState<C: Clock> {
+    queue: Queue,
+    clock_steps: ClockSteps,
+    timestamper: Timestamper<C>,
+}
+
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Recovers the shard from `storage` and starts a new recovery epoch. `saved_clock` is the saved clock anchor, if
     /// there is one.
@@ -129,9 +136,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // 4. Commit the `Start` record. If replay stopped at corruption, the shard is read-only instead.
         let shard = Self::assemble(
             opened.log,
-            (replayer.queue, replayer.clock_steps),
-            timestamper,
-            (options.snapshot_every_bytes, table_bytes),
+            ReplayedState { queue: replayer.queue, clock_steps: replayer.clock_steps, timestamper },
+            options.snapshot_every_bytes,
+            table_bytes,
             &recovered,
             level.min(LEVEL_MAX),
             random_seed,
@@ -141,9 +148,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     fn assemble(
         log: Log<S>,
-        (queue, clock_steps): (Queue, ClockSteps),
-        timestamper: Timestamper<C>,
-        (snapshot_every_bytes, table_bytes): (u64, u64),
+        ReplayedState { queue, clock_steps, timestamper }: ReplayedState<C>,
+        snapshot_every_bytes: u64,
+        table_bytes: u64,
         recovered: &Recovered,
         level: u32,
         random_seed: [u8; 16],
@@ -364,7 +371,8 @@ impl Replayer {
         self.effects.clear();
         let at = (place, self.last);
         self.clock_steps.note(previous, at, &decoded);
-        let outcome = applying::apply(&mut self.queue, at, &decoded, &mut self.effects);
+        let outcome =
+            applying::apply(&mut self.queue, place, self.last, &decoded, &mut self.effects);
         Ok(outcome)
     }
 }

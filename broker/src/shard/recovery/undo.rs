@@ -44,7 +44,8 @@ impl Undo {
     /// Replays the whole log, and finds the step after `known_until` that moved the log's time
     /// ahead of `clock`. It writes nothing.
     pub fn plan<S: Storage>(
-        (storage, options): (S, Options),
+        storage: S,
+        options: Options,
         table_bytes: u64,
         known_until: Timestamp,
         clock: &impl Clock,

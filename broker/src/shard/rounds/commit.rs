@@ -182,7 +182,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let previous = self.queue.last_timestamp();
         self.clock_steps.note(previous, (place, stamp), record);
         let before = self.queue.work();
-        let outcome = applying::apply(&mut self.queue, (place, stamp), record, &mut self.effects);
+        let outcome = applying::apply(&mut self.queue, place, stamp, record, &mut self.effects);
         self.maintenance.note_replay(self.queue.work() - before);
         self.digest_after(place, stamp, record);
         outcome

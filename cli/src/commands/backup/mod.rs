@@ -281,7 +281,7 @@ async fn verify(args: VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
         false => {
             let scratch = args.scratch.unwrap_or_else(|| default_scratch(global.data.as_deref()));
             let lost = lost_messages(args.accept_loss);
-            verify_backups((&repository, args.backup), &scratch, lost, &progress).await?
+            verify_backups(&repository, args.backup, &scratch, lost, &progress).await?
         }
     };
     drop(meter);
@@ -353,7 +353,7 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
     let lost = lost_messages(args.accept_loss);
     let meter = Meter::new(global.output, "restoring and verifying", size::format);
     let restored =
-        restore(builder, (&repository, &selected), lost, &|done, total| meter.set(done, total))
+        restore(builder, &repository, &selected, lost, &|done, total| meter.set(done, total))
             .await?;
     drop(meter);
     for warning in &restored.warnings {

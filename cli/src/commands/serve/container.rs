@@ -15,7 +15,7 @@ use crate::process::user;
 
 /// Moves the API listener to the port in the variable that `process.port_variable` names, if that is set.
 pub fn take_port(builder: &mut BrokerBuilder) -> Result<(), ConfigError> {
-    let name = builder.process().port_variable.clone().unwrap_or_default();
+    let name = builder.config().process.port_variable.clone().unwrap_or_default();
     let text = env::var(&name).unwrap_or_default();
     let text = unquote(&text);
     let listen = builder.api_mut().listen.as_mut();
@@ -36,7 +36,7 @@ pub fn take_port(builder: &mut BrokerBuilder) -> Result<(), ConfigError> {
 /// If root has started this process and `process.user` names another user, gives that user the data directory and
 /// replaces the process with one of theirs.
 pub fn leave_root(builder: &BrokerBuilder) -> Result<(), Failure> {
-    let Some(ids) = builder.process().user_ids()?.filter(|(user, _)| *user != 0) else {
+    let Some(ids) = builder.config().process.user_ids()?.filter(|(user, _)| *user != 0) else {
         return Ok(());
     };
     let data = &builder.config().data;

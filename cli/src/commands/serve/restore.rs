@@ -44,6 +44,6 @@ impl RestoreFromArgs {
                 tracing::info!(bytes, total, "downloading the backup");
             }
         };
-        Ok(Box::pin(restore_once(builder.clone(), (&from, moment), &progress)).await?)
+        Ok(Box::pin(restore_once(builder.clone(), &from, moment, &progress)).await?)
     }
 }

@@ -23,10 +23,11 @@ const RESULT_BYTES_MAX: usize = 56;
 pub(crate) async fn run(mut request: ApiRequest) -> Handled {
     let (lease, flat) = offload::convert(request.body.len(), || read(&mut request)).await?;
     let (new, encoded) = groups::encode(&mut request, flat, RESULT_BYTES_MAX).await?;
-    let names = request.names();
-    let result = ack_and_publish(&request.context, &request.caller, names, lease, new)
-        .await
-        .inspect_err(|error| count_refusal(&request.context, error))?;
+    let (topic, subscription) = request.names();
+    let result =
+        ack_and_publish(&request.context, &request.caller, topic, subscription, lease, new)
+            .await
+            .inspect_err(|error| count_refusal(&request.context, error))?;
     match result {
         AckAndPublishResult::Done { runs, is_resent } => {
             let results = encoded.outputs.results(&runs).ok_or_else(outcome_unknown)?;

@@ -54,7 +54,7 @@ pub(crate) async fn settle(mut request: ApiRequest) -> Handled {
     // The settlements stay in the shard's inbox if the client leaves, so a task keeps the request and its permits.
     let settling = request.context.tasks.clone().spawn(async move {
         if !saves.is_empty() {
-            let settling = saved_values::settle(&request, consumer, settlements, (reports, saves));
+            let settling = saved_values::settle(&request, consumer, settlements, reports, saves);
             let results = Box::pin(settling).await?.into_iter();
             return Ok(Vec::from_iter(results.map(|item| match item {
                 Ok(settled) => result(settled.map(drop)),

@@ -26,7 +26,8 @@ pub(super) async fn settle(
     request: &ApiRequest,
     consumer: Option<String>,
     settlements: Vec<(String, Settlement)>,
-    (handler_reports, saves): (ReceiptReports, Saves),
+    handler_reports: ReceiptReports,
+    saves: Saves,
 ) -> Result<Vec<ItemResult>, WireError> {
     let target = Arc::new(request.target());
     (request.caller).authorize(Action::Consume, Some(&target.topic))?;

@@ -80,7 +80,8 @@ pub(crate) async fn topics(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn activity(request: ApiRequest) -> Handled {
-    let details = overview::details(&request.context, &request.caller, request.names());
+    let (topic, subscription) = request.names();
+    let details = overview::details(&request.context, &request.caller, topic, subscription);
     let details = Box::pin(details).await?;
     ok(&SubscriptionActivity {
         row: row(&details.row),

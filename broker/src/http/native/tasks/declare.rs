@@ -118,7 +118,7 @@ fn read_queues(items: Vec<Value>) -> Queues {
     let read = |(index, item): (usize, Value)| {
         let [topic, name] =
             ["topic", "subscription"].map(|it| item[it].as_str().unwrap_or_default().to_owned());
-        let queue = read_queue((index, item), is_stopping, declares);
+        let queue = read_queue(index, item, is_stopping, declares);
         (Name::Subscription { topic, name }, queue)
     };
     items.into_iter().enumerate().map(read).collect()

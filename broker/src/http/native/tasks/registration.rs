@@ -22,8 +22,9 @@ pub(crate) async fn register(mut request: ApiRequest) -> Handled {
     let read = || {
         let mut given: request::RegisterWorker = request.read()?;
         let items = std::mem::take(&mut given.subscriptions).into_iter().enumerate();
-        let queues =
-            Vec::from_iter(items.map(|item| read_queue(item, given.stopping, given.declares)));
+        let queues = Vec::from_iter(
+            items.map(|(index, item)| read_queue(index, item, given.stopping, given.declares)),
+        );
         Ok::<_, Refusal>((read_worker(given, &request.caller), queues))
     };
     let (worker, queues) = offload::convert(bytes, read).await?;
@@ -61,7 +62,8 @@ pub(super) fn read_worker(given: request::RegisterWorker, caller: &Caller) -> Re
 }
 
 pub(super) fn read_queue(
-    (index, item): (usize, Value),
+    index: usize,
+    item: Value,
     is_stopping: bool,
     declares: bool,
 ) -> Result<WorkerQueue, WireError> {

@@ -34,8 +34,8 @@ impl Call<'_> {
         input: Batch<SettleMessage>,
         out: &mut Writer,
     ) -> Outcome {
-        let names = ("DeleteMessageBatch", "DeleteMessageBatchResultEntry");
-        self.settle_batch(names, input, Entry::delete, out).await
+        let result_entry = "DeleteMessageBatchResultEntry";
+        self.settle_batch("DeleteMessageBatch", result_entry, input, Entry::delete, out).await
     }
 
     pub(super) async fn change_visibility_batch(
@@ -43,13 +43,15 @@ impl Call<'_> {
         input: Batch<SettleMessage>,
         out: &mut Writer,
     ) -> Outcome {
-        let names = ("ChangeMessageVisibilityBatch", "ChangeMessageVisibilityBatchResultEntry");
-        self.settle_batch(names, input, Entry::hide, out).await
+        let result_entry = "ChangeMessageVisibilityBatchResultEntry";
+        self.settle_batch("ChangeMessageVisibilityBatch", result_entry, input, Entry::hide, out)
+            .await
     }
 
     async fn settle_batch(
         &self,
-        (action, result_entry): (&'static str, &'static str),
+        action: &'static str,
+        result_entry: &'static str,
         input: Batch<SettleMessage>,
         to_entry: fn(SettleMessage) -> Result<Entry, SqsError>,
         out: &mut Writer,

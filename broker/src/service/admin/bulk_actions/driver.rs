@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::resources::memory::Class;
 use crate::service::Context;
 use crate::service::admin::command::StepBulkAction;
-use crate::service::admin::scan::Scan;
+use crate::service::admin::messages::scan::Scan;
 use crate::service::admin::{query, run_own};
 use crate::service::ask::Ask;
 use crate::service::warnings::Warnings;

@@ -10,8 +10,8 @@ use millpond_protocol::call::{CountMatches, MatchCount};
 use millpond_queue::{Change, Collection, Queue};
 
 pub use self::driver::drive_bulk_actions;
+use super::messages::scan::{Scan, search_from};
 use super::query;
-use super::scan::{Scan, search_from};
 use super::tasks::Handler;
 use crate::service::Context;
 use crate::service::access::auth::Caller;

@@ -10,7 +10,7 @@ use millpond_queue::Queue;
 use super::Position;
 use crate::outbound::push::Origins;
 use crate::service::Context;
-use crate::service::admin::identity::Job;
+use crate::service::admin::messages::identity::Job;
 use crate::service::admin::messages::{Draft, Reports};
 use crate::service::admin::query;
 use crate::service::consuming::body_reader::BodyReader;

@@ -24,7 +24,7 @@ use millpond_protocol::{ErrorCode, MessageView, Offset, Timestamp, TopicId, Wire
 use millpond_queue::{STORED_SLICE_MAX, StoredSlice, Unsearched};
 
 use self::describe::{BATCH_MAX, Match, describe, size};
-use super::scan::SCAN_TIME;
+use super::messages::scan::SCAN_TIME;
 use super::tasks::Handler;
 use super::{PAGE_BYTES, query};
 use crate::bodies::BodyError;

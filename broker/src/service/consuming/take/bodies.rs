@@ -35,10 +35,10 @@ const COPIES: usize = 3;
 const SPAN_MAX: u64 = 4_096;
 
 /// Where a message's body is stored.
-pub(in crate::service) type Place = (TopicId, Offset);
+pub(crate) type Place = (TopicId, Offset);
 
 /// Reads the messages of one subscription. `earlier_bytes` is the size of those that the take has from others.
-pub(in crate::service) async fn read(
+pub(crate) async fn read(
     context: &Context,
     caller: &Caller,
     serving: &Serving,
@@ -140,7 +140,7 @@ pub(in crate::service) async fn read(
 }
 
 /// Returns where the body of each leased message is stored.
-pub(in crate::service) fn places(leased: &Leased) -> impl Iterator<Item = Place> {
+pub(crate) fn places(leased: &Leased) -> impl Iterator<Item = Place> {
     leased.messages.iter().map(|(message, reference)| match reference {
         Some(body) => (body.topic, body.offset),
         None => (leased.topic, message.lease.offset),

@@ -3,8 +3,8 @@
 //! A take runs in a task of its own. If its caller goes away, the task cancels the wait and gives back any messages
 //! that were leased meanwhile, so that an abandoned request neither hides them nor counts as a delivery.
 
-pub(in crate::service) mod bodies;
-pub(in crate::service) mod receipt;
+pub(crate) mod bodies;
+pub(crate) mod receipt;
 pub mod reports;
 pub mod saved_values;
 mod settlements;
@@ -316,7 +316,7 @@ async fn lease(
     let saved = match request.saves.is_empty() {
         true => Default::default(),
         false => {
-            Box::pin(saved_values::store(context, caller, (&ask, &receipts), &mut request)).await
+            Box::pin(saved_values::store(context, caller, &ask, &receipts, &mut request)).await
         }
     };
     let (mut settlements, places) =
@@ -355,7 +355,7 @@ async fn lease(
 }
 
 /// Returns the shard's result. The wait is cut short when `cancelled` completes or a drain begins.
-pub(in crate::service) async fn wait_for_leases(
+pub(crate) async fn wait_for_leases(
     context: &Context,
     ask: &Ask<'_>,
     exchange: Exchange,
@@ -445,7 +445,7 @@ async fn give_back_all(context: &Context, all: Vec<Leases>) {
 }
 
 /// Ends leases that no client has learned of. If that fails, they run out by themselves.
-pub(in crate::service) async fn give_back(
+pub(crate) async fn give_back(
     context: &Context,
     target: Target,
     subscription: SubscriptionId,

@@ -128,7 +128,8 @@ pub async fn save(
 pub(super) async fn store(
     context: &Context,
     caller: &Caller,
-    (ask, receipts): (&Ask<'_>, &Receipts),
+    ask: &Ask<'_>,
+    receipts: &Receipts,
     request: &mut Request,
 ) -> BTreeMap<usize, ItemResult> {
     let mut results = BTreeMap::new();

@@ -66,7 +66,8 @@ pub(crate) enum Console {
 impl Alerts {
     /// Starts the tasks that the settings ask for.
     pub fn start(
-        (config, receivers): (AlertsConfig, Receivers),
+        config: AlertsConfig,
+        receivers: Receivers,
         health: &Health,
         console: Console,
         data: &Path,

@@ -16,8 +16,7 @@ use url::Url;
 
 use super::post::Format;
 use crate::config::{AlertsConfig, ConfigError};
-use crate::outbound::{self, RequestError, Roots, Route};
-use crate::service::push::retry_after;
+use crate::outbound::{self, RequestError, Roots, Route, retry_after};
 
 /// The time limit for a request. A test must report it before its client gives up, which is after 10 s.
 const TIMEOUT: Duration = Duration::from_secs(8);

@@ -158,7 +158,7 @@ impl Erasure {
     }
 
     /// Notes that a snapshot has been written, or has failed.
-    pub fn note_snapshot(&mut self, is_written: bool, (now, clock_us): (Timestamp, u64)) {
+    pub fn note_snapshot(&mut self, is_written: bool, now: Timestamp, clock_us: u64) {
         let Some(snapshots) = self.snapshots().filter(|it| it.written < 2) else {
             return;
         };

@@ -97,8 +97,8 @@ async fn undo(args: &UndoPurgeArgs, client: &Client, global: &GlobalArgs) -> Res
     let scratch = scratch.unwrap_or_else(|| default_scratch(global.data.as_deref()));
     let meter = Meter::new(format, "reading the backups", size::format);
     let progress = |done, total| meter.set(done, total);
-    let wanted = (args.topic.as_str(), moment);
-    let purged = Box::pin(PurgedTopic::load(&repository, wanted, &scratch, &progress)).await?;
+    let purged =
+        Box::pin(PurgedTopic::load(&repository, &args.topic, moment, &scratch, &progress)).await?;
     drop(meter);
 
     let status = client.status().await?;

@@ -1,0 +1,387 @@
+//! The continuous backup: a thread of low priority that writes a backup whenever the log has changed and one is due.
+//!
+//! It shares nothing with the path of an acknowledgement but the disk. In a cluster, only the leader's thread writes.
+//! The same thread prunes, and no backup waits for that. On a `follower`, it checks that it sees the leader's backups.
+//! A graceful shutdown ends with a `last` backup. If the location refuses this log, `loss` finds out whether data is missing.
+
+mod follower;
+mod last;
+mod loss;
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use millpond_protocol::WireError;
+use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
+use millpond_wal::LogIndex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::backup::{Backup, BackupError, Keep, Location, Repository, Source, Trust, Uploader};
+use crate::config::BackupConfig;
+use crate::observe::metrics::BackupStep;
+use crate::service::{Context, backup};
+use crate::status::cluster_state::BackupId;
+
+/// The longest time between two looks at the log.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The longest wait after a failure.
+const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How often a backup checks that the store still has every object, even if the log has not changed.
+const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often a directory is checked for the newest backup. Requests to a bucket cost money, and follow `backup.lag_ms`.
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Pruning reads every kept backup, so it runs only this many times in the period that is kept.
+const PRUNES_PER_PERIOD: u32 = 8;
+const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The longest wait after a prune has failed.
+const PRUNE_RETRY_WAIT_MAX: Duration = Duration::from_secs(3600);
+/// The nice value of the backup's threads.
+const NICENESS: i32 = 10;
+
+/// The running thread. Dropping this stops it without a last backup.
+pub(crate) struct ContinuousBackup {
+    stop: oneshot::Sender<()>,
+    stopped: oneshot::Receiver<Writer>,
+}
+
+impl ContinuousBackup {
+    /// Starts the thread, or returns `None` if no continuous backup is configured.
+    pub fn start(config: &BackupConfig, context: &Arc<Context>) -> io::Result<Option<Self>> {
+        let Some(location) = config.location().map_err(io::Error::other)? else {
+            return Ok(None);
+        };
+        tracing::info!(to = %location, lag_ms = config.lag_ms, "backing up continuously");
+        let mut writer = Writer {
+            context: context.clone(),
+            lag: Duration::from_millis(config.lag_ms),
+            config: config.clone(),
+            location,
+            failure: None,
+            is_refused: false,
+            served_until: LogIndex::NONE,
+            stored: Stored::NONE,
+        };
+        let routing = context.cluster.routing();
+        context.metrics.backup.track_lag(writer.lag, routing);
+        let (stop, stopping) = oneshot::channel();
+        let (give_back, stopped) = oneshot::channel();
+        let run = move || {
+            crate::host::platform::lower_thread_priority(NICENESS);
+            let writing = async {
+                tokio::select! {
+                    _ = stopping => {}
+                    () = Box::pin(writer.run()) => {}
+                }
+            };
+            if let Err(error) = block_on(writing) {
+                tracing::error!(%error, "the continuous backup cannot start");
+            }
+            let _ = give_back.send(writer);
+        };
+        std::thread::Builder::new().name("millpond-backup".to_owned()).spawn(run)?;
+        Ok(Some(Self { stop, stopped }))
+    }
+
+    /// Replaces the backup in progress with the last one, and waits at most [`last::TIME_MAX`] for that. Returns
+    /// the reason if it was not written.
+    pub async fn finish(self) -> Option<String> {
+        let Self { stop, stopped } = self;
+        let _ = stop.send(());
+        let writing = async {
+            let ended = |_| io::Error::other("the backup's thread has ended");
+            last::write(stopped.await.map_err(ended)?).await
+        };
+        let error = match tokio::time::timeout(last::TIME_MAX, writing).await {
+            Ok(Ok(())) => return None,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("it took more than {} s", last::TIME_MAX.as_secs()),
+        };
+        last::report_failure(&error);
+        Some(error)
+    }
+}
+
+/// Runs `work` on this thread, in a runtime of its own whose other threads inherit this one's priority.
+fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    Ok(runtime.enable_all().build()?.block_on(work))
+}
+
+struct Writer {
+    context: Arc<Context>,
+    config: BackupConfig,
+    location: Location,
+    lag: Duration,
+    /// The kind of the last failure and when it was logged, so that a long outage does not fill the log.
+    failure: Option<(std::mem::Discriminant<BackupError>, Instant)>,
+    /// Whether the last attempt found another log's backups at the location.
+    is_refused: bool,
+    /// The last entry that this process may have acknowledged.
+    served_until: LogIndex,
+    stored: Stored,
+}
+
+/// The newest backup that the location is known to have, from this broker or its leader.
+#[derive(Copy, Clone)]
+struct Stored {
+    number: u64,
+    index: LogIndex,
+}
+
+impl Stored {
+    const NONE: Self = Self { number: 0, index: LogIndex::NONE };
+
+    fn of(backup: &Backup) -> Self {
+        Self { number: backup.number, index: LogIndex(backup.index) }
+    }
+}
+
+/// The last backup that this thread wrote.
+struct Written {
+    number: u64,
+    index: LogIndex,
+    snapshot: Option<LogIndex>,
+    began: Instant,
+}
+
+impl Writer {
+    /// Runs until the shard has stopped.
+    async fn run(&mut self) {
+        let context = self.context.clone();
+        loop {
+            let wait = self.check_interval();
+            let following =
+                follower::check(&context.health, &self.location, wait, &mut self.stored);
+            tokio::select! {
+                biased;
+                () = context.cluster.serving() => context.health.set_backup_unshared(None),
+                () = Box::pin(following) => {}
+            }
+            let Some(serving) = context.cluster.serving_now() else {
+                continue;
+            };
+            self.served_until = LogIndex(u64::MAX);
+            tokio::select! {
+                () = self.serve() => return,
+                _ = context.cluster.ended(serving) => {
+                    context.health.set_newest_backup(None);
+                    context.health.set_data_lost(None);
+                    context.health.set_backup_versioned(false);
+                }
+            }
+            let Ok((index, _)) = context.shard.inspect(|shard| shard.log_position()).await else {
+                return;
+            };
+            self.served_until = index;
+        }
+    }
+
+    /// Returns the time between two checks that the location has the newest backup.
+    fn check_interval(&self) -> Duration {
+        match self.location {
+            Location::Directory(_) => DIRECTORY_CHECK_INTERVAL,
+            Location::Bucket { .. } => DIRECTORY_CHECK_INTERVAL.max(self.lag / 2),
+        }
+    }
+
+    /// Writes and prunes backups until the shard has stopped.
+    async fn serve(&mut self) {
+        let context = self.context.clone();
+        let repository = loop {
+            match Repository::create(&self.location) {
+                Ok(repository) => break repository,
+                Err(error) => self.back_off(&error).await,
+            }
+        };
+        let period = self.config.keep_ms.map(Duration::from_millis);
+        let written = Notify::new();
+        tokio::select! {
+            () = Box::pin(self.write_when_due(&repository, &written)) => {}
+            () = Box::pin(prune_when_due(&context, &repository, period, &written)) => {}
+        }
+    }
+
+    /// Writes backups until the shard has stopped, and notifies `written` of each.
+    async fn write_when_due(&mut self, repository: &Repository, written: &Notify) {
+        let context = self.context.clone();
+        let uploader =
+            Uploader::new(repository, Local::serving(&context)).with_keys(self.config.with_keys);
+        let mut last: Option<Written> = None;
+        let mut next_listing = Instant::now();
+        let mut next_check = Instant::now();
+        loop {
+            let began = Instant::now();
+            let stored = self.stored.index;
+            let position = context.shard.inspect(move |shard| {
+                shard.note_backed_up(stored);
+                shard.log_position()
+            });
+            let Ok((index, snapshot)) = position.await else {
+                return;
+            };
+            // Without this check, an idle broker would notice an emptied location only at the next listing.
+            if let Some(last) = last.as_ref().filter(|_| began >= next_check) {
+                next_check = began + self.check_interval();
+                if !repository.shows_backup(last.number).await {
+                    context.health.set_newest_backup(None);
+                    next_listing = began;
+                    self.stored = Stored::NONE;
+                    // This restores a directory's permissions. If it fails, the backup fails too and says why.
+                    let _ = Repository::create(&self.location);
+                }
+            }
+            let is_stored =
+                began < next_listing && last.as_ref().is_some_and(|last| last.index == index);
+            if is_stored {
+                context.metrics.backup.set_stored_until(began);
+            }
+            // Half of the lag is left for uploading. A new snapshot brings the backup forward, because the one after it
+            // lets the log reclaim entries that restoring to a moment needs.
+            let is_due =
+                |last: &Written| last.began.elapsed() >= self.lag / 2 || last.snapshot != snapshot;
+            let trust = if began >= next_listing {
+                Trust::Listing
+            } else if !is_stored && last.as_ref().is_none_or(is_due) {
+                Trust::PreviousBackup
+            } else {
+                tokio::time::sleep(POLL_INTERVAL_MAX.min(self.lag / 8)).await;
+                continue;
+            };
+            let created = match uploader.create(trust, &|_, _| ()).await {
+                Ok(created) => created,
+                Err(error) => {
+                    if let BackupError::OtherWriter { number, .. } = error {
+                        loss::check(&context, repository, number).await;
+                    }
+                    self.back_off(&error).await;
+                    continue;
+                }
+            };
+            context.health.set_data_lost(None);
+            context.metrics.backup.set_stored_until(began);
+            context.metrics.backup.completed();
+            self.stored = Stored::of(&created.backup);
+            self.is_refused = false;
+            let number = created.backup.number;
+            let time = created.backup.time;
+            context.health.set_newest_backup(Some(BackupId { number, time }));
+            next_check = Instant::now() + self.check_interval();
+            if let Some(last) = last.as_ref().filter(|last| last.number >= number) {
+                context.health.backups_lost(number..=last.number);
+            }
+            if self.failure.take().is_some() || last.is_none() {
+                tracing::info!(number, "the continuous backup is up to date");
+            }
+            for warning in &created.warnings {
+                tracing::error!("{warning}");
+            }
+            let index = LogIndex(created.backup.index);
+            last = Some(Written { number, index, snapshot, began });
+            if trust == Trust::Listing {
+                next_listing = began + LISTING_INTERVAL;
+                let is_versioned = repository.is_versioned(number).await;
+                context.health.set_backup_versioned(is_versioned);
+            }
+            written.notify_one();
+        }
+    }
+
+    async fn back_off(&mut self, error: &BackupError) {
+        self.context.metrics.backup.failed(BackupStep::Write, error);
+        self.is_refused = matches!(error, BackupError::OtherWriter { .. });
+        let kind = std::mem::discriminant(error);
+        let is_logged =
+            |(logged, at): (_, Instant)| logged == kind && at.elapsed() < LISTING_INTERVAL;
+        if !self.failure.is_some_and(is_logged) {
+            match self.is_refused {
+                true => tracing::error!(%error, "the continuous backup failed and keeps trying"),
+                false => {
+                    tracing::error!(%error, "the continuous backup failed and keeps trying; messages are not affected");
+                }
+            }
+            self.failure = Some((kind, Instant::now()));
+        }
+        tokio::time::sleep(RETRY_WAIT_MAX.min(self.lag / 2)).await;
+    }
+}
+
+/// Prunes the backups that are older than `period`, if there is one, and never returns. Each prune follows a backup,
+/// which has shown that the location is this broker's.
+async fn prune_when_due(
+    context: &Context,
+    repository: &Repository,
+    period: Option<Duration>,
+    written: &Notify,
+) {
+    let Some(period) = period else {
+        return std::future::pending().await;
+    };
+    let interval = PRUNE_INTERVAL_MAX.min(period / PRUNES_PER_PERIOD);
+    let mut has_failed = false;
+    loop {
+        written.notified().await;
+        let pruning = async {
+            let (old, kept) = repository.plan_prune(Keep::Period(period)).await?;
+            // A prune that failed may have deleted the old backups, but not their data.
+            if has_failed || !old.is_empty() {
+                let pruned = repository.prune(&kept, &|_, _| ()).await?;
+                tracing::info!(
+                    backups = pruned.removed_backups,
+                    bytes = pruned.removed_bytes,
+                    "pruned old backups"
+                );
+            }
+            Ok::<(), BackupError>(())
+        };
+        let result = pruning.await;
+        has_failed = result.is_err();
+        let wait = match result {
+            Ok(()) => {
+                context.metrics.backup.pruned();
+                interval
+            }
+            Err(error) => {
+                context.metrics.backup.failed(BackupStep::Prune, &error);
+                tracing::warn!(%error, "old backups could not be pruned; new ones are still written");
+                interval.min(PRUNE_RETRY_WAIT_MAX)
+            }
+        };
+        tokio::time::sleep(wait).await;
+    }
+}
+
+/// The log of this broker.
+struct Local<'a> {
+    context: &'a Context,
+    is_stopping: bool,
+}
+
+impl<'a> Local<'a> {
+    fn serving(context: &'a Context) -> Self {
+        Self { context, is_stopping: false }
+    }
+
+    fn stopping(context: &'a Context) -> Self {
+        Self { context, is_stopping: true }
+    }
+}
+
+impl Source for Local<'_> {
+    async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {
+        match self.is_stopping {
+            true => backup::begin_last(self.context, call).await,
+            false => backup::begin(self.context, call).await,
+        }
+    }
+
+    async fn read(&self, call: ReadBackup) -> Result<BackupBytes, WireError> {
+        let read = backup::read(self.context, call).await?;
+        self.context.metrics.backup.read(read.bytes.len() as u64);
+        Ok(read)
+    }
+
+    async fn end(&self, capture: u64) {
+        self.context.captures.end(capture).await;
+    }
+}

@@ -1,0 +1,83 @@
+//! The operations on the data directory of a stopped broker. Each validates the builder's settings, as a start does.
+
+use super::BrokerBuilder;
+use crate::backup::{
+    self, BackupError, Location, LostMessages, Moment, Progress, Repository, Restored, Selected,
+};
+use crate::cluster::{self, Founded, FoundingPlan, Origin};
+use crate::data_dir::cutting::{self, Cut, CutAt};
+use crate::start_error::StartError;
+
+impl BrokerBuilder {
+    /// Founds a cluster whose only member is the data directory, which is empty or a single broker's. All of its data
+    /// stays. There is no way back to a single broker. Blocks while it verifies the log.
+    ///
+    /// If no API token has full rights yet, one is created if `first_token` is set or the advertised address is not on
+    /// loopback.
+    ///
+    /// # Errors
+    /// Fails if a broker is running on the directory, if it already belongs to a cluster, or if its log is corrupt.
+    pub fn found_cluster(self) -> Result<Founded, StartError> {
+        cluster::found_cluster(self.into_checked()?, Origin::SingleBroker)
+    }
+
+    /// Founds a new cluster on the data directory of a member whose cluster has lost its majority for good. The other
+    /// members cannot rejoin with their data. The log gets a new store ID, so old receipts are refused, consumers get
+    /// new sessions, and backups need a new prefix. Messages keep their IDs, for which the feature level is raised to 4.
+    ///
+    /// Acknowledged writes that this member had not received are lost, and writes that were never acknowledged may
+    /// take effect.
+    ///
+    /// # Errors
+    /// Fails if a broker is running on the directory, if it is not a member's, or if its log is corrupt.
+    pub fn recover_cluster(self) -> Result<Founded, StartError> {
+        cluster::found_cluster(self.into_checked()?, Origin::Survivor)
+    }
+
+    /// Makes the checks of [`found_cluster`](Self::found_cluster), and changes nothing. Blocks while it verifies the log.
+    ///
+    /// # Errors
+    /// As [`found_cluster`](Self::found_cluster).
+    pub fn plan_founding(self) -> Result<FoundingPlan, StartError> {
+        cluster::plan_founding(self.into_checked()?, Origin::SingleBroker)
+    }
+
+    /// Makes the checks of [`recover_cluster`](Self::recover_cluster), and changes nothing.
+    ///
+    /// # Errors
+    /// As [`recover_cluster`](Self::recover_cluster).
+    pub fn plan_recovery(self) -> Result<FoundingPlan, StartError> {
+        cluster::plan_founding(self.into_checked()?, Origin::Survivor)
+    }
+}
+
+/// Returns the cut that [`cut_log`] would make, and changes nothing.
+pub fn plan_cut(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
+    cutting::plan_cut(builder.into_checked()?, at)
+}
+
+/// Removes the record `at` and all later ones from the log, after saving them.
+pub fn cut_log(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
+    cutting::cut_log(builder.into_checked()?, at)
+}
+
+/// Restores a backup into the data directory, which must be missing, empty, or left by an unfinished restore.
+pub async fn restore(
+    builder: BrokerBuilder,
+    repository: &Repository,
+    selected: &Selected,
+    lost: LostMessages,
+    progress: Progress<'_>,
+) -> Result<Restored, BackupError> {
+    backup::restoring::restore(builder.into_checked()?, repository, selected, lost, progress).await
+}
+
+/// Restores a backup into the data directory, unless that was already restored from `from`.
+pub async fn restore_once(
+    builder: BrokerBuilder,
+    from: &Location,
+    moment: Moment,
+    progress: Progress<'_>,
+) -> Result<(), BackupError> {
+    backup::restoring::once::restore_once(builder.into_checked()?, from, moment, progress).await
+}

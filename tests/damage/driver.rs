@@ -278,7 +278,7 @@ impl Driver {
             self.shard.plan_maintenance(&mut out).expect("the in-memory disk never fails");
             let idle = out.replies.is_empty() && out.jobs.is_empty();
             for job in out.jobs {
-                self.shard.job_done(job.run()).expect("the in-memory disk never fails");
+                self.shard.work_done(job.run()).expect("the in-memory disk never fails");
             }
             self.accepted.append(&mut out.fresh);
             outputs.append(&mut out.replies);

@@ -3,7 +3,7 @@
 
 use std::ops::AddAssign;
 
-use millpond_broker::shard::{JobResult, Recovered};
+use millpond_broker::shard::{Recovered, WorkResult};
 use millpond_wal::sim::FaultCounts;
 
 use crate::disk::Disk;
@@ -277,18 +277,18 @@ impl Stats {
         counts.torn_tails += recovered.report.torn.len() as u64;
     }
 
-    pub fn count_job(&mut self, done: &JobResult<Disk>) {
+    pub fn count_job(&mut self, done: &WorkResult<Disk>) {
         let counts = &mut self.counts;
         match done {
-            JobResult::Snapshot(done) => counts.snapshots += u64::from(done.is_ok()),
-            JobResult::Seal(done) => counts.seals += u64::from(done.is_ok()),
-            JobResult::Spare(done) => counts.spares += u64::from(done.is_ok()),
-            JobResult::Clean(done) => {
+            WorkResult::Snapshot(done) => counts.snapshots += u64::from(done.is_ok()),
+            WorkResult::Seal(done) => counts.seals += u64::from(done.is_ok()),
+            WorkResult::Spare(done) => counts.spares += u64::from(done.is_ok()),
+            WorkResult::Clean(done) => {
                 let replaced = done.as_ref().map_or(0, |done| done.replaced());
                 counts.compactions += u64::from(replaced > 0);
                 counts.merges += u64::from(replaced > 1);
             }
-            JobResult::Unlink(_) => counts.unlinks += 1,
+            WorkResult::Unlink(_) => counts.unlinks += 1,
         }
     }
 

@@ -440,7 +440,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     fn install_if_ready(&mut self) -> Result<(), Fatal> {
         let is_ready = self.replica.writes.is_empty()
             && self.replica.applies.is_empty()
-            && !self.shard.has_running_jobs();
+            && !self.shard.has_running_work();
         if let Some(install) = self.replica.install.take_if(|_| is_ready) {
             self.shard.install_copy(install.import, install.last, install.membership)?;
             self.tokens.invalidate();

@@ -14,7 +14,7 @@ use crate::bodies::keys::MessageKeys;
 use crate::bodies::{Cache, CacheMode};
 use crate::observe::metrics::BrokerMetrics;
 use crate::runner::mailbox;
-use crate::shard::Job;
+use crate::shard::WorkItem;
 use crate::shard::io::{Outbox, Output, StreamId};
 
 /// Holds the destinations of the shard's outputs.
@@ -24,11 +24,15 @@ pub struct Router<S: Storage> {
     once: HashMap<StreamId, oneshot::Sender<Output>>,
     cache: Arc<Cache>,
     metrics: Arc<BrokerMetrics>,
-    work_items: Sender<Job<S>>,
+    work_items: Sender<WorkItem<S>>,
 }
 
 impl<S: Storage> Router<S> {
-    pub fn new(cache: Arc<Cache>, metrics: Arc<BrokerMetrics>, work_items: Sender<Job<S>>) -> Self {
+    pub fn new(
+        cache: Arc<Cache>,
+        metrics: Arc<BrokerMetrics>,
+        work_items: Sender<WorkItem<S>>,
+    ) -> Self {
         Self { streams: HashMap::new(), once: HashMap::new(), cache, metrics, work_items }
     }
 

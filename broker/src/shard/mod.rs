@@ -50,7 +50,7 @@ use self::admin::bulk_actions::BulkActionWaiters;
 use self::admin::counting::Counting;
 use self::io::{Outbox, StreamId};
 use self::maintain::history;
-pub use self::maintain::{Job, JobResult};
+pub use self::maintain::{WorkItem, WorkResult};
 pub(crate) use self::records::messages::{RecordMessages, skip_messages};
 pub use self::recovery::open::{OpenShardError, Recovered, ShardOptions};
 pub use self::replication::member::found::create_member_log;

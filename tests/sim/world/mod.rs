@@ -17,7 +17,7 @@ use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 
 use millpond_broker::shard::io::{Input, StreamId};
-use millpond_broker::shard::{Job, JobResult};
+use millpond_broker::shard::{WorkItem, WorkResult};
 
 use self::cluster::{Cluster, Step};
 use self::crash::Abort;
@@ -127,7 +127,7 @@ pub struct World {
 pub enum InboxEntry {
     Input(ShardInput, InputNote),
     /// A finished background job, and whether a sync failed during it.
-    JobDone(bool, Box<JobResult<Disk>>),
+    JobDone(bool, Box<WorkResult<Disk>>),
 }
 
 enum Client {
@@ -149,9 +149,9 @@ enum Scheduled {
     /// The client notices that its connection is closed.
     ClientNotices(ConnId),
     BrokerNotices(ConnId),
-    JobRuns(u64, Job<Disk>),
+    JobRuns(u64, WorkItem<Disk>),
     /// Holds the process number, whether a sync failed during the job, and the result.
-    JobDone(u64, bool, JobResult<Disk>),
+    JobDone(u64, bool, WorkResult<Disk>),
     Crash,
     DiskError,
     ClockJump,
@@ -543,7 +543,7 @@ impl World {
                     if failed {
                         self.machine.disk.set_sync_failed();
                     }
-                    shard.job_done(*done)?;
+                    shard.work_done(*done)?;
                 }
             }
             if shard.is_group_full() {
@@ -603,7 +603,7 @@ impl World {
         self.interrupted_seeks.extend(pending);
     }
 
-    pub(crate) fn start_job(&mut self, job: Job<Disk>) {
+    pub(crate) fn start_job(&mut self, job: WorkItem<Disk>) {
         let wait = self.rng.wait(self.plan.delays.job_us);
         self.after(wait, Scheduled::JobRuns(self.machine.process, job));
     }
@@ -622,7 +622,7 @@ impl World {
 
     /// Runs a background job. If a sync fails in it, the shard learns that only when it receives the result, so the
     /// disk's `sync_failed` flag travels with the result and is set again then.
-    fn run_job(&mut self, job: Job<Disk>) {
+    fn run_job(&mut self, job: WorkItem<Disk>) {
         let before = self.machine.disk.take_sync_failed();
         let failure = self.machine.job_failure.take();
         failure.into_iter().for_each(|failure| self.machine.disk.fail(failure));

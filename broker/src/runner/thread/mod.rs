@@ -39,7 +39,7 @@ use crate::shard::io::{AckAndPublish, Input, Outbox, Output, StreamId};
 use crate::shard::requests::exchange::{Exchange, Respond};
 use crate::shard::requests::groups::NewMessages;
 use crate::shard::requests::saved_values::Save;
-use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Shard};
+use crate::shard::{Fatal, GROUP_RECORDS_MAX, Shard, WorkItem, WorkResult};
 
 /// Capacity of the inbox. Each slot takes about 200 bytes, allocated at startup. Message bodies are accounted for
 /// separately by their permits.
@@ -87,7 +87,7 @@ pub enum Question {
 
 /// An out-of-band message. These are handled at the start of every round, even while the inbox is blocked.
 pub enum ControlMessage<S: Storage> {
-    WorkDone(Box<JobResult<S>>),
+    WorkDone(Box<WorkResult<S>>),
     SetAdmission {
         disk_low: bool,
         no_leases: bool,
@@ -337,7 +337,7 @@ impl<S: Storage> ShardThread<S> {
     ) -> std::io::Result<Self> {
         let (inbox, messages) = bounded(INBOX_MAX);
         let (controls, control_receiver) = bounded(CONTROL_MESSAGES_MAX);
-        let (work_items, work_receiver) = bounded::<Job<S>>(WORK_ITEMS_MAX);
+        let (work_items, work_receiver) = bounded::<WorkItem<S>>(WORK_ITEMS_MAX);
         let (report_failure, failed) = watch::channel(None);
         let sending = Arc::<RwLock<()>>::default();
         let unread = Unread {
@@ -571,7 +571,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 break;
             };
             match message {
-                ControlMessage::WorkDone(done) => self.shard.job_done(*done)?,
+                ControlMessage::WorkDone(done) => self.shard.work_done(*done)?,
                 ControlMessage::SetAdmission { disk_low, no_leases } => {
                     self.shard.set_admission(disk_low, no_leases)
                 }

@@ -19,7 +19,7 @@ pub use self::operation::{
     AckAndPublish, Done, Holder, Leased, Membership, NotSettled, Operation, Stored, TakeOptions,
     Target,
 };
-use crate::shard::{CommitStats, Job};
+use crate::shard::{CommitStats, WorkItem};
 
 /// Identifies the stream that sent an input, so that the response can be routed back. Unique within a process.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -150,8 +150,8 @@ pub struct Outbox<S: Storage> {
     pub replies: Vec<(StreamId, Output)>,
     /// Batches that were just appended. The cache of recent bodies takes those marked `is_wanted`.
     pub fresh: Vec<AppendedBatch>,
-    /// Slow work for the maintenance thread. Each result comes back through [`Shard::job_done`](crate::shard::Shard::job_done).
-    pub jobs: Vec<Job<S>>,
+    /// Slow work for the maintenance thread. Each result comes back through [`Shard::work_done`](crate::shard::Shard::work_done).
+    pub jobs: Vec<WorkItem<S>>,
     /// Names of tokens that have just been revoked.
     pub revoked: Vec<String>,
     /// Sizes and sync times of the groups committed in this round.

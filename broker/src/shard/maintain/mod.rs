@@ -1,6 +1,6 @@
 //! Background maintenance: snapshots, sealing and preallocating segments, compaction, and deleting unused segments.
 //!
-//! The slow part of each task is a *work item* (a [`Job`]) that runs on the maintenance thread. The shard only plans
+//! The slow part of each task is a *work item* (a [`WorkItem`]) that runs on the maintenance thread. The shard only plans
 //! work items and installs their results, between commits. At most one work item of each kind runs at a time.
 //!
 //! Disk space is reclaimed in four steps, usually over several rounds:
@@ -91,7 +91,7 @@ const UNLINKABLE_BYTES_MAX: u64 = 1 << 30;
 type Bodies = (TopicId, Range<Offset>);
 
 /// Slow work that runs on the maintenance thread.
-pub enum Job<S: Storage> {
+pub enum WorkItem<S: Storage> {
     Snapshot(SnapshotJob<S>),
     Seal(SealJob<S>),
     Spare(SpareJob<S>),
@@ -100,8 +100,8 @@ pub enum Job<S: Storage> {
     Unlink(UnlinkJob<S>),
 }
 
-/// The result of a [`Job`], to be passed to [`Shard::job_done`].
-pub enum JobResult<S: Storage> {
+/// The result of a [`WorkItem`], to be passed to [`Shard::work_done`].
+pub enum WorkResult<S: Storage> {
     Snapshot(Result<SnapshotDone, SnapshotError>),
     Seal(Result<SealDone<S>, JobError>),
     Spare(Result<SpareDone, JobError>),
@@ -109,16 +109,16 @@ pub enum JobResult<S: Storage> {
     Unlink(UnlinkDone),
 }
 
-impl<S: Storage> Job<S> {
+impl<S: Storage> WorkItem<S> {
     /// Runs the work item. This may block for seconds.
     #[must_use]
-    pub fn run(self) -> JobResult<S> {
+    pub fn run(self) -> WorkResult<S> {
         match self {
-            Self::Snapshot(work) => JobResult::Snapshot(work.run()),
-            Self::Seal(work) => JobResult::Seal(work.run()),
-            Self::Spare(work) => JobResult::Spare(work.run()),
-            Self::Clean(work) => JobResult::Clean(work.run()),
-            Self::Unlink(work) => JobResult::Unlink(work.run()),
+            Self::Snapshot(work) => WorkResult::Snapshot(work.run()),
+            Self::Seal(work) => WorkResult::Seal(work.run()),
+            Self::Spare(work) => WorkResult::Spare(work.run()),
+            Self::Clean(work) => WorkResult::Clean(work.run()),
+            Self::Unlink(work) => WorkResult::Unlink(work.run()),
         }
     }
 }
@@ -309,7 +309,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             && let Some(work) = self.log.spare_job()
         {
             self.maintenance.spare_running = true;
-            out.jobs.push(Job::Spare(work));
+            out.jobs.push(WorkItem::Spare(work));
         }
         self.reclaim(&segments, to_scan, out)?;
         self.count_recent(to_scan);
@@ -324,9 +324,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// # Errors
     /// A work item that failed on a full disk has changed nothing and is retried. Any other failed write is fatal, because
     /// the state of the disk is then unknown.
-    pub fn job_done(&mut self, done: JobResult<S>) -> Result<(), Fatal> {
+    pub fn work_done(&mut self, done: WorkResult<S>) -> Result<(), Fatal> {
         match done {
-            JobResult::Snapshot(result) => {
+            WorkResult::Snapshot(result) => {
                 self.maintenance.snapshot_running = false;
                 self.maintenance.room.note_snapshot(result.is_ok());
                 let now = self.timestamper.peek();
@@ -363,11 +363,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
             // While the work item was queued, an append sealed the segment, and it was then compacted or removed.
-            JobResult::Seal(Err(error)) if error.source.kind() == ErrorKind::NotFound => {
+            WorkResult::Seal(Err(error)) if error.source.kind() == ErrorKind::NotFound => {
                 self.maintenance.seal_running = false;
                 self.seal_later();
             }
-            JobResult::Seal(result) => {
+            WorkResult::Seal(result) => {
                 let maintenance = &mut self.maintenance;
                 maintenance.seal_running = false;
                 match maintenance.unless_full(result, "a segment could not be sealed")? {
@@ -375,7 +375,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     None => self.seal_later(),
                 }
             }
-            JobResult::Spare(result) => {
+            WorkResult::Spare(result) => {
                 let maintenance = &mut self.maintenance;
                 maintenance.spare_running = false;
                 let what = "a spare segment could not be preallocated";
@@ -386,8 +386,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     self.maintenance.next_us = 0;
                 }
             }
-            JobResult::Clean(result) => self.cleaned(result)?,
-            JobResult::Unlink(done) => self.unlinked(done),
+            WorkResult::Clean(result) => self.cleaned(result)?,
+            WorkResult::Unlink(done) => self.unlinked(done),
         }
         Ok(())
     }
@@ -411,7 +411,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             && let Some(work) = self.log.seal_job()
         {
             self.maintenance.seal_running = true;
-            out.jobs.push(Job::Seal(work));
+            out.jobs.push(WorkItem::Seal(work));
         }
     }
 
@@ -429,7 +429,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         if let Some(work) = self.log.unlink_job(pace) {
             self.maintenance.unlink_since_us = Some(clock_us);
-            out.jobs.push(Job::Unlink(work));
+            out.jobs.push(WorkItem::Unlink(work));
         }
     }
 
@@ -524,7 +524,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Returns whether a work item has been planned whose result has not been installed.
-    pub fn has_running_jobs(&self) -> bool {
+    pub fn has_running_work(&self) -> bool {
         let state = &self.maintenance;
         state.snapshot_running && state.pending_snapshot.is_none()
             || state.seal_running
@@ -562,7 +562,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.maintenance.erasure.is_snapshot_erasing() {
             work.erase();
         }
-        out.jobs.push(Job::Snapshot(work));
+        out.jobs.push(WorkItem::Snapshot(work));
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use millpond_wal::{
 };
 
 use super::space::{Live, offsets_in, shrunk_bytes_max};
-use super::{Bodies, Job, RECLAIM_RUNS_MAX, SCAN_INTERVAL_US};
+use super::{Bodies, RECLAIM_RUNS_MAX, SCAN_INTERVAL_US, WorkItem};
 use crate::host::clock::Clock;
 use crate::shard::io::Outbox;
 use crate::shard::{Fatal, Shard, tables};
@@ -136,7 +136,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Result<(), Fatal> {
         let bytes_max = live.map_or(u64::MAX, |_| shrunk_bytes_max(sources[0].bytes));
         let work = self.prepare_packing(sources, live, bytes_max)?;
-        out.jobs.push(Job::Clean(work.into()));
+        out.jobs.push(WorkItem::Clean(work.into()));
         Ok(())
     }
 
@@ -298,7 +298,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         match planned {
             Ok(work) => {
                 self.maintenance.compaction_running = true;
-                out.jobs.push(Job::Clean(work));
+                out.jobs.push(WorkItem::Clean(work));
                 Ok(())
             }
             // Keep a segment that cannot be read, rather than discarding data.

@@ -489,7 +489,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         last: EntryId,
         membership: (EntryId, Membership),
     ) -> Result<(), Fatal> {
-        assert!(!self.has_running_jobs(), "maintenance would use the old log");
+        assert!(!self.has_running_work(), "maintenance would use the old log");
         self.step_down();
         let mut state = self.replica_mut().state.clone();
         state.adopt_copy(last, membership);

@@ -128,7 +128,7 @@ impl Rig {
             let is_idle = out.jobs.is_empty() && !self.shard.is_snapshot_progressing();
             idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
             for work in out.jobs {
-                self.shard.job_done(work.run()).unwrap();
+                self.shard.work_done(work.run()).unwrap();
             }
             self.clock.advance_us(SECOND_US);
             if idle_rounds == 3 {

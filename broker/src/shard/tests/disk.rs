@@ -211,7 +211,7 @@ impl Machine {
             shard.plan_maintenance(&mut out).unwrap();
             let is_idle = out.jobs.is_empty() && !shard.is_snapshot_progressing();
             for work in out.jobs {
-                shard.job_done(work.run()).unwrap();
+                shard.work_done(work.run()).unwrap();
             }
             if shard.is_leading() {
                 shard.purge_for_space().unwrap();

@@ -169,7 +169,7 @@ impl Rig {
             self.shard.confirm_if_due()?;
             let is_idle = out.jobs.is_empty();
             for work in out.jobs {
-                self.shard.job_done(work.run())?;
+                self.shard.work_done(work.run())?;
             }
             let wait_us = if is_idle { self.shard.wait_us().max(100) } else { 1 };
             let left_us = until - self.clock.boottime_us();

@@ -11,10 +11,10 @@ fn spare_segments_are_preallocated_back_to_back() {
     loop {
         let mut out = Outbox::default();
         shard.plan_maintenance(&mut out).unwrap();
-        let Some(Job::Spare(work)) = out.jobs.pop() else {
+        let Some(WorkItem::Spare(work)) = out.jobs.pop() else {
             break;
         };
-        shard.job_done(JobResult::Spare(work.run())).unwrap();
+        shard.work_done(WorkResult::Spare(work.run())).unwrap();
         made += 1;
     }
     assert_eq!(made, 2, "within the same microsecond");
@@ -147,8 +147,8 @@ fn run_maintenance(rig: &mut Rig) -> usize {
     rig.shard.plan_maintenance(&mut out).unwrap();
     let mut snapshots = 0;
     for work in out.jobs {
-        snapshots += usize::from(matches!(work, Job::Snapshot(_)));
-        rig.shard.job_done(work.run()).unwrap();
+        snapshots += usize::from(matches!(work, WorkItem::Snapshot(_)));
+        rig.shard.work_done(work.run()).unwrap();
     }
     snapshots
 }
@@ -172,7 +172,7 @@ fn a_snapshot_that_a_full_disk_refuses_is_tried_again_after_a_minute() {
         file: "a snapshot".to_owned(),
         source: std::io::ErrorKind::StorageFull.into(),
     };
-    rig.shard.job_done(JobResult::Snapshot(Err(full))).unwrap();
+    rig.shard.work_done(WorkResult::Snapshot(Err(full))).unwrap();
     assert_eq!(run_maintenance_for(&mut rig, 59), 0);
     // The retry also waits for free space, because commits need the current segment's preallocated space.
     rig.shard.set_admission(true, true);
@@ -219,7 +219,7 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
     let sealing = |shard: &mut Shard<_, _>| {
         let mut out = Outbox::default();
         shard.plan_maintenance(&mut out).unwrap();
-        out.jobs.iter().any(|work| matches!(work, Job::Seal(_)))
+        out.jobs.iter().any(|work| matches!(work, WorkItem::Seal(_)))
     };
     rig.shard.log.roll().unwrap();
     assert!(sealing(&mut rig.shard));
@@ -229,7 +229,7 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
             file: "a segment".to_owned(),
             source: full.into(),
         };
-        rig.shard.job_done(JobResult::Seal(Err(full))).unwrap();
+        rig.shard.work_done(WorkResult::Seal(Err(full))).unwrap();
         assert!(!sealing(&mut rig.shard));
         rig.clock.advance_us(SECOND_US);
         assert!(sealing(&mut rig.shard));
@@ -246,12 +246,12 @@ fn every_work_item_reports_a_disk_failure_with_its_cause_and_remedy() {
         millpond_wal::snapshot::SnapshotError::Io { what, file: file(), source: source() };
     let commit = millpond_wal::LogError::Disk { what, file: file(), source: source() };
     let results = [
-        JobResult::Seal(Err(error())),
-        JobResult::Spare(Err(error())),
-        JobResult::Clean(Err(error())),
-        JobResult::Snapshot(Err(snapshot)),
+        WorkResult::Seal(Err(error())),
+        WorkResult::Spare(Err(error())),
+        WorkResult::Clean(Err(error())),
+        WorkResult::Snapshot(Err(snapshot)),
     ];
-    let failed = results.map(|done| Rig::new().shard.job_done(done).unwrap_err());
+    let failed = results.map(|done| Rig::new().shard.work_done(done).unwrap_err());
     for fatal in failed.into_iter().chain([commit.into()]) {
         let text = crate::BrokerError::Fatal(Arc::new(fatal)).to_string();
         let end = "cannot write a file: the cable is pulled; \
@@ -270,7 +270,7 @@ fn a_work_item_that_keeps_failing_on_a_full_disk_is_logged_once() {
                 file: "a spare".to_owned(),
                 source: std::io::ErrorKind::StorageFull.into(),
             };
-            rig.shard.job_done(JobResult::Spare(Err(full))).unwrap();
+            rig.shard.work_done(WorkResult::Spare(Err(full))).unwrap();
         }
     });
     assert_eq!(lines.len(), 1, "{lines:?}");
@@ -298,7 +298,7 @@ fn file_deletion_pauses_between_steps() {
         let mut out = Outbox::default();
         rig.shard.plan_maintenance(&mut out).unwrap();
         for work in out.jobs {
-            let is_step = matches!(work, Job::Unlink(_));
+            let is_step = matches!(work, WorkItem::Unlink(_));
             if is_step && let Some(before) = ended.last() {
                 assert_eq!(rig.clock.boottime_us() - before, 4 * STEP_US);
             }
@@ -307,7 +307,7 @@ fn file_deletion_pauses_between_steps() {
                 rig.clock.advance_us(STEP_US);
                 ended.push(rig.clock.boottime_us());
             }
-            rig.shard.job_done(done).unwrap();
+            rig.shard.work_done(done).unwrap();
         }
         if !ended.is_empty() {
             let clock_us = rig.clock.boottime_us();

@@ -110,7 +110,7 @@ impl World {
     }
 
     pub(super) fn install_if_ready(&mut self, shard: &mut SimShard) -> Result<(), Abort> {
-        let Some(staged) = self.process().staged.take_if(|_| !shard.has_running_jobs()) else {
+        let Some(staged) = self.process().staged.take_if(|_| !shard.has_running_work()) else {
             return Ok(());
         };
         let Staged { import, last, membership } = staged;

@@ -98,7 +98,7 @@ impl World {
                     if failed {
                         self.machine.disk.set_sync_failed();
                     }
-                    shard.job_done(*done)?;
+                    shard.work_done(*done)?;
                 }
                 input @ InboxEntry::Input(..) => self.machine.inbox.push_back(input),
             }

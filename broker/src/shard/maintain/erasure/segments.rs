@@ -157,7 +157,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let rows_max = (self.table_bytes / TABLE_BYTES_PER_ROW).max(ROWS_MIN);
         let mut packing = self.prepare_packing(std::slice::from_ref(segment), None, bytes_max)?;
         packing.erase_with(blanker.clone(), rows_max);
-        out.jobs.push(crate::shard::Job::Clean(packing.into()));
+        out.jobs.push(crate::shard::WorkItem::Clean(packing.into()));
         segments.work =
             Some(Work { file, last: segment.last, blanker, outcome: None, gone: BTreeSet::new() });
         Ok(Step::After(POLL_US))

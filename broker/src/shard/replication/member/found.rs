@@ -118,7 +118,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         while self.is_snapshot_progressing() {
             self.plan_maintenance(&mut out)?;
             for work in std::mem::take(&mut out.jobs) {
-                self.job_done(work.run())?;
+                self.work_done(work.run())?;
             }
         }
         // A work item that failed for any other reason than a full disk has already returned an

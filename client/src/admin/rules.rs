@@ -1,7 +1,7 @@
 //! Sets and reads rules, the settings that `TopicConfig` and `SubscriptionConfig` have no field for.
 
 use millpond_protocol::call::{
-    BreakerStatus, Configure, CreateTogether, DeclaredSetting, DescribeFully, Description, Impact,
+    BreakerStatus, Configure, CreateTogether, DeclaredSetting, Describe, Description, Impact,
     LaneCounts, Ledger, PreviewConfigure,
 };
 use millpond_protocol::control::{Request, Response, SubscriptionView, TopicView};
@@ -241,10 +241,8 @@ impl Client {
         topic: &str,
         subscription: Option<&str>,
     ) -> Result<Description, Error> {
-        let call = DescribeFully {
-            topic: topic.to_owned(),
-            subscription: subscription.map(str::to_owned),
-        };
+        let call =
+            Describe { topic: topic.to_owned(), subscription: subscription.map(str::to_owned) };
         self.call(&call).await
     }
 }

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_protocol::call::{
-    AnyCall as Call, BulkActionStatus, BulkEdit, Configure, CreateTogether, DecodeError, Describe,
-    Description, DryRun, EditAction, Execute, Executed, Impact, MessagesRead, Method, NewToken,
-    Preview, PreviewConfigure, Replay, Selection, UnknownTags, Value, has_impact,
+    BulkActionStatus, BulkEdit, Call, Configure, CreateTogether, Describe, Description, DryRun,
+    EditAction, Execute, Executed, Impact, MessagesRead, Method, NewToken, Preview, Replay,
+    Selection, Value, has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
 use millpond_protocol::limits::CALL_BYTES_MAX;
@@ -51,8 +51,8 @@ impl WireRequest {
     }
 
     #[cfg(test)]
-    pub fn of_call(call: impl Into<Call>) -> Self {
-        Self::new(convert_call(call.into()), WireResponse::Reply)
+    pub fn of_call(call: Call) -> Self {
+        Self::new(convert_call(call), WireResponse::Reply)
     }
 
     /// Decodes the arguments of a call. An unknown or malformed call is refused in turn with the others.
@@ -172,33 +172,21 @@ pub fn new_subscription(
 }
 
 fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError> {
-    match_method!(method, decode_same(fields), {
-        PreviewConfigure::NUMBER | CreateTogether::NUMBER if fields.len() > CALL_BYTES_MAX => {
-            Err(DecodeError::Malformed.into())
-        }
-        PreviewConfigure::NUMBER => {
-            let preview = PreviewConfigure::decode(fields, UnknownTags::Refuse)?;
-            Ok(previewed(configured(preview.update)?))
-        }
-        CreateTogether::NUMBER => together(CreateTogether::decode(fields, UnknownTags::Refuse)?),
-        Replay::NUMBER => replayed(fields),
-        DryRun::NUMBER => {
-            let dry_run = DryRun::decode(fields, UnknownTags::Refuse)?;
-            Ok(match dry_run.request {
-                Some(request) => previewed(plain(request)),
-                None if dry_run.method == Replay::NUMBER => previewed(replayed(&dry_run.fields)?),
-                None => previewed(convert_call(Call::decode(
-                    dry_run.method,
-                    &dry_run.fields,
-                )?)?),
-            })
-        }
-        _ => convert_call(Call::decode(method, fields)?),
-    })
+    convert_call(Call::decode(method, fields)?)
 }
 
-fn replayed(arguments: &[u8]) -> Result<Converted<Bytes>, WireError> {
-    let Replay { topic, subscription, from, .. } = Replay::decode(arguments, UnknownTags::Refuse)?;
+fn dry_run(call: DryRun) -> Result<Converted<Bytes>, WireError> {
+    match call.request {
+        Some(request) => Ok(previewed(plain(request))),
+        None if call.method == DryRun::NUMBER => {
+            Err(malformed("a dry run cannot carry another dry run"))
+        }
+        None => decode_call(call.method, &call.fields).map(previewed),
+    }
+}
+
+fn replayed(call: Replay) -> Result<Converted<Bytes>, WireError> {
+    let Replay { topic, subscription, from, .. } = call;
     let from = from.ok_or_else(|| malformed("a replay needs the position to start from"))?;
     Ok(Converted {
         command: RewindSubscription::replay(Target { topic, subscription }, from).into_command(),
@@ -216,6 +204,10 @@ fn convert_call(call: Call) -> Result<Converted<Bytes>, WireError> {
         Call::Preview(Preview { request }) => previewed(carried(request)?),
         Call::Execute(Execute { request }) => executed(carried(request)?),
         Call::Configure(call) => executed(configured(call)?),
+        Call::PreviewConfigure(call) => previewed(configured(call.update)?),
+        Call::CreateTogether(call) => together(call)?,
+        Call::Replay(call) => replayed(call)?,
+        Call::DryRun(call) => dry_run(call)?,
         Call::Describe(Describe { topic, subscription: None }) => convert(ShowTopic { name: topic }, describe_topic),
         Call::Describe(Describe { topic, subscription: Some(subscription) }) => {
             convert(ShowSubscription { at: Target { topic, subscription } }, describe_subscription)
@@ -231,12 +223,6 @@ fn convert_call(call: Call) -> Result<Converted<Bytes>, WireError> {
 /// Converts a call that is a command itself, with the same reply.
 fn same<C: Method + Typed<Reply = <C as Method>::Reply>>(call: C) -> Converted<Bytes> {
     convert(call, fields)
-}
-
-fn decode_same<C: Method + Typed<Reply = <C as Method>::Reply>>(
-    fields: &[u8],
-) -> Result<Converted<Bytes>, WireError> {
-    Ok(same(C::decode(fields, UnknownTags::Refuse)?))
 }
 
 fn fields(reply: impl Value) -> Bytes {

@@ -38,17 +38,16 @@ pub trait Typed: 'static {
 
 /// Defines the kinds of commands, and their commands as `NAME { FIELDS } -> REPLY;`.
 ///
-/// An entry can say how its call is decoded, and the wire protocol then serves it without further
-/// code. Write `in AnyCall` if the call is a variant of that closed enum, and otherwise
-/// `by NUMBER`. `service/admin/wire.rs` converts the remaining calls by hand.
+/// An entry that ends with `in Call` is a call with the same reply, which the wire protocol then serves without further
+/// code. `service/admin/wire.rs` converts the remaining calls by hand.
 ///
 /// `$d` must be a dollar sign. This macro needs it to define other macros.
 macro_rules! commands {
     ($d:tt $($(#[$kind_doc:meta])* $kind:ident, $match_kind:ident {$(
         $(#[$doc:meta])*
-        $name:ident $({ $($field:ident: $type:ty),* })? -> $reply:ty $(, in $calls:ident)? $(, by $number:ident)?;
+        $name:ident $({ $($field:ident: $type:ty),* })? -> $reply:ty $(, in $calls:ident)?;
     )*})*) => {
-        /// Matches a decoded call. Calls that are declared `in AnyCall` are passed to `$forward`,
+        /// Matches a decoded call. Calls that are declared `in Call` are passed to `$forward`,
         /// and each of the others needs one of the `$arms`.
         macro_rules! match_call {
             ($d call:expr, $d forward:ident, { $d($d arms:tt)* }) => {
@@ -59,16 +58,7 @@ macro_rules! commands {
             };
         }
 
-        /// Like `match_call`, but matches the method number of a call that is declared `by NUMBER`.
-        macro_rules! match_method {
-            ($d method:expr, $d forward:ident($d fields:expr), { $d($d arms:tt)* }) => {
-                match $d method {
-                    $($($(millpond_protocol::call::$name::$number => $d forward::<millpond_protocol::call::$name>($d fields),)?)*)*
-                    $d($d arms)*
-                }
-            };
-        }
-        pub(crate) use {match_call, match_method};
+        pub(crate) use match_call;
 
         #[derive(Debug)]
         #[allow(clippy::large_enum_variant, reason = "a command is boxed as a whole while it waits")]
@@ -133,11 +123,11 @@ commands! { $
         /// A replay, or a seek to a time.
         RewindSubscription { at: Target, to: StartAt, keep: Keep } -> SubscriptionDetails;
         DeleteSubscription { at: Target } -> ();
-        RotatePushSecret -> PushSecrets, in AnyCall;
-        RetirePushSecret -> PushSecrets, in AnyCall;
-        ControlTask -> TaskStatus, by NUMBER;
+        RotatePushSecret -> PushSecrets, in Call;
+        RetirePushSecret -> PushSecrets, in Call;
+        ControlTask -> TaskStatus, in Call;
 
-        EditMessages -> Edited, in AnyCall;
+        EditMessages -> Edited, in Call;
         /// The logged part of `PurgeFinished`.
         EraseFinished { erasure: Erasure } -> FinishedPurged;
         BulkEdit -> BulkActionStatus;
@@ -157,10 +147,10 @@ commands! { $
         /// The logged part of `ResendDeadLetter`. The message has been verified, and has sequence 1.
         StoreCopy { letter: (TopicId, Offset), target: RedriveTarget, message: Bytes } -> Resent;
 
-        CreateSchedule -> ScheduleDetails, in AnyCall;
-        UpdateSchedule -> ScheduleDetails, in AnyCall;
-        RunSchedule -> ScheduleDetails, in AnyCall;
-        DeleteSchedule -> ScheduleDeleted, in AnyCall;
+        CreateSchedule -> ScheduleDetails, in Call;
+        UpdateSchedule -> ScheduleDetails, in Call;
+        RunSchedule -> ScheduleDetails, in Call;
+        DeleteSchedule -> ScheduleDeleted, in Call;
 
         /// Logs the settings that an application has declared for some objects of a topic, in one
         /// log entry with the resulting updates.
@@ -192,22 +182,22 @@ commands! { $
     Query, match_query {
         Ping {} -> ();
         ShowStatus {} -> StatusView;
-        ShowLogSpace -> LogSpace, by NUMBER;
+        ShowLogSpace -> LogSpace, in Call;
         ListTopics { after: Option<String>, limit: u32 } -> TopicPage;
         ShowTopic { name: String } -> TopicDetails;
         ListSubscriptions { topic: String } -> Vec<SubscriptionView>;
         ShowSubscription { at: Target } -> SubscriptionDetails;
-        ShowPushSecrets -> PushSecrets, in AnyCall;
-        ListReady -> ReadyList, in AnyCall;
-        ShowMessage -> MessageStatus, in AnyCall;
-        ShowMessageId -> MessageIdShown, by NUMBER;
+        ShowPushSecrets -> PushSecrets, in Call;
+        ListReady -> ReadyList, in Call;
+        ShowMessage -> MessageStatus, in Call;
+        ShowMessageId -> MessageIdShown, in Call;
         ListBulkActions -> BulkActionList;
         ShowBulkAction -> BulkActionStatus;
-        ListRedrives -> RedriveList, in AnyCall;
+        ListRedrives -> RedriveList, in Call;
         ShowRedrive { bulk_action: u64 } -> BulkActionStatus;
-        ListSchedules -> SchedulePage, in AnyCall;
-        ShowSchedule -> ScheduleDetails, in AnyCall;
-        ListTokens -> TokenPage, in AnyCall;
+        ListSchedules -> SchedulePage, in Call;
+        ShowSchedule -> ScheduleDetails, in Call;
+        ListTokens -> TokenPage, in Call;
         ListTokenNames {} -> Vec<TokenView>;
         /// If the query is denied, the audit log records it as `audited_as`, the action that needed
         /// the description.
@@ -222,42 +212,42 @@ commands! { $
     Task, match_task {
         Peek { topic: String, from: Offset, limit: u32 } -> Page<PeekedMessage>;
         ReadMessages -> Page<PeekedMessage>;
-        FindMessages -> FoundPage, in AnyCall;
-        ListMessages -> MessagePage, in AnyCall;
-        Explain -> Explanation, in AnyCall;
-        LocateMessage -> MessageLocation, by NUMBER;
-        ListParts -> PartPage, by NUMBER;
-        ListFinished -> FinishedPage, in AnyCall;
-        ListFinishedJobs -> FinishedPage, by NUMBER;
-        PurgeFinished -> FinishedPurged, by NUMBER;
+        FindMessages -> FoundPage, in Call;
+        ListMessages -> MessagePage, in Call;
+        Explain -> Explanation, in Call;
+        LocateMessage -> MessageLocation, in Call;
+        ListParts -> PartPage, in Call;
+        ListFinished -> FinishedPage, in Call;
+        ListFinishedJobs -> FinishedPage, in Call;
+        PurgeFinished -> FinishedPurged, in Call;
         /// Counts what `of` selects, for a limited time, and removes nothing.
         CountFinished { of: PurgeFinished } -> FinishedPurged;
-        ListKeys -> KeyList, in AnyCall;
-        CountMatches -> MatchCount, in AnyCall;
-        CountTasks -> TaskCounts, by NUMBER;
-        ListTasks -> TaskPage, by NUMBER;
-        ListWorkers -> WorkerPage, by NUMBER;
-        ListRunning -> RunningPage, by NUMBER;
+        ListKeys -> KeyList, in Call;
+        CountMatches -> MatchCount, in Call;
+        CountTasks -> TaskCounts, in Call;
+        ListTasks -> TaskPage, in Call;
+        ListWorkers -> WorkerPage, in Call;
+        ListRunning -> RunningPage, in Call;
         ListDeadLetters { at: Target, from: Offset, limit: u32 } -> Page<DeadLetterView>;
-        FindDeadLetters -> DeadLettersFound, in AnyCall;
-        FindDeadLettersWithIds -> DeadLettersWithIds, by NUMBER;
-        GroupDeadLetters -> DeadLetterGroups, in AnyCall;
-        GroupDeadLetterShapes -> DeadLetterGroups, in AnyCall;
-        ResendDeadLetter -> Resent, in AnyCall;
-        NewToken -> CreatedToken, in AnyCall;
-        ShowSqsKey -> SqsKeyPair, in AnyCall;
-        CheckHealth -> HealthReport, in AnyCall;
-        ListProblems -> ProblemList, by NUMBER;
-        TestAlerts -> AlertsTested, by NUMBER;
-        ShowStats -> Stats, in AnyCall;
-        ShowCluster -> ClusterView, in AnyCall;
-        InviteMember -> Invitation, in AnyCall;
-        TransferLeader -> MemberView, in AnyCall;
-        RemoveMember -> MemberView, in AnyCall;
-        UpgradeCluster -> ClusterView, in AnyCall;
-        BeginBackup -> BackupPlan, in AnyCall;
-        ReadBackup -> BackupBytes, in AnyCall;
-        EndBackup -> BackupEnded, in AnyCall;
+        FindDeadLetters -> DeadLettersFound, in Call;
+        FindDeadLettersWithIds -> DeadLettersWithIds, in Call;
+        GroupDeadLetters -> DeadLetterGroups, in Call;
+        GroupDeadLetterShapes -> DeadLetterGroups, in Call;
+        ResendDeadLetter -> Resent, in Call;
+        NewToken -> CreatedToken, in Call;
+        ShowSqsKey -> SqsKeyPair, in Call;
+        CheckHealth -> HealthReport, in Call;
+        ListProblems -> ProblemList, in Call;
+        TestAlerts -> AlertsTested, in Call;
+        ShowStats -> Stats, in Call;
+        ShowCluster -> ClusterView, in Call;
+        InviteMember -> Invitation, in Call;
+        TransferLeader -> MemberView, in Call;
+        RemoveMember -> MemberView, in Call;
+        UpgradeCluster -> ClusterView, in Call;
+        BeginBackup -> BackupPlan, in Call;
+        ReadBackup -> BackupBytes, in Call;
+        EndBackup -> BackupEnded, in Call;
     }
 }
 

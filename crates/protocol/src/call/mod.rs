@@ -3,14 +3,15 @@
 //! The types of version 1 can gain neither fields nor variants. Calls and replies can, because their fields are tagged
 //! (see `wire/fields.rs`). They share the control stream, and its ids, with the requests of version 1.
 //!
-//! To add a field, add a line to its structure. To add a call, define its two structures, implement `Method`, and
-//! give it an entry `by NUMBER` in the broker's `commands!`. Neither needs a new protocol version: a broker
+//! To add a field, add a line to its structure. To add a call, define its two structures, give it a row in `methods.rs`, and
+//! an entry in the broker's `commands!`. Neither needs a new protocol version: a broker
 //! that does not know a method or a field refuses that one call with `ErrorCode::Version`.
 //!
 //! The calls are grouped by subject. Each of `queues`, `messages`, `tasks`, `delivery` and `system` uses only those after it.
 
 mod delivery;
 mod messages;
+mod methods;
 mod queues;
 mod system;
 mod tasks;
@@ -57,9 +58,9 @@ pub use self::messages::message_id::{
     LocateMessage, MessageIdShown, MessageLocation, ShowMessageId,
 };
 pub use self::messages::selection::{PendingState, Selection};
+pub use self::methods::Call;
 pub use self::queues::configure::{
-    Configure, CreateTogether, DeclaredSetting, Describe, DescribeFully, Described, Description,
-    PreviewConfigure,
+    Configure, CreateTogether, DeclaredSetting, Describe, Description, PreviewConfigure,
 };
 pub use self::queues::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
 pub use self::queues::ledger::Ledger;
@@ -109,7 +110,6 @@ pub use self::{
 use crate::basics::error::{ErrorCode, WireError};
 pub use crate::basics::error_text::compared_error;
 use crate::basics::ids::Offset;
-use crate::basics::limits::{CALL_BYTES_MAX, SCHEDULE_CALL_BYTES_MAX};
 use crate::wire::control::{RedriveTarget, Request, Response};
 use crate::wire::fields::tagged;
 pub use crate::wire::fields::{DecodeError, UnknownTags, Value};
@@ -137,137 +137,6 @@ pub trait Method: Value {
     /// Whether the client may send the call again when its reply was lost.
     const IS_IDEMPOTENT: bool;
     type Reply: Value;
-}
-
-/// Defines an enum of calls, with its decoder.
-macro_rules! calls {
-    ($(#[$meta:meta])* $calls:ident { $($name:ident)* }) => {
-        $(#[$meta])*
-        #[derive(Clone, Debug, PartialEq, Eq)]
-        #[allow(clippy::large_enum_variant, reason = "a call lives only until it is converted")]
-        pub enum $calls {
-            $($name($name),)*
-        }
-
-        impl $calls {
-            /// Decodes the arguments of a method, refusing unknown fields.
-            pub fn decode(method: u32, fields: &[u8]) -> Result<Self, DecodeError> {
-                if fields.len() > arguments_bytes_max(method) {
-                    return Err(DecodeError::Malformed);
-                }
-                match method {
-                    $($name::NUMBER => $name::decode(fields, UnknownTags::Refuse).map(Self::$name),)*
-                    _ => Err(DecodeError::UnknownMethod(method)),
-                }
-            }
-        }
-    };
-}
-
-/// Returns the limit on a method's encoded arguments. A list of short values takes many times its size once it is decoded.
-const fn arguments_bytes_max(method: u32) -> usize {
-    match method {
-        ResendDeadLetter::NUMBER => usize::MAX,
-        CreateSchedule::NUMBER | UpdateSchedule::NUMBER => SCHEDULE_CALL_BYTES_MAX,
-        _ => CALL_BYTES_MAX,
-    }
-}
-
-macro_rules! methods {
-    ($($number:literal => $name:ident -> $reply:ty, idempotent: $is_idempotent:literal;)*) => {
-        calls! {
-            /// A decoded call, for the broker alone. It was released as a closed enum, so later methods are decoded by number.
-            #[doc(hidden)]
-            AnyCall { $($name)* }
-        }
-
-        $(impl Method for $name {
-            const NUMBER: u32 = $number;
-            const IS_IDEMPOTENT: bool = $is_idempotent;
-            type Reply = $reply;
-        })*
-    };
-}
-
-macro_rules! released_calls {
-    ($($name:ident)*) => {
-        calls! {
-            /// A decoded call of one of the first methods. Programs match this without a wildcard, so it gains no variant.
-            /// Decode the arguments of a later method with [`Value::decode`].
-            Call { $($name)* }
-        }
-
-        impl From<Call> for AnyCall {
-            fn from(call: Call) -> Self {
-                match call {
-                    $(Call::$name(arguments) => Self::$name(arguments),)*
-                }
-            }
-        }
-    };
-}
-
-methods! {
-    1 => Preview -> Impact, idempotent: true;
-    2 => Execute -> Executed, idempotent: false;
-    3 => ListRedrives -> RedriveList, idempotent: true;
-    4 => ListReady -> ReadyList, idempotent: true;
-    5 => ReadMessages -> MessagesRead, idempotent: true;
-    6 => ShowMessage -> MessageStatus, idempotent: true;
-    7 => Configure -> Executed, idempotent: false;
-    8 => Describe -> Described, idempotent: true;
-    9 => ShowCluster -> ClusterView, idempotent: true;
-    10 => InviteMember -> Invitation, idempotent: true;
-    11 => TransferLeader -> MemberView, idempotent: false;
-    12 => RemoveMember -> MemberView, idempotent: false;
-    13 => UpgradeCluster -> ClusterView, idempotent: true;
-    14 => NewToken -> CreatedToken, idempotent: false;
-    15 => ListTokens -> TokenPage, idempotent: true;
-    16 => ShowSqsKey -> SqsKeyPair, idempotent: true;
-    17 => Explain -> Explanation, idempotent: true;
-    18 => ListMessages -> MessagePage, idempotent: true;
-    19 => EditMessages -> Edited, idempotent: false;
-    20 => BulkEdit -> BulkActionStatus, idempotent: false;
-    21 => CountMatches -> MatchCount, idempotent: true;
-    22 => ListJobs -> BulkActionList, idempotent: true;
-    23 => ShowJob -> BulkActionStatus, idempotent: true;
-    24 => CancelJob -> BulkActionStatus, idempotent: true;
-    25 => FindDeadLetters -> DeadLettersFound, idempotent: true;
-    26 => GroupDeadLetters -> DeadLetterGroups, idempotent: true;
-    27 => ResendDeadLetter -> Resent, idempotent: false;
-    // 28 is `PreviewConfigure`, 29 is `DryRun`, and 31 is `CreateTogether`.
-    30 => FindMessages -> FoundPage, idempotent: true;
-    40 => ListKeys -> KeyList, idempotent: true;
-    41 => ListFinished -> FinishedPage, idempotent: true;
-    // 42 is `PurgeFinished`.
-    50 => CreateSchedule -> ScheduleDetails, idempotent: false;
-    51 => UpdateSchedule -> ScheduleDetails, idempotent: false;
-    52 => ShowSchedule -> ScheduleDetails, idempotent: true;
-    53 => ListSchedules -> SchedulePage, idempotent: true;
-    54 => RunSchedule -> ScheduleDetails, idempotent: false;
-    55 => DeleteSchedule -> ScheduleDeleted, idempotent: false;
-    60 => BeginBackup -> BackupPlan, idempotent: true;
-    61 => ReadBackup -> BackupBytes, idempotent: true;
-    62 => EndBackup -> BackupEnded, idempotent: true;
-    70 => CheckHealth -> HealthReport, idempotent: true;
-    // 71 is `ShowLogSpace`, 72 is `ListProblems`, and 124 is `TestAlerts`.
-    80 => ShowStats -> Stats, idempotent: true;
-    81 => GroupDeadLetterShapes -> DeadLetterGroups, idempotent: true;
-    // 82 is `CountTasks`.
-    90 => ShowPushSecrets -> PushSecrets, idempotent: true;
-    91 => RotatePushSecret -> PushSecrets, idempotent: false;
-    92 => RetirePushSecret -> PushSecrets, idempotent: false;
-    // 100 to 103 are in `task_status`, 104 is `FindDeadLettersWithIds`, 105 is `ShowMessageId`, and 106 is `Replay`.
-    // 110 to 115 are in `worker`, and 120 is `ListFinishedJobs`.
-    // 126 is `LocateMessage`, and 130 and 131 are in `groups`.
-    // 135 and 136 are in `saved_values`.
-}
-
-released_calls! {
-    Preview Execute ListRedrives ListReady ReadMessages ShowMessage Configure Describe ShowCluster InviteMember
-    TransferLeader RemoveMember UpgradeCluster NewToken ListTokens ShowSqsKey Explain ListMessages EditMessages BulkEdit
-    CountMatches ListJobs ShowJob CancelJob FindDeadLetters GroupDeadLetters ResendDeadLetter ListKeys CreateSchedule
-    UpdateSchedule ShowSchedule ListSchedules RunSchedule DeleteSchedule BeginBackup ReadBackup EndBackup
 }
 
 tagged! {
@@ -389,21 +258,6 @@ pub const fn has_impact(request: &Request) -> bool {
             | Request::SubscriptionDelete { .. }
             | Request::DeadPurge { .. }
     )
-}
-
-impl Call {
-    /// Returns whether this call is about the cluster, and not about the queue.
-    #[must_use]
-    pub const fn is_for_cluster(&self) -> bool {
-        matches!(
-            self,
-            Self::ShowCluster(_)
-                | Self::InviteMember(_)
-                | Self::TransferLeader(_)
-                | Self::RemoveMember(_)
-                | Self::UpgradeCluster(_)
-        )
-    }
 }
 
 impl From<DecodeError> for WireError {

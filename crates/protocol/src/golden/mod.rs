@@ -15,11 +15,13 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::wire::frame::{self, Frame, FrameType, HEADER_BYTES};
 
-/// Lists one named sample of every variant of an enum. A missing variant is a compile error.
+/// Lists one named sample of every variant of an enum. A missing variant is a compile error, unless it is listed as
+/// having its sample elsewhere.
 macro_rules! every {
-    ($enum:ident: $($variant:ident $({ $($named:tt)* })? $(( $($unnamed:tt)* ))?),* $(,)?) => {{
+    ($enum:ident: $($variant:ident $({ $($named:tt)* })? $(( $($unnamed:tt)* ))?),* $(,)? $(; elsewhere: $($other:ident)*)?) => {{
         let _exhaustive = |value: &$enum| match value {
             $($enum::$variant { .. } => {})*
+            $($($enum::$other { .. } => {})*)?
         };
         [$((
             concat!(stringify!($enum), "::", stringify!($variant)),

@@ -1,7 +1,7 @@
 //! Samples of the calls and replies that protocol version 2 adds. A new field needs a new sample with its own line.
 
 use super::{Listing, every};
-use crate::call::{AnyCall as Call, *};
+use crate::call::*;
 use crate::settings::rules::{SubscriptionRules, TopicRules};
 use crate::wire::control::{DeadReason, MessageState, RedriveTarget, Request, Response};
 use crate::wire::frame::FrameType;
@@ -83,7 +83,9 @@ fn protocol_2_has_these_bytes() {
         ListFinished(ListFinished { topic: "t".into(), subscription: "s".into(), outcome: Some(MessageOutcome::Dead), before: Some(Offset(500)), limit: 11 }),
         ShowPushSecrets(ShowPushSecrets { topic: "t".into(), subscription: "s".into() }),
         RotatePushSecret(RotatePushSecret { topic: "t".into(), subscription: "s".into() }),
-        RetirePushSecret(RetirePushSecret { topic: "t".into(), subscription: "s".into() }),
+        RetirePushSecret(RetirePushSecret { topic: "t".into(), subscription: "s".into() });
+        elsewhere: PreviewConfigure DryRun CreateTogether PurgeFinished ShowLogSpace ListProblems CountTasks ListTasks ControlTask
+            ListWorkers ListRunning FindDeadLettersWithIds ShowMessageId Replay ListFinishedJobs TestAlerts LocateMessage ListParts
     );
     let member = || MemberView {
         id: "i".into(), address: "a".into(), peer_address: "p".into(), role: "r".into(), lag: 11, silent_ms: Some(12),
@@ -252,12 +254,13 @@ fn protocol_2_has_these_bytes() {
             Call::ShowSqsKey(arguments) => exchange(&mut listing, name, arguments, &pair()),
             Call::Configure(arguments) => exchange(&mut listing, name, arguments, &Executed::default()),
             Call::Describe(arguments) => {
-                let reply = Described {
+                let reply = Description {
                     response: Some(Response::Done), topic_rules: topic_rules(), subscription_rules: subscription_rules(),
-                    breaker: None, lanes: None,
+                    ..Description::default()
                 };
                 exchange(&mut listing, name, arguments, &reply)
             }
+            other => unreachable!("{other:?} has its sample elsewhere"),
         };
         assert_eq!(Call::decode(frame.method, &frame.fields).as_ref(), Ok(call));
     }
@@ -272,7 +275,7 @@ fn protocol_2_has_these_bytes() {
         .priorities(true).filter(selection().filter);
     listing.bytes("SubscriptionRules(lanes)", &sorted.encode());
     let lanes = Some(LaneCounts { unsorted: 11, sorted_to: Offset(12), keys: Some(13), priorities: vec![14, 0], filtered: 15, unmatched: 0 });
-    listing.bytes("Described(lanes)", &Described { lanes, ..Described::default() }.encode());
+    listing.bytes("Described(lanes)", &Description { lanes, ..Description::default() }.encode());
     listing.bytes("FailedAttempt(error)", &FailedAttempt { error: "e".into(), ..FailedAttempt::default() }.encode());
     listing.bytes("BreakerStatus(opened_by)", &BreakerStatus { opened_by: Some(FailedAttempt::default()), ..Default::default() }.encode());
     keys_and_ack_and_publish(&mut listing);
@@ -284,7 +287,7 @@ fn protocol_2_has_these_bytes() {
     let mut flow = Listing::default();
     flow.bytes("SubscriptionRules(rate per key)", &SubscriptionRules::new().rate_per_key_per_hour(11).burst_per_key(12).encode());
     flow.bytes("KeyStatus(rate)", &KeyStatus { rate_limited_until: Some(Timestamp(11)), ..KeyStatus::default() }.encode());
-    flow.bytes("Description(runnable)", &crate::call::Description { runnable: Some(11), ..Default::default() }.encode());
+    flow.bytes("Description(runnable)", &Description { runnable: Some(11), ..Default::default() }.encode());
     flow.bytes("SubscriptionRules(task order)", &SubscriptionRules::new().task_order(crate::settings::rules::TaskOrder::Sent).encode());
     flow.assert_matches(include_str!("flow.txt"));
 }

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use millpond_protocol::ack_and_publish::{AckAndPublish, AckAndPublishResult, check_outputs};
 use millpond_protocol::call::{
-    AnyCall, CallFrame, Executed, Members, RedriveList, ReplyFrame, UnknownTags, Value,
+    Call, CallFrame, Executed, Members, RedriveList, ReplyFrame, UnknownTags, Value,
 };
 use millpond_protocol::control as c;
 use millpond_protocol::frame::{self, Frame, FrameType, HEADER_BYTES, body_bytes_max};
@@ -59,7 +59,7 @@ fn body(frame: &Frame) {
         F::Call => {
             control::<CallFrame>(frame);
             if let Ok(call) = frame.decode::<CallFrame>() {
-                let _ = AnyCall::decode(call.method, &call.fields);
+                let _ = Call::decode(call.method, &call.fields);
             }
         }
         F::Members => {

@@ -1,14 +1,13 @@
 //! Tries every request and every call with every kind of scope.
 
 use millpond_protocol::call::{
-    AnyCall as Call, BulkEdit, CancelBulkAction, Configure, ControlTask, CountMatches,
-    CreateSchedule, DeleteSchedule, Describe, EditAction, EditMessages, Execute, Explain,
-    FindDeadLetters, FindDeadLettersWithIds, FindMessages, GroupDeadLetterShapes, GroupDeadLetters,
-    ListFinished, ListKeys, ListMessages, ListReady, ListRunning, ListSchedules, ListTasks,
-    ListWorkers, MessageQuery, Method, NewToken, Preview, ReadMessages, ResendDeadLetter,
-    RetirePushSecret, RotatePushSecret, RunSchedule, ScheduleName, ShowBulkAction, ShowLogSpace,
-    ShowMessage, ShowMessageId, ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule,
-    has_impact,
+    BulkEdit, Call, CancelBulkAction, Configure, ControlTask, CountMatches, CreateSchedule,
+    DeleteSchedule, Describe, EditAction, EditMessages, Execute, Explain, FindDeadLetters,
+    FindDeadLettersWithIds, FindMessages, GroupDeadLetterShapes, GroupDeadLetters, ListFinished,
+    ListKeys, ListMessages, ListReady, ListRunning, ListSchedules, ListTasks, ListWorkers,
+    MessageQuery, Method, NewToken, Preview, ReadMessages, ResendDeadLetter, RetirePushSecret,
+    RotatePushSecret, RunSchedule, ScheduleName, ShowBulkAction, ShowLogSpace, ShowMessage,
+    ShowMessageId, ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule, has_impact,
 };
 use millpond_protocol::control::Request;
 use millpond_protocol::rules::SubscriptionRules;

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::basics::ids::{Offset, Timestamp};
-use crate::call::{Method, OutputTopic};
+use crate::call::OutputTopic;
 use crate::wire::fields::{named, tagged};
 
 /// The extra header of a follow-up's delivery. It has the encoded [`PartCounts`].
@@ -123,12 +123,6 @@ impl ListParts {
     }
 }
 
-impl Method for ListParts {
-    const NUMBER: u32 = 130;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = PartPage;
-}
-
 tagged! {
     /// The reply to [`ListParts`]. It has at most about 1 MiB, and may be short or empty although more follow.
     #[non_exhaustive]
@@ -173,13 +167,6 @@ tagged! {
         /// One for each message. The first is the follow-up's.
         2 => roles: Vec<GroupRole>,
     }
-}
-
-impl Method for StartGroup {
-    const NUMBER: u32 = 131;
-    /// It may be repeated if the follow-up has an idempotency key.
-    const IS_IDEMPOTENT: bool = false;
-    type Reply = GroupStarted;
 }
 
 tagged! {

@@ -4,22 +4,10 @@
 //! stream with `ErrorCode::Version`, so a save is never ignored.
 
 use crate::basics::ids::Timestamp;
-use crate::call::{Method, NoReply, tagged};
+use crate::call::tagged;
 
 /// The extra header that has the number of a job's saved values, in decimal. It is absent if the job has none.
 pub const JOB_SAVED_HEADER: &str = "mp-job-saved";
-
-impl Method for SaveValues {
-    const NUMBER: u32 = 135;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = NoReply;
-}
-
-impl Method for ReadSavedValues {
-    const NUMBER: u32 = 136;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = SavedValueList;
-}
 
 tagged! {
     /// Stores values for a running job durably, all or none, and renews its lease.

@@ -26,25 +26,6 @@ pub const JOB_LAST_ATTEMPT_HEADER: &str = "mp-job-last-attempt";
 
 postcard_values!(Outcome, SessionResume);
 
-macro_rules! methods {
-    ($($number:literal => $name:ident -> $reply:ty;)*) => {$(
-        impl Method for $name {
-            const NUMBER: u32 = $number;
-            const IS_IDEMPOTENT: bool = true;
-            type Reply = $reply;
-        }
-    )*};
-}
-
-methods! {
-    110 => RegisterWorker -> JsonReply;
-    111 => DeclareSettings -> JsonReply;
-    112 => LookUpMessages -> JsonReply;
-    113 => OpenJobs -> NoReply;
-    114 => SettleJobs -> NoReply;
-    115 => FinishJob -> NoReply;
-}
-
 /// Decodes the arguments of one of these calls. A decoded item takes many times its size, so a list is measured first.
 #[doc(hidden)]
 pub fn worker_arguments<M: Method>(call: &CallFrame) -> Result<M, DecodeError> {

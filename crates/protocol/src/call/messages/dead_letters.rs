@@ -10,7 +10,6 @@ use super::error_shape::error_shape;
 use super::explain::OutageFailures;
 use super::selection::Selection;
 use crate::basics::ids::{Offset, Timestamp};
-use crate::call::Method;
 use crate::wire::control::{DeadLetterView, DeadReason, RedriveTarget};
 use crate::wire::fields::{postcard_values, tagged};
 
@@ -41,17 +40,11 @@ tagged! {
 }
 
 tagged! {
-    /// Like [`FindDeadLetters`], whose reply cannot gain fields, but also returns the IDs of the messages.
+    /// Like [`FindDeadLetters`], but also returns the IDs of the messages.
     #[non_exhaustive]
     pub struct FindDeadLettersWithIds {
         1 => of: FindDeadLetters,
     }
-}
-
-impl Method for FindDeadLettersWithIds {
-    const NUMBER: u32 = 104;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = DeadLettersWithIds;
 }
 
 impl From<FindDeadLetters> for FindDeadLettersWithIds {

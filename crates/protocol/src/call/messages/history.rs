@@ -61,7 +61,7 @@ tagged! {
 }
 
 tagged! {
-    /// Like [`ListFinished`], which cannot gain fields, but lists only the jobs of one task.
+    /// Like [`ListFinished`], but lists only the jobs of one task.
     #[non_exhaustive]
     pub struct ListFinishedJobs {
         1 => of: ListFinished,
@@ -79,12 +79,6 @@ impl ListFinishedJobs {
     pub fn new(of: ListFinished, task: impl Into<String>) -> Self {
         Self { of, task: task.into(), ..Self::default() }
     }
-}
-
-impl Method for ListFinishedJobs {
-    const NUMBER: u32 = 120;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = FinishedPage;
 }
 
 tagged! {
@@ -159,12 +153,6 @@ impl PurgeFinished {
             ..Self::default()
         }
     }
-}
-
-impl Method for PurgeFinished {
-    const NUMBER: u32 = 42;
-    const IS_IDEMPOTENT: bool = false;
-    type Reply = FinishedPurged;
 }
 
 tagged! {

@@ -1,7 +1,7 @@
 //! The calls that convert between the ID of a message and its place.
 
 use crate::Offset;
-use crate::call::{Method, tagged};
+use crate::call::tagged;
 
 tagged! {
     /// Reads the ID of the message that was published at an offset.
@@ -9,12 +9,6 @@ tagged! {
         1 => topic: String,
         2 => offset: Offset,
     }
-}
-
-impl Method for ShowMessageId {
-    const NUMBER: u32 = 105;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = MessageIdShown;
 }
 
 tagged! {
@@ -32,12 +26,6 @@ tagged! {
         /// The subscription to choose if the topic has it.
         2 => preferred: String,
     }
-}
-
-impl Method for LocateMessage {
-    const NUMBER: u32 = 126;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = MessageLocation;
 }
 
 tagged! {

@@ -1,6 +1,6 @@
 //! Calls that set and read the [rules](crate::rules) of topics and subscriptions.
 
-use crate::call::{BreakerStatus, Impact, LaneCounts, Ledger, Method, tagged};
+use crate::call::{BreakerStatus, LaneCounts, Ledger, tagged};
 use crate::settings::rules::{SubscriptionRules, TopicRules};
 use crate::wire::control::{Request, Response};
 
@@ -19,8 +19,6 @@ tagged! {
 
 tagged! {
     /// Checks an update as [`Configure`] would, counts the messages that it would affect, and changes nothing.
-    ///
-    /// [`Call`](crate::call::Call) cannot gain a variant, so decode this with [`Value::decode`](crate::call::Value::decode).
     #[non_exhaustive]
     pub struct PreviewConfigure {
         /// Its request must be `TopicUpdate` or `SubscriptionUpdate`.
@@ -36,17 +34,9 @@ impl PreviewConfigure {
     }
 }
 
-impl Method for PreviewConfigure {
-    const NUMBER: u32 = 28;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = Impact;
-}
-
 tagged! {
     /// Creates subscriptions with nothing in between, so that none misses a message because of another. If one is
     /// refused, others may exist all the same.
-    ///
-    /// [`Call`](crate::call::Call) cannot gain a variant, so decode this with [`Value::decode`](crate::call::Value::decode).
     #[non_exhaustive]
     pub struct CreateTogether {
         /// From 1 to [`Self::SUBSCRIPTIONS_MAX`], each with a `SubscriptionCreate` request.
@@ -57,12 +47,6 @@ tagged! {
 impl CreateTogether {
     /// The maximum number of subscriptions in one call.
     pub const SUBSCRIPTIONS_MAX: usize = 256;
-}
-
-impl Method for CreateTogether {
-    const NUMBER: u32 = 31;
-    const IS_IDEMPOTENT: bool = false;
-    type Reply = Impact;
 }
 
 tagged! {
@@ -76,7 +60,8 @@ tagged! {
 
 tagged! {
     /// The reply to [`Describe`].
-    pub struct Described {
+    #[non_exhaustive]
+    pub struct Description {
         /// The response that `TopicShow` or `SubscriptionShow` would get.
         1 => response: Option<Response>,
         2 => topic_rules: TopicRules,
@@ -85,32 +70,6 @@ tagged! {
         /// Present for a subscription that has a circuit breaker.
         4 => breaker: Option<BreakerStatus>,
         /// Present for a subscription that has order by key, fair sharing, priorities or a filter.
-        5 => lanes: Option<LaneCounts>,
-    }
-}
-
-tagged! {
-    /// The same call as [`Describe`], with a reply type that has the later fields too.
-    pub struct DescribeFully {
-        1 => topic: String,
-        2 => subscription: Option<String>,
-    }
-}
-
-impl Method for DescribeFully {
-    const NUMBER: u32 = Describe::NUMBER;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = Description;
-}
-
-tagged! {
-    /// The reply to [`DescribeFully`]. Its first five fields are those of [`Described`], which cannot gain any.
-    #[non_exhaustive]
-    pub struct Description {
-        1 => response: Option<Response>,
-        2 => topic_rules: TopicRules,
-        3 => subscription_rules: SubscriptionRules,
-        4 => breaker: Option<BreakerStatus>,
         5 => lanes: Option<LaneCounts>,
         /// Absent if the broker or its cluster's feature level is too old.
         6 => ledger: Option<Ledger>,

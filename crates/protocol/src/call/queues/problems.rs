@@ -1,17 +1,11 @@
 //! The call that lists the problems of subscriptions and their tasks. Those of the broker are in `health`.
 
 use crate::basics::ids::Timestamp;
-use crate::call::{Method, tagged};
+use crate::call::tagged;
 
 tagged! {
     /// Lists the problems of the topics and subscriptions that the caller may see, and of their schedules and tasks.
     pub struct ListProblems {}
-}
-
-impl Method for ListProblems {
-    const NUMBER: u32 = 72;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = ProblemList;
 }
 
 tagged! {

@@ -1,6 +1,5 @@
 //! The call that delivers finished messages again, and skips none.
 
-use crate::call::{Impact, Method};
 use crate::wire::fields::{postcard_values, tagged};
 use crate::wire::policy::StartAt;
 
@@ -24,12 +23,6 @@ impl Replay {
     pub fn new(topic: &str, subscription: &str, from: StartAt) -> Self {
         Self { topic: topic.to_owned(), subscription: subscription.to_owned(), from: Some(from) }
     }
-}
-
-impl Method for Replay {
-    const NUMBER: u32 = 106;
-    const IS_IDEMPOTENT: bool = false;
-    type Reply = Impact;
 }
 
 #[cfg(test)]

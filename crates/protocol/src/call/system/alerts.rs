@@ -1,16 +1,10 @@
 //! The call that tests a broker's alert webhook and heartbeat.
 
-use crate::call::{Method, tagged};
+use crate::call::tagged;
 
 tagged! {
     /// Has the broker post a test to its alert webhook, and send a heartbeat.
     pub struct TestAlerts {}
-}
-
-impl Method for TestAlerts {
-    const NUMBER: u32 = 124;
-    const IS_IDEMPOTENT: bool = false;
-    type Reply = AlertsTested;
 }
 
 tagged! {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::call::{Impact, Method, tagged};
+use crate::call::{Method, tagged};
 use crate::wire::control::Request;
 
 tagged! {
@@ -12,8 +12,6 @@ tagged! {
     /// It takes the requests for which [`has_impact`](crate::call::has_impact) holds, also inside `Configure`, and
     /// `TokenRevoke`, `RedriveCancel`, `CancelJob`, `ResendDeadLetter`, `DeleteSchedule`, `Replay`, `RemoveMember` and
     /// `UpgradeCluster`. Others are refused with `ErrorCode::Malformed`.
-    ///
-    /// [`Call`](crate::call::Call) cannot gain a variant, so decode this with [`Value::decode`](crate::call::Value::decode).
     #[non_exhaustive]
     pub struct DryRun {
         /// The request to check. Without one, the other two fields hold a call.
@@ -34,12 +32,6 @@ impl DryRun {
     pub fn of_call<M: Method>(call: &M) -> Self {
         Self { request: None, method: M::NUMBER, fields: call.encode().into() }
     }
-}
-
-impl Method for DryRun {
-    const NUMBER: u32 = 29;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = Impact;
 }
 
 #[cfg(test)]

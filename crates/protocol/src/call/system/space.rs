@@ -1,16 +1,10 @@
 //! The call that says what holds the log's disk space.
 
-use crate::call::{Method, tagged};
+use crate::call::tagged;
 
 tagged! {
     /// Reads what holds the disk space of the responding broker's log.
     pub struct ShowLogSpace {}
-}
-
-impl Method for ShowLogSpace {
-    const NUMBER: u32 = 71;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = LogSpace;
 }
 
 tagged! {

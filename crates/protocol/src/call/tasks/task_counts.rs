@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::basics::ids::Offset;
 use crate::basics::limits::NAME_BYTES_MAX;
-use crate::call::{Method, tagged};
+use crate::call::tagged;
 use crate::content::message::MessageView;
 use crate::settings::filter::Filter;
 
@@ -25,12 +25,6 @@ tagged! {
         /// Only the messages that match. A broker before 0.5.0 refuses it.
         5 => filter: Filter,
     }
-}
-
-impl Method for CountTasks {
-    const NUMBER: u32 = 82;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = TaskCounts;
 }
 
 tagged! {

@@ -2,7 +2,7 @@
 
 use crate::basics::ids::{Offset, Timestamp};
 use crate::call::system::stats::{Figures, StatsPoint, StatsSpan};
-use crate::call::{Method, tagged};
+use crate::call::tagged;
 use crate::settings::rules::TaskRules;
 use crate::wire::fields::named;
 
@@ -24,12 +24,6 @@ tagged! {
         /// At most 200, which is also what 0 stands for.
         8 => limit: u32,
     }
-}
-
-impl Method for ListTasks {
-    const NUMBER: u32 = 100;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = TaskPage;
 }
 
 tagged! {
@@ -207,12 +201,6 @@ macro_rules! with_rules {
 with_rules!(TaskStatus: max_attempts, backoff_initial_ms, backoff_max_ms, rate_per_day, burst, max_in_flight);
 with_rules!(ControlTask: rate_per_day, burst, max_in_flight);
 
-impl Method for ControlTask {
-    const NUMBER: u32 = 101;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = TaskStatus;
-}
-
 tagged! {
     /// Lists the live workers of the queues that the caller may see, or the lost ones.
     #[non_exhaustive]
@@ -228,12 +216,6 @@ tagged! {
         /// Lists the workers that went silent within the last hour, without having stopped: the latest 100 of each queue.
         6 => lost: bool,
     }
-}
-
-impl Method for ListWorkers {
-    const NUMBER: u32 = 102;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = WorkerPage;
 }
 
 tagged! {
@@ -280,12 +262,6 @@ tagged! {
         /// At most 1,000. Default: 100.
         4 => limit: u32,
     }
-}
-
-impl Method for ListRunning {
-    const NUMBER: u32 = 103;
-    const IS_IDEMPOTENT: bool = true;
-    type Reply = RunningPage;
 }
 
 tagged! {

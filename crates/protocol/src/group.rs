@@ -186,7 +186,6 @@ pub fn check_roles(roles: &[GroupRole], outputs: u32) -> Result<(), WireError> {
 }
 
 /// Returns the error for follow-ups that are nested too deeply.
-#[doc(hidden)]
 #[must_use]
 pub fn too_deep() -> WireError {
     malformed(format!(

@@ -23,7 +23,6 @@ impl MessageId {
         Self::from_parts(store as u32, topic, offset)
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn from_parts(identity: u32, topic: TopicId, offset: Offset) -> Self {
         let identity = u128::from(identity & 0x0fff_ffff);
@@ -41,7 +40,6 @@ impl MessageId {
     }
 
     /// Returns the identity, the topic and the offset. Any other UUID has such parts too.
-    #[doc(hidden)]
     #[must_use]
     pub fn parts(self) -> (u32, TopicId, Offset) {
         let high = (self.0 >> 64) as u32;

@@ -4,7 +4,6 @@ pub mod error;
 pub mod error_text;
 pub mod ids;
 pub mod limits;
-#[doc(hidden)]
 pub mod message_id;
 pub mod name;
 pub mod padding;

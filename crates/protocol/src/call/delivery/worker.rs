@@ -27,7 +27,6 @@ pub const JOB_LAST_ATTEMPT_HEADER: &str = "mp-job-last-attempt";
 postcard_values!(Outcome, SessionResume);
 
 /// Decodes the arguments of one of these calls. A decoded item takes many times its size, so a list is measured first.
-#[doc(hidden)]
 pub fn worker_arguments<M: Method>(call: &CallFrame) -> Result<M, DecodeError> {
     if call.method != M::NUMBER {
         return Err(DecodeError::UnknownMethod(call.method));

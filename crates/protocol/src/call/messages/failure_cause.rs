@@ -5,7 +5,6 @@ use crate::wire::fields::named;
 
 /// The error of an attempt whose worker has stopped renewing its lease. Stored failures are recognized by it, so it must
 /// never change.
-#[doc(hidden)]
 pub const WORKER_LOST_ERROR: &str =
     "the worker was lost while it ran the job: it was killed, frozen or disconnected";
 

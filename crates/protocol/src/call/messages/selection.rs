@@ -156,14 +156,12 @@ impl Selection {
     }
 
     /// Returns the conditions of a filter, which leaves out its limit.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_dead_filter(filter: &DeadFilter) -> Self {
         Self { reason: filter.reason, offsets: filter.offsets.clone(), ..Self::all() }
     }
 
     /// Returns the selection as a filter of protocol 1, if that can express it.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_dead_filter(&self, limit: Option<u64>) -> Option<DeadFilter> {
         let filter = DeadFilter { offsets: self.offsets.clone(), reason: self.reason, limit };

@@ -141,7 +141,6 @@ tagged! {
 
 impl ScheduledMessage {
     /// Returns the task that its header `millpond-task` names.
-    #[doc(hidden)]
     #[must_use]
     pub fn task(&self) -> Option<&str> {
         let headers = self.headers.iter();

@@ -55,7 +55,6 @@ tagged! {
 }
 
 /// Adds up counts by name, in bounded memory.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct TaskCounter(BTreeMap<Option<String>, TaskCount>);
 
@@ -84,28 +83,24 @@ impl TaskCounter {
 
 /// Returns the task of an encoded message, if it names one in 1 to 200 bytes of text. Of repeated headers the last
 /// counts, as in the libraries.
-#[doc(hidden)]
 #[must_use]
 pub fn task_of(message: &[u8]) -> Option<&str> {
     task_in(&MessageView::split(message).ok()?.0)
 }
 
 /// Like [`task_of`], for a message that has been split.
-#[doc(hidden)]
 #[must_use]
 pub fn task_in<'a>(view: &MessageView<'a>) -> Option<&'a str> {
     task_among(view.headers().flatten())
 }
 
 /// Returns the value of each header that names a message's task, whether or not it is a valid name.
-#[doc(hidden)]
 pub fn task_headers<'a>(view: &MessageView<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let headers = view.headers().flatten();
     headers.filter_map(|(name, value)| (name == TASK_HEADER).then_some(value))
 }
 
 /// Returns the tasks to which a filter limits its matches, if it lists them.
-#[doc(hidden)]
 #[must_use]
 pub fn tasks_of_filter(filter: &Filter) -> Option<&[String]> {
     filter.values_of(TASK_HEADER)

@@ -7,7 +7,6 @@ use crate::content::message::MessageView;
 const COLUMNS_MAX: usize = 32;
 
 /// Messages, and their values for the names that filters have tested so far.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct FilterBatch<'a> {
     messages: &'a [MessageView<'a>],

@@ -2,9 +2,9 @@
 
 use super::{Condition, Filter, Test};
 
+#[doc(hidden)]
 impl Filter {
     /// Returns it without a bare `none`, which in a setting asks for no filter. `@"none"` tests the header of that name.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_none(&self) -> Self {
         let kept = self.0.iter().filter(|condition| !condition.is_bare_none());
@@ -12,7 +12,6 @@ impl Filter {
     }
 
     /// Returns an equal filter that [`without_none`](Self::without_none) leaves as it is.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_none_quoted(&self) -> Self {
         let quote = |condition: &Condition| match condition.is_bare_none() {
@@ -23,7 +22,6 @@ impl Filter {
     }
 
     /// Returns whether it may exclude a message that `old` lets through.
-    #[doc(hidden)]
     #[must_use]
     pub fn narrows(&self, old: &Self) -> bool {
         let is_implied = |new: &Condition| old.tests(&new.name).any(|old| old.implies(&new.test));
@@ -31,7 +29,6 @@ impl Filter {
     }
 
     /// Returns whether it has a condition on this header that `old` does not imply.
-    #[doc(hidden)]
     #[must_use]
     pub fn narrows_header(&self, old: &Self, name: &str) -> bool {
         let is_implied = |new: &Test| old.tests(name).any(|old| old.implies(new));
@@ -39,7 +36,6 @@ impl Filter {
     }
 
     /// Returns the first value of a header that either filter lists, and that only `old` lets through.
-    #[doc(hidden)]
     #[must_use]
     pub fn newly_excluded<'a>(&'a self, old: &'a Self, name: &'a str) -> Option<&'a str> {
         let tests = self.tests(name).chain(old.tests(name));

@@ -308,7 +308,6 @@ impl SubscriptionRules {
     }
 
     /// Returns the versions of the secrets that sign each push, newest first. There is at least one.
-    #[doc(hidden)]
     #[must_use]
     pub fn active_secret_versions(&self) -> Vec<u32> {
         let set = self.push_secret_versions.clone();
@@ -364,7 +363,6 @@ impl SubscriptionRules {
 
 /// Returns the fields per hour and per day that hold a rate. The second is set only if the first cannot be exact. The
 /// first is then rounded down, though not to 0, so that programs which know only that field still see a limit.
-#[doc(hidden)]
 #[must_use]
 pub fn rate_fields(per_day: u64) -> (Option<u64>, Option<u64>) {
     match per_day % 24 {

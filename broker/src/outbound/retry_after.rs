@@ -27,7 +27,7 @@ pub(crate) fn parse(value: &[u8], now: SystemTime) -> Option<Duration> {
 
 /// Returns the delay of a nack. It replaces the backoff, so it must be no shorter than that. With a `jitter_seed`, it is
 /// lengthened a little, so that messages that were refused together do not return together.
-pub(super) fn delay_ms(asked: Duration, backoff_ms: u64, jitter_seed: Option<u64>) -> u64 {
+pub(crate) fn delay_ms(asked: Duration, backoff_ms: u64, jitter_seed: Option<u64>) -> u64 {
     let least_ms = backoff_ms.max(asked.as_micros().div_ceil(1_000) as u64);
     let jitter = |seed: u64| xxh3_64(&seed.to_le_bytes()) % (least_ms / JITTER_DIVISOR + 1);
     (least_ms + jitter_seed.map_or(0, jitter)).min(DELAY_MS_MAX)

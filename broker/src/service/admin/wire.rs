@@ -11,7 +11,6 @@ use millpond_protocol::call::{
     Selection, Value, has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
-use millpond_protocol::limits::CALL_BYTES_MAX;
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{ErrorCode, StartAt, SubscriptionConfig, WireError};
 

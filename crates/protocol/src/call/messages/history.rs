@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use super::explain::{FailedAttempt, OutageFailures, WaitReason};
 use crate::basics::ids::{Offset, Timestamp};
-use crate::call::Method;
 use crate::wire::fields::{named, tagged};
 
 named! {

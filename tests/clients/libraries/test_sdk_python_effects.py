@@ -1,7 +1,7 @@
 """Each call of the Python library takes effect or warns, also with the least token that the manual lists."""
 
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import millpond
 import pytest
@@ -52,17 +52,33 @@ def test_a_declaration_that_no_worker_will_apply_is_reported(programs, broker, t
 
 
 def test_an_option_without_effect_is_reported(millpond_recorder, caplog):
-    app, jobs = millpond.App(), []
+    app = millpond.App()
     app.task(lambda: None, name="elsewhere", remote=True, max_attempts=3)
-    plain = app.task(lambda: jobs.append(millpond.current_job()), name="plain")
+    plain = app.task(lambda: None, name="plain")
     ranked = app.queue("ranked", priorities=True).task(lambda: None, name="ranked")
     for task in (plain, plain, ranked):
         task.options(priority=9).send()
     millpond_recorder.run(app)
-    jobs[0].send_on_ack(app.topic("orders"), 1)
-    remote, priority, ended = (text for text in caplog.messages if "elsewhere" in text or "plain" in text)
-    assert "ignores max_attempts" in remote and "priorities=True" in priority and "sends nothing" in ended
+    remote, priority = (text for text in caplog.messages if "elsewhere" in text or "plain" in text)
+    assert "ignores max_attempts" in remote and "priorities=True" in priority
     assert "ranked" not in caplog.text
+
+
+def test_send_on_ack_raises_once_its_job_has_ended(millpond_recorder):
+    app, jobs = millpond.App(), []
+    orders = app.topic("orders")
+
+    @app.around
+    @contextmanager
+    def announcing(job):
+        yield
+        job.send_on_ack(orders, "in time")
+
+    app.task(lambda: jobs.append(millpond.current_job()), name="plain").send()
+    millpond_recorder.run(app)
+    with pytest.raises(millpond.Error, match="has ended, so send_on_ack cannot send to orders"):
+        jobs[0].send_on_ack(orders, "late")
+    assert [one.data for one in millpond_recorder.sent if one.topic == "orders"] == ["in time"]
 
 
 def test_a_selection_of_dead_letters_is_never_ignored(millpond_broker):

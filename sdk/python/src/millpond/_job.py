@@ -282,7 +282,7 @@ class Job(Content, Generic[T]):
                 "put both on one cluster, or call send with an idempotency_key made from job.id"
             )
         if self._has_ended:
-            log.warning("%r has ended, so send_on_ack sends nothing to %s; call send instead", self, spec.name)
+            raise Error(f"{self!r} has ended, so send_on_ack cannot send to {spec.name}; call send instead")
         if isinstance(fields, Group) and self._cluster is not None:
             if "join" in fields and not self._fields.get("part_of"):
                 raise Error(f"{self!r} is no part of a group, so nothing can join it; send this job in after=[...]")

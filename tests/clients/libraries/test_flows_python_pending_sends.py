@@ -355,23 +355,32 @@ def test_a_stored_send_keeps_its_moment(millpond_broker):
 
 
 IN_TRANSACTIONS = """
-import sys, django, millpond
+import django, millpond, millpond.testing, pytest
 from django.conf import settings
 from django.db import transaction
+from django.test import TestCase
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
 django.setup()
 job = millpond.Job.example(None)
-job.step("inside", transaction.atomic(lambda: None))
-print("outside", file=sys.stderr)
-for page in range(2):
-    with transaction.atomic():
-        job.save("page", page)
+for call in (lambda: job.step("step", pytest.fail), lambda: job.save("page", 1)):
+    with transaction.atomic(), pytest.raises(millpond.Error, match="inside a database transaction"):
+        call()
+assert job.saved("page") is None
+assert job.step("step", transaction.atomic(lambda: 1)) == 1
+
+TestCase._enter_atomics()
+job.save("page", 2)
+app = millpond.App()
+plain = app.task(name="plain")(lambda: millpond.current_job().step("step", lambda: 3))
+wrapped = app.task(name="wrapped")(transaction.atomic(lambda: millpond.current_job().step("step", lambda: 4)))
+with millpond.testing.Recorder(eager=app), transaction.atomic():
+    assert plain.send().result(0) == 3
+    with pytest.raises(millpond.Error, match="inside a database transaction"):
+        wrapped.send()
 """
 
 
-def test_a_save_inside_a_transaction_of_django_gets_one_warning(programs):
+def test_a_step_or_a_save_raises_inside_a_transaction_of_django_unless_that_is_a_tests(programs):
     program = programs.start([sys.executable, "-c", IN_TRANSACTIONS], {})
     assert program.wait() == 0, program.log
-    first, warning = program.log.splitlines()
-    assert first == "outside" and "inside a database transaction" in warning

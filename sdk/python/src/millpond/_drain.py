@@ -10,7 +10,7 @@ from typing import Any, Literal, Protocol
 
 from ._errors import Error
 from ._handler import Handler, Result
-from ._hosts import django_bridge
+from ._hosts import django_bridge, within_open_transactions
 from ._lifecycle import RunCoroutine
 from ._messages import Fields
 from ._saved_values import ImmediateStore, Refusal, Store
@@ -47,6 +47,7 @@ class Source(Protocol):
     def settle(self, handler: Handler, message: Fields, result: Result, run: RunCoroutine) -> None: ...
 
 
+@within_open_transactions()
 def drain(source: Source, name: str) -> None:
     """Runs the jobs in this thread. `name` is the calling method, for an error."""
     # The bridge costs a thread and an event loop, which is most of the time of a test without a broker.

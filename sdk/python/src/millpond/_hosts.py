@@ -27,6 +27,7 @@ from ._http import log
 R = TypeVar("R")
 
 _POOL_SIZE = 4  # The default of psycopg_pool.
+_outer_blocks: set[object] = set()
 
 
 def import_module(name: str) -> ModuleType:
@@ -97,12 +98,20 @@ def on_borrowed_thread(call: Callable[[], R]) -> R:
                         connection.close()
 
 
-def warn_if_in_transaction() -> None:
-    """Warns once in a process of a save that is made inside a transaction of Django, other than a test's."""
-    if (database := sys.modules.get("django.db")) and _uses_django():
-        for connection in database.connections.all(initialized_only=True):
-            if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
-                _warn_of_transaction()
+def is_in_transaction() -> bool:
+    """Returns whether this thread is inside a transaction of Django, other than one around a test's jobs."""
+    return any(not getattr(block, "_from_testcase", False) and block not in _outer_blocks for block in _atomic_blocks())
+
+
+@contextmanager
+def within_open_transactions() -> Iterator[None]:
+    """Lets a test run jobs inside the transactions that this thread has open, as the eager mode does in a view."""
+    blocks = set(_atomic_blocks()) - _outer_blocks
+    _outer_blocks.update(blocks)
+    try:
+        yield
+    finally:
+        _outer_blocks.difference_update(blocks)
 
 
 def django_bridge() -> Any:
@@ -113,12 +122,10 @@ def django_bridge() -> Any:
     return importlib.import_module("asgiref.sync") if "millpond.django" in sys.modules else None
 
 
-@cache
-def _warn_of_transaction() -> None:
-    log.warning(
-        "a job saves a value or a step inside a database transaction, so a crash or a rollback can keep the value and "
-        "lose the rows; save after the transaction, or put the transaction inside the step"
-    )
+def _atomic_blocks() -> list[object]:
+    if not (database := sys.modules.get("django.db")) or not _uses_django():
+        return []
+    return [block for one in database.connections.all(initialized_only=True) for block in one.atomic_blocks]
 
 
 def _set_up_django() -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from ._codec import Codec, to_json
 from ._errors import Error
-from ._hosts import warn_if_in_transaction
+from ._hosts import is_in_transaction
 from ._limits import VALUE_BYTES_MAX, VALUE_NAMES_MAX, VALUES_BYTES_MAX
 from ._messages import SENDS_PREFIX, Fields
 from ._outcomes import Reject
@@ -218,6 +218,7 @@ class SavedValues:
         It yields no call if the step is skipped.
         """
         _check_name(name)
+        _check_no_transaction(name)
         if not callable(function):
             raise TypeError(f'step "{name}" takes a function, as in lambda: ocr(file), not {type(function).__name__}')
         codec = codec_of_result(function) if kind is None else codec_of(kind)
@@ -263,6 +264,7 @@ class SavedValues:
 
     def _plain_entry(self, name: str, value: object, kind: object) -> Fields:
         _check_name(name)
+        _check_no_transaction(name)
         self._stop_if_refused()
         with self._lock:
             if name in self._steps:
@@ -314,7 +316,6 @@ class SavedValues:
     def _begin_save(self, entry: Fields, step: StepCall | None) -> tuple[list[Fields], Future[Refusal | None]]:
         """Stores the value together with the sends whose calls a run that resumes from it may skip."""
         store, size = self._checked_store(), len(to_json(entry["value"]))
-        warn_if_in_transaction()
         with self._lock:
             self._check_room(entry["name"], size)
             self._sizes[entry["name"]] = size
@@ -368,6 +369,14 @@ def _check_name(name: object) -> None:
     if not isinstance(name, str) or not 1 <= len(name.encode()) <= _NAME_BYTES_MAX:
         raise ValueError(
             f"the name of a step or a value must be text of 1 to {_NAME_BYTES_MAX} bytes, not {name!r:.300}"
+        )
+
+
+def _check_no_transaction(name: str) -> None:
+    if is_in_transaction():
+        raise Error(
+            f'"{name}" cannot be saved inside a database transaction, because a retry would skip the work that a '
+            "rollback has undone; put the transaction inside the step, or save after it"
         )
 
 

@@ -124,6 +124,23 @@ settings.set(SETTINGS := {"token": "first"}), alias.set([SETTINGS]), session.set
         SESSION["lock"] = threading.Lock()
     return seen
 """
+WITH_GROWTH = """
+import contextvars, millpond
+
+app, CACHE, copies = millpond.App(), {}, []
+cache = contextvars.ContextVar("cache")
+cache.set(CACHE)
+
+class Entry:
+    def __deepcopy__(self, memo):
+        copies.append(1)
+        return Entry()
+
+@app.task(max_attempts=1)
+def fill():
+    CACHE.update(dict.fromkeys(range(100_000), Entry()))
+    return [len(cache.get()), len(copies)]
+"""
 WITH_SEQUENCES = """
 import contextvars, itertools, random, threading, types, millpond
 
@@ -269,6 +286,14 @@ def test_a_job_gets_the_imports_objects_as_they_are_at_its_start(broker, program
         ["last", "second", True],
     ]
     assert re.findall(r"variable '(\w+)'.*, so jobs get its last copy", worker.log) == ["session"]
+
+
+def test_jobs_do_not_pay_for_copies_of_a_value_that_has_grown_too_large(broker, programs, tmp_path):
+    (tmp_path / "shop.py").write_text(WITH_GROWTH)
+    worker = programs.start([sys.executable, "-m", "millpond", "work", "shop", "--processes=1"], environment(broker))
+    fill = millpond.App(broker.url).task(name="fill")(lambda: None)
+    assert [fill.send().result(60) for _ in range(2)] == [[0, 0], [0, 0]]
+    assert re.findall(r"variable '(\w+)'.* too large.*, so jobs get its last copy", worker.log) == ["cache"]
 
 
 def test_jobs_share_sequences_and_a_client_whose_default_is_another_client(broker, programs, tmp_path):

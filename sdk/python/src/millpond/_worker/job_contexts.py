@@ -35,6 +35,7 @@ _COPY_BYTES_MAX = 1 << 20
 """Each job pays for the copy."""
 _COPY_TRIES = 3
 """A copy fails if a thread resizes a container meanwhile."""
+_TOO_LARGE = "is too large to copy for each job"
 _SHARED = "jobs that run at once share it"
 _REMEDY = "set it in each job, or in an async on_startup hook if jobs may share it"
 
@@ -105,7 +106,7 @@ class JobContexts:
         finished = len(memo)
         for _ in range(_COPY_TRIES):
             try:
-                snapshot = self._snapshots[variable] = _take_snapshot(value, memo)
+                snapshot = self._snapshots[variable] = _take_snapshot(value, memo, stops_at_limit=True)
                 return snapshot
             except ValueError as problem:
                 description = _describe(variable, value, problem)
@@ -118,8 +119,8 @@ class JobContexts:
         return self._snapshots[variable]
 
 
-def _take_snapshot(value: object, memo: dict[int, Any]) -> _Snapshot:
-    """Makes a deep copy, or raises `ValueError`."""
+def _take_snapshot(value: object, memo: dict[int, Any], *, stops_at_limit: bool = False) -> _Snapshot:
+    """Makes a deep copy, or raises `ValueError`. Only the whole of a large value tells whether it owns a resource."""
     constants: dict[int, Any] = {}
     # A trial would be too late for an object with a finalizer, because that of its copy could close the original.
     pending, seen, size = [value], set[int](), 0
@@ -133,6 +134,8 @@ def _take_snapshot(value: object, memo: dict[int, Any]) -> _Snapshot:
             raise ValueError("cannot be copied")
         else:
             size += sys.getsizeof(part, 0)
+            if stops_at_limit and size > _COPY_BYTES_MAX:
+                raise ValueError(_TOO_LARGE)
             pending += gc.get_referents(part)
     memo.update(constants)
     try:
@@ -140,7 +143,7 @@ def _take_snapshot(value: object, memo: dict[int, Any]) -> _Snapshot:
     except Exception as error:
         raise ValueError("cannot be copied") from error
     if size > _COPY_BYTES_MAX:
-        raise _TooLargeError("is too large to copy for each job")
+        raise _TooLargeError(_TOO_LARGE)
     return _Snapshot(copied, constants)
 
 
@@ -151,7 +154,8 @@ def _describe(variable: ContextVar[Any], value: object, problem: Exception) -> s
 def _is_constant(value: object) -> bool:
     """A bare `object` is a sentinel, and a capsule holds settings such as NumPy's."""
     if type(value) is types.MappingProxyType:
-        return all(type(one) is not types.MappingProxyType and _is_constant(one) for one in value.values())
+        # A thread may resize the mapping behind it meanwhile.
+        return all(type(one) is not types.MappingProxyType and _is_constant(one) for one in list(value.values()))
     kind = type(value)
     is_opaque = kind is object or kind.__name__ == "PyCapsule"
     module = str(kind.__module__)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from threading import Barrier
+from threading import Barrier, Event
 from unittest.mock import Mock
 
 import millpond
@@ -159,18 +159,35 @@ def test_threads_that_run_their_own_steps_keep_the_sends_between_them(shop):
     assert shop.finish(work.send(), 1).state == "succeeded" and shop.billed == [1]
 
 
-def test_a_step_that_is_cancelled_during_its_save_and_called_again_sends_once():
+def test_a_thread_that_works_beside_a_step_sends_once(shop):
+    failures, numbers = {0}, shop.app.topic("numbers", int)
+
+    @shop.app.task
+    def work() -> None:
+        job, overlap = current_job(), Event()
+        with ThreadPoolExecutor(1) as pool:
+            upload = pool.submit(lambda: (overlap.wait(30), job.send_on_ack(numbers, 1)))
+            job.step("pdf", lambda: overlap.set() or bool(upload.result()))
+            overlap.set()
+        fail_once(failures, 0)
+
+    numbers.handler("s")(lambda job: shop.billed.append(job.data))
+    assert shop.finish(work.send(), 1).state == "succeeded" and shop.billed == [1]
+
+
+@pytest.mark.parametrize("options", [{}, {"join": True, "part_key": "k"}], ids=["plain", "part"])
+def test_a_step_that_is_cancelled_during_its_save_and_called_again_sends_once(options):
     job, numbers = millpond.Job.example(None), millpond.App().topic("numbers", int)
     unanswered, stored = Future(), Future()
     stored.set_result(None)
     job._store = Mock(save=Mock(side_effect=[unanswered, stored]))
 
     async def work():
-        first = asyncio.create_task(job.astep("s", lambda: job.send_on_ack(numbers, 1)))
+        first = asyncio.create_task(job.astep("s", lambda: job.send_on_ack(numbers, 1, **options)))
         await asyncio.sleep(0)
         first.cancel()
         await asyncio.wait([first])
-        await job.astep("s", lambda: job.send_on_ack(numbers, 2))
+        await job.astep("s", lambda: job.send_on_ack(numbers, 2, **options))
 
     asyncio.run(work())
     assert [json.loads(encoded)["payload"] for _, encoded in job._with_sends(ACK).outputs] == ["2"]

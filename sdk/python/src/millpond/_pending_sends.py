@@ -48,6 +48,8 @@ class Scope(NamedTuple):
     inside: StepCall | None = None
     beside: tuple[StepCall, ...] = ()
     """The steps that a thread may be working for, if that is unclear. Each stores its messages, and none drops them."""
+    is_guess: bool = False
+    """A thread may only be running at the same time as `inside`, and then repeats its calls elsewhere in a retry."""
 
     def has(self, step: StepCall) -> bool:
         one = self.inside
@@ -163,6 +165,10 @@ class PendingSends:
             if failed:
                 failed.difference_update(*self._if_read.values())
                 self._sends = [one for one in self._sends if one not in failed]
+            # This call replaces one that was cancelled during its save, so it may use the same part keys.
+            for key in {one.part_key for one in self._sends if _is_stored_by(one, step)}:
+                if key is not None:
+                    self._by_part_key[key] = [one for one in self._by_part_key[key] if not _is_stored_by(one, step)]
 
     def fail_step(self, step: StepCall) -> None:
         """A step whose save has begun counts as finished, because the save cannot be withdrawn."""
@@ -178,7 +184,8 @@ class PendingSends:
         send = Send(encoded, destinations, is_group, fields.get("part_key"), "", scope)
         with self._lock:
             step = send.open_step
-            values = b"".join(sorted(self._position.values())) + (step.name.encode() if step else b"")
+            name = step.name if step and not scope.is_guess else ""
+            values = b"".join(sorted(self._position.values())) + name.encode()
             send.position = hashlib.sha256(values).hexdigest()[:16] if values else ""
             if twin := self._take_twin(send):
                 twin.encoded = encoded
@@ -331,7 +338,7 @@ class PendingSends:
 
     def _finish(self, step: StepCall) -> None:
         # An earlier call may have been cancelled during its save.
-        self._sends = [one for one in self._sends if not one.stored_by or one.stored_by.name != step.name]
+        self._sends = [one for one in self._sends if not _is_stored_by(one, step)]
         for send in self._sends:
             if send.scope.has(step) and (send.owner is not None or not send.open_step or send.open_step is step):
                 if send.owner is None and send.scope.inside is step:
@@ -397,6 +404,11 @@ def _give_to(send: Send, name: str, reached_at: int) -> None:
 
 def _step_name(send: Send) -> str | None:
     return send.scope.inside.name if send.scope.inside else None
+
+
+def _is_stored_by(send: Send, step: StepCall) -> bool:
+    """Returns whether any call of the step has stored it."""
+    return send.stored_by is not None and send.stored_by.name == step.name
 
 
 def _without_repeated_keys(sends: list[Send]) -> list[Send]:

@@ -166,7 +166,7 @@ class SavedValues:
         if not running or self._has_job_context():
             return OUTSIDE_STEPS
         # A step without the context may belong to another thread of the caller's own pool.
-        latest = Scope(running[-1])
+        latest = Scope(running[-1], is_guess=True)
         return latest if running[-1].has_job_context and all(map(latest.has, running)) else Scope(beside=running)
 
     def step_of(self, error: BaseException) -> str | None:

@@ -107,8 +107,9 @@ pub use table::{PageSource, SnapshotDelta, is_page};
 pub use view::words::counted;
 pub use view::{
     Activity, AttemptFlags, ConsumerInfo, DeadPage, FinishedWindow, IdMaker, KeyPage, KeyView,
-    LaneStatus, QueueInfo, STORED_SLICE_MAX, StateCounts, StatsSlice, StatsSource, StatusRows,
-    StoredMessage, StoredSlice, Survey, TakerInfo, TaskView, UnfinishedMessage, Unsearched,
+    LaneStatus, Orphans, QueueInfo, STORED_SLICE_MAX, StateCounts, StatsSlice, StatsSource,
+    StatusRows, StoredMessage, StoredSlice, Survey, TakerInfo, TaskView, UnfinishedMessage,
+    Unsearched,
 };
 
 #[cfg(test)]

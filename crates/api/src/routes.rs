@@ -241,9 +241,9 @@ macro_rules! http_routes { ($build:ident) => { $build! {
 
     "dead letters" {
         GET "/topics/{topic}/subscriptions/{subscription}/dead"
-            [from, limit, reason, code, error, error_contains, error_shape, filter, search, since, until] => dead_letters::list,
-            "listDeadLetters": "List dead letters, oldest first"
-            .query::<query::Start>().query::<query::Limit>().query_without::<Selection>(&["state"]).query::<request::Period>()
+            [from, order, limit, reason, code, error, error_contains, error_shape, filter, search, since, until] => dead_letters::list,
+            "listDeadLetters": "List dead letters, oldest or newest first"
+            .query::<query::DeadLetters>().query::<query::Limit>().query_without::<Selection>(&["state"]).query::<request::Period>()
             .ok::<Vec<DeadLetter>>().paged();
         GET "/topics/{topic}/subscriptions/{subscription}/dead/{offset}" [] => dead_letters::show,
             "showDeadLetter": "Show a dead letter" .ok::<DeadLetter>();

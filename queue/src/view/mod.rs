@@ -13,7 +13,7 @@ mod wait_reason;
 pub(crate) mod words;
 
 pub use self::delivery::takers::{AttemptFlags, TakerInfo};
-pub use self::messages::dead_letters::DeadPage;
+pub use self::messages::dead_letters::{DeadPage, Orphans};
 pub use self::messages::history::FinishedWindow;
 pub use self::messages::ids::IdMaker;
 pub use self::messages::lookup::StateCounts;

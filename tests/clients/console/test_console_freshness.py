@@ -26,7 +26,7 @@ Tab = Callable[..., Console]
 SEED = int(os.environ.get("CONSOLE_SEED", "1"))
 ROUNDS = int(os.environ.get("CONSOLE_ROUNDS", "1"))
 DURATION = r"\b[\d.]+(ms|[dhms])( \d+[hms])?\b"
-# These figures change without any command.
+# These figures change without any command. Rates stay, because the clock of the broker does.
 DRIFTING = re.compile(rf"just now|(in )?{DURATION}( ago)?|[\d.]+ ([KMGT]i)?B\b")
 
 NGINX = """

@@ -145,6 +145,7 @@ def test_a_running_message_is_cancelled_only_on_request(broker: Broker, tab: Tab
     expect(console.dialog).to_contain_text("A running handler loses its lease")
     console.confirm("Cancel 1 message")
     expect(console.main.locator(".notice")).to_contain_text("It was cancelled")
+    expect(console.section("Details")).to_contain_text("Deliveries1")
     assert api.settle(first, "extend")["error"]["class"] == "lease_lost"
 
     console.open(f"{SUBSCRIPTION}/messages").press("Cancel all")

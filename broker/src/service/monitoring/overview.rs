@@ -6,8 +6,9 @@
 use millpond_protocol::call::{LaneCounts, Ledger};
 use millpond_protocol::control::StatusView;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::{ConsumerInfo, TakerInfo};
+use millpond_queue::{ConsumerInfo, Orphans, TakerInfo};
 
+use super::stats::Flows;
 use crate::health::problems::{Row, TopicProblems};
 use crate::service::Context;
 use crate::service::access::auth::Caller;
@@ -17,6 +18,8 @@ use crate::service::ask::stopped;
 
 /// The maximum number of consumers listed for one subscription.
 const CONSUMERS_MAX: usize = 100;
+/// The maximum number of deleted subscriptions listed for their dead letters.
+const ORPHANS_MAX: usize = 100;
 
 /// The broker's status, with the subscriptions moved from it to `rows`.
 pub(crate) struct Overview {
@@ -24,11 +27,14 @@ pub(crate) struct Overview {
     pub rows: Vec<Row>,
     /// The problems of topics and schedules.
     pub topic_problems: TopicProblems,
+    pub flows: Flows,
+    pub orphans: Vec<Orphans>,
 }
 
 /// One subscription with its consumers.
 pub(crate) struct Details {
     pub row: Row,
+    pub flows: Flows,
     pub consumers: Vec<ConsumerInfo>,
     pub takers: Vec<TakerInfo>,
     pub lanes: Option<LaneCounts>,
@@ -49,7 +55,12 @@ pub(crate) async fn overview(
     let rows = rows.map_err(|_| stopped())?;
     let topic_problems = context.health.topic_problems(&limits).await;
     let topic_problems = topic_problems.map_err(|_| stopped())?;
-    let value = Overview { status, rows, topic_problems };
+    let orphans = context.shard.inspect(move |shard| {
+        let visible = shard.engine().orphans().filter(|it| limits.covers(Some(&*it.topic)));
+        visible.take(ORPHANS_MAX).collect::<Vec<_>>()
+    });
+    let orphans = orphans.await.map_err(|_| stopped())?;
+    let value = Overview { status, rows, topic_problems, flows: context.stats.flows(), orphans };
     Ok(Reply { value, effects, permit })
 }
 
@@ -77,6 +88,7 @@ pub(crate) async fn details(
     let row = rows.map_err(|_| stopped())?.pop();
     Ok(Details {
         row: row.ok_or_else(|| WireError::new(ErrorCode::UnknownSubscription, text))?,
+        flows: context.stats.flows(),
         consumers,
         takers,
         lanes,

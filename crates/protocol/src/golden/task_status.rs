@@ -53,7 +53,7 @@ fn the_calls_about_tasks_have_these_bytes() {
     };
     exchange(&mut listing, "Call::ListRunning", &list, &RunningPage { jobs: vec![job], total: 14, now: Timestamp(15) });
 
-    let find = FindDeadLettersWithIds { of: FindDeadLetters { topic: t(), subscription: s(), ..FindDeadLetters::default() } };
+    let find = FindDeadLettersWithIds { of: FindDeadLetters { topic: t(), subscription: s(), ..FindDeadLetters::default() }, newest_first: false };
     let found = DeadLettersFound { letters: Vec::new(), next: Some(Offset(501)) };
     exchange(&mut listing, "Call::FindDeadLettersWithIds", &find, &DeadLettersWithIds { found, ids: vec!["i".into()], ..Default::default() });
 

@@ -21,6 +21,9 @@ use crate::state::topic::task_index::TaskCursor;
 /// Maximum number of messages that one slice examines, which bounds the time that it takes from the shard.
 const SLICE_ROWS_MAX: usize = 2_048;
 
+/// The number of offsets in one slice of a search that begins with the newest dead letters.
+const NEWEST_SLICE_OFFSETS: u64 = 256;
+
 /// A search through a range of a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Search {
@@ -118,6 +121,30 @@ impl Queue {
             Collection::DeadLetters { .. } => Some(self.select_dead(search, max, now)),
         };
         found.unwrap_or(Selected { candidates: Vec::new(), next: Offset(search.offsets.end) })
+    }
+
+    /// Returns the candidates at the end of a search through dead letters, by falling offset. The search continues below
+    /// the result's `next`.
+    #[must_use]
+    pub fn select_newest_dead(&self, search: &Search, now: Timestamp) -> Selected {
+        let mut selected = Selected { candidates: Vec::new(), next: Offset(search.offsets.start) };
+        let Collection::DeadLetters { topic, .. } = &search.collection else {
+            return selected;
+        };
+        let dead = self.topics.get(topic);
+        let Some(last) = dead.and_then(|it| it.dead_letters.last_in(search.offsets.clone())) else {
+            return selected;
+        };
+        let first = (last + 1).saturating_sub(NEWEST_SLICE_OFFSETS).max(search.offsets.start);
+        let mut slice = Search { offsets: first..last + 1, ..search.clone() };
+        while !slice.offsets.is_empty() {
+            let part = self.select_dead(&slice, usize::MAX, now);
+            selected.candidates.extend(part.candidates);
+            slice.offsets.start = part.next.0;
+        }
+        selected.candidates.reverse();
+        selected.next = Offset(first);
+        selected
     }
 
     /// Returns the dead letters behind a slice of a subscription's messages, if the search's filter tests their headers.

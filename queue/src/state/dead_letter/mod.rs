@@ -237,6 +237,10 @@ impl DeadLetters {
         self.rows.first_in(range)
     }
 
+    pub fn last_in(&self, range: impl RangeBounds<u64>) -> Option<u64> {
+        self.rows.last_in(range)
+    }
+
     pub fn sources(&self) -> impl Iterator<Item = (SubscriptionId, Cow<'_, Source>)> {
         let sources = self.sources.range(..);
         sources.map(|(id, source)| (SubscriptionId(id as u32), source))

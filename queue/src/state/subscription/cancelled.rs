@@ -30,6 +30,11 @@ impl CancelledLeases {
         self.deliveries.insert(lease.offset.0, lease.delivery.0);
     }
 
+    /// Returns whether any lease of this message was cancelled.
+    pub fn contains(&self, offset: u64) -> bool {
+        self.deliveries.get(offset).is_some()
+    }
+
     /// Returns whether this lease, or a later one of the same message, was cancelled.
     pub fn covers(&self, lease: LeaseName) -> bool {
         let last = (!self.deliveries.is_empty()).then(|| self.deliveries.get(lease.offset.0));

@@ -23,6 +23,14 @@ pub struct DeadPage {
     pub more: bool,
 }
 
+/// The dead letters that a deleted subscription has left.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Orphans {
+    pub topic: Arc<str>,
+    pub subscription: Arc<str>,
+    pub count: u64,
+}
+
 impl Queue {
     /// Returns the number of dead letters of all subscriptions of a topic.
     #[must_use]
@@ -48,6 +56,17 @@ impl Queue {
             None => default,
         };
         self.topic_of_orphans(topic, subscription, default).or(overrides)
+    }
+
+    /// Returns the deleted subscriptions that still have dead letters.
+    pub fn orphans(&self) -> impl Iterator<Item = Orphans> {
+        let topics = self.topics.values().filter(|topic| self.may_have_orphans(topic));
+        let sources = topics.flat_map(|topic| topic.dead_letters.sources());
+        sources.filter(|(id, _)| !self.subscriptions.contains_key(id)).map(|(_, source)| Orphans {
+            topic: source.topic.clone(),
+            subscription: source.subscription.clone(),
+            count: source.count,
+        })
     }
 
     /// Returns a topic that holds dead letters of a deleted subscription. Its default dead-letter topic is searched

@@ -147,6 +147,10 @@ impl Queue {
             if explanation.dead_letter.is_none() {
                 (explanation.failures, explanation.deliveries, explanation.redrives) =
                     counts(&endings, &attempts);
+                // The history has no row for a single delivery without a failure.
+                if explanation.earlier.is_empty() && sub.cancelled_leases.contains(offset) {
+                    explanation.deliveries = explanation.deliveries.max(1);
+                }
                 explanation.history = last.history;
                 explanation.outage_failures = outage_failures(&endings, &attempts);
             }

@@ -6,7 +6,7 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 use crate::queue::Queue;
 use crate::state::volatile::counters::SubscriptionCounters;
 
-/// The figures of a subscription that its `SubscriptionView` does not have. They take constant time to collect.
+/// The figures of a subscription that its `SubscriptionView` does not have. Collecting them scans no messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Activity {
@@ -19,7 +19,8 @@ pub struct Activity {
     pub is_consumed: bool,
     /// When a client without a session last took messages.
     pub last_take_at: Option<Timestamp>,
-    /// When the last message of the dead-letter topic died, if it is still there and came from this subscription.
+    /// When the newest of its dead letters died. If another subscription has since added one to the same topic, this
+    /// goes by the dead letter of its last message.
     pub last_dead_at: Option<Timestamp>,
 }
 
@@ -41,19 +42,20 @@ impl Queue {
     pub fn activity(&self, id: SubscriptionId, now: Timestamp) -> Option<Activity> {
         let sub = self.subscriptions.get(&id)?;
         let topic = self.topics.get(&sub.topic)?;
-        let last_dead_at = sub.dead_topic.and_then(|dead| {
-            let last = self.topics.get(&dead)?.next.checked_sub(1)?;
-            let letter = self.dead_letter_at(dead, Offset(last))?;
-            let is_own = letter.belongs_to(&topic.name, &sub.name);
-            is_own.then_some(letter.dead_at)
+        let newest = sub.dead_topic.and_then(|dead| {
+            let last = self.topics.get(&dead)?.dead_letters.offsets().end().checked_sub(1)?;
+            self.dead_letter_at(dead, Offset(last))
         });
+        let newest = newest
+            .filter(|letter| letter.belongs_to(&topic.name, &sub.name))
+            .or_else(|| self.dead_letter_of(sub, sub.dead.last_in(..)?));
         Some(Activity {
             counters: sub.counters,
             breaker: self.breaker_status(id),
             breaks_by_task: sub.breaks_by_task(),
             is_consumed: sub.is_consumed(now),
             last_take_at: sub.dispatch.last_take_at,
-            last_dead_at,
+            last_dead_at: newest.map(|letter| letter.dead_at),
         })
     }
 

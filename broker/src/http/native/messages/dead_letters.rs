@@ -27,13 +27,15 @@ use crate::service::admin::command::{
 
 pub(crate) async fn list(mut request: ApiRequest) -> Handled {
     let query::Limit { limit } = request.query()?;
-    let (found, next) = find(&mut request, limit).await?;
+    let query::DeadLetters { from, order } = request.query()?;
+    let (found, next) = find(&mut request, from, order.unwrap_or_default(), limit).await?;
     let next = next.map(|query| format!("{query}&limit={limit}"));
     offload::convert(message_bytes(&found), || page(letters(&found), next)).await
 }
 
 pub(crate) async fn export(mut request: ApiRequest) -> Handled {
-    let (found, next) = find(&mut request, PAGE_ROWS_MAX).await?;
+    let query::Start { from } = request.query()?;
+    let (found, next) = find(&mut request, Some(from), query::Order::Oldest, PAGE_ROWS_MAX).await?;
     offload::convert(message_bytes(&found), || lines(letters(&found), next)).await
 }
 
@@ -93,10 +95,13 @@ fn selection_in_url(request: &mut ApiRequest) -> Result<Selection, Refusal> {
 /// Returns a page of the dead letters that the URL selects, and the query string that continues the search.
 async fn find(
     request: &mut ApiRequest,
+    from: Option<u64>,
+    order: query::Order,
     limit: u32,
 ) -> Result<(DeadLettersWithIds, Option<String>), Refusal> {
     let (topic, subscription) = request.names();
-    let from = Offset(request.query::<query::Start>()?.from);
+    let newest_first = order == query::Order::Newest;
+    let from = Offset(from.unwrap_or(if newest_first { u64::MAX } else { 0 }));
     let selection = selection_in_url(request)?;
     let mut conditions = json::value(&Conditions::from(&selection));
     // The link has exact times, so that a relative one does not move between pages.
@@ -105,8 +110,13 @@ async fn find(
             conditions[name] = rfc3339(time).into();
         }
     }
+    if newest_first {
+        conditions["order"] = "newest".into();
+    }
     let call = FindDeadLetters { topic, subscription, selection, from, limit };
-    let page = request.run(FindDeadLettersWithIds::from(call)).await?;
+    let mut call = FindDeadLettersWithIds::from(call);
+    call.newest_first = newest_first;
+    let page = request.run(call).await?;
     let next = page.found.next.map(|next| {
         let mut query = form_urlencoded::Serializer::new(format!("from={next}"));
         for (name, value) in conditions.as_object().into_iter().flatten() {

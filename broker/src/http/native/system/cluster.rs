@@ -14,7 +14,7 @@ use crate::service::monitoring::overview::{self, Overview};
 pub(crate) async fn status(request: ApiRequest) -> Handled {
     let space = (*request.run(ShowLogSpace {}).await?).clone();
     let mut reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
-    let Overview { status, rows, topic_problems } = &mut reply.value;
+    let Overview { status, rows, topic_problems, .. } = &mut reply.value;
     let problems = problems::list(rows, topic_problems);
     status.subscriptions = rows.drain(..).map(|row| row.view).collect();
     ok(&Status::new(status, Some(&space), Some(&problems)))

@@ -10,12 +10,13 @@ use millpond_api::json::{
 };
 use millpond_protocol::call::{ShowStats, StatsSpan, TaskProblemKind};
 use millpond_protocol::control::{SubscriptionView, TopicView};
-use millpond_queue::{ConsumerInfo, TakerInfo};
+use millpond_queue::{ConsumerInfo, Orphans, TakerInfo};
 
 use crate::health::problems::{self, Code, Problem, Row, Waits};
 use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, ok};
 use crate::service::monitoring::overview::{self, Overview};
+use crate::service::monitoring::stats::Flows;
 
 /// The maximum number of subscriptions listed as needing attention.
 const ATTENTION_MAX: usize = 20;
@@ -35,7 +36,7 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
     let window = Window::new(window);
     let sort = sort.unwrap_or_default();
     let reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
-    let Overview { status, rows, topic_problems } = &reply.value;
+    let Overview { status, rows, topic_problems, flows, orphans } = &reply.value;
     let topic_problems = problems::list(&[], topic_problems);
 
     let mut attention: Vec<_> = rows.iter().filter(|row| !row.problems.is_empty()).collect();
@@ -50,10 +51,11 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
         broker: status.into(),
         totals: totals(&status.topics, rows),
         attention_total: attention.len(),
-        attention: attention.into_iter().take(ATTENTION_MAX).map(row).collect(),
+        attention: attention.into_iter().take(ATTENTION_MAX).map(|it| row(it, flows)).collect(),
         topic_problems: topic_problems.problems.iter().map(Into::into).collect(),
         matches: matches.len(),
-        subscriptions: window.of(matches).map(row).collect(),
+        subscriptions: window.of(matches).map(|it| row(it, flows)).collect(),
+        deleted_with_dead: orphans.iter().map(deleted).collect(),
     })
 }
 
@@ -84,7 +86,7 @@ pub(crate) async fn activity(request: ApiRequest) -> Handled {
     let details = overview::details(&request.context, &request.caller, topic, subscription);
     let details = Box::pin(details).await?;
     ok(&SubscriptionActivity {
-        row: row(&details.row),
+        row: row(&details.row, &details.flows),
         now: Time(details.now),
         sessions: details.consumers.iter().map(session).collect(),
         takers: details.takers.iter().map(taker).collect(),
@@ -149,7 +151,15 @@ fn totals(topics: &[TopicView], rows: &[Row]) -> Totals {
     }
 }
 
-fn row(
+fn deleted(orphans: &Orphans) -> json::DeletedSubscription<'_> {
+    json::DeletedSubscription {
+        topic: &orphans.topic,
+        name: &orphans.subscription,
+        dead: orphans.count,
+    }
+}
+
+fn row<'a>(
     Row {
         view,
         activity,
@@ -160,8 +170,9 @@ fn row(
         own_problems,
         task_problems,
         ..
-    }: &Row,
-) -> SubscriptionRow<'_> {
+    }: &'a Row,
+    flows: &Flows,
+) -> SubscriptionRow<'a> {
     let counters = &activity.counters;
     let of_rate = mostly_failing.map(|rate| Failing {
         attempts: rate.failed,
@@ -184,6 +195,9 @@ fn row(
             failed: counters.failed,
             dead: counters.dead,
         },
+        rates: flows
+            .rates(view.id)
+            .map(|it| json::Rates { in_per_s: it.in_per_s, out_per_s: it.out_per_s }),
         last_dead_at: activity.last_dead_at.map(Time),
         consumed: activity.is_consumed,
         last_take_at: activity.last_take_at.map(Time),

@@ -81,9 +81,16 @@ const ID_BYTES: usize = 36;
 impl Handler for FindDeadLettersWithIds {
     async fn run(self, context: &Context, _: &Caller) -> Result<DeadLettersWithIds, WireError> {
         let call = self.of;
-        let search = search_dead(context, call.topic, call.subscription, call.selection, call.from);
+        let lowest = if self.newest_first { Offset(0) } else { call.from };
+        let mut search =
+            search_dead(context, call.topic, call.subscription, call.selection, lowest).await?;
         let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
-        let mut scan = Scan::new(context, search.await?, limit);
+        let mut scan = if self.newest_first {
+            search.offsets.end = search.offsets.end.min(call.from.0.saturating_add(1));
+            Scan::new(context, search, limit).newest_first()
+        } else {
+            Scan::new(context, search, limit)
+        };
         let mut page = DeadLettersWithIds::default();
         let mut bytes = 0;
         let mut bodies = Vec::new();

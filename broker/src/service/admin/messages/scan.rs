@@ -24,8 +24,9 @@ pub(in crate::service::admin) const SCAN_TIME: Duration = Duration::from_millis(
 
 pub(in crate::service::admin) struct Scan<'a> {
     context: &'a Context,
-    /// Its range starts after the last slice.
+    /// Its range is what the slices have left.
     search: Search,
+    is_newest_first: bool,
     /// The number of candidates to ask the shard for.
     slice_max: usize,
     candidates: VecDeque<Candidate>,
@@ -49,6 +50,7 @@ impl<'a> Scan<'a> {
         Self {
             context,
             search,
+            is_newest_first: false,
             slice_max: if may_drop { usize::MAX } else { wanted },
             candidates: VecDeque::new(),
             dead_letters: BTreeMap::new(),
@@ -67,14 +69,24 @@ impl<'a> Scan<'a> {
         self
     }
 
+    /// Makes a scan of dead letters go by falling offset.
+    pub const fn newest_first(mut self) -> Self {
+        self.is_newest_first = true;
+        self
+    }
+
     /// Returns the next match, or `None` at the end of the range or of the time.
     pub async fn next_match(&mut self) -> Result<Option<Candidate>, WireError> {
         while self.remainder().is_some() && self.deadline.is_none_or(|at| Instant::now() < at) {
             if self.candidates.is_empty() {
                 let search = self.search.clone();
                 let max = self.slice_max;
+                let is_newest_first = self.is_newest_first;
                 let (slice, dead_letters, filters) = query(self.context, move |queue, now| {
-                    let slice = queue.select(&search, max, now);
+                    let slice = match is_newest_first {
+                        true => queue.select_newest_dead(&search, now),
+                        false => queue.select(&search, max, now),
+                    };
                     let dead_letters = queue.dead_letters_to_test(&search, &slice);
                     let filters = queue.filters_to_pass(&search, &slice);
                     Ok((slice, dead_letters, filters))
@@ -83,7 +95,10 @@ impl<'a> Scan<'a> {
                 self.dead_letters = dead_letters;
                 self.filters = filters;
                 self.candidates = slice.candidates.into();
-                self.search.offsets.start = slice.next.0;
+                match is_newest_first {
+                    true => self.search.offsets.end = slice.next.0,
+                    false => self.search.offsets.start = slice.next.0,
+                }
             }
             self.deadline.get_or_insert_with(|| Instant::now() + self.time_max);
             self.failure = None;
@@ -96,11 +111,14 @@ impl<'a> Scan<'a> {
         Ok(None)
     }
 
-    /// Returns the first offset that has not been examined, unless the range is exhausted.
+    /// Returns the next offset to examine, unless the range is exhausted.
     pub fn remainder(&self) -> Option<Offset> {
         let offsets = &self.search.offsets;
-        let unselected = (!offsets.is_empty()).then_some(Offset(offsets.start));
-        self.candidates.front().map(|next| next.offset).or(unselected)
+        let unselected = match self.is_newest_first {
+            true => offsets.clone().next_back(),
+            false => offsets.clone().next(),
+        };
+        self.candidates.front().map(|next| next.offset).or(unselected.map(Offset))
     }
 
     /// Returns the message of the last candidate as a run of one, or `None` if it is corrupt or has just been removed.

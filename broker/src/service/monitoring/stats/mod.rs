@@ -13,6 +13,7 @@ use millpond_protocol::call::{ShowStats, Stats, StatsSpan, TokenLimits};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId, WireError};
 use millpond_queue::{Queue, StatsSource};
 
+pub(crate) use self::series::Flows;
 use self::series::{Interval, Row, Series};
 use crate::runner::thread::Stopped;
 use crate::service::Context;
@@ -22,6 +23,8 @@ use crate::shard::admin::{subscriptions, topics};
 
 /// The time between two collections.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
+/// The period of the rates in an overview.
+const RATES_PERIOD_MS: u64 = 60_000;
 
 pub(crate) struct Statistics {
     hour: Mutex<Series>,
@@ -46,6 +49,11 @@ impl Statistics {
             day: Mutex::new(Series::new(86_400_000, 300_000, rows_max)),
             rows_max,
         }
+    }
+
+    /// Returns the flows of about the last minute.
+    pub fn flows(&self) -> Flows {
+        self.series(StatsSpan::Hour).flows(RATES_PERIOD_MS)
     }
 
     fn series(&self, span: StatsSpan) -> MutexGuard<'_, Series> {

@@ -23,6 +23,27 @@ pub struct Overview<'a> {
     pub subscriptions: Vec<SubscriptionRow<'a>>,
     /// The number of subscriptions that match `search`.
     pub matches: usize,
+    /// Up to 100 deleted subscriptions that still have dead letters.
+    pub deleted_with_dead: Vec<DeletedSubscription<'a>>,
+}
+
+/// A deleted subscription whose dead letters remain.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct DeletedSubscription<'a> {
+    pub topic: &'a str,
+    pub name: &'a str,
+    pub dead: u64,
+}
+
+/// How fast messages have entered and left a subscription in about the last minute.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Rates {
+    /// `out_per_s` plus the growth of the backlog, and at least 0.
+    pub in_per_s: f64,
+    /// Acks and dead letters.
+    pub out_per_s: f64,
 }
 
 /// A subscription and its recent activity.
@@ -36,7 +57,9 @@ pub struct SubscriptionRow<'a> {
     /// Those of its problems that no task accounts for.
     pub own_problems: Vec<OwnProblem<'a>>,
     pub counters: Counters,
-    /// When the last message of the dead-letter topic died, if it is still there and came from here.
+    /// Null until the broker has collected enough after its start.
+    pub rates: Option<Rates>,
+    /// When the newest of its dead letters died. It may be earlier if another subscription shares the dead-letter topic.
     pub last_dead_at: Option<Time>,
     /// Whether a consumer is connected, or an HTTP or SQS client has been at work within the last minute.
     pub consumed: bool,

@@ -34,6 +34,13 @@ request! {
         from: u64 = Or(AtLeast(0), 0);
     }
 
+    pub struct DeadLetters {
+        /// The first offset. By default, the list starts with the oldest or the newest dead letter.
+        from: Option<u64> = AtLeast(0);
+        /// Which come first. The default is `oldest`.
+        order: Option<Order> = word();
+    }
+
     pub struct Limit {
         /// The maximum number of results.
         limit: u32 = Or(Count(1, limits::PAGE_ROWS_MAX), 100);
@@ -150,6 +157,16 @@ pub enum Sort {
 
 crate::json::named!(Sort: Name = "name", Backlog = "backlog", Dead = "dead", Oldest = "oldest");
 crate::json::named!(StatsSpan);
+
+/// Which dead letters a list starts with.
+#[derive(Copy, Clone, Default, PartialEq, Eq)]
+pub enum Order {
+    #[default]
+    Oldest,
+    Newest,
+}
+
+crate::json::named!(Order: Oldest = "oldest", Newest = "newest");
 
 /// Whether dead letters are grouped by the exact text of their errors, or by its shape.
 #[derive(Copy, Clone, Default, PartialEq, Eq)]

@@ -44,12 +44,14 @@ tagged! {
     #[non_exhaustive]
     pub struct FindDeadLettersWithIds {
         1 => of: FindDeadLetters,
+        /// Lists them newest first, from `of.from` down. Brokers before 0.7.0 do not have it.
+        2 => newest_first: bool,
     }
 }
 
 impl From<FindDeadLetters> for FindDeadLettersWithIds {
     fn from(of: FindDeadLetters) -> Self {
-        Self { of }
+        Self { of, newest_first: false }
     }
 }
 

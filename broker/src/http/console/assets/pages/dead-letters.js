@@ -6,7 +6,7 @@ import { conditionsOf, describe } from "../lib/conditions.js";
 import { excerpt, keyText } from "../lib/content.js";
 import { deadGroups } from "../lib/dead-groups.js";
 import { h } from "../lib/dom.js";
-import { subscriptionHref } from "../lib/location.js";
+import { hrefWith, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
 import { groupsCard } from "../ui/group-table.js";
 import { jobColumn } from "../ui/job-name.js";
@@ -14,7 +14,7 @@ import { jobsCard } from "../ui/job-table.js";
 import { checkColumn, filterBar, listBody, listButton, loadListing, periodBar, selectionBar } from "../ui/selection.js";
 import { loadActivity, loadJobs, subscriptionHeader, topicTrail } from "../ui/subscription-header.js";
 import { table } from "../ui/table.js";
-import { badge, card, figure, link, notice, pageHeader, time } from "../ui/widgets.js";
+import { badge, card, choices, figure, link, notice, pageHeader, time } from "../ui/widgets.js";
 
 /** @import { DeadLetter, View, Visit } from "../types.js" */
 
@@ -22,6 +22,7 @@ import { badge, card, figure, link, notice, pageHeader, time } from "../ui/widge
 export async function deadLettersPage(visit, topic, name) {
   const sub = { topic, name };
   const conditions = conditionsOf(visit.query);
+  const order = visit.query.order === "newest" ? "newest" : null;
   const [activity, jobs, tally, listing] = await Promise.all([
     // Dead letters outlive their subscription.
     optional(loadActivity(visit, topic, name), [404]),
@@ -29,7 +30,7 @@ export async function deadLettersPage(visit, topic, name) {
     // The list shows why the conditions are refused.
     optional(deadGroups(visit, sub, conditions), [400]),
     loadListing(visit, async (page, signal) => {
-      const { items, next } = await getPage(subscriptionPath(sub, "dead"), { ...conditions, ...page }, signal);
+      const { items, next } = await getPage(subscriptionPath(sub, "dead"), { ...conditions, order, ...page }, signal);
       return { rows: /** @type {DeadLetter[]} */ (items), next: next && String(next.from) };
     }),
   ]);
@@ -63,16 +64,20 @@ export async function deadLettersPage(visit, topic, name) {
     isAdmin && listButton(listing, `Purge ${which}`, () => purge(target), "danger"),
     listing.chosen.size === 0 && listButton(listing, "Export", () => exportLetters(target)),
   ];
+  const orders = choices("Order", [
+    { label: "Oldest first", href: hrefWith({ order: null, from: null }), isCurrent: !order },
+    { label: "Newest first", href: hrefWith({ order: "newest", from: null }), isCurrent: order !== null },
+  ]);
   const content = [
     activity ? subscriptionHeader(activity, "dead") : deletedHeader(topic, name),
     jobsCard(jobs.filter((job) => /redrive|purge/.test(job.action))),
     tally && tally.groups.size > 0 && groupsCard(activity ?? sub, tally),
     card(
       "Dead letters",
-      { isFlush: true },
+      { tools: orders, isFlush: true },
       filterBar((offset) => subscriptionHref(sub, ["messages", offset])),
       periodBar("Died"),
-      selectionBar(listing, conditions, buttons),
+      selectionBar(listing, conditions, buttons, ""),
       listBody(
         listing,
         isFiltered ? "No dead letter matches" : "No dead letters",

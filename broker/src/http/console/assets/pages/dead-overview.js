@@ -6,7 +6,7 @@ import { plural, setClock } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
 import { subscriptionKey, subscriptionLink } from "../ui/subscription-table.js";
 import { PAGE_ROWS, pager, searchBox, skipped, table } from "../ui/table.js";
-import { card, empty, figure, pageHeader, time } from "../ui/widgets.js";
+import { badge, card, empty, figure, pageHeader, time } from "../ui/widgets.js";
 
 /** @import { Overview, View, Visit } from "../types.js" */
 
@@ -24,19 +24,31 @@ export async function deadOverviewPage({ query, signal }) {
     { label: "Dead letters", kind: "number", cell: (sub) => figure(sub.dead, "bad") },
     { label: "Latest", kind: "number", cell: (sub) => time(sub.last_dead_at) },
   ]);
+  // A leader of the previous release does not report these.
+  const orphans = overview.deleted_with_dead ?? [];
+  const orphanList = table(orphans, (sub) => `${sub.topic}/${sub.name}`, [
+    {
+      label: "Subscription",
+      kind: "main",
+      cell: (sub) => [subscriptionLink(sub, subscriptionHref(sub, ["dead"])), " ", badge("Deleted", "warn")],
+    },
+    { label: "Dead letters", kind: "number", cell: (sub) => figure(sub.dead, "bad") },
+  ]);
+  const total = orphans.reduce((sum, sub) => sum + Number(sub.dead), Number(overview.totals.dead));
   const nothing = query.search
     ? empty("No subscription with dead letters matches")
     : empty(
-        "No dead letters",
+        orphans.length > 0 ? "No existing subscription has dead letters" : "No dead letters",
         h("p", {}, "A message that runs out of attempts, is rejected or expires will appear here."),
       );
   const content = [
-    pageHeader({ title: "Dead letters", note: `${plural(overview.totals.dead, "message")} that failed for good` }),
+    pageHeader({ title: "Dead letters", note: `${plural(total, "message")} that failed for good` }),
     card(
       "By subscription",
       { tools: searchBox("Search subscriptions"), isFlush: true },
       overview.matches > 0 ? [list, pager(overview.matches)] : nothing,
     ),
+    orphans.length > 0 && card("Of deleted subscriptions", { isFlush: true }, orphanList),
   ];
   return { title: "Dead letters", content };
 }

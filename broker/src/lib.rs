@@ -25,7 +25,7 @@ mod observe;
 mod outbound;
 mod push;
 mod quic;
-#[cfg(test)]
+#[cfg(all(test, repository))]
 mod reference_tests;
 mod resources;
 mod runner;

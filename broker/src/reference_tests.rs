@@ -1,4 +1,4 @@
-//! Checks the configuration and metrics references against the code.
+//! Checks the configuration, the metrics and the findings in the manual against the code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::observe::metrics::{self, BrokerMetrics};
 use crate::status::cluster_state::{MemberHealth, PeerHealth, Replication};
+use crate::status::finding::Kind;
 use crate::{BrokerBuilder, ConfigError, EmbeddedBroker};
 
 #[test]
@@ -73,6 +74,16 @@ async fn the_metrics_reference_lists_every_metric_with_its_type_and_labels() {
         .map(|name| (name, exported.get(name), documented.get(name)))
         .collect();
     assert!(differences.is_empty(), "(name, exported, documented): {differences:#?}");
+}
+
+#[test]
+fn the_manual_lists_every_finding_with_its_severity() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/monitoring.md");
+    let page = std::fs::read_to_string(path).unwrap();
+    for kind in Kind::ALL {
+        let row = format!("| `{}` | {} |", kind.code(), kind.severity().as_str());
+        assert!(page.contains(&row), "{row}");
+    }
 }
 
 /// Returns the cells, without backticks, of the table rows between two headings that start with a code span.

@@ -22,6 +22,8 @@ mod failure;
 mod global;
 mod output;
 mod process;
+#[cfg(all(test, repository))]
+mod reference_tests;
 mod values;
 
 use std::ffi::OsString;

@@ -101,18 +101,3 @@ impl Kind {
 pub fn is_critical(finding: &Finding) -> bool {
     finding.severity == Severity::Critical
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_manual_lists_every_kind_with_its_severity() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/monitoring.md");
-        let page = std::fs::read_to_string(path).unwrap();
-        for kind in Kind::ALL {
-            let row = format!("| `{}` | {} |", kind.code(), kind.severity().as_str());
-            assert!(page.contains(&row), "{row}");
-        }
-    }
-}

@@ -353,26 +353,6 @@ mod tests {
     }
 
     #[test]
-    fn the_error_reference_lists_every_exit_code() {
-        // Scan the sources, so that a new constant or signal cannot be overlooked.
-        let constants =
-            include_str!("mod.rs").lines().filter_map(|line| line.split_once(": u8 = "));
-        let signals = include_str!("stop.rs").lines().filter_map(|line| line.split_once(" => "));
-        let codes = constants
-            .chain(signals)
-            .filter_map(|(_, code)| code.trim_end_matches([';', ',']).parse().ok());
-        let mut expected: Vec<u8> = codes.chain([0]).collect();
-        expected.sort_unstable();
-
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/errors.md");
-        let page = std::fs::read_to_string(path).unwrap();
-        let (_, section) = page.split_once("## Exit codes").unwrap();
-        let first_cell = |row: &str| row.split('|').nth(1)?.trim().parse().ok();
-        let documented: Vec<u8> = section.lines().filter_map(first_cell).collect();
-        assert_eq!(documented, expected);
-    }
-
-    #[test]
     fn an_unknown_outcome_is_not_retriable() {
         let unknown = Failure::Client(Error::Ambiguous);
         assert_eq!(unknown.exit_code(), OUTCOME_UNKNOWN);

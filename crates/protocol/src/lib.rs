@@ -11,7 +11,7 @@ mod content;
 #[cfg(test)]
 mod golden;
 pub mod group;
-#[cfg(test)]
+#[cfg(all(test, repository))]
 mod reference_tests;
 mod settings;
 mod wire;

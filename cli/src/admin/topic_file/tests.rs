@@ -35,17 +35,6 @@ fn a_file_with_many_settings_survives_a_round_trip() {
 }
 
 #[test]
-fn every_key_is_documented() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/use/topic-files.md");
-    let page = std::fs::read_to_string(path).unwrap();
-    let of_topic = TopicSettings::TABLE.iter().map(|setting| setting.name);
-    let of_subscription = SubscriptionSettings::TABLE.iter().map(|setting| setting.name);
-    for key in of_topic.chain(of_subscription).chain(["from"]) {
-        assert!(page.contains(&format!("`{key}`")), "`{key}` is not documented");
-    }
-}
-
-#[test]
 fn extreme_values_and_overridden_defaults_survive_a_round_trip() {
     let topic = TopicSettings {
         config: TopicConfig {

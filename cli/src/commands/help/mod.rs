@@ -3,9 +3,9 @@
 
 mod examples;
 mod groups;
-#[cfg(test)]
+#[cfg(all(test, repository))]
 mod reference;
-#[cfg(test)]
+#[cfg(all(test, repository))]
 mod runbooks;
 
 use std::ffi::OsString;

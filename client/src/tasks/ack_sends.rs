@@ -167,6 +167,12 @@ impl AckSends {
                 && sends.is_call_of(sends.all[id].scope.inside, name)
                 && !sends.if_read.values().any(|ids| ids.contains(&id))
         });
+        // This call replaces one that was dropped during its save, so it may use the same part keys.
+        let mut by_part_key = std::mem::take(&mut self.by_part_key);
+        for ids in by_part_key.values_mut() {
+            ids.retain(|id| !self.is_call_of(self.all[*id].stored_by, name));
+        }
+        self.by_part_key = by_part_key;
         let now = self.tick();
         self.calls.begin(name, outer, now)
     }
@@ -174,7 +180,7 @@ impl AckSends {
     /// Adds a job, unless an earlier attempt has added it or the broker would drop it for its part key.
     pub fn add(&mut self, mut job: JobTree, scope: Scope) -> Result<(), WireError> {
         let open = self.calls.open(&scope);
-        job.position = self.position_in(open);
+        job.position = self.position_in(open.filter(|_| !scope.is_guess));
         // A finished step may have left work running, which a later attempt does not start.
         let finished = scope.inside.filter(|_| open.is_none());
         let owner = finished.map(|call| Owner::Name(self.calls[call].name.clone()));
@@ -559,6 +565,20 @@ mod tests {
             sends.add(job, Scope::default()).unwrap();
         }
         assert_eq!(queues(&sends), ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn a_step_that_is_called_again_after_its_save_began_keeps_its_part() {
+        let mut sends = AckSends::default();
+        for queue in ["first", "second"] {
+            let call = sends.begin_step("s", None);
+            let part_key = Some(Bytes::from_static(b"key"));
+            let job = JobTree { queue: queue.to_owned(), part_key, ..JobTree::default() };
+            sends.add(job, Scope::inside(Some(call))).unwrap();
+            let chosen = sends.finish_step(call);
+            sends.store(chosen);
+        }
+        assert_eq!(queues(&sends), ["second"]);
     }
 
     #[test]

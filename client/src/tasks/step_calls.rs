@@ -29,6 +29,8 @@ pub(super) struct Scope {
     pub inside: Option<CallId>,
     /// The steps that a spawned task may be working for, if that is unclear. Each stores its jobs, and none drops them.
     beside: Vec<CallId>,
+    /// A spawned task may only be running at the same time as `inside`, and then repeats its calls elsewhere in a retry.
+    pub is_guess: bool,
 }
 
 #[derive(Default)]
@@ -51,7 +53,7 @@ impl Caller {
 
 impl Scope {
     pub fn inside(call: Option<CallId>) -> Self {
-        Self { inside: call, beside: Vec::new() }
+        Self { inside: call, ..Self::default() }
     }
 }
 
@@ -91,10 +93,10 @@ impl StepCalls {
         let running = Vec::from_iter((0..self.calls.len()).map(CallId).filter(is_candidate));
         // A step that another task has started may belong to a sibling of the caller.
         let latest = running.last().filter(|id| Some(self[**id].caller) == self.handler);
-        let latest = Scope::inside(latest.copied());
+        let latest = Scope { is_guess: true, ..Scope::inside(latest.copied()) };
         match running.iter().all(|id| self.is_in(&latest, *id)) {
             true => latest,
-            false => Scope { inside: None, beside: running },
+            false => Scope { beside: running, ..Scope::default() },
         }
     }
 

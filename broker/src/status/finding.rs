@@ -21,7 +21,7 @@ macro_rules! kinds {
                 }
             }
 
-            const fn severity(self) -> Severity {
+            pub(crate) const fn severity(self) -> Severity {
                 match self {
                     $(Self::$name => Severity::$severity,)*
                 }

@@ -173,3 +173,17 @@ def test_a_job_shows_its_steps_and_saved_values_even_when_dead(broker: Broker, a
         expect(console.section("Parts")).to_have_count(0)
         assert console.accessibility_faults() == []
         api.settle(taken, "reject")
+
+
+def test_a_dialog_about_the_parts_never_changes_the_follow_up(broker: Broker, api: Api, tab: Tab) -> None:
+    sent = start_group(api, [job("resize")], partial=True)
+    settle(api, 1, "reject")
+    [follow_up] = api.take(wait="20s")
+    console = open_job(tab, broker, sent)
+    console.press("Retry dead parts")
+    retry = console.dialog.get_by_role("button", name="Retry 1 dead part")
+    expect(retry).to_be_enabled()
+    api.settle(follow_up, "ack")
+    retry.click()
+    expect(console.dialog).to_contain_text("The follow-up has ended")
+    await_state(api, sent, "succeeded", dead=1)

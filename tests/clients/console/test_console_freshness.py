@@ -225,3 +225,40 @@ def test_the_console_works_over_tls_below_a_proxys_prefix(secured: Broker, prefi
     console.confirm("Redrive 1 dead letter")
     await_counts(api, dead=25, ready=1)
     assert console.page.url.startswith(f"{prefixed.url}/#/")
+
+
+def test_paging_and_choosing_a_group_do_not_count_the_groups_again(broker: Broker, tab: Tab) -> None:
+    fail(Api(broker).with_billing(), *["timeout"] * 26, "declined")
+    console = tab(broker).open(f"{SUBSCRIPTION}/dead")
+    console.page.get_by_label("Live updates").uncheck()
+    expect(console.staleness).to_contain_text("Live updates are off")
+    requests: list[str] = []
+    console.page.on("request", lambda request: requests.append(request.url))
+    console.section("Dead letters").get_by_role("link", name="Next").click()
+    expect(console.rows("Dead letters")).to_have_count(2)
+    console.rows("By error").get_by_role("link", name="declined").click()
+    expect(console.rows("Dead letters")).to_have_count(1)
+    assert [url for url in requests if "/dead/groups" in url] == []
+    console.search("Error contains", "decl")
+    expect(console.rows("By error")).to_have_count(1)
+
+
+def test_a_list_stays_current_after_the_browsers_clock_is_set_back(broker: Broker, tab: Tab) -> None:
+    api = Api(broker).with_billing()
+    console = tab(broker).open(f"{SUBSCRIPTION}/messages")
+    expect(console.section("Messages")).to_be_visible()
+    console.page.evaluate("() => { const { now } = Date; Date.now = () => now() - 3_600_000; }")
+    api.publish("a")
+    expect(console.rows("Messages")).to_have_count(1)
+
+
+def test_a_paused_page_recovers_from_an_outage_by_itself(broker: Broker, tab: Tab) -> None:
+    Api(broker).with_billing()
+    console = tab(broker).open(f"{SUBSCRIPTION}/messages")
+    console.page.get_by_label("Live updates").uncheck()
+    expect(console.staleness).to_contain_text("Live updates are off")
+    broker.kill()
+    console.press("Refresh")
+    expect(console.staleness).to_contain_text("Trying again")
+    broker.start()
+    expect(console.staleness).to_contain_text("Live updates are off")

@@ -94,6 +94,9 @@ def test_a_form_saves_only_what_was_edited_and_refuses_in_its_own_words(manual: 
     assert shop.api.ok("GET", path).items() >= {"cron": "0 4 * * *", "time_zone": "Europe/Oslo"}.items()
     expect(console.section("Settings")).to_contain_text("Europe/Oslo")
     console.press("Edit")
+    console.fill("When", "5 parsecs")
+    console.dialog.get_by_role("button", name="Save").click()
+    expect(console.dialog.locator(".notice")).to_contain_text("The field “When” ")
     console.fill("When", "0 5 * * *")
     console.confirm("Save")
     assert shop.api.ok("GET", path).items() >= {"cron": "0 5 * * *", "time_zone": "Europe/Oslo"}.items()
@@ -146,3 +149,45 @@ def test_tables_count_each_job_once_and_lead_to_all_of_them(manual: Broker, tab:
     console.open(f"topics/tasks/run/messages/{job['offset']}").press("Cancel")
     expect(console.dialog).to_contain_text(f"Job {job['id']} in tasks/run.")
     console.confirm("Cancel 1 job")
+
+
+def test_ticks_last_until_an_action_and_a_typed_search_bounds_a_group(broker: Broker, tab: Tab) -> None:
+    api = Api(broker).with_billing()
+    fail(api, *["timeout"] * 3)
+    console = tab(broker).open(f"{SUBSCRIPTION}/dead")
+    console.main.get_by_label("Select message 0").check()
+    console.main.get_by_role("link", name="Newest first").click()
+    expect(console.rows("Dead letters").locator(".main")).to_have_text(["2", "1", "0"])
+    console.press("Refresh")
+    expect(console.page.locator("#app[aria-busy]")).to_have_count(0)
+    expect(console.main.get_by_label("Select message 0")).to_be_checked()
+    console.press("Purge selected")
+    console.confirm("Purge 1 dead letter")
+    expect(console.main.get_by_role("button", name="Purge all")).to_be_visible()
+
+    console.main.get_by_label("Search key, headers and body").fill(": 2")
+    redrive = console.rows("By error").get_by_role("button", name="Redrive")
+    redrive.click()
+    expect(console.rows("Dead letters")).to_have_count(1)
+    redrive.click()
+    console.confirm("Redrive 1 dead letter")
+    await_counts(api, dead=1, ready=1)
+
+
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_all_dead_letters_of_a_deleted_subscription_are_purged(
+    broker: Broker, tab: Tab, is_created_again: bool
+) -> None:
+    api = Api(broker).with_billing()
+    fail(api, "first", "second")
+    api.ok("DELETE", BILLING)
+    if is_created_again:
+        api.ok("PUT", BILLING)
+    console = tab(broker).open("dead?search=audit")
+    expect(console.section("By subscription")).to_be_visible()
+    expect(console.section("Of deleted subscriptions")).to_have_count(0)
+    console.search("Search subscriptions", "S/Bill")
+    console.rows("Of deleted subscriptions").get_by_role("link", name="billing").click()
+    console.press("Purge all")
+    console.confirm("Purge 2 dead letters")
+    wait_until(lambda: api.ok("GET", "/v1/overview")["deleted_with_dead"] == [])

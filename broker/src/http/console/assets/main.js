@@ -61,7 +61,7 @@ async function show({ isPoll } = { isPoll: false }) {
 }
 
 function poll() {
-  if (document.hidden || session.isPaused) return void (timer = setTimeout(poll, POLL_MS));
+  if (document.hidden || (session.isPaused && !outage)) return void (timer = setTimeout(poll, POLL_MS));
   if (hasStalled) forgetValues();
   hasStalled = false;
   show({ isPoll: true });
@@ -74,9 +74,12 @@ function reportStaleness() {
   showStaleness({ outage, isStalled, isPaused: session.isPaused, loadedAt, heldSince });
 }
 
+/** Returns the address of the page without the parameters that only arrange its rows. */
+const listAddress = () => hrefWith({ from: null, order: null, by: null, groups: null });
+
 /** @type {Visit["remember"]} */
 function remember(name, create) {
-  const list = hrefWith({ from: null });
+  const list = listAddress();
   if (remembered.list !== list) remembered = { list, values: new Map() };
   if (!remembered.values.has(name)) remembered.values.set(name, create());
   return remembered.values.get(name);
@@ -124,9 +127,9 @@ function closeDialogs() {
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
 }
 
-function showAfresh() {
-  forgetValues();
-  if (remembered.list !== hrefWith({ from: null })) remembered.values.clear();
+function showAfresh({ isSamePage } = { isSamePage: false }) {
+  forgetValues({ isSamePage });
+  if (remembered.list !== listAddress()) remembered.values.clear();
   app.setAttribute("aria-busy", "true");
   show();
 }
@@ -149,11 +152,14 @@ function onShortcut(event) {
 }
 
 applyTheme();
-events.addEventListener("reload", () => remembered.values.clear());
-events.addEventListener("reload", showAfresh);
+events.addEventListener("acted", () => remembered.values.clear());
+events.addEventListener("reload", () => showAfresh());
 events.addEventListener("redraw", () => show());
 addEventListener("hashchange", closeDialogs);
-addEventListener("hashchange", showAfresh);
+addEventListener("hashchange", ({ oldURL, newURL }) => {
+  const [before, after] = [oldURL, newURL].map((url) => new URL(url).hash.split("?")[0]);
+  showAfresh({ isSamePage: before === after });
+});
 addEventListener("keydown", onShortcut);
 setInterval(reportStaleness, 500);
 show();

@@ -53,9 +53,14 @@ export interface Visit {
   /**
    * Loads a value that may be costly, and keeps it current as `lib/freshness.js` describes. The load has a signal of
    * its own, because it can outlast this drawing. It can call `showPart` with a value that it is still filling.
+   * A value with a `subject` outlasts a change of the page's parameters, for as long as its subject stays the same.
    */
-  latest: <T>(name: string, load: (signal: AbortSignal, showPart: (value: T) => void) => Promise<T>) => Promise<T>;
-  /** Keeps a value that the broker cannot outdate, such as the ticked rows. Paging keeps it, and Refresh does not. */
+  latest: <T>(
+    name: string,
+    load: (signal: AbortSignal, showPart: (value: T) => void) => Promise<T>,
+    subject?: string,
+  ) => Promise<T>;
+  /** Keeps a value that the broker cannot outdate, such as the ticked rows. An action or another list ends it. */
   remember: <T>(name: string, create: () => T) => T;
 }
 

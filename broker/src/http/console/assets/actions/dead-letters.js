@@ -1,6 +1,6 @@
 // Redrives, purges and exports dead letters: chosen ones, or all matches.
 
-import { call, get, getPage, subscriptionPath } from "../lib/api.js";
+import { call, getPage, subscriptionPath } from "../lib/api.js";
 import { command, quote } from "../lib/command.js";
 import { describe, flagsOf } from "../lib/conditions.js";
 import { download } from "../lib/content.js";
@@ -129,13 +129,8 @@ export function exportLetters({ sub, conditions }) {
 
 /** @type {(action: string, target: Target) => (work: Work) => Promise<import("./matches.js").Matches>} */
 function counter(action, { sub, offsets, conditions }) {
-  const path = subscriptionPath(sub, "dead", "jobs");
-  if (offsets.length > 0) return matchCounter(path, { action, offsets: offsets.map(BigInt) });
-  // A redrive is always counted, because its topic may have room for only some.
-  if (action === "purge" && describe(conditions).length === 0) {
-    return async ({ signal }) => ({ matched: Number((await get(subscriptionPath(sub), {}, signal)).dead), skipped: 0 });
-  }
-  return matchCounter(path, { action, ...conditions });
+  const selection = offsets.length > 0 ? { offsets: offsets.map(BigInt) } : conditions;
+  return matchCounter(subscriptionPath(sub, "dead", "jobs"), { action, ...selection });
 }
 
 /** @type {(verb: string, target: Target, more: import("../lib/command.js").Flags) => string} */

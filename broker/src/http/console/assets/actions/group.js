@@ -5,6 +5,7 @@ import { command } from "../lib/command.js";
 import { plural } from "../lib/format.js";
 import { loadStory } from "../lib/story.js";
 import { openAction } from "../ui/dialog.js";
+import { isUnfinished } from "../ui/fate.js";
 
 /** @import { Int } from "../types.js" */
 /** @typedef {{sub: {topic: string, name: string}, offset: Int, id: string}} FollowUp */
@@ -16,6 +17,7 @@ const EDITS = /** @type {const} */ ({
     verb: "Retry",
     done: "Retrying",
     effect: "will run again, with attempts reset. So will the dead parts of nested groups",
+    needsUnfinished: true,
   },
   cancel: {
     action: "cancel",
@@ -23,14 +25,21 @@ const EDITS = /** @type {const} */ ({
     verb: "Cancel",
     done: "Cancelling",
     effect: "will be cancelled, including running ones and nested groups",
+    needsUnfinished: false,
   },
 });
 
 /** @type {(kind: keyof typeof EDITS, followUp: FollowUp) => void} */
 export function editParts(kind, { sub, offset, id }) {
-  const { action, state, verb, done, effect } = EDITS[kind];
+  const { action, state, verb, done, effect, needsUnfinished } = EDITS[kind];
   const path = subscriptionPath(sub, "messages", "edit");
   const body = { action, offsets: [BigInt(offset)] };
+  /** Returns the number of parts to change. In its other states, the request would also change the follow-up. */
+  const countParts = async (/** @type {AbortSignal} */ signal) => {
+    const story = await loadStory(sub, offset, signal);
+    if (isUnfinished(story) === needsUnfinished) return story.parts?.[state] ?? 0;
+    throw new Error(`the follow-up has ${needsUnfinished ? "ended" : "been retried"} meanwhile, so nothing is changed`);
+  };
   openAction({
     title: `${verb} the ${state} parts`,
     intro: `The group of job ${id}. The follow-up stays as it is.`,
@@ -40,11 +49,12 @@ export function editParts(kind, { sub, offset, id }) {
     async preview(_, { signal }) {
       // The broker's preview refuses a token that lacks the right to a part's queue.
       await call("POST", path, { query: { preview: true }, body, signal });
-      const matched = (await loadStory(sub, offset, signal)).parts?.[state] ?? 0;
+      const matched = await countParts(signal);
       const parts = plural(matched, `${state} part`);
       return { text: `${parts} ${effect}.`, confirm: `${verb} ${parts}`, isPointless: Number(matched) === 0 };
     },
-    async run() {
+    async run(_, { signal }) {
+      await countParts(signal);
       const { changed } = await call("POST", path, { body });
       return changed > 0 ? `${done} the ${state} parts.` : `The group has no ${state} parts any more.`;
     },

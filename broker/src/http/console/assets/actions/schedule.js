@@ -108,7 +108,8 @@ function settingFields(schedule) {
   const hint = "A cron expression such as 0 9 * * 1-5, or an interval such as 5m.";
   const priority = String(schedule?.message?.priority ?? "none");
   return [
-    { name: "when", label: "When", value: when, hint, isRequired: true },
+    // With this name, the broker's refusal of an interval points to the field.
+    { name: "every", label: "When", value: when, hint, isRequired: true },
     { name: "zone", label: "Time zone", value: schedule?.time_zone ?? "", placeholder: "UTC", isHalf: true },
     { name: "priority", label: "Priority", value: priority, options: PRIORITIES, isHalf: true },
     { name: "missed", label: "Missed occurrences", value: schedule?.missed, options: MISSED, isHalf: true },
@@ -117,7 +118,7 @@ function settingFields(schedule) {
 }
 
 /** @type {(values: Values) => Settings} */
-function settings({ when, zone, missed, overlap, priority }) {
+function settings({ every: when, zone, missed, overlap, priority }) {
   // An interval may have spaces too, as in `1h 30m`, but it starts with a number and a unit.
   const isInterval = /^([\d.]+ ?[a-z]|P)/i.test(when) || /^\d+$/.test(when);
   return {

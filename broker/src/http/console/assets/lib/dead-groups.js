@@ -25,21 +25,26 @@ export const scopeOf = ({ filter, search, error_contains, since, until }) => ({
  * Returns the groups that are known so far.
  * @type {(visit: Visit, sub: {topic: string, name: string}, conditions: Conditions) => Promise<Tally>}
  */
-export const deadGroups = (visit, sub, conditions) =>
-  visit.latest("groups", async (signal, showPart) => {
+export function deadGroups({ query, latest }, sub, conditions) {
+  /** @type {(signal: AbortSignal, showPart: (tally: Tally) => void) => Promise<Tally>} */
+  const countAll = async (signal, showPart) => {
     /** @type {Tally} */
     const tally = { groups: new Map(), counted: 0, isComplete: false };
     for (let from = /** @type {Int | null} */ (0); from !== null;) {
-      const query = { ...scopeOf(conditions), from, by: "shape" };
+      const part = { ...scopeOf(conditions), from, by: "shape" };
       /** @type {{groups: DeadGroup[], next: Int | null}} */
-      const { groups, next } = await get(subscriptionPath(sub, "dead", "groups"), query, signal);
+      const { groups, next } = await get(subscriptionPath(sub, "dead", "groups"), part, signal);
       add(tally, groups);
       showPart(tally);
       from = next;
     }
     tally.isComplete = true;
     return tally;
-  });
+  };
+  // The times are those of the address, because one such as `2h ago` is another at each poll.
+  const subject = JSON.stringify({ ...scopeOf(conditions), since: query.since, until: query.until });
+  return latest("groups", countAll, subject);
+}
 
 /** @type {(tally: Tally, groups: DeadGroup[]) => void} */
 function add(tally, groups) {

@@ -1,7 +1,7 @@
 // Keeps costly values current. Pages hold no other copy of the broker's state between polls, because no count or
 // version tells reliably that a list has changed.
 //
-// A value is loaded again at each poll, but first rests in proportion to how long it took. So an open page keeps the
+// A value is loaded again at each poll, but first rests in proportion to how long it took. So each value keeps the
 // broker busy for at most a sixth of the time. If a value is slow enough to fall behind, `heldSince` reports that.
 
 import { redraw } from "./location.js";
@@ -11,7 +11,9 @@ import { redraw } from "./location.js";
  * @typedef {object} Entry
  * @property {Promise<void>} done
  * @property {{value: any, loadedAt: number} | null} shown The last whole value, or else the first part of one.
- * @property {number} restsUntil Infinite while it loads.
+ * @property {AbortController} loading
+ * @property {string | undefined} subject
+ * @property {number} restsUntil By `performance.now`, which no setting of the clock moves. Infinite while it loads.
  * @property {boolean} isSlow
  */
 
@@ -21,13 +23,16 @@ const SLOW_MS = 1_000;
 
 /** @type {Map<string, Entry>} */
 const entries = new Map();
-let loads = new AbortController();
 
-/** Abandons all values and their loads. */
-export function forgetValues() {
-  loads.abort();
-  loads = new AbortController();
-  entries.clear();
+/** Abandons the values and their loads. If only the page's parameters have changed, those with a subject stay. */
+export function forgetValues({ isSamePage } = { isSamePage: false }) {
+  for (const [name, { subject }] of entries) if (!isSamePage || subject === undefined) forget(name);
+}
+
+/** @param {string} name */
+function forget(name) {
+  entries.get(name)?.loading.abort();
+  entries.delete(name);
 }
 
 /**
@@ -39,11 +44,12 @@ export function valueLoader({ isPoll, signal }) {
   const used = [];
 
   /** @type {Visit["latest"]} */
-  async function latest(name, load) {
+  async function latest(name, load, subject) {
     // A drawing that was abandoned may be of another page, whose values have the same names.
     signal.throwIfAborted();
+    if (entries.get(name)?.subject !== subject) forget(name);
     const known = entries.get(name);
-    const entry = known && !(isPoll && Date.now() >= known.restsUntil) ? known : start(load, known);
+    const entry = known && !(isPoll && performance.now() >= known.restsUntil) ? known : start(load, subject, known);
     entries.set(name, entry);
     used.push(entry);
     try {
@@ -66,16 +72,22 @@ export function valueLoader({ isPoll, signal }) {
   return { latest, heldSince };
 }
 
-/** @type {(load: Parameters<Visit["latest"]>[1], previous?: Entry) => Entry} */
-function start(load, previous) {
-  const loadedAt = Date.now();
+/** @type {(load: Parameters<Visit["latest"]>[1], subject?: string, previous?: Entry) => Entry} */
+function start(load, subject, previous) {
+  const [loadedAt, startedAt, loading] = [Date.now(), performance.now(), new AbortController()];
   /** @type {Omit<Entry, "done">} */
-  const entry = { shown: previous?.shown ?? null, restsUntil: Infinity, isSlow: previous?.isSlow ?? false };
+  const entry = {
+    loading,
+    subject,
+    shown: previous?.shown ?? null,
+    restsUntil: Infinity,
+    isSlow: previous?.isSlow ?? false,
+  };
   const showPart = (/** @type {unknown} */ value) => void (entry.shown ??= { value, loadedAt });
-  const done = load(loads.signal, showPart).then((value) => {
-    const tookMs = Date.now() - loadedAt;
+  const done = load(loading.signal, showPart).then((value) => {
+    const tookMs = performance.now() - startedAt;
     entry.shown = { value, loadedAt };
-    entry.restsUntil = Date.now() + tookMs * REST_FACTOR;
+    entry.restsUntil = performance.now() + tookMs * REST_FACTOR;
     entry.isSlow = tookMs > SLOW_MS;
   });
   return Object.assign(entry, { done });

@@ -4,7 +4,10 @@ import { queryString } from "./api.js";
 
 /** @import { Query } from "./api.js" */
 
-/** The page listens here for `reload`, which fetches everything again, and `redraw`, which keeps costly values. */
+/**
+ * The page listens here for `reload`, which fetches everything again, for `redraw`, which keeps costly values, and for
+ * `acted`, which ends the choice of rows.
+ */
 export const events = new EventTarget();
 export const reload = () => void events.dispatchEvent(new Event("reload"));
 export const redraw = () => void events.dispatchEvent(new Event("redraw"));

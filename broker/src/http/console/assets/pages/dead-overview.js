@@ -26,7 +26,9 @@ export async function deadOverviewPage({ query, signal }) {
   ]);
   // A leader of the previous release does not report these.
   const orphans = overview.deleted_with_dead ?? [];
-  const orphanList = table(orphans, (sub) => `${sub.topic}/${sub.name}`, [
+  const text = (query.search ?? "").toLowerCase();
+  const matching = orphans.filter((sub) => subscriptionKey(sub).toLowerCase().includes(text));
+  const orphanList = table(matching, subscriptionKey, [
     {
       label: "Subscription",
       kind: "main",
@@ -36,7 +38,7 @@ export async function deadOverviewPage({ query, signal }) {
   ]);
   const total = orphans.reduce((sum, sub) => sum + Number(sub.dead), Number(overview.totals.dead));
   const nothing = query.search
-    ? empty("No subscription with dead letters matches")
+    ? empty(`No ${matching.length > 0 ? "existing " : ""}subscription with dead letters matches`)
     : empty(
         orphans.length > 0 ? "No existing subscription has dead letters" : "No dead letters",
         h("p", {}, "A message that runs out of attempts, is rejected or expires will appear here."),
@@ -48,7 +50,7 @@ export async function deadOverviewPage({ query, signal }) {
       { tools: searchBox("Search subscriptions"), isFlush: true },
       overview.matches > 0 ? [list, pager(overview.matches)] : nothing,
     ),
-    orphans.length > 0 && card("Of deleted subscriptions", { isFlush: true }, orphanList),
+    matching.length > 0 && card("Of deleted subscriptions", { isFlush: true }, orphanList),
   ];
   return { title: "Dead letters", content };
 }

@@ -3,7 +3,7 @@
 import { isOutage } from "../lib/api.js";
 import { h, patch } from "../lib/dom.js";
 import { errorText, sentence } from "../lib/format.js";
-import { redraw, reload } from "../lib/location.js";
+import { events, redraw, reload } from "../lib/location.js";
 import { field, values } from "./form.js";
 import { toast } from "./toast.js";
 import { actions, button, copyable, notice } from "./widgets.js";
@@ -103,6 +103,7 @@ export function openAction(action) {
       const done = await action.run(values(form), work);
       dialog.close();
       if (done) toast(done);
+      events.dispatchEvent(new Event("acted"));
       reload();
     } catch (error) {
       if (dialog.open) patch(outcome, notice("bad", refusalText(error, fields)));

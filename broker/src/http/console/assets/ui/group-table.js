@@ -7,6 +7,7 @@ import { h } from "../lib/dom.js";
 import { count, plural } from "../lib/format.js";
 import { current, hrefWith, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
+import { actOnMatches } from "./selection.js";
 import { table, tableFooter } from "./table.js";
 import { badge, button, card, choices, figure, muted, progress, time } from "./widgets.js";
 
@@ -46,7 +47,9 @@ export function groupsCard(sub, tally) {
   };
   const buttons = (/** @type {DeadGroup} */ group) => {
     const conditions = conditionsOf(group);
-    return conditions && button("Redrive", () => redrive({ sub, conditions, offsets: [] }), "small");
+    return (
+      conditions && button("Redrive", () => actOnMatches(() => redrive({ sub, conditions, offsets: [] })), "small")
+    );
   };
   const share = (/** @type {DeadGroup} */ group) =>
     h("div.meter", {}, figure(group.count), progress("Share", group.count, tally.counted, "bad"));

@@ -102,18 +102,22 @@ export const periodBar = (event) =>
   );
 
 /**
- * A button that acts on the chosen rows, or else on all matches. If a search has been typed and not applied, the user
- * expects other matches than the list has, so the button only applies it.
+ * Starts an action on the matches of the page's search. If a search has been typed and not applied, the user expects
+ * other matches than the list has, so this only applies it.
+ * @param {() => void} act
+ */
+export function actOnMatches(act) {
+  if (!isSearchPending()) return act();
+  applySearch();
+  toast("Your search had not been applied. Check the list, and then press the button again.");
+}
+
+/**
+ * A button that acts on the chosen rows, or else on all matches.
  * @type {(listing: Listing<unknown>, label: string, act: () => void, style?: string) => HTMLElement}
  */
-export function listButton({ chosen }, label, act, style = "") {
-  const onclick = () => {
-    if (chosen.size > 0 || !isSearchPending()) return act();
-    applySearch();
-    toast("Your search had not been applied. Check the list, and then press the button again.");
-  };
-  return button(label, onclick, `small.${style}`);
-}
+export const listButton = ({ chosen }, label, act, style = "") =>
+  button(label, () => (chosen.size > 0 ? act() : actOnMatches(act)), `small.${style}`);
 
 /**
  * Says which rows the buttons act on: the chosen ones, or else all that match.

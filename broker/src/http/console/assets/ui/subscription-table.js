@@ -6,12 +6,12 @@ import { statusBadge } from "./problems.js";
 import { table } from "./table.js";
 import { figure, link, muted } from "./widgets.js";
 
-/** @import { Row, Subscription } from "../types.js" */
+/** @import { Row } from "../types.js" */
 
 /** @type {(sub: {topic: string, name: string}, target?: string) => HTMLElement} */
 export const subscriptionLink = (sub, target = subscriptionHref(sub)) => link(target, muted(`${sub.topic}/`), sub.name);
 
-/** @param {Subscription} sub */
+/** @param {{topic: string, name: string}} sub */
 export const subscriptionKey = (sub) => `${sub.topic}/${sub.name}`;
 
 /** @param {Row} sub */

@@ -156,7 +156,9 @@ export function messagesIn(message: MessageJson): MessageJson[] {
 export function checkOptions(options: SendOptions): void {
   const unknown = Object.keys(options).find((name) => !OPTION_NAMES.includes(name));
   if (unknown !== undefined) throw new TypeError(`${unknown} is not an option of a message`);
-  if (options.unique && (options.idempotencyKey ?? undefined) === undefined)
+  // JavaScript callers may pass null.
+  const key: unknown = options.idempotencyKey;
+  if (options.unique && (key === undefined || key === null))
     throw new TypeError("a unique message needs an idempotencyKey");
   if (options.ttl !== undefined && toMs("ttl", options.ttl) === 0)
     throw new RangeError("ttl must be at least 1 ms; if the message's time has run out, do not send it");

@@ -85,7 +85,7 @@ function literalsOf(schema: unknown): unknown[] | undefined {
   if (!isObject(schema)) return undefined;
   const { type, typeName, values, value, literal } = definitionOf(schema);
   if (type !== "literal" && typeName !== "ZodLiteral") return undefined;
-  return Array.isArray(values) ? values : [value ?? literal];
+  return Array.isArray(values) ? (values as unknown[]) : [value ?? literal];
 }
 
 function fieldsOf(schema: Fields): Fields {

@@ -10,6 +10,7 @@ pub mod existence;
 pub mod losses;
 pub mod period;
 pub mod position;
+pub mod rates;
 pub mod replay;
 pub mod settings;
 pub mod topic_file;

@@ -11,6 +11,7 @@ mod groups;
 mod history;
 mod keys;
 mod ledger;
+mod lower_level;
 mod positions;
 mod prompts;
 mod push;

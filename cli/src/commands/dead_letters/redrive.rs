@@ -8,7 +8,7 @@ use millpond_client::{
 
 use super::search::find;
 use super::{FilterArgs, dry_run, named};
-use crate::admin::bulk;
+use crate::admin::{bulk, rates};
 use crate::args::{DryRunArgs, Kinds, WaitArgs};
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -37,7 +37,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
         false => EditAction::Redrive,
     };
     let mut job = args.selection.job(&args.topic, &args.subscription, action, format)?;
-    if let Some(rate) = args.rate {
+    if let Some(rate) = rates::fit(client, args.rate, format).await {
         job = job.rate_per_day(rate);
     }
     // Check that every named offset exists before redriving any.

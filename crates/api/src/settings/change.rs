@@ -186,7 +186,7 @@ pub fn round_rates<S: Settings>(change: &mut Change<S>) {
             let outdated = daily_rounding(per_day);
             change.roundings.retain(|text| *text != outdated);
             change.roundings.push(format!(
-                "the rate is rounded down to {}, because a rate per day needs version 0.4.0 and feature level 4",
+                "the rate is rounded down to {}, because a rate per day needs feature level 4",
                 rate::format(per_day / 24)
             ));
         }

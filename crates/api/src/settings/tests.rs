@@ -282,7 +282,7 @@ fn a_rate_per_day_is_exact_in_all_its_forms() {
 }
 
 #[test]
-fn a_rate_that_is_rounded_for_an_older_broker_gets_one_warning() {
+fn a_rate_that_is_rounded_for_a_lower_level_gets_one_warning() {
     let mut given = created(json!({"rate": "1/7s", "rate_per_key": "2/h"})).change;
     crate::settings::round_rates(&mut given);
     let rules = given.on_defaults().rules;

@@ -127,6 +127,27 @@ const fn arguments_bytes_max(method: u32) -> usize {
         // A dry run may carry a resend.
         ResendDeadLetter::NUMBER | DryRun::NUMBER => usize::MAX,
         CreateSchedule::NUMBER | UpdateSchedule::NUMBER => SCHEDULE_CALL_BYTES_MAX,
+        PurgeFinished::NUMBER => PURGE_CALL_BYTES_MAX,
         _ => CALL_BYTES_MAX,
+    }
+}
+
+/// A purge may name 1,000 tasks, of 200 bytes each.
+const PURGE_CALL_BYTES_MAX: usize = 256 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::basics::limits::NAME_BYTES_MAX;
+
+    #[test]
+    fn a_purge_may_name_the_most_tasks_with_the_longest_names() {
+        let decode = |count| {
+            let mut purge = PurgeFinished::new("tasks", "run", &[MessageOutcome::Acked]);
+            purge.tasks = Some(vec!["t".repeat(NAME_BYTES_MAX); count]);
+            Call::decode(PurgeFinished::NUMBER, &purge.encode())
+        };
+        assert!(matches!(decode(1_000), Ok(Call::PurgeFinished(_))));
+        assert!(matches!(decode(2_000), Err(DecodeError::Malformed)));
     }
 }

@@ -1,4 +1,4 @@
-//! Counts that depend on many rows. `tests/impact.rs` checks that the size of the steps changes none.
+//! Counts that depend on many rows. `tests/queries/impact.rs` checks that the size of the steps changes none.
 
 use millpond_protocol::OnLimit;
 use millpond_protocol::call::Impact;

@@ -132,7 +132,7 @@ tagged! {
         8 => published_at: Option<Timestamp>,
         /// The encoded message, or empty if it is corrupt. Parse it with [`MessageView::split`](crate::MessageView::split).
         9 => message: Bytes,
-        /// The UUID that consumers see. Empty if the broker is too old to report it.
+        /// The UUID that consumers see.
         10 => id: String,
         /// The failures that cost it no attempt.
         11 => outage_failures: Option<OutageFailures>,
@@ -182,7 +182,7 @@ tagged! {
         6 => rate_per_s: Option<u32>,
         /// The rate if it is not a whole number per second. It needs feature level 2.
         7 => rate_per_hour: Option<u64>,
-        /// Replaces `rate_per_hour` if the rate is not a whole number per hour. It needs version 0.4.0.
+        /// Replaces `rate_per_hour` if the rate is not a whole number per hour. It needs feature level 4.
         8 => rate_per_day: Option<u64>,
     }
 }
@@ -262,7 +262,7 @@ tagged! {
         /// The rate if it is not a whole number per second.
         11 => rate_per_hour: Option<u64>,
         /// The matches known so far, up to the bulk action's limit. A redrive counts them at its start, except those
-        /// that only reading the log can find. Brokers before 0.3 report 0.
+        /// that only reading the log can find.
         12 => total: u64,
         /// The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
         13 => rate_per_day: Option<u64>,
@@ -379,7 +379,7 @@ impl BulkEdit {
         self
     }
 
-    /// Limits the changes per hour. They are spread evenly. Older brokers accept only whole numbers per second.
+    /// Limits the changes per hour. They are spread evenly.
     #[must_use]
     pub fn rate_per_hour(mut self, rate: u64) -> Self {
         match u32::try_from(rate / 3_600) {
@@ -393,7 +393,7 @@ impl BulkEdit {
         }
     }
 
-    /// Limits the changes per day. They are spread evenly. Brokers before 0.4.0 accept only whole numbers per hour.
+    /// Limits the changes per day. They are spread evenly. Below feature level 4, only whole numbers per hour are kept.
     #[must_use]
     pub fn rate_per_day(mut self, rate: u64) -> Self {
         if rate.is_multiple_of(24) {

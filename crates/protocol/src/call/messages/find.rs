@@ -66,7 +66,7 @@ tagged! {
         5 => subscriptions: Vec<Fate>,
         /// The number of further ones.
         6 => more_subscriptions: u32,
-        /// The UUID that consumers see. Empty if the broker is too old to report it.
+        /// The UUID that consumers see.
         7 => id: String,
     }
 }

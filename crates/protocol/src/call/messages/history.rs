@@ -108,7 +108,7 @@ tagged! {
         7 => published_at: Option<Timestamp>,
         /// The encoded message, or empty if it is corrupt. Parse it with [`MessageView::split`](crate::MessageView::split).
         8 => message: Bytes,
-        /// The UUID that consumers see. Empty if the broker is too old to report it.
+        /// The UUID that consumers see.
         9 => id: String,
         /// The failures that cost it no attempt.
         10 => outage_failures: Option<OutageFailures>,
@@ -136,7 +136,7 @@ tagged! {
         8 => dry_run: bool,
         /// Only the messages that were finished at or after this time.
         9 => finished_since: Option<Timestamp>,
-        /// Only the message at this offset. It needs a broker of version 0.5.0.
+        /// Only the message at this offset.
         10 => offset: Option<Offset>,
     }
 }

@@ -9,7 +9,7 @@ tagged! {
 
 tagged! {
     /// The reply to [`ShowLogSpace`]. The first five figures are estimates that add up to the size of the log. With the
-    /// five from `result_bytes` on, which are 0 before version 0.4.0, they add up to the data directory.
+    /// five from `result_bytes` on, they add up to the data directory.
     #[non_exhaustive]
     pub struct LogSpace {
         /// The newest part of the log, which a restart or another member may replay. It cannot be compacted yet.

@@ -29,7 +29,7 @@ tagged! {
     pub struct Stats {
         /// Oldest first. They cover only the time for which the broker has been running.
         1 => points: Vec<StatsPoint>,
-        /// When the broker began to count, as after a restart. Its counters start there too. `None` before version 0.5.0.
+        /// When the broker began to count, as after a restart. Its counters start there too.
         2 => counted_since: Option<Timestamp>,
     }
 }

@@ -189,11 +189,11 @@ tagged! {
         19 => message_bytes: u64,
         /// Only the reply to [`ShowSchedule`] has it.
         20 => message: Option<ScheduledMessage>,
-        /// The message at `last_offset`. A broker of 0.3.0 does not report it.
+        /// The message at `last_offset`.
         21 => last_job: Option<ScheduledJob>,
         /// The reason why a slot that came now would be dropped as an overlap.
         22 => overlapping: Option<String>,
-        /// The task that its message names. A broker of 0.3.0 does not report it.
+        /// The task that its message names.
         23 => task: Option<String>,
     }
 }

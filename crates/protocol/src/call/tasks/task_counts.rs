@@ -22,7 +22,7 @@ tagged! {
         /// Whether to count the dead letters instead of the unfinished messages.
         3 => dead: bool,
         4 => from: Offset,
-        /// Only the messages that match. A broker before 0.5.0 refuses it.
+        /// Only the messages that match.
         5 => filter: Filter,
     }
 }

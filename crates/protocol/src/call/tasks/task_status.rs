@@ -87,7 +87,7 @@ tagged! {
         29 => runnable: u64,
         /// The settings in force that have no field above. [`Self::rules`] returns all of them.
         30 => other_rules: TaskRules,
-        /// When the broker began to count, as after a restart. `None` before version 0.5.0.
+        /// When the broker began to count, as after a restart.
         31 => counted_since: Option<Timestamp>,
     }
 }

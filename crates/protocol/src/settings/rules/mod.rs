@@ -181,7 +181,7 @@ rules! {
         /// on the order if there are rules about keys.
         23 => task_order(TaskOrder): TaskOrder,
         /// Replaces `rate_per_hour` by a rate per day. The broker reports it only if it is not a whole number per hour.
-        /// It needs version 0.4.0.
+        /// It needs feature level 4.
         24 => rate_per_day(u64): u64,
         /// Replaces `rate_per_key_per_hour` in the same way.
         25 => rate_per_key_per_day(u64): u64,

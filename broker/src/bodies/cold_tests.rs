@@ -47,7 +47,8 @@ impl ColdStorage {
 impl ColdFile {
     /// Caches the pages of a range, and returns the number of reads that this takes.
     fn load(&self, range: Range<u64>) -> u64 {
-        let (mut cache, page) = (self.cache.lock(), BLOCK_BYTES as u64);
+        let mut cache = self.cache.lock();
+        let page = BLOCK_BYTES as u64;
         let mut reads = 0;
         let mut is_reading = false;
         for nth in (range.start / page..range.end.div_ceil(page)).take(REQUEST_PAGES_MAX) {

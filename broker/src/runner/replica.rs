@@ -359,7 +359,8 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
 
     /// Moves the clock to `time` for a new leader epoch, unless its own time is more exact.
     fn begin_at(&mut self, time: Timestamp) {
-        let (mut status, own) = (self.replica.status.lock(), self.shard.now());
+        let mut status = self.replica.status.lock();
+        let own = self.shard.now();
         let is_wrong = match status.clock {
             // A time that has run on from a leader's may be late, but is never early.
             Some(_) => time.0.saturating_sub(own.0) > AGREEMENT_US,

@@ -41,7 +41,8 @@ impl Clones {
         member: MemberId,
         resident: Option<ProcessId>,
     ) -> Option<Suspicion> {
-        let (mut all, now) = (self.0.lock(), Instant::now());
+        let mut all = self.0.lock();
+        let now = Instant::now();
         all.retain(|_, calls| calls.is_recent());
         let is_displaced = match resident {
             Some(resident) => resident != caller.process,

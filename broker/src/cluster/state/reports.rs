@@ -97,7 +97,8 @@ impl Reports {
             io::Result::Ok((report, heard))
         };
         let outcome = outcome.and_then(decode);
-        let (mut contacts, now) = (self.contacts.lock(), Instant::now());
+        let mut contacts = self.contacts.lock();
+        let now = Instant::now();
         let (contact, counted_at) = contacts.entry(id).or_default();
         if contact.error.is_some() != outcome.is_err() {
             contact.streak = 0;

@@ -296,7 +296,8 @@ impl DiskMonitor {
 
     /// Measures the files of the data directory, and the space beside them. This blocks on disk I/O.
     pub(crate) fn read(&self) -> DiskReading {
-        let (latest, files) = (*self.latest.lock(), directory::measure(&self.directory));
+        let latest = *self.latest.lock();
+        let files = directory::measure(&self.directory);
         let space = space_of(&self.directory).unwrap_or(latest.space);
         reading(files, space, latest.reserve, &self.limits)
     }

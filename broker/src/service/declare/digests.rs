@@ -57,7 +57,8 @@ impl Digests {
     pub fn insert(&self, key: Key, declaration: Arc<Declaration>, text_bytes: usize) -> bool {
         let objects = 1 + declaration.wishes.len() + declaration.queues.len();
         let bytes = objects * OBJECT_BYTES + text_bytes * BYTES_PER_TEXT_BYTE;
-        let (mut entries, used_at) = (self.entries.lock(), Instant::now());
+        let mut entries = self.entries.lock();
+        let used_at = Instant::now();
         entries.retain(|_, entry| used_at < entry.used_at + IDLE_MAX);
         let has_room = entries.values().map(|it| it.bytes).sum::<usize>() + bytes <= self.bytes_max;
         if has_room {

@@ -186,7 +186,9 @@ impl Queue {
                 && topic.config.on_limit != OnLimit::RefusePublish
                 && self.subscriptions_of(topic).any(is_awaited)
                 && !self.has_room(topic, Usage::of(1, size));
-            let (topic, copy, is_copied) = (topic.id, topic.next, !can_stay && !would_evict);
+            let copy = topic.next;
+            let is_copied = !can_stay && !would_evict;
+            let topic = topic.id;
             if is_copied {
                 let retry = sub.retries.get(offset).unwrap_or_default();
                 let overrides = self.overrides(sub, offset, &retry).lasting();

@@ -30,7 +30,8 @@ impl Queue {
         let paused = self.scheduler.schedules.paused.iter();
         let old = paused.filter(move |(_, since)| now.ms_since(**since) > age_ms);
         old.filter_map(|(name, &since)| {
-            let (name, topic) = (&**name, self.schedule_topic(name)?);
+            let topic = self.schedule_topic(name)?;
+            let name = &**name;
             Some(SilentSchedule { name, topic, since })
         })
     }

@@ -63,7 +63,8 @@ impl Latencies {
     /// Records the time from the proposal of an entry until it was applied.
     pub fn record_commit(&self, bytes: usize, took: Duration) {
         let allowance = TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
-        let (mut state, took) = (self.0.lock(), took.saturating_sub(allowance));
+        let mut state = self.0.lock();
+        let took = took.saturating_sub(allowance);
         state.commits.record(took, Instant::now());
         let is_fast = |window: &Window| window.has_stayed_below(SLOW_MIN);
         state.has_been_fast |= is_fast(&state.commits) && is_fast(&state.shard_waits);
@@ -108,7 +109,8 @@ impl Latencies {
 
     /// Returns this leader's measurements, if it has kept being slow.
     pub fn slow_leader(&self, id: MemberId, write: Duration) -> Option<Leader> {
-        let (state, now) = (self.0.lock(), Instant::now());
+        let state = self.0.lock();
+        let now = Instant::now();
         let commit = (state.commits.at_least(now)).max(state.shard_waits.at_least(now));
         Some(Leader {
             id,

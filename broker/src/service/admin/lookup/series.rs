@@ -21,7 +21,8 @@ pub(super) struct Member<'a> {
 impl Series {
     /// Ends the earlier request of this name, which is the new one itself if a later one has overtaken it.
     pub fn join(&self, name: String, sequence: u64) -> Member<'_> {
-        let (mut latest, superseded) = (self.0.lock(), CancellationToken::new());
+        let mut latest = self.0.lock();
+        let superseded = CancellationToken::new();
         if latest.get(&name).is_some_and(|(other, _)| *other > sequence) {
             superseded.cancel();
         } else if let Some((_, earlier)) =

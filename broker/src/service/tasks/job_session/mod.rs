@@ -354,7 +354,8 @@ impl JobSession {
     /// Ends the session, whose client has not come back. Its leases run out, as those of any lost worker do.
     pub fn forget(&self) {
         self.end();
-        let (mut all, key) = (self.context.job_sessions.0.lock(), key(&self.caller, self.name));
+        let mut all = self.context.job_sessions.0.lock();
+        let key = key(&self.caller, self.name);
         if all.get(&key).is_some_and(|it| std::ptr::eq(&**it, self)) {
             all.remove(&key);
         }

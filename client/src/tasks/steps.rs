@@ -20,10 +20,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::ack_sends::step_calls::{CallId, CallState, Scope};
+use super::ack_sends::stored_sends::is_reserved;
 use super::ack_sends::{AckSends, SendsToStore};
 use super::job::{Effects, EffectsState, JobRecorder, TaskJob};
-use super::step_calls::{CallId, CallState, Scope};
-use super::stored_sends::is_reserved;
 use super::{Task, codec, saves};
 use crate::consumer::job::Job;
 use crate::consumer::outcome::{HandlerError, in_step};

@@ -6,9 +6,9 @@ use millpond_protocol::call::{OutageFailures, PartCounts, PartOf, SavedValueSumm
 use millpond_protocol::{Offset, Timestamp};
 use serde::Deserialize;
 
+use super::ack_sends::stored_sends::is_reserved;
 use super::calls::{self, ItemError};
 use super::codec::{NULL, members};
-use super::stored_sends::is_reserved;
 use crate::error::Error;
 
 /// Where a job stands.

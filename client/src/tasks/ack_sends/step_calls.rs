@@ -5,9 +5,9 @@ use std::thread::ThreadId;
 
 /// Identifies one call of a step's work. A step that has failed may have another.
 #[derive(Copy, Clone, PartialEq, Eq)]
-pub(super) struct CallId(usize);
+pub(in crate::tasks) struct CallId(usize);
 
-pub(super) struct StepCall {
+pub(in crate::tasks) struct StepCall {
     pub name: String,
     pub outer: Option<CallId>,
     /// A reading of the clock of the attempt's sends.
@@ -17,7 +17,7 @@ pub(super) struct StepCall {
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
-pub(super) enum CallState {
+pub(in crate::tasks) enum CallState {
     Running,
     Finished,
     Failed,
@@ -25,7 +25,7 @@ pub(super) enum CallState {
 
 /// The steps that a send or a save is made for.
 #[derive(Clone, Default)]
-pub(super) struct Scope {
+pub(in crate::tasks) struct Scope {
     pub inside: Option<CallId>,
     /// The steps that a spawned task may be working for, if that is unclear. Each stores its jobs, and none drops them.
     beside: Vec<CallId>,
@@ -34,7 +34,7 @@ pub(super) struct Scope {
 }
 
 #[derive(Default)]
-pub(super) struct StepCalls {
+pub(in crate::tasks) struct StepCalls {
     calls: Vec<StepCall>,
     handler: Option<Caller>,
 }

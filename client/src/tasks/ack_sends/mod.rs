@@ -7,6 +7,9 @@
 //! A stored job rejoins the order where the attempt reaches its owner. One that the attempt makes again takes the place of its
 //! stored twin. Twins are equal and have the same position, which tells steps and the rounds of a loop apart.
 
+pub(super) mod step_calls;
+pub(super) mod stored_sends;
+
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -16,9 +19,9 @@ use millpond_protocol::ack_and_publish::check_outputs;
 use millpond_protocol::call::SavedValue;
 use serde_json::{Value, json};
 
-use super::step_calls::{CallId, CallState, Scope, StepCalls};
+use self::step_calls::{CallId, CallState, Scope, StepCalls};
+use self::stored_sends::{Note, StoredSends, ranges_of};
 use super::stored_form;
-use super::stored_sends::{Note, StoredSends, ranges_of};
 use super::tree::JobTree;
 
 const FINGERPRINT_DIGITS: usize = 8;

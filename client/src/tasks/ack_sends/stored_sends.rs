@@ -15,8 +15,8 @@ use millpond_protocol::limits::SAVED_VALUE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::stored_form;
-use super::tree::JobTree;
+use crate::tasks::stored_form;
+use crate::tasks::tree::JobTree;
 
 /// Starts the saved names that are not the application's.
 const PREFIX: &str = "millpond:sends:";
@@ -28,13 +28,13 @@ const CHUNK_BYTES: usize = 16 << 10;
 const CHUNKS_MAX: usize = 120;
 
 /// Returns true if a saved value with this name holds sends.
-pub(super) fn is_reserved(name: &str) -> bool {
+pub(in crate::tasks) fn is_reserved(name: &str) -> bool {
     name.starts_with(PREFIX)
 }
 
 /// Finds the values that a save must replace.
 #[derive(Default)]
-pub(super) struct StoredSends {
+pub(in crate::tasks) struct StoredSends {
     /// The values once the next save has succeeded.
     texts: BTreeMap<String, String>,
     /// Those of them that the broker may lack.
@@ -43,7 +43,7 @@ pub(super) struct StoredSends {
 
 /// The sends that earlier attempts have stored.
 #[derive(Default)]
-pub(super) struct EarlierSends {
+pub(in crate::tasks) struct EarlierSends {
     pub jobs: Vec<JobTree>,
     pub notes: Vec<Note>,
     /// Stands for jobs that did not fit.
@@ -53,7 +53,7 @@ pub(super) struct EarlierSends {
 /// An item of the index. It has either a `name` or `unstored`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Note {
+pub(in crate::tasks) struct Note {
     /// The step or the value that has stored the jobs.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
@@ -139,7 +139,7 @@ impl StoredSends {
 }
 
 /// Returns the half-open ranges that cover these places.
-pub(super) fn ranges_of(mut places: Vec<usize>) -> Vec<(usize, usize)> {
+pub(in crate::tasks) fn ranges_of(mut places: Vec<usize>) -> Vec<(usize, usize)> {
     places.sort_unstable();
     let runs = places.chunk_by(|before, after| before + 1 == *after);
     runs.map(|run| (run[0], run[0] + run.len())).collect()

@@ -290,7 +290,10 @@ async fn a_large_unexpected_frame_is_refused_before_its_body_arrives() {
     for &kind in FrameType::ALL.iter().filter(large) {
         let frame_header = frame_header(kind as u8, body_bytes_max(kind) as u32, 0);
         let stranger = peer.dial(&broker).await.unwrap();
-        let mut wires = vec![RawStream::open(&stranger).await, raw.stream().await];
+        let mut wires = vec![RawStream::open(&stranger).await];
+        if kind != FrameType::Call {
+            wires.push(raw.stream().await);
+        }
         let (deliveries, opened) = raw.consumer("c").await;
         if ![FrameType::Acks, FrameType::Settle].contains(&kind) {
             wires.push(raw.settlements(&opened).await);
@@ -299,7 +302,7 @@ async fn a_large_unexpected_frame_is_refused_before_its_body_arrives() {
         if kind != FrameType::Publish {
             wires.push(raw.producer().await.0);
         }
-        if kind != FrameType::Request {
+        if ![FrameType::Request, FrameType::Call].contains(&kind) {
             wires.push(peer.connect(&broker).await.control);
         }
         for (nth, mut wire) in wires.into_iter().enumerate() {
@@ -340,7 +343,7 @@ async fn the_broker_stops_reading_requests_while_responses_are_unread() {
         while let Ok(written) = write(at).await {
             at += written.unwrap();
             if at == request.len() {
-                taken = taken + 1;
+                taken += 1;
                 at = 0;
                 assert!(taken < 40, "the broker read {taken} requests");
             }

@@ -27,8 +27,8 @@ pub async fn run(api: &Api, path: &str, request: &Value) -> Result<Job> {
         skipped += count(&page, "skipped")?;
         // The room in the topic caps the sum over all pages.
         let beyond = matched.saturating_sub(page["room"].as_u64().unwrap_or(u64::MAX));
-        matched = matched - beyond;
-        skipped = skipped + beyond;
+        matched -= beyond;
+        skipped += beyond;
         next = page["next"].as_u64();
     }
     let job = finish(api, path, request).await?;

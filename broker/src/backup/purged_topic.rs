@@ -201,7 +201,7 @@ impl PurgedTopic {
             let (view, _) = split.map_err(|_| BodyError::Gone(offset))?;
             run.messages = run.messages.slice(view.bytes().len()..);
             run.base = run.base.next();
-            run.count = run.count - 1;
+            run.count -= 1;
         }
         Ok(run.messages.clone())
     }

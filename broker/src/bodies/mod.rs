@@ -99,7 +99,7 @@ fn measure(messages: &[u8], count: u32, bytes: usize) -> (u32, usize) {
         if taken > 0 && messages.len() - after.len() > bytes {
             break;
         }
-        taken = taken + 1;
+        taken += 1;
         rest = after;
     }
     (taken, messages.len() - rest.len())

@@ -60,7 +60,7 @@ impl<'a> SavedMessages<'a> {
                 append(&self.directory.join(file), &object)?;
             }
             messages = rest;
-            self.seen.1 = self.seen.1 + 1;
+            self.seen.1 += 1;
         }
         Ok(())
     }

@@ -25,8 +25,8 @@ pub(super) fn fold(text: &[u8]) -> Folded {
                 _ => byte.to_ascii_lowercase(),
             };
             starts[written] = starts[read];
-            read = read + length;
-            written = written + 1;
+            read += length;
+            written += 1;
         }
         bytes.truncate(written);
         starts.truncate(written);

@@ -323,8 +323,8 @@ mod tests {
         while let Some(first) = outputs.try_recv() {
             let (results, end) = coalesce(first, &mut outputs, &mut settled);
             assert!(end.is_none());
-            writes = writes + 1;
-            reported = reported + results as u64;
+            writes += 1;
+            reported += results as u64;
         }
         assert_eq!((settled.upto, reported, writes), (RESULTS, RESULTS, 4));
         let refused = settled.refused.iter().map(|refused| refused.ordinal);

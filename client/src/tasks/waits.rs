@@ -118,7 +118,7 @@ impl Group {
                 let Some(waits) = self.open_waits() else {
                     return;
                 };
-                sequence = sequence + 1;
+                sequence += 1;
                 needs_poll = false;
                 polls.push(poll(&shared, waits, &name, sequence));
             }

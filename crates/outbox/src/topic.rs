@@ -217,8 +217,8 @@ impl Topic {
                     // An earlier message has ended the producer, and its receipt has the reason.
                     Err(_) => break,
                 };
-                next = next + 1;
-                in_flight_bytes = in_flight_bytes + bytes;
+                next += 1;
+                in_flight_bytes += bytes;
                 self.in_flight.push_back(InFlight { row: row.clone(), receipt, bytes });
             }
             let Some(oldest) = self.in_flight.front_mut() else {

@@ -80,7 +80,7 @@ pub fn parts(text: &str, headers_max: usize) -> Result<Vec<Part<'_>>, ShapeError
         let kind = token.kind();
         if kind == TokenKind::LeftSquareBracket && depth == 0 && is_line_start {
             section_start = now;
-            headers = headers + 1;
+            headers += 1;
             if headers > headers_max {
                 let line = now.lines + 1;
                 let limit = headers_max;

@@ -102,8 +102,8 @@ impl Queue {
             };
             let (config, held) = *limited.get_or_insert_with(|| (&topic.config, self.held(topic)));
             if !(held + added + new).exceeds(config) {
-                fitting = fitting + 1;
-                added = added + new;
+                fitting += 1;
+                added += new;
             }
         }
         let (config, held) = limited?;
@@ -136,32 +136,32 @@ impl Queue {
             if sum.messages >= max || !(left - sum).exceeds(config) {
                 break;
             }
-            left = left - sum;
-            max = max - sum.messages;
+            left -= sum;
+            max -= sum.messages;
             end = part_end;
         }
         for (offset, size) in topic.returned.messages(end..topic.first) {
             if max == 0 || !left.exceeds(config) {
                 return end;
             }
-            left = left - Usage::of(1, size);
-            max = max - 1;
+            left -= Usage::of(1, size);
+            max -= 1;
             end = offset + 1;
         }
         for (key, needed) in &self.measured(topic).blocks {
             // Pass over whole blocks while the rest is still too much; go through the last one message by message.
             let whole = self.held_in_block(topic, *key, needed);
             if whole.messages < max && (left - whole).exceeds(config) {
-                left = left - whole;
-                max = max - whole.messages;
+                left -= whole;
+                max -= whole.messages;
                 continue;
             }
             for (offset, counted) in self.held_messages(topic, *key) {
                 if max == 0 || !left.exceeds(config) {
                     break;
                 }
-                left = left - counted;
-                max = max - 1;
+                left -= counted;
+                max -= 1;
                 end = offset + 1;
             }
             break;

@@ -32,7 +32,7 @@ impl Queue {
         let mut through = from;
         let mut has_expired = false;
         for (digest, claim) in topic.claims.rows.range(from..).take(SWEEP_STEP_MAX) {
-            rows = rows + 1;
+            rows += 1;
             through = digest;
             match topic.keeps_claim_until(&claim, now, level, &self.pins) {
                 Some(until) => sweep.keep(until),

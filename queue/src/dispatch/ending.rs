@@ -108,7 +108,7 @@ fn next_step(
         let suspect = suspect.filter(|offset| (first..end).contains(offset));
         let end = suspect.unwrap_or(end);
         ending.from = end;
-        left = left - (end - first);
+        left -= end - first;
         let ranges = match is_suspect {
             true => &mut step.suspects,
             false => &mut step.released,

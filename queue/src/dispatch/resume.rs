@@ -152,12 +152,12 @@ impl Listing {
             let first = run.first.max(self.from);
             if run.session != session.id {
                 self.from = run.end;
-                passed = passed + 1;
+                passed += 1;
                 left -= u64::from(passed % PASSED_PER_LEASE == 0);
             } else if first < run.end {
                 let end = run.end.min(first + left);
                 self.from = end;
-                left = left - (end - first);
+                left -= end - first;
                 let names = (first..end).map(|offset| run.name_of(offset));
                 out.extend(names.filter(|name| !self.was_proposed(*name)));
                 if run.started_at.is_none() {

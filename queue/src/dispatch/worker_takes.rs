@@ -129,8 +129,8 @@ impl Queue {
                 turns.pop();
                 if candidate.capacity > 0 {
                     candidate.capacity -= 1;
-                    free = free - 1;
-                    bytes = bytes + candidate.average_bytes;
+                    free -= 1;
+                    bytes += candidate.average_bytes;
                     *allotted.entry((candidate.in_lanes, last_dealt, index)).or_default() += 1;
                     turns.push(Reverse((running + 1, last_dealt, index)));
                 }
@@ -144,8 +144,8 @@ impl Queue {
             let unused = count - self.serve_part(candidate.part, count, now, out);
             if unused > 0 {
                 candidate.capacity = 0;
-                free = free + unused;
-                bytes = bytes - u64::from(unused) * candidate.average_bytes;
+                free += unused;
+                bytes -= u64::from(unused) * candidate.average_bytes;
             }
         }
     }

@@ -143,7 +143,7 @@ impl FinishedCursor<'_> {
             if call.limit.is_some_and(|limit| count + more >= limit) {
                 break;
             }
-            count = count + more;
+            count += more;
             next = number + 1;
         }
         let rest = self.first_block(next).map(|number| Offset(number * BLOCK_OFFSETS));

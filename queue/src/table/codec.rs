@@ -221,7 +221,7 @@ impl<'a> Decoder<'a> {
         while byte & 0x80 != 0 {
             byte = *rest.first()?;
             rest = &rest[1..];
-            shift = shift + 7;
+            shift += 7;
             number |= u64::from(byte & 0x7f).checked_shl(shift)?;
         }
         self.0 = rest;

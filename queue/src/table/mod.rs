@@ -615,7 +615,7 @@ impl<K: Key, V: Row, H: Holder<V>> AnyTable for Table<K, V, H> {
                 if before >= Some(key) || K::unpack(key).pack() != key || rows.value().is_none() {
                     return false;
                 }
-                count = count + 1;
+                count += 1;
                 before = Some(key);
             }
             count == partition.len && count > 0

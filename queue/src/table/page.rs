@@ -73,7 +73,7 @@ impl PageWriter {
             self.first = key;
         }
         self.last = key;
-        self.rows = self.rows + 1;
+        self.rows += 1;
         let (word, bit) = KeyFilter::position(key);
         self.present[word] |= bit;
         let (high, low) = split(key);

@@ -526,8 +526,8 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
             if page.rows as usize > 2 * rows && kept < PAGES_MAX {
                 break;
             }
-            kept = kept - 1;
-            rows = rows + page.rows as usize;
+            kept -= 1;
+            rows += page.rows as usize;
         }
         kept
     }

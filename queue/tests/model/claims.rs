@@ -142,7 +142,7 @@ impl World {
 
     fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
-        self.records = self.records + 1;
+        self.records += 1;
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
         let place = RecordId { index: LogIndex(self.records), record: 0 };

@@ -272,8 +272,8 @@ impl Book {
                 offset >= first || !is_kept,
                 "a message that nobody has handled is deleted: {offset}"
             );
-            min = min + u64::from(is_kept);
-            max = max + u64::from(offset >= first);
+            min += u64::from(is_kept);
+            max += u64::from(offset >= first);
         }
         ensure!(
             first == 0 || !self.has_retention() || self.may_have_trimmed || ttl_ms.is_some(),

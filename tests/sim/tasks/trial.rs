@@ -37,7 +37,7 @@ impl Trial {
 
     fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
-        self.entries = self.entries + 1;
+        self.entries += 1;
         let place = RecordId { index: LogIndex(self.entries), record: 0 };
         self.queue.apply(place, self.now, record, &mut Vec::new())
     }

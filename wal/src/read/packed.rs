@@ -86,7 +86,7 @@ impl<F: StorageFile> Segment<F> {
                 return Ok(reached);
             }
             self.read_packed(location, usize::MAX, pool)?;
-            read = read + location.bytes();
+            read += location.bytes();
             reached = location.id.index;
         }
         Ok(self.last())

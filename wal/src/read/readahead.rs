@@ -62,7 +62,7 @@ impl ReadAhead {
         if chunk.visits == VISITS_MIN || (chunk.visits > 0 && chunk.last_page == page) {
             return None;
         }
-        chunk.visits = chunk.visits + 1;
+        chunk.visits += 1;
         chunk.last_page = page;
         match chunk.visits {
             VISITS_MIN => chunks.request(nth..nth + CHUNKS_MAX, now),

@@ -74,7 +74,7 @@ pub(super) fn read<S: Storage>(
                 }
                 used += RUN_BYTES + run.messages.len();
                 span.offset = run.end();
-                span.count = span.count - run.count;
+                span.count -= run.count;
                 let is_stuck = run.count == 0;
                 out.push((span.topic, detached(run)));
                 if is_stuck {

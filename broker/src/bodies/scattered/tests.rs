@@ -98,7 +98,7 @@ impl Store {
                 assert_eq!(run.messages, expected, "at {}", run.base);
                 assert_eq!(run.stamp.0, run.base.0 / BATCH * BATCH + 1);
                 span.offset = run.end();
-                span.count = span.count - run.count;
+                span.count -= run.count;
                 if span.count == 0 {
                     left.pop_front();
                 }

@@ -59,7 +59,7 @@ impl Observer {
             if self.elections > 0 {
                 node.reports.note_election(metrics.current_term);
             }
-            self.elections = self.elections + 1;
+            self.elections += 1;
             self.elected_term = metrics.current_term;
             tracing::info!(%leader, term = self.elected_term, "the cluster has a leader");
         }

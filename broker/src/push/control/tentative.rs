@@ -91,7 +91,7 @@ impl TentativePace {
         self.pace.start(now);
         if let Some(check) = self.check.as_mut().filter(|it| it.starts_left > 0) {
             check.starts.1 = now;
-            check.starts_left = check.starts_left - 1;
+            check.starts_left -= 1;
         }
     }
 

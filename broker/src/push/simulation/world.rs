@@ -187,7 +187,7 @@ impl World {
 
     fn apply(&mut self, record: &Record<'_>) -> Applied {
         self.now = self.now.next();
-        self.records = self.records + 1;
+        self.records += 1;
         let id = RecordId { index: LogIndex(self.records), record: 0 };
         self.queue.apply(id, self.now, record, &mut Vec::new())
     }

@@ -97,7 +97,7 @@ impl<'a> BodyReader<'a> {
         let skipped = (offset.0 - run.base.0) as u32;
         run.messages = skip_messages(&run.messages, skipped);
         run.base = offset;
-        run.count = run.count - skipped;
+        run.count -= skipped;
         Some(run.part(offset, 1, usize::MAX))
     }
 }

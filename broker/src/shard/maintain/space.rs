@@ -292,8 +292,8 @@ fn merge_length(sizes: &[Option<(u64, u64)>], bytes_max: u64) -> Option<usize> {
     let mut longest = None;
     let sizes = sizes.iter().map_while(|size| *size);
     for (count, (bytes, rows)) in (1..=MERGED_SEGMENTS_MAX).zip(sizes) {
-        total = total + bytes;
-        total_rows = total_rows + rows;
+        total += bytes;
+        total_rows += rows;
         largest = largest.max(bytes);
         if total > bytes_max || total_rows > MERGED_ROWS_MAX {
             break;

@@ -217,7 +217,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let stream = StreamId(taker.id);
         let consumer = self.takes.open.get_mut(&stream).and_then(|open| {
             open.is_waiting = false;
-            open.records = open.records + 1;
+            open.records += 1;
             open.consumer.clone()
         });
         let named = self.queue.named(consumer, record.clone());

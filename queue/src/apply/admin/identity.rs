@@ -62,7 +62,7 @@ impl Queue {
                 unused.push((topic, last));
             }
             cursor = (topic, Offset(end));
-            examined = examined + 1;
+            examined += 1;
         }
         for key in unused {
             self.identities.runs.delete(key);

@@ -49,7 +49,7 @@ impl Queue {
         let mut runs = 0;
         while let Some(run) = sub.next_unfinished_run(from..offsets.end) {
             from = run.end;
-            runs = runs + 1;
+            runs += 1;
             if is_removal && runs > REMOVED_RUNS_MAX {
                 break;
             } else if is_removal {

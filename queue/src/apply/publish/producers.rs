@@ -478,7 +478,7 @@ impl Queue {
     /// Ends the reservation of a record that is being applied. During a replay there is none.
     pub(crate) fn release_reservation(&mut self, publish: &PublishRecord<'_>) {
         if let Some(topic) = self.topics.get_mut(&publish.topic) {
-            topic.admitted = topic.admitted - reservation(publish);
+            topic.admitted -= reservation(publish);
             if topic.admitted.messages == 0
                 && std::mem::take(&mut topic.claims.is_debounce_admitted)
             {

@@ -68,7 +68,7 @@ impl Queue {
         }
         let tested_end = sorting.filter_map(Subscription::untested_from).fold(topic.next, u64::min);
         if tested_end < topic.next {
-            walk.left = walk.left - self.held_from(topic, tested_end);
+            walk.left -= self.held_from(topic, tested_end);
             walk.eviction.awaits_sorter = true;
         }
         self.finish_walk(walk, end.min(tested_end))
@@ -155,7 +155,7 @@ impl Queue {
 
 impl Walk<'_> {
     fn take(&mut self, freed: Usage, end: u64) {
-        self.left = self.left - freed;
+        self.left -= freed;
         self.steps_left -= freed.messages.max(1);
         self.eviction.end = end;
     }

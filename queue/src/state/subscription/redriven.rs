@@ -144,7 +144,7 @@ impl Returned {
         if self.offsets.remove(offset)
             && let Some(size) = self.sizes.remove(offset)
         {
-            self.trimmed = self.trimmed - Usage::of((offset < first).into(), size.into());
+            self.trimmed -= Usage::of((offset < first).into(), size.into());
         }
     }
 

@@ -215,9 +215,9 @@ impl Block {
             push_runs(&mut rewritten, cut.start - start, run.size());
             push_runs(&mut rewritten, cut.end - cut.start, 0);
             push_runs(&mut rewritten, end - cut.end, run.size());
-            self.total = self.total - Usage::of(cut.end - cut.start, run.size());
+            self.total -= Usage::of(cut.end - cut.start, run.size());
             start = end;
-            to = to + 1;
+            to += 1;
         }
         // A block never begins with a gap.
         let gaps = rewritten.iter().take_while(|run| from == 0 && run.size() == 0);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::iter::Sum;
-use std::ops::{Add, AddAssign, Range, Sub};
+use std::ops::{Add, AddAssign, Range, Sub, SubAssign};
 
 use millpond_protocol::{SubscriptionId, TopicConfig};
 
@@ -44,6 +44,12 @@ impl Add for Usage {
 impl AddAssign for Usage {
     fn add_assign(&mut self, other: Self) {
         *self = *self + other;
+    }
+}
+
+impl SubAssign for Usage {
+    fn sub_assign(&mut self, other: Self) {
+        *self = *self - other;
     }
 }
 
@@ -137,8 +143,8 @@ impl UsageCache {
 
     fn remove(&mut self, key: u64) {
         let block = self.blocks.remove(&key).unwrap_or_default();
-        self.sum.unfinished = self.sum.unfinished - block.unfinished;
-        self.sum.unclaimed = self.sum.unclaimed - block.unclaimed;
+        self.sum.unfinished -= block.unfinished;
+        self.sum.unclaimed -= block.unclaimed;
         for (id, bytes) in block.pinned {
             match self.sum.pinned.get_mut(&id) {
                 Some(sum) if *sum > bytes => *sum -= bytes,

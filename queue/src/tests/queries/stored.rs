@@ -15,7 +15,7 @@ fn walk(rig: &Rig, topic: TopicId, max: usize) -> (Vec<u64>, usize) {
         assert!(slice.messages.len() <= max.min(part.count as usize));
         offsets.extend(slice.messages.iter().rev().map(|one| one.offset.0));
         rest = slice.rest;
-        slices = slices + 1;
+        slices += 1;
     }
     (offsets, slices)
 }

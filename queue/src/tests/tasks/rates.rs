@@ -78,8 +78,8 @@ fn a_changed_rate_keeps_its_tokens_and_gains_none() {
                 (least..=most).contains(&count),
                 "{scope:?}, seed {seed}, step {step}: {count} of {waiting} jobs for {tokens} tokens"
             );
-            tokens = tokens - count as f64;
-            waiting = waiting - count;
+            tokens -= count as f64;
+            waiting -= count;
         }
     }
 }

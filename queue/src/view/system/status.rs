@@ -90,7 +90,7 @@ impl Queue {
             };
             let Some(topic) = self.topics.get(id).filter(|_| is_visible(name)) else {
                 rows.last = Some(name.clone());
-                own_work = own_work + 1;
+                own_work += 1;
                 continue;
             };
             if rows.topics.len() == rows.rows_max {
@@ -98,7 +98,7 @@ impl Queue {
                 return true;
             }
             rows.last = Some(name.clone());
-            own_work = own_work + ROW_WORK;
+            own_work += ROW_WORK;
             let view = self.budgeted_topic_view(*id, now, &mut rows.topic_budget);
             rows.topics.extend(view);
             let capacity = rows.rows_max - rows.subscriptions.len();

@@ -49,7 +49,7 @@ impl Checker {
         );
         require!(Backoff, self.now >= job.due, "job {no} started {} µs early", job.due - self.now);
         job.has_started = true;
-        job.deliveries = job.deliveries + 1;
+        job.deliveries += 1;
         job.started_at = self.now;
         Ok(())
     }

@@ -56,8 +56,8 @@ impl Handler for CountMatches {
             let room = move |queue: &Queue, _| Ok(queue.redrive_room(dead, &first_matches, target));
             count.room = query(context, room).await?.filter(|room| *room < limit);
             let excess = count.matched.saturating_sub(count.room.unwrap_or(u64::MAX));
-            count.matched = count.matched - excess;
-            count.skipped = count.skipped + excess;
+            count.matched -= excess;
+            count.skipped += excess;
         }
         Ok(count)
     }

@@ -21,7 +21,7 @@ async fn search(embedded: &EmbeddedBroker, query: MessageQuery) -> (Vec<u64>, u6
         let mut search = Search::start(context, &caller, call).await.unwrap();
         let page = search.fill_page().await.unwrap();
         offsets.extend(page.messages.iter().map(|found| found.offset.0));
-        bodies_read = bodies_read + search.bodies_read;
+        bodies_read += search.bodies_read;
         from = page.next;
         if from.is_none() {
             return (offsets, bodies_read);

@@ -59,7 +59,7 @@ impl Handler for CountFinished {
         loop {
             let slice = select(context, call.clone(), Queue::finished_to_count).await?;
             let count = slice.counted + slice.offsets.len() as u64;
-            counted.count = counted.count + count;
+            counted.count += count;
             counted.next = slice.next;
             let left = call.limit.map(|limit| limit - count);
             match slice.next.filter(|_| left != Some(0) && started.elapsed() < SCAN_TIME) {

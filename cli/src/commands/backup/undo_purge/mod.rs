@@ -202,7 +202,7 @@ impl Undo<'_> {
                 report.corrupt += 1;
             }
             from = offset.next();
-            index = index + 1;
+            index += 1;
             step(&meter, index, self.evidence.jobs).await;
         }
         if self.args.at.and(self.purged.end_at_moment).is_some() {
@@ -341,7 +341,7 @@ impl Undo<'_> {
                 step(&meter, sent, total).await;
             }
             from = offset.next();
-            index = index + 1;
+            index += 1;
         }
         Ok(())
     }

@@ -270,7 +270,7 @@ impl KeyCount<'_> {
             && self.reads_left > 0
             && let Some(offset) = jobs.next()
         {
-            self.reads_left = self.reads_left - 1;
+            self.reads_left -= 1;
             unread = unread.saturating_sub(1);
             let coalesce_key = sub.coalesce_key(offset, topic);
             if sub.awaits_run(offset, topic, self.now)

@@ -346,8 +346,8 @@ fn unescape(text: &mut [u8]) -> usize {
         if written < read {
             text.copy_within(read..read + plain, written);
         }
-        read = read + plain;
-        written = written + plain;
+        read += plain;
+        written += plain;
         let Some(letter) = text.get(read + 1) else {
             return written;
         };

@@ -25,7 +25,8 @@ mod observe;
 mod outbound;
 mod push;
 mod quic;
-#[cfg(all(test, repository))]
+#[cfg(test)]
+#[cfg(repository)]
 mod reference_tests;
 mod resources;
 mod runner;

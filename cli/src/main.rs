@@ -22,7 +22,8 @@ mod failure;
 mod global;
 mod output;
 mod process;
-#[cfg(all(test, repository))]
+#[cfg(test)]
+#[cfg(repository)]
 mod reference_tests;
 mod values;
 

@@ -11,7 +11,8 @@ mod content;
 #[cfg(test)]
 mod golden;
 pub mod group;
-#[cfg(all(test, repository))]
+#[cfg(test)]
+#[cfg(repository)]
 mod reference_tests;
 mod settings;
 mod wire;

@@ -3,9 +3,11 @@
 
 mod examples;
 mod groups;
-#[cfg(all(test, repository))]
+#[cfg(test)]
+#[cfg(repository)]
 mod reference;
-#[cfg(all(test, repository))]
+#[cfg(test)]
+#[cfg(repository)]
 mod runbooks;
 
 use std::ffi::OsString;

@@ -1,6 +1,7 @@
 //! The readiness and metrics of a relay, and the summary at its end.
 
-#[cfg(all(test, repository))]
+#[cfg(test)]
+#[cfg(repository)]
 mod reference_tests;
 
 use std::fmt::Display;

@@ -34,7 +34,7 @@ impl Queue {
         for (key, block) in topic.sizes.blocks(replay_from..topic.next) {
             let mut kept = Mask::starting_at(key, replay_from);
             if key * CHUNK < replay_from {
-                kept |= self.needed_mask(topic, key);
+                kept = kept | self.needed_mask(topic, key);
             }
             let counted = cache.blocks.get(&key).map(Needed::total);
             usage += block.sum(&kept) - counted.unwrap_or_default();

@@ -162,8 +162,7 @@ fn only_the_ack_that_finishes_a_message_stores_its_result() {
 fn a_replayed_message_does_not_show_the_result_of_its_earlier_run() {
     let mut jobs = Jobs::new(Rig::new(), 0);
     let topic = jobs.topic;
-    let mut patch = TopicPatch::default();
-    patch.retention_ms = Some(HOUR_MS);
+    let patch = TopicPatch { retention_ms: Some(HOUR_MS), ..TopicPatch::default() };
     jobs.rig.apply(&Record::TopicUpdate { topic, patch });
     let lease = jobs.start();
     jobs.ack(lease, "1");

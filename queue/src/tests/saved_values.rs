@@ -50,8 +50,7 @@ impl Jobs {
     fn begun() -> (Self, LeaseName) {
         let mut jobs = Self::new(Rig::new());
         let topic = jobs.topic;
-        let mut patch = TopicPatch::default();
-        patch.retention_ms = Some(HOUR_MS);
+        let patch = TopicPatch { retention_ms: Some(HOUR_MS), ..TopicPatch::default() };
         jobs.rig.apply(&Record::TopicUpdate { topic, patch });
         let lease = jobs.start();
         jobs.save(lease, "page", "1").unwrap();

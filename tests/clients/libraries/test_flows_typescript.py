@@ -35,6 +35,7 @@ def state_of(broker, sender):
     return Api(broker).ok("GET", f"/v1/messages/state?id={sent['id']}&wait=30s")
 
 
+@pytest.mark.timeout(400)  # `acks` runs the whole table of patterns in each mode.
 @pytest.mark.parametrize("name", ["acks", "groups", "sends", "steps"])
 def test_the_node_tests_pass(name):
     command = ["node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"]

@@ -121,8 +121,8 @@ impl Dispatcher<'_> {
         let last = outage.probe;
         let may_be_tried = self.sub.retries.waiting() > TRIED_IN_TURN_MAX;
         let was_untried = last.is_some_and(|it| it.delivery.0 == self.sub.delivery_base + 1);
-        let is_newest =
-            last.is_none_or(|it| draw.is_multiple_of(4) && it.offset.0 + NEAR_END < self.sorted_end);
+        let is_newest = last
+            .is_none_or(|it| draw.is_multiple_of(4) && it.offset.0 + NEAR_END < self.sorted_end);
         Some(PushProbe {
             position: match is_newest {
                 true => Position::Newest,

@@ -282,7 +282,7 @@ impl World {
                 self.planned.first = self.planned.messages.len() as u64;
                 self.commit();
             }
-            23 => self.crash(a % 2 == 0),
+            23 => self.crash(a.is_multiple_of(2)),
             _ => {
                 // However a schedule has been held up, it is examined again within ten seconds.
                 self.commit();

@@ -188,8 +188,8 @@ impl Witness {
                 continue;
             };
             let place = if role.is_idle {
-                let topic = record.outputs.iter().map(|it| it.topic);
-                let topic = topic.filter(|it| Some(*it) != self.ids().map(|ids| ids.0)).last();
+                let mut topics = record.outputs.iter().map(|it| it.topic);
+                let topic = topics.rfind(|it| Some(*it) != self.ids().map(|ids| ids.0));
                 self.idle_parts.push(topic.map(|topic| (topic, offset)));
                 Place::Idle(self.idle_parts.len() - 1)
             } else {

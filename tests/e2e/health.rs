@@ -106,8 +106,8 @@ async fn every_metric_family_is_present_and_counts() {
         "memory_used_bytes",
         "clock_behind_seconds",
     ] {
-        let has = |suffix| text.contains(&format!("# TYPE millpond_{family}{suffix} "));
-        assert!(has("") || has("_total"), "{family} is missing from\n{text}");
+        let described = format!("# TYPE millpond_{family} ");
+        assert!(text.contains(&described), "{family} is missing from\n{text}");
     }
     for (name, labels, at_least) in [
         ("dead_total", &["reason=\"max_attempts\""][..], 1.0),
@@ -125,7 +125,7 @@ async fn every_metric_family_is_present_and_counts() {
         let found = value(&text, name, labels);
         assert!(found >= Some(at_least), "{name} {labels:?}: {found:?} in\n{text}");
     }
-    assert!(text.contains("# TYPE millpond_published_total counter\n") && !text.contains("# EOF"));
+    assert!(text.ends_with("# EOF\n"));
     drop(taken);
     broker.shutdown().await.unwrap();
 }

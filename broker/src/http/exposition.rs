@@ -11,11 +11,18 @@ pub(super) enum Exposition {
     OpenMetrics,
     /// The Prometheus text format, version 0.0.4.
     Prometheus,
+    /// The Prometheus format for a request without `Accept`. The manual promises scripts
+    /// `# TYPE name counter` without the suffix and for `# EOF`, so it has both lines. To a
+    /// Prometheus parser they are a family without samples and a comment.
+    Compatible,
 }
 
 impl Exposition {
     /// Chooses OpenMetrics if the client names it and does not prefer plain text.
     pub(super) fn negotiate(headers: &HeaderMap) -> Self {
+        if !headers.contains_key(ACCEPT) {
+            return Self::Compatible;
+        }
         let open_metrics = quality(headers, "application/openmetrics-text").unwrap_or(0.0);
         let most_specific_first = ["text/plain", "text/*", "*/*"];
         let text = most_specific_first.iter().find_map(|range| quality(headers, range));
@@ -29,7 +36,7 @@ impl Exposition {
     pub(super) const fn content_type(self) -> &'static str {
         match self {
             Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
-            Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
+            Self::Prometheus | Self::Compatible => "text/plain; version=0.0.4; charset=utf-8",
         }
     }
 
@@ -45,11 +52,14 @@ impl Exposition {
             let is_counter =
                 |next: &&str| next.starts_with("# TYPE ") && next.ends_with(" counter");
             if let Some((name, help)) = help
-                && lines.next_if(is_counter).is_some()
+                && let Some(type_line) = lines.next_if(is_counter)
             {
+                if self == Self::Compatible {
+                    out.extend([type_line, "\n"]);
+                }
                 out.extend(["# HELP ", name, "_total ", help, "\n"]);
                 out.extend(["# TYPE ", name, "_total counter\n"]);
-            } else if line != "# EOF" {
+            } else if line != "# EOF" || self == Self::Compatible {
                 out.extend([line, "\n"]);
             }
         }
@@ -72,12 +82,12 @@ fn quality(headers: &HeaderMap, range: &str) -> Option<f32> {
 
 #[cfg(test)]
 mod tests {
-    use super::Exposition::{OpenMetrics, Prometheus};
+    use super::Exposition::{Compatible, OpenMetrics, Prometheus};
     use super::*;
 
     #[test]
     fn open_metrics_is_chosen_only_when_preferred() {
-        assert_eq!(Exposition::negotiate(&HeaderMap::new()), Prometheus);
+        assert_eq!(Exposition::negotiate(&HeaderMap::new()), Compatible);
         for (accept, expected) in [
             ("*/*", Prometheus),
             ("", Prometheus),
@@ -104,6 +114,10 @@ mod tests {
         let source = format!("{gauge}# HELP c Calls\n# TYPE c counter\nc_total 2\n# EOF\n");
         let counter = "# HELP c_total Calls\n# TYPE c_total counter\nc_total 2\n";
         assert_eq!(OpenMetrics.convert(source.clone()), source);
-        assert_eq!(Prometheus.convert(source), format!("{gauge}{counter}"));
+        assert_eq!(Prometheus.convert(source.clone()), format!("{gauge}{counter}"));
+        assert_eq!(
+            Compatible.convert(source),
+            format!("{gauge}# TYPE c counter\n{counter}# EOF\n")
+        );
     }
 }

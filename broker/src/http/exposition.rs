@@ -12,7 +12,7 @@ pub(super) enum Exposition {
     /// The Prometheus text format, version 0.0.4.
     Prometheus,
     /// The Prometheus format for a request without `Accept`. The manual promises scripts
-    /// `# TYPE name counter` without the suffix and for `# EOF`, so it has both lines. To a
+    /// `# TYPE name counter` without the suffix, and `# EOF`, so it has both lines. To a
     /// Prometheus parser they are a family without samples and a comment.
     Compatible,
 }

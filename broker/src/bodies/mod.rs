@@ -273,7 +273,7 @@ impl<S: Storage> Bodies<S> {
     }
 }
 
-/// Performs [`Bodies::read`] on the log, bypassing the cache. Blocks.
+/// Performs `Bodies::read` on the log, bypassing the cache. Blocks.
 pub fn read_log<S: Storage>(
     reader: &LogReader<S>,
     topic: TopicId,

@@ -51,12 +51,13 @@ fn a_rate_per_day_is_rounded_with_a_warning_and_applies_once() {
     for line in [
         apply.as_str(),
         "subscription create rated billing --rate 1/7s",
-        "subscription create rated billing --rate 1/7s --if-not-exists",
         "subscription update rated billing --rate 1/7s",
     ] {
         let run = server.good(line);
         assert!(run.err.contains("rounded down to 514/h"), "{line}: {run:?}");
     }
+    // This fails if the settings differ, and warns of nothing because it changes nothing.
+    server.good("subscription create rated billing --rate 1/7s --if-not-exists");
     assert_eq!(server.json(&format!("{apply} --dry-run"))["changes"], json!([]));
     runtime.block_on(broker.shutdown()).unwrap();
 }

@@ -169,8 +169,8 @@ async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Fa
         RequestCommand::Alerts(command) => alerts::run(command, &client, format).await,
         RequestCommand::Status(args) => status::run(&args, &client, format).await,
     };
-    client.close().await;
-    result
+    let closed = client.close().await;
+    result.and(closed.map_err(Failure::from))
 }
 
 /// Finds the output format in a command line that clap could not parse.

@@ -158,7 +158,7 @@ async fn connect(broker: &Broker) -> Client {
     Client::builder().ca_file(broker.data.join("tls").join("ca.pem")).connect(&url).await.unwrap()
 }
 
-async fn publish(producer: Producer, size: usize, published: Arc<AtomicU64>) {
+async fn publish(mut producer: Producer, size: usize, published: Arc<AtomicU64>) {
     let payload = Bytes::from(vec![7; size]);
     loop {
         // Backpressure errors are expected here.

@@ -315,7 +315,7 @@ fn peek_from(broker: &Broker, mut from: Offset) -> Vec<PeekedMessage> {
             from = page.next;
             more = page.more;
         }
-        client.close().await;
+        client.close().await.expect("no failure is left unreported");
         messages
     })
 }

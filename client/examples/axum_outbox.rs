@@ -58,7 +58,7 @@ async fn main() -> anyhow::Result<()> {
     tokio::try_join!(async { anyhow::Ok(server.await?) }, async {
         Ok(worker.run_until(ctrl_c()).await?)
     })?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 

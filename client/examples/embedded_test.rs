@@ -34,7 +34,7 @@ pub async fn a_failed_order_is_retried() -> anyhow::Result<()> {
     assert_eq!((second.json::<u32>()?, second.attempt()), (42, 2));
     second.ack().await?;
 
-    client.close().await;
+    client.close().await?;
     broker.shutdown().await?;
     Ok(())
 }

@@ -18,7 +18,7 @@ async fn main() -> anyhow::Result<()> {
     let producer = client.producer("orders").open().await?;
     let done = Message::new("imported").with_idempotency_key(&path);
     send_patiently(&producer, done).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 
@@ -34,7 +34,7 @@ pub async fn import_to_the_end(client: &Client, id: &str, text: &str) -> Result<
 }
 
 async fn import(client: &Client, id: &str, text: &str) -> Result<(), Error> {
-    let producer = client.producer("orders").id(id).open().await?;
+    let mut producer = client.producer("orders").id(id).open().await?;
     let stored = producer.last_sequence().0;
     for (number, line) in (1..).zip(text.lines()).skip(stored as usize) {
         let message = Message::new(line.to_owned());

@@ -37,7 +37,7 @@ pub async fn an_order_that_always_fails_is_dead_within_a_day() -> anyhow::Result
     assert_eq!((order.state, order.failures), (Some(MessageState::Dead), 16));
 
     worker.abort();
-    client.close().await;
+    client.close().await?;
     broker.shutdown().await?;
     Ok(())
 }

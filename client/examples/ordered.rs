@@ -43,7 +43,7 @@ pub async fn apply_entries() -> anyhow::Result<Vec<String>> {
     }
 
     ledger.close().await;
-    client.close().await;
+    client.close().await?;
     broker.shutdown().await?;
     Ok(applied)
 }

@@ -71,7 +71,7 @@ pub async fn survive_an_outage() -> anyhow::Result<Vec<JobSummary>> {
     let statuses = report(&jobs).await?;
 
     worker.stop().await?;
-    client.close().await;
+    client.close().await?;
     broker.shutdown().await?;
     Ok(statuses)
 }

@@ -63,7 +63,7 @@ fn can_resume(error: &Error) -> bool {
 }
 
 async fn relay_rows(client: &Client, outbox: &Outbox) -> anyhow::Result<()> {
-    let producer = client.producer("orders").open().await?;
+    let mut producer = client.producer("orders").open().await?;
     loop {
         let rows = outbox.rows().await?;
         if rows.is_empty() {

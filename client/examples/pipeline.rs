@@ -21,7 +21,7 @@ async fn main() -> anyhow::Result<()> {
         }
     };
     eprintln!("{:?}", work(&client, ctrl_c).await?);
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 

@@ -18,7 +18,7 @@ struct Order {
 async fn main() -> anyhow::Result<()> {
     let client = Client::from_env().await?;
     publish(&client).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 
@@ -27,7 +27,7 @@ pub async fn publish(client: &Client) -> anyhow::Result<()> {
     let policy = SubscriptionConfig { max_attempts: 5, ..SubscriptionConfig::default() };
     client.ensure_subscription("orders", "billing", policy, StartAt::Earliest).await?;
 
-    let producer = client.producer("orders").open().await?;
+    let mut producer = client.producer("orders").open().await?;
     let message = Message::json(&Order { id: 1, cents: 250 })?
         .key("customer-7")
         .header("source", "checkout")

@@ -12,7 +12,7 @@ use millpond_client::{
 async fn main() -> anyhow::Result<()> {
     let client = Client::from_env().await?;
     fail_and_redrive(&client).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 

@@ -44,6 +44,6 @@ async fn main() -> anyhow::Result<()> {
         }
     };
     client.task_worker(tasks).run(shutdown).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }

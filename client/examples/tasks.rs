@@ -112,7 +112,7 @@ async fn main() -> anyhow::Result<()> {
         Ok(())
     };
     tokio::try_join!(ordering, work(&client, ctrl_c))?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 

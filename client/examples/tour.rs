@@ -23,7 +23,7 @@ pub async fn run() -> Result<()> {
     import_twice(&client).await?;
 
     eprintln!("2. The log: every acknowledged message is on disk");
-    client.close().await;
+    client.close().await?;
     let broker = broker.restart().await?;
     let client = broker.client().await?;
     let stored = client.topic("orders").await?.next;
@@ -36,7 +36,7 @@ pub async fn run() -> Result<()> {
     billing.close().await;
     wait_for_room(&client).await?;
 
-    client.close().await;
+    client.close().await?;
     Ok(broker.shutdown().await?)
 }
 
@@ -122,7 +122,7 @@ async fn wait_for_room(client: &Client) -> Result<()> {
         .create(SubscriptionConfig::default(), StartAt::Earliest)
         .open()
         .await?;
-    let producer = client.producer("mail").open().await?;
+    let mut producer = client.producer("mail").open().await?;
     producer.send(Message::new("first")).await?;
 
     let second = producer.enqueue(Message::new("second")).await?;

@@ -24,7 +24,7 @@ async fn main() -> anyhow::Result<()> {
     let stats = work(&client, ctrl_c).await?;
     eprintln!("{stats:?}");
     report_dead_letters(&client).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 

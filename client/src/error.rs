@@ -161,7 +161,7 @@ pub enum Error {
         /// The reason.
         cause: String,
     },
-    /// [`flush`](crate::Producer::flush) found messages that a temporary error has kept from being stored. The others may
+    /// [`flush`](crate::Producer::flush) or a `close` found messages that a temporary error has kept from being stored. The others may
     /// be stored, so its class is `Ambiguous`.
     #[error("some of the flushed messages were not stored: {cause}")]
     #[non_exhaustive]

@@ -143,6 +143,7 @@ mod error;
 pub mod limits;
 mod message;
 mod transport;
+mod unreported;
 
 // The documentation lists the methods of `Client` in the order of these modules. Blank lines keep rustfmt from sorting them.
 mod producer;

@@ -66,7 +66,9 @@ pub const DNS_REFRESH_WAIT: Duration = Duration::from_millis(500);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default time that a message may wait for credit, and then for its ack, while no earlier message gets one.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout of each step of closing a client: consumers, producers, and the final packets.
+/// How long a message that was written just before its send timeout may still get its response.
+pub(crate) const RESPONSE_WAIT: Duration = Duration::from_secs(2);
+/// How long a closing client waits for its consumers, and at the end for its final packets.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The part of [`CLOSE_TIMEOUT`] in which the application may still settle the deliveries that it holds.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);

@@ -299,7 +299,7 @@ async fn closing_the_client_tells_the_broker() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let other = client.clone();
-    with_timeout(client.close()).await;
+    with_timeout(client.close()).await.unwrap();
     let reason = with_timeout(connection.connection.closed()).await;
     assert!(matches!(reason, quinn::ConnectionError::ApplicationClosed(_)), "{reason:?}");
     assert_eq!(other.ping().await, Err(Error::Closed));

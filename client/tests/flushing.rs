@@ -1,22 +1,19 @@
-//! Tests which failures a producer's `flush` reports, and to whom.
+//! Tests which failures a `flush` or a `close` reports, and to whom.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use millpond_client::{Client, Error, Message, Producer};
+use millpond_client::{Client, Error, ErrorCode, Message, Producer, WireError};
 use millpond_protocol::frame::FrameType;
 use millpond_protocol::hot::AckKind;
-use tokio::runtime::Handle;
-use tokio::sync::Barrier;
-use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::fake::{Duplex, FakeBroker, FakeConnection, WIDE, with_timeout};
 
 /// A producer that waits in vain to be reopened, so that every message times out unsent.
 struct CutOff {
-    producer: Arc<Producer>,
-    _open: (FakeBroker, Client, FakeConnection, Duplex),
+    client: Client,
+    producer: Producer,
+    _open: (FakeBroker, FakeConnection, Duplex),
 }
 
 async fn cut_off() -> CutOff {
@@ -27,10 +24,10 @@ async fn cut_off() -> CutOff {
     let (producer, (_, mut stream)) = tokio::join!(opening, connection.producer(0, WIDE));
     stream.end_producer(stream.handle, None).await;
     stream.read(FrameType::OpenProducer).await;
-    CutOff { producer: Arc::new(producer.unwrap()), _open: (broker, client, connection, stream) }
+    CutOff { client, producer: producer.unwrap(), _open: (broker, connection, stream) }
 }
 
-async fn enqueue(producer: &Producer) {
+async fn enqueue(producer: &mut Producer) {
     drop(producer.enqueue(Message::new("m")).await.unwrap());
 }
 
@@ -41,94 +38,50 @@ async fn fail_one(producer: &Producer) {
 }
 
 #[tokio::test]
-async fn every_flush_that_waits_for_a_failed_message_fails() {
-    let CutOff { producer, _open } = cut_off().await;
-    let request = async || {
-        enqueue(&producer).await;
-        producer.flush().await
-    };
-    let results = with_timeout(join_all((0..20).map(|_| request()))).await;
-    assert!(results.iter().all(Result::is_err), "{results:?}");
-}
-
-#[tokio::test]
-async fn a_task_learns_of_its_failure_even_if_another_has_flushed_first() {
-    let CutOff { producer, _open } = cut_off().await;
-    let step = Arc::new(Barrier::new(21));
-    let mut tasks = JoinSet::new();
-    for nth in 0..20 {
-        let producer = Arc::clone(&producer);
-        let step = Arc::clone(&step);
-        tasks.spawn(async move {
-            enqueue(&producer).await;
-            step.wait().await;
-            step.wait().await;
-            let first = match nth % 2 {
-                0 => producer.flush().await,
-                _ => Producer::clone(&producer).flush().await,
-            };
-            (first.is_err(), producer.flush().await)
-        });
+async fn each_clone_learns_of_its_failure_once_even_if_another_has_flushed_first() {
+    let CutOff { mut producer, _open, .. } = cut_off().await;
+    let mut clones = vec![producer.clone(); 20];
+    for clone in &mut clones {
+        enqueue(clone).await;
     }
-    step.wait().await;
-    with_timeout(producer.flush()).await.unwrap_err();
-    step.wait().await;
-    assert_eq!(tasks.join_all().await, vec![(true, Ok(())); 20]);
+    assert_eq!(with_timeout(producer.flush()).await, Ok(()), "it has no message of its own");
+    for clone in &mut clones {
+        clone.flush().await.unwrap_err();
+        assert_eq!(clone.flush().await, Ok(()));
+    }
 }
 
 #[tokio::test]
-async fn a_thread_learns_of_its_failure_even_if_another_has_flushed_first() {
-    let CutOff { producer, _open } = cut_off().await;
-    let step = Arc::new(Barrier::new(2));
-    let runtime = Handle::current();
-    let shared = Arc::clone(&producer);
-    let own_step = Arc::clone(&step);
-    let thread = std::thread::spawn(move || {
-        runtime.block_on(async {
-            enqueue(&shared).await;
-            own_step.wait().await;
-            own_step.wait().await;
-            shared.flush().await
-        })
-    });
-    step.wait().await;
+async fn the_next_flush_reports_what_a_dropped_clone_has_left_unreported() {
+    let CutOff { mut producer, _open, .. } = cut_off().await;
+    fail_one(&producer.clone()).await;
+    assert_eq!(producer.flush().await, Ok(()));
+
+    enqueue(&mut producer.clone()).await;
     with_timeout(producer.flush()).await.unwrap_err();
-    step.wait().await;
-    let flushed = spawn_blocking(move || thread.join().unwrap());
-    with_timeout(flushed).await.unwrap().unwrap_err();
-}
+    assert_eq!(producer.flush().await, Ok(()));
 
-#[tokio::test]
-async fn a_new_clone_skips_only_the_failures_that_a_caller_has_been_given() {
-    let CutOff { producer, _open } = cut_off().await;
-    let flush_a_clone = async || Producer::clone(&producer).flush().await;
-    fail_one(&producer).await;
-    assert_eq!(flush_a_clone().await, Ok(()));
-
-    let sender = Arc::clone(&producer);
-    let unwatched = tokio::spawn(async move { enqueue(&sender).await });
-    unwatched.await.unwrap();
-    fail_one(&producer).await;
-    flush_a_clone().await.unwrap_err();
-    assert_eq!(flush_a_clone().await, Ok(()));
-    // The original is older than these failures, and has not reported them.
-    producer.flush().await.unwrap_err();
+    let mut dropped_later = producer.clone();
+    enqueue(&mut dropped_later).await;
+    fail_one(&dropped_later).await;
+    drop(dropped_later);
+    producer.clone().flush().await.unwrap_err();
 }
 
 #[tokio::test]
 async fn the_receipt_of_a_reported_failure_does_not_hide_a_later_one() {
-    let CutOff { producer, _open } = cut_off().await;
+    let CutOff { mut producer, _open, .. } = cut_off().await;
     let old = producer.try_send(Message::new("m")).unwrap();
     with_timeout(producer.flush()).await.unwrap_err();
-    enqueue(&producer).await;
+    enqueue(&mut producer).await;
     fail_one(&producer).await;
     old.await.unwrap_err();
-    Producer::clone(&producer).flush().await.unwrap_err();
+    producer.close().await.unwrap_err();
 }
 
 #[tokio::test]
 async fn the_error_of_a_flush_is_not_retriable_and_names_its_cause() {
-    let CutOff { producer, _open } = cut_off().await;
+    let CutOff { mut producer, _open, .. } = cut_off().await;
     let receipt = producer.try_send(Message::new("m")).unwrap();
     let error = with_timeout(producer.flush()).await.unwrap_err();
     let cause = receipt.await.unwrap_err();
@@ -138,32 +91,63 @@ async fn the_error_of_a_flush_is_not_retriable_and_names_its_cause() {
 }
 
 #[tokio::test]
-async fn a_flush_on_a_fenced_producer_fails_for_every_task() {
+async fn a_flush_on_a_fenced_producer_fails_for_every_clone_with_a_message() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let opening = client.producer("orders").id("import").open();
     let (producer, (_, mut stream)) = tokio::join!(opening, connection.producer(0, WIDE));
-    let producer = Arc::new(producer.unwrap());
-    enqueue(&producer).await;
+    let mut producer = producer.unwrap();
+    enqueue(&mut producer).await;
     stream.publish().await;
     stream.ack(1, 0, 1, AckKind::Appended).await;
     assert_eq!(with_timeout(producer.flush()).await, Ok(()));
 
-    let enqueued = Arc::new(Barrier::new(6));
-    let mut tasks = JoinSet::new();
-    for _ in 0..5 {
-        let producer = Arc::clone(&producer);
-        let enqueued = Arc::clone(&enqueued);
-        tasks.spawn(async move {
-            enqueue(&producer).await;
-            enqueued.wait().await;
-            producer.flush().await
-        });
+    let mut clones = vec![producer; 5];
+    for clone in &mut clones {
+        enqueue(clone).await;
     }
-    enqueued.wait().await;
-    let code = Error::Fenced.code().unwrap();
-    let fenced = millpond_client::WireError::new(code, "another one was opened");
+    let fenced = WireError::new(ErrorCode::ProducerFenced, "another one was opened");
     stream.end_producer(stream.handle, Some(fenced)).await;
-    let results = with_timeout(tasks.join_all()).await;
+    let results = with_timeout(join_all(clones.iter_mut().map(Producer::flush))).await;
     assert_eq!(results, vec![Err(Error::Fenced); 5]);
+}
+
+#[tokio::test]
+async fn closing_a_producer_reports_the_failures_of_every_clone() {
+    let CutOff { client, producer, _open } = cut_off().await;
+    let mut other = producer.clone();
+    enqueue(&mut other).await;
+    with_timeout(producer.close()).await.unwrap_err();
+    other.flush().await.unwrap_err();
+    assert_eq!(with_timeout(client.close()).await, Ok(()));
+}
+
+#[tokio::test]
+async fn closing_a_client_reports_the_failure_of_a_dropped_producer() {
+    let CutOff { client, mut producer, _open } = cut_off().await;
+    enqueue(&mut producer).await;
+    drop(producer);
+    let closed = with_timeout(client.close()).await;
+    assert!(matches!(closed, Err(Error::FlushFailed { .. })), "{closed:?}");
+}
+
+#[tokio::test]
+async fn a_close_does_not_repeat_a_failure_that_a_caller_has_been_given() {
+    let CutOff { client, mut producer, _open } = cut_off().await;
+    enqueue(&mut producer).await;
+    with_timeout(producer.flush()).await.unwrap_err();
+    fail_one(&producer).await;
+    assert_eq!(with_timeout(client.close()).await, Ok(()));
+    assert_eq!(producer.close().await, Ok(()));
+}
+
+#[tokio::test]
+async fn a_client_closes_at_the_send_timeout_if_its_broker_never_responds() {
+    let broker = FakeBroker::start();
+    let (client, connection) = broker.connected().await;
+    let opening = client.producer("orders").send_timeout(Duration::from_millis(200)).open();
+    let (producer, (_, mut stream)) = tokio::join!(opening, connection.producer(0, WIDE));
+    enqueue(&mut producer.unwrap()).await;
+    stream.publish().await;
+    assert_eq!(with_timeout(client.close()).await, Err(Error::Ambiguous));
 }

@@ -38,7 +38,7 @@ async fn unacked_producer(
 ) -> (Producer, crate::fake::Duplex, Receipt) {
     let limit = Duration::from_secs(1);
     let builder = client.producer("orders").send_timeout(limit);
-    let (producer, mut stream) = open_with(builder, connection, WIDE).await;
+    let (mut producer, mut stream) = open_with(builder, connection, WIDE).await;
     let sent = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     (producer, stream, sent)
@@ -58,7 +58,7 @@ fn refusal(previous: u64, count: u32, last: u64, code: ErrorCode) -> PublishRefu
 async fn messages_get_their_offsets() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let receipts = [
         producer.try_send(Message::new("a")).unwrap(),
         producer.try_send(Message::new("b")).unwrap(),
@@ -82,12 +82,12 @@ async fn messages_get_their_offsets() {
 async fn first_frame_after_a_window(window: u32, bytes: usize) -> u32 {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
-    let send = || producer.try_send(Message::new(vec![0; bytes])).unwrap();
+    let (mut producer, mut stream) = open(&client, &connection).await;
+    let send = |producer: &mut Producer| producer.try_send(Message::new(vec![0; bytes])).unwrap();
     let mut receipts = Vec::new();
     // The first ack tells the producer how large its window is.
     for first in [0, u64::from(window)] {
-        receipts = (0..window).map(|_| send()).collect();
+        receipts = (0..window).map(|_| send(&mut producer)).collect();
         assert_eq!(stream.publish().await.count, window);
         let last = first + u64::from(window);
         stream.ack(last, first, window, AckKind::Appended).await;
@@ -95,7 +95,7 @@ async fn first_frame_after_a_window(window: u32, bytes: usize) -> u32 {
     }
     for receipt in receipts {
         receipt.await.unwrap();
-        drop(send());
+        drop(send(&mut producer));
     }
     stream.publish().await.count
 }
@@ -118,7 +118,7 @@ async fn a_window_of_few_bytes_goes_out_in_one_frame() {
 async fn a_message_in_doubt_is_resent_and_not_reported_as_a_duplicate() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let doubtful = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     connection.disconnect();
@@ -143,7 +143,7 @@ async fn a_message_in_doubt_is_resent_and_not_reported_as_a_duplicate() {
 async fn temporarily_refused_messages_are_resent_in_order() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let first = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     let second = producer.try_send(Message::new("b")).unwrap();
@@ -165,7 +165,7 @@ async fn temporarily_refused_messages_are_resent_in_order() {
 async fn a_fenced_producer_ends() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let pending = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     let fenced = WireError::new(ErrorCode::ProducerFenced, "another one was opened");
@@ -181,7 +181,7 @@ async fn without_credit_a_send_waits_and_a_try_fails_at_once() {
     let (client, connection) = broker.connected().await;
     let one = Credit { max_messages: 1, ..WIDE };
     let builder = client.producer("orders");
-    let (producer, mut stream) = open_with(builder, &connection, one).await;
+    let (mut producer, mut stream) = open_with(builder, &connection, one).await;
     let _first = producer.try_send(Message::new("a")).unwrap();
     let full = producer.try_send(Message::new("b")).err().unwrap();
     assert_eq!(full.class(), ErrorClass::Backpressure);
@@ -228,7 +228,7 @@ async fn a_send_that_times_out_waiting_for_capacity_reports_the_brokers_reason()
 async fn no_ack_within_the_timeout_is_ambiguous() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream, sent) = unacked_producer(&client, &connection).await;
+    let (mut producer, mut stream, sent) = unacked_producer(&client, &connection).await;
     assert_eq!(with_timeout(sent).await, Err(Error::Ambiguous));
     assert_eq!(producer.flush().await, Err(Error::Ambiguous));
     // The late ack is still matched to the right batch.
@@ -239,21 +239,10 @@ async fn no_ack_within_the_timeout_is_ambiguous() {
 }
 
 #[tokio::test]
-async fn flush_reports_a_failure_on_every_clone() {
-    let broker = FakeBroker::start();
-    let (client, connection) = broker.connected().await;
-    let (producer, _stream, _sent) = unacked_producer(&client, &connection).await;
-    let clone = producer.clone();
-    let flush_results = with_timeout(async { tokio::join!(producer.flush(), clone.flush()) }).await;
-    assert_eq!(flush_results, (Err(Error::Ambiguous), Err(Error::Ambiguous)));
-    assert_eq!(with_timeout(clone.flush()).await, Ok(()));
-}
-
-#[tokio::test]
 async fn flush_prefers_an_ambiguous_error_to_other_errors() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, _stream, _sent) = unacked_producer(&client, &connection).await;
+    let (mut producer, _stream, _sent) = unacked_producer(&client, &connection).await;
     connection.disconnect();
     let _behind = producer.try_send(Message::new("b")).unwrap();
     assert_eq!(with_timeout(producer.flush()).await, Err(Error::Ambiguous));
@@ -285,7 +274,7 @@ async fn a_producer_closes_once_every_message_has_its_outcome_whatever_it_is() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let (producer, _stream, sent) = unacked_producer(&client, &connection).await;
-    with_timeout(producer.close()).await;
+    assert_eq!(with_timeout(producer.close()).await, Err(Error::Ambiguous));
     assert_eq!(with_timeout(sent).await, Err(Error::Ambiguous));
 }
 
@@ -295,7 +284,7 @@ async fn messages_after_a_timed_out_numbered_message_are_not_sent() {
     let (client, connection) = broker.connected().await;
     let limit = Duration::from_millis(50);
     let numbered = client.producer("orders").first_sequence(1).send_timeout(limit);
-    let (producer, mut stream) = open_with(numbered, &connection, WIDE).await;
+    let (mut producer, mut stream) = open_with(numbered, &connection, WIDE).await;
     let sent = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     assert_eq!(with_timeout(sent).await, Err(Error::Ambiguous));
@@ -335,7 +324,7 @@ async fn a_blocked_sender_is_not_starved_by_a_task_that_resends_at_once() {
 async fn a_message_beyond_the_limits_is_not_sent() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let mut wrong = Message::new("a");
     wrong.headers.push(("mp-x".into(), "y".into()));
     let error = producer.send(wrong).await.unwrap_err();
@@ -351,14 +340,14 @@ async fn a_closed_producer_has_sent_everything() {
     let opening = client.producer("orders").id("shop-1").linger(Duration::from_secs(3_600)).open();
     let (producer, (open, mut stream)) = tokio::join!(opening, connection.producer(3, WIDE));
     assert_eq!(open.producer_id.as_deref(), Some("shop-1"));
-    let producer = producer.unwrap();
+    let mut producer = producer.unwrap();
     assert_eq!(producer.last_sequence(), Sequence(3));
     let other = producer.clone();
     let receipt = producer.try_send(Message::new("a")).unwrap();
     let closing = tokio::spawn(producer.close());
     assert_eq!(stream.publish().await.previous, Sequence(3));
     stream.ack(4, 0, 1, AckKind::Appended).await;
-    with_timeout(closing).await.unwrap();
+    assert_eq!(with_timeout(closing).await.unwrap(), Ok(()));
     assert!(with_timeout(receipt).await.is_ok());
     let left = stream.producer_leaves().await;
     assert_eq!((left.handle, left.leaving), (FIRST, Leaving::ForGood));
@@ -390,7 +379,7 @@ async fn a_client_whose_producers_have_nothing_to_send_closes_without_its_broker
 async fn on_broker_shutdown_acks_are_awaited_and_the_rest_uses_the_next_connection() {
     let broker = FakeBroker::start();
     let (client, mut connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let sent = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     connection.go_away().await;
@@ -419,7 +408,7 @@ async fn after_lost_openings(
     let builder = broker.client().request_timeout(Duration::from_millis(500));
     let (client, connection) = broker.connected_as(builder).await;
     let named = client.producer("orders").id("shop-1");
-    let (producer, mut stream) = open_with(named, &connection, WIDE).await;
+    let (mut producer, mut stream) = open_with(named, &connection, WIDE).await;
     let sent = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     connection.disconnect();
@@ -462,7 +451,7 @@ async fn a_reconnecting_producer_ends_instead_of_fencing_its_successor() {
 async fn a_forgotten_anonymous_producer_begins_anew() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let doubtful = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     connection.disconnect();
@@ -550,10 +539,10 @@ async fn many_senders_share_batches_and_each_gets_its_own_offset() {
 async fn producers_of_one_connection_share_a_stream_and_nothing_else() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (first, mut stream) = open(&client, &connection).await;
+    let (mut first, mut stream) = open(&client, &connection).await;
     let opening = client.producer("bills").id("b").open();
     let (second, requested) = tokio::join!(opening, stream.next_producer(7, WIDE));
-    let second = second.unwrap();
+    let mut second = second.unwrap();
     assert_eq!((requested.topic.as_str(), requested.handle), ("bills", ProducerHandle(2)));
 
     let of_first = first.try_send(Message::new("a")).unwrap();
@@ -583,7 +572,7 @@ async fn producers_of_one_connection_share_a_stream_and_nothing_else() {
 async fn an_overlong_name_is_refused_without_affecting_other_producers() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let name = "x".repeat(5_000);
     let openings = [
         client.producer(&name),
@@ -606,10 +595,10 @@ async fn an_overlong_name_is_refused_without_affecting_other_producers() {
 async fn a_dropped_producer_closes_after_its_acks_and_the_others_continue() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (first, mut stream) = open(&client, &connection).await;
+    let (mut first, mut stream) = open(&client, &connection).await;
     let opening = client.producer("bills").open();
     let (second, requested) = tokio::join!(opening, stream.next_producer(0, WIDE));
-    let second = second.unwrap();
+    let mut second = second.unwrap();
     let last_words = first.try_send(Message::new("a")).unwrap();
     drop(first);
     assert_eq!(stream.publish().await.handle, FIRST);
@@ -636,10 +625,10 @@ async fn maximum_durations_are_accepted_as_settings() {
     let opening = opening.send_timeout(Duration::MAX).open();
     let one = Credit { max_messages: 1, ..WIDE };
     let (producer, (_, mut stream)) = tokio::join!(opening, connection.producer(0, one));
-    let producer = producer.unwrap();
+    let mut producer = producer.unwrap();
     let first = producer.try_send(Message::new("a")).unwrap();
     let waiting = {
-        let producer = producer.clone();
+        let mut producer = producer.clone();
         tokio::spawn(async move { producer.enqueue(Message::new("b")).await })
     };
     // No message can join the first batch while the credit is exhausted.
@@ -664,7 +653,7 @@ async fn maximum_durations_are_accepted_as_settings() {
 async fn a_producer_reopens_with_a_new_handle_on_the_same_stream() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let (producer, mut stream) = open(&client, &connection).await;
+    let (mut producer, mut stream) = open(&client, &connection).await;
     let doubtful = producer.try_send(Message::new("a")).unwrap();
     stream.publish().await;
     let overrun = WireError::new(ErrorCode::CreditOverrun, "too much");
@@ -700,7 +689,7 @@ async fn all_producers_survive_a_broken_stream() {
     let (first, mut stream) = open(&client, &connection).await;
     let opening = client.producer("bills").open();
     let (second, _) = tokio::join!(opening, stream.next_producer(0, WIDE));
-    let producers = [first, second.unwrap()];
+    let mut producers = [first, second.unwrap()];
     let receipts = [0, 1].map(|n| producers[n].try_send(Message::new("a")).unwrap());
     stream.publish().await;
     stream.publish().await;

@@ -212,7 +212,7 @@ async fn send(producer: &Producer) -> Result<u64, Error> {
 async fn a_numbered_producer_fails_if_the_broker_has_lost_its_messages() {
     for next in [RESTORED, RESTORED_TO_BEFORE_THE_PRODUCER, OLD_COPY, CREATED_AGAIN] {
         for rig in Rig::both().await {
-            let producer = rig.producer_before(Some(1), next).await;
+            let mut producer = rig.producer_before(Some(1), next).await;
             assert_eq!(send(&producer).await, Err(Error::SequenceExpired), "{next:?}");
             for _ in 0..2 {
                 assert_eq!(producer.flush().await, Err(Error::SequenceExpired));

@@ -82,7 +82,7 @@ pub async fn publish(client: &Client, payloads: &[&str]) {
     for payload in payloads {
         producer.send(Message::new(payload.as_bytes().to_vec())).await.unwrap();
     }
-    producer.close().await;
+    producer.close().await.expect("no failure is left unreported");
 }
 
 /// Returns the next delivery, or panics after [`TIMEOUT`].

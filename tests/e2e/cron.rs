@@ -40,7 +40,7 @@ async fn a_weekly_schedule_fires_once_a_week_for_a_year_across_clock_changes_and
     // Berlin skips this time on one Sunday, and repeats it on another.
     let settings = ScheduleSettings::new().cron("30 2 * * SUN").time_zone("Europe/Berlin");
     client.create_schedule("report", "orders", settings).await.unwrap();
-    client.close().await;
+    client.close().await.unwrap();
     for _ in 0..2 {
         broker.advance(HOUR * 24 * 7 * 27).await.unwrap();
         broker = broker.restart().await.unwrap();
@@ -60,7 +60,7 @@ async fn a_weekly_schedule_fires_once_a_week_for_a_year_across_clock_changes_and
         let is_skipped = at.month() == 3 && at.day() > 24;
         assert_eq!((at.hour(), at.minute()), if is_skipped { (3, 0) } else { (2, 30) }, "{at}");
     }
-    client.close().await;
+    client.close().await.unwrap();
     broker.shutdown().await.unwrap();
 }
 
@@ -102,7 +102,7 @@ async fn a_consumer_gets_the_message_of_each_slot_that_is_not_paused_or_overlapp
     client.delete_schedule("sync").await.unwrap();
     let missing = client.schedule("sync").await.unwrap_err();
     assert_eq!(missing.code(), Some(ErrorCode::OffsetOutOfRange));
-    client.close().await;
+    client.close().await.unwrap();
     broker.shutdown().await.unwrap();
 }
 
@@ -122,7 +122,7 @@ async fn more_schedules_than_fit_in_a_commit_all_fire_at_the_same_slot() {
     let huge = ScheduleSettings::new().payload(vec![0; 1 << 20]);
     let refused = client.update_schedule("s0", huge).await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::TooLarge));
-    client.close().await;
+    client.close().await.unwrap();
     broker.shutdown().await.unwrap();
 }
 
@@ -150,6 +150,6 @@ async fn an_edited_copy_of_a_dead_scheduled_message_keeps_the_headers_of_its_sch
         [Some(&b"s"[..]), Some(b"2")]
     );
     delivery.ack().await.unwrap();
-    client.close().await;
+    client.close().await.unwrap();
     broker.shutdown().await.unwrap();
 }

@@ -388,11 +388,11 @@ async fn a_page_of_long_failure_histories_fits_its_frame() {
     let named = client.subscribe("orders", "billing");
     let mut consumer = named.consumer_name("c".repeat(200)).open().await.unwrap();
     let total = 1_000;
-    let producer = producer(&client).await;
-    let receipts = (0..total).map(|_| producer.enqueue(Message::new(vec![b'm'; 1_500])));
-    for receipt in join_all(receipts).await {
-        receipt.unwrap().await.unwrap();
+    let mut producer = producer(&client).await;
+    for _ in 0..total {
+        drop(producer.enqueue(Message::new(vec![b'm'; 1_500])).await.unwrap());
     }
+    producer.flush().await.unwrap();
     let reason = "x".repeat(1_024);
     for _ in 0..total * 10 {
         let delivery = next(&mut consumer).await;
@@ -410,11 +410,11 @@ async fn a_peek_skips_purged_offsets_page_by_page() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(1, 1)).await;
     let total = 1_501;
-    let producer = producer(&client).await;
-    let receipts = (0..total).map(|nth| producer.enqueue(Message::new(nth.to_string())));
-    for receipt in join_all(receipts).await {
-        receipt.unwrap().await.unwrap();
+    let mut producer = producer(&client).await;
+    for nth in 0..total {
+        drop(producer.enqueue(Message::new(nth.to_string())).await.unwrap());
     }
+    producer.flush().await.unwrap();
     for _ in 0..total {
         drop(next(&mut consumer).await.nack(Nack::new("no")));
     }

@@ -26,14 +26,14 @@ pub async fn fill(client: &Client, count: u64) {
         StartAt::Earliest,
     );
     created.await.unwrap();
-    let producer = producer(client).await;
+    let mut producer = producer(client).await;
     for nth in 0..count {
         let mut message = Message::new(format!("Order {nth}."));
         message.headers.push(("third".into(), (nth % 3).to_string().into()));
         drop(producer.enqueue(message).await.unwrap());
     }
     producer.flush().await.unwrap();
-    producer.close().await;
+    producer.close().await.unwrap();
 }
 
 pub fn third(values: &str) -> Selection {
@@ -112,7 +112,7 @@ async fn a_job_with_a_filter_continues_after_a_restart_and_changes_each_match_on
     let slow = client.start_job(&slow).await.unwrap().job;
     let job = BulkEdit::new("orders", BILLING, EditAction::Cancel, third("1")).rate_per_s(500);
     let job = client.start_job(&job).await.unwrap().job;
-    client.close().await;
+    client.close().await.unwrap();
 
     let broker = broker.restart().await.unwrap();
     let client = connect(&broker).await;
@@ -258,7 +258,7 @@ async fn an_edited_dead_letter_keeps_its_other_parts_and_survives_a_restart() {
     assert_eq!(resend(format!("{largest}x")).await, Err(Some(ErrorCode::TooLarge)));
     assert_eq!(resend(largest.clone()).await, Ok(Offset(1)));
     assert_eq!(resend("again".into()).await, Err(Some(ErrorCode::OffsetOutOfRange)));
-    client.close().await;
+    client.close().await.unwrap();
 
     let broker = broker.restart().await.unwrap();
     let client = connect(&broker).await;

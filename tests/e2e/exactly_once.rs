@@ -17,7 +17,7 @@ use crate::common::{
 
 /// Sends a message for each of `keys` without waiting, and returns each offset and whether it was a duplicate.
 pub async fn send_keys(client: &Client, keys: impl IntoIterator<Item = u32>) -> Vec<(u64, bool)> {
-    let producer = producer(client).await;
+    let mut producer = producer(client).await;
     let mut receipts = Vec::new();
     for key in keys {
         let message = Message::new(format!("{key:<600}")).with_idempotency_key(key.to_string());
@@ -45,7 +45,7 @@ async fn batches_with_repeats_in_the_middle_are_read_from_the_cache_and_from_the
         assert_eq!(text(&delivery).trim_end(), key.to_string());
         drop(delivery.ack_later());
     }
-    client.close().await;
+    client.close().await.unwrap();
 
     let broker = broker.restart().await.unwrap();
     let client = connect(&broker).await;
@@ -138,7 +138,7 @@ async fn a_refused_ack_and_publish_returns_the_delivery_and_changes_nothing() {
     let receipts = delivery.ack_and_send(outputs("invoices")).await.unwrap();
     assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.offset.0)), [0, 1, 1]);
     assert_eq!(text(&next(&mut consumer).await), "b");
-    client.close().await;
+    client.close().await.unwrap();
 
     // The record holds the messages of two topics.
     let broker = broker.restart().await.unwrap();

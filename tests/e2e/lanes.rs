@@ -19,7 +19,7 @@ pub fn ordered() -> SubscriptionRules {
 
 /// Publishes `count` messages. Message `n` has the payload `n` and the key `k{n % keys}`.
 pub async fn fill(client: &Client, count: u64, keys: u64) {
-    let producer = producer(client).await;
+    let mut producer = producer(client).await;
     let mut receipts = Vec::new();
     for n in 0..count {
         let message = Message::new(n.to_string()).key(format!("k{}", n % keys));
@@ -192,7 +192,7 @@ async fn a_doubtful_filter_from_an_older_client_keeps_its_meaning_and_is_named_i
     );
     created.await.unwrap();
     client.update_rules("orders", "eu", rules).await.unwrap();
-    client.close().await;
+    client.close().await.unwrap();
 
     let broker = broker.restart().await.unwrap();
     let client = crate::common::connect(&broker).await;

@@ -79,7 +79,11 @@ async fn memory_stays_within_its_budget_whatever_clients_do() {
     assert!(child.wait().unwrap().success());
 }
 
-async fn publish_forever(producer: millpond_client::Producer, size: usize, sent: Arc<AtomicU64>) {
+async fn publish_forever(
+    mut producer: millpond_client::Producer,
+    size: usize,
+    sent: Arc<AtomicU64>,
+) {
     let payload = bytes::Bytes::from(vec![7; size]);
     loop {
         // Errors from backpressure are expected.

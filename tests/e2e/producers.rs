@@ -22,7 +22,7 @@ async fn messages_resent_by_a_new_process_get_their_original_offsets() {
     for n in 1..=5 {
         first.push(ledger.send(Message::new(n.to_string())).await.unwrap());
     }
-    client.close().await;
+    client.close().await.unwrap();
 
     let client = connect(&broker).await;
     let again = named(&client, 1).await;
@@ -99,7 +99,7 @@ async fn explicit_sequences_may_skip_but_not_decrease() {
 async fn messages_of_one_producer_keep_the_order_in_which_they_were_enqueued() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(10, 3)).await;
-    let producer = producer(&client).await;
+    let mut producer = producer(&client).await;
     let mut receipts = Vec::new();
     for n in 0..500 {
         receipts.push(producer.enqueue(Message::new(n.to_string())).await.unwrap());
@@ -119,7 +119,7 @@ async fn messages_of_one_producer_keep_the_order_in_which_they_were_enqueued() {
 async fn a_full_window_is_backpressure_at_once_for_try_send() {
     let (broker, client) = broker().await;
     let narrow = client.producer("orders").window_messages(2);
-    let producer = narrow.open().await.unwrap();
+    let mut producer = narrow.open().await.unwrap();
     // No task runs between these calls, so no ack can arrive.
     let first = producer.try_send(Message::new("1")).unwrap();
     let second = producer.try_send(Message::new("2")).unwrap();
@@ -204,7 +204,7 @@ async fn a_topic_that_dead_letters_at_its_limit_evicts_the_oldest() {
 async fn the_largest_message_is_accepted_and_one_byte_more_is_refused() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(10, 3)).await;
-    let producer = producer(&client).await;
+    let mut producer = producer(&client).await;
     let largest: Vec<u8> = (0..PAYLOAD_BYTES_MAX).map(|n| (n * 31 / 128) as u8).collect();
     let largest = Bytes::from(largest);
     let mut with_headers = Message::new(largest.clone());
@@ -260,7 +260,7 @@ async fn more_producers_than_a_stream_holds_are_served_on_two() {
     }
     assert_eq!(offsets, [0, 1].map(|offset| Some(Offset(offset))));
     drop(producers);
-    client.close().await;
+    client.close().await.unwrap();
     broker.shutdown().await.unwrap();
 }
 
@@ -310,7 +310,7 @@ async fn publish_six(client: &Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn a_thousand_topics_are_created_and_published_to_over_one_connection() {
     let (_broker, client) = broker().await;
-    let producers: Vec<_> = stream::iter(0..1_000)
+    let mut producers: Vec<_> = stream::iter(0..1_000)
         .map(|nth| {
             let client = &client;
             async move {
@@ -326,7 +326,7 @@ async fn a_thousand_topics_are_created_and_published_to_over_one_connection() {
     let mut receipts = Vec::new();
     for nth in 0..8_000 {
         let message = Message::new(vec![7; 1_024]);
-        receipts.push(producers[nth % producers.len()].enqueue(message).await.unwrap());
+        receipts.push(producers[nth % 1_000].enqueue(message).await.unwrap());
     }
     for receipt in receipts {
         receipt.await.unwrap();

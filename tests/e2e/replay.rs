@@ -25,7 +25,7 @@ fn payload(n: u64) -> Vec<u8> {
 async fn backlog() -> (millpond_broker::EmbeddedBroker, Client) {
     let (broker, client) = broker_with(|config| config.log.segment_bytes = 4 << 20).await;
     client.create_topic("others", TopicConfig::default()).await.unwrap();
-    let orders = client.producer("orders").open().await.unwrap();
+    let mut orders = client.producer("orders").open().await.unwrap();
     let others = client.producer("others").open().await.unwrap();
     for n in 0..DENSE {
         drop(orders.enqueue(Message::new(payload(n))).await.unwrap());
@@ -35,8 +35,8 @@ async fn backlog() -> (millpond_broker::EmbeddedBroker, Client) {
         others.send(Message::new(vec![7; 10 * BYTES])).await.unwrap();
         orders.send(Message::new(payload(n))).await.unwrap();
     }
-    orders.close().await;
-    others.close().await;
+    orders.close().await.unwrap();
+    others.close().await.unwrap();
     let broker = broker.restart().await.unwrap();
     let client = connect(&broker).await;
     (broker, client)
@@ -99,7 +99,7 @@ async fn stream_on_a_small_budget()
 -> (millpond_broker::EmbeddedBroker, Client, StreamSubscription, Producer) {
     let (broker, client) = broker_with(|config| config.memory.budget_bytes = 192 << 20).await;
     let other = connect(&broker).await;
-    let orders = other.producer("orders").open().await.unwrap();
+    let mut orders = other.producer("orders").open().await.unwrap();
     for n in 0..MANY {
         drop(orders.enqueue(Message::new(payload(n))).await.unwrap());
     }

@@ -166,7 +166,7 @@ async fn every_restart_raises_the_recovery_epoch_and_keeps_the_store_id() {
 /// Sends numbered messages, ten at a time. Returns the offset of each payload.
 async fn produce(client: Client, id: u64) -> BTreeMap<String, Offset> {
     let named = client.producer("orders").id(format!("p{id}"));
-    let producer = named.open().await.unwrap();
+    let mut producer = named.open().await.unwrap();
     let mut sent = BTreeMap::new();
     let mut in_flight = Vec::new();
     for n in 0..EACH {

@@ -80,7 +80,7 @@ async fn producers_and_consumers_open_only_with_their_action_on_their_topic() {
                     subscription.close().await;
                 }
             }
-            client.close().await;
+            client.close().await.unwrap();
         }
     }
     broker.shutdown().await.unwrap();
@@ -255,7 +255,7 @@ async fn a_publish_rate_is_shared_by_connections_and_neither_loses_nor_reorders(
     let token = new_token(&admin, allowing("publish:orders").publish_rate(200)).await;
     let send_all = async || {
         let client = connect_with(&broker, &token).await.unwrap();
-        let producer = producer(&client).await;
+        let mut producer = producer(&client).await;
         let mut receipts = Vec::new();
         for _ in 0..300 {
             receipts.push(producer.enqueue(Message::new("x")).await.unwrap());

@@ -237,7 +237,7 @@ fn hello_with_token(token: &str) -> Hello {
 async fn white_space_around_a_token_is_ignored_and_a_malformed_one_is_not_called_revoked() {
     let (broker, token) = broker_with_tokens().await;
     let padded = format!("\u{feff} {token}\r\n");
-    with_token(&broker, &padded).await.unwrap().close().await;
+    with_token(&broker, &padded).await.unwrap().close().await.unwrap();
     for (bad, cause) in [
         (token[..40].to_owned(), "it has 40 characters"),
         (format!("\"{token}\""), "quotation marks"),
@@ -270,7 +270,7 @@ async fn a_token_file_is_read_again_when_its_token_is_revoked() {
             tokio::task::yield_now().await;
         }
     }
-    client.close().await;
+    client.close().await.unwrap();
     broker.shutdown().await.unwrap();
 }
 

@@ -50,7 +50,7 @@ async fn only_the_unacceptable_messages_of_a_batch_are_refused() {
     for on_limit in [OnLimit::Drop, OnLimit::RefusePublish] {
         let (_broker, client, _) = broker().await;
         limit(&client, 10_000, on_limit).await;
-        let producer = producer(&client).await;
+        let mut producer = producer(&client).await;
         let never_due = Message { delay_ms: 2_000, ttl_ms: 1_000, ..Message::new("x") };
         let large = Message::new(vec![0; 10_000]);
         let mut receipts = Vec::new();
@@ -89,7 +89,7 @@ async fn a_producer_gets_a_burst_through_a_topic_that_is_smaller_than_its_batche
     let (_broker, client, _) = broker().await;
     limit(&client, 1_000, OnLimit::RefusePublish).await;
     let mut consumer = subscribe(&client, "billing", SubscriptionConfig::default()).await;
-    let producer = producer(&client).await;
+    let mut producer = producer(&client).await;
     for nth in 0..200 {
         drop(producer.enqueue(Message::new(nth.to_string())).await.unwrap());
     }

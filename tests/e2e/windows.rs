@@ -61,7 +61,7 @@ async fn producers_that_once_sent_a_message_leave_most_of_the_pool_free() {
 async fn the_client_returns_unused_credit_without_reconnecting() {
     let (broker, _client, http) = small_broker().await;
     let client = connect(&broker).await;
-    let once_busy = producer(&client).await;
+    let mut once_busy = producer(&client).await;
     let mut receipts = Vec::new();
     for _ in 0..200 {
         receipts.push(once_busy.enqueue(message(16 << 10)).await.unwrap());

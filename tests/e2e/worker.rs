@@ -185,7 +185,7 @@ async fn with_short_timeout(client: &millpond_client::Client, names: &[&str]) {
     }
     let producer = client.producer("orders").open().await.unwrap();
     producer.send(Message::new("a").key("k")).await.unwrap();
-    producer.close().await;
+    producer.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -42,7 +42,7 @@ pub async fn measure(
             let client = bench.connect("bench-publisher").await?;
             let pipeline = Pipeline::open(&client, 1, message_bytes, window).await?;
             let samples = interleave(bench, baselines, message_bytes, pipeline).await;
-            client.close().await;
+            client.close().await?;
             samples
         }
     };

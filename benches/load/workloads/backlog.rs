@@ -19,7 +19,7 @@ pub async fn deep(bench: &Bench<'_>) -> Result<Sample> {
         Pipeline::open(&client, 1, MESSAGE_BYTES_SMALL, WINDOW_DEEP as usize).await?;
     pipeline.publish(waiting).await?;
     pipeline.close().await?;
-    client.close().await;
+    client.close().await?;
     with_empty_broker(bench, async |empty| {
         let [publish, publish_empty] = compare_publish_rates(bench, empty).await?;
         let topic = publish::topic(0);
@@ -41,8 +41,8 @@ pub async fn compare_publish_rates(one: &Bench<'_>, other: &Bench<'_>) -> Result
     let loads = [(one_probe, one.server()), (other_probe, other.server())];
     let samples =
         driver::measure_interleaved(one.settings.timing, MESSAGE_BYTES_SMALL, loads).await?;
-    one_client.close().await;
-    other_client.close().await;
+    one_client.close().await?;
+    other_client.close().await?;
     Ok(samples)
 }
 
@@ -51,7 +51,7 @@ pub async fn publish_rate(bench: &Bench<'_>) -> Result<Sample> {
     let (client, probe) = open_probe(bench).await?;
     let sample =
         driver::measure(bench.settings.timing, MESSAGE_BYTES_SMALL, probe, bench.server()).await;
-    client.close().await;
+    client.close().await?;
     sample
 }
 

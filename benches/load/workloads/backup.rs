@@ -75,7 +75,7 @@ pub async fn backup_and_restore(bench: &Bench<'_>) -> Result<Sample> {
     ensure!(backups.try_wait()?.is_none(), "the backup failed during the measurement");
     backups.kill().await?;
     let after = publish_to(bench, &client, "after").await?;
-    client.close().await;
+    client.close().await?;
 
     let mb_per_second = |took: Duration| bytes as f64 / 1e6 / took.as_secs_f64();
     Ok(during

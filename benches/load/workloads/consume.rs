@@ -24,7 +24,7 @@ pub async fn publish_then_consume(bench: &Bench<'_>, message_bytes: usize) -> Re
     let more = pipeline.run(end, messages_max - minimum, None).await?;
     let backlog = minimum + more + pipeline.drain().await?;
     pipeline.close().await?;
-    publisher.close().await;
+    publisher.close().await?;
     consume_backlog(bench, &publish::topic(0), backlog, message_bytes).await
 }
 
@@ -40,7 +40,7 @@ pub async fn consume_backlog(
     let client = bench.connect("bench-consumer").await?;
     let consumer = open(&client, topic, backlog).await?;
     let sample = driver::measure(timing, message_bytes, consumer, bench.server()).await;
-    client.close().await;
+    client.close().await?;
     sample
 }
 
@@ -56,7 +56,7 @@ pub async fn consume_interleaved(
     let loads = [(first, one.server()), (second, other.server())];
     let samples = driver::measure_interleaved(one.settings.timing, message_bytes, loads).await;
     for client in clients {
-        client.close().await;
+        client.close().await?;
     }
     samples
 }

@@ -255,7 +255,7 @@ async fn wait_until_routed(bench: &Bench<'_>, messages: u64) -> Result<()> {
             tokio::time::sleep(POLL_INTERVAL).await;
         };
     }
-    client.close().await;
+    client.close().await?;
     ensure!(matched == messages, "the filters matched {matched} of {messages} messages");
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::workloads::publish;
 pub async fn end_to_end(bench: &Bench<'_>, message_bytes: usize) -> Result<Sample> {
     let timing = bench.settings.timing;
     let publisher = bench.connect("bench-publisher").await?;
-    let producer = publish::open(&publisher, TOPIC).await?;
+    let mut producer = publish::open(&publisher, TOPIC).await?;
     let consumer = bench.connect("bench-consumer").await?;
     let deliveries = consumer
         .subscribe(TOPIC, "load")
@@ -29,14 +29,14 @@ pub async fn end_to_end(bench: &Bench<'_>, message_bytes: usize) -> Result<Sampl
 
     let origin = Instant::now();
     let total = PACE.messages_in(timing.total());
-    let pacer = spawn_blocking(move || PACE.publish(&producer, origin, total, message_bytes));
+    let pacer = spawn_blocking(move || PACE.publish(&mut producer, origin, total, message_bytes));
     // Consume in a task on the runtime, as a service would.
     let server = bench.server();
     let consuming = as_task(consume(deliveries, origin, timing, server, message_bytes));
     // If publishing fails, the consumer would wait forever, so return the first error immediately.
     let (sample, ()) = tokio::try_join!(consuming, async { Ok(pacer.await??) })?;
-    consumer.close().await;
-    publisher.close().await;
+    consumer.close().await?;
+    publisher.close().await?;
     Ok(sample)
 }
 

@@ -37,6 +37,6 @@ pub async fn fill_with(
     })
     .await?;
     let took = began.elapsed();
-    client.close().await;
+    client.close().await?;
     Ok(took)
 }

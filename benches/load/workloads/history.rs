@@ -67,7 +67,7 @@ async fn retain(bench: &Bench<'_>, retention_ms: u64) -> Result<()> {
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
     let patch = TopicPatch { retention_ms: Some(retention_ms), ..TopicPatch::default() };
     client.update_topic(TOPIC, patch).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 
@@ -75,7 +75,7 @@ async fn retain(bench: &Bench<'_>, retention_ms: u64) -> Result<()> {
 async fn ensure_acked(bench: &Bench<'_>, offset: u64, failures: usize) -> Result<()> {
     let client = bench.connect("bench-admin").await?;
     let found = client.explain(TOPIC, SUBSCRIPTION, Offset(offset)).await?;
-    client.close().await;
+    client.close().await?;
     ensure!(
         found.outcome == Some(MessageOutcome::Acked) && found.history.len() == failures,
         "offset {offset} was acked after {failures} failures, but its history is {found:?}"

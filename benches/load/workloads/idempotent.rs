@@ -27,6 +27,6 @@ pub async fn compare_with_no_keys(
     let loads = pipelines.map(|pipeline| (pipeline, bench.server()));
     let [with, without] =
         driver::measure_interleaved(bench.settings.timing, message_bytes, loads).await?;
-    client.close().await;
+    client.close().await?;
     Ok(with.with("without_per_second", without.per_second()))
 }

@@ -32,7 +32,7 @@ pub async fn subscriptions(bench: &Bench<'_>) -> Result<Sample> {
         subscription.close().await;
     }
     for client in clients {
-        client.close().await;
+        client.close().await?;
     }
     // Use per-thread run times, because the meter's 10 ms resolution is too coarse for an idle broker.
     let cpu: Duration = after
@@ -45,7 +45,7 @@ pub async fn subscriptions(bench: &Bench<'_>) -> Result<Sample> {
 
 async fn idle_subscription(client: &Client, nth: usize) -> Result<Subscription> {
     let topic = format!("idle-{nth}");
-    open(client, &topic).await?.close().await;
+    open(client, &topic).await?.close().await?;
     let config = SubscriptionConfig::default();
     let subscribing = client.subscribe(topic, "idle");
     Ok(subscribing.create(config, StartAt::Earliest).open().await?)

@@ -36,7 +36,7 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     let idle_runtime = IdleRuntime::start()?;
     let raw = IdleBaseline::measure(bench.settings, &idle_runtime).await?;
     let admin = bench.connect("bench-admin").await?;
-    open(&admin, TOPIC).await?.close().await;
+    open(&admin, TOPIC).await?.close().await?;
     admin
         .create_subscription(TOPIC, "idle", SubscriptionConfig::default(), StartAt::Latest)
         .await?;
@@ -53,8 +53,8 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         let (other_client, without_idle) = open_probe(empty).await?;
         let loads = [(with_idle, bench.server()), (without_idle, empty.server())];
         let (with, ratio) = compare(&idle_runtime, bench.settings.timing, loads).await?;
-        client.close().await;
-        other_client.close().await;
+        client.close().await?;
+        other_client.close().await?;
         Ok(with.with("publish_ratio", ratio))
     })
     .await?;
@@ -62,11 +62,11 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     let mut closing = stream::iter(idle)
         .map(|(client, subscription)| async move {
             subscription.close().await;
-            client.close().await;
+            client.close().await
         })
         .buffer_unordered(CLOSING_MAX);
-    while closing.next().await.is_some() {}
-    admin.close().await;
+    while closing.next().await.transpose()?.is_some() {}
+    admin.close().await?;
     Ok(with
         .with("kib_each", each / 1_024.0)
         .with("quinn_kib_each", raw.bytes_each / 1_024.0)

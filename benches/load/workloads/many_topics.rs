@@ -29,7 +29,7 @@ pub async fn compare_with_one_topic(
     let loads = pipelines.map(|pipeline| (pipeline, bench.server()));
     let [many, one_topic, one_producer] =
         driver::measure_interleaved(bench.settings.timing, message_bytes, loads).await?;
-    client.close().await;
+    client.close().await?;
     let of_one_producer = many.per_second() / one_producer.per_second();
     Ok(many
         .with("of_one_producer", of_one_producer)

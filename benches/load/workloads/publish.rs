@@ -25,7 +25,7 @@ pub async fn pipelined(
     let pipeline = Pipeline::with_producers(opened, message(message_bytes), window);
     let sample =
         driver::measure(bench.settings.timing, message_bytes, pipeline, bench.server()).await;
-    client.close().await;
+    client.close().await?;
     sample
 }
 
@@ -76,7 +76,7 @@ impl Load for SingleMessage {
     }
 
     async fn close(self) -> Result<()> {
-        self.client.close().await;
+        self.client.close().await?;
         Ok(())
     }
 }

@@ -51,7 +51,7 @@ impl Replay {
         let until = Instant::now() + duration;
         let published = pipeline.run(until, messages_max, None).await? + pipeline.drain().await?;
         pipeline.close().await?;
-        publisher.close().await;
+        publisher.close().await?;
         Ok(published)
     }
 
@@ -111,7 +111,7 @@ impl Load for Replay {
 
     async fn close(mut self) -> Result<()> {
         self.end_turn().await?;
-        self.client.close().await;
+        self.client.close().await?;
         Ok(())
     }
 

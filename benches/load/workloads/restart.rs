@@ -21,7 +21,7 @@ pub async fn under_load(bench: &mut Bench<'_>) -> Result<Sample> {
         Pipeline::open(&client, topics, MESSAGE_BYTES_SMALL, WINDOW_DEEP as usize).await?;
     pipeline.publish(scale.stored).await?;
     pipeline.close().await?;
-    client.close().await;
+    client.close().await?;
     let retries_per_topic = scale.retrying / topics as u64;
     for nth in 0..topics {
         schedule_retries(bench, &publish::topic(nth), retries_per_topic).await?;
@@ -50,7 +50,7 @@ pub async fn under_load(bench: &mut Bench<'_>) -> Result<Sample> {
             "only {scheduled} of {retries_per_topic} retries in topic {nth} survived the restart"
         );
     }
-    client.close().await;
+    client.close().await?;
     Ok(meter
         .stop(MESSAGE_BYTES_SMALL as u64)?
         .with("ms", took.as_secs_f64() * 1e3)
@@ -90,7 +90,7 @@ async fn schedule_retries(bench: &Bench<'_>, topic: &str, count: u64) -> Result<
         nack.await?;
     }
     deliveries.close().await;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 
@@ -104,7 +104,7 @@ async fn start_load(bench: &Bench<'_>) -> Result<JoinSet<()>> {
     tasks.spawn(async move {
         // This fails when the broker is killed, as expected.
         let _ = pipeline.run(Instant::now() + HOUR, u64::MAX, None).await;
-        client.close().await;
+        let _ = client.close().await;
     });
     Ok(tasks)
 }

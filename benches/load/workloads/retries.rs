@@ -23,7 +23,7 @@ pub async fn storm(bench: &Bench<'_>) -> Result<Sample> {
     let mut pipeline = Pipeline::open(&publisher, 1, MESSAGE_BYTES, WINDOW).await?;
     pipeline.publish(u64::from(count)).await?;
     pipeline.close().await?;
-    publisher.close().await;
+    publisher.close().await?;
 
     let client = bench.connect("bench-consumer").await?;
     let config = SubscriptionConfig {
@@ -71,7 +71,7 @@ pub async fn storm(bench: &Bench<'_>) -> Result<Sample> {
         receipt.await?;
     }
     deliveries.close().await;
-    client.close().await;
+    client.close().await?;
     Ok(sample?.with("early", early as f64))
 }
 

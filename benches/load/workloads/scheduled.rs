@@ -26,7 +26,7 @@ pub async fn delayed_messages(bench: &Bench<'_>) -> Result<Sample> {
     pipeline.publish(count).await?;
     let after = anon_bytes(bench.broker.pid)?;
     pipeline.close().await?;
-    client.close().await;
+    client.close().await?;
     let bytes_each = after.saturating_sub(before) as f64 / count as f64;
     with_empty_broker(bench, async |empty| {
         let [with, without] = compare_publish_rates(bench, empty).await?;

@@ -125,7 +125,7 @@ async fn publish_to_topics(bench: &Bench<'_>, topics: usize) -> Result<Sample> {
     let pipeline = Pipeline::open(&client, topics, MESSAGE_BYTES, TOPICS_WINDOW).await?;
     let sample =
         driver::measure(bench.settings.timing, MESSAGE_BYTES, pipeline, bench.server()).await;
-    client.close().await;
+    client.close().await?;
     sample
 }
 
@@ -136,7 +136,7 @@ async fn publish_with_subscriptions(bench: &Bench<'_>, subscriptions: usize) -> 
     subscribe(&client, subscriptions).await?;
     let sample =
         driver::measure(bench.settings.timing, MESSAGE_BYTES, pipeline, bench.server()).await;
-    client.close().await;
+    client.close().await?;
     sample
 }
 
@@ -152,7 +152,7 @@ async fn fill(bench: &Bench<'_>, messages: u64) -> Result<()> {
     subscribe(&client, 1).await?;
     pipeline.publish(messages).await?;
     pipeline.close().await?;
-    client.close().await;
+    client.close().await?;
     bench.broker.wait_until_quiet().await
 }
 

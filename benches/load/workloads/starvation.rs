@@ -27,7 +27,7 @@ pub async fn consumer(bench: &Bench<'_>) -> Result<Sample> {
     // Keeps the message until the last consumer has subscribed.
     let config = SubscriptionConfig::default();
     admin.create_subscription(IDLE_TOPIC, "keep", config, StartAt::Earliest).await?;
-    admin.close().await;
+    admin.close().await?;
     let backlog = Replay::fill(bench, bench.settings.timing.total()).await?;
     let idle = connect_all(bench, &idle_runtime, idle_consumer).await?;
     let sample = with_empty_broker(bench, async |empty| {
@@ -45,8 +45,8 @@ pub async fn consumer(bench: &Bench<'_>) -> Result<Sample> {
 pub async fn producer(bench: &Bench<'_>) -> Result<Sample> {
     let idle_runtime = IdleRuntime::start()?;
     let admin = bench.connect("bench-admin").await?;
-    open(&admin, IDLE_TOPIC).await?.close().await;
-    admin.close().await;
+    open(&admin, IDLE_TOPIC).await?.close().await?;
+    admin.close().await?;
     let idle = connect_all(bench, &idle_runtime, idle_producer).await?;
     let pipeline = async |client: &Client, name| {
         let producers = vec![open(client, name).await?];
@@ -78,7 +78,7 @@ async fn compare_on_both_paths<L: Load>(
         let samples =
             driver::measure_interleaved(with_idle.settings.timing, MESSAGE_BYTES, loads).await;
         for client in clients {
-            client.close().await;
+            client.close().await?;
         }
         samples
     };
@@ -124,7 +124,7 @@ async fn idle_consumer(client: &Client, nth: usize) -> Result<Subscription> {
 }
 
 async fn idle_producer(client: &Client, nth: usize) -> Result<Producer> {
-    let producer = client.producer(IDLE_TOPIC).open().await?;
+    let mut producer = client.producer(IDLE_TOPIC).open().await?;
     let messages = if nth.is_multiple_of(BURST_EVERY) { BURST_MESSAGES } else { 1 };
     let mut receipts = Vec::new();
     for _ in 0..messages {
@@ -139,7 +139,7 @@ async fn idle_producer(client: &Client, nth: usize) -> Result<Producer> {
 async fn close_all<T>(idle: Vec<(Client, T)>) {
     let closing = stream::iter(idle).for_each_concurrent(CLOSING_MAX, async |(client, used)| {
         drop(used);
-        client.close().await;
+        client.close().await.expect("its receipts have all been awaited");
     });
     closing.await;
 }

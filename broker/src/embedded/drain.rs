@@ -35,7 +35,7 @@ impl EmbeddedBroker {
         let worker = client.task_worker(tasks.clone()).start().await?;
         self.run_for(span).await?;
         let stats = worker.stop().await?;
-        client.close().await;
+        client.close().await?;
         Ok(stats)
     }
 }

@@ -30,7 +30,7 @@ const PORT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// let broker = millpond_broker::EmbeddedBroker::start().await?;
 /// let client = broker.client().await?;
 /// client.ensure_topic("orders", Default::default()).await?;
-/// client.close().await;
+/// client.close().await?;
 /// broker.shutdown().await?;
 /// # Ok(())
 /// # }

@@ -90,7 +90,7 @@ async fn fail_and_kill(broker: &mut Broker) -> Tracker {
         delivery.ack().await.unwrap();
     }
     subscription.close().await;
-    client.close().await;
+    client.close().await.expect("no failure is left unreported");
     tracker
 }
 

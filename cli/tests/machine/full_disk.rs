@@ -131,7 +131,7 @@ async fn create_backlog(client: &Client) {
     let created = client.create_subscription("pile", "slow", config, StartAt::Earliest);
     created.await.expect("a subscription");
     for topic in ["pile", "scrap"] {
-        let producer = client.producer(topic).open().await.expect("a producer");
+        let mut producer = client.producer(topic).open().await.expect("a producer");
         for number in 0..BACKLOG {
             let queued = producer.enqueue(Message::new(vec![number as u8; 2_000])).await;
             drop(queued.expect("capacity"));

@@ -34,6 +34,7 @@ use crate::transport::address::Address;
 use crate::transport::broker_url::BrokerUrl;
 use crate::transport::tls::{Ca, Trust};
 use crate::transport::token::Token;
+use crate::unreported::flush_result;
 
 /// Connection settings for a [`Client`]. Created by [`Client::builder`].
 #[derive(Clone, Debug)]
@@ -413,8 +414,15 @@ impl Client {
     ///
     /// The application has up to 8 s to settle the deliveries that it holds. Any that remain are released, and their
     /// leases count as lost: a worker cancels their handlers, and [`Delivery::must_stop`](crate::Delivery::must_stop) completes.
-    pub async fn close(self) {
+    ///
+    /// Messages that a producer has accepted wait for the broker until their [send timeout](ClientBuilder::send_timeout).
+    ///
+    /// # Errors
+    /// Fails like [`Producer::flush`](crate::Producer::flush) if any such message has failed, now or earlier, and no receipt,
+    /// flush or close of its producer has returned that. The client is closed in any case.
+    pub async fn close(self) -> Result<(), Error> {
         self.shared().close().await;
+        flush_result(self.shared().unreported.lock().error())
     }
 
     /// Creates a client that shares the connection of a producer or consumer.

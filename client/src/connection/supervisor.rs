@@ -25,6 +25,7 @@ use crate::connection::runtime::IoRuntime;
 use crate::connection::{Dialer, Link};
 use crate::error::Error;
 use crate::limits::{ACK_AND_PUBLISH_IN_FLIGHT_MAX, CLOSE_TIMEOUT, REQUEST_TIMEOUT};
+use crate::unreported::Unreported;
 
 /// The state shared by all tasks of one client.
 pub struct Shared {
@@ -52,6 +53,8 @@ pub struct Shared {
     pub closed: CancellationToken,
     pub sessions: TaskTracker,
     pub producers: TaskTracker,
+    /// The failures of all producers, including those that have ended.
+    pub unreported: Arc<Mutex<Unreported>>,
     /// The publish stream tasks. Each ends with its connection.
     pub streams: TaskTracker,
     /// One permit for each ack-and-publish request that may be in flight.
@@ -85,6 +88,7 @@ impl Shared {
             closed: CancellationToken::new(),
             sessions: TaskTracker::new(),
             producers: TaskTracker::new(),
+            unreported: Arc::default(),
             streams: TaskTracker::new(),
             ack_and_publish: tokio::sync::Semaphore::new(ACK_AND_PUBLISH_IN_FLIGHT_MAX),
             supervisor: TaskTracker::new(),
@@ -160,17 +164,17 @@ impl Shared {
     /// Closes the consumers, then the producers, then the connection, and waits for all tasks. Producers come second
     /// because handlers may publish until they finish.
     pub async fn close(&self) {
-        let steps = [(&self.draining, &self.sessions), (&self.flushing, &self.producers)];
-        for (end, tasks) in steps {
-            end.cancel();
-            tasks.close();
-            if timeout(CLOSE_TIMEOUT, tasks.wait()).await.is_err() {
-                tracing::warn!("the client was closed before everything was finished");
-            }
+        self.draining.cancel();
+        self.sessions.close();
+        if timeout(CLOSE_TIMEOUT, self.sessions.wait()).await.is_err() {
+            tracing::warn!("the client was closed before its consumers had finished");
         }
+        self.flushing.cancel();
+        self.producers.close();
+        // Each producer's send timeout limits this wait.
+        self.producers.wait().await;
         self.closed.cancel();
         self.sessions.wait().await;
-        self.producers.wait().await;
         self.supervisor.close();
         self.supervisor.wait().await;
         self.streams.close();

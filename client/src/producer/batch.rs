@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use millpond_protocol::limits::{BATCH_BYTES_TARGET, BATCH_MESSAGES_MAX};
 use millpond_protocol::{Message, MessageView, Offset, Sequence};
 
-use super::failures::{Failures, Sender};
+use super::failures::{CloneId, Failures};
 use crate::completion::{Slots, Wakeups};
 use crate::error::Error;
 use crate::limits::BATCH_CAPACITY_MIN;
@@ -32,8 +32,8 @@ pub struct BatchResults {
     pub failures: Arc<Failures>,
 }
 
-/// The slots of consecutive messages, and their sender.
-type SenderRuns = Vec<(Range<u32>, Sender)>;
+/// The slots of consecutive messages, and the clone of the producer that has sent them.
+type SenderRuns = Vec<(Range<u32>, CloneId)>;
 
 /// A batch that still accepts messages.
 pub struct Filling {
@@ -66,7 +66,7 @@ impl Filling {
         &mut self,
         message: &Message,
         sequence: Sequence,
-        sender: Sender,
+        sender: CloneId,
     ) -> (Arc<BatchResults>, u32) {
         debug_assert!(self.count < BATCH_MESSAGES_MAX);
         if self.count == 0 {
@@ -113,6 +113,7 @@ impl Filling {
             slot: 0,
             resolved: 0,
             since,
+            written_at: since,
             in_doubt: false,
             stored: None,
             abandoned: false,
@@ -137,6 +138,8 @@ pub struct Batch {
     pub resolved: u32,
     /// The start of its send timeout.
     pub since: Instant,
+    /// When it was last written to a stream, or `since` before that.
+    pub written_at: Instant,
     /// True if it was sent on a stream that broke before the response.
     pub in_doubt: bool,
     /// Set if a reconnect showed that the broker has the batch. This is the result unless an ack supplies the offset.

@@ -1,7 +1,6 @@
 //! The state shared by a producer's handles, its driver task and its publish stream. It puts the [`Pipeline`] behind a
 //! briefly held lock, and wakes the tasks that wait for it.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millpond_protocol::control::{ProducerOpened, PublishRefused};
@@ -10,7 +9,7 @@ use millpond_protocol::{Message, ProducerHandle, Sequence, TopicId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::failures::Failures;
+use super::failures::CloneId;
 use super::pipeline::{Next, Pipeline, Pressure, Slot, Verdict};
 use super::stream::{PublishStream, StreamSlot};
 use crate::completion::Wakeups;
@@ -23,7 +22,7 @@ pub struct Core {
     capacity: Notify,
     /// Signalled when a response arrives or the producer ends.
     progress: Notify,
-    /// Signalled when the producer is closed and nothing is pending. The driver always waits for this, so using
+    /// Signalled when the producer is closed and every message has its result. The driver always waits for this, so using
     /// `progress` would wake it on every response.
     finished: Notify,
     /// Signalled when a message is accepted while the producer has no stream.
@@ -61,7 +60,7 @@ impl CoreState {
     }
 
     fn is_finished(&self) -> bool {
-        self.closing && self.pipeline.is_empty()
+        self.closing && self.pipeline.oldest_pending().is_none()
     }
 
     fn is_at(&self, stream: &PublishStream, handle: ProducerHandle) -> bool {
@@ -91,7 +90,12 @@ impl Core {
     }
 
     /// Accepts a message if there is capacity.
-    pub fn try_push(&self, message: &Message, sequence: Option<Sequence>) -> Result<Slot, Error> {
+    pub fn try_push(
+        &self,
+        message: &Message,
+        sequence: Option<Sequence>,
+        sender: CloneId,
+    ) -> Result<Slot, Error> {
         message.check()?;
         let mut state = self.state.lock();
         if let Some(error) = &state.ended {
@@ -100,7 +104,7 @@ impl Core {
         if state.closing {
             return Err(Error::Closed);
         }
-        let slot = state.pipeline.push(message, sequence, Instant::now)?;
+        let slot = state.pipeline.push(message, sequence, sender, Instant::now)?;
         let writer = if state.pipeline.is_coalescing() { None } else { state.idle_writer() };
         let wake_next = state.senders_waiting > 0 && state.pipeline.has_capacity(0);
         let has_stream = state.slot.is_some();
@@ -119,8 +123,13 @@ impl Core {
 
     /// Accepts a message, waiting up to the send timeout for capacity. Cancel-safe: if the future is dropped, the
     /// message has not been accepted.
-    pub async fn push(&self, message: &Message, sequence: Option<Sequence>) -> Result<Slot, Error> {
-        match self.try_push(message, sequence) {
+    pub async fn push(
+        &self,
+        message: &Message,
+        sequence: Option<Sequence>,
+        sender: CloneId,
+    ) -> Result<Slot, Error> {
+        match self.try_push(message, sequence, sender) {
             Err(error) if is_full(&error) => {}
             taken => return taken,
         }
@@ -132,7 +141,7 @@ impl Core {
         self.send_now();
         loop {
             let capacity = self.capacity.notified();
-            let full = match self.try_push(message, sequence) {
+            let full = match self.try_push(message, sequence, sender) {
                 Err(error) if is_full(&error) => error,
                 taken => return taken,
             };
@@ -276,10 +285,6 @@ impl Core {
         self.progress.notify_waiters();
     }
 
-    pub fn failures(&self) -> Arc<Failures> {
-        Arc::clone(self.state.lock().pipeline.failures())
-    }
-
     /// Fails if the producer has ended because the broker lost its messages.
     pub fn check_not_lost(&self) -> Result<(), Error> {
         match self.state.lock().ended {
@@ -316,7 +321,7 @@ impl Core {
         last
     }
 
-    /// Waits until the producer is closed and nothing is pending.
+    /// Waits until the producer is closed and every message has its result.
     pub async fn finished(&self) {
         loop {
             let finished = self.finished.notified();

@@ -15,7 +15,7 @@ mod stream;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use millpond_protocol::control::ProducerOpened;
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use self::core::Core;
 pub(crate) use self::core::Opening;
 use self::driver::ProducerParams;
-use self::failures::{Failures, Sender};
+use self::failures::{CloneId, Failures};
 use self::http::HttpProducer;
 pub use self::pipeline::Pressure;
 use self::pipeline::{Pipeline, PipelineConfig};
@@ -170,8 +170,10 @@ impl ProducerBuilder {
             is_renewed_by_acks: chosen.is_none(),
             is_reopened_by_caller: self.is_reopened_by_caller,
         };
+        let failures = Arc::new(Failures::new(Arc::clone(&shared.unreported)));
         let new_core = |opened: &ProducerOpened| {
-            let pipeline = Pipeline::new(config, opened, self.first_sequence);
+            let pipeline =
+                Pipeline::new(config, opened, self.first_sequence, Arc::clone(&failures));
             Arc::new(Core::new(pipeline, send_timeout))
         };
         let inner = Arc::clone(&self.inner);
@@ -194,14 +196,14 @@ impl ProducerBuilder {
             core
         };
         let producer = Producer {
+            id: failures.add_clone(),
             handle: Arc::new(ProducerGuard {
-                failures: core.failures(),
+                failures,
                 core,
                 topic,
                 trace_context: self.trace_context,
                 warns_of_numbers: AtomicBool::new(warns_of_numbers),
             }),
-            failures_seen: AtomicU64::new(0),
         };
         if self.first_sequence.is_some() {
             producer.warn_of_numbers_without_id();
@@ -220,6 +222,9 @@ fn check_length(what: &'static str, name: &str, max: usize) -> Result<(), Error>
 
 /// Publishes messages to one topic. Clones share the same ordering, window and batches.
 ///
+/// Concurrent callers of [`send`](Self::send) can share one handle. To [`enqueue`](Self::enqueue) and
+/// [`flush`](Self::flush), each needs a clone of its own, which accounts for its own messages.
+///
 /// While its topic is deleted, messages fail with `UnknownTopic`. It works again once a topic has that name, unless the
 /// application [numbers](Self::send_with_sequence) its messages.
 ///
@@ -227,16 +232,18 @@ fn check_length(what: &'static str, name: &str, max: usize) -> Result<(), Error>
 /// [`flush`](Self::flush) or [`close`](Self::close) before the process exits.
 pub struct Producer {
     handle: Arc<ProducerGuard>,
-    /// The number of failures, from any clone, that this clone has reported or need not report.
-    failures_seen: AtomicU64,
+    id: CloneId,
 }
 
 impl Clone for Producer {
     fn clone(&self) -> Self {
-        Self {
-            handle: Arc::clone(&self.handle),
-            failures_seen: AtomicU64::new(self.handle.failures.reported()),
-        }
+        Self { handle: Arc::clone(&self.handle), id: self.handle.failures.add_clone() }
+    }
+}
+
+impl Drop for Producer {
+    fn drop(&mut self) {
+        self.handle.failures.remove_clone(self.id);
     }
 }
 
@@ -275,7 +282,7 @@ impl Producer {
     /// - `Message` if the message exceeds a limit.
     /// - `Rejected` with `UnknownTopic` if the topic has been deleted.
     pub async fn send(&self, message: Message) -> Result<SendReceipt, Error> {
-        self.enqueue(message).await?.await
+        self.accept(message, None).await?.await
     }
 
     /// Like [`send`](Self::send), with the application's own sequence number, such as a position in a file. Sequence
@@ -302,7 +309,7 @@ impl Producer {
         message: Message,
         sequence: Sequence,
     ) -> Result<SendReceipt, Error> {
-        self.enqueue_with_sequence(message, sequence).await?.await
+        self.accept(message, Some(sequence)).await?.await
     }
 
     /// Waits only until the message is accepted into the window, and returns a [`Receipt`] for its result. Messages are
@@ -312,31 +319,27 @@ impl Producer {
     ///
     /// # Errors
     /// The same as [`send`](Self::send). Failures after the message was accepted are reported by the receipt.
-    pub async fn enqueue(&self, mut message: Message) -> Result<Receipt, Error> {
-        self.add_trace_context(&mut message);
-        self.core().push(&message, None).await.map(Receipt::new)
+    pub async fn enqueue(&mut self, message: Message) -> Result<Receipt, Error> {
+        self.accept(message, None).await
     }
 
     /// Like [`enqueue`](Self::enqueue), with the application's own sequence number. See
     /// [`send_with_sequence`](Self::send_with_sequence) for the rules and errors.
     pub async fn enqueue_with_sequence(
-        &self,
-        mut message: Message,
+        &mut self,
+        message: Message,
         sequence: Sequence,
     ) -> Result<Receipt, Error> {
-        self.add_trace_context(&mut message);
-        self.warn_of_numbers_without_id();
-        let slot = self.core().push(&message, Some(sequence)).await?;
-        Ok(Receipt::new(slot))
+        self.accept(message, Some(sequence)).await
     }
 
     /// Like [`enqueue`](Self::enqueue), but never waits.
     ///
     /// # Errors
     /// `Backpressure` if there is no capacity, or `Timeout` if the window is full while disconnected.
-    pub fn try_send(&self, mut message: Message) -> Result<Receipt, Error> {
+    pub fn try_send(&mut self, mut message: Message) -> Result<Receipt, Error> {
         self.add_trace_context(&mut message);
-        self.core().try_push(&message, None).map(Receipt::new)
+        self.core().try_push(&message, None, self.id).map(Receipt::new)
     }
 
     /// Returns the last sequence assigned to a message. Initially this is the highest that the broker has, or one less
@@ -358,28 +361,27 @@ impl Producer {
     /// Waits until every message accepted so far has its result. Cancel-safe.
     ///
     /// # Errors
-    /// Fails if a message of any clone has failed while the flush waited, or since this clone was last flushed. A new clone
-    /// skips the failures that a flush or a receipt has already returned. Tasks or threads may share a clone: each also learns
-    /// of the failure of a message that it has enqueued, even if another has flushed first. Give each future that runs
-    /// concurrently within one task a clone of its own.
+    /// Fails if a message of this clone has failed since its last flush. The messages of other clones do not count, unless
+    /// such a clone was dropped and no receipt or flush has returned the failure.
     ///
     /// The error is never retriable, because the other messages may be stored, and a second flush sends nothing again. It
     /// is `Ambiguous` if any outcome is unknown, and `FlushFailed` in place of a temporary error. The receipts say which
     /// messages have failed.
-    pub async fn flush(&self) -> Result<(), Error> {
-        // Read this first. Another flush of this clone may raise it past the failures that this one waits for.
-        let known = self.failures_seen.load(Ordering::Relaxed);
+    pub async fn flush(&mut self) -> Result<(), Error> {
         self.core().outcomes().await;
-        let (failures, result) = self.handle.failures.report(Sender::current(), known);
-        self.failures_seen.fetch_max(failures, Ordering::Relaxed);
-        result.and_then(|()| self.core().check_not_lost())
+        self.handle.failures.report_to_flush(self.id)?;
+        self.core().check_not_lost()
     }
 
-    /// Stops accepting messages on all clones, and waits until the pending ones have their results. To learn whether
-    /// they succeeded, call [`flush`](Self::flush) first.
-    pub async fn close(self) {
+    /// Stops accepting messages on all clones, and waits until the pending ones have their results.
+    ///
+    /// # Errors
+    /// Fails like [`flush`](Self::flush) if a message of any clone has failed, and no receipt or flush has returned that.
+    pub async fn close(self) -> Result<(), Error> {
         self.core().close();
         self.core().outcomes().await;
+        self.handle.failures.report_to_close()?;
+        self.core().check_not_lost()
     }
 
     /// Returns true if the producer is closed or has failed, and so accepts no more messages.
@@ -390,6 +392,18 @@ impl Producer {
     /// Returns the latest opening, which a producer over HTTP does not have.
     pub(crate) fn opening(&self) -> Option<Opening> {
         self.core().opening()
+    }
+
+    async fn accept(
+        &self,
+        mut message: Message,
+        sequence: Option<Sequence>,
+    ) -> Result<Receipt, Error> {
+        self.add_trace_context(&mut message);
+        if sequence.is_some() {
+            self.warn_of_numbers_without_id();
+        }
+        self.core().push(&message, sequence, self.id).await.map(Receipt::new)
     }
 
     fn warn_of_numbers_without_id(&self) {

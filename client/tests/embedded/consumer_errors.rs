@@ -63,7 +63,7 @@ async fn opening_fails_for_a_missing_subscription_the_wrong_mode_and_a_closed_cl
     assert_code(&all_fail(|| open("stream")).await, wrong);
     assert_code(&all_fail(|| open_stream("queue")).await, wrong);
     assert_code(&all_fail(|| run("stream")).await, wrong);
-    client.clone().close().await;
+    client.clone().close().await.unwrap();
     assert_eq!(open("queue").await.unwrap_err(), Error::Closed);
     assert_eq!(open_stream("stream").await.unwrap_err(), Error::Closed);
     assert_eq!(run("queue").await.unwrap_err(), Error::Closed);

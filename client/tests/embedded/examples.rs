@@ -208,7 +208,7 @@ async fn the_outbox_relay_survives_crashes_without_loss_or_duplicates() {
     let policy = SubscriptionConfig::default();
     let keep = client.ensure_subscription("orders", "keep", policy, StartAt::Earliest);
     keep.await.unwrap();
-    client.close().await;
+    client.close().await.unwrap();
     let directory = tempfile::tempdir().unwrap();
     let outbox = Outbox { directory: directory.path().to_owned() };
 

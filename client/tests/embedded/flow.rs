@@ -19,7 +19,7 @@ async fn start(rules: SubscriptionRules, messages: Vec<Message>) -> (EmbeddedBro
     client.ensure_topic("t", TopicConfig::default()).await.unwrap();
     let config = SubscriptionConfig { max_attempts: 2, ..SubscriptionConfig::default() };
     client.create_subscription_with("t", "s", config, StartAt::Earliest, rules).await.unwrap();
-    let producer = client.producer("t").open().await.unwrap();
+    let mut producer = client.producer("t").open().await.unwrap();
     let mut receipts = Vec::new();
     for message in messages {
         receipts.push(producer.enqueue(message).await.unwrap());
@@ -89,7 +89,7 @@ async fn the_manual_clock_stands_still_and_survives_a_restart() {
     let delayed = Message::new("x").delay(10 * SECOND + Duration::from_millis(20));
     let (broker, client) = start(SubscriptionRules::new(), vec![delayed]).await;
     broker.advance(10 * SECOND).await.unwrap();
-    client.close().await;
+    client.close().await.unwrap();
     tokio::time::sleep(Duration::from_millis(30)).await;
     let broker = broker.restart().await.unwrap();
     let client = broker.client().await.unwrap();

@@ -15,7 +15,7 @@ async fn finished_messages_are_counted_and_then_removed_in_steps() {
     let config = SubscriptionConfig::default();
     let created = client.ensure_subscription("t", "s", config, StartAt::Earliest);
     created.await.unwrap();
-    let producer = client.producer("t").open().await.unwrap();
+    let mut producer = client.producer("t").open().await.unwrap();
     let mut subscription = client.subscribe("t", "s").open().await.unwrap();
     for _ in 0..3 {
         let receipt = producer.enqueue(Message::new("x")).await.unwrap();

@@ -51,7 +51,7 @@ impl OwnRuntime {
 }
 
 async fn publish(client: &Client, messages: impl IntoIterator<Item = Message>) {
-    let producer = client.producer("orders").open().await.unwrap();
+    let mut producer = client.producer("orders").open().await.unwrap();
     for message in messages {
         drop(producer.enqueue(message).await.unwrap());
     }

@@ -1,6 +1,5 @@
 //! Tests the errors, the warnings and the pressure of producers against a real broker.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_client::{
@@ -22,7 +21,7 @@ async fn fill_topic(client: &Client) {
 }
 
 /// Publishes through the method with this number, and waits for the result.
-async fn publish_by(method: u64, producer: &Producer, message: Message) -> Result<(), Error> {
+async fn publish_by(method: u64, mut producer: Producer, message: Message) -> Result<(), Error> {
     let sequence = producer.last_sequence().next();
     match method {
         0 => producer.send(message).await.map(drop),
@@ -42,14 +41,11 @@ async fn publish_by(method: u64, producer: &Producer, message: Message) -> Resul
 
 const METHODS: u64 = 6;
 
-/// Returns the errors of tasks that all publish through one method of one producer.
+/// Returns the errors of tasks that all publish through one method, each with a clone of one producer.
 async fn errors_of_tasks(method: u64, producer: Producer, message: Message) -> Vec<Error> {
-    let producer = Arc::new(producer);
     let mut tasks = JoinSet::new();
     for _ in 0..5 {
-        let producer = Arc::clone(&producer);
-        let message = message.clone();
-        tasks.spawn(async move { publish_by(method, &producer, message).await });
+        tasks.spawn(publish_by(method, producer.clone(), message.clone()));
     }
     let results = tasks.join_all().await.into_iter();
     results.map(Result::unwrap_err).collect()
@@ -63,9 +59,9 @@ async fn every_method_fails_in_every_task_if_the_topic_is_full() {
         let builder = client.producer("orders").send_timeout(SEND_TIMEOUT);
         let producer = builder.open().await.unwrap();
         for error in errors_of_tasks(method, producer, Message::new("m")).await {
-            // Neither a flush nor a numbered message can be repeated. A resend may be in flight at the timeout.
-            let is_retriable = method < 3 && error != Error::Ambiguous;
-            assert_eq!(error.is_retriable(), is_retriable, "{method}: {error:?}");
+            assert_ne!(error, Error::Ambiguous, "{method}");
+            // Neither a flush nor a numbered message can be repeated.
+            assert_eq!(error.is_retriable(), method < 3, "{method}: {error:?}");
         }
     };
     futures_util::future::join_all((0..METHODS).map(check)).await;
@@ -81,7 +77,7 @@ async fn every_method_fails_in_every_task_for_an_invalid_message_or_after_a_clos
         for error in errors_of_tasks(method, producer.clone(), forged).await {
             assert_eq!(error.code(), Some(ErrorCode::ReservedHeader));
         }
-        producer.clone().close().await;
+        producer.clone().close().await.unwrap();
         let errors = errors_of_tasks(method, producer, Message::new("m")).await;
         assert_eq!(errors, vec![Error::Closed; 5]);
     }
@@ -93,7 +89,7 @@ async fn pressure_ends_without_another_send() {
     let (_broker, client) = start().await;
     fill_topic(&client).await;
     let builder = client.producer("orders").send_timeout(SEND_TIMEOUT);
-    let producer = builder.open().await.unwrap();
+    let mut producer = builder.open().await.unwrap();
     let refused = producer.try_send(Message::new("refused")).unwrap();
     until(async || producer.pressure().is_some()).await;
     refused.await.unwrap_err();

@@ -208,7 +208,7 @@ async fn work_in_flight_survives(fail: impl FnOnce(&Member, &FakeConnection)) {
     let (client, mut old) = cluster.connected(cluster.client(), 1).await;
     let opening = client.producer("orders").open();
     let (producer, (_, mut stream)) = tokio::join!(opening, old.producer(0, WIDE));
-    let producer = producer.unwrap();
+    let mut producer = producer.unwrap();
     let receipt = producer.try_send(Message::new("a")).unwrap();
     let sent = stream.publish().await;
     let name = "orders".to_owned();

@@ -202,6 +202,7 @@ async fn a_running_job_shows_its_progress_and_stops_when_it_is_cancelled() {
 async fn a_wait_ends_when_its_client_is_closed() {
     let (_broker, client) = start().await;
     let job = client.send(&Hang).await.unwrap();
-    let (waited, ()) = tokio::join!(job.wait(TIMEOUT), client.close());
+    let (waited, closed) = tokio::join!(job.wait(TIMEOUT), client.close());
+    closed.unwrap();
     assert_eq!(waited, Err(JobError::Client(Error::Closed)));
 }

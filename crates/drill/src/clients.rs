@@ -59,7 +59,7 @@ impl Publisher {
     /// Publishes from the sequence after `accepted` until `stop` is set, then waits for all acks.
     pub async fn run(
         self,
-        producer: Producer,
+        mut producer: Producer,
         accepted: u64,
         recorder: Arc<Recorder>,
         stop: watch::Receiver<bool>,
@@ -73,7 +73,7 @@ impl Publisher {
                 let is_paused = self.is_paused.load(Ordering::Relaxed);
                 for _ in 0..if is_paused { 0 } else { self.burst } {
                     sequence += 1;
-                    if self.send(&producer, &recorder, sequence, &receipts).await.is_err() {
+                    if self.send(&mut producer, &recorder, sequence, &receipts).await.is_err() {
                         return;
                     }
                 }
@@ -86,7 +86,7 @@ impl Publisher {
     /// Sends one message and passes its receipt to `receipts`. An error means that nothing more can be sent.
     pub async fn send(
         &self,
-        producer: &Producer,
+        producer: &mut Producer,
         recorder: &Recorder,
         sequence: u64,
         receipts: &mpsc::Sender<(Sent, Receipt)>,

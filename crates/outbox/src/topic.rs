@@ -155,10 +155,11 @@ impl Topic {
         outcomes: &mut Outcomes,
     ) -> Result<(), Error> {
         let deadline = self.used_at + PUBLISH_TIME_MAX;
-        let producer = self.producer(client, deadline).await?;
+        let mut producer = self.producer(client, deadline).await?;
+        let watched = producer.clone();
         let result = tokio::select! {
-            result = self.send_in_order(&producer, rows, outcomes) => result,
-            () = held_back(&producer) => Ok(()),
+            result = self.send_in_order(&mut producer, rows, outcomes) => result,
+            () = held_back(&watched) => Ok(()),
             () = sleep_until(deadline) => Ok(()),
         };
         withdraw(&producer);
@@ -192,7 +193,7 @@ impl Topic {
     /// flight.
     async fn send_in_order(
         &mut self,
-        producer: &Producer,
+        producer: &mut Producer,
         rows: &[(RowId, Message)],
         outcomes: &mut Outcomes,
     ) -> Result<(), Error> {

@@ -50,6 +50,6 @@ async fn the_next_leader_knows_the_claims_and_no_output_is_lost_or_doubled() {
         assert!(payloads.insert(delivery.payload().clone()));
         drop(delivery.ack_later());
     }
-    client.close().await;
+    client.close().await.unwrap();
     cluster.shutdown().await;
 }

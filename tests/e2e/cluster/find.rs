@@ -43,6 +43,6 @@ async fn the_next_leader_continues_a_search_and_keeps_a_cancel_and_a_second_run(
     let again = next(&mut subscription).await;
     assert_eq!((again.offset().0, again.attempt()), (0, 1));
     again.ack().await.unwrap();
-    client.close().await;
+    client.close().await.unwrap();
     cluster.shutdown().await;
 }

@@ -25,6 +25,6 @@ async fn the_next_leader_finishes_a_job() {
         });
     assert_eq!(ended.await.changed, 200);
     assert_eq!(listed(&client, &Selection::all()).await, Vec::from_iter((2..300).step_by(3)));
-    client.close().await;
+    client.close().await.unwrap();
     cluster.shutdown().await;
 }

@@ -38,6 +38,6 @@ async fn the_next_leader_keeps_a_key_blocked_and_sorts_a_backlog() {
         assert_eq!(delivery.offset(), Offset(offset));
         delivery.ack().await.unwrap();
     }
-    client.close().await;
+    client.close().await.unwrap();
     cluster.shutdown().await;
 }

@@ -49,12 +49,12 @@ fn payload(number: u64, bytes: usize) -> String {
 
 /// Publishes the numbered messages as one producer, and waits until all are acknowledged.
 async fn publish(client: &Client, numbers: Range<u64>, bytes: usize) {
-    let producer = client.producer("orders").id("shop").open().await.unwrap();
+    let mut producer = client.producer("orders").id("shop").open().await.unwrap();
     for number in numbers {
         drop(producer.enqueue(Message::new(payload(number, bytes))).await.unwrap());
     }
     producer.flush().await.unwrap();
-    producer.close().await;
+    producer.close().await.unwrap();
 }
 
 /// Consumes and acknowledges exactly these messages, each at the offset of its number and on its first attempt.
@@ -90,7 +90,7 @@ async fn a_single_brokers_messages_retries_and_dead_letters_move_into_a_cluster_
     let before = billing(&client).await;
     let refused = client.cluster_status().await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::WrongMode));
-    client.close().await;
+    client.close().await.unwrap();
     single.shutdown().await.unwrap();
 
     cluster.found_and_grow(3).await;

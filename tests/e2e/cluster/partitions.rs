@@ -35,7 +35,7 @@ async fn a_leader_that_is_cut_off_neither_acknowledges_nor_answers_and_its_last_
     })
     .await;
 
-    producer.close().await;
+    producer.close().await.unwrap();
     publish(&client, 1..10, 0).await;
     cluster.heal();
     cluster.make_leader(old).await;

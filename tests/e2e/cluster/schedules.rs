@@ -32,6 +32,6 @@ async fn the_next_leader_goes_on_with_a_schedule_and_repeats_no_slot() {
     let slots = slots(&client).await;
     assert_eq!(slots.len() as u64, paused.fired);
     assert!(slots.is_sorted_by(|one, next| one < next), "{slots:?}");
-    client.close().await;
+    client.close().await.unwrap();
     cluster.shutdown().await;
 }

@@ -24,7 +24,7 @@ async fn an_entry_commits_although_it_needs_many_seconds_to_arrive() {
     let sent = producer.send(Message::new(vec![7; BYTES])).await;
     assert_eq!(sent.unwrap().offset, Some(Offset(0)));
     cluster.set_speed(Speed::default());
-    producer.close().await;
+    producer.close().await.unwrap();
     cluster.shutdown().await;
 }
 
@@ -106,7 +106,7 @@ async fn no_default_timeout_ends_while_a_slow_commit_advances() {
     };
     let slow = during_a_slow_commit(&cluster, &client, sleep(Duration::from_secs(35)));
     let ((producer, topic), ()) = tokio::join!(later, Box::pin(slow));
-    producer.unwrap().close().await;
+    producer.unwrap().close().await.unwrap();
     assert_eq!(topic.unwrap().next, Offset(1));
     cluster.shutdown().await;
 }

@@ -62,6 +62,6 @@ async fn a_worker_keeps_its_jobs_through_a_failover_and_gets_no_foreign_one() {
     assert_eq!(foreign.status().await.unwrap().state, JobPhase::Ready);
     let stats = worker.stop().await.unwrap();
     assert_eq!((runs(), stats.acked, stats.released), (12, 12, 0));
-    client.close().await;
+    client.close().await.unwrap();
     cluster.shutdown().await;
 }

@@ -16,7 +16,7 @@ async fn a_member_that_got_a_copy_of_the_log_honors_the_same_tokens_and_key_pair
     let client = cluster.connect(&cluster.address(0)).await.unwrap();
     let early = client.new_token_with("early", options()).await.unwrap();
     let revoked = client.new_token("revoked").await.unwrap();
-    client.close().await;
+    client.close().await.unwrap();
     single.shutdown().await.unwrap();
 
     cluster.found_and_grow(3).await;

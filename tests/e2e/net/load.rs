@@ -104,7 +104,7 @@ pub async fn produce(
     if number == TIMEOUT_PRODUCER {
         producer = producer.send_timeout(Duration::from_secs(2));
     }
-    let producer = producer.open().await.expect("the network is healthy at first");
+    let mut producer = producer.open().await.expect("the network is healthy at first");
     let mut rng = Rng(u64::from(number));
     let mut outcomes = JoinSet::new();
     for sequence in 1.. {
@@ -141,7 +141,8 @@ pub async fn produce(
     while let Some(outcome) = outcomes.join_next().await {
         outcome.expect("no task panics");
     }
-    producer.close().await;
+    // The receipts decide what counts as sent.
+    let _ = producer.close().await;
 }
 
 /// Receives and settles messages until stopped. Opens a new session whenever one ends.

@@ -39,7 +39,7 @@ pub async fn quiet_tenant(settings: &Settings) -> Result<Sample> {
 async fn measure(bench: &Bench<'_>) -> Result<Sample> {
     let tenant = bench.connect("bench-tenant").await?;
     let client = bench.connect("bench-consumer").await?;
-    let producer = tenant.producer(TOPIC).open().await?;
+    let mut producer = tenant.producer(TOPIC).open().await?;
     let subscription = client.subscribe(TOPIC, SUBSCRIPTION);
     let mut deliveries = subscription.prefetch(HANDLERS).open().await?;
     let mut meter = Meter::start(bench.server())?;
@@ -81,8 +81,8 @@ async fn measure(bench: &Bench<'_>) -> Result<Sample> {
         sample
     })
     .await;
-    tenant.close().await;
-    client.close().await;
+    tenant.close().await?;
+    client.close().await?;
     sample
 }
 

@@ -66,7 +66,7 @@ async fn create_subscription(
     let client = bench.connect("bench-admin").await?;
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
     client.create_subscription_with(TOPIC, name, config, StartAt::Earliest, rules).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 
@@ -133,7 +133,7 @@ impl Consumer {
             Ok((self, sample?))
         })
         .await;
-        client.close().await;
+        client.close().await?;
         measured
     }
 
@@ -162,7 +162,7 @@ impl Consumer {
 async fn backlog_of(bench: &Bench<'_>, subscription: &str) -> Result<u64> {
     let client = bench.connect("bench-admin").await?;
     let view = client.subscription(TOPIC, subscription).await?;
-    client.close().await;
+    client.close().await?;
     Ok(view.backlog)
 }
 

@@ -61,7 +61,7 @@ async fn measure(bench: &Bench<'_>, messages: u64) -> Result<Sample> {
         sample = watching => sample?,
         failed = as_task(consume(deliveries, downstream.clone())) => match failed? {},
     };
-    client.close().await;
+    client.close().await?;
     let first_success_at = downstream.first_success_at.get();
     let idle = first_success_at.map(|at| (*at - downstream.recovers_at).as_secs_f64());
     let failed_calls = downstream.failed_calls.load(Ordering::Relaxed);

@@ -34,7 +34,7 @@ impl Bystander {
             runtime.enable_all().build()?.block_on(async {
                 let client = builder.connect(&address.to_string()).await?;
                 let latencies = measure(&client, ready_tx, stopped).await;
-                client.close().await;
+                client.close().await?;
                 latencies
             })
         });
@@ -56,7 +56,7 @@ async fn measure(
     mut stopped: oneshot::Receiver<()>,
 ) -> Result<Latencies> {
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
-    let producer = client.producer(TOPIC).open().await?;
+    let mut producer = client.producer(TOPIC).open().await?;
     let subscription = client.subscribe(TOPIC, "load");
     let subscription = subscription.create(SubscriptionConfig::default(), StartAt::Earliest);
     let mut deliveries = subscription.open().await?;

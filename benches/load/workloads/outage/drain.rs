@@ -63,7 +63,7 @@ async fn fail_all_and_wait(bench: &Bench<'_>, messages: u64) -> Result<Sample> {
     let rehearsed = consume(bench, REHEARSAL, messages / 10, Handler::Fails, "rehearsed").await?;
     let client = bench.connect("bench-admin").await?;
     client.delete_subscription(TOPIC, REHEARSAL).await?;
-    client.close().await;
+    client.close().await?;
     let until = Instant::now() + Duration::from_secs_f64(rehearsed.seconds * 10.0 * MARGIN);
     let handler = Handler::FailsUntil(until);
     let failing = consume(bench, SUBSCRIPTION, messages, handler, "failed").await?;
@@ -88,7 +88,7 @@ async fn ack_all(
     sample.latency = bystander.stop().await?.percentiles();
     let client = bench.connect("bench-admin").await?;
     let left = client.subscription(TOPIC, subscription).await?.backlog;
-    client.close().await;
+    client.close().await?;
     ensure!(left == 0, "{left} messages are left after {messages} acks");
     Ok(sample)
 }

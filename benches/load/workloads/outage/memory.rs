@@ -118,7 +118,7 @@ pub async fn redrive(bench: &Bench<'_>, messages: u64) -> Result<()> {
         job = client.redrive_status(job.job).await?;
     }
     progress.set(job.done);
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 
@@ -134,7 +134,7 @@ async fn restart(bench: &mut Bench<'_>, offset: u64) -> Result<Restarted> {
     let client = bench.connect("bench-publisher").await?;
     let producer = client.producer(TOPIC).open().await?;
     producer.send(message(offset)).await?;
-    client.close().await;
+    client.close().await?;
     let dir = bench.broker.dir().to_owned();
     let mut evicted = Ok(());
     let between = || evicted = evict_from_page_cache(&dir);
@@ -150,7 +150,7 @@ async fn restart(bench: &mut Bench<'_>, offset: u64) -> Result<Restarted> {
     eprintln!("  restarted: first delivery after {ms:.0} ms");
     delivery.ack().await?;
     deliveries.close().await;
-    client.close().await;
+    client.close().await?;
     Ok(Restarted { ms, peak })
 }
 
@@ -173,7 +173,7 @@ pub fn evict_from_page_cache(dir: &Path) -> Result<()> {
 async fn view(bench: &Bench<'_>) -> Result<SubscriptionView> {
     let client = bench.connect("bench-admin").await?;
     let view = client.subscription(TOPIC, SUBSCRIPTION).await?;
-    client.close().await;
+    client.close().await?;
     Ok(view)
 }
 

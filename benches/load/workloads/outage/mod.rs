@@ -51,7 +51,7 @@ pub async fn create_subscription(
     let client = bench.connect("bench-admin").await?;
     client.ensure_topic(TOPIC, TopicConfig::default()).await?;
     client.create_subscription_with(TOPIC, name, config, StartAt::Earliest, rules).await?;
-    client.close().await;
+    client.close().await?;
     Ok(())
 }
 
@@ -131,7 +131,7 @@ pub async fn consume(
         Ok(sample?.with("failed_again", f64::from(repeats)))
     })
     .await;
-    client.close().await;
+    client.close().await?;
     sample
 }
 

@@ -50,7 +50,7 @@ impl Peer for MillpondCluster {
     }
 
     async fn stop(mut self) -> Result<()> {
-        self.admin.close().await;
+        self.admin.close().await?;
         for member in &mut self.members {
             member.kill().await?;
         }

@@ -51,7 +51,7 @@ impl Peer for Millpond {
         let server = Self { child, flags };
         let client = eventually(async || server.connect().await).await?;
         create_queue(&client).await?;
-        client.close().await;
+        client.close().await?;
         Ok(server)
     }
 

@@ -68,7 +68,7 @@ pub async fn run(args: &ApplyArgs, global: &GlobalArgs) -> Result<(), Failure> {
         let client = connect::connect(global).await?;
         rates::fit_file(&client, &mut file, global.output).await;
         let result = apply(args, &file, &client, global.output).await;
-        client.close().await;
+        client.close().await?;
         result
     };
     tokio::select! {

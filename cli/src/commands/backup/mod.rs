@@ -196,7 +196,7 @@ async fn create(location: &Location, keys: Keys, global: &GlobalArgs) -> Result<
     let uploader = Uploader::new(&repository, remote).with_keys(keys == Keys::With);
     let created = uploader.create(Trust::Listing, &|done, total| meter.set(done, total)).await;
     drop(meter);
-    client.close().await;
+    client.close().await?;
     let created = match (created, failure.take()) {
         (Err(BackupError::Source(_)), Some(error)) => return Err(error.into()),
         (created, _) => created?,

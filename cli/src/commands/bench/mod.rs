@@ -119,6 +119,7 @@ pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
         false => report(&bench, &results),
     };
     let clients = bench.senders.into_iter().chain([bench.publisher, bench.consumer]);
+    // Each part has checked its own messages, unless it has failed or was stopped.
     join_all(clients.map(Client::close)).await;
     measured.and(printed)
 }

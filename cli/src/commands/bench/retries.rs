@@ -18,7 +18,7 @@ struct Waiting(HashMap<Offset, Instant>);
 impl Bench {
     /// The time lasts until the last ack is durable. A latency is the time by which a retry was late.
     pub async fn retries(&self, topic: &str) -> Result<Measurement, Failure> {
-        let producer = self.publisher.producer(topic).open().await?;
+        let mut producer = self.publisher.producer(topic).open().await?;
         let subscribing = self.consumer.subscribe(topic, SUBSCRIPTION);
         let mut deliveries = subscribing.prefetch(PREFETCH).open().await?;
         let message = message(self.size);
@@ -62,7 +62,7 @@ impl Bench {
         }
         let measurement = meter.stop();
         deliveries.close().await;
-        producer.close().await;
+        producer.close().await?;
         self.check_backlog(topic, 0).await?;
         Ok(measurement)
     }

@@ -131,11 +131,11 @@ impl Bench {
         // That message's delivery would be too late a start, because later ones may arrive together with it.
         meter.began = origin + pace.interval * (warm_up - 1) as u32;
         let publishing = async {
-            let sender = producer.clone();
-            let sent = spawn_blocking(move || pace.publish(&sender, origin, total, size)).await;
+            let mut sender = producer.clone();
+            let sent = spawn_blocking(move || pace.publish(&mut sender, origin, total, size)).await;
             match sent.expect("a blocking task cannot be aborted") {
                 Err(Error::Backpressure { .. }) => Err(Failure::RateTooHigh(self.rate)),
-                sent => Ok(sent.and(producer.flush().await)?),
+                sent => Ok(sent.and(producer.close().await)?),
             }
         };
         let consuming = async {
@@ -156,7 +156,6 @@ impl Bench {
         };
         let ((), measurement) = tokio::try_join!(publishing, consuming)?;
         deliveries.close().await;
-        producer.close().await;
         Ok(measurement)
     }
 

@@ -87,6 +87,6 @@ async fn send(request: ClusterRequest, global: &GlobalArgs) -> Result<(), Failur
             members::remove(&client, &member, confirm, format).await
         }
     };
-    client.close().await;
+    client.close().await?;
     result
 }

@@ -73,7 +73,7 @@ pub async fn open(client: &Client, workload: &mut Workload) -> Result<(), Error>
         }
     }
     for feed in &FEEDS {
-        let producer = client.producer(feed.topic).open().await?;
+        let mut producer = client.producer(feed.topic).open().await?;
         for number in 0..BACKLOG {
             drop(producer.enqueue((feed.message)(number)).await?);
         }

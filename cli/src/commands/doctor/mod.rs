@@ -106,7 +106,7 @@ async fn ask_broker(
         Ok(report) if !report.findings.iter().any(is_critical) => client.problems().await.map(Some),
         _ => Ok(None),
     };
-    client.close().await;
+    client.close().await?;
     let mut report = result?;
     match of_queues {
         // Only `--strict` lets the subscriptions decide the exit code.

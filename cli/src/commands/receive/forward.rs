@@ -38,7 +38,7 @@ pub async fn check(
         let text = "--forward needs a queue subscription, but this is a stream subscription";
         return Err(Error::from(WireError::new(ErrorCode::WrongMode, text)).into());
     }
-    client.producer(topic).open().await?.close().await;
+    client.producer(topic).open().await?.close().await?;
     Ok(())
 }
 

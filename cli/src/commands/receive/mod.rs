@@ -212,7 +212,7 @@ pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> 
     if result.is_ok() && args.timeout.is_some() {
         pause.check().await;
     }
-    client.close().await;
+    client.close().await?;
     result
 }
 

@@ -264,8 +264,8 @@ pub async fn run(args: SendArgs, global: &GlobalArgs) -> Result<(), Failure> {
     }
     // Messages are still pending only after a stop signal. Closing would then wait for the same acks again.
     if state.pending.is_empty() {
-        state.producer.close().await;
-        state.client.close().await;
+        // The receipts have reported every failure.
+        let _ = state.client.close().await;
     }
     finish(&state.args, &state.totals, result, global.output)
 }
@@ -394,7 +394,7 @@ impl SendState {
         {
             // The producer was opened to continue after the broker's last number, but this input may repeat numbers.
             self.args.first_sequence = sequence;
-            self.producer.clone().close().await;
+            self.producer.clone().close().await?;
             self.producer = Box::pin(self.args.open(&self.client)).await?;
             self.current.send_replace(self.producer.clone());
             self.numbering = Some(Numbering::after(self.producer.last_sequence()));

@@ -74,9 +74,7 @@ pub async fn run(client: &Client, args: &SendArgs, format: Format) -> Result<(),
     let message = args.message(payload)?;
     let producer = client.producer(&topic).trace_context(trace::inherited);
     let producer = producer.open().await?;
-    let receipt = producer.send(message).await;
-    producer.close().await;
-    let receipt = receipt?;
+    let receipt = producer.send(message).await?;
     // The job is stored, so a failure from here on must not invite a second one.
     let id = match receipt.offset {
         Some(offset) => client.message_id(&topic, offset).await.ok(),

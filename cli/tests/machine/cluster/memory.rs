@@ -40,7 +40,7 @@ fn publish(cluster: &Cluster) {
     runtime(1).block_on(async {
         let client = connect(&cluster.url(), cluster.ca(), "memory").await.expect("a connection");
         client.create_topic("orders", TopicConfig::default()).await.expect("a topic");
-        let producer = client.producer("orders").open().await.expect("a producer");
+        let mut producer = client.producer("orders").open().await.expect("a producer");
         let payload = Bytes::from(vec![1; MESSAGE_BYTES as usize]);
         let mut receipts = Vec::new();
         for _ in 0..PUBLISHED_BYTES / MESSAGE_BYTES {

@@ -29,10 +29,12 @@ use millpond_protocol::{Message, ProducerKey, Sequence, TopicId};
 
 pub use self::pressure::Pressure;
 use super::batch::{Batch, BatchResults, Filling};
-use super::failures::{Failures, Sender};
+use super::failures::{CloneId, Failures};
 use crate::completion::Wakeups;
 use crate::error::Error;
-use crate::limits::{BATCH_CAPACITY_MIN, COALESCE_BYTES, COALESCE_FRAMES, PRODUCER_WINDOW_BYTES};
+use crate::limits::{
+    BATCH_CAPACITY_MIN, COALESCE_BYTES, COALESCE_FRAMES, PRODUCER_WINDOW_BYTES, RESPONSE_WAIT,
+};
 
 #[derive(Copy, Clone, Debug)]
 pub struct PipelineConfig {
@@ -77,7 +79,7 @@ pub struct Slot {
     pub results: Arc<BatchResults>,
     pub index: u32,
     pub sequence: Sequence,
-    pub sender: Sender,
+    pub sender: CloneId,
     /// True if polling this receipt consumes Tokio's cooperative scheduling budget.
     pub is_counted: bool,
 }
@@ -162,7 +164,12 @@ const FILLING_DIVISOR: u32 = 20;
 
 impl Pipeline {
     /// Creates the pipeline of a newly opened producer.
-    pub fn new(config: PipelineConfig, opened: &ProducerOpened, first: Option<Sequence>) -> Self {
+    pub fn new(
+        config: PipelineConfig,
+        opened: &ProducerOpened,
+        first: Option<Sequence>,
+        failures: Arc<Failures>,
+    ) -> Self {
         let last = opened.last_sequence;
         Self {
             config,
@@ -193,7 +200,7 @@ impl Pipeline {
             flushing: false,
             last_batch_bytes: BATCH_CAPACITY_MIN,
             counted_every: 0,
-            failures: Arc::default(),
+            failures,
             numbered: first.is_some(),
             broken: false,
             has_lost_messages: false,
@@ -208,6 +215,7 @@ impl Pipeline {
         &mut self,
         message: &Message,
         sequence: Option<Sequence>,
+        sender: CloneId,
         now: impl Fn() -> Instant,
     ) -> Result<Slot, Error> {
         let bytes = message.encoded_bytes();
@@ -234,7 +242,6 @@ impl Pipeline {
         let capacity = self.last_batch_bytes.max(bytes);
         let filling =
             self.filling.get_or_insert_with(|| Filling::new(capacity, &self.failures, now()));
-        let sender = Sender::current();
         let (results, index) = filling.push(message, sequence, sender);
         if filling.is_full() {
             self.close_filling(now());
@@ -286,9 +293,13 @@ impl Pipeline {
             }
             self.close_filling(now);
         }
-        // 3. Send as much of the first batch as the credit allows.
+        // 3. Leave a batch that has timed out to `expire`. Writing it would make its outcome unknown.
+        if self.waiting.front().is_some_and(self.has_timed_out(now)) {
+            return Next::Wait(None);
+        }
+        // 4. Send as much of the first batch as the credit allows.
         match self.take_fitting(credit) {
-            Some(batch) => Next::Write(self.send(batch, credit)),
+            Some(batch) => Next::Write(self.send(Batch { written_at: now, ..batch }, credit)),
             None => Next::Wait(None),
         }
     }
@@ -337,13 +348,16 @@ impl Pipeline {
         if self.config.is_renewed_by_acks && self.accepted > self.renewal.0 {
             self.renewal = (self.accepted, Some(now));
         }
-        let Some(limit) = now.checked_sub(send_timeout) else {
+        let old = self.has_timed_out(now);
+        // A batch that was written just before its timeout, as when it probes a full topic, first gets its response.
+        // The others wait too, so that messages fail in order.
+        let response_wait = send_timeout.min(RESPONSE_WAIT);
+        let mut in_flight = self.sent.iter().take_while(|batch| old(batch));
+        if in_flight.any(|batch| now < batch.written_at + response_wait) {
             return Ok(());
-        };
+        }
         // Go from the oldest queue to the newest. A batch in flight cannot be removed, because responses are matched by
         // position. Only its receipts are resolved.
-        let is_renewed = self.renewal.1.is_some_and(|at| at > limit);
-        let old = |batch: &Batch| batch.since <= limit && !is_renewed;
         while self.to_resend.front().is_some_and(old) {
             let batch = self.to_resend.pop_front().expect("the loop condition found an entry");
             self.fail_unsent(batch, wakeups);
@@ -357,6 +371,13 @@ impl Pipeline {
             self.fail_unsent(batch, wakeups);
         }
         self.check_sequence_intact()
+    }
+
+    /// Returns a test of whether a batch has exceeded the send timeout.
+    fn has_timed_out(&self, now: Instant) -> impl Fn(&Batch) -> bool + Copy + use<> {
+        let send_timeout = self.config.send_timeout;
+        let is_renewed = self.renewal.1.is_some_and(|at| now < at + send_timeout);
+        move |batch: &Batch| now >= batch.since + send_timeout && !is_renewed
     }
 
     fn check_sequence_intact(&self) -> Result<(), Error> {
@@ -418,10 +439,6 @@ impl Pipeline {
     /// Makes the open batch ready to send without lingering.
     pub fn flush(&mut self) {
         self.flushing = self.filling.is_some();
-    }
-
-    pub fn failures(&self) -> &Arc<Failures> {
-        &self.failures
     }
 
     pub fn has_capacity(&self, bytes: usize) -> bool {

@@ -40,7 +40,7 @@ impl Pace {
     /// its latency counts, so it has at least [`TIMESTAMP_BYTES`]. Blocks.
     pub fn publish(
         self,
-        producer: &Producer,
+        producer: &mut Producer,
         origin: Instant,
         count: u64,
         bytes: usize,

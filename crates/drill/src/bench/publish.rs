@@ -143,7 +143,7 @@ impl Pipeline {
     pub async fn finish(mut self) -> Result<(), Error> {
         self.drain().await?;
         for producer in self.producers {
-            producer.close().await;
+            producer.close().await?;
         }
         Ok(())
     }

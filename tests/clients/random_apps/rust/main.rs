@@ -35,6 +35,8 @@ async fn main() -> anyhow::Result<()> {
         true => topics::run(&client, &shutdown).await?,
         false => tasks::run(&client, &shutdown).await?,
     }
-    client.close().await;
+    if let Err(error) = client.close().await {
+        eprintln!("some messages were not stored: {error}");
+    }
     Ok(())
 }

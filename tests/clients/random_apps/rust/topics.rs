@@ -70,10 +70,12 @@ impl Application {
     }
 
     async fn writer(&self, original: &Producer, sharing: Sharing, writer: usize, ops: &[Write]) {
-        let own = (sharing == Sharing::Clone).then(|| original.clone());
+        // A flush covers the messages of one clone. Only sends can share a handle.
+        let mut own = original.clone();
         for (nth, op) in ops.iter().enumerate() {
             let fresh = (sharing == Sharing::FreshClone).then(|| original.clone());
-            let producer = own.as_ref().or(fresh.as_ref()).unwrap_or(original);
+            let kept = if sharing == Sharing::Clone { &own } else { original };
+            let producer = fresh.as_ref().unwrap_or(kept);
             let id = format!("{}/{writer}/{nth}", PLAN.worker);
             let message = Message::new(id.clone());
             let (kind, result) = match op {
@@ -82,10 +84,10 @@ impl Application {
                     continue;
                 }
                 Write::Send => ("sent", producer.send(message).await.map(drop)),
-                Write::Enqueue => ("enqueued", producer.enqueue(message).await.map(drop)),
+                Write::Enqueue => ("enqueued", own.enqueue(message).await.map(drop)),
                 Write::Flush => {
                     self.write(json!({ "kind": "flushing", "writer": writer }));
-                    ("flushed", producer.flush().await)
+                    ("flushed", own.flush().await)
                 }
             };
             let error = result.err().map(described);
@@ -102,7 +104,7 @@ impl Application {
         batch: u64,
     ) -> Result<(), Error> {
         let producer = self.producer().id("import").first_sequence(first + *next);
-        let producer = producer.open().await?;
+        let mut producer = producer.open().await?;
         while *next < count {
             self.pause(&next.to_string()).await;
             let mut receipts = Vec::new();

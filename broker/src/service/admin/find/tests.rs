@@ -61,7 +61,7 @@ async fn a_search_by_key_reads_only_its_matches_except_once_after_a_restart() {
     let client = embedded.client().await.unwrap();
     let created = client.create_topic("orders", TopicConfig::default());
     created.await.unwrap();
-    let producer = client.producer("orders").open().await.unwrap();
+    let mut producer = client.producer("orders").open().await.unwrap();
     for nth in 0..MESSAGES {
         let message = Message {
             key: format!("customer-{}", nth % 1_000).into(),

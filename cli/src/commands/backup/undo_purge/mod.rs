@@ -82,8 +82,8 @@ struct Undo<'a> {
 pub async fn run(args: &UndoPurgeArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let client = connect::connect(global).await?;
     let result = Box::pin(undo(args, &client, global)).await;
-    client.close().await;
-    result
+    let closed = client.close().await;
+    result.and(closed.map_err(Failure::from))
 }
 
 async fn undo(args: &UndoPurgeArgs, client: &Client, global: &GlobalArgs) -> Result<(), Failure> {
@@ -146,7 +146,7 @@ async fn undo(args: &UndoPurgeArgs, client: &Client, global: &GlobalArgs) -> Res
     }
     undo.send(&mut producers, &mut report).await?;
     for producer in producers {
-        producer.close().await;
+        producer.close().await?;
     }
     // A failure to print must not hide that jobs are missing.
     let printed = report.print(format);
@@ -313,7 +313,7 @@ impl Undo<'_> {
 
     async fn enqueue_all(
         &mut self,
-        producers: &[Producer; 2],
+        producers: &mut [Producer; 2],
         receipts: &mut Receipts,
         total: u64,
     ) -> Result<(), Failure> {

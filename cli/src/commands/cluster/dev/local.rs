@@ -83,7 +83,7 @@ impl LocalCluster {
             Ok((status::voters(&view) >= status::VOTERS_MIN).then_some(view))
         };
         let view = self.wait_for("get three voters", all_vote).await?;
-        client.close().await;
+        client.close().await?;
         Ok(view)
     }
 

@@ -42,7 +42,7 @@ pub async fn open(
     worker.register().await?;
     workload.spawn("worker", worker.run());
 
-    let producer = client.producer(TOPIC).open().await?;
+    let mut producer = client.producer(TOPIC).open().await?;
     for task in &TASKS {
         for number in 0..BACKLOG {
             drop(producer.enqueue(task.job(number)).await?);

@@ -188,7 +188,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within a week, or cannot be used."
+          summary: "The certificate of {{ $labels.instance }} expires soon, or cannot be used."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#a-certificate-expires'
 
       - alert: MillpondTokenExpiring

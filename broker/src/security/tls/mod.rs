@@ -16,6 +16,7 @@
 //! Clients authenticate with tokens, not with certificates.
 
 mod supplied;
+mod validity;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,16 +28,16 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use rustls::RootCertStore;
+use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self, cipher_suite};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::{NoServerSessionStorage, ParsedCertificate};
+use rustls::server::NoServerSessionStorage;
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{CertificateError, RootCertStore};
 
 use crate::config::Config;
 use crate::host::small_file::{Readers, read_if_exists, replace};
@@ -100,29 +101,21 @@ pub(crate) fn api_config(
     Ok(Arc::new(server))
 }
 
-/// Returns a warning if clients will refuse the operator's own certificate, now or within a week.
+/// Returns a warning if clients may refuse the operator's own certificate, now or soon.
 #[must_use]
 pub fn warning(config: &Config, wall_us: u64) -> Option<String> {
     let cert = config.tls.cert.as_ref()?;
     let key = config.tls.key.as_ref()?;
     let certified = supplied::load(cert, key, &provider()).ok()?;
-    let left_us = chain_expiry(&certified.cert)?.0.checked_sub(wall_us);
-    match left_us.map(|us| us.div_ceil(DAY.as_micros() as u64)) {
-        None => Some(
-            "the certificate of `tls.cert` has expired, and clients refuse it; renew it".to_owned(),
-        ),
-        Some(days @ ..=EXPIRY_WARNING_DAYS) => Some(format!(
-            "the certificate of `tls.cert` expires within {days} d; renew it, or clients will refuse it"
-        )),
-        Some(_) => supplied::name_warning(certified.cert.first()?, &config.tls.names),
-    }
+    validity::warning(&certified.cert, Duration::from_micros(wall_us))
+        .or_else(|| supplied::name_warning(certified.cert.first()?, &config.tls.names))
 }
 
 /// Returns when the certificate that [`server_config`] has loaded expires.
 pub(crate) fn expiry(config: &Config) -> Option<Timestamp> {
     let generated = directory(&config.data).join("server.pem");
     let pem = millpond_net::credentials::read_file(config.tls.cert.as_ref().unwrap_or(&generated));
-    chain_expiry(&millpond_net::credentials::pem::certificates(&pem.ok()?).ok()?)
+    validity::earliest_end(&millpond_net::credentials::pem::certificates(&pem.ok()?).ok()?)
 }
 
 /// Returns a hash of the generated CA's public key, unless the operator supplies the certificate. The CA's own
@@ -287,26 +280,6 @@ fn is_valid_for(
     })
 }
 
-/// Returns when the first certificate of a chain expires, which may be an intermediate one.
-fn chain_expiry(chain: &[CertificateDer<'_>]) -> Option<Timestamp> {
-    chain.iter().filter_map(not_after).min()
-}
-
-/// Reads the end of a certificate's validity from the error that verifying it at the end of time gives. The verifier
-/// checks expiry first, so no trust anchor is needed.
-fn not_after(cert: &CertificateDer<'_>) -> Option<Timestamp> {
-    let cert = ParsedCertificate::try_from(cert).ok()?;
-    let no_roots = RootCertStore::empty();
-    let at = UnixTime::since_unix_epoch(Duration::MAX);
-    match verify_server_cert_signed_by_trust_anchor(&cert, &no_roots, &[], at, &[]) {
-        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
-            not_after,
-            ..
-        })) => Some(Timestamp(not_after.as_secs() * 1_000_000)),
-        _ => None,
-    }
-}
-
 /// Sets the validity period. It starts a day early, for clients whose clocks are behind.
 fn set_validity(params: &mut CertificateParams, now: Duration, valid_for: Duration) {
     let at = |since_1970| SystemTime::UNIX_EPOCH + since_1970;
@@ -345,8 +318,6 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 const SERVER_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// A generated server certificate is renewed when it has less than this time left.
 pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// Operators are warned this many days before their own certificate expires.
-const EXPIRY_WARNING_DAYS: u64 = 7;
 
 #[cfg(test)]
 mod tests {

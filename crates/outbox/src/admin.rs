@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::database::{Connection, Database};
+use crate::database::{Connection, Database, text};
 use crate::error::Error;
 use crate::row_security;
 use crate::table::Table;
@@ -105,26 +105,28 @@ impl Admin {
         let table = self.table.quoted();
         connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
         let backlog = backlog(connection, &self.table).await?;
+        let [topic, key, error] =
+            ["coalesce(topic::text, '')", "key::text", "error::text"].map(text::select);
         let sql = format!(
-            "SELECT {BACKLOG}, coalesce(topic::text, '') FROM {table} GROUP BY 4 ORDER BY count(*) DESC, 4 LIMIT {limit}"
+            "SELECT {BACKLOG}, {topic} FROM {table} GROUP BY 4 ORDER BY count(*) DESC, 4 LIMIT {limit}"
         );
         let topics = connection.query(&sql, &[], |row| {
             let backlog = read_backlog(row)?;
-            let topic = row.try_get(3)?;
+            let topic = text::read(row, 3)?.unwrap_or_default().into_owned();
             Ok(TopicBacklog { topic, backlog })
         });
         let topics = topics.await?;
         let sql = format!(
-            "SELECT id::int8, coalesce(topic::text, ''), key::text, date_part('epoch', now()) - date_part('epoch', created_at), \
-             error::text FROM {table} WHERE error IS NOT NULL ORDER BY 1 LIMIT {limit}"
+            "SELECT id::int8, {topic}, {key}, date_part('epoch', now()) - date_part('epoch', created_at), \
+             {error} FROM {table} WHERE error IS NOT NULL ORDER BY 1 LIMIT {limit}"
         );
         let failed_rows = connection.query(&sql, &[], |row| {
             Ok(FailedRow {
                 id: row.try_get(0)?,
-                topic: row.try_get(1)?,
-                key: row.try_get(2)?,
+                topic: text::read(row, 1)?.unwrap_or_default().into_owned(),
+                key: text::read(row, 2)?.map(String::from),
                 age_ms: age_ms(row.try_get(3)?),
-                error: row.try_get(4)?,
+                error: text::read(row, 4)?.unwrap_or_default().into_owned(),
             })
         });
         let failed_rows = failed_rows.await?;

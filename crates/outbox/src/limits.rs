@@ -38,7 +38,7 @@ pub const PRESSURE_REPORT_AFTER: Duration = Duration::from_secs(1);
 /// How long a relay that runs once waits for a message's ack, a full topic or a lost broker.
 pub const ONCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout of a connection to one host, unless the URL has `connect_timeout`.
+/// The timeout of a connection to one address, unless the URL has `connect_timeout`.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle time before TCP keepalives start, unless the URL has `keepalives_idle`.
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use millpond_protocol::limits::{
 };
 use tokio_postgres::types::Type;
 
-use crate::database::Connection;
+use crate::database::{Connection, text};
 use crate::error::Error;
 use crate::limits::{
     HEADERS_CHARS_MAX, ROUND_BYTES_TARGET, ROUND_ROWS_MAX, SILENCE_TIMEOUT, STATEMENT_TIMEOUT,
@@ -91,14 +91,14 @@ impl<'a> Round<'a> {
         }
         let ids: Vec<i64> = outcomes.iter().map(|(row, _)| row.id).collect();
         let sql = format!(
-            "SELECT id::int8, coalesce(idempotency_key::text, '') FROM {} \
-             WHERE id = ANY($1) AND error IS NULL FOR UPDATE",
+            "SELECT id::int8, {} FROM {} WHERE id = ANY($1) AND error IS NULL FOR UPDATE",
+            text::select("idempotency_key::text"),
             self.table.quoted()
         );
         let arguments = [(&ids as _, Type::INT8_ARRAY)];
         let found = self.connection.query(&sql, &arguments, |row| {
             let id = row.try_get(0)?;
-            let idempotency_key = row.try_get(1)?;
+            let idempotency_key = text::read(row, 1)?.unwrap_or_default().into_owned();
             Ok(RowId { id, idempotency_key })
         });
         let found: HashSet<RowId> = found.await?.into_iter().collect();
@@ -166,11 +166,12 @@ impl<'a> Round<'a> {
         horizon: Option<i64>,
         limit: usize,
     ) -> Result<(Fetched, Option<i64>), Error> {
+        let [topic, key, headers, idempotency_key] = TEXTS.map(|(_, name)| text::select(name));
         // Large payloads are stored out of line, so those past the byte limit are never read. Text is cut just past its
         // limit, which bounds the result and still fails the row. Times are subtracted as numbers, because an infinite
         // timestamp would fail the statement. The database turns header values into text, which keeps every digit.
         let sql = format!(
-            "SELECT id::int8, topic, payload, key, headers, priority, delay, idempotency_key, locked_rows,
+            "SELECT id::int8, {topic}, payload, {key}, {headers}, priority, delay, {idempotency_key}, locked_rows,
                CASE WHEN bytes_before IS NULL THEN (
                  SELECT max(id)::int8 FROM {table} WHERE {IS_BLOCKING} AND id <= greatest($3, summed.last_with_key)
                ) END
@@ -205,14 +206,22 @@ impl<'a> Round<'a> {
             (&horizon as _, Type::INT8),
         ];
         let rows = self.connection.query(&sql, &arguments, |row| {
+            let [topic, key, headers, idempotency_key] =
+                TEXTS.map(|(index, _)| text::read(row, index));
+            let topic = topic?.unwrap_or_default();
+            let key = key?;
+            let headers = headers?;
+            let idempotency_key = idempotency_key?.unwrap_or_default();
+            let invalid = TEXTS.into_iter().find(|(index, _)| text::is_invalid(row, *index));
             let columns = Columns {
-                topic: row.try_get(1)?,
+                invalid_text: invalid.map(|(_, name)| name),
+                topic: &topic,
                 payload: row.try_get(2)?,
-                key: row.try_get(3)?,
-                headers: row.try_get(4)?,
+                key: key.as_deref(),
+                headers: headers.as_deref(),
                 priority: row.try_get(5)?,
                 delay_seconds: row.try_get(6)?,
-                idempotency_key: row.try_get(7)?,
+                idempotency_key: &idempotency_key,
             };
             let totals: (i64, Option<i64>) = (row.try_get(8)?, row.try_get(9)?);
             Ok((columns.into_row(row.try_get(0)?), totals))
@@ -239,6 +248,10 @@ impl<'a> Round<'a> {
         self.connection.execute(&sql, &arguments).await
     }
 }
+
+/// The position and the name of each text column in the result of [`Round::select`].
+const TEXTS: [(usize, &str); 4] =
+    [(1, "topic"), (3, "key"), (4, "headers"), (7, "idempotency_key")];
 
 /// The first half of the advisory lock's key. The second is the table's OID. Relays of all versions must agree on it.
 const LOCK_CLASS: i32 = 1_835_821_936;

@@ -27,6 +27,8 @@ pub struct Columns<'a> {
     /// The time until `deliver_at` on the database's clock. It may be negative or infinite.
     pub delay_seconds: Option<f64>,
     pub idempotency_key: &'a str,
+    /// The name of a column that was not UTF-8, and so has had bytes replaced.
+    pub invalid_text: Option<&'static str>,
 }
 
 /// Identifies a row beyond its transaction. The ID alone does not, because IDs are reused after a restore.
@@ -82,6 +84,9 @@ impl Columns<'_> {
     }
 
     fn message(&self) -> Result<Message, String> {
+        if let Some(column) = self.invalid_text {
+            return Err(format!("the column {column} is not valid UTF-8; convert it, and retry"));
+        }
         check_topic(self.topic).map_err(|error| format!("the topic is invalid: {error}"))?;
         let payload = self.payload.ok_or_else(|| {
             format!("the payload is NULL, or longer than the limit of {PAYLOAD_BYTES_MAX} bytes")
@@ -195,6 +200,7 @@ mod tests {
         for (result, expected) in [
             (message(|row| row.topic = "a b"), "topic"),
             (message(|row| row.payload = None), "payload"),
+            (message(|row| row.invalid_text = Some("key")), "key is not valid UTF-8"),
             (message(|row| row.headers = Some("[]")), "object"),
             (message(|row| row.headers = Some(r#"{"mp-x": ""}"#)), "mp-x"),
             (message(|row| row.headers = Some(r#"{"mp-unique-key": "u"}"#)), "unique key"),

@@ -3,6 +3,7 @@
 import os
 import re
 import socket
+import subprocess
 from dataclasses import replace
 from urllib.parse import quote
 
@@ -260,6 +261,18 @@ def test_a_host_that_accepts_a_connection_and_hangs_does_not_hide_the_next(datab
         hosts = f"127.0.0.1:{silent.getsockname()[1]},127.0.0.1"
         both = replace(database, host=hosts, parameters="sslmode=disable&connect_timeout=5")
         assert outbox.json(both, None, "status")["pending"] == 0
+
+
+def test_a_silent_address_does_not_hide_the_next_one_of_its_name(database, tmp_path):
+    (tmp_path / "hosts").write_text("127.0.0.1 db.test\n::1 db.test\n")
+    url = replace(database, host="db.test", parameters="sslmode=disable&connect_timeout=2").url
+    with_hosts = ["unshare", "--mount", "sh", "-ec", 'mount --bind hosts /etc/hosts; exec "$@"', "sh"]
+    # The resolver puts ::1 first.
+    with socket.create_server(("::1", database.port), family=socket.AF_INET6) as silent:
+        status = [os.environ["MILLPOND_BINARY"], "outbox", "status", "--database-url", url]
+        subprocess.run([*with_hosts, *status], cwd=tmp_path, check=True)
+        silent.settimeout(0)
+        silent.accept()[0].close()
 
 
 def test_no_message_shows_the_password(database, broker, outbox):

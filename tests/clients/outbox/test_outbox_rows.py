@@ -408,6 +408,27 @@ def test_the_encoding_and_settings_of_a_database_change_nothing(postgres, broker
     assert abs(datetime.fromisoformat(message["due"]) - due) < timedelta(minutes=5)
 
 
+def test_text_that_is_not_utf8_fails_only_its_own_row(postgres, broker, outbox):
+    api, database = create_topics(broker, "orders"), Database(postgres.port, "ascii")
+    postgres.admin.execute("CREATE DATABASE ascii OWNER app ENCODING 'SQL_ASCII' TEMPLATE template0")
+    database = replace(database, parameters="sslmode=disable&client_encoding=UTF8")
+    database.execute(schema())
+    latin1 = r"convert_from('\xe9', 'SQL_ASCII')"
+    columns = {"key": latin1, "headers": f"jsonb_build_object('a', {latin1})", "idempotency_key": latin1}
+    for column, value in columns.items():
+        database.execute(f"INSERT INTO millpond_outbox (topic, payload, {column}) VALUES ('orders', 'bad', {value})")
+    insert(database, "good", key="é", headers={"é": "é"}, idempotency_key="é")
+    assert outbox.relay(database, broker, "--once").wait() == 5
+    assert [(one["payload"], one["key"]) for one in stored(api, "orders")] == [("good", "é")]
+    failed = outbox.json(database, None, "status")["failed_rows"]
+    for row, column in zip(failed, columns, strict=True):
+        assert f"the column {column} is not valid UTF-8" in row["error"]
+
+    database.execute("UPDATE millpond_outbox SET key = 'é', headers = NULL, idempotency_key = id, error = NULL")
+    outbox.drain(database, broker)
+    assert payloads(api) == ["good", "bad", "bad", "bad"]
+
+
 @pytest.mark.skipif("OUTBOX_SOAK" not in os.environ, reason="takes half a minute; .ci/soak runs it")
 @pytest.mark.timeout(900)
 def test_a_million_rows_of_a_waiting_topic_cost_no_memory_and_delay_no_other_topic(database, broker, outbox):

@@ -6,18 +6,21 @@
 mod failure;
 mod parameters;
 mod passfile;
+pub mod text;
 mod tls;
 mod url;
 
 use std::fs::File;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::Duration;
 
 use millpond_parse::text_file::{self, TextError};
+use tokio::net::lookup_host;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, Row};
 
@@ -123,21 +126,25 @@ impl Database {
         let current = reread.as_ref().unwrap_or(self);
         let mut errors = Vec::new();
         for config in &current.hosts {
-            match current.connect_to(config).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => errors.push(error),
+            let targets = resolve(config).await.unwrap_or_else(|error| {
+                errors.push(error);
+                Vec::new()
+            });
+            for target in targets {
+                match current.connect_to(target).await {
+                    Ok(connection) => return Ok(connection),
+                    Err(error) => errors.push(error),
+                }
             }
         }
         Err(failure::of_all_hosts(errors))
     }
 
-    /// The driver's own timeout covers only the TCP handshake, so a host that then hangs would hide the later ones.
-    async fn connect_to(&self, config: &Config) -> Result<Connection, Error> {
-        let mut config = config.clone();
-        let (host, port) = url::endpoint(&config);
-        let address = format!("{host} port {port}");
+    /// The driver's own timeout covers only the TCP handshake, so a server that then hangs would hide the later ones.
+    async fn connect_to(&self, target: Target) -> Result<Connection, Error> {
+        let Target { mut config, address } = target;
         let note = self.passfile.as_ref().map(|file| file.supply(&mut config));
-        let limit = *config.get_connect_timeout().unwrap_or(&CONNECT_TIMEOUT);
+        let limit = connect_timeout(&config);
         let connecting = Box::pin(self.negotiate(&config, &address, note.as_deref()));
         let connected = timeout(limit, connecting).await;
         connected.unwrap_or_else(|_| Err(silent(&address, limit)))
@@ -186,6 +193,50 @@ impl Database {
             warned: Once::new(),
         })
     }
+}
+
+/// One address of a host.
+struct Target {
+    config: Config,
+    /// Names it in errors.
+    address: String,
+}
+
+/// Returns a target for each address of a host, so that each has its own timeout, as in libpq. There is at least one.
+async fn resolve(config: &Config) -> Result<Vec<Target>, Error> {
+    let (host, port) = url::endpoint(config);
+    let address = format!("{host} port {port}");
+    if !matches!(config.get_hosts(), [Host::Tcp(_)]) || !config.get_hostaddrs().is_empty() {
+        return Ok(vec![Target { config: config.clone(), address }]);
+    }
+    let limit = connect_timeout(config);
+    let unresolved = |problem: String| Error::Unavailable {
+        address: address.clone(),
+        cause: format!("cannot resolve its name: {problem}"),
+    };
+    let ips: Vec<IpAddr> = timeout(limit, lookup_host((host.as_str(), port)))
+        .await
+        .map_err(|_| unresolved(format!("DNS did not respond within {} s", limit.as_secs())))?
+        .map_err(|error| unresolved(error.to_string()))?
+        .map(|found| found.ip())
+        .collect();
+    let target = |ip: &IpAddr| {
+        let mut config = config.clone();
+        config.hostaddr(*ip);
+        let address = match ips.len() {
+            1 => address.clone(),
+            _ => format!("{host} ({ip}) port {port}"),
+        };
+        Target { config, address }
+    };
+    match ips.is_empty() {
+        true => Err(unresolved("it has no address".to_owned())),
+        false => Ok(ips.iter().map(target).collect()),
+    }
+}
+
+fn connect_timeout(config: &Config) -> Duration {
+    *config.get_connect_timeout().unwrap_or(&CONNECT_TIMEOUT)
 }
 
 /// Returns the driver's settings for the `nth` of `count` hosts. A single port applies to all of them.

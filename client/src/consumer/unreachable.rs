@@ -55,6 +55,8 @@ const CAUSES_MAX: usize = 64;
 /// certificate, a slow response and an error of a query. It is true for any `io::ErrorKind::UnexpectedEof`, which does not
 /// tell a socket from a file.
 ///
+/// Give reqwest a `connect_timeout` below its `timeout`. The latter reports a silent host like a slow response.
+///
 /// ```
 /// use std::io::{Error, ErrorKind};
 ///

@@ -336,3 +336,18 @@ fn finished_messages_after_a_dropped_one_are_reclaimed_too() {
     ];
     run(SubscriptionMode::Queue, 0, &ops);
 }
+
+#[test]
+fn a_purge_of_dead_letters_that_a_stream_has_read_replays_to_the_same_state() {
+    let ops = [
+        Op(Kind::Publish, 0, 204, 71),
+        Op(Kind::Damaged, 0, 0, 2),
+        Op(Kind::SubCreate, 5, 0, 48),
+        Op(Kind::SessionOpen, 1, 0, 0),
+        Op(Kind::Credit, 187, 5, 0),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::DeadPurge, 31, 11, 0),
+        Op(Kind::Restart, 0, 0, 0),
+    ];
+    run(SubscriptionMode::Queue, 0, &ops);
+}

@@ -160,8 +160,7 @@ impl World {
         let mut effects = Vec::new();
         let outcome = self.core.apply(place, self.now, &decoded, &mut effects);
         all_effects.extend_from_slice(&effects);
-        // Waiting takes are volatile, so a replay ends none.
-        effects.retain(|effect| !matches!(effect, Effect::TakerEnded { .. }));
+        effects.retain(is_replayable);
         self.log.push(Entry {
             place,
             stamp: self.now,
@@ -604,11 +603,22 @@ impl World {
     }
 }
 
+/// Returns whether the log alone decides the effect. It records neither waiting takes nor how far a stream has been sent,
+/// which decides whether its consumer hears of a purge.
+fn is_replayable(effect: &Effect) -> bool {
+    match effect {
+        Effect::TakerEnded { .. } => false,
+        Effect::LeasesLost { leases, .. } => leases.iter().all(|it| it.delivery != Delivery(0)),
+        _ => true,
+    }
+}
+
 fn replay(core: &mut Queue, log: &[Entry]) {
     for entry in log {
         let record = Record::decode(entry.kind, &entry.bytes).expect("the record decoded before");
         let mut effects = Vec::new();
         let outcome = core.apply(entry.place, entry.stamp, &record, &mut effects);
+        effects.retain(is_replayable);
         assert_eq!(outcome, entry.outcome, "replay changed the outcome of {record:?}");
         assert_eq!(effects, entry.effects, "replay changed the effects of {record:?}");
     }

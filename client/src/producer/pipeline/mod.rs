@@ -299,7 +299,10 @@ impl Pipeline {
         }
         // 4. Send as much of the first batch as the credit allows.
         match self.take_fitting(credit) {
-            Some(batch) => Next::Write(self.send(Batch { written_at: now, ..batch }, credit)),
+            Some(mut batch) => {
+                batch.written_at = now;
+                Next::Write(self.send(batch, credit))
+            }
             None => Next::Wait(None),
         }
     }

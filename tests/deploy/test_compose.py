@@ -80,7 +80,8 @@ def test_the_image_runs_one_broker_without_root(image):
     image.programs.start("broker", container.command(image.words("ENTRYPOINT") + image.words("CMD")))
     wait_until(lambda: "listening on" in image.programs.log("broker"), 120)
     container.run(*image.words("HEALTHCHECK"))
-    token = image.programs.log("broker").split("shown only once: ")[1].split()[0]
+    token = (container.mounts[data] / "first-token").read_text().strip()
+    assert token not in image.programs.log("broker")
     url, ca = "https://localhost:7480/v1/status", container.mounts[data] / "tls/ca.pem"
     assert status(url, verify=ca) == 401
     assert status(url, verify=ca, headers={"Authorization": f"Bearer {token}"}) == 200

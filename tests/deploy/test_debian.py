@@ -38,6 +38,11 @@ def command_of(unit, env):
     return words
 
 
+def dynamic_user(root, number, unit, env):
+    """Returns the surroundings of a unit with DynamicUser=yes, whose user is in no file."""
+    return Container(root, f"{number}:{number}", env, groups=unit["SupplementaryGroups"])
+
+
 def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root, programs, tmp_path):
     def as_root(*words):
         return run("chroot", root, *words, env={"PATH": PATH})
@@ -66,6 +71,8 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
 
     start()
     user = Container(root, "nobody", {"MILLPOND_DATA": state})
+    assert "requires a token from user" in user.run("curl", "-sS", "http://127.0.0.1:7480/v1/topics")
+    as_root("usermod", "-aG", "millpond", "nobody")
     user.run("millpond", "topic", "create", "orders")
     user.run("millpond", "subscription", "create", "orders", "billing")
     user.run("curl", "-fsS", "-d", "order 1", "http://127.0.0.1:7480/v1/topics/orders/messages")
@@ -78,7 +85,7 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     start()
     worker = read_unit(root, "millpond-worker@.service")
     env = dict(word.split("=", 1) for word in [worker["Environment"], *shlex.split(WORKER)])
-    programs.start("worker", Container(root, "nobody", env).command(command_of(worker, env)))
+    programs.start("worker", dynamic_user(root, 61184, worker, env).command(command_of(worker, env)))
     wait_until(lambda: "billed order 1 on attempt 1" in programs.log("worker"), 120)
 
     application = inside(root, "/srv/shop")
@@ -86,7 +93,7 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     shutil.copy(DEPLOY / "docker/app/shop.py", application)
     python = read_unit(root, "millpond-python@.service")
     env = dict(word.split("=", 1) for word in [python["Environment"], *shlex.split(PYTHON_WORKER)])
-    programs.start("python", Container(root, "nobody", env).command(command_of(python, env)))
+    programs.start("python", dynamic_user(root, 61185, python, env).command(command_of(python, env)))
     wait_until(lambda: "is working on" in programs.log("python"), 120)
     user.run("millpond", "send", "tasks", '{"order": 7}', "--header", "millpond-task=charge")
     wait_until(lambda: "charging order 7" in programs.log("python"), 120)
@@ -95,7 +102,7 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     # Without its database, the relay keeps running and says that it is not ready.
     relay, http = read_unit(root, "millpond-outbox@.service"), free_address()
     env = {"MILLPOND_DATABASE_URL": f"postgres://relay@{free_address()}/shop", "OPTIONS": f"--http {http}"}
-    programs.start("relay", Container(root, "nobody", env).command(command_of(relay, env)))
+    programs.start("relay", dynamic_user(root, 61186, relay, env).command(command_of(relay, env)))
     wait_until(lambda: "is unavailable" in programs.log("relay") and status(f"http://{http}/ready") == 503, 120)
     assert [programs.stop(name) for name in ("relay", "worker", "broker")] == [0, 0, 0]
 

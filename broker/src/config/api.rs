@@ -25,7 +25,8 @@ pub struct ApiConfig {
     /// The URL at which clients reach the listener, such as `https://queue.example.org`. SQS queue URLs start with it.
     /// Default: taken from each request's `Host` header.
     pub public_url: Option<String>,
-    /// Host names that clients may use without a token, beside `localhost` and the loopback addresses. At most 64.
+    /// Host names that clients may use without a token, beside `localhost` and the loopback addresses. The listener for
+    /// metrics accepts them too. At most 64.
     pub allowed_hosts: Vec<String>,
     /// The twelve digits of the account in SQS queue URLs and ARNs. Default: `123456789012`.
     pub sqs_account: String,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{ConfigError, check_range, values};
 
-/// The settings of a cluster member. A single broker reads only `first_token_file`.
+/// The settings of a cluster member. A single broker reads only those for the first token.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
@@ -29,6 +29,10 @@ pub struct ClusterConfig {
     /// A file with the API token that gets full rights when this broker starts on an empty directory, or founds a
     /// cluster. Default: one is generated.
     pub first_token_file: Option<PathBuf>,
+    /// Whether a single broker writes the first token that it generates to `first-token` in its data directory, as the
+    /// founder of a cluster does. Default: false.
+    #[serde(skip)]
+    pub saves_first_token: bool,
     /// The hash of the first token, if a variable gave it.
     #[serde(skip)]
     pub(crate) first_token_hash: Option<[u8; 32]>,
@@ -61,6 +65,7 @@ impl Default for ClusterConfig {
             seeds: Vec::new(),
             secret_file: None,
             first_token_file: None,
+            saves_first_token: false,
             first_token_hash: None,
             election_timeout_ms: 500,
             catch_up_bytes: 4 << 30,

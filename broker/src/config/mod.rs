@@ -64,7 +64,8 @@ pub struct Config {
     #[serde(deserialize_with = "values::address_or_off")]
     #[serde(serialize_with = "values::serialize_address_or_off")]
     pub http: Option<SocketAddr>,
-    /// Whether clients must present an API token. Default: required unless `listen` is a loopback address.
+    /// Whether clients must present an API token. By default all must, except that on a loopback address the broker's own
+    /// user, the members of its group and root need none. `false` admits every user of the machine.
     pub require_tokens: Option<bool>,
     /// Creates a token with this name at startup if no valid token has full rights. The secret is shown only that once.
     pub first_token: Option<String>,
@@ -385,7 +386,7 @@ impl Config {
         self.listen.ip().to_canonical().is_loopback()
     }
 
-    /// Returns whether clients must present a token.
+    /// Returns whether all clients must present a token.
     #[must_use]
     pub fn tokens_required(&self) -> bool {
         self.require_tokens.unwrap_or_else(|| !self.listens_on_loopback())

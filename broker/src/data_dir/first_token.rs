@@ -19,6 +19,8 @@ use crate::start_error::StartError;
 pub(crate) const TOKEN_VARIABLE: &str = "MILLPOND_BROKER_ADMIN_TOKEN";
 /// The name of the first token, if one is needed and the configuration names none.
 pub(crate) const DEFAULT_NAME: &str = "admin";
+/// The file in the data directory that gets a generated token which is not printed.
+pub(crate) const FILE: &str = "first-token";
 /// The file that marks a data directory which was empty, and has served no client since.
 const NEW_MARKER: &str = "first-start";
 /// The fewest different characters that a chosen token must have, and different steps from one character to the next.
@@ -81,8 +83,15 @@ pub(crate) fn at_startup(
     shard: &mut Shard<Store, SystemClock>,
 ) -> Result<Option<String>, StartError> {
     match &config.first_token {
-        Some(name) => create(name, shard, None)
-            .map_err(|e| StartError::io("write a token to", &config.data, e)),
+        Some(name) => {
+            let file = config.cluster.saves_first_token.then(|| config.data.join(FILE));
+            let token = create(name, shard, file.as_deref())
+                .map_err(|e| StartError::io("write a token to", &config.data, e))?;
+            if let (Some(_), Some(file)) = (&token, file) {
+                tracing::info!(token_file = %file.display(), "created the first API token; move it to a safe place");
+            }
+            Ok(token)
+        }
         None if has_tokens(shard) => Ok(None),
         None if config.require_tokens == Some(true) => Err(StartError::NoRequiredToken),
         None if config.tokens_required() => Err(StartError::NoToken { listen: config.listen }),

@@ -3,6 +3,7 @@
 pub mod clock;
 pub(crate) mod platform;
 pub(crate) mod small_file;
+pub(crate) mod socket_owner;
 pub(crate) mod udp;
 
 /// Converts a size, which a 32-bit machine may have to lower.

@@ -9,12 +9,13 @@
 //! GET /metrics   the Prometheus text format, or OpenMetrics if `Accept` asks for it
 //! ```
 //!
-//! These routes are read-only and expose no secrets, so they need no authentication. Each connection carries one
-//! request; see `listener.rs` for the limits. `server` serves them too, where only one port can be reached, but
+//! These routes are read-only and expose no secrets, so they need no authentication, but `hosts.rs` keeps web pages out.
+//! Each connection carries one request; see `listener.rs` for the limits. `server` serves them too, where only one port can be reached, but
 //! asks for a token for `/metrics`.
 
 mod console;
 mod exposition;
+mod hosts;
 mod listener;
 mod native;
 mod permits;
@@ -30,15 +31,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::State;
-use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, VARY};
+use axum::extract::{Request, State};
+use axum::http::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, VARY};
 use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use self::exposition::Exposition;
+pub use self::hosts::Hosts;
 pub(crate) use self::native::json_calls::handle as handle_json_call;
 use self::state::ApiState;
 use crate::health::Health;
@@ -81,17 +84,32 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, StartError> {
 }
 
 /// Serves requests until the future is dropped.
-pub async fn serve<S: HttpSource>(listener: TcpListener, source: Arc<S>) {
+pub async fn serve<S: HttpSource>(listener: TcpListener, hosts: Hosts, source: Arc<S>) {
     let routes = Router::new()
         .route("/healthz", get(async || ALIVE))
         .route("/ready", get(ready::<S>))
         .route("/metrics", get(metrics::<S>))
         .with_state(source)
-        .layer(axum::middleware::map_response(close_after));
+        .layer(middleware::from_fn_with_state(Arc::new(hosts), check_host))
+        .layer(middleware::map_response(close_after));
     let ended = axum::serve(listener::BoundedListener::new(listener), routes).await;
     // An error on one connection ends only that connection and is not reported here.
     if let Err(error) = ended {
         tracing::error!(%error, "the HTTP server has stopped");
+    }
+}
+
+async fn check_host(State(hosts): State<Arc<Hosts>>, request: Request, next: Next) -> Response {
+    let host = request.headers().get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes()));
+    let refusal = host.filter(|host| !hosts.accepts(host)).map(|host| {
+        format!(
+            "the host {host:?} is not known here; use this machine's name or address, or add the name to the broker's \
+             api.allowed_hosts\n"
+        )
+    });
+    match refusal {
+        Some(text) => (StatusCode::FORBIDDEN, text).into_response(),
+        None => next.run(request).await,
     }
 }
 
@@ -173,7 +191,7 @@ mod tests {
         let listener = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let source = Fixed(reasons.iter().map(ToString::to_string).collect());
-        (address, tokio::spawn(serve(listener, Arc::new(source))))
+        (address, tokio::spawn(serve(listener, Hosts::of_listener(address), Arc::new(source))))
     }
 
     /// Sends a request and reads until the server closes the connection, which it does after one response.
@@ -230,6 +248,16 @@ mod tests {
         let post = "POST /ready HTTP/1.1\r\nhost: m\r\ncontent-length: 0\r\n\r\n";
         let refused = send(address, post).await;
         assert!(refused.starts_with("HTTP/1.1 405 "), "{refused}");
+        server.abort();
+    }
+
+    #[tokio::test]
+    async fn a_foreign_host_is_refused() {
+        let (address, server) = start(&[]).await;
+        let refused = send(address, "GET /metrics HTTP/1.1\r\nhost: a.example.com\r\n\r\n").await;
+        assert!(refused.starts_with("HTTP/1.1 403 "), "{refused}");
+        let nameless = send(address, "GET /ready HTTP/1.0\r\n\r\n").await;
+        assert!(nameless.ends_with("ready\n"), "{nameless}");
         server.abort();
     }
 

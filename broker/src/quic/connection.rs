@@ -20,6 +20,7 @@ use super::peer::Peer;
 use super::transport::{self, Windows};
 use super::{ack_and_publish, calls, consumer, control, inbound, producer, refusal, settlement};
 use crate::control_frames;
+use crate::host::socket_owner::{self, Ends, Owner};
 use crate::resources::memory::{CONNECTION_BYTES, Reservation, STREAM_BYTES, SessionReservation};
 use crate::service::Context;
 use crate::service::access::auth::{self, Caller, Revocable};
@@ -42,6 +43,7 @@ const LINGER: Duration = Duration::from_millis(200);
 
 /// Accepts connections until the endpoint is closed.
 pub async fn accept(context: Arc<Context>, endpoint: quinn::Endpoint, handler: JsonHandler) {
+    let address = endpoint.local_addr().unwrap_or(context.config.listen);
     while let Some(incoming) = endpoint.accept().await {
         let is_full = endpoint.open_connections() >= context.config.quic.max_connections;
         if is_full || *context.draining.borrow() {
@@ -67,7 +69,32 @@ pub async fn accept(context: Arc<Context>, endpoint: quinn::Endpoint, handler: J
             continue;
         };
         let tracker = context.tasks.clone();
-        tracker.spawn(serve(context.clone(), handler, incoming, reservation));
+        tracker.spawn(serve(context.clone(), handler, address, incoming, reservation));
+    }
+}
+
+/// The socket from which a client began its handshake.
+///
+/// A datagram's source proves nothing, and a connection may later move to any address. But the handshake completes only
+/// if the client receives at its first address. So that address is looked up before and after, and must be one socket.
+#[derive(Copy, Clone)]
+struct FirstSocket {
+    ends: Ends,
+    owner: Option<Owner>,
+}
+
+impl FirstSocket {
+    fn find(context: &Context, ends: Ends) -> Self {
+        let owner = context.local_users.as_ref().and_then(|_| socket_owner::of_udp(ends));
+        Self { ends, owner }
+    }
+
+    /// Checks that the socket's user may connect without a token. Call it after the handshake.
+    async fn check_user(self, context: &Context) -> Result<(), WireError> {
+        let Some(users) = &context.local_users else {
+            return Ok(());
+        };
+        users.check(self.owner.filter(|&it| socket_owner::of_udp(self.ends) == Some(it))).await
     }
 }
 
@@ -75,11 +102,12 @@ pub async fn accept(context: Arc<Context>, endpoint: quinn::Endpoint, handler: J
 fn serve(
     context: Arc<Context>,
     handler: JsonHandler,
+    address: SocketAddr,
     incoming: Incoming,
     reservation: Reservation,
 ) -> impl Future<Output = ()> {
     let remote = incoming.remote_address();
-    let establishing = Box::pin(establish(context.clone(), incoming, reservation));
+    let establishing = Box::pin(establish(context.clone(), address, incoming, reservation));
     async move {
         if let Some((peer, control)) = establishing.await {
             Box::pin(accept_streams(context, handler, remote, peer, control)).await;
@@ -91,11 +119,13 @@ fn serve(
 /// then.
 async fn establish(
     context: Arc<Context>,
+    address: SocketAddr,
     incoming: Incoming,
     _reservation: Reservation,
 ) -> Option<(Peer, Halves)> {
     let deadline = Instant::now() + context.config.quic.handshake_deadline();
     let remote = incoming.remote_address();
+    let socket = FirstSocket::find(&context, Ends { client: remote, broker: address });
     let _handshake = context.metrics.begin_handshake();
     let connection = match timeout_at(deadline, incoming).await {
         Ok(Ok(connection)) => connection,
@@ -112,7 +142,7 @@ async fn establish(
             return None;
         }
     };
-    match timeout_at(deadline, welcome(&context, connection.clone())).await {
+    match timeout_at(deadline, welcome(&context, connection.clone(), socket)).await {
         Ok(Ok(welcomed)) => return Some(welcomed),
         Ok(Err(error)) => tracing::debug!(%remote, %error, "connection refused"),
         Err(_) => tracing::debug!(%remote, "authentication timed out"),
@@ -203,12 +233,13 @@ async fn close_after(
 async fn welcome(
     context: &Arc<Context>,
     connection: Connection,
+    socket: FirstSocket,
 ) -> Result<(Peer, Halves), StreamError> {
     let gone = |error: quinn::ConnectionError| StreamError::Gone(error.to_string());
     let (send, recv) = connection.accept_bi().await.map_err(gone)?;
     let mut writer = FrameWriter::new(send);
     let mut reader = FrameReader::new(recv);
-    match check_hello(context, &connection, &mut writer, &mut reader).await {
+    match check_hello(context, &connection, socket, &mut writer, &mut reader).await {
         Ok((hello, serving, caller, reservation)) => {
             transport::admit(&connection, &context.config.quic);
             let welcome = control_frames::welcome(&hello, serving);
@@ -239,10 +270,11 @@ async fn welcome(
     }
 }
 
-/// Reads `Hello`, checks the version and the token, and reserves the connection's memory.
+/// Reads `Hello`, checks the version and the token or the user, and reserves the connection's memory.
 async fn check_hello(
     context: &Arc<Context>,
     connection: &Connection,
+    socket: FirstSocket,
     writer: &mut FrameWriter,
     reader: &mut FrameReader,
 ) -> Result<(Hello, Serving, Caller, SessionReservation), StreamError> {
@@ -252,6 +284,9 @@ async fn check_hello(
         .ok_or_else(|| StreamError::Gone("the client sent no Hello".to_owned()))?;
     let hello: Hello = frame.decode()?;
     control_frames::check_hello(&hello)?;
+    if hello.token.is_none() {
+        socket.check_user(context).await?;
+    }
     let (serving, caller) = authenticate(context, connection, &hello, writer).await?;
     let reservation = context.memory.reserve_session(CONNECTION_BYTES, &caller.share);
     let reservation = reservation.map_err(|reason| {

@@ -13,6 +13,12 @@
 //! push secret = HMAC-SHA256(sqs.key, "push/" + label)
 //! ```
 //!
+//! So do the digests that stand for searched texts in the audit log:
+//!
+//! ```text
+//! digest = "hmac:" + first 32 of hex(HMAC-SHA256(sqs.key, "audit/" + text))
+//! ```
+//!
 //! The key is never in the log, so a copy of the log alone yields no credentials. The pairs have only letters and
 //! digits, because some frameworks put them in URLs.
 
@@ -93,6 +99,12 @@ impl SqsKey {
     /// Returns one version of the key that signs a subscription's pushes.
     pub fn push_secret(&self, label: &str) -> [u8; 32] {
         sign(&self.0, format!("push/{label}").as_bytes())
+    }
+
+    /// Returns the digest that stands for a searched text in the audit log.
+    pub fn audit_digest(&self, text: &str) -> String {
+        let tag = sign(&self.0, format!("audit/{text}").as_bytes());
+        format!("hmac:{}", hex::encode(&tag[..16]))
     }
 
     /// Returns a value by which members compare their keys. Neither the key nor any secret can be derived from it.

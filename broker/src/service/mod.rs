@@ -44,6 +44,7 @@ use tokio_util::task::TaskTracker;
 
 use self::access::audit::AuditLog;
 use self::access::auth::sqs_keys::SqsKeys;
+use self::access::local_users::LocalUsers;
 pub use self::ask::outcome_unknown;
 use self::cluster::Cluster;
 use self::consuming::take;
@@ -76,6 +77,8 @@ pub struct Context {
     pub draining: watch::Receiver<bool>,
     pub health: Health,
     pub audit: AuditLog,
+    /// The users who need no token. `None` if all of them need one, or none does.
+    pub(crate) local_users: Option<LocalUsers>,
     /// Held from reading a queue's labels to changing them, if the new value depends on the old one.
     pub label_edits: tokio::sync::Mutex<()>,
     /// `None` unless spans are exported.
@@ -123,6 +126,7 @@ impl Context {
             metrics: health.metrics.clone(),
             stats: stats::Statistics::new(config.memory.stats_bytes()),
             digests: declare::Digests::new(config.memory.budget_bytes),
+            local_users: LocalUsers::of(&config),
             config,
             cluster: parts.cluster,
             tasks: TaskTracker::new(),

@@ -108,9 +108,6 @@ async fn new(mut args: NewArgs, client: &Client, format: Format) -> Result<(), F
         options = options.publish_rate(per_s);
     }
     let created = client.new_token_with(&name, options).await?;
-    for text in created.limits.warnings() {
-        output::warn(format, text);
-    }
     if format == Format::Json {
         return output::json(&json::SecretToken::new(&name, &created));
     }

@@ -107,17 +107,6 @@ fn a_misleading_schedule_gets_the_same_warning_from_flags_files_and_the_status()
 }
 
 #[test]
-fn a_scope_that_reaches_the_dead_letters_of_another_topic_gets_a_warning() {
-    let broker = Broker::fresh();
-    let created = broker.good("token new regions --allow consume:orders.* --output json");
-    for found in [&created.err, &created.json()["warnings"].to_string()] {
-        assert!(found.contains("reaches its dead letters"), "{created:?}");
-    }
-    let both = broker.good("token new all --allow consume:orders.* --allow consume:orders");
-    assert!(!both.err.contains("warning"), "{both:?}");
-}
-
-#[test]
 fn the_token_from_the_environment_goes_to_another_broker_only_with_a_warning() {
     let broker = Broker::fresh();
     let token = text(&broker.json("token new ops")["token"]);

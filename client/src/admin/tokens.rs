@@ -68,11 +68,7 @@ impl Client {
         options: TokenOptions,
     ) -> Result<CreatedToken, Error> {
         let call = NewToken { name: name.to_owned(), ..options.0 };
-        let created = self.call(&call).await?;
-        for text in created.limits.warnings() {
-            tracing::warn!(token = name, "{text}");
-        }
-        Ok(created)
+        self.call(&call).await
     }
 
     /// Returns the API tokens with their restrictions, in name order.

@@ -118,7 +118,7 @@ def test_the_settings_and_tokens_for_production_run_a_job_and_back_it_up(shell, 
     broker = shell("exec millpond serve --config millpond.toml", {})
     wait_until(lambda: broker.output and "backup is up to date" in broker.log, 60)
     shutil.copy(tmp_path / "data/tls/ca.pem", tmp_path)
-    [token] = re.findall(r"API token.*: (\S+)", broker.log)
+    token = (tmp_path / "data/first-token").read_text().strip()
     (tmp_path / "shop.py").write_text(blocks("README.md", "python")[0] + blocks(PRODUCTION, "python")[0])
 
     # One shell runs every step, so each sees the variables of the earlier ones. The test presses Ctrl-C by a file.

@@ -1,5 +1,6 @@
 """Lists and changes waiting messages and dead letters, through the HTTP API and the command line."""
 
+import hmac
 import json
 import os
 import pty
@@ -168,7 +169,9 @@ def test_jobs_follow_the_scopes_of_their_topic_and_are_audited(secured):
     assert (viewer.ok("GET", "/v1/jobs"), other.ok("GET", "/v1/jobs")) == ([job], [])
     ops.ok("POST", f"{BILLING}/dead/0/resend", {"payload": "private"})
     started, resent = audit_entries(secured, "actions.jsonl", "ops", 2)
-    assert (started["action"], started["detail"]["selection"]) == ("message.dead_letter", {"filter": ["odd=1"]})
+    digest = hmac.new((secured.data / "tls/sqs.key").read_bytes(), b"audit/1", "sha256").hexdigest()[:32]
+    assert started["action"] == "message.dead_letter"
+    assert started["detail"]["selection"] == {"filter": [f"odd=hmac:{digest}"]}
     assert (resent["action"], resent["detail"]) == ("dead_letters.resend", {"offset": 0, "target": "subscription"})
 
 

@@ -16,6 +16,18 @@ def test_a_token_without_admin_rights_cannot_fill_the_log_of_changes(secured):
     assert others == [("token.sqs", "done"), ("subscription.create", "failed")]
 
 
+def test_a_searched_text_is_recorded_only_as_a_digest(secured):
+    api = Api(secured, Api(secured).with_billing().ok("PUT", "/v1/tokens/ops")["token"])
+    address = "ann@example.com"
+    api.publish(address)
+    api.ok("POST", f"{BILLING}/messages/jobs", {"action": "cancel", "search": address})
+    api.ok("POST", f"{BILLING}/dead/purge", {"error_contains": address, "filter": [f"@key={address}"]})
+    cancelled, purged = (entry["detail"]["selection"] for entry in audit_entries(secured, "actions.jsonl", "ops", 2))
+    digest = cancelled["search"]
+    assert purged == {"error_contains": digest, "filter": [f"@key={digest}"]}
+    assert address not in (secured.data / "audit/actions.jsonl").read_text()
+
+
 def test_sqs_denials_and_parameters_are_recorded(secured):
     owner = connect(secured, new_keys(secured, "owner", "admin:*"))
     dead = Queue(owner, "dead")

@@ -11,12 +11,9 @@ use crate::cluster::ClusterSecret;
 use crate::cluster::forming::seeds::{Formed, Newcomer};
 use crate::cluster::forming::setup;
 use crate::config::Config;
-use crate::data_dir::{Store, shard_options};
+use crate::data_dir::{Store, first_token, shard_options};
 use crate::health::{Health, Stage};
 use crate::start_error::StartError;
-
-/// The file in the founder's data directory that gets the cluster's first API token.
-const FIRST_TOKEN_FILE: &str = "first-token";
 
 /// Makes the data directory a member's, unless it is one already or no seeds are set. This waits for the other seeds
 /// for as long as necessary. Returns the peer socket if it had to be bound.
@@ -60,7 +57,7 @@ pub(crate) async fn form(
     let mut own = config.clone();
     own.cluster.advertise = Some(addresses.client);
     own.cluster.peer_advertise = Some(addresses.peer);
-    let file = config.data.join(FIRST_TOKEN_FILE);
+    let file = config.data.join(first_token::FILE);
     let storage = storage.clone();
     let found = move || {
         let founded = founding::found(&own, storage, Origin::SingleBroker, Some(&file))?;

@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::admission::Seat;
 use super::deadline::{Activity, Watched};
 use super::{ApiServer, request};
+use crate::host::socket_owner::{self, Owner};
 use crate::http::ApiState;
 use crate::service::access::auth::canonical;
 use crate::service::cluster::Duplex;
@@ -55,6 +56,10 @@ pub(super) struct Connection {
     pub seat: Mutex<Seat>,
     /// Set when a request is refused before all of it has been read.
     pub has_unread_input: AtomicBool,
+    /// The owner of the client's socket, if the broker admits only some users without a token.
+    pub owner: Option<Owner>,
+    /// Set once that user has been admitted.
+    pub is_user_admitted: AtomicBool,
     activity: Arc<Activity>,
 }
 
@@ -73,6 +78,8 @@ pub(super) async fn serve(
     let connection = Arc::new(Connection {
         activity: Activity::new(server.stall_timeout(), idle_timeout),
         state: server.state(canonical(client)),
+        owner: server.context.local_users.as_ref().and_then(|_| socket_owner::of_tcp(&stream)),
+        is_user_admitted: AtomicBool::new(false),
         server,
         seat: Mutex::new(seat),
         has_unread_input: AtomicBool::new(false),

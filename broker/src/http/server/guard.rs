@@ -8,12 +8,24 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use millpond_protocol::{ErrorCode, WireError};
 
-use crate::config::{ApiConfig, host_of};
+use crate::config::{ApiConfig, ApiTls, host_of};
 use crate::http::refusal::Refusal;
 use crate::http::{ApiState, native};
 use crate::resources::memory::Share;
 use crate::service::Context;
 use crate::service::access::auth::{self, Caller};
+
+/// The headers with which proxies and tunnels mark a request that they pass on.
+const PROXY_HEADERS: [&str; 8] = [
+    "forwarded",
+    "via",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-real-ip",
+    "cf-connecting-ip",
+    "true-client-ip",
+];
 
 /// The part of the listener that a request is for.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -70,15 +82,24 @@ impl Sender {
             let last = &mut *state.last_caller.lock();
             return auth::next_bearer(context, token, state.client, last).map(Self::Native);
         }
-        if !context.config.tokens_required() {
-            return Ok(Self::Sqs(context.memory.connection(None)));
-        }
         match access_key(parts).and_then(|key| auth::sqs_key(context, &key)) {
             Some((caller, _)) => Ok(Self::Unverified(caller)),
+            None if !context.config.tokens_required() => {
+                Ok(Self::Sqs(context.memory.connection(None)))
+            }
             None => {
                 let text = "The security token included in the request is invalid.";
                 Err(WireError::new(ErrorCode::Unauthorized, text))
             }
+        }
+    }
+
+    /// Returns whether a sender that [`Self::identify`] has just returned names no token.
+    pub(super) fn is_anonymous(&self) -> bool {
+        match self {
+            Self::Native(caller) => caller.token.is_none(),
+            Self::Sqs(_) => true,
+            Self::Unverified(_) => false,
         }
     }
 
@@ -134,6 +155,27 @@ pub(super) fn check_browser(config: &ApiConfig, headers: &HeaderMap) -> Result<(
             "a web page from {origin:?} may not use this broker, which requires no token"
         )),
     }
+}
+
+/// Refuses a request without a token that a proxy has passed on, because the proxy's user says nothing about its client.
+pub(super) fn check_not_forwarded(
+    config: &ApiConfig,
+    headers: &HeaderMap,
+) -> Result<(), WireError> {
+    // With this setting, tokens are required unless the operator has turned them off.
+    if config.tls == ApiTls::Proxy {
+        return Ok(());
+    }
+    let mut names = headers.keys().map(|name| name.as_str());
+    let Some(name) = names.find(|name| PROXY_HEADERS.contains(name)) else {
+        return Ok(());
+    };
+    let text = format!(
+        "this broker requires a token for a request that a proxy has forwarded, as its header {name} shows; get one \
+         from `millpond token new NAME`, or if the proxy checks its clients itself, set `api.tls = \"proxy\"` and \
+         `require_tokens = false` on the broker"
+    );
+    Err(WireError::new(ErrorCode::Unauthorized, text))
 }
 
 fn is_known_host(config: &ApiConfig, host: &str) -> bool {

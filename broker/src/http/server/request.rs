@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::{AUTHORIZATION, CONNECTION};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Request, Response};
+use axum::http::{HeaderValue, Request, Response, StatusCode};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -176,10 +176,30 @@ async fn admit(
         }
         Err(error) => return Err(error.into()),
     };
+    if sender.is_anonymous() {
+        // On a 401 the console asks for a token, but the SQS API would report only an unknown key.
+        let status = match api {
+            Api::Sqs => StatusCode::FORBIDDEN,
+            Api::Native | Api::Public => StatusCode::UNAUTHORIZED,
+        };
+        check_anonymous(connection, parts).await.map_err(|error| Refusal::new(status, error))?;
+    }
     if !matches!(sender, Sender::Unverified(_)) {
         seat(connection, sender.share())?;
     }
     Ok(Some(sender))
+}
+
+/// Checks that a request without a token comes straight from a user who needs none.
+async fn check_anonymous(connection: &Connection, parts: &Parts) -> Result<(), WireError> {
+    guard::check_not_forwarded(&connection.server.config, &parts.headers)?;
+    if let Some(users) = &connection.server.context.local_users
+        && !connection.is_user_admitted.load(Ordering::Relaxed)
+    {
+        Box::pin(users.check(connection.owner)).await?;
+        connection.is_user_admitted.store(true, Ordering::Relaxed);
+    }
+    Ok(())
 }
 
 /// Admits the connection of a client that has proved who it is.

@@ -1,6 +1,6 @@
 //! Decides who sent a request, by verifying its signature with the key pair of a token.
 //!
-//! A broker that requires no token accepts any `Authorization` header, unless it names a token's access key. It still
+//! A client that needs no token may send any `Authorization` header, unless it names a token's access key. The broker still
 //! requires that header, or a presigned URL that verifies: a web page can make a browser fetch any URL on loopback, but
 //! cannot add the header.
 
@@ -16,6 +16,9 @@ use super::signature::{ALGORITHM, Malformed, RequestHead, Signature};
 use crate::service::Context;
 use crate::service::access::auth::{self, Caller};
 
+/// Marks a request that was admitted because it names a token's access key, and so must not pass as one without a token.
+/// As a header, it reaches the leader with a forwarded request.
+pub const NAMES_TOKEN: &str = "millpond-names-token";
 /// How far the client's clock may be from the broker's.
 const SKEW_S_MAX: i64 = 15 * 60;
 /// The region in the ARNs of a request that names none.
@@ -28,8 +31,9 @@ pub fn authenticate(
     body: &[u8],
 ) -> Result<(Caller, String), SqsError> {
     let head = head_of(parts);
-    let accepts_any =
-        !context.config.tokens_required() && parts.headers.contains_key(AUTHORIZATION);
+    let accepts_any = !context.config.tokens_required()
+        && parts.headers.contains_key(AUTHORIZATION)
+        && !parts.headers.contains_key(NAMES_TOKEN);
     let signature = match parse(&head) {
         Err(_) if accepts_any => {
             return Ok((Caller::anonymous(context), REGION_DEFAULT.to_owned()));

@@ -29,7 +29,7 @@ mod text;
 
 use axum::http::header::HOST;
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
+use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use millpond_protocol::{ErrorCode, WireError};
@@ -54,6 +54,7 @@ pub(super) fn verify(
     parts: &mut Parts,
     body: &[u8],
 ) -> Result<Share, Box<Response>> {
+    parts.headers.insert(auth::NAMES_TOKEN, HeaderValue::from_static("1"));
     let (caller, region) = auth::authenticate(context, parts, body)
         .map_err(|error| fail(Protocol::of(&parts.headers, body), parts, error))?;
     let share = caller.share.clone();

@@ -142,6 +142,7 @@ async fn start_http(
     let listener = http::bind(address).await?;
     let bound =
         listener.local_addr().map_err(|e| StartError::listen(Listener::Http, address, e))?;
-    tasks.spawn(http::serve(listener, Arc::new(health.clone())));
+    let hosts = http::Hosts::of_broker(config, bound);
+    tasks.spawn(http::serve(listener, hosts, Arc::new(health.clone())));
     Ok(Some(bound))
 }

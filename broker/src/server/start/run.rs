@@ -46,7 +46,8 @@ pub(super) async fn run(
     };
     let shard = ShardThread::start(shard, bodies.cache(), metrics.clone())
         .map_err(|e| threads_error(config, e))?;
-    let audit = AuditLog::start(&config.data, shard.time.clone(), metrics.audit_dropped.clone())
+    let dropped = metrics.audit_dropped.clone();
+    let audit = AuditLog::start(&config.data, &credentials.sqs_keys, shard.time.clone(), dropped)
         .map_err(|e| threads_error(config, e))?;
     base.health.attach(shard.handle.clone(), bodies.cache());
 

@@ -2,5 +2,6 @@
 
 pub mod audit;
 pub mod auth;
+pub(crate) mod local_users;
 pub(super) mod rights;
 pub mod token;

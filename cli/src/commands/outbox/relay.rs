@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::FutureExt;
 use millpond_api::json;
-use millpond_broker::internal::http::{self, HttpSource};
+use millpond_broker::internal::http::{self, Hosts, HttpSource};
 use millpond_broker::internal::log_metrics;
 use millpond_client::Client;
 use millpond_client::internal::watch_over_http;
@@ -134,7 +134,8 @@ async fn serve_http(
     let failed = |error| Failure::System { what: "cannot listen on the address of --http", error };
     let listener = tokio::net::TcpListener::bind(address).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
-    tokio::spawn(http::serve(listener, Arc::new(Endpoints(Arc::clone(monitor)))));
+    let hosts = Hosts::of_listener(address);
+    tokio::spawn(http::serve(listener, hosts, Arc::new(Endpoints(Arc::clone(monitor)))));
     let monitor = Arc::clone(monitor);
     tokio::spawn(async move { monitor.watch_backlog(&database, &table).await });
     Ok(address)

@@ -5,6 +5,7 @@ mod container;
 mod inspect;
 mod restore;
 
+use std::io::IsTerminal;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -164,6 +165,11 @@ impl AdvertiseArgs {
 }
 
 impl ServeArgs {
+    /// Returns whether a generated token may go to standard error, which for a service is a log that others can read.
+    fn prints_first_token(&self) -> bool {
+        self.first_token.is_some() || std::io::stderr().is_terminal()
+    }
+
     /// Applies the flags to the loaded settings.
     fn builder(&self, loaded: Loaded) -> Result<BrokerBuilder, Failure> {
         let mut builder = loaded.builder;
@@ -210,6 +216,7 @@ impl ServeArgs {
         if let Some(file) = &self.first_token_file {
             builder.cluster_mut().first_token_file = Some(file.clone());
         }
+        builder.cluster_mut().saves_first_token = !self.prints_first_token();
         if self.secret_file.is_some() {
             builder.cluster_mut().secret_file.clone_from(&self.secret_file);
         }
@@ -305,7 +312,7 @@ pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
     if !build::IS_OPTIMIZED {
         tracing::warn!(target: "millpond::build", "{}", build::UNOPTIMIZED_WARNING);
     }
-    let token = broker.first_token().map(str::to_owned);
+    let token = broker.first_token().filter(|_| args.prints_first_token()).map(str::to_owned);
     let ready = ready_line(&broker, &data, global.output);
     let printed = logging::print(move || {
         // Unlike a line of the log, this one is never dropped.

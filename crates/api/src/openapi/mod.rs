@@ -50,7 +50,7 @@ pub fn document() -> Value {
             "securitySchemes": {"token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "An API token. A broker on loopback needs none by default.",
+                "description": "An API token. By default, a broker on loopback needs none from its own user, its group and root.",
             }},
             "parameters": path_parameters(),
             "responses": {"Error": error},

@@ -1,7 +1,8 @@
 //! Scopes: the rights of an API token, written `ACTION:TOPICS`.
 //!
 //! `TOPICS` is a topic name, or a prefix followed by `*`. So `orders.*` covers `orders.eu` but not `orders`, and `*`
-//! covers every topic. A prefix covers dead-letter topics like any others, so `orders.*` also covers `orders.billing.dead`.
+//! covers every topic. A scope only compares names. [`TokenLimits::allows`](crate::call::TokenLimits::allows) decides for
+//! a whole token, and keeps `orders.*` from reaching `orders.billing.dead`, which has the dead letters of `orders`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -86,17 +87,6 @@ impl Scope {
             (None, Some(topic)) => topic == self.topics,
             (prefix, None) => prefix == Some(""),
         }
-    }
-
-    /// Returns the topics that this scope does not cover, although it covers default dead-letter topics of theirs.
-    pub(crate) fn reached_parents(&self) -> impl Iterator<Item = &str> {
-        // The prefix must go past TOPIC in `TOPIC.SUBSCRIPTION.dead`. It ends within the second or the third part.
-        let prefix = self.topics.strip_suffix('*');
-        let split = prefix.and_then(|prefix| prefix.rsplit_once('.'));
-        let further = split.filter(|(_, rest)| "dead".starts_with(rest));
-        let further = further.and_then(|(before, _)| before.rsplit_once('.'));
-        let parents = split.into_iter().chain(further).map(|(topic, _)| topic);
-        parents.filter(|topic| !topic.is_empty())
     }
 }
 
@@ -186,23 +176,6 @@ mod tests {
         for topics in ["", "**", "*.eu", "a*b", "a,b", "a b", &"a".repeat(201)] {
             let parsed = format!("read:{topics}").parse::<Scope>();
             assert_eq!(parsed, Err(ScopeError::Topics), "{topics}");
-        }
-    }
-
-    #[test]
-    fn a_prefix_with_a_dot_reaches_the_dead_letters_of_shorter_names() {
-        for (topics, expected) in [
-            ("orders.*", &["orders"][..]),
-            ("orders.b*", &["orders"]),
-            ("shop.orders.*", &["shop.orders", "shop"]),
-            ("shop.orders.eu*", &["shop.orders"]),
-            ("orders*", &[]),
-            ("orders-*", &[]),
-            ("orders.billing.dead", &[]),
-            ("*", &[]),
-        ] {
-            let scope = scope(&format!("read:{topics}"));
-            assert_eq!(scope.reached_parents().collect::<Vec<_>>(), expected);
         }
     }
 }

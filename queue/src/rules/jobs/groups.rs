@@ -216,7 +216,9 @@ impl Queue {
 
 /// Returns whether a caller may cancel or redrive the parts in a subscription.
 pub(crate) fn may_edit(limits: &TokenLimits, queue: &QueueName) -> bool {
-    limits.allows(Action::Admin, Some(&queue.topic))
+    // Replay depends on this, so it compares only names, without the rule of `TokenLimits::allows` for dead letters.
+    limits.allow.is_empty()
+        || limits.allow.iter().any(|it| it.allows(Action::Admin, Some(&queue.topic)))
 }
 
 /// Returns whether a change to a follow-up is refused unless its caller may reach all the parts. The others have never

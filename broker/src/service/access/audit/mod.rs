@@ -11,6 +11,7 @@
 //! action or at shutdown gives the number.
 
 mod file;
+mod searches;
 
 use std::fmt::Display;
 use std::io;
@@ -28,8 +29,10 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use self::file::RotatingFile;
+use super::auth::sqs_keys::SqsKeys;
 use super::auth::{Caller, is_forbidden};
 use crate::runner::time::RoundTime;
+use crate::security::sqs_key::SqsKey;
 
 /// Operators filter logs by this name, so it does not follow the module's path.
 const LOG_TARGET: &str = "millpond_broker::service::audit";
@@ -77,9 +80,12 @@ pub struct PendingEntry {
 }
 
 impl PendingEntry {
-    /// Adds the action's parameters. They must contain no secret.
+    /// Adds the action's parameters. They must contain no secret, and searched texts only under `selection`.
     #[must_use]
-    pub fn detail(mut self, detail: Option<Value>) -> Self {
+    pub fn detail(mut self, mut detail: Option<Value>) -> Self {
+        if let Some(detail) = &mut detail {
+            searches::hide(detail, &self.log.0.key);
+        }
         // JSON that had to be shortened is kept as text.
         let text = detail.map(|detail| cut(detail.to_string()));
         self.entry.detail =
@@ -153,6 +159,8 @@ struct Shared {
     messages: Sender<Message>,
     time: RoundTime,
     dropped: Counter,
+    /// The key for the digests of searched texts.
+    key: SqsKey,
 }
 
 enum Message {
@@ -162,7 +170,14 @@ enum Message {
 
 impl AuditLog {
     /// Starts the thread. It creates the directory with the first entry.
-    pub fn start(data: &Path, time: RoundTime, dropped: Counter) -> io::Result<Self> {
+    pub fn start(
+        data: &Path,
+        keys: &SqsKeys,
+        time: RoundTime,
+        dropped: Counter,
+    ) -> io::Result<Self> {
+        // If the disk was too full to save a key, the digests can be compared only until the next start.
+        let key = keys.key().cloned().unwrap_or_else(SqsKey::generate);
         let file = |name, old_files| RotatingFile {
             directory: data.join("audit"),
             name,
@@ -179,7 +194,7 @@ impl AuditLog {
         std::thread::Builder::new()
             .name("millpond-audit".to_owned())
             .spawn(move || writer.run(&receiver))?;
-        Ok(Self(Arc::new(Shared { messages, time, dropped })))
+        Ok(Self(Arc::new(Shared { messages, time, dropped, key })))
     }
 
     /// Waits until the queued entries, and the number of any dropped ones, are written.
@@ -292,7 +307,9 @@ mod tests {
         let directory = data.path().join("audit");
         std::fs::write(&directory, "in the way").unwrap();
         let dropped = Counter::default();
-        let log = AuditLog::start(data.path(), RoundTime::default(), dropped.clone()).unwrap();
+        let keys = SqsKeys::new(None);
+        let log =
+            AuditLog::start(data.path(), &keys, RoundTime::default(), dropped.clone()).unwrap();
         let entry = |action| Entry { action, ..Entry::default() };
         log.queue(entry("topic.create"));
         log.queue(entry("topic.purge"));

@@ -36,7 +36,7 @@ pub struct SecretToken<'a> {
     /// The secret. It cannot be shown again.
     pub token: &'a str,
     pub sqs: Option<SqsKeyPair<'a>>,
-    /// The scopes that reach the dead letters of a topic which they do not cover.
+    /// Always empty.
     pub warnings: Vec<String>,
 }
 
@@ -102,7 +102,7 @@ impl<'a> SecretToken<'a> {
             limits: TokenLimits::new(name, &created.limits),
             token: &created.token,
             sqs: created.sqs.as_ref().map(SqsKeyPair::from),
-            warnings: created.limits.warnings(),
+            warnings: Vec::new(),
         }
     }
 }

@@ -164,7 +164,11 @@ kinds! {
     }
     /// The scopes of a token.
     pub struct Scopes -> Vec<Scope> {
-        read: |_, fields, name| Ok(fields.read(name, scopes)?.unwrap_or_default()),
+        read: |_, fields, name| match (fields.has(name), fields.read(name, scopes)?) {
+            // A script's unset variable must not give full rights.
+            (true, None) => Err(fields.invalid(name, "is null; leave it out to give full rights")),
+            (_, given) => Ok(given.unwrap_or_default()),
+        },
         schema: |_| json!({
             "type": "array",
             "items": {"type": "string", "pattern": r"^(publish|consume|read|admin):([A-Za-z0-9._-]{1,200}\*?|\*)$"},

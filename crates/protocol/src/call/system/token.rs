@@ -47,32 +47,38 @@ impl TokenLimits {
     /// Returns whether the scopes allow `action` on `topic`. `None` stands for all topics at once.
     #[must_use]
     pub fn allows(&self, action: Action, topic: Option<&str>) -> bool {
-        self.allow.is_empty() || self.allow.iter().any(|scope| scope.allows(action, topic))
+        self.reaches(topic, |scope, topic| scope.allows(action, topic))
     }
 
     /// Returns whether the scopes allow any action on `topic`. `None` stands for all topics at once.
     #[must_use]
     pub fn covers(&self, topic: Option<&str>) -> bool {
-        self.allow.is_empty() || self.allow.iter().any(|scope| scope.covers(topic))
+        self.reaches(topic, Scope::covers)
     }
 
-    /// Returns a sentence for each topic whose dead letters a scope reaches, although the token lacks that action on
-    /// the topic itself.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        for scope in &self.allow {
-            let action = scope.action();
-            let foreign = scope.reached_parents().filter(|topic| !self.allows(action, Some(topic)));
-            warnings.extend(foreign.map(|topic| {
-                format!(
-                    "the scope {scope} does not cover the topic {topic}, but reaches its dead letters, in topics named \
-                     {topic}.SUBSCRIPTION.dead; name each topic instead, or add {action}:{topic} if that is intended"
-                )
-            }));
+    /// Returns whether a scope `fits` the topic. For a default dead-letter topic, the scope must also spell out its name,
+    /// or the token must reach the topic that the dead letters come from.
+    fn reaches(&self, topic: Option<&str>, fits: impl Fn(&Scope, Option<&str>) -> bool) -> bool {
+        if self.allow.is_empty() {
+            return true;
         }
-        warnings
+        let is_named = |scope: &Scope| Some(scope.topics().trim_end_matches('*')) == topic;
+        let fitting = || self.allow.iter().filter(|scope| fits(scope, topic));
+        if fitting().next().is_none() {
+            return false;
+        }
+        match topic.and_then(dead_letter_source) {
+            Some(source) if !fitting().any(is_named) => self.reaches(Some(source), fits),
+            _ => true,
+        }
     }
+}
+
+/// Returns TOPIC for a name of the form `TOPIC.SUBSCRIPTION.dead`. A name that is too long has none, which bounds the
+/// recursion.
+fn dead_letter_source(name: &str) -> Option<&str> {
+    let (topic, _) = name.strip_suffix(".dead")?.rsplit_once('.')?;
+    (name.len() <= crate::basics::limits::NAME_BYTES_MAX).then_some(topic)
 }
 
 tagged! {
@@ -117,5 +123,32 @@ tagged! {
     pub struct SqsKeyPair {
         1 => access_key_id: String,
         2 => secret_access_key: String,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_reaches_dead_letters_only_together_with_their_topic() {
+        for (scopes, topic, expected) in [
+            ("read:orders.*", "orders.billing.dead", false),
+            ("admin:orders.billing.*", "orders.billing.dead", false),
+            ("read:orders.*", "orders.billing.dead.hook.dead", false),
+            ("read:orders.* publish:orders", "orders.billing.dead", false),
+            ("read:orders", "orders.billing.dead", false),
+            ("read:orders.* read:orders", "orders.billing.dead", true),
+            ("read:orders.*", "orders.eu.billing.dead", true),
+            ("read:orders.*", "orders.dead", true),
+            ("read:orders*", "orders.billing.dead.hook.dead", true),
+            ("read:orders.billing.dead", "orders.billing.dead", true),
+            ("read:orders.billing.dead*", "orders.billing.dead.hook.dead", true),
+            ("read:*", "orders.billing.dead", true),
+        ] {
+            let allow = scopes.split(' ').map(|scope| scope.parse().unwrap()).collect();
+            let limits = TokenLimits { allow, ..TokenLimits::default() };
+            assert_eq!(limits.allows(Action::Read, Some(topic)), expected, "{scopes} {topic}");
+        }
     }
 }

@@ -3,7 +3,7 @@
 import { call, getPage, pathOf } from "../lib/api.js";
 import { command } from "../lib/command.js";
 import { h } from "../lib/dom.js";
-import { count, sentence } from "../lib/format.js";
+import { count } from "../lib/format.js";
 import { hrefWith } from "../lib/location.js";
 import { offers, session } from "../lib/session.js";
 import { openAction, openResult } from "../ui/dialog.js";
@@ -49,7 +49,7 @@ export async function tokensPage({ query, signal }) {
   const content = [
     pageHeader({ title: "Tokens", buttons: isAdmin && button("New token", () => create(), "primary") }),
     !session.caller?.token &&
-      notice("info", "This broker accepts local clients without a token, and gives them full rights."),
+      notice("info", "This broker accepts some local clients without a token, and gives them full rights."),
     card(
       "All tokens",
       { isFlush: true },
@@ -99,12 +99,11 @@ function create(old) {
         expires_in: expiry || null,
         publish_rate: rate || null,
       };
-      const { token, sqs, warnings } = await call("PUT", pathOf("tokens", name), { body });
+      const { token, sqs } = await call("PUT", pathOf("tokens", name), { body });
       openResult(
         `Token ${name}`,
         notice("warn", "Copy the token now. The broker stores only its hash, and cannot show it again."),
         copyable(token),
-        warnings.map((/** @type {string} */ text) => notice("warn", sentence(text))),
         sqs && h("p.hint", {}, "The same rights for SQS clients"),
         sqs && copyable(`AWS_ACCESS_KEY_ID=${sqs.access_key_id}\nAWS_SECRET_ACCESS_KEY=${sqs.secret_access_key}`),
       );

@@ -42,7 +42,7 @@ async fn dedup_outlives_a_restart_of_the_broker() {
     let (broker, client) = broker().await;
     let ledger = named(&client, 1).await;
     let before = ledger.send(Message::new("a")).await.unwrap();
-    ledger.close().await;
+    ledger.close().await.unwrap();
     let broker = broker.restart().await.unwrap();
     let again = named(&client, 1).await;
     let after = again.send(Message::new("a")).await.unwrap();

@@ -11,9 +11,11 @@ mod capture;
 mod cause;
 mod children;
 mod link;
+mod pipefail;
 mod preflight;
 mod stderr;
 pub mod supervisor;
+mod syntax;
 
 use std::ffi::OsString;
 use std::io;
@@ -69,10 +71,10 @@ pub struct Runner {
 impl Runner {
     /// Checks that `command` can be started, without running it. From then on this process reaps all its children.
     pub async fn new(command: &str, kill_after: Duration, format: Format) -> Result<Self, Failure> {
-        preflight::check(command).await?;
+        let command = preflight::prepare(command).await?;
         children::reap_in_background()
             .map_err(|error| Failure::System { what: "cannot listen for signals", error })?;
-        Ok(Self { command: command.to_owned(), kill_after, format })
+        Ok(Self { command, kill_after, format })
     }
 
     /// Runs the command and waits until all its processes have exited. If `stop` resolves first, they are terminated.

@@ -9,15 +9,24 @@ use std::process::{Output, Stdio};
 use rustix::fs::{Access, access};
 use tokio::process::Command;
 
-use super::cannot_run_shell;
+use super::{cannot_run_shell, pipefail};
 use crate::failure::{CommandError, Failure};
 use crate::values::text;
 
 /// Checks the command's syntax, the programs of its first pipeline, and the scripts that they are to interpret.
-pub async fn check(command: &str) -> Result<(), Failure> {
-    match problem(command).await? {
-        Some(problem) => Err(CommandError::Invalid(problem).into()),
-        None => Ok(()),
+/// Returns the text for the shell, in which a failed stage fails its pipeline.
+pub async fn prepare(command: &str) -> Result<String, Failure> {
+    if let Some(problem) = problem(command).await? {
+        return Err(CommandError::Invalid(problem).into());
+    }
+    match pipefail::rewrite(command) {
+        Some(same) if same == command => Ok(same),
+        Some(text) if shell(&["-n", "-c", &text]).await?.status.success() => Ok(text),
+        _ => {
+            let problem = "its pipelines are not in POSIX syntax, so a failed stage would go unnoticed; put it \
+                           into a script with `set -o pipefail`";
+            Err(CommandError::Invalid(problem.to_owned()).into())
+        }
     }
 }
 
@@ -30,7 +39,6 @@ async fn problem(command: &str) -> Result<Option<String>, Failure> {
     if !parsed.status.success() && !command.contains("shopt") {
         return Ok(Some(text::short(parsed.stderr.trim_ascii(), ERROR_CHARS_MAX)));
     }
-    // The exit code of `typo | cat` is 0, so without this check its messages would even be acknowledged.
     for stage in first_pipeline(command) {
         if let Some(problem) = missing_file(&leading_words(stage)).await? {
             return Ok(Some(problem));

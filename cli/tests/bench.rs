@@ -166,3 +166,16 @@ fn serve_and_bench_say_whether_their_build_is_unoptimized() {
         assert_eq!(text.contains("is unoptimized"), !is_optimized, "{text}");
     }
 }
+
+#[test]
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+fn data_in_memory_is_a_problem_for_doctor_and_no_disk_sync_for_bench() {
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let small = "[disk]\nreserve_bytes = 1048576\n[log]\nsegment_bytes = 1048576\n";
+    std::fs::write(directory.path().join(crate::common::CONFIG), small).unwrap();
+    let broker = Broker::of(directory);
+    let doctor = broker.ends_with(1, "doctor").out;
+    assert!(doctor.contains("warning (data_in_memory)"), "{doctor}");
+    let bench = broker.good("bench --only latency --duration 100ms").out;
+    assert!(bench.contains("in memory") && !bench.contains("disk sync"), "{bench}");
+}

@@ -5,7 +5,7 @@ use millpond_protocol::call::STALLED_PREFIX;
 
 use super::{Health, Stage};
 use crate::host::clock;
-use crate::resources::disk::DiskLevel;
+use crate::resources::disk::{DiskLevel, IN_MEMORY_WARNING};
 use crate::status::cluster_state::STALL_MIN;
 use crate::status::copy_state::CopyState;
 use crate::status::finding::{Finding, Kind};
@@ -78,8 +78,10 @@ impl Health {
             DiskLevel::ReserveGone => None,
         };
         found.extend(kind.zip(level.warning()).map(|(kind, text)| kind.worded(&text)));
-        let limits = self.inner.disk.warnings().iter();
-        found.extend(limits.map(|text| Kind::FileSystem.worded(text)));
+        found.extend(self.inner.disk.warnings().iter().map(|text| match text.as_str() {
+            IN_MEMORY_WARNING => Kind::DataInMemory.worded(text),
+            _ => Kind::FileSystem.worded(text),
+        }));
         if let Some(average) = self.metrics.syncs.slow_average() {
             let ms = average.as_millis();
             found.push(Kind::DiskSlow.finding(

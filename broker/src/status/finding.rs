@@ -77,6 +77,7 @@ kinds! {
     UpgradePending = "upgrade_pending", Warning;
     TooFewVoters = "too_few_voters", Warning;
     FrequentElections = "frequent_elections", Warning;
+    DataInMemory = "data_in_memory", Warning;
     FileSystem = "file_system", Notice;
     AlertsFailing = "alerts_failing", Notice;
     BackupVersioned = "backup_versioned", Notice;

@@ -1,4 +1,4 @@
-//! Detects file systems on which the broker cannot keep its guarantees for a full disk.
+//! Detects file systems on which the broker cannot keep its guarantees for a power cut or a full disk.
 
 use std::path::Path;
 
@@ -12,6 +12,9 @@ pub fn warnings(directory: &Path, space: Space) -> Vec<String> {
 
 fn warnings_for(magic: u32, space: Space) -> Vec<String> {
     let mut warnings = Vec::new();
+    if IN_MEMORY.contains(&magic) {
+        warnings.push(IN_MEMORY_WARNING.to_owned());
+    }
     if let Some((_, name)) = COPY_ON_WRITE.iter().find(|(known, _)| *known == magic) {
         warnings.push(format!(
             "the data directory is on {name}, a copy-on-write file system that cannot reserve space: if it runs \
@@ -28,6 +31,10 @@ fn warnings_for(magic: u32, space: Space) -> Vec<String> {
     warnings
 }
 
+pub const IN_MEMORY_WARNING: &str = "the data directory is in memory (tmpfs or ramfs), so a sync saves nothing, and a \
+     reboot or a power cut loses every message; move the directory to a disk";
+/// The `statfs` magic numbers of tmpfs and ramfs.
+const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// The `statfs` magic numbers of file systems that need new space to overwrite a block.
 const COPY_ON_WRITE: [(u32, &str); 4] =
     [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS"), (0xca45_1a4e, "bcachefs"), (0x3434, "NILFS")];

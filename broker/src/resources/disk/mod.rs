@@ -35,6 +35,7 @@ use millpond_protocol::limits::FRAME_BYTES_MAX;
 use parking_lot::Mutex;
 use rustix::fs::statvfs;
 
+pub(crate) use self::file_system::IN_MEMORY_WARNING;
 pub use self::reserve::Reserve;
 pub(crate) use self::reserve::remove_reserve;
 use self::reserve::{ReserveKeeper, existing_reserve, reserve_path};

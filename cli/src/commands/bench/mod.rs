@@ -96,6 +96,7 @@ pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
     if !build::IS_OPTIMIZED {
         output::warn(global.output, build::UNOPTIMIZED_WARNING);
     }
+    let storage = Storage::of(&bench.publisher).await;
     let mut results = Vec::new();
     let measuring = async {
         let parts = match args.only {
@@ -116,7 +117,7 @@ pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
     // The results of a finished part are worth printing even if the next one has failed.
     let printed = match results.is_empty() {
         true => Ok(()),
-        false => report(&bench, &results),
+        false => report(&bench, &results, storage),
     };
     let clients = bench.senders.into_iter().chain([bench.publisher, bench.consumer]);
     // Each part has checked its own messages, unless it has failed or was stopped.
@@ -281,7 +282,37 @@ fn deletion_command(topic: &str) -> String {
     format!("millpond topic delete --force -- {}", text::shell_word(topic))
 }
 
-fn report(bench: &Bench, results: &[Measurement]) -> Result<(), Failure> {
+/// Where the broker keeps its data, which decides what an ack proves.
+#[derive(Copy, Clone, Debug, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Storage {
+    Disk,
+    Memory,
+    /// The token may not check the broker's health.
+    Unknown,
+}
+
+impl Storage {
+    async fn of(client: &Client) -> Self {
+        match client.check_health().await {
+            Ok(report) if report.findings.iter().any(|one| one.code == "data_in_memory") => {
+                Self::Memory
+            }
+            Ok(_) => Self::Disk,
+            Err(_) => Self::Unknown,
+        }
+    }
+
+    const fn remark(self) -> &'static str {
+        match self {
+            Self::Disk => " Every ack follows a disk sync.",
+            Self::Memory => " The broker's data is in memory, so no ack has waited for a disk.",
+            Self::Unknown => "",
+        }
+    }
+}
+
+fn report(bench: &Bench, results: &[Measurement], storage: Storage) -> Result<(), Failure> {
     let mb_per_second = |one: &Measurement| one.per_second() * bench.size as f64 / 1e6;
     if bench.format == Format::Json {
         let result = |one: &Measurement| {
@@ -298,6 +329,7 @@ fn report(bench: &Bench, results: &[Measurement]) -> Result<(), Failure> {
         };
         return output::json(&json!({
             "optimized": build::IS_OPTIMIZED,
+            "storage": storage,
             "size": bench.size,
             "in_flight": bench.in_flight,
             "rate": bench.rate,
@@ -325,8 +357,9 @@ fn report(bench: &Bench, results: &[Measurement]) -> Result<(), Failure> {
     };
     output::table(&columns, results.iter().map(row), "no results")?;
     output::line(format!(
-        "\nPayloads of {}, latencies in milliseconds. Every ack follows a disk sync.",
-        size::format(bench.size as u64)
+        "\nPayloads of {}, latencies in milliseconds.{}",
+        size::format(bench.size as u64),
+        storage.remark()
     ))?;
     let queueing: Vec<_> = results
         .iter()

@@ -11,6 +11,7 @@ mod closed_output;
 mod common;
 mod demo;
 mod errors;
+mod forward;
 mod host;
 #[path = "../../tests/common/http.rs"]
 mod http;
@@ -19,7 +20,9 @@ mod kill;
 mod machine;
 mod memory;
 mod over_http;
+mod pipes;
 mod push_allow;
+mod refusals;
 mod released;
 mod salvage;
 mod stalled_output;

@@ -1,7 +1,5 @@
 //! Commands that succeed, but must not do so in silence.
 
-use serde_json::json;
-
 use crate::common::{Broker, Run, Running, text};
 
 #[track_caller]
@@ -45,21 +43,6 @@ fn receive_says_that_it_is_on_standby() {
 }
 
 #[test]
-fn an_empty_payload_that_replaces_another_prints_the_old_one() {
-    let broker = with_dead_jobs();
-    // Standard input is empty, as after a command that has failed.
-    let resent = broker.good("dead-letters resend tasks run 0 --payload-file -");
-    assert_warns(&resent, r#"{"payload":"one"}"#);
-    let edited = broker.good("dead-letters resend tasks run 1 --payload new");
-    assert_eq!(edited.err, "");
-
-    broker.good("schedule create report tasks monthly --every 1d");
-    let updated = broker.good("schedule update report --payload-file -");
-    assert_warns(&updated, r#"{"payload":"monthly"}"#);
-    assert_warns(&broker.good("send tasks --whole-file -"), "input is empty");
-}
-
-#[test]
 fn removing_dead_jobs_warns_while_their_reader_is_behind() {
     let broker = with_dead_jobs();
     broker.good("subscription create tasks.run.dead on_dead");
@@ -84,20 +67,4 @@ fn a_retry_that_does_not_wait_warns_of_the_queues_limit() {
     broker.good("topic update tasks --max-messages 1");
     let retried = broker.run("task retry mail --queue tasks --no-wait");
     assert_warns(&retried, "has room for only 1 dead letter");
-}
-
-#[test]
-fn a_time_to_live_of_zero_gets_a_warning() {
-    let broker = Broker::fresh();
-    broker.good("topic create tasks");
-    let object = json!({"payload": "a", "ttl": 0});
-    for line in [
-        "send tasks a --ttl 0",
-        "task send mail --queue tasks --new --ttl 0s",
-        &format!("send tasks --input jsonl {object} {object}"),
-    ] {
-        let sent = broker.good(line);
-        assert_eq!(sent.err.matches("sets no limit").count(), 1, "{sent:?}");
-    }
-    assert_eq!(broker.good("send tasks a").err, "");
 }

@@ -1,25 +1,18 @@
-//! Warns before a command removes something that its user may not know to be at stake.
+//! Guards against a command that removes something which its user may not know to be at stake.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use millpond_client::{Client, Offset};
 use millpond_queue::counted;
-use serde_json::json;
 
+use crate::failure::InputError;
 use crate::output::{self, Format};
 
-/// Warns if an empty payload is to replace one that is not, which is what a failed command in a pipe leads to. The
-/// broker keeps no copy, so the warning has the whole old payload, in the form that `send --input jsonl` reads.
-pub fn warn_of_emptied_payload(owner: &str, old: &[u8], new: &[u8], format: Format) {
-    if old.is_empty() || !new.is_empty() {
-        return;
+/// Refuses to replace a payload with an empty one, which is what a failed command in a pipe leads to. The broker keeps
+/// no copy of the old one.
+pub fn refuse_emptied_payload(owner: &str, old: &[u8], new: &[u8]) -> Result<(), InputError> {
+    match new.is_empty() && !old.is_empty() {
+        true => Err(InputError::EmptiedPayload(owner.to_owned())),
+        false => Ok(()),
     }
-    let saved = match std::str::from_utf8(old) {
-        Ok(text) => json!({"payload": text}),
-        Err(_) => json!({"payload_base64": STANDARD.encode(old)}),
-    };
-    let text = format!("the new payload of {owner} is empty, and replaces this one: {saved}");
-    output::warn(format, text);
 }
 
 /// Warns if a reader of a subscription's dead letters, such as an `on_dead` hook, is behind, and so may never get those

@@ -8,6 +8,7 @@ use millpond_client::Client;
 use millpond_protocol::control::{PeekedMessage, TopicView};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{MessageView, Offset, StartAt};
+use millpond_queue::counted;
 
 use crate::admin::position;
 use crate::args::Kinds;
@@ -27,7 +28,7 @@ pub struct PeekArgs {
     /// Start with the newest N messages that the topic still has.
     #[arg(long, value_name = "N", conflicts_with = "from")]
     last: Option<u64>,
-    /// Stop after N messages [default: 10; no limit with --last or --follow].
+    /// Stop after N messages [default: 10 in a table; no limit with --output json, --last or --follow].
     #[arg(long, limit())]
     limit: Option<u64>,
     /// Wait for new messages until interrupted, also across broker restarts. A message that consumers
@@ -41,6 +42,8 @@ pub async fn run(args: &PeekArgs, client: &Client, format: Format) -> Result<(),
     let limit = match args.last {
         _ if args.follow => args.limit.unwrap_or(u64::MAX),
         Some(last) => args.limit.unwrap_or(last).min(last),
+        // A program that copies the messages cannot tell that it has got only some.
+        None if format == Format::Json => args.limit.unwrap_or(u64::MAX),
         None => args.limit.unwrap_or(COUNT_DEFAULT),
     };
     let start = args.from.unwrap_or(StartAt::Earliest);
@@ -62,7 +65,33 @@ pub async fn run(args: &PeekArgs, client: &Client, format: Format) -> Result<(),
     if args.follow {
         return polling::while_output_is_read(reader.follow()).await;
     }
-    reader.print_stored().await
+    let is_at_end = reader.print_stored().await?;
+    if format == Format::Json {
+        return Ok(());
+    }
+    if is_at_end && reader.table.is_empty() {
+        let is_whole_topic = args.from.is_none() && limit > 0;
+        let waiting = if is_whole_topic { redriven(client, &args.topic).await } else { None };
+        output::line(waiting.unwrap_or_else(|| "no messages".to_owned()))?;
+    } else if !is_at_end && args.limit.is_none() && args.last.is_none() {
+        output::note(format!(
+            "more may follow; continue with --from {}, or raise --limit",
+            reader.from
+        ));
+    }
+    Ok(())
+}
+
+/// Says where messages wait although the topic has none. A redriven message stays in the dead-letter topic's storage.
+async fn redriven(client: &Client, topic: &str) -> Option<String> {
+    // The token may lack the right to list subscriptions.
+    let subscriptions = client.subscriptions(topic).await.ok()?;
+    let waiting = subscriptions.iter().find(|one| one.backlog > 0)?;
+    let name = format!("{topic}/{}", waiting.name);
+    Some(format!(
+        "the topic has no messages of its own, but {name} has {}; see `millpond message list {name}`",
+        counted(waiting.backlog, "redriven message")
+    ))
 }
 
 /// Returns the offset of the first of the newest `count` messages.
@@ -125,7 +154,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    async fn print_stored(&mut self) -> Result<(), Failure> {
+    /// Returns true if it has reached the end of the topic.
+    async fn print_stored(&mut self) -> Result<bool, Failure> {
         // A page may be empty although more messages follow.
         let mut more = true;
         while more && self.left > 0 {
@@ -135,10 +165,7 @@ impl Reader<'_> {
             self.from = page.next;
             more = page.more;
         }
-        if !more && self.format == Format::Human && self.table.is_empty() {
-            output::line("no messages")?;
-        }
-        Ok(())
+        Ok(!more)
     }
 
     async fn follow(&mut self) -> Result<(), Failure> {

@@ -13,7 +13,7 @@ use millpond_client::{Client, ClientBuilder, Error};
 
 pub use self::http::{is_http, unused_tls};
 use crate::failure::Failure;
-use crate::global::{DEFAULT_DATA, DEFAULT_SERVER, GlobalArgs, ServerSource};
+use crate::global::{DEFAULT_DATA, GlobalArgs, ServerSource};
 use crate::output;
 
 /// The certificates that a command trusts.
@@ -121,6 +121,11 @@ async fn connect_within(global: &GlobalArgs, timeout: Duration) -> Result<Client
         (Trust::SystemInsteadOf(path), error @ Error::Tls(_)) => {
             Failure::SystemRoots { path, error }
         }
+        (Trust::SystemInsteadOf(path), Error::Connect(_))
+            if global.server_source == ServerSource::Default =>
+        {
+            Failure::NoCa(path)
+        }
         (_, error) => error.into(),
     })
 }
@@ -184,7 +189,8 @@ fn addresses(list: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Selects the certificates to trust. Unless a CA is named, the system's roots are trusted for `MILLPOND_URL`. For
-/// another server that is not the default one, they are the fallback if no data directory is named.
+/// another server, they are the fallback if no data directory is named. A local broker then fails the handshake at once,
+/// which tells it from one that does not run.
 fn trust(global: &GlobalArgs) -> Result<Trust, Failure> {
     let path = ca_path(global.ca.as_deref(), global.data.as_deref());
     if global.ca.is_none() {
@@ -207,7 +213,7 @@ fn trust(global: &GlobalArgs) -> Result<Trust, Failure> {
         Ok(Trust::System)
     } else if global.ca.is_some() || error.kind() != std::io::ErrorKind::NotFound {
         Err(Failure::Read { path, error })
-    } else if global.data.is_none() && global.server != DEFAULT_SERVER {
+    } else if global.data.is_none() {
         Ok(Trust::SystemInsteadOf(path))
     } else {
         Err(Failure::NoCa(path))

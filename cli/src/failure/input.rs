@@ -40,9 +40,27 @@ pub enum InputError {
     #[error("\"payload\" is null, as it is in the export of a corrupt message: remove this object")]
     NullPayload,
     #[error(
-        "the object is not a dead letter of this subscription: keep \"offset\", \"source_topic\", \"source_offset\", \"subscription\" and \"dead_at\" as they were exported"
+        "the object is not a dead letter of this subscription: keep \"id\", \"offset\", \"source_topic\" and \"subscription\" as they were exported"
     )]
     NotExported,
+    #[error(
+        "dead letter {0} is another message than this object: use an export of this broker, and keep \"id\" and \"offset\" as they were exported. Without an \"id\", \"source_offset\" and \"dead_at\" must be unchanged"
+    )]
+    OtherDeadLetter(u64),
+    #[error(
+        "a message has no field {0}; its fields are payload, key, headers, delay, ttl, priority, max_attempts, \
+         backoff_initial, idempotency_key, unique, coalesce_key, debounce, debounce_max and sequence. Correct the name, \
+         or remove the field, as with jq -c 'del(.NAME)'"
+    )]
+    UnknownFields(String),
+    #[error(
+        "the new payload of {0} is empty, as after a command that has failed; to replace the old one with it anyway, add --allow-empty"
+    )]
+    EmptiedPayload(String),
+    #[error(
+        "standard input is empty, as after a command that has failed; to send an empty message, give '' as its text"
+    )]
+    EmptyStdin,
     #[error(
         "in an object of more than 1 MiB, \"payload\" must be a string: convert it with jq '.payload |= tojson'"
     )]

@@ -99,6 +99,8 @@ pub enum Failure {
     ExpiresFirst,
     #[error("the command failed at offset {offset}, which was not committed: {reason}")]
     Command { offset: u64, reason: String },
+    #[error("cannot forward {what}: {cause}{advice}")]
+    Forward { what: String, cause: Box<Self>, advice: &'static str },
     #[error(transparent)]
     TopicFile(#[from] Problems),
     #[error(
@@ -200,7 +202,9 @@ impl Failure {
             Self::Outbox(millpond_outbox::Error::Url(_)) => USAGE,
             Self::Outbox(error) if error.is_retriable() => RETRY,
             Self::BulkActionUnwatched { .. } => OUTCOME_UNKNOWN,
-            Self::Unapplied { done: 0, cause, .. } => cause.exit_code(),
+            Self::Unapplied { done: 0, cause, .. } | Self::Forward { cause, .. } => {
+                cause.exit_code()
+            }
             Self::Unapplied { .. } => PARTIAL,
             Self::Corrupt { .. } | Self::CorruptBackups { .. } | Self::Violated => CORRUPT,
             Self::Backup(error) if error.is_corruption() => CORRUPT,
@@ -229,9 +233,9 @@ impl Failure {
             | Self::SystemRoots { .. }
             | Self::Cluster(ClusterError::NotTransferred { .. }) => true,
             Self::Partial { is_repeatable, cause, .. } => *is_repeatable && cause.is_retriable(),
-            Self::PartlyReturned { cause, .. } | Self::Unapplied { cause, .. } => {
-                cause.is_retriable()
-            }
+            Self::PartlyReturned { cause, .. }
+            | Self::Unapplied { cause, .. }
+            | Self::Forward { cause, .. } => cause.is_retriable(),
             _ => false,
         }
     }
@@ -288,6 +292,7 @@ impl Failure {
             Self::Partial { cause, .. }
             | Self::PartlyReturned { cause, .. }
             | Self::AtLine { cause, .. }
+            | Self::Forward { cause, .. }
             | Self::Unapplied { cause, .. } => cause.root(),
             other => other,
         }

@@ -8,6 +8,7 @@ pub mod attempt;
 pub mod bad_record;
 pub mod outage;
 pub mod pages;
+pub mod pipe;
 pub mod progress;
 pub mod report;
 pub mod table;

@@ -12,16 +12,15 @@ use millpond_protocol::call::ResendDeadLetter;
 use millpond_queue::counted;
 use serde_json::json;
 
-use super::search::find;
+use super::search::{find, find_with_id};
 use crate::admin::losses;
 use crate::args::{DryRunArgs, Kinds};
 use crate::commands::send::input::{Framing, Input, Source};
-use crate::commands::send::item::{Entry, Item};
+use crate::commands::send::item::{Entry, ExportedFrom, Item};
 use crate::commands::send::parse_header;
 use crate::failure::{Failure, InputError};
 use crate::output::progress;
 use crate::output::{self, Format};
-use crate::values::timestamp;
 
 #[derive(Clone, Debug, Args)]
 #[command(group(ArgGroup::new("which").required(true).args(["offset", "offsets", "export"])))]
@@ -43,6 +42,9 @@ pub struct ResendArgs {
     /// Read the new payload from this file, as it is. `-` is standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "payload")]
     payload_file: Option<PathBuf>,
+    /// Accept an empty payload in place of one that is not empty.
+    #[arg(long)]
+    allow_empty: bool,
     /// The new key. An empty one removes it.
     #[arg(short, long)]
     key: Option<String>,
@@ -72,10 +74,11 @@ impl ResendArgs {
         client: &Client,
         original: &DeadLetter,
         mut edited: Message,
-        format: Format,
     ) -> Result<Option<Offset>, Failure> {
-        let owner = format!("dead letter {}", original.offset);
-        losses::warn_of_emptied_payload(&owner, &original.payload, &edited.payload, format);
+        if !self.allow_empty {
+            let owner = format!("dead letter {}", original.offset);
+            losses::refuse_emptied_payload(&owner, &original.payload, &edited.payload)?;
+        }
         let mut replacement = Replacement::new();
         replacement.key = Some(edited.key).filter(|key| *key != original.key);
         let is_new = |payload: &Bytes| *payload != original.payload;
@@ -157,7 +160,7 @@ pub async fn run(client: &Client, args: ResendArgs, format: Format) -> Result<()
         let sending = async {
             let original = args.original(client, offset).await?;
             let edited = args.edited(&original, payload.as_ref());
-            args.send(client, &original, edited, format).await
+            args.send(client, &original, edited).await
         };
         let copy = sending.await.map_err(|cause| after(&args, sent as u64, cause))?;
         // An output that cannot be written must not stop the remaining sends.
@@ -210,7 +213,7 @@ async fn from_export(
                 match item {
                     Item::Message(entry) => {
                         let line = entry.line;
-                        match send_entry(client, args, entry, format).await {
+                        match send_entry(client, args, entry).await {
                             Ok(()) => sent += 1,
                             Err(Failure::NoSuchDeadLetter(_)) => gone += 1,
                             // It has been handled, or was removed after it was read.
@@ -235,7 +238,7 @@ async fn from_export(
     let skipped = match gone {
         0 => String::new(),
         _ => format!(
-            "; skipped {gone} already sent back, handled or purged, or not from this broker"
+            "; skipped {gone} that this broker no longer has, because they were sent back, handled or purged"
         ),
     };
     let summary = format!("{} back{skipped}", counted(sent, "dead letter"));
@@ -247,24 +250,26 @@ async fn from_export(
     }
 }
 
-async fn send_entry(
-    client: &Client,
-    args: &ResendArgs,
-    entry: Entry,
-    format: Format,
-) -> Result<(), Failure> {
+async fn send_entry(client: &Client, args: &ResendArgs, entry: Entry) -> Result<(), Failure> {
     let exported = entry
         .exported
         .filter(|from| (&from.topic, &from.subscription) == (&args.topic, &args.subscription))
         .ok_or(InputError::NotExported)?;
-    let original = args.original(client, exported.offset).await?;
+    let found =
+        find_with_id(client, &args.topic, &args.subscription, Offset(exported.offset)).await?;
+    let original = DeadLetter::from(found.details.letter);
     // Another broker, or a topic that was created again, has an unrelated dead letter at the same offset.
-    if original.source_offset.0 != exported.source_offset
-        || timestamp::rfc3339(original.dead_at) != exported.dead_at
-    {
-        return Err(Failure::NoSuchDeadLetter(exported.offset));
+    if exported.id.as_ref() != Some(&found.id) && !has_same_history(&exported, &original) {
+        return Err(InputError::OtherDeadLetter(exported.offset).into());
     }
-    args.send(client, &original, entry.message, format).await.map(drop)
+    args.send(client, &original, entry.message).await.map(drop)
+}
+
+/// Recognizes a dead letter without its ID. Data tools round times to milliseconds.
+fn has_same_history(exported: &ExportedFrom, letter: &DeadLetter) -> bool {
+    let dead_at_us = exported.dead_at.and_then(|at| u64::try_from(at.as_microsecond()).ok());
+    exported.source_offset == Some(letter.source_offset.0)
+        && dead_at_us.is_some_and(|us| us.abs_diff(letter.dead_at.0) < 1_000)
 }
 
 fn open(path: &std::path::Path, framing: Framing) -> Result<Input, Failure> {

@@ -1,13 +1,16 @@
-//! `receive --exec --forward`: publishes a command's output in the same step that acknowledges its message.
+//! `receive --exec --forward`: publishes a command's output and acknowledges its message.
+//!
+//! On the same broker, both are one atomic step.
 
 use std::time::Duration;
 
 use millpond_client::{
-    Client, Delivery, Error, ErrorClass, ErrorCode, Message, SubscriptionConfig, SubscriptionMode,
+    Delivery, Error, ErrorClass, ErrorCode, Message, SubscriptionConfig, SubscriptionMode,
     WireError,
 };
 use millpond_protocol::limits::ACK_OUTPUT_BYTES_MAX;
 
+use super::target::Target;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::process::exec::CaptureError;
@@ -28,17 +31,13 @@ pub enum Forwarded {
     Aborted(Delivery, Failure),
 }
 
-/// Fails before any command runs if its output could not be forwarded to `topic`.
-pub async fn check(
-    client: &Client,
-    topic: &str,
-    config: &SubscriptionConfig,
-) -> Result<(), Failure> {
+/// Fails before any command runs if its output could not be forwarded.
+pub fn check(config: &SubscriptionConfig) -> Result<(), Failure> {
     if config.mode == SubscriptionMode::Stream {
-        let text = "--forward needs a queue subscription, but this is a stream subscription";
+        let text =
+            "--forward with --exec needs a queue subscription, but this is a stream subscription";
         return Err(Error::from(WireError::new(ErrorCode::WrongMode, text)).into());
     }
-    client.producer(topic).open().await?.close().await?;
     Ok(())
 }
 
@@ -46,7 +45,7 @@ pub async fn check(
 /// publishes nothing.
 pub async fn forward(
     delivery: Delivery,
-    topic: &str,
+    target: &Target,
     output: Result<Vec<u8>, CaptureError>,
     format: Format,
 ) -> Result<Forwarded, Failure> {
@@ -54,16 +53,31 @@ pub async fn forward(
         Ok(output) => Some(output).filter(|output| !output.is_empty()),
         Err(error) => return Ok(Forwarded::Failed(delivery, error.to_string())),
     };
-    let output = output.map(|payload| (topic, Message::new(payload).key(delivery.key())));
-    let Err(failed) = delivery.ack_and_send(output).await else {
-        return Ok(Forwarded::Done);
-    };
-    let (error, Some(delivery)) = (&failed.error, failed.delivery) else {
-        return Err(failed.error.into());
+    let output = output.map(|payload| Message::new(payload).key(delivery.key()));
+    let (error, delivery) = match output {
+        Some(output) if target.is_on_other_broker() => {
+            match target.store(&delivery, output).await {
+                Ok(()) => {
+                    delivery.ack().await?;
+                    return Ok(Forwarded::Done);
+                }
+                Err(error) => (error, delivery),
+            }
+        }
+        output => {
+            let output = output.map(|output| (&target.topic, output));
+            let Err(failed) = delivery.ack_and_send(output).await else {
+                return Ok(Forwarded::Done);
+            };
+            match failed.delivery {
+                Some(delivery) => (failed.error, *delivery),
+                None => return Err(failed.error.into()),
+            }
+        }
     };
     Ok(match error.class() {
         _ if matches!(error.code(), Some(ErrorCode::TooLarge | ErrorCode::LimitReached)) => {
-            Forwarded::Failed(*delivery, format!("cannot forward the output: {error}"))
+            Forwarded::Failed(delivery, format!("cannot forward the output: {error}"))
         }
         ErrorClass::Backpressure | ErrorClass::Retriable | ErrorClass::Ambiguous => {
             let offset = delivery.offset();
@@ -76,6 +90,6 @@ pub async fn forward(
             delivery.release(Some(RELEASE_DELAY)).await?;
             Forwarded::Released
         }
-        _ => Forwarded::Aborted(*delivery, failed.error.into()),
+        _ => Forwarded::Aborted(delivery, error.into()),
     })
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use millpond_api::json;
-use millpond_client::Timestamp;
+use millpond_client::{Received, Timestamp};
 use serde_json::Value;
 
 use crate::output::Format;
@@ -18,7 +18,18 @@ pub struct ReceivedMessage<'a> {
     pub payload: &'a Bytes,
 }
 
-impl ReceivedMessage<'_> {
+impl<'a> ReceivedMessage<'a> {
+    pub fn new(message: &'a Received, attempt: u32) -> Self {
+        Self {
+            offset: message.offset().0,
+            attempt,
+            published_at: message.published_at(),
+            key: message.key(),
+            headers: message.headers().collect(),
+            payload: message.payload(),
+        }
+    }
+
     /// Appends the message and a line feed to `out`.
     pub fn write_to(&self, format: Format, out: &mut Vec<u8>) {
         match format {

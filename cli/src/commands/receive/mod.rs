@@ -1,7 +1,6 @@
-//! `millpond receive`: prints messages and settles them, or runs a command for each.
+//! `millpond receive`: prints or forwards messages and settles them, or runs a command for each.
 //!
-//! A message is acknowledged only after its output has been flushed, so killing the process loses nothing. Output that
-//! sits in a pipe counts as flushed, even if the reader never reads it.
+//! A message is acknowledged only after it has arrived in its [`sink`], so killing the process loses nothing.
 
 mod attempts;
 mod browse;
@@ -10,7 +9,9 @@ mod message;
 mod notices;
 mod queue;
 mod release;
+mod sink;
 mod stream;
+mod target;
 mod worker;
 
 use std::collections::HashSet;
@@ -25,6 +26,8 @@ use millpond_client::{
 use tokio::time::Instant;
 
 use self::notices::PauseNotice;
+use self::sink::Sink;
+use self::target::{ForwardArgs, Target};
 use crate::args::Kinds;
 use crate::connect::{connect, require_quic};
 use crate::failure::{Failure, StopSignal};
@@ -37,7 +40,8 @@ use crate::values::timestamp;
 
 /// Receive messages, or run a command for each.
 ///
-/// Prints each payload on its own line, or one JSON object per line, and acknowledges the message.
+/// Prints each payload on its own line, or one JSON object per line, and acknowledges the message. Into a pipe, it
+/// writes one message at a time, and acknowledges it once the reader has taken it.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ReceiveArgs {
@@ -72,14 +76,15 @@ pub struct ReceiveArgs {
     /// trace. Each failed attempt and a final summary are printed to standard error. On a stream subscription the first
     /// failure stops the worker with exit code 1, and the message stays uncommitted.
     ///
+    /// A pipeline fails if any of its stages does. Before the last stage, SIGPIPE and a `grep` without a match are no
+    /// failures.
+    ///
     /// A command is terminated when it exceeds the subscription's --processing-timeout, when it loses its lease, or 30s
     /// after the worker gets a stop signal. Processes that it leaves behind are terminated when it exits.
     #[arg(short = 'x', long, value_name = "COMMAND", conflicts_with = "settlement")]
     exec: Option<String>,
-    /// Publish the command's standard output to this topic as one message with the same key, in the same atomic step as
-    /// the ack. Empty output publishes nothing.
-    #[arg(long, value_name = "TOPIC", requires = "exec")]
-    forward: Option<String>,
+    #[command(flatten)]
+    forward: ForwardArgs,
     /// Run up to N commands at a time.
     #[arg(short = 'j', long, value_name = "N", requires = "exec", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=CONCURRENCY_MAX))]
     concurrency: u32,
@@ -101,7 +106,9 @@ Examples:
   Run four commands at a time; exit code 65 dead-letters a message:
     millpond receive orders billing -x ./charge -j 4 --reject-exit-code 65
   Publish the output for each message to another topic, exactly once:
-    millpond receive orders billing -x ./invoice --forward invoices";
+    millpond receive orders billing -x ./invoice --forward invoices
+  Move the backlog to another broker:
+    millpond receive orders billing -t 5s --forward millpond://new:7400/orders --forward-ca new.pem";
 
 /// An invalid value for `--timeout` or `--kill-after`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -133,8 +140,7 @@ fn parse_timeout(text: &str) -> Result<Duration, TimeoutError> {
 #[derive(Clone, Debug, Args)]
 #[group(id = "settlement", multiple = false)]
 struct SettlementArgs {
-    /// Acknowledge each printed message (the default). Whatever is written to a pipe counts as printed, so `| head -1`
-    /// loses messages. To take only some, use --limit.
+    /// Acknowledge each printed message (the default).
     #[arg(long)]
     ack: bool,
     /// Nack each printed message, so that it is retried after its backoff.
@@ -175,12 +181,18 @@ pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> 
         };
         let client = connect(global).await?;
         let view = find_or_create(&args, &client, global.output).await?;
-        if let Some(topic) = &args.forward {
-            forward::check(&client, topic, &view.config).await?;
+        let target = Box::pin(Target::open(&args.forward, global, &client, &view)).await?;
+        match (&target, &runner) {
+            (Some(_), Some(_)) => forward::check(&view.config)?,
+            (Some(target), None) if target.is_source => {
+                let text = "--forward names the topic that the messages come from, so they would circle forever";
+                return Err(Failure::Conflict(text.to_owned()));
+            }
+            _ => {}
         }
-        Ok::<_, Failure>((runner, client, view))
+        Ok::<_, Failure>((runner, client, view, target))
     };
-    let (runner, client, view) = tokio::select! {
+    let (runner, client, view, target) = tokio::select! {
         opened = Box::pin(opened) => opened?,
         stop = signals.requested() => return stopped(stop),
     };
@@ -190,16 +202,18 @@ pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> 
     let limits = RunLimits::new(&args, signals);
     let received = async {
         let runner = runner.as_ref();
+        let target = target.as_ref();
         let format = global.output;
+        let sink = Sink::new(target, format);
         match (config.mode, runner) {
             (SubscriptionMode::Queue, Some(runner)) => {
-                Box::pin(worker::run(&args, runner, &client, &config, limits, format)).await
+                Box::pin(worker::run(&args, runner, target, &client, &config, limits, format)).await
             }
             (SubscriptionMode::Queue, None) => {
-                Box::pin(print_queue(&args, &client, &config, limits, format)).await
+                Box::pin(write_queue(&args, sink, &client, &config, limits, format)).await
             }
             (SubscriptionMode::Stream, _) => {
-                Box::pin(stream::run(&args, runner, &client, limits, format)).await
+                Box::pin(stream::run(&args, runner, sink, &client, limits, format)).await
             }
         }
     };
@@ -213,12 +227,18 @@ pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> 
         pause.check().await;
     }
     client.close().await?;
-    result
+    let Some(target) = target else {
+        return result;
+    };
+    let printed = if runner.is_none() { target.print_totals(global.output) } else { Ok(()) };
+    target.close().await;
+    result.and(printed)
 }
 
-/// Prints the messages of a queue subscription, and leases them only if that is needed.
-async fn print_queue(
+/// Writes the messages of a queue subscription, and leases them only if that is needed.
+async fn write_queue(
     args: &ReceiveArgs,
+    sink: Sink<'_>,
     client: &Client,
     config: &SubscriptionConfig,
     mut limits: RunLimits,
@@ -227,7 +247,7 @@ async fn print_queue(
     if args.settlement.release {
         return browse::run(args, client, config, &mut limits, format).await;
     }
-    queue::run(args, client, config, limits, format).await
+    queue::run(args, sink, client, config, limits, format).await
 }
 
 /// Warns when the broker has been unreachable for longer than a request's timeout, once per cause and outage. Never
@@ -455,10 +475,10 @@ const CONCURRENCY_MAX: i64 = 1_000;
 const PREFETCH_MAX: u32 = 1_000;
 /// The maximum number of messages that `--release` prints in one run.
 const HELD_MAX: u32 = 10_000;
-/// The maximum number of messages in one write to standard output.
-const PRINT_MESSAGES: usize = 256;
+/// The maximum number of messages in one write to a sink.
+const BATCH_MESSAGES: usize = 256;
 /// A write takes no further messages once it has this many payload bytes.
-const PRINT_BYTES: usize = 1 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 /// How long to wait for the response to the last settlements before exiting.
 const LAST_RESPONSE_WAIT: Duration = Duration::from_secs(10);
 /// How long to wait for the response to any earlier settlement. This is enough for a broker restart.

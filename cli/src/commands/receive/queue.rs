@@ -1,4 +1,4 @@
-//! `receive` on a queue subscription: prints messages in batches and settles each one individually.
+//! `receive` on a queue subscription: prints or forwards messages in batches, and settles each one individually.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -6,22 +6,23 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use millpond_client::{
-    Client, Delivery, Error, Nack, SettleReceipt, Subscription, SubscriptionConfig,
+    Client, Delivery, Error, Nack, Received, SettleReceipt, Subscription, SubscriptionConfig,
 };
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::message::ReceivedMessage;
+use super::sink::{Outgoing, Sink};
 use super::{
-    LAST_RESPONSE_WAIT, PREFETCH_MAX, PRINT_BYTES, PRINT_MESSAGES, ReceiveArgs, RunLimits,
-    Settlement, Wake, on_idle_timeout, root_cause, stopped, with_timeout,
+    BATCH_BYTES, LAST_RESPONSE_WAIT, PREFETCH_MAX, ReceiveArgs, RunLimits, Settlement, Wake,
+    on_idle_timeout, root_cause, stopped, with_timeout,
 };
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-/// Prints messages until one of the limits is reached.
+/// Writes messages to `sink` until one of the limits is reached.
 pub async fn run(
     args: &ReceiveArgs,
+    sink: Sink<'_>,
     client: &Client,
     config: &SubscriptionConfig,
     mut limits: RunLimits,
@@ -39,8 +40,8 @@ pub async fn run(
         pending: FuturesUnordered::new(),
         lost: LostLeases::new(format),
     };
-    let printed = print(client, &mut subscription, &held, &mut settlements, limits, format);
-    let result = printed.await.map_err(|failure| root_cause(failure, subscription.next()));
+    let written = write(client, &mut subscription, &held, &mut settlements, limits, sink);
+    let result = written.await.map_err(|failure| root_cause(failure, subscription.next()));
     let settled = async {
         while let Some(settled) = settlements.pending.next().await {
             settlements.lost.absorb(settled.map_err(Failure::from))?;
@@ -57,39 +58,38 @@ pub async fn run(
 
 type Settled = Result<(), Failure>;
 
-/// The acks or nacks of the printed messages.
+/// The acks or nacks of the messages that have arrived in the sink.
 struct Settlements {
     kind: Settlement,
     pending: FuturesUnordered<SettleReceipt>,
     lost: LostLeases,
 }
 
-async fn print(
+async fn write(
     client: &Client,
     subscription: &mut Subscription,
     held: &HeldDeliveries,
     settlements: &mut Settlements,
     mut limits: RunLimits,
-    format: Format,
+    sink: Sink<'_>,
 ) -> Result<(), Failure> {
     let Settlements { kind, pending, lost } = settlements;
     let mut result = Ok(());
-    let mut printed = 0;
-    while !limits.is_count_reached() {
+    while result.is_ok() && !limits.is_count_reached() {
         let next = async {
             tokio::select! {
                 biased;
-                Some(settled) = pending.next() => PrintEvent::Settled(settled.map_err(Failure::from)),
-                next = subscription.next(), if pending.len() < SETTLING_MAX => PrintEvent::Message(next),
+                Some(settled) = pending.next() => Event::Settled(settled.map_err(Failure::from)),
+                next = subscription.next(), if pending.len() < SETTLING_MAX => Event::Message(next),
             }
         };
         let first = match limits.wait_for(next).await {
-            Wake::Next(PrintEvent::Settled(settled)) => {
+            Wake::Next(Event::Settled(settled)) => {
                 lost.absorb(settled)?;
                 continue;
             }
-            Wake::Next(PrintEvent::Message(Some(first))) => first?,
-            Wake::Next(PrintEvent::Message(None)) => break,
+            Wake::Next(Event::Message(Some(first))) => first?,
+            Wake::Next(Event::Message(None)) => break,
             Wake::Idle => {
                 result = on_idle_timeout(client).await;
                 break;
@@ -99,35 +99,35 @@ async fn print(
                 break;
             }
         };
-        let batch = collect_batch(first, subscription, limits.left)?;
-        limits.record_received(batch.len());
-        let text = text_of(&batch, format);
-        // The write can block on a slow reader, so the leases must be extended meanwhile.
+        let wanted = limits.left.min(sink.batch_max() as u64);
+        let batch = collect_batch(first, subscription, wanted)?;
+        let outgoing: Vec<_> = batch.iter().map(outgoing).collect();
+        // A slow reader or target can take long, so the leases must be extended meanwhile.
         held.put(batch);
-        if let Err(failure) = output::bytes(&text) {
-            result = Err(failure);
-            break;
+        let mut results = sink.write(&outgoing, &mut limits).await.into_iter();
+        limits.record_received(outgoing.len());
+        let mut kept = Vec::new();
+        for delivery in held.take() {
+            match results.next() {
+                Some(Ok(())) => pending.push(match kind {
+                    Settlement::Nack => delivery.nack(Nack::new("nacked by millpond receive")),
+                    _ => delivery.ack(),
+                }),
+                failed => {
+                    result = result.and(failed.unwrap_or(Ok(())));
+                    kept.push(delivery);
+                }
+            }
         }
-        let shown = held.take().into_iter();
-        printed += shown.len();
-        pending.extend(shown.map(|delivery| match kind {
-            Settlement::Nack => delivery.nack(Nack::new("nacked by millpond receive")),
-            _ => delivery.ack(),
-        }));
+        held.put(kept);
     }
-    // A pipe does not tell how much of what its reader took was used, so all that remains is to say so.
-    if *kind == Settlement::Ack && printed > 1 && !limits.is_count_reached() && output::is_closed()
-    {
-        let text = format!(
-            "the output was closed after {printed} messages were written and acknowledged, and its reader may not have \
-             used them all; to take only some messages, use --limit"
-        );
-        output::warn(format, text);
+    match result {
+        Err(Failure::Stopped(stop)) => stopped(stop),
+        result => result,
     }
-    result
 }
 
-/// The deliveries that are being printed.
+/// The deliveries that have not arrived in the sink.
 struct HeldDeliveries(Arc<Mutex<Vec<Delivery>>>);
 
 impl HeldDeliveries {
@@ -199,12 +199,12 @@ impl Drop for LostLeases {
     }
 }
 
-enum PrintEvent {
+enum Event {
     Settled(Settled),
     Message(Option<Result<Delivery, Error>>),
 }
 
-/// Returns `first` and the messages that have already arrived, up to `wanted` and the batch limits.
+/// Returns `first` and the messages that have already arrived, up to `wanted` and [`BATCH_BYTES`].
 fn collect_batch(
     first: Delivery,
     subscription: &mut Subscription,
@@ -212,7 +212,7 @@ fn collect_batch(
 ) -> Result<Vec<Delivery>, Error> {
     let mut bytes = first.payload().len();
     let mut batch = vec![first];
-    while (batch.len() as u64) < wanted && batch.len() < PRINT_MESSAGES && bytes < PRINT_BYTES {
+    while (batch.len() as u64) < wanted && bytes < BATCH_BYTES {
         let Some(Some(next)) = subscription.next().now_or_never() else {
             break;
         };
@@ -223,23 +223,8 @@ fn collect_batch(
     Ok(batch)
 }
 
-fn text_of(batch: &[Delivery], format: Format) -> Vec<u8> {
-    let mut out = Vec::new();
-    for delivery in batch {
-        received(delivery).write_to(format, &mut out);
-    }
-    out
-}
-
-pub fn received(delivery: &Delivery) -> ReceivedMessage<'_> {
-    ReceivedMessage {
-        offset: delivery.offset().0,
-        attempt: delivery.attempt(),
-        published_at: delivery.published_at(),
-        key: delivery.key(),
-        headers: delivery.headers().collect(),
-        payload: delivery.payload(),
-    }
+fn outgoing(delivery: &Delivery) -> Outgoing {
+    Outgoing { message: Received::clone(delivery), attempt: delivery.attempt() }
 }
 
 /// The maximum number of settlements in flight.

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use millpond_client::{Client, Error, ErrorCode, StreamMessage, StreamSubscription};
+use millpond_client::{Client, Error, ErrorCode, Received, StreamMessage, StreamSubscription};
 use tokio::time::timeout;
 
 use super::attempts::{AttemptLog, Disposition, FailedAttempt};
 use super::message::ReceivedMessage;
 use super::notices::StandbyNotice;
+use super::sink::{Outgoing, Sink};
 use super::{
     EXEC_GRACE, LAST_RESPONSE_WAIT, NO_RESPONSE, ReceiveArgs, RunLimits, Settlement, Wake,
     on_idle_timeout, root_cause, stopped, warn_unfinished,
@@ -18,10 +19,11 @@ use crate::process::exec::{CommandOutcome, Runner};
 use crate::process::signal::Signals;
 use crate::values::text;
 
-/// Prints each message or runs the command for it, until one of the limits is reached.
+/// Writes each message to `sink` or runs the command for it, until one of the limits is reached.
 pub async fn run(
     args: &ReceiveArgs,
     runner: Option<&Runner>,
+    sink: Sink<'_>,
     client: &Client,
     mut limits: RunLimits,
     format: Format,
@@ -60,7 +62,10 @@ pub async fn run(
                 let signals = limits.signals.clone();
                 Box::pin(execute(args, runner, &message, &log, signals, format)).await
             }
-            None => print(&message, format),
+            None => {
+                let outgoing = [Outgoing { message: Received::clone(&message), attempt: 1 }];
+                sink.write(&outgoing, &mut limits).await.into_iter().collect()
+            }
         };
         match handled {
             Ok(()) => {}
@@ -113,12 +118,6 @@ fn is_superseded(error: &Error) -> bool {
     matches!(error, Error::LeaseLost { .. }) || error.code() == Some(ErrorCode::NotActive)
 }
 
-fn print(message: &StreamMessage, format: Format) -> Result<(), Failure> {
-    let mut out = Vec::new();
-    received(message).write_to(format, &mut out);
-    output::bytes(&out)
-}
-
 /// Runs the command for one message. After an error the message must not be committed.
 async fn execute(
     args: &ReceiveArgs,
@@ -128,7 +127,7 @@ async fn execute(
     mut signals: Signals,
     format: Format,
 ) -> Result<(), Failure> {
-    let input = received(message).command_input(&args.topic, &args.subscription);
+    let input = ReceivedMessage::new(message, 1).command_input(&args.topic, &args.subscription);
     let grace_over = async {
         let stop = signals.requested().await;
         tokio::time::sleep(EXEC_GRACE).await;
@@ -158,17 +157,6 @@ async fn execute(
     };
     log.interrupted();
     Err(Failure::Stopped(stop))
-}
-
-fn received(message: &StreamMessage) -> ReceivedMessage<'_> {
-    ReceivedMessage {
-        offset: message.offset().0,
-        attempt: 1,
-        published_at: message.published_at(),
-        key: message.key(),
-        headers: message.headers().collect(),
-        payload: message.payload(),
-    }
 }
 
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);

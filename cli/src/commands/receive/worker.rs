@@ -12,8 +12,10 @@ use tokio::time::timeout;
 
 use super::attempts::{AttemptLog, Disposition, FailedAttempt};
 use super::forward::{self, Forwarded, OUTPUT_BYTES_MAX};
-use super::queue::{LostLeases, received};
+use super::message::ReceivedMessage;
+use super::queue::LostLeases;
 use super::release::Releases;
+use super::target::Target;
 use super::{
     EXEC_GRACE, ReceiveArgs, RunLimits, Wake, on_idle_timeout, root_cause, stopped, warn_unfinished,
 };
@@ -26,6 +28,7 @@ use crate::process::signal::Signals;
 pub async fn run(
     args: &ReceiveArgs,
     runner: &Runner,
+    target: Option<&Target>,
     client: &Client,
     config: &SubscriptionConfig,
     limits: RunLimits,
@@ -34,6 +37,7 @@ pub async fn run(
     let worker = Worker {
         args,
         runner,
+        target,
         client,
         format,
         signals: limits.signals.clone(),
@@ -50,6 +54,7 @@ pub async fn run(
 struct Worker<'a> {
     args: &'a ReceiveArgs,
     runner: &'a Runner,
+    target: Option<&'a Target>,
     client: &'a Client,
     format: Format,
     signals: Signals,
@@ -162,7 +167,8 @@ impl Worker<'_> {
 
     async fn handle(&self, delivery: Delivery, is_last: bool) -> Handled {
         let args = self.args;
-        let input = received(&delivery).command_input(&args.topic, &args.subscription);
+        let input = ReceivedMessage::new(&delivery, delivery.attempt())
+            .command_input(&args.topic, &args.subscription);
         let interruption = async {
             tokio::select! {
                 reason = delivery.must_stop() => StopReason::LeaseLost(reason),
@@ -170,20 +176,20 @@ impl Worker<'_> {
             }
         };
         let mut output = None;
-        let ended = match &args.forward {
+        let ended = match self.target {
             None => self.runner.run(input, interruption).await,
-            Some(topic) => {
+            Some(target) => {
                 let ended = self.runner.run_capturing(input, OUTPUT_BYTES_MAX, interruption).await;
                 ended.map(|(ended, captured)| {
-                    output = captured.map(|captured| (topic, captured));
+                    output = captured.map(|captured| (target, captured));
                     ended
                 })
             }
         };
-        if let Some((topic, output)) = output {
+        if let Some((target, output)) = output {
             return tokio::select! {
                 biased;
-                handled = self.forward(delivery, topic, output, is_last) => handled,
+                handled = self.forward(delivery, target, output, is_last) => handled,
                 // The message is released, unless the ack-and-publish has taken effect.
                 () = self.shutdown() => Handled::Settled(Ok(())),
             };
@@ -215,11 +221,11 @@ impl Worker<'_> {
     async fn forward(
         &self,
         delivery: Delivery,
-        topic: &str,
+        target: &Target,
         output: Result<Vec<u8>, CaptureError>,
         is_last: bool,
     ) -> Handled {
-        match forward::forward(delivery, topic, output, self.format).await {
+        match forward::forward(delivery, target, output, self.format).await {
             Ok(Forwarded::Done) => self.log.succeeded(),
             Ok(Forwarded::Released) => self.log.interrupted(),
             Ok(Forwarded::Failed(delivery, reason)) => {

@@ -63,6 +63,9 @@ pub enum ScheduleCommand {
         /// Remove all headers.
         #[arg(long, conflicts_with = "headers")]
         no_headers: bool,
+        /// Accept an empty payload in place of one that is not empty.
+        #[arg(long)]
+        allow_empty: bool,
     },
     /// Drop the schedule's occurrences until it is resumed.
     Pause {
@@ -111,19 +114,18 @@ pub async fn run(command: ScheduleCommand, client: &Client, format: Format) -> R
             show::list(&limit.first(all?), format)
         }
         ScheduleCommand::Show { name } => show::one(&client.schedule(&name).await?, format),
-        ScheduleCommand::Update { name, text, settings, no_headers } => {
+        ScheduleCommand::Update { name, text, settings, no_headers, allow_empty } => {
             let mut settings = settings.read(text).await?;
             settings.headers = settings.headers.or(no_headers.then(Vec::new));
             if settings == ScheduleSettings::new() {
                 let text = "no setting is given; `millpond schedule update --help` lists them";
                 return Err(Failure::Conflict(text.to_owned()));
             }
-            if let Some(new) = settings.payload.as_ref().filter(|new| new.is_empty()) {
-                // The update itself reports any error.
-                let old = client.schedule(&name).await.ok().and_then(|it| it.message);
-                let owner = format!("schedule {name}");
-                let old = old.unwrap_or_default().payload;
-                losses::warn_of_emptied_payload(&owner, &old, new, format);
+            if let Some(new) =
+                settings.payload.as_ref().filter(|new| new.is_empty() && !allow_empty)
+            {
+                let old = client.schedule(&name).await?.message.unwrap_or_default().payload;
+                losses::refuse_emptied_payload(&format!("schedule {name}"), &old, new)?;
             }
             show::changed(&client.update_schedule(&name, settings).await?, "updated", format)
         }

@@ -34,11 +34,13 @@ pub fn delay_ms(at: Timestamp) -> u64 {
     ms_until(at).try_into().unwrap_or(0)
 }
 
-/// Warns of a `--ttl` of zero, which a script may have computed from a deadline that has passed.
-pub fn check_ttl(ttl_ms: Option<u64>, format: Format) {
-    if ttl_ms == Some(0) {
-        output::warn(format, format!("--ttl: {ZERO_TTL}"));
+/// Refuses a `--ttl` of zero, which a script may have computed from a deadline that has passed. To the broker it means
+/// no limit.
+pub fn check_ttl(ttl_ms: Option<u64>) -> Result<(), Failure> {
+    match ttl_ms {
+        Some(0) => Err(Failure::Conflict(format!("--ttl must be {TTL_RANGE}"))),
+        _ => Ok(()),
     }
 }
 
-pub const ZERO_TTL: &str = "a time to live of 0 sets no limit, so it does not make the message expire at once; leave it out, or give at least 1ms";
+pub const TTL_RANGE: &str = "at least 1ms; leave it out for a message that never expires";

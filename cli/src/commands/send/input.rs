@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use millpond_client::Message;
 use millpond_parse::encoding::Decoder;
 use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::item::{Entry, Item};
 use super::{jsonl, lines};
@@ -47,12 +47,14 @@ pub struct Batch {
 #[derive(Debug)]
 pub struct Input {
     batches: mpsc::Receiver<Result<Batch, Failure>>,
+    /// Lets the thread begin. A command that fails before then has taken nothing from a pipe.
+    start: Option<oneshot::Sender<()>>,
     /// The size of the whole input, if it is known.
     pub total_bytes: Option<u64>,
 }
 
 impl Input {
-    /// Opens the source and starts to read it. Each message starts as a copy of `template`.
+    /// Opens the source, but reads nothing before the first call of `next`. Each message starts as a copy of `template`.
     pub fn open(source: Source, framing: Framing, template: Message) -> Result<Self, Failure> {
         let (sender, batches) = mpsc::channel(BATCHES_AHEAD);
         let mut total_bytes = None;
@@ -64,7 +66,7 @@ impl Input {
                 let item = |text: String| Item::Message(Entry::new(&template, text.into(), None));
                 let batch = Batch { items: texts.into_iter().map(item).collect(), input_bytes: 0 };
                 sender.try_send(Ok(batch)).expect("a new channel has capacity");
-                return Ok(Self { batches, total_bytes });
+                return Ok(Self { batches, start: None, total_bytes });
             }
             Source::File(path) => match open_file(&path) {
                 Ok((file, size)) => {
@@ -78,7 +80,11 @@ impl Input {
         if framing == Framing::WholeFile && total_bytes > Some(PAYLOAD_BYTES_MAX as u64) {
             return Err(too_large(&path));
         }
+        let (start, started) = oneshot::channel();
         std::thread::spawn(move || {
+            if started.blocking_recv().is_err() {
+                return;
+            }
             let outbox = Outbox { sender, batch: RefCell::default() };
             let result = read(input, &path, framing, &template, &outbox);
             // The items before a failure are delivered first. These sends fail only if `send` has stopped.
@@ -86,11 +92,14 @@ impl Input {
                 let _ = outbox.sender.blocking_send(Err(failure));
             }
         });
-        Ok(Self { batches, total_bytes })
+        Ok(Self { batches, start: Some(start), total_bytes })
     }
 
     /// Returns the next batch, or `None` at the end. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Batch, Failure>> {
+        if let Some(start) = self.start.take() {
+            let _ = start.send(());
+        }
         self.batches.recv().await
     }
 }

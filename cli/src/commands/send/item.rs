@@ -38,9 +38,11 @@ pub struct ExportedFrom {
     pub subscription: String,
     /// The offset in the dead-letter topic.
     pub offset: u64,
-    pub source_offset: u64,
-    /// The time at which it was dead-lettered, as the export prints it.
-    pub dead_at: String,
+    /// The message's ID, which the exports of early releases lack.
+    pub id: Option<String>,
+    pub source_offset: Option<u64>,
+    /// When it was dead-lettered, if the export has that in a known form.
+    pub dead_at: Option<jiff::Timestamp>,
 }
 
 impl Entry {

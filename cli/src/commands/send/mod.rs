@@ -11,7 +11,7 @@ mod lines;
 mod numbering;
 mod pressure;
 mod record;
-mod totals;
+pub(super) mod totals;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -229,7 +229,7 @@ pub async fn run(args: SendArgs, global: &GlobalArgs) -> Result<(), Failure> {
     if let Some(at) = args.at {
         due::check(at, global.output)?;
     }
-    due::check_ttl(args.ttl, global.output);
+    due::check_ttl(args.ttl)?;
     let template = args.template()?;
     let input = Input::open(args.source(), args.framing(), template)?;
     let opened = async {
@@ -378,7 +378,10 @@ impl SendState {
             message.delay_ms = due::delay_ms(at);
         }
         if self.args.whole_file.is_some() && message.payload.is_empty() {
-            output::warn(self.format, "the input is empty, and so is the message's payload");
+            if self.args.source() == Source::Stdin {
+                return Err(InputError::EmptyStdin.into());
+            }
+            output::warn(self.format, "the file is empty, and so is the message's payload");
         }
         let message = self.args.with_key(message, self.enqueued);
         let message = coalesce

@@ -2,8 +2,6 @@
 //!
 //! The command line's key, headers, delay and TTL are defaults, which an object's own fields override.
 
-use std::collections::BTreeSet;
-
 use base64::Engine;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
@@ -15,7 +13,7 @@ use millpond_protocol::message::{RESERVED_PREFIX, is_broker_header};
 use serde_json::{Map, Value};
 
 use super::coalesce::CoalesceArgs;
-use super::due::ZERO_TTL;
+use super::due::TTL_RANGE;
 use super::item::{Entry, ExportedFrom};
 use crate::failure::{Failure, InputError};
 use crate::values::{duration, text};
@@ -23,23 +21,15 @@ use crate::values::{duration, text};
 type Object = Map<String, Value>;
 type Header = (String, Bytes);
 
-/// Converts the objects of one input, and gives each warning once.
+/// Converts the objects of one input, and gives its warning once.
 pub struct Records<'a> {
     template: &'a Message,
     warned_of_reserved: bool,
-    warned_of_zero_ttl: bool,
-    /// The ignored fields that have been seen, up to one more than `IGNORED_NAMED_MAX`.
-    ignored: BTreeSet<String>,
 }
 
 impl<'a> Records<'a> {
     pub fn new(template: &'a Message) -> Self {
-        Self {
-            template,
-            warned_of_reserved: false,
-            warned_of_zero_ttl: false,
-            ignored: BTreeSet::new(),
-        }
+        Self { template, warned_of_reserved: false }
     }
 
     /// Converts the object that starts on `line`, and checks the message against the limits.
@@ -59,8 +49,8 @@ impl<'a> Records<'a> {
             entry.has_own_delay = true;
         }
         let own_ttl_ms = take_ms(&mut object, "ttl")?;
-        if own_ttl_ms == Some(0) && !std::mem::replace(&mut self.warned_of_zero_ttl, true) {
-            warn(format!("line {line}: {ZERO_TTL}"));
+        if own_ttl_ms == Some(0) {
+            return Err(wrong_type("ttl", TTL_RANGE).into());
         }
         message.ttl_ms = own_ttl_ms.unwrap_or(message.ttl_ms);
         entry.coalesce = Some(Box::new(take_coalescing(&mut object)?));
@@ -84,7 +74,7 @@ impl<'a> Records<'a> {
         *message = std::mem::take(message).without_idempotency_key().without_coalesce_key();
         *message = with_options(std::mem::take(message), &mut object)?;
 
-        self.warn_of_ignored(&object, line, warn);
+        refuse_unknown(&object)?;
 
         message.check()?;
         let delay_ms = message.delay_ms;
@@ -94,30 +84,20 @@ impl<'a> Records<'a> {
         }
         Ok(entry)
     }
+}
 
-    /// Names each field that is left in `object`, the first time that it occurs.
-    fn warn_of_ignored(&mut self, object: &Object, line: u64, mut warn: impl FnMut(String)) {
-        let is_listed = object.contains_key("offset") && object.contains_key("published_at");
-        let is_exported = |name: &str| {
-            EXPORT_FIELDS.contains(&name) || (is_listed && IDENTITY_FIELDS.contains(&name))
-        };
-        for name in object.keys().filter(|name| !is_exported(name)) {
-            let name = text::short(name.as_bytes(), NAME_CHARS_MAX);
-            if self.ignored.len() > IGNORED_NAMED_MAX || !self.ignored.insert(name.clone()) {
-                continue;
-            }
-            warn(match self.ignored.len() {
-                1 => format!(
-                    "line {line}: the field {name:?} is ignored; a message has payload, key, headers, delay, ttl, priority, \
-                     max_attempts, backoff_initial, idempotency_key, unique, coalesce_key, debounce, debounce_max and \
-                     sequence"
-                ),
-                ..=IGNORED_NAMED_MAX => format!("line {line}: the field {name:?} is ignored"),
-                _ => format!(
-                    "line {line}: more than {IGNORED_NAMED_MAX} fields are ignored; the others are not named"
-                ),
-            });
-        }
+/// Refuses the fields that are left in `object`, unless they are null or come from an export.
+fn refuse_unknown(object: &Object) -> Result<(), InputError> {
+    let is_listed = object.contains_key("offset");
+    let is_exported =
+        |name: &str| EXPORT_FIELDS.contains(&name) || (is_listed && LISTING_FIELDS.contains(&name));
+    let unknown = object.iter().filter(|(name, value)| !value.is_null() && !is_exported(name));
+    let quoted =
+        unknown.map(|(name, _)| format!("{:?}", text::short(name.as_bytes(), NAME_CHARS_MAX)));
+    let names: Vec<_> = quoted.take(UNKNOWN_NAMED_MAX).collect();
+    match names.is_empty() {
+        true => Ok(()),
+        false => Err(InputError::UnknownFields(names.join(" or "))),
     }
 }
 
@@ -171,10 +151,19 @@ fn exported_from(object: &Object) -> Option<ExportedFrom> {
     Some(ExportedFrom {
         topic: object.get("source_topic")?.as_str()?.to_owned(),
         subscription: object.get("subscription")?.as_str()?.to_owned(),
-        offset: object.get("offset")?.as_u64()?,
-        source_offset: object.get("source_offset")?.as_u64()?,
-        dead_at: object.get("dead_at")?.as_str()?.to_owned(),
+        offset: field_number(object.get("offset")?)?,
+        id: object.get("id").and_then(Value::as_str).map(str::to_owned),
+        source_offset: object.get("source_offset").and_then(field_number),
+        dead_at: object.get("dead_at").and_then(exported_time),
     })
+}
+
+/// Reads a time as an export prints it, or as the milliseconds since 1970 that pandas turns it into.
+fn exported_time(value: &Value) -> Option<jiff::Timestamp> {
+    match value {
+        Value::String(text) => text.parse().ok(),
+        number => jiff::Timestamp::from_millisecond(number.as_i64()?).ok(),
+    }
 }
 
 fn take_payload(object: &mut Object) -> Result<Vec<u8>, InputError> {
@@ -288,12 +277,19 @@ fn wrong_type(field: &str, expected: &'static str) -> InputError {
     InputError::FieldType { field, expected }
 }
 
-/// The number of ignored fields that get a warning, and the length to which their names are cut.
-const IGNORED_NAMED_MAX: usize = 100;
+/// The number of unknown fields that an error names, and the length to which their names are cut.
+const UNKNOWN_NAMED_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 100;
 
-/// These are ignored silently only in a line from a listing. In any other, their author may expect them to have an effect.
-const IDENTITY_FIELDS: [&str; 2] = ["id", "task"];
+/// Further fields of the listings that show messages. They are ignored only in an object with an `offset`. In any other,
+/// their author may expect them to have an effect.
+#[rustfmt::skip]
+const LISTING_FIELDS: &[&str] = &[
+    "code", "damaged", "dead_letter", "dead_reason", "due", "duration_ms", "earlier", "failures", "finished_as",
+    "finished_at", "finished_by", "id", "last_attempt", "misfit_wait_ms", "more_subscriptions", "no_history", "outcome",
+    "part_of", "parts", "progress", "reasons", "receipt", "replaced_by", "result", "result_error", "saved", "stacks",
+    "state", "subscriptions", "suspect", "task", "topic",
+];
 
 /// Fields that `receive`, `peek` and `dead-letters` print about a message's history. They are ignored silently.
 const EXPORT_FIELDS: &[&str] = &[
@@ -384,12 +380,11 @@ mod tests {
     }
 
     #[test]
-    fn ignored_data_gets_a_warning() {
-        let value = json!({"payload": "a", "headers": {"MP-dead-reason": "x"}, "dealy": "1s"});
+    fn the_brokers_headers_are_dropped_with_a_warning() {
+        let value = json!({"payload": "a", "headers": {"MP-dead-reason": "x"}, "empty": null});
         let (entry, warnings) = convert(&Message::default(), value).unwrap();
         assert!(entry.message.headers.is_empty());
         assert!(warnings[0].contains("belong to the broker"), "{warnings:?}");
-        assert!(warnings[1].contains("\"dealy\" is ignored"), "{warnings:?}");
     }
 
     #[test]
@@ -408,26 +403,17 @@ mod tests {
                 json!({"payload": "a", "delay": "1m", "ttl_ms": "60000"}),
                 "ttl (1m) must be longer than its delay (1m)",
             ),
+            (json!({"payload": "a", "ttl_ms": 0}), "\"ttl\" must be at least 1ms"),
+            (
+                json!({"payload": "a", "dealy": "1h", "task": "t"}),
+                "no field \"dealy\" or \"task\";",
+            ),
+            (json!({"payload": "a", "offset": 1, "task": "t", "kye": 1}), "no field \"kye\";"),
             (json!({"payload": "a", "sequence": 0}), "\"sequence\" must be"),
             (json!({"payload": "a", "key": "k".repeat(2_000)}), "the key is 2000 bytes long"),
         ] {
             let error = convert(&Message::default(), value).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
-    }
-
-    #[test]
-    fn every_ignored_field_is_named_once_up_to_a_limit() {
-        let template = Message::default();
-        let mut records = Records::new(&template);
-        let mut warnings = Vec::new();
-        for line in 1..200 {
-            let value = json!({"payload": "", "created": 1, "dealy": "1h", format!("x{line}"): 1});
-            let object = serde_json::from_value(value).unwrap();
-            records.convert(object, line, |text| warnings.push(text)).unwrap();
-        }
-        assert_eq!(warnings[1], "line 1: the field \"dealy\" is ignored");
-        assert_eq!(warnings[3], "line 2: the field \"x2\" is ignored");
-        assert_eq!(warnings.len(), IGNORED_NAMED_MAX + 1);
     }
 }

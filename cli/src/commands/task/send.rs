@@ -68,7 +68,7 @@ pub async fn run(client: &Client, args: &SendArgs, format: Format) -> Result<(),
     if let Some(at) = args.at {
         due::check(at, format)?;
     }
-    due::check_ttl(args.ttl, format);
+    due::check_ttl(args.ttl)?;
     let payload = args.payload(format).await?;
     let (topic, task) = args.destination(client).await?;
     let message = args.message(payload)?;

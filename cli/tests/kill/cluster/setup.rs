@@ -66,7 +66,7 @@ fn three_brokers_form_a_cluster_with_the_documented_commands() {
 
     // Without MILLPOND_DATA there is no CA. The first command fails before it connects to anything.
     let elsewhere = tempfile::tempdir().unwrap();
-    for line in ["cluster invite", &send] {
+    for line in ["cluster invite --data missing", &send] {
         let mut command = millpond();
         command.args(line.split(' ')).current_dir(elsewhere.path());
         command.env("MILLPOND_CONNECT_TIMEOUT", "100ms");

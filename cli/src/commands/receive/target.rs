@@ -1,0 +1,202 @@
+//! The topic that `receive --forward` names, on the same broker or on another.
+//!
+//! No transaction spans two brokers. So a message is stored first, under an idempotency key that is made of its place in
+//! the source, and acknowledged afterwards. If it is delivered again in between, the target drops the repeat.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use millpond_client::{Client, Error, Message, Producer, Received, SubscriptionView};
+use millpond_protocol::message::is_broker_header;
+use parking_lot::Mutex;
+
+use crate::commands::send::totals::Totals;
+use crate::connect::connect;
+use crate::failure::Failure;
+use crate::global::{GlobalArgs, ServerSource};
+use crate::output::Format;
+
+#[derive(Clone, Debug, Args)]
+pub struct ForwardArgs {
+    /// Move each message to this topic instead of printing it. `millpond://HOST:PORT/TOPIC` or `https://HOST:PORT/TOPIC`
+    /// names a topic of another broker. A message is stored there once, and acknowledged only after that.
+    ///
+    /// With --exec, the command's standard output is published in its place, with the same key. Empty output publishes
+    /// nothing.
+    #[arg(long, value_name = "TOPIC", conflicts_with = "settlement")]
+    forward: Option<String>,
+    /// The CA certificate (PEM) of the broker that --forward names [default: the system's root CAs].
+    #[arg(long, value_name = "FILE", requires = "forward")]
+    forward_ca: Option<PathBuf>,
+    /// A file that holds the API token for the broker that --forward names. That broker gets no other token.
+    #[arg(long, value_name = "FILE", requires = "forward")]
+    forward_token_file: Option<PathBuf>,
+}
+
+impl ForwardArgs {
+    /// Returns the options that reach the other broker, if there is one, and the topic.
+    fn parse<'a>(
+        &self,
+        target: &'a str,
+        global: &GlobalArgs,
+    ) -> Result<(Option<GlobalArgs>, &'a str), Failure> {
+        let refuse = |text: &str| Err(Failure::Conflict(text.to_owned()));
+        let Some((server, topic)) = target.rsplit_once('/') else {
+            if self.forward_ca.is_some() || self.forward_token_file.is_some() {
+                return refuse(
+                    "--forward-ca and --forward-token-file are for another broker; name it as in --forward millpond://HOST:PORT/TOPIC",
+                );
+            }
+            return Ok((None, target));
+        };
+        if target.contains('@') {
+            return refuse("--forward takes no token; give it with --forward-token-file");
+        }
+        if !server.contains("://") || topic.is_empty() {
+            return refuse(
+                "--forward must be a topic, or have the form millpond://HOST:PORT/TOPIC",
+            );
+        }
+        let other = GlobalArgs {
+            server: server.to_owned(),
+            server_source: ServerSource::Given,
+            data: None,
+            ca: Some(self.forward_ca.clone().unwrap_or_else(|| "system".into())),
+            tls_server_name: None,
+            token: None,
+            token_file: self.forward_token_file.clone(),
+            connect_timeout: global.connect_timeout,
+            output: global.output,
+        };
+        Ok((Some(other), topic))
+    }
+}
+
+/// An open topic to forward to.
+pub struct Target {
+    pub topic: String,
+    /// The connection to the other broker, if the topic is on one.
+    other: Option<Client>,
+    /// Whether the messages come from this very topic.
+    pub is_source: bool,
+    producer: Producer,
+    /// The start of each idempotency key, which identifies the source's store and subscription.
+    key_prefix: String,
+    totals: Mutex<Totals>,
+}
+
+impl Target {
+    /// Opens the topic, if the options name one. A target that cannot be used thus fails before any message is taken.
+    pub async fn open(
+        args: &ForwardArgs,
+        global: &GlobalArgs,
+        client: &Client,
+        source: &SubscriptionView,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(target) = &args.forward else {
+            return Ok(None);
+        };
+        let store_id = |client: &Client| client.welcome().map(|welcome| welcome.store_id);
+        let source_store = store_id(client).ok_or(Error::Timeout { what: "a connection" })?;
+        let (options, topic) = args.parse(target, global)?;
+        let failed = |cause: Failure| {
+            let is_tls = matches!(cause, Failure::Client(Error::Tls(_)));
+            let advice = if is_tls { "; that broker's CA goes in --forward-ca" } else { "" };
+            Failure::Forward { what: format!("to {target}"), cause: Box::new(cause), advice }
+        };
+        let other = match &options {
+            Some(options) => Some(Box::pin(connect(options)).await.map_err(failed)?),
+            None => None,
+        };
+        let broker = other.as_ref().unwrap_or(client);
+        let producer = broker.producer(topic).open().await.map_err(|error| failed(error.into()))?;
+        Ok(Some(Self {
+            topic: topic.to_owned(),
+            is_source: topic == source.topic && store_id(broker) == Some(source_store),
+            other,
+            producer,
+            key_prefix: format!("forward-{}-{}", hex::encode(source_store), source.id.0),
+            totals: Mutex::default(),
+        }))
+    }
+
+    pub const fn is_on_other_broker(&self) -> bool {
+        self.other.is_some()
+    }
+
+    /// Stores `message` in place of `source`, unless the topic has it already.
+    pub async fn store(&self, source: &Received, message: Message) -> Result<(), Error> {
+        let mut producer = self.producer.clone();
+        producer.enqueue(self.keyed(source, message)).await?.await.map(drop)
+    }
+
+    /// Stores copies of the messages in order, and returns their results. Those without a result were not sent.
+    pub async fn copy(&self, sources: &[&Received]) -> Vec<Result<(), Failure>> {
+        let mut producer = self.producer.clone();
+        let mut receipts = Vec::new();
+        let mut unsent = None;
+        for source in sources {
+            if source.is_damaged() {
+                let text = "the message is corrupt; remove it with `millpond message cancel`";
+                unsent = Some(not_stored(source, Failure::Refused(text.to_owned())));
+                break;
+            }
+            match producer.enqueue(self.keyed(source, copy_of(source))).await {
+                Ok(receipt) => receipts.push(receipt),
+                Err(error) => {
+                    unsent = Some(not_stored(source, error.into()));
+                    break;
+                }
+            }
+        }
+        let mut results = Vec::new();
+        for (source, receipt) in sources.iter().zip(receipts) {
+            let stored = receipt.await.map(|receipt| self.totals.lock().add(&receipt));
+            results.push(stored.map_err(|error| not_stored(source, error.into())));
+        }
+        results.extend(unsent.map(Err));
+        results
+    }
+
+    /// Prints how many copies were stored.
+    pub fn print_totals(&self, format: Format) -> Result<(), Failure> {
+        self.totals.lock().print(format)
+    }
+
+    pub async fn close(self) {
+        drop(self.producer);
+        if let Some(other) = self.other {
+            // A failed message was not acknowledged, so its failure changes nothing here.
+            let _ = other.close().await;
+        }
+    }
+
+    fn keyed(&self, source: &Received, message: Message) -> Message {
+        // The time distinguishes two messages that have had the same offset, before and after a restore.
+        let key = format!("{}-{}-{}", self.key_prefix, source.offset(), source.published_at().0);
+        message.with_idempotency_key(key)
+    }
+}
+
+/// Returns a new message with the payload, the key, the priority and the publisher's headers of `source`.
+fn copy_of(source: &Received) -> Message {
+    let mut copy = Message::new(source.payload().clone()).key(source.key());
+    let headers = source.headers().filter(|(name, _)| !is_broker_header(name));
+    copy.headers = headers.map(|(name, value)| (name.to_owned(), value.to_vec().into())).collect();
+    copy.without_idempotency_key().without_coalesce_key()
+}
+
+fn not_stored(source: &Received, cause: Failure) -> Failure {
+    let cause = match cause {
+        // The key makes it safe to repeat the command.
+        Failure::Client(Error::Ambiguous) => {
+            Error::Timeout { what: "the target's response" }.into()
+        }
+        cause => cause,
+    };
+    Failure::Forward {
+        what: format!("offset {}", source.offset()),
+        cause: Box::new(cause),
+        advice: "; it stays in its subscription",
+    }
+}

@@ -1,0 +1,100 @@
+//! `receive --forward` moves messages to another topic or broker.
+
+use serde_json::{Value, json};
+
+use crate::common::{Broker, Running};
+
+/// Returns a broker with the subscription `orders/work`, and another with the topic `copy`.
+fn brokers(subscription: &str, topic: &str) -> (Broker, Broker) {
+    let old = Broker::fresh();
+    old.good("topic create orders --retention 1h");
+    old.good(format!("subscription create orders work {subscription}").trim_end());
+    let new = Broker::fresh();
+    new.good(format!("topic create copy {topic}").trim_end());
+    (old, new)
+}
+
+fn forward_to(new: &Broker) -> String {
+    let ca = new.data.join("tls/ca.pem");
+    let url = format!("millpond://{}/copy", new.listen);
+    format!("receive orders work --forward {url} --forward-ca {}", ca.display())
+}
+
+fn payloads(broker: &Broker) -> Vec<String> {
+    broker.messages("copy").into_iter().map(|(_, payload)| payload).collect()
+}
+
+fn backlog(broker: &Broker) -> Value {
+    broker.json("subscription show orders work")["backlog"].clone()
+}
+
+#[test]
+fn a_message_that_is_delivered_again_is_stored_once() {
+    for mode in ["--mode queue", "--mode stream"] {
+        let (old, new) = brokers(mode, "");
+        old.good("send orders a b a -k k -H color=red --priority 7 --idempotency-key own");
+        let forward = forward_to(&new);
+        assert_eq!(old.json(&format!("{forward} -n 2"))["appended"], 2);
+        old.good("subscription seek orders work earliest --yes");
+        let again = old.json(&format!("{forward} -n 3"));
+        assert_eq!((&again["appended"], &again["duplicates"]), (&json!(1), &json!(2)));
+        assert_eq!(payloads(&new), ["a", "b", "a"]);
+        assert_eq!(backlog(&old), 0);
+        let copy = new.json("peek copy -n 1");
+        assert_eq!(copy["key"], "k");
+        assert_eq!(copy["headers"]["color"], "red");
+        assert_eq!(copy["headers"]["mp-priority"], "7");
+    }
+}
+
+#[test]
+fn messages_stay_while_the_other_broker_is_down() {
+    let (old, mut new) = brokers("", "");
+    old.good("send orders a");
+    let forward = forward_to(&new);
+    let running = Running::start(old.command(&format!("{forward} -n 2")));
+    old.wait_for_empty("orders", "work");
+    assert_eq!(new.terminate(), Some(0));
+    old.good("send orders b");
+    let refused = old.ends_with(3, &format!("{forward} --connect-timeout 200ms"));
+    assert!(refused.err.contains("cannot forward to millpond://"), "{refused:?}");
+    assert_eq!(backlog(&old), 1);
+    new.restart();
+    assert_eq!(running.end().0, 0);
+    assert_eq!(payloads(&new), ["a", "b"]);
+    assert_eq!(backlog(&old), 0);
+}
+
+#[test]
+fn a_message_that_the_target_refuses_stays_in_its_subscription() {
+    let (old, new) = brokers("", "--max-bytes 1KiB");
+    old.good(&format!("send orders a {}", "x".repeat(2_000)));
+    let refused = old.ends_with(1, &format!("{} -n 2", forward_to(&new)));
+    assert!(refused.err.contains("cannot forward offset 1"), "{refused:?}");
+    assert_eq!(payloads(&new), ["a"]);
+    assert_eq!(backlog(&old), 1);
+}
+
+#[test]
+fn the_output_of_a_command_is_stored_once_on_another_broker() {
+    let (old, new) = brokers("", "");
+    old.good("send orders ab");
+    for _ in 0..2 {
+        old.good(&format!("{} -n 1 -x rev", forward_to(&new)));
+        assert_eq!(backlog(&old), 0);
+        old.good("subscription seek orders work earliest --yes");
+    }
+    assert_eq!(payloads(&new).concat().trim_end(), "ba");
+}
+
+#[test]
+fn a_topic_of_the_same_broker_is_a_target_unless_it_is_the_source() {
+    let broker = Broker::fresh();
+    broker.good("topic create orders");
+    broker.good("topic create copy");
+    broker.good("send orders a");
+    broker.ends_with(2, "receive orders work --create --forward orders");
+    broker.ends_with(2, "receive orders work --forward millpond://127.0.0.1:1");
+    broker.good("receive orders work --forward copy -n 1");
+    assert_eq!(payloads(&broker), ["a"]);
+}

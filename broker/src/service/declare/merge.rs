@@ -3,7 +3,7 @@
 //! Two rules decide each setting. The first chooses between this declaration and the remembered one. The second keeps
 //! the current value if an operator has changed it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::Timestamp;
 use millpond_queue::{Declared, DeclaredSetting};
@@ -21,11 +21,29 @@ const OWNERS_MAX: usize = 4;
 /// For this long after its removal from the code, a setting is protected from older senders that still state it.
 const REMOVAL_PROTECTED_MS: u64 = 24 * 3_600_000;
 
+/// An entry among a schedule's declared settings. It names the schedule's task once a worker of that task has declared it.
+pub const OWN_TASK: &str = "own_task";
+
 /// The program behind a declaration.
 pub struct Declarer {
     /// The subscriptions of its application, as `TOPIC/NAME`. Empty if the program only sends.
     pub subscriptions: BTreeSet<String>,
+    pub tasks: WorkerTasks,
     pub is_repeat: bool,
+}
+
+/// The tasks that a program runs, by their topic.
+#[derive(Clone, Default)]
+pub struct WorkerTasks(BTreeMap<String, BTreeSet<String>>);
+
+impl WorkerTasks {
+    pub fn add(&mut self, topic: &str, tasks: impl Iterator<Item = String>) {
+        self.0.entry(topic.to_owned()).or_default().extend(tasks);
+    }
+
+    pub fn has(&self, topic: &str, task: &str) -> bool {
+        self.0.get(topic).is_some_and(|tasks| tasks.contains(task))
+    }
 }
 
 pub struct Merge {
@@ -169,7 +187,26 @@ pub fn merge(
         merge.changes.clear();
     }
     merge.hold_dependent_changes();
+    note_own_task(&mut merge.declared, name, wish, declarer, now);
     merge
+}
+
+/// Keeps the entry [`OWN_TASK`]. A worker that serves only other queues declares the schedule too, and leaves it alone.
+fn note_own_task(declared: &mut Declared, name: &Name, wish: &Wish, by: &Declarer, now: Timestamp) {
+    let task = wish.scheduled_task();
+    if declared.settings.get(OWN_TASK).and_then(|it| it.stated.as_deref()) == task {
+        return;
+    }
+    declared.settings.remove(OWN_TASK);
+    if let Some(task) = task.filter(|task| by.tasks.has(name.topic(), task)) {
+        let entry = DeclaredSetting {
+            stated: Some(task.to_owned()),
+            expected: task.to_owned(),
+            owners: Vec::new(),
+            since: now,
+        };
+        declared.settings.insert(OWN_TASK.to_owned(), entry);
+    }
 }
 
 impl Merge {

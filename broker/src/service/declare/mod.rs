@@ -13,12 +13,13 @@
 
 mod contests;
 mod digests;
+mod leftovers;
 mod merge;
 mod notices;
 mod unit;
 mod wish;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -30,7 +31,7 @@ use millpond_queue::{Level, Registration};
 pub(super) use self::contests::Contests;
 use self::contests::REPEAT_MS;
 pub(crate) use self::digests::Digests;
-use self::merge::Declarer;
+use self::merge::{Declarer, WorkerTasks};
 use self::notices::notice;
 pub(crate) use self::wish::{Stated, Wish};
 use super::access::auth::{Action, Caller};
@@ -40,17 +41,12 @@ use super::tasks::registration::{Presence, WorkerQueue};
 use super::{Context, admin};
 pub(crate) use crate::shard::admin::declared::Name;
 use crate::shard::admin::declared::observe;
-use crate::shard::admin::declared::values::TIMING;
 
 /// The number of units of one request that are in progress at once. Their records share a commit.
 const CONCURRENT_MAX: usize = 64;
 /// The number of tries for a unit that other requests keep changing, and the wait between them.
 const TRIES_MAX: usize = 5;
 const RETRY_WAIT: Duration = Duration::from_millis(20);
-/// The number of schedules that one response reports as left over.
-const LEFTOVERS_MAX: usize = 100;
-/// The contest about whether any program still has a schedule. It leads only to a notice, so it needs no `admin`.
-const EXISTENCE: &str = "existence";
 
 /// The objects of a declaration, each with its settings or the reason why they are invalid.
 pub(crate) type Wishes = Vec<(Name, Result<Wish, WireError>)>;
@@ -104,7 +100,8 @@ pub(crate) async fn run(
         }
         _ => None,
     });
-    let declarer = Declarer { subscriptions: subscriptions.collect(), is_repeat };
+    let tasks = worker.as_ref().map(|_| tasks_of(&declaration.queues)).unwrap_or_default();
+    let declarer = Declarer { subscriptions: subscriptions.collect(), tasks, is_repeat };
     let unlimited_queues = (!has_level).then(|| {
         let queues = worker.iter().flat_map(|_| &declaration.queues);
         let limited = queues.filter(|(_, queue)| queue.as_ref().is_ok_and(has_task_limits));
@@ -285,52 +282,16 @@ impl Run<'_> {
             result => result.map(|_| true),
         }
     }
+}
 
-    /// Reports the schedules that this application once declared, and that no program has declared for a while.
-    async fn leftovers(&self, wishes: &Wishes) -> Result<Vec<Notice>, WireError> {
-        let mut stated = BTreeSet::new();
-        for (name, _) in wishes {
-            if let Name::Schedule { name: schedule, .. } = name {
-                self.context.contests.end(name, EXISTENCE);
-                stated.insert(schedule.clone());
-            }
+fn tasks_of(queues: &Queues) -> WorkerTasks {
+    let mut tasks = WorkerTasks::default();
+    for (name, queue) in queues {
+        if let Ok(WorkerQueue { presence: Presence::Stated { statement, .. }, .. }) = queue {
+            tasks.add(name.topic(), statement.policies.keys().cloned());
         }
-        let subscriptions = self.declarer.subscriptions.clone();
-        if subscriptions.is_empty() {
-            return Ok(Vec::new());
-        }
-        let found = self.context.shard.inspect(move |shard| {
-            let now = shard.now();
-            let queue = shard.engine();
-            let omitted = queue.declared_schedules().filter(|(name, declared)| {
-                let mut owners =
-                    declared.settings.get(TIMING).into_iter().flat_map(|it| &it.owners);
-                !stated.contains(*name) && owners.any(|owner| subscriptions.contains(owner))
-            });
-            let named = omitted.filter_map(|(name, _)| {
-                Some((queue.schedule_topic(name)?.to_owned(), name.to_owned()))
-            });
-            (Vec::from_iter(named.take(LEFTOVERS_MAX)), now)
-        });
-        let (omitted, now) = found.await.map_err(|_| stopped())?;
-        let mut notices = Vec::new();
-        for (topic, name) in omitted {
-            let command = format!("millpond schedule delete {name}");
-            let may_read = self.caller.authorize(Action::Read, Some(&topic)).is_ok();
-            let name = Name::Schedule { topic, name };
-            if may_read && self.context.contests.contest(&name, EXISTENCE, &self.declarer, now) {
-                // It may belong to another application that shares a queue with this one, and whose workers are down.
-                let text = format!(
-                    "no running program declares it, but it still exists; if it was removed from the code, delete it \
-                     with `{command}`, and cancel its waiting jobs if no worker has their task"
-                );
-                let mut one = notice(NoticeKind::Leftover, &name, None, &text);
-                one.command = Some(command);
-                notices.push(one);
-            }
-        }
-        Ok(notices)
     }
+    tasks
 }
 
 fn has_task_limits(queue: &WorkerQueue) -> bool {

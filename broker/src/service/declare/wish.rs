@@ -4,10 +4,13 @@ use millpond_api::settings::{
     Change, Settings, Spelling, SubscriptionChange, TopicChange, TopicSettings, doubts, resolve,
     round_rates,
 };
-use millpond_protocol::call::{CreateSchedule, ScheduleName, ScheduleSettings, UpdateSchedule};
+use millpond_protocol::call::{
+    CreateSchedule, ScheduleName, ScheduleSettings, UpdateSchedule, task_among,
+};
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_queue::check_schedule;
 
+use super::merge::OWN_TASK;
 use crate::shard::admin::command::{Mutation, Target, UpdateSubscription, UpdateTopic};
 use crate::shard::admin::declared::values::{self, Current, Values};
 use crate::shard::admin::declared::{Name, Observed};
@@ -97,6 +100,14 @@ impl Wish {
         })
     }
 
+    /// Returns the task whose jobs a schedule sends.
+    pub(super) fn scheduled_task(&self) -> Option<&str> {
+        let Stated::Schedule(settings) = &self.given else {
+            return None;
+        };
+        task_among(settings.headers.iter().flatten().map(|(name, value)| (&**name, &**value)))
+    }
+
     /// Returns the value that the code states for a setting, or else its default.
     pub(super) fn value(&self, setting: &str) -> String {
         let stated = self.stated.get(setting).cloned();
@@ -108,7 +119,9 @@ impl Wish {
         let stated = &self.stated;
         let declared = &seen.declared.settings;
         // This is the usual case in a repeat, and spares the formatting.
-        if seen.current == self.whole && declared.keys().all(|it| stated.contains_key(it)) {
+        if seen.current == self.whole
+            && declared.keys().all(|it| stated.contains_key(it) || it == OWN_TASK)
+        {
             return stated.clone();
         }
         seen.current.values(|it| stated.contains_key(it) || declared.contains_key(it))

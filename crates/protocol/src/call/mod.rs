@@ -96,7 +96,8 @@ pub use self::tasks::schedule::{
     ScheduledMessage, ShowSchedule, UpdateSchedule,
 };
 pub use self::tasks::task_counts::{
-    CountTasks, TaskCount, TaskCounter, TaskCounts, task_headers, task_in, task_of, tasks_of_filter,
+    CountTasks, TaskCount, TaskCounter, TaskCounts, task_among, task_headers, task_in, task_of,
+    tasks_of_filter,
 };
 pub use self::tasks::task_status::{
     ControlTask, ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, TaskFailure,

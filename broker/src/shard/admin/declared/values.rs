@@ -29,6 +29,8 @@ pub const MESSAGE: &str = "message";
 pub const PAUSED: &str = "paused";
 /// The value of [`PAUSED`] for a schedule that runs.
 pub const RUNNING: &str = r#"{"paused":false}"#;
+/// The value of [`PAUSED`] for one that does not.
+pub const STOPPED: &str = r#"{"paused":true}"#;
 
 /// The settings that an object has.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -106,9 +106,8 @@ pub fn tasks_of_filter(filter: &Filter) -> Option<&[String]> {
     filter.values_of(TASK_HEADER)
 }
 
-pub(super) fn task_among<'a>(
-    headers: impl Iterator<Item = (&'a str, &'a [u8])>,
-) -> Option<&'a str> {
+/// Returns the task that these headers name.
+pub fn task_among<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
     let (_, value) = headers.filter(|(name, _)| *name == TASK_HEADER).last()?;
     let name = std::str::from_utf8(value).ok()?;
     (1..=NAME_BYTES_MAX).contains(&name.len()).then_some(name)

@@ -38,6 +38,6 @@ pub async fn work(
 async fn invoice(job: Job) -> Result<(), HandlerError> {
     let order: Order = job.json()?;
     let invoice = Message::new(format!("invoice for order {}", order.id));
-    job.send_on_ack("invoices", invoice);
+    job.send_on_ack("invoices", invoice)?;
     Ok(())
 }

@@ -210,7 +210,7 @@ async fn a_worker_publishes_only_for_the_attempt_that_succeeds() {
     let counted = Arc::clone(&attempts);
     let handler = move |job: Job| {
         counted.fetch_add(1, Ordering::Relaxed);
-        job.send_on_ack(String::from_utf8_lossy(job.payload()), Message::new("invoice"));
+        job.send_on_ack(String::from_utf8_lossy(job.payload()), Message::new("invoice")).unwrap();
         async move { if job.attempt() == 1 { Err(std::io::Error::other("try again")) } else { Ok(()) } }
     };
     let drained = async { drop(wait_until(&client, |view| view.backlog == 0).await) };
@@ -233,7 +233,7 @@ async fn a_worker_drains_a_full_topic_whose_jobs_send_more_with_their_acks() {
     publish(&client, &["parent"; 4]).await;
     let handler = |job: Job| {
         if job.payload().starts_with(b"parent") {
-            (0..3).for_each(|_| job.send_on_ack("orders", Message::new("child")));
+            (0..3).for_each(|_| job.send_on_ack("orders", Message::new("child")).unwrap());
         }
         async { Ok::<_, std::io::Error>(()) }
     };
@@ -243,5 +243,22 @@ async fn a_worker_drains_a_full_topic_whose_jobs_send_more_with_their_acks() {
     // Two jobs take the topic to twice its limit, and the death of the third makes too little room for the fourth.
     assert_eq!((stats.acked, stats.nacked), (8, 2));
     assert_eq!(dead_letters(&client).await.len(), 2);
+    broker.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn send_on_ack_fails_once_the_handler_has_returned() {
+    let (broker, client) = broker().await;
+    drop(subscribe(&client, "billing", quick_retries(1, 2)).await);
+    publish(&client, &["order"]).await;
+    let (keep, mut kept) = tokio::sync::mpsc::unbounded_channel();
+    let handler = move |job: Job| {
+        keep.send(job).unwrap();
+        async { Ok::<_, std::io::Error>(()) }
+    };
+    let drained = async { drop(wait_until(&client, |view| view.backlog == 0).await) };
+    client.subscribe("orders", "billing").worker().run(handler, drained).await.unwrap();
+    let late = kept.recv().await.unwrap().send_on_ack("orders", Message::new("late"));
+    assert_eq!(late, Err(millpond_client::Error::Closed));
     broker.shutdown().await.unwrap();
 }

@@ -38,6 +38,14 @@ pub(crate) struct JobOutputs {
     pub report: Report,
     /// The broker has refused a request of the handler, because the job is no longer this worker's.
     pub is_lease_lost: bool,
+    has_ended: bool,
+}
+
+impl JobOutputs {
+    /// Takes the outputs of a handler that has ended, and refuses any further message.
+    pub fn end(&mut self) -> Self {
+        std::mem::replace(self, Self { has_ended: true, ..Self::default() })
+    }
 }
 
 pub(crate) type SharedOutputs = Arc<Mutex<JobOutputs>>;
@@ -88,12 +96,20 @@ impl Job {
 
     /// Publishes `message` to `topic` in the same atomic step as this job's ack, as
     /// [`Delivery::ack_and_send`](crate::Delivery::ack_and_send) does. If the handler does not succeed, nothing is
-    /// published. A call after the handler has returned has no effect.
+    /// published.
     ///
     /// If the broker refuses the messages for good, for example because the topic does not exist, the attempt fails with
     /// that reason. If it cannot take them in time, the job is released.
-    pub fn send_on_ack(&self, topic: impl Into<String>, message: Message) {
-        self.add_output(GroupMessage::new(topic, message));
+    ///
+    /// # Errors
+    /// `Closed` if the handler has returned, as for a task that it has spawned and not awaited.
+    pub fn send_on_ack(&self, topic: impl Into<String>, message: Message) -> Result<(), Error> {
+        let mut outputs = self.outputs.lock();
+        if outputs.has_ended {
+            return Err(Error::Closed);
+        }
+        outputs.messages.push(GroupMessage::new(topic, message));
+        Ok(())
     }
 
     pub(crate) fn add_output(&self, output: GroupMessage) {

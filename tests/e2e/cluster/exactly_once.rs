@@ -19,7 +19,7 @@ async fn the_next_leader_knows_the_claims_and_no_output_is_lost_or_doubled() {
     send_keys(&client, (0..COUNT).flat_map(|key| [key, key / 2])).await;
 
     let handler = async |job: Job| {
-        job.send_on_ack("invoices", Message::new(job.payload().clone()));
+        job.send_on_ack("invoices", Message::new(job.payload().clone())).unwrap();
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         Ok::<(), std::io::Error>(())
     };

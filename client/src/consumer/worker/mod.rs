@@ -307,7 +307,7 @@ where
             (Outcome::Nack(Nack::new(reason)), true)
         }
     };
-    let outputs = std::mem::take(&mut *outputs.lock());
+    let outputs = outputs.lock().end();
     if outputs.is_lease_lost {
         return TaskEnd::Done(stopped(lease, LostReason::LeaseExpired));
     }

@@ -156,7 +156,7 @@ impl Application {
                 let handler = move |job: Job| async move {
                     if forwards {
                         let (to, message) = forwarded(topic, &job);
-                        job.send_on_ack(to, message);
+                        job.send_on_ack(to, message).expect("the handler is running");
                     }
                     handle(topic, &job).await
                 };

@@ -217,6 +217,10 @@ fn with_options(
         unique,
     } = options;
     let delay_ms = delay_ms.unwrap_or(0);
+    if ttl_ms == Some(0) {
+        // In a message, 0 stands for no time to live. The sender may have computed it from a deadline that has passed.
+        return Err(fields.invalid("ttl", "must be at least 1ms; leave it out, or skip the send"));
+    }
     let ttl_ms = ttl_ms.unwrap_or(0);
     if ttl_ms > 0 && ttl_ms <= delay_ms {
         let delay = duration::format_exact(delay_ms);

@@ -22,7 +22,7 @@ request! {
         key: Option<Bytes> = Scalar(Data);
         /// The time until the first delivery, at most 366 days.
         delay_ms: Option<u64> = Quotable(Duration(limits::LONG_DELAY_MS_MAX));
-        /// The time to live, including the delay, at most 30 days.
+        /// The time to live, including the delay, from 1 ms to 30 days.
         ttl_ms: Option<u64> = Quotable(Duration(limits::TTL_MS_MAX));
         /// Subscriptions with priorities deliver higher ones first. Default: 4.
         priority: Option<u32> = Quotable(Count(0, limits::PRIORITY_MAX.into()));

@@ -50,6 +50,8 @@ pub struct Queue {
     pub(crate) recovery_epoch: u32,
     /// `None` until the first `Level` record.
     pub(crate) raised_level: Option<u32>,
+    /// When `Level::Holds` began, or 0 if there was no topic then. Earlier jobs may run without an unknown field.
+    pub(crate) strict_fields_from: Timestamp,
     pub(crate) topics: Topics,
     pub(crate) subscriptions: Subscriptions,
     pub(crate) sessions: BTreeMap<SessionId, Session>,
@@ -141,6 +143,7 @@ impl Queue {
             last: Timestamp::default(),
             recovery_epoch: 0,
             raised_level: None,
+            strict_fields_from: Timestamp(0),
             topics: Topics::new(),
             subscriptions: Subscriptions::new(),
             sessions: BTreeMap::new(),

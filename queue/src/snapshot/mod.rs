@@ -81,6 +81,7 @@ const QUEUE_CHUNKS: [u64; 10] = [
     dirty::DECLARED,
     dirty::FAIR_FROM,
     dirty::IDENTITIES,
+    dirty::STRICT_FIELDS_FROM,
 ];
 
 /// The reason a snapshot cannot be restored. The operator must fall back to the previous snapshot or run a newer
@@ -328,6 +329,9 @@ impl Queue {
             (0, dirty::FAIR_FROM) => {
                 let fair_from = self.subscriptions.fair_from();
                 encode_unless_empty(fair_from.0 == 0, &fair_from)
+            }
+            (0, dirty::STRICT_FIELDS_FROM) => {
+                encode_unless_empty(self.strict_fields_from.0 == 0, &self.strict_fields_from)
             }
             (0, dirty::IDENTITIES) => encode(self.identities.head.as_ref()?),
             (0, _) => {

@@ -140,6 +140,7 @@ impl Queue {
                 }
             }
             (0, dirty::FAIR_FROM) => self.subscriptions.set_fair_from(decode(id, bytes)?),
+            (0, dirty::STRICT_FIELDS_FROM) => self.strict_fields_from = decode(id, bytes)?,
             (0, dirty::IDENTITIES) => self.identities.head = Some(decode(id, bytes)?),
             (0, _) => self.bulk_actions.legacy = decode(id, bytes)?,
             (1, _) if id == dirty::sqs_floor(topic, 0) => {

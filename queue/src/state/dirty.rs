@@ -77,6 +77,7 @@ pub const EXPIRY_RESCANS: u64 = 6;
 pub const DECLARED: u64 = 7;
 pub const FAIR_FROM: u64 = 8;
 pub const IDENTITIES: u64 = 9;
+pub const STRICT_FIELDS_FROM: u64 = 10;
 
 /// Offsets per chunk of a subscription's sets: 4,096.
 pub const SETS_SHIFT: u32 = 12;

@@ -13,6 +13,7 @@ impl Queue {
         let had_tasks = self.has_level(Level::Tasks);
         let had_outages = self.has_level(Level::Outages);
         let had_failures = self.has_level(Level::Failures);
+        let had_holds = self.has_level(Level::Holds);
         if level > self.level() {
             self.raised_level = Some(level);
         }
@@ -48,6 +49,10 @@ impl Queue {
         if !had_failures && self.has_level(Level::Failures) {
             self.upgrade_groups();
             self.upgrade_saved_values();
+        }
+        if !had_holds && self.has_level(Level::Holds) && !self.topics.is_empty() {
+            self.strict_fields_from = self.last;
+            self.dirty.mark(dirty::STRICT_FIELDS_FROM);
         }
         Applied::Done
     }

@@ -33,6 +33,16 @@ pub struct AttemptFlags {
     /// The delay with which a worker is to release the job if it cannot run it, or 0 if the job has waited long enough for a
     /// deployment. `None` unless it is a task's job that has been released, and below feature level 6.
     pub misfit_wait_ms: Option<u32>,
+    /// The time from which jobs were stored at feature level 7. `None` below it, and in a subscription without tasks.
+    pub strict_fields_from: Option<Timestamp>,
+}
+
+impl AttemptFlags {
+    /// Returns whether a job that was published at this time must not run without a field that its worker lacks.
+    #[must_use]
+    pub fn has_strict_fields(&self, published_at: Timestamp) -> bool {
+        self.strict_fields_from.is_some_and(|from| from <= published_at)
+    }
 }
 
 impl Queue {
@@ -101,6 +111,8 @@ impl Queue {
             is_last,
             is_suspect,
             misfit_wait_ms,
+            strict_fields_from: (self.has_level(Level::Holds) && sub.tasks().is_some())
+                .then_some(self.strict_fields_from),
             rerun_of: may_rerun.then(|| self.rerun_of(sub, offset.0)).flatten(),
         }
     }

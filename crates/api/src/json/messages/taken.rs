@@ -30,6 +30,10 @@ pub struct TakenMessage<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "u32"))]
     pub misfit_wait_ms: Option<u32>,
+    /// Present if it is a task's job that was stored at feature level 7 or later. It must then not run without a field that
+    /// the worker's type lacks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub strict_fields: bool,
     /// Present if it is a follow-up.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "PartCounts"))]

@@ -210,6 +210,8 @@ struct TakenMessage<'a> {
     receipt: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     saved: Option<TakenValues<'a>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    strict_fields: bool,
     suspect: bool,
 }
 
@@ -264,6 +266,7 @@ impl<'a> TakenMessage<'a> {
             published_at: Time(taken.published_at),
             receipt: &taken.receipt,
             saved: taken.saved.as_ref().map(|it| TakenValues(&it.values)),
+            strict_fields: taken.flags.has_strict_fields(taken.published_at),
             suspect: taken.flags.is_suspect,
         }
     }

@@ -35,6 +35,7 @@ fn leased(message: Bytes, extra: Bytes, is_last: bool) -> service::TakenMessage 
     flags.is_last = is_last;
     flags.is_suspect = !is_last;
     flags.misfit_wait_ms = is_last.then_some(4_000);
+    flags.strict_fields_from = is_last.then_some(Timestamp(7));
     service::TakenMessage {
         offset: Offset(u64::MAX),
         delivery: Default::default(),
@@ -79,6 +80,7 @@ fn documented_message(taken: &service::TakenMessage) -> json::TakenMessage<'_> {
         id: taken.id.to_string(),
         deliveries: taken.receives,
         last_attempt: taken.flags.is_last,
+        strict_fields: taken.flags.has_strict_fields(taken.published_at),
         suspect: taken.flags.is_suspect,
         damaged: view.is_none(),
         misfit_wait_ms: taken.flags.misfit_wait_ms,

@@ -1,7 +1,7 @@
 //! The relay's loop: it runs rounds while it has the database and the broker, and waits for whichever is missing.
 //!
 //! A row is deleted only after its ack. If a round fails in between, a later one sends the row again, and the broker
-//! recognizes its idempotency key.
+//! recognizes it by its idempotency key, its ID and its `created_at`.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -4,6 +4,7 @@
 //! It never skips locked rows either, since that would let a key's later row overtake an earlier one.
 
 use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use millpond_protocol::limits::{
     IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX,
@@ -174,7 +175,7 @@ impl<'a> Round<'a> {
             "SELECT id::int8, {topic}, payload, {key}, {headers}, priority, delay, {idempotency_key}, locked_rows,
                CASE WHEN bytes_before IS NULL THEN (
                  SELECT max(id)::int8 FROM {table} WHERE {IS_BLOCKING} AND id <= greatest($3, summed.last_with_key)
-               ) END
+               ) END, created
              FROM (
                SELECT *, count(*) OVER whole AS locked_rows, max(id) FILTER (WHERE key <> '') OVER whole AS last_with_key,
                  sum(coalesce(octet_length(payload), 0)::int8 + coalesce(octet_length(headers), 0))
@@ -186,7 +187,7 @@ impl<'a> Round<'a> {
                    left(CASE WHEN pg_typeof(headers) = 'jsonb'::regtype AND jsonb_typeof(to_jsonb(headers)) = 'object'
                      THEN (SELECT jsonb_object_agg(name, value) FROM jsonb_each_text(to_jsonb(headers)) AS _(name, value))::text
                      ELSE headers::text END, {HEADERS_CHARS_MAX}) AS headers,
-                   priority::int8 AS priority,
+                   priority::int8 AS priority, date_part('epoch', created_at) AS created,
                    date_part('epoch', deliver_at) - date_part('epoch', clock_timestamp()) AS delay,
                    coalesce(left(idempotency_key::text, {IDEMPOTENCY_KEY_BYTES_MAX} + 1), '') AS idempotency_key
                  FROM {table} AS outbox
@@ -205,6 +206,7 @@ impl<'a> Round<'a> {
             (&skips.lanes as _, Type::TEXT_ARRAY),
             (&horizon as _, Type::INT8),
         ];
+        let table_hash = self.table_hash();
         let rows = self.connection.query(&sql, &arguments, |row| {
             let [topic, key, headers, idempotency_key] =
                 TEXTS.map(|(index, _)| text::read(row, index));
@@ -222,15 +224,23 @@ impl<'a> Round<'a> {
                 priority: row.try_get(5)?,
                 delay_seconds: row.try_get(6)?,
                 idempotency_key: &idempotency_key,
+                created_at: row.try_get(10)?,
             };
             let totals: (i64, Option<i64>) = (row.try_get(8)?, row.try_get(9)?);
-            Ok((columns.into_row(row.try_get(0)?), totals))
+            Ok((columns.into_row(row.try_get(0)?, table_hash), totals))
         });
         let rows = rows.await?;
         let (locked, needed) = rows.first().map_or((0, None), |(_, totals)| *totals);
         let is_full = rows.len() == limit || (rows.len() as i64) < locked;
         let rows = rows.into_iter().map(|(row, _)| row).collect();
         Ok((Fetched { rows, is_full }, needed))
+    }
+
+    /// Tells this table from those of other databases. A change only makes the broker remember more rows.
+    fn table_hash(&self) -> u32 {
+        let mut hasher = DefaultHasher::new();
+        (&self.connection.database, self.table.quoted()).hash(&mut hasher);
+        hasher.finish() as u32
     }
 
     async fn delete(&self, ids: &[i64]) -> Result<u64, Error> {

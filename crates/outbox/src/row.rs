@@ -5,6 +5,8 @@ use std::fmt::Display;
 use millpond_parse::duration;
 use millpond_protocol::Message;
 use millpond_protocol::limits::{HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX, PRIORITY_MAX};
+use millpond_protocol::message::OutboxRow;
+use millpond_protocol::message::OutboxRow;
 use millpond_protocol::name::check_topic;
 use serde_json::{Map, Value};
 
@@ -27,6 +29,8 @@ pub struct Columns<'a> {
     /// The time until `deliver_at` on the database's clock. It may be negative or infinite.
     pub delay_seconds: Option<f64>,
     pub idempotency_key: &'a str,
+    /// In seconds since 1970.
+    pub created_at: Option<f64>,
     /// The name of a column that was not UTF-8, and so has had bytes replaced.
     pub invalid_text: Option<&'static str>,
 }
@@ -73,14 +77,25 @@ impl Outcome {
 }
 
 impl Columns<'_> {
-    pub fn into_row(self, id: i64) -> Row {
+    /// `table` is the hash that tells the row's table from others that have rows for its topic.
+    pub fn into_row(self, id: i64, table: u32) -> Row {
         let idempotency_key = self.idempotency_key.to_owned();
         Row {
             id: RowId { id, idempotency_key },
             topic: self.topic.to_owned(),
             key: self.key.unwrap_or_default().to_owned(),
-            message: self.message(),
+            message: self.message().map(|message| self.identified(message, id, table)),
         }
+    }
+
+    /// Lets the broker tell a repeat of this row from a new one with its idempotency key, however late that comes.
+    fn identified(&self, message: Message, id: i64, table: u32) -> Message {
+        let identified = self.created_at.map(|seconds| {
+            let row = format!("{id}:{seconds:.6}");
+            message.clone().with_outbox_row(OutboxRow { table, row: &row })
+        });
+        // A row whose own headers leave no room is still sent.
+        identified.filter(|it| it.check().is_ok()).unwrap_or(message)
     }
 
     fn message(&self) -> Result<Message, String> {

@@ -89,7 +89,7 @@ mod tests {
 
     fn rows(names: &[(&str, &str)]) -> Vec<Row> {
         let row =
-            |&(topic, key)| Columns { topic, key: Some(key), ..Columns::default() }.into_row(0);
+            |&(topic, key)| Columns { topic, key: Some(key), ..Columns::default() }.into_row(0, 0);
         names.iter().map(row).collect()
     }
 

@@ -14,7 +14,6 @@ use millpond_client::internal::{reopened_by_caller, withdraw};
 use millpond_client::{
     Client, Error, ErrorClass, ErrorCode, Message, Producer, Receipt, SendReceipt,
 };
-use millpond_parse::duration;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -180,11 +179,8 @@ impl Topic {
         };
         let producer =
             timeout_at(deadline, Box::pin(builder.open())).await.unwrap_or(Err(TIMEOUT))?;
-        if !std::mem::replace(&mut self.has_logged_start, true)
-            && let Ok(Ok(details)) =
-                timeout_at(deadline, Box::pin(client.topic_details(&self.name))).await
-        {
-            log_window(&self.name, details.rules.idempotency_window_or_default_ms());
+        if !std::mem::replace(&mut self.has_logged_start, true) {
+            tracing::info!(topic = self.name, "publishing to the topic");
         }
         Ok(self.producer.insert(producer).clone())
     }
@@ -309,16 +305,6 @@ async fn held_back(producer: &Producer) {
     }
 }
 
-fn log_window(topic: &str, window_ms: u64) {
-    let advice = match window_ms < RECOMMENDED_WINDOW_MS {
-        true => "; an idempotency window of 1d would prevent duplicates after a longer outage",
-        false => "",
-    };
-    let idempotency_window = duration::format_exact(window_ms);
-    tracing::info!(topic, idempotency_window, "publishing to the topic{advice}");
-}
-
-const RECOMMENDED_WINDOW_MS: u64 = 24 * 3_600_000;
 const TIMEOUT: Error = Error::Timeout { what: "waiting for the broker" };
 
 #[cfg(test)]

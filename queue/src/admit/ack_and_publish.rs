@@ -54,7 +54,7 @@ impl Queue {
             [acked, original].contains(&Some((sub.topic, Offset(offset))))
                 || finishing.contains(&(sub.id, Offset(offset)))
         };
-        let resends = ack.map_or(Resends::BySendId, |_| Resends::Known);
+        let resends = ack.map_or(Resends::BySendId, |_| Resends::ByLease);
         let mut outputs = Vec::with_capacity(topics.len());
         let mut rest = messages;
         for &(id, count) in topics {
@@ -109,9 +109,9 @@ impl Queue {
             let awaited = &mut sub.dispatch.awaited_room;
             awaited.take_if(|it| outputs.iter().any(|output| output.topic == it.topic));
         }
-        for (publish, _) in publishes_of(outputs, messages) {
+        for (publish, check) in publishes_of(outputs, messages) {
             self.admit(publish);
-            self.expect_replacements(&publish);
+            self.expect_replacements(&publish, check);
         }
         Ok(())
     }

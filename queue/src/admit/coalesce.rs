@@ -2,15 +2,18 @@
 //!
 //! A repeat is dropped, so it needs a run that starts after its admission in every subscription that would have got it.
 //! Only admission can promise that, because a delivery may leave before its lease is logged. From `Level::Tasks` on, that
-//! run must also be due when the repeat is, and cover its demands. Unless all that is certain, the message is stored.
+//! run must also be due when the repeat is, and cover its demands. From `Level::Holds` on, it must have the repeat's content.
+//! Unless all that is certain, the message is stored.
 //! A debounced message is always stored, and `apply/publish/coalesce.rs` decides what it replaces.
+
+use std::collections::BTreeSet;
 
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::{PublishRecord, views};
+use crate::record::{KeyCheck, PublishRecord, views};
 use crate::rules::messages::demands::{Demands, NO_STRETCH};
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
@@ -25,7 +28,8 @@ pub(super) enum Position {
 }
 
 impl Queue {
-    /// Returns the offset of the waiting message of which `message` is a repeat by its coalesce key.
+    /// Returns the offset of the waiting message of which `message` is a repeat by its coalesce key. `batch_keys` has the
+    /// coalesce keys of the messages before it in its batch that are no repeats.
     ///
     /// # Errors
     /// Fails if it has such a key and the feature level is too low.
@@ -34,6 +38,7 @@ impl Queue {
         topic: &Topic,
         message: &MessageView<'_>,
         position: Position,
+        batch_keys: &BTreeSet<&[u8]>,
         now: Timestamp,
     ) -> Result<Option<u64>, WireError> {
         let Some(coalescing) = message.coalescing() else {
@@ -50,18 +55,33 @@ impl Queue {
         let claim = claim.filter(|claim| claim.expires_at > now);
         let offset = claim.map(|claim| claim.offset);
         let offset = offset.filter(|offset| self.will_run_for(topic, *offset, message, now));
+        // A message that is not applied yet may replace the claimant with other content. `apply` then compares with that one.
+        let has_content = |offset: &u64| {
+            !batch_keys.contains(coalescing.key)
+                && !topic.claims.admitted_keys.contains(&topic.claims.digest(coalescing.key))
+                && topic.version_of(message).is_served_by(topic.stored_version(*offset))
+        };
+        let offset = offset.filter(|offset| !self.has_level(Level::Holds) || has_content(offset));
         Ok(offset.filter(|offset| {
             !self.has_level(Level::Tasks) || self.is_covered(topic, *offset, message, position, now)
         }))
     }
 
-    /// Notes a publish that may replace messages, so that dispatch starts none of them before it is applied.
-    pub(super) fn expect_replacements(&mut self, publish: &PublishRecord<'_>) {
-        let mut coalescing = views(publish.messages).filter_map(|message| message.coalescing());
-        if coalescing.any(|it| it.debounce_max_ms.is_some())
-            && let Some(topic) = self.topics.get_mut(&publish.topic)
-        {
-            topic.claims.is_debounce_admitted = true;
+    /// Notes a publish that may replace messages, so that none of them starts or gets a repeat before it is applied.
+    pub(super) fn expect_replacements(&mut self, publish: &PublishRecord<'_>, check: &KeyCheck) {
+        let Some(topic) = self.topics.get_mut(&publish.topic) else {
+            return;
+        };
+        let claims = &mut topic.claims;
+        for (index, message) in (0..).zip(views(publish.messages)) {
+            if let Some(coalescing) = message.coalescing()
+                && check.repeats.binary_search_by_key(&index, |(at, _)| *at).is_err()
+            {
+                claims.is_replacement_admitted |=
+                    coalescing.debounce_max_ms.is_some() || message.full_delay_ms() > 0;
+                let digest = claims.digest(coalescing.key);
+                claims.admitted_keys.insert(digest);
+            }
         }
     }
 

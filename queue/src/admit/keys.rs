@@ -18,8 +18,10 @@ use crate::state::topic::claims::Claim;
 /// How the messages of a request are recognized if that is sent again.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Resends {
-    /// By their sequences, or by the lease of their ack. A send ID is ignored, because it was copied from another message.
-    Known,
+    /// By the lease of their ack. A send ID is ignored, because it was copied from another message.
+    ByLease,
+    /// By their sequences. A relay that restarts has a new producer, so a send ID counts if it names an outbox row.
+    BySequence,
     BySendId,
 }
 
@@ -51,7 +53,7 @@ impl Queue {
             let unseen = (0..).zip(views(publish.messages));
             let unseen = unseen.filter(move |(_, message)| message.sequence() > last);
             let resends = match publish.has_producer() {
-                true => Resends::Known,
+                true => Resends::BySequence,
                 false => Resends::BySendId,
             };
             check = self.find_claims(topic, unseen.clone(), resends, now, |claim, _| {
@@ -64,7 +66,7 @@ impl Queue {
             }
         }
         self.admit(publish);
-        self.expect_replacements(&publish);
+        self.expect_replacements(&publish, &check);
         Ok(Record::Keyed(Box::new(KeyedPublish { publish, check })))
     }
 
@@ -144,22 +146,27 @@ impl Queue {
     ) -> Result<KeyCheck, WireError> {
         let mut repeats = Vec::new();
         let mut ordering_keys = BTreeSet::new();
+        let mut coalesce_keys = BTreeSet::new();
         for (index, message) in messages {
             let position =
                 match topic.admitted.messages > 0 || ordering_keys.contains(message.key()) {
                     true => Position::Unknown,
                     false => Position::Next,
                 };
-            let waiting = self.coalesces_into(topic, &message, position, now)?;
+            let waiting = self.coalesces_into(topic, &message, position, &coalesce_keys, now)?;
             let claim = message.idempotency_key().and_then(|key| topic.claim_on(key.bytes));
             let claim = claim.filter(|claim| holds(*claim, &message));
             let sent = match resends {
-                Resends::Known => None,
+                Resends::ByLease => None,
+                Resends::BySequence => topic.claims.stored_by_row(&message),
                 Resends::BySendId => topic.stored_by_send(&message, now),
             };
             let claimant = sent.or(claim.map(|claim| claim.offset)).or(waiting);
-            if claimant.is_none() && topic.coalesced.has_stretches() {
-                ordering_keys.insert(message.key());
+            if claimant.is_none() {
+                coalesce_keys.extend(message.coalescing().map(|it| it.key));
+                if topic.coalesced.has_stretches() {
+                    ordering_keys.insert(message.key());
+                }
             }
             repeats.extend(claimant.map(|offset| (index, Offset(offset))));
         }

@@ -32,6 +32,10 @@ pub async fn send(user: &mut User) -> Result<bool> {
             let times = json!({"debounce_ms": DEBOUNCE_S * 1_000, "debounce_max_ms": DEBOUNCE_MAX_S * 1_000});
             merge(&mut message, times);
         }
+        if let Some(at) = own.filter(|_| !is_debounced && user.dice.coin()) {
+            message["payload"] = user.book.message(at)["payload"].clone();
+        }
+        let payload = message["payload"].clone();
         let book = &user.book;
         let now_s = user.api.now_s;
         let earlier = (0..book.end()).rfind(|at| book.message(*at)["coalesce_key"] == key);
@@ -65,8 +69,9 @@ pub async fn send(user: &mut User) -> Result<bool> {
                 "a debounced message leaves the one before it: {offset}"
             );
         } else {
+            let is_equal = untouched.is_some_and(|at| user.book.message(at)["payload"] == payload);
             ensure!(
-                !is_stored || untouched.is_none() || may_expire || user.webhook.is_some(),
+                !is_stored || !is_equal || may_expire || user.webhook.is_some(),
                 "a message is stored although one with its coalesce key has not started: {offset}"
             );
         }

@@ -185,10 +185,13 @@ impl Database {
                 tracing::info!(error, "the database connection has ended");
             }
         });
+        let (host, port) = url::endpoint(config);
+        let name = config.get_dbname().or(config.get_user()).unwrap_or_default();
         Ok(Connection {
             client,
             driver,
             address: address.to_owned(),
+            database: format!("{host}:{port}/{name}"),
             timeout: Duration::MAX,
             warned: Once::new(),
         })
@@ -266,6 +269,8 @@ pub struct Connection {
     client: Client,
     driver: JoinHandle<()>,
     address: String,
+    /// The host, the port and the name of the database, as the URL has them.
+    pub database: String,
     timeout: Duration,
     warned: Once,
 }

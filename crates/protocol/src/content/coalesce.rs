@@ -29,9 +29,10 @@ pub struct Coalescing<'a> {
 impl MessageBuilder {
     /// Sets a coalesce key of 1 to 200 bytes, with which many sends lead to one run.
     ///
-    /// Every send is followed by a run that starts after it, and runs of one key do not overlap. If a waiting message has
-    /// the send's due time, time to live, priority, attempts and place, the send is not stored: its receipt has that
-    /// message's offset, and `duplicate` set. The message may also have an idempotency key, but no unique key.
+    /// Every send is followed by a run that starts after it, and runs of one key do not overlap. A message with another
+    /// payload replaces the waiting one, and takes its place in line. One that is equal and asks for no more is not stored:
+    /// its receipt has the waiting message's offset, and `duplicate` set. The message may also have an idempotency key, but
+    /// no unique key.
     ///
     /// ```
     /// # use millpond_protocol::Message;

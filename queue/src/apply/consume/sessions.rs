@@ -94,7 +94,8 @@ impl Queue {
             topic.spent_scanned = 0;
             topic.claims.sweep = Default::default();
             topic.claims.next_at_start = topic.next;
-            topic.claims.is_debounce_admitted = false;
+            topic.claims.is_replacement_admitted = false;
+            topic.claims.admitted_keys.clear();
             if !topic.claims.rows.is_empty() {
                 self.scheduler.timers.arm(Timer::Claims(topic.id), at.timestamp);
             }

@@ -12,7 +12,7 @@
 //!
 //! A copy of a job, such as a resent dead letter, counts as having been sent when its original was.
 //! It merges only by rule 4. A replayed job is not replaced before it has run again, even if it is
-//! still delayed.
+//! still delayed. A job that is sent again after a purge replaces none that is newer.
 //!
 //! Dispatch does not know these rules, and may propose a lease that they refuse. Deliveries are
 //! therefore sent only after their lease records have been applied. Each operation reads a bounded
@@ -324,6 +324,7 @@ impl Queue {
             let other = sub.siblings.get(*old);
             sub.leases.get(*old).is_none()
                 && sub.siblings.rank(job.key, *old) < rank
+                && !topic.is_outdated_by(new, *old)
                 && other.is_some_and(|it| {
                     it.has_started || is_served(it) || TaskBug::UntriedCopyReplaced.is_injected()
                 })

@@ -181,7 +181,7 @@ impl Queue {
         false
     }
 
-    /// Advances the batch's producer, if it has one, so that a resend gets the same response.
+    /// Advances the batch's producer, if it has one, and notes its outbox rows, so that a resend gets the same response.
     fn remember_placed(
         &mut self,
         at: RecordMeta,
@@ -190,6 +190,13 @@ impl Queue {
     ) {
         if !publish.has_producer() {
             return;
+        }
+        if self.has_level(Level::Holds)
+            && let Some(topic) = self.topics.get_mut(&publish.topic)
+        {
+            for one in placed {
+                topic.claims.note_row(&one.message, one.offset);
+            }
         }
         self.dirty.mark(dirty::producer(publish.producer));
         self.producers.update(publish.producer, at.timestamp, |producer| {
@@ -228,6 +235,7 @@ impl Queue {
             return unknown_topic();
         };
         topic.claims.rows.clear();
+        topic.claims.outbox.clear();
         self.scheduler.timers.drop(Timer::Claims(id));
         Applied::Done
     }

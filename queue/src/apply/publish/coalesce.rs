@@ -2,7 +2,8 @@
 //!
 //! A debounce replaces only a message that is not due yet, and does so for the whole topic. From
 //! `Level::Tasks` on, the new message must also cover the old one's `Demands`, and each
-//! subscription merges the jobs that are due (`consume/siblings.rs`).
+//! subscription merges the jobs that are due (`consume/siblings.rs`). From `Level::Holds` on, a
+//! delayed message replaces one with other content that is due at the same time, as a debounce does.
 
 use std::collections::BTreeMap;
 
@@ -88,6 +89,12 @@ impl<'a> RecentClaims<'a> {
         if self.level < Level::Tasks {
             return Some(offset);
         }
+        if self.level >= Level::Holds {
+            let job = earlier.map(|it| topic.version_of(it)).or(topic.stored_version(offset));
+            if !topic.version_of(message).is_served_by(job) {
+                return None;
+            }
+        }
         let (job, send) = self.demands(topic, offset, earlier, message)?;
         let is_covered = match topic.subscriptions.is_empty() {
             true => job.cover(&send, None, offset),
@@ -159,7 +166,8 @@ impl Queue {
             let old = newer.terms.previous?;
             let is_due = |at| topic.is_unhandled(at) && !topic.delays.contains(at);
             let is_covered = newer.cover(&Demands::of_stored(topic, old)?, None, old);
-            (is_covered && is_due(old) && is_due(new)).then_some(old)
+            (is_covered && is_due(old) && is_due(new) && !topic.is_outdated_by(new, old))
+                .then_some(old)
         });
         if let Some(old) = covered {
             self.replace_in_topic(id, old, new, self.last);
@@ -168,7 +176,8 @@ impl Queue {
 
     /// Claims the coalesce keys of the messages that a batch has just appended from `base` on.
     pub(super) fn claim_coalesce_keys(&mut self, id: TopicId, base: u64, placed: &[Placed<'_>]) {
-        let keeps_terms = self.has_level(Level::Tasks);
+        let level = self.rule_level();
+        let keeps_terms = level >= Level::Tasks;
         for one in placed {
             if one.is_repeat {
                 self.postpone_for(id, one);
@@ -183,7 +192,7 @@ impl Queue {
                 return;
             };
             if keeps_terms {
-                topic.note_terms(one.offset, &one.message, self.last);
+                topic.note_terms(one.offset, &one.message, self.last, level);
             }
             let Some(coalescing) = one.message.coalescing() else {
                 continue;
@@ -197,7 +206,10 @@ impl Queue {
             }
             let deadline = match coalescing.debounce_max_ms {
                 Some(max_ms) => self.debounce(id, base, one, coalescing.key, max_ms),
-                None => self.last.plus_ms(one.message.full_delay_ms()),
+                None => {
+                    self.replace_delayed(id, one);
+                    self.last.plus_ms(one.message.full_delay_ms())
+                }
             };
             if let Some(topic) = self.topics.get_mut(&id) {
                 let overtime_ms = topic.rules.unique_max_or_default_ms();
@@ -220,6 +232,35 @@ impl Queue {
             && topic.delays.get(repeat.offset).is_some_and(|due| (self.last..wanted).contains(&due))
         {
             self.move_delay(id, repeat.offset, wanted);
+        }
+    }
+
+    /// Lets `new` replace the delayed job before it, if it would be that job's repeat but for its content. Their due times
+    /// differ slightly, so both would run otherwise, and the older one perhaps last.
+    fn replace_delayed(&mut self, id: TopicId, new: &Placed<'_>) {
+        let now = self.last;
+        let found = self.topics.get(&id).and_then(|topic| {
+            let send = Demands::of_stored(topic, new.offset)?;
+            let old = send.terms.previous?;
+            let job = Demands::of_stored(topic, old)?;
+            let due = topic.delays.get(old).filter(|due| *due > now)?;
+            let is_replaced = !send.terms.version?.is_served_by(job.terms.version)
+                && job.are_due_with(&send, now)
+                && self.subscriptions_of(topic).all(Subscription::is_queue)
+                && self.may_replace(topic, old, new);
+            is_replaced.then_some((old, job.terms.due, due))
+        });
+        let Some((old, first_due, due)) = found else {
+            return;
+        };
+        let wanted = now.plus_ms(new.message.full_delay_ms());
+        self.replace_in_topic(id, old, new.offset, due.max(wanted));
+        if wanted < due {
+            self.move_delay(id, new.offset, due);
+        }
+        // Later sends are compared with the first, so that a steady stream of them cannot postpone the run for ever.
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.coalesced.set_due(new.offset, first_due);
         }
     }
 
@@ -273,7 +314,7 @@ impl Queue {
         let both = Demands::of_stored(topic, offset).zip(Demands::of_stored(topic, new.offset));
         let covers = |sub: Option<&Subscription>| {
             both.is_none_or(|(old, new)| {
-                old.terms.origin == Origin::Debounced && new.cover(&old, sub, offset)
+                old.terms.origin == new.terms.origin && new.cover(&old, sub, offset)
             })
         };
         if topic.subscriptions.is_empty() {

@@ -479,9 +479,11 @@ impl Queue {
     pub(crate) fn release_reservation(&mut self, publish: &PublishRecord<'_>) {
         if let Some(topic) = self.topics.get_mut(&publish.topic) {
             topic.admitted -= reservation(publish);
-            if topic.admitted.messages == 0
-                && std::mem::take(&mut topic.claims.is_debounce_admitted)
-            {
+            if topic.admitted.messages > 0 {
+                return;
+            }
+            topic.claims.admitted_keys.clear();
+            if std::mem::take(&mut topic.claims.is_replacement_admitted) {
                 // Dispatch may have passed over messages that became due meanwhile.
                 self.wake_topic(publish.topic);
             }

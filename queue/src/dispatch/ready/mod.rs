@@ -166,8 +166,8 @@ impl Queue {
         };
         // Redriven messages, which do not expire, are never in `ready_set`, so the whole expired prefix can be skipped.
         sub.dispatch.ready_from = sub.dispatch.ready_from.max(age_end).max(first);
-        // A debounced message that is being logged replaces one that was not due at its timestamp, which must not start.
-        let matured_by = match topic.claims.is_debounce_admitted {
+        // A message that is being logged may replace one that was not due at its timestamp, which must not start.
+        let matured_by = match topic.claims.is_replacement_admitted {
             true => now.min(self.last),
             false => now,
         };

@@ -89,6 +89,7 @@ impl Subscription {
             && self.is_due(new, topic, now)
             && !self.has_expired(new, topic, now)
             && covers()
+            && !topic.is_outdated_by(new, old)
             && !self.has_replayed_between(old, new, topic)
     }
 

@@ -9,6 +9,8 @@ use millpond_protocol::{MessageView, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::Topic;
+use super::version::Version;
+use crate::level::Level;
 use crate::record::priority_of;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::offsets::table::OffsetTable;
@@ -33,7 +35,7 @@ pub struct Terms {
     /// Two messages of an ordering key have the same number only if all between them have their coalesce key.
     pub stretch: u64,
     pub priority: u8,
-    /// The due time that its send has asked for.
+    /// The due time that its send has asked for, or that of the first in a series of sends for the same time.
     pub due: Timestamp,
     pub origin: Origin,
     /// The message that had the claim on the key before, apart from those that a debounce has replaced.
@@ -41,6 +43,9 @@ pub struct Terms {
     /// The time of the last send that was dropped as its repeat, or 0. Always 0 below `Level::Failures`.
     #[serde(skip)]
     pub repeated_at: Timestamp,
+    /// `None` if it was stored below `Level::Holds`, or only its coalesce key is known.
+    #[serde(skip)]
+    pub version: Option<Version>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,6 +108,7 @@ impl Coalesced {
             origin,
             previous: None,
             repeated_at: Timestamp(0),
+            version: None,
         };
         self.rows.insert(offset, terms);
     }
@@ -111,6 +117,10 @@ impl Coalesced {
         if let Some(terms) = self.get(offset).filter(|it| it.previous != previous) {
             self.rows.insert(offset, Terms { previous, ..terms });
         }
+    }
+
+    pub fn set_due(&mut self, offset: u64, due: Timestamp) {
+        self.rows.table.edit(offset, |it| it.due = due);
     }
 
     pub fn note_repeat(&mut self, offset: u64, now: Timestamp) {
@@ -203,11 +213,18 @@ impl Coalesced {
 
 impl Topic {
     /// Notes an appended message. Call it for each, in order, while there are stretches.
-    pub fn note_terms(&mut self, offset: u64, message: &MessageView<'_>, now: Timestamp) {
+    pub fn note_terms(
+        &mut self,
+        offset: u64,
+        message: &MessageView<'_>,
+        now: Timestamp,
+        level: Level,
+    ) {
         let terms = self.terms_of(offset, message, now);
         self.end_stretch(message);
         if let Some(terms) = terms {
-            self.coalesced.rows.insert(offset, terms);
+            let version = (level >= Level::Holds).then(|| self.version_of(message));
+            self.coalesced.rows.insert(offset, Terms { version, ..terms });
             if let Some(key) = terms.ordering_key {
                 self.coalesced.tails.insert(key, offset);
             }
@@ -255,6 +272,7 @@ impl Topic {
             },
             previous: None,
             repeated_at: Timestamp(0),
+            version: None,
         })
     }
 
@@ -317,14 +335,17 @@ pub(in crate::state) fn offset_of(entry: u128) -> u64 {
     entry as u64 & OFFSET_MAX
 }
 
-/// The fields in postcard, followed by the time of the last repeat if there was one.
+/// The fields in postcard, then the time of the last repeat and the version. Empty ones at the end are left out.
 impl Row for Terms {
     const PARTITION_ROWS: usize = 512;
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.value(self);
-        if self.repeated_at > Timestamp(0) {
+        if self.repeated_at > Timestamp(0) || self.version.is_some() {
             out.fixed(self.repeated_at.0);
+        }
+        if let Some(version) = &self.version {
+            out.value(version);
         }
     }
 
@@ -332,6 +353,9 @@ impl Row for Terms {
         let mut terms: Self = input.value()?;
         if !input.0.is_empty() {
             terms.repeated_at = Timestamp(input.fixed()?);
+        }
+        if !input.0.is_empty() {
+            terms.version = Some(input.value()?);
         }
         Some(terms)
     }

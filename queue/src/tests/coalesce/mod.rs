@@ -1,5 +1,6 @@
 //! Coalesce keys: messages that are unique until they start, and debounced ones.
 
+mod content;
 mod copies;
 mod promises;
 mod siblings;

@@ -4,6 +4,7 @@ mod ack_and_publish;
 mod claims;
 mod ids;
 mod limits;
+mod outbox_rows;
 mod publish;
 mod schedules;
 mod send_ids;

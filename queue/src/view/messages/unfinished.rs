@@ -15,6 +15,8 @@ pub struct UnfinishedMessage {
     pub expires_at: Option<Timestamp>,
     /// The end of its claim on its idempotency key or unique key, unless a later message has taken the key.
     pub claim_ends_at: Option<Timestamp>,
+    /// If it has a coalesce key, the offset at which it was first sent.
+    pub sent_as: Option<u64>,
     /// Whether a subscription that does not await it would receive a copy.
     pub is_finished_elsewhere: bool,
 }
@@ -57,6 +59,10 @@ impl Queue {
             claim_ends_at: claim
                 .filter(|claim| claim.offset == offset)
                 .map(|claim| claim.expires_at),
+            sent_as: body.coalescing().map(|_| {
+                let sent_as = topic.coalesced.lineage(offset).map_or(offset, |it| it.sent_as);
+                body.returned_from().unwrap_or(sent_as)
+            }),
             is_finished_elsewhere: others.iter().any(|sub| sub.wants(body)),
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use millpond_protocol::coalesce::{COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER};
-use millpond_protocol::message::IDEMPOTENCY_KEY_HEADER;
+use millpond_protocol::message::{IDEMPOTENCY_KEY_HEADER, SEND_ID_HEADER};
 use millpond_protocol::{ErrorCode, MessageView, WireError};
 
 use super::{Call, Outcome, SUBSCRIPTION};
@@ -105,7 +105,8 @@ impl Call<'_> {
             .headers()
             .flatten()
             .filter(|(name, _)| {
-                ![IDEMPOTENCY_KEY_HEADER, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER].contains(name)
+                ![IDEMPOTENCY_KEY_HEADER, SEND_ID_HEADER, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER]
+                    .contains(name)
             })
             .filter_map(|(name, value)| Attribute::from_header(name, value));
         let attributes = attributes.filter(|attribute| selection.has_custom(attribute.name));

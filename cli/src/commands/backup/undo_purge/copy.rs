@@ -61,6 +61,10 @@ impl Copier {
         // A debounced copy would replace a newer job. Its delay has what is left of the debounce.
         let is_kept = |name: &str| !is_broker_header(name) && name != DEBOUNCE_MAX_HEADER;
         message.headers.retain(|(name, _)| is_kept(name));
+        let message = match state.sent_as {
+            Some(offset) => message.returned_from(offset),
+            None => message.without_send_id(),
+        };
         // The copy must not be a repeat of its own original, nor of another copy. An idempotency key's claim outlasts the
         // purge, and goes on refusing other sends.
         let is_unique = message.idempotency_key().is_some_and(|key| key.is_unique);

@@ -10,13 +10,16 @@
 //! such a key begins with that time too, so new rows share the last few pages however many claims there are.
 
 mod coalesce;
+mod outbox_rows;
 mod sends;
 
+use std::collections::BTreeSet;
 use std::hash::Hasher;
 
 use millpond_protocol::{Offset, Timestamp};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
+use self::outbox_rows::OutboxRows;
 use super::Topic;
 use crate::level::Level;
 use crate::state::pins::Pins;
@@ -34,13 +37,16 @@ const HASH_BITS: u32 = 80;
 #[derive(Debug)]
 pub struct Claims {
     pub(crate) rows: Table<u128, Claim>,
+    pub(crate) outbox: OutboxRows,
     /// Publishers do not know the salt, so they cannot choose keys with the same digest.
     salt: (u64, u64),
     pub sweep: Sweep,
     /// Volatile: the topic's next offset at the last start. A lease of an earlier message may have been lost.
     pub next_at_start: u64,
-    /// Volatile: a publish that is admitted and not applied yet may have a debounced message.
-    pub is_debounce_admitted: bool,
+    /// Volatile: a publish that is admitted and not applied yet may replace a delayed message.
+    pub is_replacement_admitted: bool,
+    /// Volatile: the digests of the coalesce keys with which such publishes may store a message.
+    pub admitted_keys: BTreeSet<u128>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -69,14 +75,16 @@ pub struct Sweep {
 }
 
 impl Claims {
-    /// Creates the owner's table 7.
+    /// Creates the owner's tables 7, and 33 to 35.
     pub fn new(owner: Owner, salt: (u64, u64), store: &Store) -> Self {
         Self {
             rows: Table::new(TableId(owner, 7), store),
+            outbox: OutboxRows::new(owner, store),
             salt,
             sweep: Sweep::default(),
             next_at_start: 0,
-            is_debounce_admitted: false,
+            is_replacement_admitted: false,
+            admitted_keys: BTreeSet::new(),
         }
     }
 

@@ -5,7 +5,10 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use millpond_protocol::call::{Edit, EditAction, EditResult, MessageQuery, PartFilter};
+use millpond_protocol::call::{
+    Edit, EditAction, EditResult, MessageOutcome, MessageQuery, PartFilter, PurgeFinished,
+};
+use millpond_protocol::control::DeadFilter;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{ErrorCode, WireError};
@@ -45,7 +48,7 @@ impl Client {
 
 /// Refers to one job of the task `T`. Dropping it, or one of its futures, does not cancel the job.
 ///
-/// Its methods need the token's right to `read` the queue, and a cancel also `admin`. They fail with
+/// Its methods need the token's right to `read` the queue, and a cancel or a removal also `admin`. They fail with
 /// [`Error::Version`] if the client is connected over HTTP.
 pub struct JobHandle<T> {
     client: Client,
@@ -189,6 +192,38 @@ impl<T: Task> JobHandle<T> {
     /// The same as [`cancel`](Self::cancel).
     pub async fn cancel_even_if_running(&self) -> Result<bool, JobError> {
         self.cancel_with(Edit::cancel_running()).await
+    }
+
+    /// Removes a finished job for good, with its arguments, result and errors. Returns false if it is unfinished, or if
+    /// nothing is left of it.
+    ///
+    /// # Errors
+    /// `Unknown` if there is no such job.
+    pub async fn remove(&self) -> Result<bool, JobError> {
+        let found = self.look().await?;
+        if found.summary.state == JobPhase::Unknown {
+            return Err(error_of(found.summary));
+        }
+        let is_removable = found.summary.is_finished && found.has_subscription;
+        let Some(offset) = found.offset.filter(|_| is_removable) else {
+            return Ok(false);
+        };
+        let client = &self.client;
+        let explanation = client.explain(T::QUEUE, SUBSCRIPTION, offset).await?;
+        let mut removed = 0;
+        if let Some(letter) = explanation.dead_letter {
+            let filter = DeadFilter { offsets: vec![letter], ..DeadFilter::default() };
+            removed += client.purge_dead_letters(T::QUEUE, SUBSCRIPTION, filter).await?;
+        }
+        let outcome = match explanation.outcome {
+            _ if explanation.dead_letter.is_some() => MessageOutcome::Dead,
+            None | Some(MessageOutcome::Purged | MessageOutcome::Dropped) => return Ok(false),
+            Some(outcome) => outcome,
+        };
+        let mut erasure = PurgeFinished::new(T::QUEUE, SUBSCRIPTION, &[outcome]);
+        erasure.offset = Some(offset);
+        removed += client.purge_finished(&erasure).await?.count;
+        Ok(removed > 0)
     }
 
     async fn cancel_with(&self, edit: Edit) -> Result<bool, JobError> {

@@ -34,6 +34,25 @@ async fn a_stored_id_or_key_finds_only_a_job_of_its_own_task() {
 }
 
 #[tokio::test]
+async fn a_handle_removes_a_finished_job_and_leaves_an_unfinished_one() {
+    let (_broker, client) = start().await;
+    let _worker = work(&client, Tasks::new(()).handle(add)).await;
+    let succeeded = client.send(&Add { a: 2, b: 3 }).await.unwrap();
+    let waiting = client.send(&Add { a: 1, b: 1 }).delay(HOUR).await.unwrap();
+    assert_eq!(succeeded.result(TIMEOUT).await, Ok(5));
+    assert_eq!(waiting.remove().await, Ok(false));
+    assert_eq!(state(&waiting).await, JobPhase::Delayed);
+    let action = millpond_client::EditAction::DeadLetter;
+    client.edit_messages("tasks", Some("run"), action, &[Offset(1)]).await.unwrap();
+    for job in [succeeded, waiting] {
+        assert_eq!(job.remove().await, Ok(true));
+        assert_eq!(state(&job).await, JobPhase::Forgotten);
+        assert_eq!(job.remove().await, Ok(false));
+    }
+    assert_eq!(client.subscription("tasks", "run").await.unwrap().dead, 0);
+}
+
+#[tokio::test]
 async fn a_wait_times_out_with_the_jobs_state_and_may_be_repeated() {
     let (_broker, client) = start().await;
     let job = client.send(&Add { a: 1, b: 1 }).await.unwrap();

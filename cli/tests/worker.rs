@@ -116,8 +116,13 @@ fn each_failed_attempt_is_printed_with_its_retry_time_or_death() {
     let worked = run(worker(&broker, "-n 2", "printf oops >&2; exit 3"));
     let lines: Vec<_> = worked.err.lines().collect();
     assert_eq!((worked.code, lines.len()), (0, 5), "{worked:?}");
-    assert!(lines[1].starts_with("offset 0, attempt 1 failed with exit code 3; retry in "));
-    assert_eq!(lines[3], "offset 0, attempt 2 failed with exit code 3; dead (max_attempts)");
+    let (id, retry) = lines[1].split_once(", ").unwrap();
+    assert!(id.starts_with("ID "), "{worked:?}");
+    assert!(retry.starts_with("offset 0, attempt 1 failed with exit code 3; retry in "));
+    assert_eq!(
+        lines[3],
+        format!("{id}, offset 0, attempt 2 failed with exit code 3; dead (max_attempts)")
+    );
     assert!(lines[4].starts_with("0 succeeded, 2 failed, 1 dead in "), "{worked:?}");
 }
 

@@ -4,9 +4,9 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
-use millpond_protocol::Message;
 use millpond_protocol::control::LostReason;
 use millpond_protocol::group::GroupMessage;
+use millpond_protocol::{Message, Offset};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
@@ -62,6 +62,11 @@ impl JobSource {
     fn client(&self) -> Result<Client, Error> {
         let inner = self.client.upgrade().ok_or(Error::Closed)?;
         Ok(Client::from_inner(inner))
+    }
+
+    /// Asks the broker for the ID of a message.
+    pub async fn message_id(&self, offset: Offset) -> Result<String, Error> {
+        self.client()?.message_id(&self.topic, offset).await
     }
 
     /// Asks the broker for the subscription's limit of attempts.

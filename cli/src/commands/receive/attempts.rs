@@ -16,6 +16,8 @@ use crate::values::{duration, timestamp};
 /// One failed attempt, and what happens to its message.
 #[derive(Clone, Debug)]
 pub struct FailedAttempt {
+    /// The message's ID, which its dead letter keeps, unlike its offset. `None` if the broker did not report it.
+    pub id: Option<String>,
     pub offset: u64,
     pub attempt: u32,
     /// `None` if the command exceeded the processing timeout.
@@ -43,6 +45,9 @@ pub enum Disposition {
 
 impl fmt::Display for FailedAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(id) = &self.id {
+            write!(f, "ID {id}, ")?;
+        }
         write!(f, "offset {}, attempt {} failed", self.offset, self.attempt)?;
         match self.exit {
             Some(exit) => write!(f, " with {exit}; ")?,
@@ -76,6 +81,7 @@ impl FailedAttempt {
             Disposition::Unknown => ("unknown", None, None),
         };
         json!({"failed_attempt": {
+            "id": self.id,
             "offset": self.offset,
             "attempt": self.attempt,
             "exit_code": exit_code,

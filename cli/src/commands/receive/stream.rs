@@ -149,7 +149,14 @@ async fn execute(
                     let attempt = 1;
                     let exit = Some(exit);
                     let disposition = Disposition::Uncommitted;
-                    log.failed(&FailedAttempt { offset, attempt, exit, reason, disposition });
+                    log.failed(&FailedAttempt {
+                        id: None,
+                        offset,
+                        attempt,
+                        exit,
+                        reason,
+                        disposition,
+                    });
                     return Err(Failure::Command { offset, reason: shown });
                 }
             }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use millpond_client::{Client, Delivery, LostReason, Nack, Reject, SubscriptionConfig};
+use millpond_client::{
+    Client, Delivery, Explanation, LostReason, Nack, Reject, SubscriptionConfig,
+};
 use millpond_protocol::Offset;
 use millpond_protocol::control::MessageState;
 use tokio::sync::watch;
@@ -255,8 +257,11 @@ impl Worker<'_> {
     ) -> Result<(), Failure> {
         let offset = delivery.offset().0;
         let attempt = delivery.attempt();
-        let failed = |exit, reason, disposition| {
-            self.log.failed(&FailedAttempt { offset, attempt, exit, reason, disposition });
+        let failed = |exit, reason, status: Option<Explanation>| {
+            let disposition =
+                status.as_ref().map_or(Disposition::Unknown, |it| disposition(it, attempt));
+            let id = status.and_then(|it| it.id);
+            self.log.failed(&FailedAttempt { id, offset, attempt, exit, reason, disposition });
         };
         let receipt = match ended {
             CommandOutcome::Success => {
@@ -271,11 +276,11 @@ impl Worker<'_> {
                     false => delivery.nack(Nack::new(text).code(code)),
                 };
                 let settled = self.args.await_settlement(receipt, is_last).await;
-                let disposition = match settled {
-                    Ok(()) => self.disposition(offset, attempt).await,
-                    Err(_) => Disposition::Unknown,
+                let status = match settled {
+                    Ok(()) => self.explain(offset).await,
+                    Err(_) => None,
                 };
-                failed(Some(exit), reason, disposition);
+                failed(Some(exit), reason, status);
                 return settled;
             }
             CommandOutcome::Failure { .. } | CommandOutcome::Stopped(StopReason::Shutdown) => {
@@ -291,11 +296,7 @@ impl Worker<'_> {
                     warn(
                         "exceeded the subscription's processing timeout, which counts as a failed attempt",
                     );
-                    failed(
-                        None,
-                        "processing timeout".to_owned(),
-                        self.disposition(offset, attempt).await,
-                    );
+                    failed(None, "processing timeout".to_owned(), self.explain(offset).await);
                 } else {
                     warn("lost its lease");
                     self.log.interrupted();
@@ -307,26 +308,11 @@ impl Worker<'_> {
     }
 
     /// Asks the broker for the state of a message that just failed.
-    async fn disposition(&self, offset: u64, attempt: u32) -> Disposition {
+    async fn explain(&self, offset: u64) -> Option<Explanation> {
         let topic = &self.args.topic;
         let subscription = &self.args.subscription;
         let status = self.client.explain(topic, subscription, Offset(offset));
-        let Ok(Ok(status)) = timeout(STATUS_WAIT, status).await else {
-            return Disposition::Unknown;
-        };
-        match status.state {
-            Some(MessageState::Dead) => return Disposition::Dead(status.dead_reason),
-            Some(MessageState::Acked | MessageState::Gone) | None => return Disposition::Unknown,
-            Some(_) if status.failures < attempt => return Disposition::Uncounted,
-            Some(_) => {}
-        }
-        let Some(failed_at) = status.history.last().map(|failure| failure.at) else {
-            return Disposition::Unknown;
-        };
-        // A message without a due time has been delivered again already.
-        let due = status.due.unwrap_or(failed_at);
-        let wait_ms = due.ms_since(failed_at);
-        Disposition::Retry { wait_ms, due }
+        timeout(STATUS_WAIT, status).await.ok()?.ok()
     }
 
     fn rejects(&self, exit: CommandExit) -> bool {
@@ -343,6 +329,23 @@ impl Worker<'_> {
     async fn shutdown(&self) {
         let _ = self.grace_over.subscribe().wait_for(|&over| over).await;
     }
+}
+
+/// Returns what happens to a message in this state after a failed attempt.
+fn disposition(status: &Explanation, attempt: u32) -> Disposition {
+    match status.state {
+        Some(MessageState::Dead) => return Disposition::Dead(status.dead_reason),
+        Some(MessageState::Acked | MessageState::Gone) | None => return Disposition::Unknown,
+        Some(_) if status.failures < attempt => return Disposition::Uncounted,
+        Some(_) => {}
+    }
+    let Some(failed_at) = status.history.last().map(|failure| failure.at) else {
+        return Disposition::Unknown;
+    };
+    // A message without a due time has been delivered again already.
+    let due = status.due.unwrap_or(failed_at);
+    let wait_ms = due.ms_since(failed_at);
+    Disposition::Retry { wait_ms, due }
 }
 
 /// How long a failed attempt's report waits for the retry time.

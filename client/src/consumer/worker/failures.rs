@@ -12,7 +12,7 @@ use crate::consumer::job::JobSource;
 use crate::consumer::outcome::{OUTAGE_CODE, Outcome};
 use crate::message::received::Received;
 
-/// How long the subscription's limit of attempts is remembered, and how long the broker may take to report it.
+/// How long the subscription's limit of attempts is remembered, and how long the broker may take to report it or an ID.
 const LIMIT_MEMORY: Duration = Duration::from_secs(30);
 const LIMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -26,13 +26,23 @@ impl FailureLog {
     pub async fn write(&self, source: &JobSource, message: &Received, outcome: &Outcome) {
         match outcome {
             Outcome::Reject(reject) if reject.code == KEEP_CODE => {}
-            Outcome::Reject(reject) => {
-                tracing::error!(error = reject.reason, "a handler rejected its message")
+            Outcome::Reject(reject) if tracing::enabled!(Level::ERROR) => {
+                let id = missing_id(source, message).await;
+                tracing::error!(
+                    id = id.as_deref(),
+                    error = reject.reason,
+                    "a handler rejected its message"
+                )
             }
             Outcome::Nack(nack) if tracing::enabled!(Level::ERROR) => {
                 match self.is_last_attempt(source, message, nack).await {
                     true => {
-                        tracing::error!(error = nack.reason, "a handler failed on its last attempt")
+                        let id = missing_id(source, message).await;
+                        tracing::error!(
+                            id = id.as_deref(),
+                            error = nack.reason,
+                            "a handler failed on its last attempt"
+                        )
                     }
                     false => tracing::warn!(error = nack.reason, "a handler failed"),
                 }
@@ -61,4 +71,12 @@ impl FailureLog {
         }
         known.and_then(|(_, limit)| limit)
     }
+}
+
+/// Returns the ID of a message that is about to die, unless its span has it. Its dead letter will have another offset.
+async fn missing_id(source: &JobSource, message: &Received) -> Option<String> {
+    if message.job_id().is_some() {
+        return None;
+    }
+    timeout(LIMIT_TIMEOUT, source.message_id(message.offset())).await.ok()?.ok()
 }

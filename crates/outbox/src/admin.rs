@@ -139,6 +139,14 @@ impl Admin {
         self.count(&self.failed_ids(), selection).await
     }
 
+    /// Returns the IDs of the rows that [`apply`](Self::apply) would change.
+    pub async fn ids(&self, selection: Selection<'_>) -> Result<Vec<i64>, Error> {
+        let sql = format!("SELECT id::int8 FROM ({}) AS failed", self.failed_ids());
+        let limit = selection.limit.map(i64::from);
+        let arguments = [(&selection.ids as _, Type::INT8_ARRAY), (&limit as _, Type::INT8)];
+        self.connection.query(&sql, &arguments, |row| row.try_get(0)).await
+    }
+
     /// Retries or discards failed rows. If the future is dropped early, nothing changes.
     pub async fn apply(&self, remedy: Remedy, selection: Selection<'_>) -> Result<Selected, Error> {
         row_security::check(&self.connection, &self.table, row_security::READ_AND_CHANGE).await?;

@@ -37,14 +37,17 @@ pub async fn run(remedy: Remedy, args: &FailedArgs, format: Format) -> Result<()
     let selected = if is_dry_run {
         admin.preview(selection).await?
     } else {
+        let counted;
         let mut confirmed = selection;
         if remedy == Remedy::Discard && args.confirm.asks(format) {
-            let count = admin.preview(selection).await?.count;
+            counted = admin.ids(selection).await?;
+            let count = counted.len() as i64;
             if count > 0 {
                 confirm::ask(&format!("Delete {} from {table} for good?", rows(count))).await?;
             }
             // More rows may fail while the user reads the question.
             confirmed.limit = u32::try_from(count).ok();
+            confirmed.ids = selection.ids.or(Some(&counted[..]));
         }
         admin.apply(remedy, confirmed).await?
     };

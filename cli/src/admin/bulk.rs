@@ -12,6 +12,7 @@ use millpond_queue::counted;
 use serde_json::{Value, json};
 
 use crate::admin::confirm::{self, ConfirmArgs};
+use crate::admin::selected;
 use crate::failure::Failure;
 use crate::output::progress;
 use crate::output::{self, Format};
@@ -39,7 +40,7 @@ impl Extent {
 }
 
 /// Runs a bulk action or its dry run, and prints the result. On a terminal, it asks before messages are lost, or lose their due
-/// times to one in the past.
+/// times to one in the past, and then changes only the messages that the question has counted.
 pub async fn run(
     client: &Client,
     job: &BulkEdit,
@@ -49,16 +50,25 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let action = job.edit.action;
     if extent == Extent::DryRun {
-        return print_count(&count(client, job, format).await?, action, format);
+        let count = count(client, job, format).await?;
+        selected::name_dead_letters(client, job, count.matched, format).await;
+        return print_count(&count, action, format);
     }
+    let mut job = job.clone();
+    let mut left_out = 0;
     let loses = matches!(action, EditAction::Cancel | EditAction::DeadLetter | EditAction::Purge);
     if (loses || due_warning(&job.edit).is_some()) && confirm.asks(format) {
-        let count = count(client, job, format).await?;
+        let count = count(client, &job, format).await?;
         if count.matched == 0 {
-            // A job would change whatever has come to match since the count, and no one has agreed to that.
             output::line(describe(action, 0).1 + &skipped(action, count.skipped))?;
             return fail_if_skipped(action, count.skipped);
         }
+        // The bulk action does not see the matches that the count has skipped.
+        if count.counted.is_some() && job.limit.is_none() {
+            left_out = count.skipped;
+        }
+        job = job.only_counted(&count);
+        selected::name_dead_letters(client, &job, count.matched, format).await;
         let place = place(&job.topic, job.subscription.as_deref());
         confirm::ask(&format!(
             "This will {} of {place}. Continue?",
@@ -66,11 +76,14 @@ pub async fn run(
         ))
         .await?;
     }
-    let status = client.start_job(job).await?;
-    match extent {
-        Extent::Wait => wait(client, status, format).await,
-        _ => print(&status, format),
+    let status = client.start_job(&job).await?;
+    if extent == Extent::Start {
+        return print(&status, format);
     }
+    let mut status = follow(client, status, format).await?;
+    status.skipped += left_out;
+    print(&status, format)?;
+    check_complete(&status)
 }
 
 /// Returns the warning that an edit's new due time has passed.

@@ -2,13 +2,16 @@
 //! request affected, or in a dry run would affect.
 
 use millpond_api::json;
-use millpond_client::{Client, Error, Impact, Request, Response, SubscriptionRules};
+use millpond_client::{Client, Error, ErrorCode, Impact, Request, Response, SubscriptionRules};
 use millpond_queue::counted;
 use serde_json::{Value, json};
 
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::failure::Failure;
 use crate::output::{self, Format};
+
+const ARRIVED: &str = "Messages have arrived since the count, so nothing was changed. \
+                       If you go on, those that arrive until you answer are affected too.";
 
 /// A completed change.
 pub struct Changed {
@@ -65,28 +68,37 @@ pub async fn run(
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<Changed, Failure> {
-    ask(client, &request, &SubscriptionRules::new(), confirm, format).await?;
-    let (response, impact) = client.execute(request.clone()).await?;
+    let agreed = ask(client, &request, &SubscriptionRules::new(), confirm, format).await?;
+    let (response, impact) = match client.execute_counted(request.clone(), &agreed).await {
+        Err(error) if agreed.position.is_some() && error.code() == Some(ErrorCode::NotEmpty) => {
+            // On a busy topic every count is outdated by the time of the answer, so this question covers later messages.
+            let impact = client.preview(request.clone()).await?;
+            let question = sentence(&request, &impact, Tense::Future);
+            confirm::ask(&format!("{ARRIVED}\n{question}")).await?;
+            client.execute(request.clone()).await?
+        }
+        result => result?,
+    };
     Ok(Changed { response, impact, request })
 }
 
 /// Asks for confirmation if the request loses messages and there is a terminal to ask on. `rules` are those
-/// that an update of a subscription changes.
+/// that an update of a subscription changes. Returns the counts that were agreed to, which are empty without a terminal.
 pub async fn ask(
     client: &Client,
     request: &Request,
     rules: &SubscriptionRules,
     confirm: ConfirmArgs,
     format: Format,
-) -> Result<(), Failure> {
+) -> Result<Impact, Failure> {
     if !confirm.asks(format) {
-        return Ok(());
+        return Ok(Impact::default());
     }
     let impact = preview(client, request, rules).await?;
     if needs_confirmation(request, &impact) {
         confirm::ask(&sentence(request, &impact, Tense::Future)).await?;
     }
-    Ok(())
+    Ok(impact)
 }
 
 /// Counts the messages that a request would affect. `rules` are those that an update of a subscription changes.

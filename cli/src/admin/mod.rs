@@ -12,5 +12,6 @@ pub mod period;
 pub mod position;
 pub mod rates;
 pub mod replay;
+pub mod selected;
 pub mod settings;
 pub mod topic_file;

@@ -2,6 +2,7 @@
 
 mod apply;
 mod bulk;
+mod confirmed;
 mod counts;
 mod dry_run;
 mod exactly_once;

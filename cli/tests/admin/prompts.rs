@@ -16,7 +16,7 @@ fn every_destructive_command_prompts_and_declining_changes_nothing() {
             "4 unfinished messages will be left in the topic",
             "yes please\n",
         ),
-        ("dead-letters purge orders work --all", "1 dead letter will be removed", "\x04"),
+        ("dead-letters purge orders work --all", "This will purge 1 dead letter", "\x04"),
         (
             "dead-letters purge orders work --filter mp-dead-reason^=",
             "This will purge 1 dead letter",

@@ -30,8 +30,21 @@ impl Client {
     /// # Errors
     /// As [`preview`](Self::preview) and [`request`](Self::request).
     pub async fn execute(&self, request: Request) -> Result<(Response, Impact), Error> {
-        let request = Some(request);
-        let executed = self.call(&Execute { request }).await?;
+        self.execute_counted(request, &Impact::default()).await
+    }
+
+    /// Like [`execute`](Self::execute), but discards no message that has arrived since this [`preview`](Self::preview).
+    /// An update, and a broker before 0.7.0, ignore the preview.
+    ///
+    /// # Errors
+    /// Also `Rejected` with `NotEmpty` if messages have arrived before a purge of a topic, a deletion or a seek to the end.
+    pub async fn execute_counted(
+        &self,
+        request: Request,
+        preview: &Impact,
+    ) -> Result<(Response, Impact), Error> {
+        let call = Execute { request: Some(request), position: preview.position };
+        let executed = self.call(&call).await?;
         let missing = || Error::Protocol("its reply lacks the response field".to_owned());
         Ok((executed.response.ok_or_else(missing)?, executed.impact))
     }

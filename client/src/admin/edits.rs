@@ -136,6 +136,7 @@ impl Client {
     }
 
     /// Counts the matches of a job without starting it. `progress` gets the count so far about twice a second.
+    /// [`BulkEdit::only_counted`] then limits the job to those matches.
     ///
     /// # Errors
     /// As [`messages`](Self::messages).
@@ -148,7 +149,8 @@ impl Client {
         let mut sum = MatchCount::default();
         let limit = job.limit.unwrap_or(u64::MAX);
         loop {
-            let job = job.clone();
+            let mut job = job.clone();
+            job.selection.counted = sum.counted.take();
             let from = sum.next.unwrap_or_default();
             let part = self.call(&CountMatches { job, from }).await?;
             sum.room = sum.room.or(part.room.map(|room| sum.matched + room));
@@ -156,6 +158,7 @@ impl Client {
             let fitting = matched.min(sum.room.unwrap_or(u64::MAX));
             sum.matched = limit.min(fitting);
             sum.skipped += part.skipped + (matched - fitting);
+            sum.counted = part.counted;
             sum.next = part.next.filter(|_| sum.matched < limit);
             match sum.next {
                 Some(_) => progress(&sum),

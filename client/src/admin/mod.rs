@@ -28,7 +28,7 @@ pub(crate) mod tokens;
 
 pub use millpond_protocol::call::{
     AlertRequest, AlertsTested, BreakerStatus, BrokerFigures, BulkActionState, BulkActionStatus,
-    BulkEdit, ClusterView, ControlTask, CreatedToken, DeadLetterDetails, DeadLetterGroup,
+    BulkEdit, ClusterView, ControlTask, Counted, CreatedToken, DeadLetterDetails, DeadLetterGroup,
     DeclaredSetting, Durations, EarlierOutcome, Edit, EditAction, EditResult, EditedMessage,
     Explanation, FailedAttempt, FailureCause, Fate, Figures, Finding, FinishedMessage,
     FinishedPage, FinishedPurged, FoundMessage, FoundPage, HealthReport, HistorySize, Impact,

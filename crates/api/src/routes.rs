@@ -86,11 +86,12 @@ macro_rules! http_routes { ($build:ident) => { $build! {
         PATCH "/topics/{topic}" [preview] body => topics::update,
             "updateTopic": "Change a topic's settings"
             .query::<query::Preview>().named_body("TopicSettings", settings::topic()).ok::<Update<Topic>>();
-        DELETE "/topics/{topic}" [force, preview] => topics::delete,
+        DELETE "/topics/{topic}" [force, preview, position] => topics::delete,
             "deleteTopic": "Delete a topic and its subscriptions"
-            .query::<query::Force>().query::<query::Preview>().ok::<Deletion<TopicDeletionCounts>>();
-        POST "/topics/{topic}/purge" [preview] => topics::purge,
-            "purgeTopic": "Remove every message" .query::<query::Preview>().ok::<Change<TopicPurgeCounts>>();
+            .query::<query::Force>().query::<query::Preview>().query::<query::CountedAt>().ok::<Deletion<TopicDeletionCounts>>();
+        POST "/topics/{topic}/purge" [preview, position] => topics::purge,
+            "purgeTopic": "Remove every message"
+            .query::<query::Preview>().query::<query::CountedAt>().ok::<Change<TopicPurgeCounts>>();
     }
 
     "subscriptions" {
@@ -109,9 +110,9 @@ macro_rules! http_routes { ($build:ident) => { $build! {
             "updateSubscription": "Change a subscription's settings"
             .query::<query::Preview>().named_body("SubscriptionSettings", settings::subscription())
             .ok::<Update<Subscription>>();
-        DELETE "/topics/{topic}/subscriptions/{subscription}" [preview] => subscriptions::delete,
+        DELETE "/topics/{topic}/subscriptions/{subscription}" [preview, position] => subscriptions::delete,
             "deleteSubscription": "Delete a subscription"
-            .query::<query::Preview>().ok::<Deletion<SubscriptionDeletionCounts>>();
+            .query::<query::Preview>().query::<query::CountedAt>().ok::<Deletion<SubscriptionDeletionCounts>>();
         POST "/topics/{topic}/subscriptions/{subscription}/pause" [] => subscriptions::pause,
             "pauseSubscription": "Stop deliveries" .ok::<Done>();
         POST "/topics/{topic}/subscriptions/{subscription}/resume" [] => subscriptions::resume,
@@ -119,9 +120,9 @@ macro_rules! http_routes { ($build:ident) => { $build! {
         POST "/topics/{topic}/subscriptions/{subscription}/replay" [preview] body => subscriptions::replay,
             "replaySubscription": "Deliver finished messages again, and skip none"
             .query::<query::Preview>().body::<request::Replay>().ok::<Change<ReplayCounts>>();
-        POST "/topics/{topic}/subscriptions/{subscription}/seek" [preview] body => subscriptions::seek,
+        POST "/topics/{topic}/subscriptions/{subscription}/seek" [preview, position] body => subscriptions::seek,
             "seekSubscription": "Move a subscription to a position"
-            .query::<query::Preview>().body::<request::Seek>().ok::<Change<SeekCounts>>();
+            .query::<query::Preview>().query::<query::CountedAt>().body::<request::Seek>().ok::<Change<SeekCounts>>();
         GET "/topics/{topic}/subscriptions/{subscription}/push-secret" [] => push::secrets,
             "showPushSecrets": "Show the secrets with which pushes are signed" .ok::<PushSecrets>();
         POST "/topics/{topic}/subscriptions/{subscription}/push-secret/rotate" [] => push::rotate,

@@ -54,6 +54,24 @@ impl Queue {
         (is_large && filter.offsets.is_empty()).then(|| EditRecord::StartBulkAction(plan).into())
     }
 
+    /// Limits a plan whose selection has a count to the number that was counted. Below `Level::Holds`, some members could
+    /// not read the counted offsets, so only that number remains.
+    ///
+    /// # Errors
+    /// Fails if the count is of another collection.
+    pub fn bound_by_count(&self, mut plan: BulkActionPlan) -> Result<BulkActionPlan, WireError> {
+        let Some(counted) = plan.selection.counted.take() else {
+            return Ok(plan);
+        };
+        if counted.owner() != plan.collection.count_owner() {
+            let text = "the count is of another topic or subscription, or of one that was deleted since; count again";
+            return Err(WireError::new(ErrorCode::Malformed, text));
+        }
+        plan.limit = Some(counted.messages().min(plan.limit.unwrap_or(u64::MAX)));
+        plan.selection.counted = self.has_level(Level::Holds).then_some(counted);
+        Ok(plan)
+    }
+
     /// Returns the record that cancels a redrive, whichever record started it.
     #[must_use]
     pub fn cancel_redrive_record(&self, bulk_action: u64) -> Record<'static> {

@@ -112,6 +112,17 @@ pub async fn run<C: Typed>(
     Ok(reply.typed::<C>())
 }
 
+/// Runs a command as [`run`] does, unless messages have arrived since the preview that has reported `position`.
+pub async fn run_at(
+    context: &Context,
+    caller: &Caller,
+    command: impl Typed,
+    position: Option<u64>,
+) -> Result<Effects, WireError> {
+    let command = Command { position, ..command.into_command() };
+    Ok(Box::pin(run_any(context, caller, command)).await?.effects)
+}
+
 /// Plans and checks a command as [`run`] does, and stops before the log. Cancel-safe.
 pub async fn preview(
     context: &Context,

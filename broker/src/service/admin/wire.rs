@@ -201,7 +201,7 @@ fn redrive_progress(status: BulkActionStatus) -> Response {
 fn convert_call(call: Call) -> Result<Converted<Bytes>, WireError> {
     Ok(match_call!(call, same, {
         Call::Preview(Preview { request }) => previewed(carried(request)?),
-        Call::Execute(Execute { request }) => executed(carried(request)?),
+        Call::Execute(Execute { request, position }) => at_position(executed(carried(request)?), position),
         Call::Configure(call) => executed(configured(call)?),
         Call::PreviewConfigure(call) => previewed(configured(call.update)?),
         Call::CreateTogether(call) => together(call)?,
@@ -275,6 +275,11 @@ fn executed(Converted { command, encode }: Converted<Response>) -> Converted<Byt
         fields(Executed { response, impact })
     });
     Converted { command, encode }
+}
+
+fn at_position<T>(mut converted: Converted<T>, position: Option<u64>) -> Converted<T> {
+    converted.command.position = position;
+    converted
 }
 
 fn previewed<T>(converted: Converted<T>) -> Converted<Bytes> {

@@ -254,7 +254,7 @@ impl Run<'_> {
             Ok(Some(update)) => update,
             Err(error) => return Ok(Some(error.message)),
         };
-        let preview = Command { kind: Kind::Mutation(update), is_preview: true };
+        let preview = Command { kind: Kind::Mutation(update), is_preview: true, position: None };
         match Box::pin(admin::run_any(self.context, self.caller, preview)).await {
             Ok(reply) => Ok(harm(&reply.effects.impact, changes).map(|harm| {
                 let arguments =

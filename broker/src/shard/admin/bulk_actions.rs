@@ -245,7 +245,7 @@ pub fn plan_bulk_action(
     if bulk_action.edit.action.redrive_target().is_some() {
         dead_letters::check_destination(queue, &bulk_action)?;
     }
-    Ok(BulkActionPlan {
+    queue.bound_by_count(BulkActionPlan {
         topic: bulk_action.topic,
         subscription: bulk_action.subscription,
         collection: search.collection,

@@ -27,6 +27,8 @@ pub struct Command {
     /// If true, the command is only planned and checked, and nothing is logged. Its reply is then
     /// `()`.
     pub is_preview: bool,
+    /// The position that its preview has reported. The command is refused if messages have arrived since.
+    pub position: Option<u64>,
 }
 
 /// A specific command, together with the type of its reply.
@@ -96,7 +98,7 @@ macro_rules! commands {
                     type Reply = $reply;
 
                     fn into_command(self) -> Command {
-                        Command { kind: Kind::$kind($kind::$name(self)), is_preview: false }
+                        Command { kind: Kind::$kind($kind::$name(self)), is_preview: false, position: None }
                     }
                 }
             )*

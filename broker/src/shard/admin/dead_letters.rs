@@ -41,8 +41,12 @@ pub(super) fn redrive<'a>(
     now: Timestamp,
 ) -> Planned<'a, BulkActionStatus> {
     // Protocol 1 allows a limit of 0, which other bulk actions refuse.
-    let mut plan = bulk_actions::plan_bulk_action(queue, bulk_action.clone().limit(1), "", now)?;
-    plan.limit = bulk_action.limit;
+    let mut checked = bulk_action.clone();
+    checked.limit = bulk_action.limit.map(|limit| limit.max(1));
+    let mut plan = bulk_actions::plan_bulk_action(queue, checked, "", now)?;
+    if bulk_action.limit == Some(0) {
+        plan.limit = Some(0);
+    }
     bulk_actions::start_planned(queue, bulk_action, plan)
 }
 

@@ -134,7 +134,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
             Kind::Mutation(_) if self.admission.read_only => Err(read_only()),
-            Kind::Mutation(mutation) => match self.plan(mutation, operator) {
+            Kind::Mutation(mutation) => match self.plan_at(mutation, operator, command.position) {
                 Ok(plan) => {
                     // A bulk action reports its own count.
                     let bulk_action = match (mutation, &plan.record) {
@@ -201,6 +201,22 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Query::ListQueues(c) => reply(c, queues::list(queue, c, limits)),
             Query::ListMoves(c) => reply(c, queue.moves(subscriptions::id(queue, &c.at)?)),
         })
+    }
+
+    /// Like [`Self::plan`], but refuses a mutation that would discard messages which its preview has not counted.
+    fn plan_at<'a>(
+        &mut self,
+        mutation: &'a Mutation,
+        operator: &Operator,
+        position: Option<u64>,
+    ) -> Planned<'a, AnyReply> {
+        let plan = self.plan(mutation, operator)?;
+        let present = self.queue.arrival_position(&plan.record);
+        if position.zip(present).is_some_and(|(counted, present)| counted != present) {
+            let text = "messages have arrived since the count, so nothing was changed; count again";
+            return Err(WireError::new(ErrorCode::NotEmpty, text));
+        }
+        Ok(plan)
     }
 
     /// Checks a mutation and builds its record. The planners that are methods of the shard also
@@ -280,6 +296,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     Counts::Pending(survey) => return Ok(Continue(survey)),
                 };
                 effects.impact = self.queue.surveyed_preview(&plan.record, survey, now)?;
+                effects.impact.position = self.queue.arrival_position(&plan.record);
                 effects.warnings = plan.warnings;
             }
         }

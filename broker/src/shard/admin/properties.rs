@@ -245,6 +245,9 @@ pub fn bulk_edit(bulk_action: &BulkEdit) -> Properties<'_> {
             detail["selection"][name] = rfc3339(time).into();
         }
     }
+    if let Some(counted) = &bulk_action.selection.counted {
+        detail["counted"] = counted.messages().into();
+    }
     if !bulk_action.selection.offsets.is_empty() {
         detail["selection"]["offsets"] = json!(bulk_action.selection.offsets);
     }

@@ -24,7 +24,7 @@ use crate::admin::bulk::{self, Extent};
 use crate::admin::change;
 use crate::admin::conditions::{CONDITIONS, ConditionArgs};
 use crate::admin::confirm::ConfirmArgs;
-use crate::admin::losses;
+use crate::admin::{losses, selected};
 use crate::args::{DryRunArgs, Kinds, LimitArgs, WaitArgs};
 use crate::failure::Failure;
 use crate::output::outage::failures_cell;
@@ -85,12 +85,15 @@ pub enum DeadLettersCommand {
 
 /// Selects dead letters. A dead letter must match every given condition.
 #[derive(Clone, Debug, Args)]
-#[command(group(ArgGroup::new("which").required(true).multiple(true).args(["all", "offset", "reason", "limit"]).args(CONDITIONS)))]
+#[command(group(ArgGroup::new("which").required(true).multiple(true).args(["all", "id", "offset", "reason", "limit"]).args(CONDITIONS)))]
 pub struct FilterArgs {
     /// Select all dead letters, or all that match the conditions on their errors and contents.
-    #[arg(short, long, conflicts_with = "offset")]
+    #[arg(short, long, conflicts_with_all = ["id", "offset"])]
     all: bool,
-    /// Select the dead letters at these offsets, up to 1,000. Can be repeated.
+    /// Select the dead letter of the message with this ID, as workers log it. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    id: Vec<String>,
+    /// Select by the OFFSET column of `list`, which is not the offset that workers log. Up to 1,000. Can be repeated.
     #[arg(long, offsets())]
     offset: Vec<u64>,
     /// Select dead letters with this reason: max_attempts, rejected, max_deliveries, max_age, expired, undecodable or
@@ -105,14 +108,18 @@ pub struct FilterArgs {
 }
 
 impl FilterArgs {
-    fn job(
+    async fn job(
         &self,
+        client: &Client,
         topic: &str,
         subscription: &str,
         action: EditAction,
         format: Format,
     ) -> Result<BulkEdit, Failure> {
-        let offsets = BTreeSet::from_iter(self.offset.iter().copied().map(Offset));
+        let mut offsets = BTreeSet::from_iter(self.offset.iter().copied().map(Offset));
+        for id in &self.id {
+            offsets.insert(named::offset_of(client, topic, subscription, id).await?);
+        }
         let mut selection = self.conditions.clone().selection(format)?;
         selection.offsets = Vec::from_iter(offsets);
         selection.reason = self.reason;
@@ -162,16 +169,17 @@ pub async fn run(
         }
         DeadLettersCommand::Purge { topic, subscription, selection, wait, confirm } => {
             let extent = Extent::of(confirm.is_dry_run(), wait.choice().unwrap_or(true));
-            let job = selection.job(&topic, &subscription, EditAction::Purge, format)?;
+            let job =
+                selection.job(client, &topic, &subscription, EditAction::Purge, format).await?;
             let offsets = &job.selection.offsets;
             losses::warn_of_unread_dead_letters(client, &topic, &subscription, offsets, format)
                 .await;
             if confirm.is_dry_run() {
                 return dry_run(client, &job, format).await;
             }
-            // A plain request purges few dead letters atomically.
-            let is_named = !selection.offset.is_empty();
-            let plain = job.selection.to_dead_filter(job.limit);
+            // A plain request purges few dead letters atomically, but cannot be limited to those that a question has counted.
+            let is_named = !offsets.is_empty();
+            let plain = job.selection.to_dead_filter(job.limit).filter(|_| !confirm.asks(format));
             let Some(filter) = plain.filter(|_| is_named || extent == Extent::Wait) else {
                 return bulk::run(client, &job, extent, confirm, format).await;
             };
@@ -198,6 +206,7 @@ async fn dry_run(client: &Client, job: &BulkEdit, format: Format) -> Result<(), 
         count => count.ok().filter(|_| action == EditAction::RedriveToTopic),
     };
     let count = count.unwrap_or_else(|| named::count(&results, job.limit));
+    selected::name_dead_letters(client, job, count.matched + count.skipped, format).await;
     bulk::print_count(&count, action, format)?;
     match action != EditAction::Purge && results.iter().all(|one| *one == EditResult::Handled) {
         true => Err(Failure::NothingToRedrive),

@@ -1,10 +1,27 @@
-//! Previews a redrive or a purge of the dead letters that `--offset` names.
+//! Previews a redrive or a purge of the dead letters that `--offset` or `--id` names.
 
-use millpond_client::{BulkEdit, Client, EditResult, MatchCount};
+use millpond_client::{BulkEdit, Client, EditResult, MatchCount, Offset};
 use millpond_protocol::control::DeadFilter;
 
 use super::search::find;
 use crate::failure::Failure;
+
+/// Returns the offset of the dead letter that a subscription has for the message with this ID.
+pub async fn offset_of(
+    client: &Client,
+    topic: &str,
+    subscription: &str,
+    id: &str,
+) -> Result<Offset, Failure> {
+    let location = client.locate_message(id, subscription).await?;
+    let letter = match location.topic.as_deref() == Some(topic) {
+        true => client.explain(topic, subscription, location.offset).await?.dead_letter,
+        false => None,
+    };
+    letter.ok_or_else(|| {
+        Failure::Job(format!("{topic}/{subscription} has no dead letter with the ID {id}"))
+    })
+}
 
 /// Returns the filter of a bulk action that selects by offset, and at most by reason besides.
 pub fn filter(job: &BulkEdit) -> Option<DeadFilter> {

@@ -36,7 +36,8 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
         true => EditAction::RedriveToTopic,
         false => EditAction::Redrive,
     };
-    let mut job = args.selection.job(&args.topic, &args.subscription, action, format)?;
+    let mut job =
+        args.selection.job(client, &args.topic, &args.subscription, action, format).await?;
     if let Some(rate) = rates::fit(client, args.rate, format).await {
         job = job.rate_per_day(rate);
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use millpond_client::{
-    BulkActionState, BulkEdit, Client, Edit, EditAction, EditResult, ListTasks, MessageOutcome,
-    PendingState, PurgeFinished, Selection, TaskStatus,
+    BulkActionState, BulkEdit, Client, Edit, EditAction, EditResult, ListTasks, MatchCount,
+    MessageOutcome, PendingState, PurgeFinished, Selection, TaskStatus, Timestamp,
 };
 use millpond_queue::counted;
 use serde_json::{Value, json};
@@ -107,6 +107,31 @@ pub struct Change<'a> {
 pub struct Tally {
     changed: BTreeMap<State, u64>,
     skipped: u64,
+    /// For a count, what the broker has found in each state that a bulk action changes.
+    matches: BTreeMap<State, MatchCount>,
+    /// For a count, the time before which its finished jobs have ended.
+    finished_before: Option<Timestamp>,
+}
+
+/// One pass over the selected jobs.
+#[derive(Copy, Clone)]
+enum Pass<'a> {
+    Count,
+    /// Changes them. With a count, it changes no others.
+    Change(Option<&'a Tally>),
+}
+
+impl<'a> Pass<'a> {
+    const fn is_count(self) -> bool {
+        matches!(self, Self::Count)
+    }
+
+    const fn agreed(self) -> Option<&'a Tally> {
+        match self {
+            Self::Count => None,
+            Self::Change(agreed) => agreed,
+        }
+    }
 }
 
 impl Tally {
@@ -165,7 +190,7 @@ impl Change<'_> {
             let count = self.count(client, format).await?;
             return output::dry_run(format, &self.describe(&count).0, object(&count));
         }
-        let agreed = self.confirm(client, confirm, &[], format).await?;
+        let agreed = self.confirm(client, confirm, &mut [], format).await?;
         let tally = self.apply(client, agreed.as_ref(), format).await?;
         match format {
             Format::Json => output::json(&object(&tally))?,
@@ -175,12 +200,12 @@ impl Change<'_> {
     }
 
     /// On a terminal, asks whether to go on, and returns the count to which the user has agreed. The question also
-    /// counts the `others`, which are the bulk actions that the same command starts.
+    /// counts the `others`, which are the bulk actions that the same command starts, and limits them to their counts.
     pub async fn confirm(
         &self,
         client: &Client,
         confirm: ConfirmArgs,
-        others: &[BulkEdit],
+        others: &mut [BulkEdit],
         format: Format,
     ) -> Result<Option<Tally>, Failure> {
         if !confirm.asks(format) {
@@ -192,6 +217,7 @@ impl Change<'_> {
             for other in others {
                 let matches = bulk::count(client, other, format).await?;
                 phrases.push(bulk::describe_count(&matches, other.edit.action));
+                *other = other.clone().only_counted(&matches);
             }
             phrases.push(self.describe(&count).0);
             let changes = phrases.join(", and ");
@@ -205,12 +231,12 @@ impl Change<'_> {
         let mut tally = Tally::default();
         for state in &self.states {
             let limit = self.limit.unwrap_or(u64::MAX) - tally.total();
-            self.step(client, *state, limit, true, &mut tally, format).await?;
+            self.step(client, *state, limit, Pass::Count, &mut tally, format).await?;
         }
         Ok(tally)
     }
 
-    /// Changes the jobs. In each state it changes no more than were `agreed`, even if more have come to match since.
+    /// Changes the jobs. It leaves out those that have come to match since the count that was `agreed`.
     pub async fn apply(
         &self,
         client: &Client,
@@ -223,7 +249,7 @@ impl Change<'_> {
                 Some(agreed) => agreed.changed.get(state).copied().unwrap_or(0),
                 None => self.limit.unwrap_or(u64::MAX) - tally.total(),
             };
-            match self.step(client, *state, limit, false, &mut tally, format).await {
+            match self.step(client, *state, limit, Pass::Change(agreed), &mut tally, format).await {
                 Err(cause) if tally.total() > 0 => {
                     let done = self.describe(&tally).1;
                     return Err(Failure::PartlyChanged(format!("{done}, and then: {cause}")));
@@ -263,24 +289,26 @@ impl Change<'_> {
         client: &Client,
         state: State,
         limit: u64,
-        is_dry_run: bool,
+        pass: Pass<'_>,
         tally: &mut Tally,
         format: Format,
     ) -> Result<(), Failure> {
         if state != State::Dead || limit == 0 {
-            return self.step_in_source(client, state, limit, is_dry_run, tally, format).await;
+            return self.step_in_source(client, state, limit, pass, tally, format).await;
         }
         // The jobs that are already without a dead letter go first. The last step then finds only those that were counted.
         let dead = &[MessageOutcome::Dead];
         let before = tally.total();
-        self.erase(client, state, limit, dead, is_dry_run, tally).await?;
+        self.erase(client, state, limit, dead, pass, tally).await?;
         let left = limit - (tally.total() - before);
         let before = tally.total();
-        let purge = self.step_in_source(client, state, left, is_dry_run, tally, format);
+        let purge = self.step_in_source(client, state, left, pass, tally, format);
         let result = purge.await;
         let purged = tally.total() - before;
-        if !is_dry_run && purged > 0 {
-            self.erase(client, state, purged, dead, false, &mut Tally::default()).await?;
+        if !pass.is_count() && purged > 0 {
+            // The dead letters were counted after the history, so the time of that count does not bound them.
+            self.erase(client, state, purged, dead, Pass::Change(None), &mut Tally::default())
+                .await?;
         }
         result
     }
@@ -291,7 +319,7 @@ impl Change<'_> {
         client: &Client,
         state: State,
         limit: u64,
-        is_dry_run: bool,
+        pass: Pass<'_>,
         tally: &mut Tally,
         format: Format,
     ) -> Result<(), Failure> {
@@ -300,10 +328,10 @@ impl Change<'_> {
         let edit: Edit = match state.source() {
             _ if limit == 0 => return Ok(()),
             Source::History(outcomes) if self.verb == Verb::Remove => {
-                return self.erase(client, state, limit, outcomes, is_dry_run, tally).await;
+                return self.erase(client, state, limit, outcomes, pass, tally).await;
             }
             Source::History(_) => {
-                return self.run_again(client, state, limit, is_dry_run, tally).await;
+                return self.run_again(client, state, limit, pass.is_count(), tally).await;
             }
             Source::DeadLetters => EditAction::Purge.into(),
             Source::Unfinished(pending) => {
@@ -318,10 +346,17 @@ impl Change<'_> {
             BulkEdit::new(&self.task.topic, Some(&self.task.subscription), edit, selection);
         // Without `--limit`, the remainder of the largest number is no limit to store.
         job.limit = Some(limit).filter(|limit| *limit < u64::MAX - tally.total());
-        if is_dry_run {
+        if pass.is_count() {
             let count = bulk::count(client, &job, format).await?;
             tally.add(state, count.matched, count.skipped);
+            tally.matches.insert(state, count);
             return Ok(());
+        }
+        if let Some(agreed) = pass.agreed() {
+            let Some(count) = agreed.matches.get(&state).filter(|count| count.matched > 0) else {
+                return Ok(());
+            };
+            job = job.only_counted(count);
         }
         let status = bulk::follow(client, client.start_job(&job).await?, format).await?;
         tally.add(state, status.changed, status.skipped);
@@ -337,18 +372,20 @@ impl Change<'_> {
         state: State,
         mut left: u64,
         outcomes: &[MessageOutcome],
-        is_dry_run: bool,
+        pass: Pass<'_>,
         tally: &mut Tally,
     ) -> Result<(), Failure> {
         let mut call = PurgeFinished::new(&self.task.topic, &self.task.subscription, outcomes);
         call.tasks = Some(Vec::from_iter(self.task.task.clone()));
-        call.dry_run = is_dry_run;
+        call.dry_run = pass.is_count();
         call.finished_since = self.selection.since;
-        call.finished_before = self.selection.until;
         loop {
+            let counted_at = pass.agreed().map_or(tally.finished_before, |it| it.finished_before);
+            call.finished_before = counted_at.or(self.selection.until);
             call.limit = Some(left);
             let part = client.purge_finished(&call).await?;
             tally.add(state, part.count, 0);
+            tally.finished_before = part.finished_before;
             left = left.saturating_sub(part.count);
             match part.next {
                 Some(next) if left > 0 => call.from = next,

@@ -53,7 +53,7 @@ pub async fn run(client: &Client, args: &RetryArgs, format: Format) -> Result<()
     let found = args.task.find(client, ListTasks::default()).await?;
     let task = found.rows;
     let selection = args.selection(&task, format)?;
-    let edits = args.edits(&task, &selection);
+    let mut edits = args.edits(&task, &selection);
     let now = (!found.is_counted).then_some(found.now);
     let finished = args.finished(&task, selection, now)?;
     let mut object = json!({
@@ -64,7 +64,7 @@ pub async fn run(client: &Client, args: &RetryArgs, format: Format) -> Result<()
         return preview(client, &edits, finished.as_ref(), object, format).await;
     }
     let agreed = match &finished {
-        Some(change) => change.confirm(client, args.confirm, &edits, format).await?,
+        Some(change) => change.confirm(client, args.confirm, &mut edits, format).await?,
         None => None,
     };
     let waits = args.wait.choice().unwrap_or(true);

@@ -10,7 +10,7 @@ use crate::json::*;
 
 const SEARCH: &str = "The broker searches for about half a second, so a page may be short or empty although `next` is set.";
 const JOB: &str = "The bulk action covers the offsets that exist when it starts. With `preview`, nothing starts, and the matches \
-                   from `from` on are counted.";
+                   from `from` on are counted. A condition that is null or empty is refused.";
 /// The fields of a bulk action that do not apply to dead letters.
 const OF_MESSAGES: &[&str] = &["state", "at", "delay", "delay_ms", "running"];
 const OVERVIEW: &str = "It covers what the status does: the first 5,000 topics and subscriptions that the token may see.";

@@ -34,6 +34,7 @@ pub use self::delivery::worker::{
 pub use self::messages::browse::{
     ListReady, MessageStatus, MessagesRead, ReadMessages, ReadyList, ReadyMessage, ShowMessage,
 };
+pub use self::messages::counted::Counted;
 pub use self::messages::dead_letters::{
     DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, DeadLettersWithIds,
     FindDeadLetters, FindDeadLettersWithIds, GroupCounter, GroupDeadLetterShapes, GroupDeadLetters,
@@ -153,6 +154,8 @@ tagged! {
     pub struct Execute {
         /// A request for which [`has_impact`] holds.
         1 => request: Option<Request>,
+        /// The [`Impact::position`] of its preview. The request is refused with `NotEmpty` if messages have arrived since.
+        2 => position: Option<u64>,
     }
 }
 
@@ -201,6 +204,9 @@ tagged! {
         /// The other messages before a seek's target that stay unfinished, because they became due after the seek's time,
         /// or are not due yet.
         13 => scheduled_kept: u64,
+        /// For the preview of a request that would also discard later messages: a number that rises when one arrives.
+        /// Brokers before 0.7.0 do not report it.
+        14 => position: Option<u64>,
     }
 }
 

@@ -65,7 +65,7 @@ fn the_calls_about_tasks_have_these_bytes() {
         finished_before: Some(Timestamp(11)), limit: Some(12), from: Offset(500), dry_run: true, finished_since: None,
         offset: None,
     };
-    exchange(&mut listing, "Call::PurgeFinished", &purge, &FinishedPurged { count: 13, next: Some(Offset(501)) });
+    exchange(&mut listing, "Call::PurgeFinished", &purge, &FinishedPurged { count: 13, next: Some(Offset(501)), finished_before: None });
 
     listing.bytes("ListedMessage(id)", &ListedMessage { id: "i".into(), ..Default::default() }.encode());
     listing.bytes("FinishedMessage(id)", &FinishedMessage { id: "i".into(), ..Default::default() }.encode());

@@ -16,6 +16,7 @@ fn protocol_2_has_these_bytes() {
         from: Some(Offset(0)), to: Some(Offset(500)), blocks_publishes: true, depends_on_filter: false, kept: 0,
         returned_kept: 0,
         scheduled_kept: 0,
+        position: None,
     };
     let job = || RedriveStatus {
         job: 11, topic: "t".into(), subscription: "s".into(), target: RedriveTarget::Topic, rate_per_s: Some(12),
@@ -40,7 +41,7 @@ fn protocol_2_has_these_bytes() {
         .missed(MissedSlots::Skip).overlap(Overlap::Allow).paused(true).payload("p").key("k").header("h", "v").priority(7);
     let calls = every!(Call:
         Preview(Preview { request: request() }),
-        Execute(Execute { request: request() }),
+        Execute(Execute { request: request(), position: None }),
         ListRedrives(ListRedrives { topic: Some("t".into()), subscription: Some("s".into()) }),
         ListReady(ListReady { topic: "t".into(), subscription: "s".into(), from: Offset(500) }),
         ReadMessages(ReadMessages { topic: "t".into(), from: Offset(500), limit: 11 }),
@@ -136,7 +137,7 @@ fn protocol_2_has_these_bytes() {
             }
             Call::BulkEdit(arguments) => exchange(&mut listing, name, arguments, &status()),
             Call::CountMatches(arguments) => {
-                exchange(&mut listing, name, arguments, &MatchCount { matched: 11, skipped: 12, next: Some(Offset(501)), room: None })
+                exchange(&mut listing, name, arguments, &MatchCount { matched: 11, skipped: 12, next: Some(Offset(501)), room: None, counted: None })
             }
             Call::ListJobs(arguments) => exchange(&mut listing, name, arguments, &BulkActionList { jobs: vec![BulkActionStatus::default()] }),
             Call::ShowJob(arguments) => exchange(&mut listing, name, arguments, &BulkActionStatus::default()),

@@ -189,13 +189,14 @@ impl Queue {
     }
 
     /// Puts a bulk action into the table, and schedules its next step.
-    fn store_bulk_action(&mut self, key: u64, action: BulkAction) -> Applied {
+    fn store_bulk_action(&mut self, key: u64, mut action: BulkAction) -> Applied {
         let status = Box::new(action.status(key));
         self.scheduler.bulk_actions_to_read.remove(&key);
         if action.is_running() {
             let due = action.pace.not_before.max(self.last);
             self.scheduler.timers.arm(Timer::BulkAction(key), due);
         } else {
+            action.plan.selection.counted = None;
             self.scheduler.timers.drop(Timer::BulkAction(key));
             self.forget_oldest_bulk_action(self.pool_of(&action));
         }

@@ -227,7 +227,10 @@ impl Queue {
                     && !self.is_finished_everywhere(topic, offset)
             };
             let is_member = sub.map_or_else(is_delayed, |sub| !sub.is_finished(offset));
-            if is_member && self.matches(&search.selection, sub, &message, now) {
+            if is_member
+                && search.selection.admits(Offset(offset))
+                && self.matches(&search.selection, sub, &message, now)
+            {
                 if sub.is_none()
                     && let Some(sub) = self.overrider_of_delay(topic, offset)
                 {
@@ -313,7 +316,9 @@ impl Queue {
             let Some(letter) = letter else {
                 continue;
             };
-            if letter.belongs_to(source_topic, subscription) {
+            if letter.belongs_to(source_topic, subscription)
+                && search.selection.admits(Offset(offset))
+            {
                 tested += 1;
                 let verdict = letter.died_as(&search.selection);
                 if verdict != Some(false)

@@ -116,6 +116,17 @@ pub enum BulkActionRate {
     PerDay(u64),
 }
 
+impl Collection {
+    /// Returns the number by which a count names the owner of its offsets. One that is created again gets another.
+    #[must_use]
+    pub fn count_owner(&self) -> u64 {
+        match self {
+            Self::Delayed(topic) | Self::DeadLetters { topic, .. } => u64::from(topic.0) * 2,
+            Self::Subscription(id) => u64::from(id.0) * 2 + 1,
+        }
+    }
+}
+
 impl BulkActionPlan {
     /// Returns the plan that changes a subscription's dead letters, which are stored in the topic `dead`.
     pub(crate) fn for_dead_letters(

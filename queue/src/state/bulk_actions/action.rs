@@ -148,6 +148,8 @@ impl BulkAction {
         status.subscription.clone_from(&self.plan.subscription);
         status.edit = self.plan.change.edit();
         status.selection.clone_from(&self.plan.selection);
+        // A list of bulk actions has no room for their sets.
+        status.selection.counted = None;
         (status.rate_per_s, status.rate_per_hour, status.rate_per_day) = self.plan.rate.fields();
         status.changed = self.changed;
         status.skipped = self.skipped;

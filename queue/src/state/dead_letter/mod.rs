@@ -121,7 +121,7 @@ impl<'a> DeadLetterMatcher<'a> {
 
     /// Returns whether the dead letter at this offset matches.
     pub fn matches(&self, offset: u64, letter: &DeadLetter) -> bool {
-        self.matches_source_and_death(letter)
+        self.matches_unnamed(offset, letter)
             && (self.offsets.is_empty() || self.offsets.binary_search(&offset).is_ok())
     }
 
@@ -134,7 +134,7 @@ impl<'a> DeadLetterMatcher<'a> {
         let named = named.filter_map(|offset| Some((*offset, letters.get(*offset)?)));
         let any = self.offsets.is_empty().then(|| letters.range(..));
         let all = named.chain(any.into_iter().flatten());
-        all.filter(|(_, letter)| self.matches_source_and_death(letter))
+        all.filter(|(offset, letter)| self.matches_unnamed(*offset, letter))
     }
 
     /// Returns whether every dead letter of the subscription matches.
@@ -151,8 +151,10 @@ impl<'a> DeadLetterMatcher<'a> {
         sources.map(|(_, source)| source.count).sum()
     }
 
-    fn matches_source_and_death(&self, letter: &DeadLetter) -> bool {
+    /// Tests every condition but the list of offsets.
+    fn matches_unnamed(&self, offset: u64, letter: &DeadLetter) -> bool {
         letter.belongs_to(self.source_topic, self.subscription)
+            && self.selection.admits(Offset(offset))
             && letter.died_as(&self.selection) == Some(true)
     }
 }

@@ -4,7 +4,8 @@ mod engine;
 
 use millpond_protocol::SubscriptionMode;
 use millpond_protocol::call::{
-    BulkActionState, BulkActionStatus, Edit, EditAction, EditResult, PendingState, Selection,
+    BulkActionState, BulkActionStatus, Counted, Edit, EditAction, EditResult, PendingState,
+    Selection,
 };
 use millpond_protocol::control::{DeadFilter, DeadReason, RedriveTarget};
 
@@ -309,6 +310,28 @@ fn a_bulk_action_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
         (status.state, status.changed, rig.view(sub).backlog),
         (BulkActionState::Finished, 599, 6)
     );
+}
+
+#[test]
+fn a_bulk_action_keeps_to_its_count_after_a_snapshot_and_below_level_7_to_its_number() {
+    for (level, left) in [(Level::Holds, [0, 2]), (Level::Failures, [2, 3])] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let all = Collection::Subscription(rig.sub(topic, "s"));
+        rig.publish(topic, 4);
+        let mut counted = Counted::new(all.count_owner());
+        counted.push(Offset(1));
+        counted.push(Offset(3));
+        let mut selection = Selection::all();
+        selection.counted = Some(counted);
+        let elsewhere = plan(&Collection::Delayed(topic), Change::Cancel, selection.clone());
+        assert!(rig.queue.bound_by_count(elsewhere).is_err());
+        let cancel = rig.queue.bound_by_count(plan(&all, Change::Cancel, selection)).unwrap();
+        let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(cancel)).job;
+        rig.queue = Queue::restore(Options::default(), rig.queue.chunks().into_iter()).unwrap();
+        assert_eq!(rig.finish_bulk_action(bulk_action).changed, 2);
+        assert_eq!(rig.listed(&all, Selection::all()), left.map(|at| (at, PendingState::Ready)));
+    }
 }
 
 #[test]

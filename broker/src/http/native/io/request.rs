@@ -40,6 +40,8 @@ pub(crate) struct ApiRequest {
     pub trace: Option<Box<TraceContext>>,
     /// The value of the `Idempotency-Key` header.
     pub idempotency_key: Option<Bytes>,
+    /// Whether the sender is a library that writes null for each condition that its caller has left out.
+    pub omits_with_null: bool,
     pub body: Bytes,
     pub permits: RequestPermits,
 }
@@ -91,6 +93,7 @@ impl ApiRequest {
             url: Fields::new(values, Source::Url),
             trace: None,
             idempotency_key: None,
+            omits_with_null: false,
             body: received.body,
             permits: received.permits,
         };
@@ -116,6 +119,16 @@ impl ApiRequest {
     /// Takes the body as a request of this type, and refuses unknown fields.
     pub(crate) fn read<T: typed::Request>(&mut self) -> Result<T, Refusal> {
         Ok(T::read_all(self.object()?)?)
+    }
+
+    /// Like [`Self::read`], for a request that changes the messages which its conditions select.
+    pub(crate) fn read_selecting<T: typed::Request>(&mut self) -> Result<T, Refusal> {
+        let fields = self.object()?;
+        typed::refuse_empty_conditions(&fields)?;
+        if !self.omits_with_null {
+            typed::refuse_null_conditions(&fields)?;
+        }
+        Ok(T::read_all(fields)?)
     }
 
     /// Like [`Self::read`], for a body whose objects at `depth` may have any JSON value as their `payload`.
@@ -205,10 +218,13 @@ impl ApiRequest {
     where
         C: for<'a> From<&'a Impact>,
     {
-        Ok(match self.run_or_preview(command).await? {
-            (None, effects) => Change::preview(&effects.impact),
-            (Some(_), effects) => Change::done(&effects.impact),
-        })
+        let query::CountedAt { position } = self.query()?;
+        if self.query::<query::Preview>()?.preview {
+            let effects = admin::preview(&self.context, &self.caller, command).await?;
+            return Ok(Change::preview(&effects.impact));
+        }
+        let effects = admin::run_at(&self.context, &self.caller, command, position).await?;
+        Ok(Change::done(&effects.impact))
     }
 }
 

@@ -16,7 +16,7 @@ use millpond_protocol::call::{
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, WireError};
 
-use super::edits::{bulk_action_of, named_offsets};
+use super::edits::bulk_action_of;
 use crate::http::native::io::offload;
 use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, lines, ok, page};
@@ -147,7 +147,7 @@ fn message_bytes(page: &DeadLettersWithIds) -> usize {
 }
 
 pub(crate) async fn redrive(mut request: ApiRequest) -> Handled {
-    let WithRate(given, rate) = request.read::<WithRate<NewRedrive>>()?;
+    let WithRate(given, rate) = request.read_selecting::<WithRate<NewRedrive>>()?;
     let action = EditAction::redrive_to(given.target.unwrap_or_default());
     let mut bulk_action = bulk_action_of(&request, action, given.offsets, given.options, rate)?;
     given.period.narrow(&mut bulk_action.selection);
@@ -157,9 +157,9 @@ pub(crate) async fn redrive(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn purge(mut request: ApiRequest) -> Handled {
-    let DeadLetterFilter { offsets, selection, period, limit } = request.read()?;
+    let DeadLetterFilter { offsets, selection, period, limit } = request.read_selecting()?;
     let mut selection = Selection::try_from(selection)?;
-    selection.offsets = named_offsets(offsets)?;
+    selection.offsets = offsets.unwrap_or_default();
     period.narrow(&mut selection);
     let at = request.target();
     let change: Change<DeadLetterPurgeCounts> = match selection.to_dead_filter(limit) {

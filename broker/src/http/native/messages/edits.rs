@@ -57,7 +57,7 @@ pub(crate) async fn edit(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn start_on_messages(mut request: ApiRequest) -> Handled {
-    let WithRate(given, rate) = request.read::<WithRate<NewMessageJob>>()?;
+    let WithRate(given, rate) = request.read_selecting::<WithRate<NewMessageJob>>()?;
     let mut bulk_action = bulk_action_of(&request, given.action, None, given.options, rate)?;
     bulk_action.selection.failing_for_ms = given.failing.failing_for_ms;
     given.period.narrow(&mut bulk_action.selection);
@@ -65,7 +65,7 @@ pub(crate) async fn start_on_messages(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn start_on_dead_letters(mut request: ApiRequest) -> Handled {
-    let WithRate(given, rate) = request.read::<WithRate<NewDeadLetterJob>>()?;
+    let WithRate(given, rate) = request.read_selecting::<WithRate<NewDeadLetterJob>>()?;
     let mut bulk_action =
         bulk_action_of(&request, given.action, given.offsets, given.options, rate)?;
     given.period.narrow(&mut bulk_action.selection);
@@ -99,20 +99,13 @@ pub(super) fn bulk_action_of(
     let edit = options.arguments.edit(action);
     let selection = options.selection.try_into()?;
     let mut bulk_action = BulkEdit::new(&request.topic, subscription(request), edit, selection);
-    (bulk_action.limit, bulk_action.selection.offsets) = (options.limit, named_offsets(offsets)?);
+    bulk_action.limit = options.limit;
+    bulk_action.selection.offsets = offsets.unwrap_or_default();
+    bulk_action.selection.counted = options.counted;
     if let Some(rate) = rate_per_day {
         bulk_action = bulk_action.rate_per_day(rate);
     }
     Ok(bulk_action)
-}
-
-/// Refuses an empty list of offsets, which to the queue means every offset.
-pub(super) fn named_offsets(offsets: Option<Vec<Offset>>) -> Result<Vec<Offset>, Refusal> {
-    if offsets.as_ref().is_some_and(Vec::is_empty) {
-        let text = "the field \"offsets\" is empty; leave it out to select any offset";
-        return Err(Refusal::malformed(text));
-    }
-    Ok(offsets.unwrap_or_default())
 }
 
 async fn start_bulk_action(mut request: ApiRequest, bulk_action: BulkEdit) -> Handled {
@@ -121,7 +114,7 @@ async fn start_bulk_action(mut request: ApiRequest, bulk_action: BulkEdit) -> Ha
     let from = Offset(request.query::<query::Start>()?.from);
     if request.query::<query::Preview>()?.preview {
         let count = request.run(CountMatches { job: bulk_action, from }).await?;
-        return ok(&JobStart::Preview(JobPreview { warnings, ..JobPreview::from(&*count) }));
+        return ok(&JobStart::Preview(JobPreview::with_counted(&count, warnings)));
     }
     if from != Offset(0) {
         let problem = "only continues a preview; a bulk action covers all offsets";

@@ -1,7 +1,7 @@
 //! Lists, counts and removes the finished messages of a subscription.
 
 use millpond_api::json::request::{FinishedFilter, OfTask, Period, query};
-use millpond_api::json::{FinishedCount, FinishedPage, FinishedPurged};
+use millpond_api::json::{FinishedCount, FinishedPage, FinishedPurged, Time};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{ListFinished, ListFinishedJobs, MessageOutcome, PurgeFinished};
 
@@ -47,26 +47,27 @@ pub(crate) async fn list(mut request: ApiRequest) -> Handled {
 }
 
 pub(crate) async fn count(mut request: ApiRequest) -> Handled {
-    let of = selection(&mut request)?;
+    let filter = request.read()?;
+    let of = selection(&request, filter);
     let counted = request.run(CountFinished { of }).await?.value;
     let count = counted.count;
     let next = counted.next.map(|offset| offset.0);
-    ok(&FinishedCount { count, next })
+    ok(&FinishedCount { count, next, finished_before: counted.finished_before.map(Time) })
 }
 
 pub(crate) async fn purge(mut request: ApiRequest) -> Handled {
-    let mut call = selection(&mut request)?;
+    let filter = request.read_selecting()?;
+    let mut call = selection(&request, filter);
     call.dry_run = request.query::<query::Preview>()?.preview;
     let done = !call.dry_run;
     let step = request.run(call).await?.value;
     let purged = step.count;
     let next = step.next.map(|offset| offset.0);
-    ok(&FinishedPurged { done, purged, next })
+    ok(&FinishedPurged { done, purged, next, finished_before: step.finished_before.map(Time) })
 }
 
-fn selection(request: &mut ApiRequest) -> Result<PurgeFinished, Refusal> {
+fn selection(request: &ApiRequest, filter: FinishedFilter) -> PurgeFinished {
     let (topic, subscription) = request.names();
-    let filter: FinishedFilter = request.read()?;
     // The queue refuses an unknown outcome, and names the valid ones.
     let outcome = |name: &String| MessageOutcome::from_name(name).unwrap_or_default();
     let outcomes = Vec::from_iter(filter.outcomes.iter().map(outcome));
@@ -77,5 +78,5 @@ fn selection(request: &mut ApiRequest) -> Result<PurgeFinished, Refusal> {
     call.offset = filter.offset.map(Offset);
     call.limit = filter.limit;
     call.from = Offset(filter.from);
-    Ok(call)
+    call
 }

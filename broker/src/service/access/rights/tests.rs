@@ -179,7 +179,7 @@ fn calls() -> Vec<(Call, Allowed)> {
         let counted = allowed_if(has_impact(&request));
         let request = || Some(request.clone());
         calls.push((Call::Preview(Preview { request: request() }), counted));
-        calls.push((Call::Execute(Execute { request: request() }), counted));
+        calls.push((Call::Execute(Execute { request: request(), position: None }), counted));
         calls.push((Call::Configure(Configure { request: request(), ..any() }), allowed_if(is_creation || is_update)));
     }
     calls

@@ -6,7 +6,7 @@
 mod driver;
 
 use millpond_protocol::WireError;
-use millpond_protocol::call::{CountMatches, MatchCount};
+use millpond_protocol::call::{CountMatches, Counted, MatchCount};
 use millpond_queue::{Change, Collection, Queue};
 
 pub use self::driver::drive_bulk_actions;
@@ -26,7 +26,8 @@ properties! {
 const ROOM_SAMPLE_MAX: usize = 10_000;
 
 impl Handler for CountMatches {
-    async fn run(self, context: &Context, _: &Caller) -> Result<MatchCount, WireError> {
+    async fn run(mut self, context: &Context, _: &Caller) -> Result<MatchCount, WireError> {
+        let earlier = self.job.selection.counted.take().filter(|_| self.from.0 > 0);
         let limit = self.job.limit.unwrap_or(u64::MAX);
         let search = query(context, move |queue, now| {
             let plan = plan_bulk_action(queue, self.job, "", now)?;
@@ -39,6 +40,7 @@ impl Handler for CountMatches {
             }
             _ => None,
         };
+        let mut counted = earlier.unwrap_or_else(|| Counted::new(search.collection.count_owner()));
         let mut scan = Scan::new(context, search, usize::MAX);
         let mut count = MatchCount::default();
         let mut first_matches = Vec::new();
@@ -46,11 +48,15 @@ impl Handler for CountMatches {
             candidate.is_blocked |= scan.would_be_discarded(&candidate).await?;
             count.matched += u64::from(!candidate.is_blocked);
             count.skipped += u64::from(candidate.is_blocked);
+            if !candidate.is_blocked && counted.messages() < limit {
+                counted.push(candidate.offset);
+            }
             if !candidate.is_blocked && first_matches.len() < ROOM_SAMPLE_MAX {
                 first_matches.push(candidate.offset);
             }
         }
         count.next = scan.remainder();
+        count.counted = Some(counted);
         // Each match fits into the topic by itself, but together they may not.
         if let Some((dead, target)) = redrive {
             let room = move |queue: &Queue, _| Ok(queue.redrive_room(dead, &first_matches, target));

@@ -45,6 +45,7 @@ impl Prepare for PurgeFinished {
             let mut reply = FinishedPurged::default();
             reply.count = erasure.offsets.len() as u64;
             reply.next = erasure.next;
+            reply.finished_before = is_dry_run.then_some(erasure.before);
             return Ok(replied::<Self>(reply));
         }
         Ok((EraseFinished { erasure }.into_command(), None))
@@ -61,12 +62,14 @@ impl Handler for CountFinished {
             let count = slice.counted + slice.offsets.len() as u64;
             counted.count += count;
             counted.next = slice.next;
+            counted.finished_before = Some(slice.before);
             let left = call.limit.map(|limit| limit - count);
             match slice.next.filter(|_| left != Some(0) && started.elapsed() < SCAN_TIME) {
                 Some(next) => {
                     let call = Arc::make_mut(&mut call);
                     call.from = next;
                     call.limit = left;
+                    call.finished_before = Some(slice.before);
                 }
                 None => return Ok(counted),
             }

@@ -1,8 +1,10 @@
 //! Bulk actions, their previews, and redrives.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use millpond_protocol::call::{
     BulkActionState, BulkActionStatus, EditAction, MatchCount, PendingState, RedriveStatus,
-    Selection,
+    Selection, Value,
 };
 use millpond_protocol::control::{DeadReason, RedriveTarget};
 use serde::Serialize;
@@ -126,6 +128,10 @@ pub struct JobPreview {
     pub room: Option<u64>,
     /// Pass this as `from` to continue. Null at the end.
     pub next: Option<u64>,
+    /// Names the messages counted so far. Pass it as `counted` to the next part of the preview, and to the bulk action.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "String"))]
+    pub counted: Option<String>,
     /// Present if conditions of the filter may not mean what they appear to say, or the new due time has passed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -225,6 +231,15 @@ impl<'a> From<Job<'a>> for Redrive<'a> {
     }
 }
 
+impl JobPreview {
+    /// Returns the preview of the HTTP API, whose caller can pass the counted messages on.
+    #[must_use]
+    pub fn with_counted(count: &MatchCount, warnings: Vec<String>) -> Self {
+        let counted = count.counted.as_ref().map(|counted| STANDARD.encode(counted.encode()));
+        Self { counted, warnings, ..count.into() }
+    }
+}
+
 impl From<&MatchCount> for JobPreview {
     fn from(count: &MatchCount) -> Self {
         Self {
@@ -232,6 +247,7 @@ impl From<&MatchCount> for JobPreview {
             skipped: count.skipped,
             room: count.room,
             next: count.next.map(|offset| offset.0),
+            counted: None,
             warnings: Vec::new(),
         }
     }

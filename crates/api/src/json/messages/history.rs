@@ -66,6 +66,10 @@ pub struct FinishedCount {
     pub count: u64,
     /// The `from` that continues the count, unless it is complete.
     pub next: Option<u64>,
+    /// Pass this to the following requests, so that they leave out the messages that finish from now on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Time"))]
+    pub finished_before: Option<Time>,
 }
 
 /// One step of the removal of finished messages, or its preview.
@@ -78,6 +82,10 @@ pub struct FinishedPurged {
     pub purged: u64,
     /// The `from` of the next request. Null once all messages have been examined.
     pub next: Option<u64>,
+    /// Present in a preview. Pass it to the following requests, so that they leave out the messages that finish from now on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Time"))]
+    pub finished_before: Option<Time>,
 }
 
 impl<'a> From<&'a call::EarlierOutcome> for EarlierOutcome<'a> {

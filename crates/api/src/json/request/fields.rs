@@ -1,7 +1,7 @@
 //! Reads typed values from a JSON object or a query string. Every error names the field.
 //!
-//! A null counts as a missing field, except where it removes a limit. A field that no one has taken is an error, so
-//! that a misspelled one cannot fall back to its default.
+//! A null counts as a missing field, except where it removes a limit or `manage/conditions.rs` refuses it. A field that
+//! no one has taken is an error, so that a misspelled one cannot fall back to its default.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -86,6 +86,10 @@ impl Fields {
     #[must_use]
     pub fn is(&self, name: &str, text: &str) -> bool {
         self.values.is_text(name, |it| it == text)
+    }
+
+    pub(super) fn is_null(&self, name: &str) -> bool {
+        self.values.get(name).is_some_and(|value| value.is_null())
     }
 
     pub(super) fn is_text(&self, name: &str) -> bool {

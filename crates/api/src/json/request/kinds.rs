@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 use millpond_parse::rate;
+use millpond_protocol::call::{Counted, UnknownTags, Value as _};
 use millpond_protocol::filter::Filter;
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
 use millpond_protocol::scope::Scope;
@@ -157,6 +158,18 @@ kinds! {
     pub struct Offsets -> Option<Vec<Offset>> {
         read: |_, fields, name| fields.decode(name),
         schema: |_| json!({"type": "array", "items": schema::number(0, u64::MAX), "minItems": 1}),
+    }
+    /// The messages that a preview has counted.
+    pub struct CountedSet -> Option<Counted> {
+        read: |_, fields, name| {
+            let Some(text) = fields.text(name)? else {
+                return Ok(None);
+            };
+            let bytes = fields.decode_base64(name, &text).ok();
+            let counted = bytes.and_then(|bytes| Counted::decode(&bytes, UnknownTags::Refuse).ok());
+            counted.map(Some).ok_or_else(|| fields.invalid(name, "must be the text that a preview has returned"))
+        },
+        schema: |_| Basic::Text.stored_schema(),
     }
     /// The conditions of a filter.
     pub struct Conditions -> Filter {

@@ -27,6 +27,7 @@ pub use self::body::document::Syntax;
 pub use self::body::text;
 pub use self::body::unread::{Unread, UnreadItems};
 pub use self::fields::{Fields, Source};
+pub use self::manage::conditions::*;
 pub use self::manage::edits::*;
 pub use self::manage::finished::*;
 pub use self::manage::jobs::*;

@@ -24,6 +24,11 @@ request! {
         preview: bool = Flag;
     }
 
+    pub struct CountedAt {
+        /// The `position` of a preview. The request is refused with 409 if messages have arrived since.
+        position: Option<u64> = AtLeast(0);
+    }
+
     pub struct Force {
         /// Deletes it even if its subscriptions have dead letters.
         force: bool = Flag;

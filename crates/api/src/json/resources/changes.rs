@@ -44,6 +44,10 @@ pub struct Change<C> {
     pub exact: bool,
     #[serde(flatten)]
     pub counts: C,
+    /// Present in the preview of a request that would also discard later messages. Pass it as `position` to rule that out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "u64"))]
+    pub position: Option<u64>,
 }
 
 /// A deletion or its preview.
@@ -116,7 +120,12 @@ impl<C: for<'a> From<&'a Impact>> Change<C> {
 
     #[must_use]
     pub fn preview(impact: &Impact) -> Self {
-        Self { done: false, exact: !impact.depends_on_filter, counts: impact.into() }
+        Self {
+            done: false,
+            exact: !impact.depends_on_filter,
+            counts: impact.into(),
+            position: impact.position,
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 
+use super::counted::Counted;
 use super::explain::OutageFailures;
 use super::selection::{PendingState, Selection};
 use crate::basics::ids::{Offset, Timestamp};
@@ -188,7 +189,8 @@ tagged! {
 }
 
 tagged! {
-    /// Counts the matches of a bulk action from an offset on, without starting it. Its limit is not applied.
+    /// Counts the matches of a bulk action from an offset on, without starting it. Its limit applies only to
+    /// [`MatchCount::counted`]. To continue a count, put that set into the selection, where it is no condition.
     pub struct CountMatches {
         1 => job: BulkEdit,
         2 => from: Offset,
@@ -209,6 +211,8 @@ tagged! {
         /// For a redrive that its topic's limit may cut short, about how many dead letters fit. `matched` is at most this,
         /// and so is the sum of `matched` that the bulk action would reach over all parts of the count.
         4 => room: Option<u64>,
+        /// The matches of this part and of those before it. Brokers before 0.7.0 do not report them.
+        5 => counted: Option<Counted>,
     }
 }
 
@@ -368,6 +372,19 @@ impl BulkEdit {
     pub fn limit(mut self, limit: u64) -> Self {
         self.limit = Some(limit);
         self
+    }
+
+    /// Limits the bulk action to the messages that its count has found, as far as they still match. With a broker before
+    /// 0.7.0, it limits only their number.
+    #[must_use]
+    pub fn only_counted(mut self, count: &MatchCount) -> Self {
+        self.selection.counted.clone_from(&count.counted);
+        if count.matched == 0 {
+            // The broker refuses a limit of 0.
+            self.selection = self.selection.only_offsets([]);
+            return self;
+        }
+        self.limit(count.matched)
     }
 
     /// Limits the changes per second.

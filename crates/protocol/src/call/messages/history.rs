@@ -162,5 +162,8 @@ tagged! {
         1 => count: u64,
         /// The `from` of the next call, unless all messages have been examined.
         2 => next: Option<Offset>,
+        /// For a count: the `finished_before` that spares every message which finishes after it. Brokers before 0.7.0 do
+        /// not report it.
+        3 => finished_before: Option<Timestamp>,
     }
 }

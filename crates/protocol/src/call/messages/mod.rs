@@ -1,6 +1,7 @@
 //! The calls that inspect, search and change stored messages and dead letters, singly or in bulk actions.
 
 pub(super) mod browse;
+pub(super) mod counted;
 pub(super) mod dead_letters;
 pub(super) mod edits;
 pub(super) mod error_shape;

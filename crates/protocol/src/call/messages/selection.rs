@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::counted::Counted;
 use super::error_shape::error_shape;
 use super::text_search::{contains, contains_escaped, header_contains, payload_contains};
 use crate::basics::error::{ErrorCode, WireError};
@@ -57,6 +58,8 @@ tagged! {
         11 => since: Option<Timestamp>,
         /// Only those that did so before this time.
         12 => until: Option<Timestamp>,
+        /// Only those that a count has found. Below feature level 7, it limits only the number that a bulk action changes.
+        13 => counted: Option<Counted>,
     }
 }
 
@@ -215,6 +218,12 @@ impl Selection {
     #[must_use]
     pub fn tests_time(&self) -> bool {
         self.since.is_some() || self.until.is_some()
+    }
+
+    /// Returns false if the selection is limited to a count that has not found this offset.
+    #[must_use]
+    pub fn admits(&self, offset: Offset) -> bool {
+        self.counted.as_ref().is_none_or(|counted| counted.contains(offset))
     }
 
     /// Returns whether the conditions on that time hold.

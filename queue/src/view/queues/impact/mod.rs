@@ -21,7 +21,7 @@ use self::survey::Facts;
 pub use self::survey::Survey;
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::{BulkRecord, Keep, Record, Rules};
+use crate::record::{BulkRecord, Keep, Record, Rules, StartPosition};
 use crate::rules::capacity::eviction::Eviction;
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offsets::set::OffsetSet;
@@ -30,6 +30,28 @@ use crate::state::topic::Topic;
 use crate::state::topic::usage::Usage;
 
 impl Queue {
+    /// Returns a number that rises whenever a message is published or returned that `record` would discard. It is `None`
+    /// for a record that spares such messages, or whose purpose includes future ones.
+    #[must_use]
+    pub fn arrival_position(&self, record: &Record<'_>) -> Option<u64> {
+        let entered = |sub: &Subscription, topic: &Topic| {
+            sub.ledger.as_ref().map_or(topic.next, |ledger| ledger.entered(topic.next))
+        };
+        match record {
+            Record::TopicPurge { topic } | Record::TopicDelete { topic } => {
+                let topic = self.topics.get(topic)?;
+                let counts = self.subscriptions_of(topic).map(|sub| entered(sub, topic));
+                Some(counts.fold(topic.next, u64::wrapping_add))
+            }
+            Record::SubscriptionDelete { subscription }
+            | Record::SubscriptionSeek { subscription, to: StartPosition::Latest } => {
+                let sub = self.subscriptions.get(subscription)?;
+                Some(entered(sub, self.topics.get(&sub.topic)?))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the messages that applying `record` at `now` would affect. Leaves the state unchanged.
     ///
     /// # Errors

@@ -67,6 +67,8 @@ request! {
         /// Changes at most this many, by rising offset.
         limit: Option<u64> = AtLeast(1);
         rate: Option<u64> = PerHour;
+        /// The `counted` of the last preview. A bulk action then changes no other messages, and a preview with `from` adds to them.
+        counted: Option<call::Counted> = CountedSet;
     }
 
     pub struct NewDelayedJob where {"examples": [{"action": "run_now"}]} {

@@ -1,8 +1,8 @@
 //! The rules of topics and subscriptions, through the client.
 
 use millpond_client::{
-    ErrorCode, Nack, StartAt, SubscriptionConfig, SubscriptionMode, SubscriptionPatch,
-    SubscriptionRules, TopicConfig, TopicRules,
+    Error, ErrorCode, Filter, Nack, StartAt, SubscriptionConfig, SubscriptionMode,
+    SubscriptionPatch, SubscriptionRules, TopicConfig, TopicRules,
 };
 use millpond_protocol::control::ConsumerNotice;
 use millpond_protocol::frame::FrameType;
@@ -54,6 +54,29 @@ async fn a_consumer_creates_its_subscription_with_rules_and_leaves_an_existing_o
     let details = client.subscription_details("orders", "s").await.unwrap();
     assert_eq!(details.rules, described("first"));
     assert_eq!(details.view.config.mode, SubscriptionMode::Stream);
+    broker.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_consumer_does_not_open_if_the_filter_would_discard_messages_that_it_asks_for() {
+    let (broker, client) = broker().await;
+    let only = |condition: &str| SubscriptionRules::new().filter(Filter::new([condition]).unwrap());
+    let open = |rules| client.subscribe("orders", "s").rules(rules).open();
+    open(only("event=created")).await.unwrap().close().await;
+    for wider in [only("event=created,deleted"), SubscriptionRules::new().filter(Filter::default())]
+    {
+        let Err(Error::PolicyMismatch { differences, .. }) = open(wider).await else {
+            panic!("the wider filter was ignored");
+        };
+        assert_eq!(differences[0].setting, "filter");
+    }
+    // Both releases start once the filter is widened, whatever else an operator has changed.
+    let changes = only("event=created,deleted").rate_per_second(5);
+    let patch = SubscriptionPatch { max_attempts: Some(3), ..SubscriptionPatch::default() };
+    client.update_subscription_with("orders", "s", patch, changes).await.unwrap();
+    for rules in [only("event=deleted,created"), only("event=created"), described("no filter")] {
+        open(rules).await.unwrap().close().await;
+    }
     broker.shutdown().await.unwrap();
 }
 

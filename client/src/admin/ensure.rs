@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use millpond_protocol::control::{SubscriptionView, TopicView};
+use millpond_protocol::filter::Filter;
 use millpond_protocol::name::default_dead_letter;
 use millpond_protocol::{ErrorCode, StartAt, SubscriptionConfig, TopicConfig};
 
@@ -95,6 +96,34 @@ impl Client {
         );
         require_same_policy(topic, Some(name), differences)?;
         Ok(view)
+    }
+
+    /// Checks that a subscription delivers every message that `requested` matches. A wider filter is accepted, because
+    /// the instances of an older release may still start after it has been widened for a new one.
+    pub(crate) async fn require_filter(
+        &self,
+        topic: &str,
+        name: &str,
+        requested: &Filter,
+    ) -> Result<(), Error> {
+        let current =
+            self.subscription_details(topic, name).await?.rules.filter.unwrap_or_default();
+        let requested = requested.without_none();
+        let [has, wants] = [&current, &requested].map(|it| Vec::from_iter(it.conditions()));
+        if current.narrows(&requested) {
+            let differences = Vec::from_iter(difference("filter", &has, &wants));
+            return require_same_policy(topic, Some(name), differences);
+        }
+        if requested.narrows(&current) {
+            tracing::warn!(
+                topic,
+                subscription = name,
+                current = ?has,
+                requested = ?wants,
+                "the subscription keeps its filter, which lets more messages through than the requested one"
+            );
+        }
+        Ok(())
     }
 }
 

@@ -122,6 +122,9 @@ impl SubscribeBuilder {
 
     /// Creates the subscription with these rules if it is missing. An existing subscription keeps its rules. Without
     /// [`create`](Self::create), a new subscription has the default settings and starts at the earliest message.
+    ///
+    /// If these rules have a filter, and the existing filter may discard a message that it matches, opening fails with
+    /// [`Error::PolicyMismatch`]. So widen the subscription's filter before you deploy the code that needs it.
     pub fn rules(mut self, rules: SubscriptionRules) -> Self {
         self.create.get_or_insert_default();
         self.rules = rules;
@@ -192,8 +195,13 @@ impl SubscribeBuilder {
         let created =
             client.create_subscription_with(topic, name, create.config, create.start, rules);
         match Box::pin(created).await {
-            Err(error) if error.code() != Some(ErrorCode::AlreadyExists) => Err(error),
-            _ => Ok(()),
+            Err(error) if error.code() == Some(ErrorCode::AlreadyExists) => {
+                match &self.rules.filter {
+                    Some(filter) => Box::pin(client.require_filter(topic, name, filter)).await,
+                    None => Ok(()),
+                }
+            }
+            created => created.map(drop),
         }
     }
 

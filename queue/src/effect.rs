@@ -174,6 +174,19 @@ pub enum Effect {
     TakerEnded {
         taker: u64,
     },
+    SubscriptionExpired(Box<ExpiredSubscription>),
+}
+
+/// A subscription that is being deleted because of its `expire_after`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpiredSubscription {
+    pub topic: String,
+    pub name: String,
+    pub after_ms: u64,
+    /// The number of its unfinished messages.
+    pub backlog: u64,
+    /// The number of those that the topic drops, because no other subscription has handled them or awaits them.
+    pub dropped: u64,
 }
 
 /// An action that dispatch asks the owner of the log to take.

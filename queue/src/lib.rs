@@ -48,8 +48,8 @@ pub use apply::admin::push::{PushSubscription, retire_secret, rotate_secret};
 pub use apply::consume::flow::needs_queue_mode;
 pub use apply::gap_recovery::{Loss, LostRun};
 pub use effect::{
-    AppendedRun, Applied, Attached, DeliveryRange, Effect, PROPOSED_BYTES_MAX, Proposal, Refusal,
-    TakenMessage,
+    AppendedRun, Applied, Attached, DeliveryRange, Effect, ExpiredSubscription, PROPOSED_BYTES_MAX,
+    Proposal, Refusal, TakenMessage,
 };
 pub use ids::RecordId;
 pub use level::Level;

@@ -87,6 +87,8 @@ pub(crate) const LIBRARY_BYTES_MARGIN: usize = 1 << 10;
 /// A message that is lost unstarted becomes a suspect once it has been released this often. Replaying a log depends on this
 /// value.
 pub(crate) const SUSPECT_RELEASES: u32 = 3;
+/// The maximum number of suspects that a session holds at once.
+pub(crate) const SUSPECTS_HELD_MAX: usize = 256;
 /// A session with more leases than this ends in steps, each of which ends this many.
 pub(crate) const LEASE_ENDINGS_MAX: u64 = 1_024;
 /// The number of revoked leases that one step of a seek, a purge or a deletion reports. Replaying a log depends on this

@@ -231,12 +231,25 @@ impl Queue {
         }
     }
 
-    /// Updates the topic's `ActiveSubscriptions` after a subscription has changed.
+    /// Updates the topic's `ActiveSubscriptions` after a subscription has changed, and restarts its idle time.
     pub(crate) fn note_subscription(&mut self, id: SubscriptionId) {
         if let Some(sub) = self.subscriptions.get(&id)
             && let Some(topic) = self.topics.get_mut(&sub.topic)
         {
             topic.active_subscriptions.note(sub);
+        }
+        self.restart_idle_time(id);
+    }
+
+    /// Notes that a subscription is in use, or was until now. Its timer then reads the time.
+    pub(crate) fn restart_idle_time(&mut self, id: SubscriptionId) {
+        if let Some(sub) = self.subscriptions.get_mut(&id)
+            && sub.rules.expire_after_ms.is_some()
+        {
+            sub.dispatch.idle_since = None;
+            if !sub.has_consumers() {
+                self.scheduler.timers.arm(Timer::Idle(id), self.last);
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use millpond_queue::ExpiredSubscription;
 use millpond_wal::storage::Storage;
 use tokio::sync::oneshot;
 
@@ -17,6 +18,9 @@ use crate::runner::mailbox;
 use crate::shard::WorkItem;
 use crate::shard::io::{Outbox, Output, StreamId};
 
+/// Records the expiry of a subscription. It runs on the shard's thread, so it must not block.
+pub type ExpiryReporter = Box<dyn Fn(&ExpiredSubscription) + Send + Sync>;
+
 /// Holds the destinations of the shard's outputs.
 pub struct Router<S: Storage> {
     streams: HashMap<StreamId, mailbox::Sender<Output>>,
@@ -25,6 +29,7 @@ pub struct Router<S: Storage> {
     cache: Arc<Cache>,
     metrics: Arc<BrokerMetrics>,
     work_items: Sender<WorkItem<S>>,
+    expiry_reporter: Option<ExpiryReporter>,
 }
 
 impl<S: Storage> Router<S> {
@@ -33,7 +38,18 @@ impl<S: Storage> Router<S> {
         metrics: Arc<BrokerMetrics>,
         work_items: Sender<WorkItem<S>>,
     ) -> Self {
-        Self { streams: HashMap::new(), once: HashMap::new(), cache, metrics, work_items }
+        Self {
+            streams: HashMap::new(),
+            once: HashMap::new(),
+            cache,
+            metrics,
+            work_items,
+            expiry_reporter: None,
+        }
+    }
+
+    pub fn report_expiries(&mut self, reporter: ExpiryReporter) {
+        self.expiry_reporter = Some(reporter);
     }
 
     /// Drains the outbox.
@@ -68,6 +84,11 @@ impl<S: Storage> Router<S> {
         self.send(out.replies.drain(..));
         for name in out.revoked.drain(..) {
             self.revoke(&name);
+        }
+        for expired in out.expired.drain(..) {
+            if let Some(report) = &self.expiry_reporter {
+                report(&expired);
+            }
         }
         for work in out.jobs.drain(..) {
             if self.work_items.try_send(work).is_err() {

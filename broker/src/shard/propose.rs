@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::{Offset, SessionId, Timestamp, TopicId};
-use millpond_queue::{DeliveryRange, Effect, LeaseRange, Proposal, Record};
+use millpond_queue::{DeliveryRange, Effect, Expired, LeaseRange, Proposal, Record};
 use millpond_wal::storage::Storage;
 
 use super::Shard;
@@ -137,9 +137,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     self.deliver(session, leased_run(topic, range), out);
                 }
             }
-            // Deliveries wait for these records.
+            // Deliveries wait for these records. An expiry is committed at once too, so that no consumer arrives meanwhile.
             Proposal::Log(
                 record @ (Record::Lanes(_)
+                | Record::Expire(Expired::Subscription { .. })
                 | Record::Tasks(_)
                 | Record::Steer(_)
                 | Record::Groups(_)),

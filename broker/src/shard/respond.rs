@@ -265,6 +265,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     self.notify(session, Output::Notice(ConsumerNotice::Active { from }), out);
                 }
                 Effect::TakerEnded { taker } => self.take_deleted(StreamId(taker), out),
+                Effect::SubscriptionExpired(expired) => out.expired.push(*expired),
                 // A fenced producer finds out from the response to its next publish.
                 Effect::ProducerFenced { .. } | Effect::TopicGone { .. } => {}
             }

@@ -10,6 +10,9 @@ mod embedded_test;
 #[path = "../../examples/import.rs"]
 mod import;
 #[expect(dead_code, reason = "the example's `main` is not called")]
+#[path = "../../examples/instances.rs"]
+mod instances;
+#[expect(dead_code, reason = "the example's `main` is not called")]
 #[path = "../../examples/manual_clock.rs"]
 mod manual_clock;
 #[expect(dead_code, reason = "the example's `main` is not called")]
@@ -89,6 +92,49 @@ async fn the_tasks_example_gets_its_result_and_passes_its_own_tests() {
 async fn the_albums_example_runs_its_groups_and_its_steps() {
     albums::handlers_run_without_a_broker().await;
     Box::pin(albums::run()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_broadcast_reaches_every_instance_and_a_vanished_one_leaves_nothing() {
+    let broker = EmbeddedBroker::start_with_manual_clock().await.unwrap();
+    let client = broker.client().await.unwrap();
+    instances::create_topics(&client).await.unwrap();
+    let producer = client.producer("price-changes").open().await.unwrap();
+    producer.send(Message::new("unheard")).await.unwrap();
+    let mut all = Vec::new();
+    for instance in ["web-1", "web-2"] {
+        all.push(instances::listen(&client, instance).await.unwrap());
+    }
+    instances::listen(&client, "web-3").await.unwrap().close().await;
+    producer.send(Message::new("tea")).await.unwrap();
+    for changes in &mut all {
+        let change = changes.next().await.unwrap().unwrap();
+        assert_eq!(change.payload().to_vec(), b"tea");
+        change.ack().await.unwrap();
+    }
+    broker.run_for(std::time::Duration::from_secs(61)).await.unwrap();
+    assert!(client.subscription("price-changes", "web-1").await.is_ok());
+    let error = client.subscription("price-changes", "web-3").await.unwrap_err();
+    assert_eq!(error.code(), Some(millpond_client::ErrorCode::UnknownSubscription));
+    assert_eq!(client.topic("price-changes").await.unwrap().first, Offset(2));
+}
+
+#[tokio::test]
+async fn a_request_gets_its_own_reply() {
+    let (_broker, client) = start().await;
+    instances::create_topics(&client).await.unwrap();
+    let mut replies = instances::open_replies(&client, "web-1").await.unwrap();
+    let producer = client.producer("replies").open().await.unwrap();
+    for (instance, id) in [("web-2", "7"), ("web-1", "6")] {
+        let stray = Message::new("stray").header("reply-to", instance).header("request-id", id);
+        producer.send(stray).await.unwrap();
+    }
+    tokio::select! {
+        served = instances::serve_quotes(&client) => panic!("the server has stopped: {served:?}"),
+        quote = instances::request_quote(&client, &mut replies, "web-1", "7") => {
+            assert_eq!(quote.unwrap(), "4.20");
+        }
+    }
 }
 
 #[tokio::test]
@@ -302,7 +348,7 @@ fn every_rust_block_in_the_guide_is_an_excerpt_of_an_example() {
         .map(|file| without_spaces(&fs::read_to_string(file.unwrap().path()).unwrap()))
         .collect();
     let read = |page| fs::read_to_string(package.join("../docs/use").join(page)).unwrap();
-    let pages = ["client.md", "groups.md", "steps.md", "rust-topics.md"];
+    let pages = ["client.md", "groups.md", "steps.md", "rust-topics.md", "instances.md"];
     let guide = pages.map(read).concat();
     let blocks: Vec<_> = guide.split("```rust\n").skip(1).collect();
     assert!(!blocks.is_empty());

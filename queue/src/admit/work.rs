@@ -23,6 +23,8 @@ const MOVE_WORK: u64 = 12;
 const LANE_WORK: u64 = 4;
 /// Leasing or finishing a message that has a retry entry.
 const RETRY_WORK: u64 = 2;
+/// Deleting a subscription without rows, and its dead-letter topic.
+const DELETION_WORK: u64 = 256;
 
 impl Queue {
     /// Estimates the work of applying a record to the current state.
@@ -81,6 +83,10 @@ impl Queue {
             Record::Expire(Expired::MaxAge { subscription, below }) => {
                 let sub = self.subscriptions.get(subscription);
                 expiry_work(sub.map(|it| it.age_floor.max(it.ack_floor)), below.0)
+            }
+            Record::Expire(Expired::Subscription { subscription, .. }) => {
+                let rows = self.subscriptions.get(subscription).map_or(0, |it| it.retries.len());
+                DELETION_WORK + rows.min(STEP_ROWS_MAX as u64)
             }
             Record::EraseFinished { offsets, .. } => each(offsets.len(), SETTLEMENT_WORK),
             Record::RedriveStep { letters, .. } => each(letters.len(), MOVE_WORK),

@@ -141,13 +141,14 @@ impl Queue {
     }
 
     /// Records that the broker was stalled for `ms` and could not receive anything. This does what [`Self::on_stall`]
-    /// does for sessions, and gives the holders of native leases time to extend them. Call it before processing the
-    /// input that arrived during the stall.
+    /// does for sessions, gives the holders of native leases time to extend them, and leaves the stall out of the idle
+    /// times. Call it before processing the input that arrived during the stall.
     pub fn grant_stall_grace(&mut self, ms: u64, now: Timestamp) {
         self.on_stall(ms);
         let until = now.plus_ms(ms.min(SESSION_GRACE_MS));
         for sub in self.subscriptions.values_mut() {
             sub.leases.grant_grace(now, until);
+            sub.dispatch.idle_since = sub.dispatch.idle_since.map(|since| since.plus_ms(ms));
         }
     }
 

@@ -78,7 +78,7 @@ fn next_step(
     ending: &mut Ending,
     is_blameless: bool,
 ) -> EndedLeases {
-    let suspect = session.live.suspect.map(|lease| lease.offset.0);
+    let suspects = &session.live.suspects;
     let session = session.id;
     let mut step = EndedLeases {
         session,
@@ -104,8 +104,8 @@ fn next_step(
             first += kept;
         }
         let end = run.end.min(first + left);
-        // The session's suspect is left to the last record too, which may charge it.
-        let suspect = suspect.filter(|offset| (first..end).contains(offset));
+        // The session's suspects are left to the last record too, which charges a lone one.
+        let suspect = suspects.range(first..end).next().map(|(offset, _)| *offset);
         let end = suspect.unwrap_or(end);
         ending.from = end;
         left -= end - first;

@@ -13,6 +13,7 @@ mod expect;
 mod forget;
 mod groups;
 mod handled;
+mod idle;
 mod legacy;
 mod limit;
 mod ready;

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use millpond_protocol::control::LeaseName;
-use millpond_protocol::{SessionId, Timestamp};
+use millpond_protocol::{Delivery, SessionId, Timestamp};
 
 use super::timer_handlers::leased;
 use crate::effect::Attached;
@@ -42,7 +42,7 @@ impl Queue {
     /// can no longer be started by count, so they are released, without charging an attempt, once the processing
     /// timeout passes.
     pub fn begin_attach(&mut self, id: SessionId, token: u64, now: Timestamp) -> Option<Attached> {
-        let suspect = self.suspect_lease(id);
+        let suspects = self.suspect_leases(id);
         let level = self.rule_level();
         let is_token = self.is_token_of(id, token)?;
         let session = self.sessions.get_mut(&id)?;
@@ -62,9 +62,9 @@ impl Queue {
             }
         }
         if level >= Level::Causes {
-            session.live.suspect = session.live.suspect.or(suspect);
+            session.live.suspects.extend(suspects);
         } else if session.leases == 1 {
-            session.live.isolated = session.live.isolated.or(suspect.map(|lease| lease.offset.0));
+            session.live.isolated = session.live.isolated.or(suspects.first().map(|(at, _)| *at));
         }
         Some(Attached {
             topic: sub.topic,
@@ -115,17 +115,22 @@ impl Queue {
         true
     }
 
-    /// Returns the suspect that a session holds, which a restart makes its volatile state forget. A session with very
-    /// many leases is not searched, and may then get a second one.
-    fn suspect_lease(&self, id: SessionId) -> Option<LeaseName> {
-        let session = self.sessions.get(&id).filter(|it| it.leases <= STEP_MAX)?;
-        let sub = self.subscriptions.get(&session.subscription)?;
-        sub.leases.of(id).iter().find_map(|run| {
-            let mut retries = sub.retries.range(run.first, run.end);
-            let (offset, _) = retries
-                .find(|(at, retry)| retry.needs_isolation(self.max_attempts(sub, *at, retry)))?;
-            Some(run.name_of(offset))
-        })
+    /// Returns the suspects that a session holds, which a restart makes its volatile state forget. A session with very
+    /// many leases is not searched, and may then get more than its allowance.
+    fn suspect_leases(&self, id: SessionId) -> Vec<(u64, Delivery)> {
+        let mut suspects = Vec::new();
+        if let Some(session) = self.sessions.get(&id).filter(|it| it.leases <= STEP_MAX)
+            && let Some(sub) = self.subscriptions.get(&session.subscription)
+        {
+            for run in sub.leases.of(id) {
+                let retries = sub.retries.range(run.first, run.end);
+                let isolated = retries.filter(|(at, retry)| {
+                    retry.needs_isolation(self.max_attempts(sub, *at, retry))
+                });
+                suspects.extend(isolated.map(|(at, _)| (at, Delivery(run.delivery))));
+            }
+        }
+        suspects
     }
 
     /// Returns whether `token` is a secret of this session, or `None` if the session has ended.

@@ -109,6 +109,7 @@ impl Queue {
 
     /// Notes that the subscription is being read, and counts the sender of the take as a consumer if it gives its name.
     pub fn note_consumer(&mut self, id: SubscriptionId, by: &Requester, now: Timestamp) {
+        self.restart_idle_time(id);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };

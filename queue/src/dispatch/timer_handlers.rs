@@ -45,6 +45,7 @@ impl Queue {
             }
             Timer::BulkAction(key) => self.on_redrive_timer(key, now, out),
             Timer::Reset(id) => self.on_reset_timer(id, now, out),
+            Timer::Idle(id) => self.on_idle_timer(id, now, out),
             Timer::Groups => self.on_groups_timer(now),
             Timer::Producers => self.on_producers_timer(now, out),
             Timer::Claims(id) => self.on_claims_timer(id, now, out),

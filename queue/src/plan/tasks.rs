@@ -76,6 +76,7 @@ impl Queue {
 
     /// Notes a request of a worker that has registered. Returns false if the subscription does not know it.
     pub fn refresh_worker(&mut self, id: SubscriptionId, worker: &str, now: Timestamp) -> bool {
+        self.restart_idle_time(id);
         let sub = self.subscriptions.get_mut(&id);
         sub.is_some_and(|sub| sub.dispatch.workers.refresh(worker, now))
     }
@@ -96,6 +97,7 @@ impl Queue {
             dispatch.taker_names.remove(&worker.registration.name);
             dispatch.workers.compared_at = Timestamp(0);
             dispatch.takers.regroup(&dispatch.workers);
+            self.restart_idle_time(id);
         }
     }
 

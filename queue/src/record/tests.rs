@@ -134,6 +134,9 @@ fn the_bytes_of_cold_records_are_fixed_for_ever() {
         ranges: vec![LeaseRange { offset: Offset(3), count: 4, delivery: Delivery(5) }],
     });
     assert_eq!(bytes_of(&recall), [6, 1, 2, 1, 3, 4, 5]);
+    let idle =
+        Expired::Subscription { subscription: SubscriptionId(2), after_ms: 3, in_steps: true };
+    assert_eq!(bytes_of(&Record::Expire(idle)), [7, 2, 3, 1]);
     let end = Record::SessionEnd {
         session: SessionId(1),
         clean: false,

@@ -10,6 +10,7 @@ mod edits;
 mod expiry;
 mod flow;
 mod groups;
+mod idle;
 mod lanes;
 mod ledger;
 mod publishing;

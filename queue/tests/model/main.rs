@@ -17,7 +17,8 @@
 //! deadline). `throttling` adds those for the circuit breaker (I13), the rate limit (I14) and `max_retrying`, and
 //! `editing` those for an operator's edits and bulk actions (I15). In every property, `checks::explain` checks the reasons why
 //! messages wait (I16). `claims` has a model of its own, for idempotency keys (I18) and acks that publish (I19).
-//! So have `schedules`, for the slots of schedules (I20), and `draining`, for full topics (I27). `rules::causes` knows which messages may be removed (I25),
+//! So have `schedules`, for the slots of schedules (I20), `expiring`, for subscriptions that expire, and `draining`, for full topics (I27).
+//! `rules::causes` knows which messages may be removed (I25),
 //! and `rules::history` for how long finished ones must be remembered.
 //! `lanes` has a world and an oracle of its own, for filters, order by key, fair sharing and priorities (I21 to I24).
 //!
@@ -40,6 +41,7 @@ mod claims;
 mod coverage;
 mod draining;
 mod editing;
+mod expiring;
 mod inputs;
 mod lanes;
 mod ops;

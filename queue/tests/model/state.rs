@@ -40,8 +40,10 @@ pub struct Model {
     pub ids: BTreeSet<u64>,
     /// Records proposed but not yet applied, in order.
     pub pending: Vec<Record<'static>>,
-    /// The leases of suspects, of which a session may hold one.
+    /// The leases of suspects. A session may hold one, and one more for each of `suspects_acked`.
     pub isolated: BTreeSet<(SubscriptionId, u64, Delivery)>,
+    /// The number of possible suspects that each subscription's sessions have acked since one of them was lost.
+    pub suspects_acked: BTreeMap<SubscriptionId, usize>,
     /// The time at which each lease was proposed.
     pub proposed_at: BTreeMap<(SessionId, LeaseName), Timestamp>,
     /// The waiting retries, as (due time, offset), that a later one has overtaken, and when that first happened.

@@ -28,7 +28,7 @@ use crate::resources::memory::Permit;
 use crate::runner::mailbox;
 use crate::runner::push::{PushList, PushMirror};
 use crate::runner::replica::{ReplicaRequest, ReplicaWork, SharedStatus};
-use crate::runner::router::Router;
+use crate::runner::router::{ExpiryReporter, Router};
 use crate::runner::time::RoundTime;
 use crate::runner::tokens::{TokenMirror, TokenTable};
 use crate::runner::view::ShardView;
@@ -98,6 +98,7 @@ pub enum ControlMessage<S: Storage> {
     Replica(Box<ReplicaRequest<S>>),
     /// Starts recording trace spans.
     Trace(Box<Recorder>),
+    ReportExpiries(ExpiryReporter),
     Drain,
     /// Stops the shard once it has drained the inbox, or at once if a full disk prevents that.
     Stop(StopReply),
@@ -578,6 +579,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 ControlMessage::Inspect(query) => query(&mut self.shard),
                 ControlMessage::Capture(reply) => drop(reply.send(self.shard.capture())),
                 ControlMessage::Replica(request) => self.replica_request(*request)?,
+                ControlMessage::ReportExpiries(reporter) => self.router.report_expiries(reporter),
                 ControlMessage::Trace(mut recorder) => {
                     // This turns the queue's journal on before the next record is applied.
                     recorder.observe(self.shard.round(&Outbox::default()));

@@ -49,6 +49,10 @@ pub(super) async fn run(
     let dropped = metrics.audit_dropped.clone();
     let audit = AuditLog::start(&config.data, &credentials.sqs_keys, shard.time.clone(), dropped)
         .map_err(|e| threads_error(config, e))?;
+    let log = audit.clone();
+    let reporter = ControlMessage::ReportExpiries(Box::new(move |it| log.record_expiry(it)));
+    // A shard that has stopped is reported by `failed`.
+    let _ = shard.handle.control(reporter).await;
     base.health.attach(shard.handle.clone(), bodies.cache());
 
     let mut exporter = None;
@@ -56,7 +60,6 @@ pub(super) async fn run(
         tracing::info!(receiver = receiver.authority(), "exporting trace spans");
         let (started, recorder) =
             Exporter::start(&config.traces, receiver, metrics.clone(), bodies.clone(), tasks);
-        // A shard that has stopped is reported by `failed`.
         let _ = shard.handle.control(ControlMessage::Trace(Box::new(recorder))).await;
         exporter = Some(started);
     }

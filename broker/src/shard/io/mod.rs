@@ -12,7 +12,7 @@ use millpond_protocol::{
     Delivery, Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
     Timestamp, TopicId, WireError,
 };
-use millpond_queue::{DeadLetter, LeaseRange, RecordId, StartPosition};
+use millpond_queue::{DeadLetter, ExpiredSubscription, LeaseRange, RecordId, StartPosition};
 use millpond_wal::storage::Storage;
 
 pub use self::operation::{
@@ -154,6 +154,8 @@ pub struct Outbox<S: Storage> {
     pub jobs: Vec<WorkItem<S>>,
     /// Names of tokens that have just been revoked.
     pub revoked: Vec<String>,
+    /// Subscriptions that have just expired.
+    pub expired: Vec<ExpiredSubscription>,
     /// Sizes and sync times of the groups committed in this round.
     pub commits: Vec<CommitStats>,
 }
@@ -165,6 +167,7 @@ impl<S: Storage> Default for Outbox<S> {
             fresh: Vec::new(),
             jobs: Vec::new(),
             revoked: Vec::new(),
+            expired: Vec::new(),
             commits: Vec::new(),
         }
     }

@@ -105,6 +105,7 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
             Expired::Processing { subscription, .. }
             | Expired::Held { subscription, .. }
             | Expired::MaxAge { subscription, .. }
+            | Expired::Subscription { subscription, .. }
             | Expired::Recalled { subscription, .. },
         ) => Subscription(*subscription),
         Record::SettleGroups(record) => Subscription(record.subscription),

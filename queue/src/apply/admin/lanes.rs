@@ -48,12 +48,16 @@ impl Queue {
 
     /// Returns the changes in a form that may be logged at the current feature level, or an error
     /// if they need a higher one. A member that has not been upgraded cannot decode a rate per key,
-    /// a rate per day or an order of tasks.
+    /// a rate per day, an order of tasks or an expiry.
     pub fn loggable_subscription_rules(
         &self,
         mut changes: SubscriptionRules,
     ) -> Result<SubscriptionRules, WireError> {
         self.check_push_level(&changes)?;
+        if !self.has_level(Level::Holds) && changes.expire_after_ms.take() > Some(0) {
+            let text = "the setting `expire_after` needs feature level 7; upgrade every member, and run `millpond cluster upgrade`";
+            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+        }
         if let Err(error) = self.check_task_level()
             && changes.task_order.take().is_some_and(|it| it != TaskOrder::Auto)
         {
@@ -141,6 +145,7 @@ impl Queue {
             self.begin_tasks(id, now);
         }
         self.flow_rules_changed(id, now);
+        self.restart_idle_time(id);
         self.subscriptions.note_push_change(id);
         self.wake(id);
     }

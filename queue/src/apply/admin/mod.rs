@@ -2,6 +2,7 @@
 
 mod declared;
 mod identity;
+mod idle;
 pub(crate) mod lanes;
 mod level;
 mod overtaken;

@@ -91,11 +91,15 @@ impl Queue {
     }
 
     /// Returns the changes in a form that may be logged at the current feature level, or an error
-    /// if they need a higher one. A member that has not been upgraded cannot decode the rule
-    /// `history`.
+    /// if they need a higher one. A member that has not been upgraded cannot decode the rules
+    /// `history` and `drop_unsubscribed`.
     pub fn loggable_topic_rules(&self, mut changes: TopicRules) -> Result<TopicRules, WireError> {
         if !self.has_level(Level::Causes) && changes.history_ms.take().is_some_and(|ms| ms > 0) {
             let text = "the setting `history` needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
+            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+        }
+        if !self.has_level(Level::Holds) && changes.drop_unsubscribed.take() == Some(true) {
+            let text = "the setting `drop_unsubscribed` needs feature level 7; upgrade every member, and run `millpond cluster upgrade`";
             return Err(WireError::new(ErrorCode::InvalidPolicy, text));
         }
         Ok(changes)

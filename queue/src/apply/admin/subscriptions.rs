@@ -335,6 +335,7 @@ impl Queue {
         self.subscriptions.note_push_change(id);
         if !paused {
             self.reset_breaker(id);
+            self.restart_idle_time(id);
         }
         self.dirty.mark(dirty::subscription(id, 0));
         self.wake(id);
@@ -427,9 +428,14 @@ impl Queue {
         self.scheduler.breakers_changed.remove(&id);
         self.mark_blocks_stale(sub.topic, 0..sub.ack_floor);
         self.forget_moves(id);
-        for timer in
-            [Timer::Subscription, Timer::TimedLeases, Timer::Takers, Timer::Move, Timer::Breaker]
-        {
+        for timer in [
+            Timer::Subscription,
+            Timer::TimedLeases,
+            Timer::Takers,
+            Timer::Move,
+            Timer::Breaker,
+            Timer::Idle,
+        ] {
             self.scheduler.timers.drop(timer(id));
         }
         sub.closed_chunks().for_each(|chunk| self.dirty.mark(chunk));
@@ -518,6 +524,7 @@ impl Queue {
             && sub.leases.count() > 0
         {
             sub.await_handlers(offsets, self.last);
+            self.restart_idle_time(id);
         }
     }
 

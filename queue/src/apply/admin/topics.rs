@@ -189,6 +189,7 @@ impl Queue {
     /// Trims the topics in which messages were finished. A topic with retention is left to its timer.
     pub(crate) fn trim_finished(&mut self) {
         while let Some(id) = self.applying.topics_to_trim.pop_first() {
+            self.drop_if_unsubscribed(id);
             match self.topics.get(&id) {
                 Some(topic) if topic.config.retention_ms == 0 => {
                     let has_dead_letters = !topic.dead_letters.is_empty();

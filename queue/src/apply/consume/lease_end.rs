@@ -104,8 +104,8 @@ pub(in crate::apply) enum ReleaseCause {
     /// does not count.
     ///
     /// A message that crashes its consumer immediately looks the same, however. Repeated losses
-    /// therefore make the message a suspect, and a suspect's delivery does count. A session holds
-    /// only one suspect at a time.
+    /// therefore make the message a suspect, and a suspect's delivery does count. A suspect that is
+    /// short of deliveries is the only one in its session.
     Unstarted,
 }
 
@@ -217,6 +217,7 @@ impl Queue {
         let offset = ended.offset;
         let now = at.timestamp;
         self.add_to_journal(ended.sub, offset..offset + 1, |_| ended.event(ending));
+        self.restart_idle_time(ended.sub);
         let cost = self.cost_of(&ended, ending, now);
         let Some(sub) = self.subscriptions.get_mut(&ended.sub) else {
             return;

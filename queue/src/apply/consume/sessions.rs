@@ -57,6 +57,10 @@ impl Queue {
             sub.dispatch = Default::default();
             sub.dispatch.reset(sub.cursor);
             sub.dispatch.age_proposed = sub.age_floor;
+            if sub.rules.expire_after_ms.is_some() {
+                sub.dispatch.idle_since = Some(grace);
+                self.scheduler.timers.arm(Timer::Idle(sub.id), grace);
+            }
             self.scheduler.to_sort.extend(sub.sorting.map(|_| sub.id));
             self.scheduler.timers.arm(Timer::Subscription(sub.id), at.timestamp);
             if let Some(deadline) = sub.leases.first_deadline() {
@@ -212,6 +216,9 @@ impl Queue {
         };
         sub.sessions.remove(&id);
         sub.dispatch.sessions_with_credit.remove(&id);
+        if !clean {
+            sub.dispatch.suspects_acked = 0;
+        }
         if sub.dispatch.is_draining(id) {
             sub.dispatch.draining = None;
         }

@@ -157,8 +157,17 @@ impl Queue {
         self.add_to_journal(sub_id, first..end, |queue| JournalEvent::Acked {
             consumer: queue.consumer_name(session),
         });
-        if let Some(session) = self.sessions.get_mut(&session) {
-            session.leases -= (end - first).min(session.leases);
+        match self.sessions.get_mut(&session) {
+            Some(session) => {
+                session.leases -= (end - first).min(session.leases);
+                while let Some((&offset, _)) = session.live.suspects.range(first..end).next()
+                    && let Some(sub) = self.subscriptions.get_mut(&sub_id)
+                {
+                    session.live.suspects.remove(&offset);
+                    sub.dispatch.suspects_acked += 1;
+                }
+            }
+            None => self.restart_idle_time(sub_id),
         }
         self.stats.counters.acked += end - first;
         self.forget_retries(sub_id, first, end);

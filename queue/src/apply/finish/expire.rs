@@ -16,7 +16,9 @@ use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::limits::EXPIRE_OVERRIDES_MAX;
 use crate::queue::{Queue, RecordMeta};
-use crate::record::{Expired, FailureKind, LeaseRange, OffsetRun, Overdue};
+use crate::record::{
+    BulkOperation, BulkRecord, Expired, FailureKind, LeaseRange, OffsetRun, Overdue, Record,
+};
 use crate::state::dirty;
 use crate::state::subscription::lease::LeaseRun;
 use crate::state::subscription::ledger::Cause;
@@ -47,6 +49,17 @@ impl Queue {
             Expired::Ttl { topic, offsets } => self.expire_message_ttls(at, *topic, offsets),
             Expired::TopicTtl { topic, below } => self.expire_topic_ttl(at, *topic, below.0),
             Expired::MaxAge { subscription, below } => self.expire_age(at, *subscription, below.0),
+            Expired::Subscription { subscription, after_ms, in_steps } => {
+                if self.begin_expiry(*subscription, *after_ms, out) {
+                    let deletion = BulkOperation::DeleteSubscription(*subscription);
+                    let record = match in_steps {
+                        true => Record::Bulk(BulkRecord::Begin(deletion)),
+                        false => deletion.record(),
+                    };
+                    return self.apply_record(at, &record, out);
+                }
+                Applied::Done
+            }
             Expired::Producers { producers } => {
                 let idle = |queue: &Self, key| {
                     let before = Timestamp(at.timestamp.0.saturating_sub(PRODUCER_IDLE_US));

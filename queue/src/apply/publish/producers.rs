@@ -498,10 +498,14 @@ impl Queue {
     }
 
     /// Arms the timers for a topic's limit, TTL and retention and for its subscriptions' `max_age`, after an append.
+    /// A topic that drops all messages does so before the record ends.
     pub(crate) fn arm_age_timers(&mut self, id: TopicId, now: Timestamp) {
         let Some(topic) = self.topics.get(&id) else {
             return;
         };
+        if topic.drops_all() {
+            self.applying.topics_to_trim.insert(id);
+        }
         if topic.exceeds_limit(0, 0) || topic.stored().exceeds(&topic.config) {
             self.scheduler.timers.arm(Timer::Topic(id), now);
         }

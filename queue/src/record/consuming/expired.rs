@@ -25,6 +25,9 @@ pub enum Expired {
     /// Messages that waited in a lagging consumer's prefetch buffer while another consumer was idle. These deliveries
     /// do not count towards `max_deliveries`. Those of `Held` do, below `Level::Failures`.
     Recalled { subscription: SubscriptionId, session: SessionId, ranges: Vec<LeaseRange> },
+    /// A subscription that has had no consumer for `after_ms`, its `expire_after`. With `in_steps`, it has too many rows
+    /// for one record to delete. Only from `Level::Holds` on.
+    Subscription { subscription: SubscriptionId, after_ms: u64, in_steps: bool },
 }
 
 /// A lease that exceeded the processing timeout. `story` is the message's failure history.

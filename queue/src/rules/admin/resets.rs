@@ -12,7 +12,7 @@ use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::BulkOperation;
 use crate::rules::admin::seek::Seek;
-use crate::state::bulk_actions::reset::{Action, Progress};
+use crate::state::bulk_actions::reset::{Action, Progress, RESETS_MAX};
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
@@ -55,6 +55,11 @@ impl Queue {
     pub(crate) fn first_reset(&self, topic: TopicId) -> Option<Timestamp> {
         let mut resets = self.resets.iter();
         resets.find_map(|(id, reset)| (reset.topic == topic).then_some(*id))
+    }
+
+    /// Returns whether a subscription's deletion would start at once, instead of waiting or being refused.
+    pub(crate) fn can_delete_now(&self, sub: &Subscription) -> bool {
+        self.resets.len() < RESETS_MAX && self.first_reset(sub.topic).is_none()
     }
 
     pub(crate) fn topic_of_reset(&self, operation: BulkOperation) -> Option<TopicId> {

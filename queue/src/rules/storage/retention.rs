@@ -146,12 +146,18 @@ impl Queue {
         kept.into_iter().flatten().min()
     }
 
-    /// Returns the earliest offset that a subscription needs, or `None` if the topic has no subscriptions.
+    /// Returns the earliest offset that a subscription needs, or `None` if the topic has no subscriptions and keeps its
+    /// messages for the next one.
     pub(crate) fn needed(&self, id: TopicId) -> Option<u64> {
         let topic = self.topics.get(&id)?;
         let of =
             |id: &SubscriptionId| self.subscriptions.get(id).map(|sub| sub.first_needed(topic));
-        topic.subscriptions.values().filter_map(of).min()
+        topic
+            .subscriptions
+            .values()
+            .filter_map(of)
+            .min()
+            .or(topic.drops_all().then_some(topic.next))
     }
 }
 

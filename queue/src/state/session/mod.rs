@@ -5,7 +5,7 @@
 
 pub mod pace;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use millpond_protocol::control::LeaseName;
@@ -56,8 +56,8 @@ pub struct Live {
     pub proposed: u64,
     /// The message that the session is processing in isolation.
     pub isolated: Option<u64>,
-    /// The last suspect that it was given beside other messages. That lease may have ended.
-    pub suspect: Option<LeaseName>,
+    /// The suspects that it was given and has not acked, by offset. Some of these leases may have ended.
+    pub suspects: BTreeMap<u64, Delivery>,
     /// A cap on the session's leases, set when its unstarted messages exceed `hold_max`. It begins as the number of
     /// started, unfinished messages and grows by one with each later start. An empty session may always take one.
     pub held_max: Option<u64>,
@@ -272,7 +272,7 @@ impl Session {
             read,
             proposed: self.live.proposed,
             isolated: self.live.isolated,
-            suspect: self.live.suspect,
+            suspects: std::mem::take(&mut self.live.suspects),
             ..Live::default()
         };
         self.live.listing.insert(Box::new(Listing { earlier_clocks, ..Listing::default() }))

@@ -53,6 +53,10 @@ pub struct DispatchState {
     /// Whether a take has the next turn, when both sessions and takes are waiting.
     pub is_takers_turn: bool,
     pub last_take_at: Option<Timestamp>,
+    /// The time from which `expire_after` counts. `None` until dispatch finds the subscription without consumers.
+    pub idle_since: Option<Timestamp>,
+    /// The number of suspects that sessions have acked since a session was last lost.
+    pub suspects_acked: usize,
     /// When a worker's take last got messages, as a number that rises with each take.
     pub last_dealt: u64,
     pub watch: Watch,

@@ -274,6 +274,11 @@ impl Subscription {
         !self.sessions.is_empty() || !self.dispatch.takers.is_empty()
     }
 
+    /// Returns whether a session, a push URL or a pause keeps it from expiring.
+    pub fn is_kept_alive(&self) -> bool {
+        !self.sessions.is_empty() || self.rules.is_push() || self.paused
+    }
+
     /// Returns whether it has consumers, a timed lease, or has had a take so recently that another is likely.
     pub fn is_consumed(&self, now: Timestamp) -> bool {
         let is_recent = |at| now.ms_since(at) < TAKER_ACTIVE_MS;

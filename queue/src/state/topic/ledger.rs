@@ -129,6 +129,16 @@ impl Topic {
         }
     }
 
+    /// Returns whether the rule `drop_unsubscribed` applies now.
+    pub fn drops_all(&self) -> bool {
+        self.drops_unsubscribed() && self.subscriptions.is_empty()
+    }
+
+    /// Returns whether it drops its messages whenever it has no subscription.
+    pub fn drops_unsubscribed(&self) -> bool {
+        self.rules.drop_unsubscribed == Some(true) && !self.is_dead_letter
+    }
+
     pub fn is_unhandled(&self, offset: u64) -> bool {
         let ledger = self.ledger.as_ref();
         ledger.is_some_and(|ledger| !ledger.is_handled(offset))

@@ -30,6 +30,8 @@ pub enum Timer {
     Reset(Timestamp),
     /// The next step of any group.
     Groups,
+    /// A subscription with `expire_after` may have lost its last consumer, or have been idle for that long.
+    Idle(SubscriptionId),
 }
 
 #[derive(Debug, Default)]

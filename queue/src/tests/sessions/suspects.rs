@@ -75,3 +75,56 @@ fn a_suspect_is_charged_even_if_its_session_ends_in_steps() {
     crash(&mut rig, 3, many);
     assert_eq!([4, 5, 6, 7].map(|offset| retry(&rig, sub, offset).failures), [0, 1, 0, 0]);
 }
+
+/// Runs consumers that work on all their messages at once, until none is left. A batch with the offset `poison` crashes its
+/// consumer, and so do the first two batches. Returns the sizes of the acked batches, and the number of crashes.
+fn work_in_batches(rig: &mut Rig, sub: SubscriptionId, poison: Option<u64>) -> (Vec<usize>, u64) {
+    let mut sizes = Vec::new();
+    let mut crashes = 0;
+    let mut started = 0;
+    rig.consumer(sub, 1, 10_000);
+    while rig.view(sub).backlog > 0 {
+        let session = crashes + 1;
+        let batch = rig.run();
+        started += batch.len() as u64;
+        if batch.is_empty() {
+            rig.wait(60_000);
+        } else if crashes < 2 || batch.iter().any(|got| Some(got.offset) == poison) {
+            crash(rig, session, std::mem::take(&mut started));
+            crashes += 1;
+            rig.consumer(sub, session + 1, 10_000);
+        } else {
+            sizes.push(batch.len());
+            rig.report_started(session, started);
+            let acks = Vec::from_iter(batch.iter().map(|got| (got.offset, got.delivery, 1)));
+            rig.acks(sub, session, &acks);
+        }
+    }
+    (sizes, crashes)
+}
+
+#[test]
+fn the_allowance_of_suspects_doubles_with_each_acked_batch() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish(topic, 100);
+    assert_eq!(work_in_batches(&mut rig, sub, None), (vec![1, 2, 4, 8, 16, 32, 37], 2));
+}
+
+#[test]
+fn only_the_poison_message_of_a_batch_dies_whatever_the_limits() {
+    for (max_attempts, max_deliveries) in [(1, 100), (2, 100), (2, 6)] {
+        for poison in [0, 1, 20, 45, 63] {
+            let mut rig = Rig::large();
+            let topic = rig.topic("t");
+            let config = SubscriptionConfig { max_attempts, max_deliveries, ..plain() };
+            let sub = rig.sub_with(topic, "s", config);
+            rig.publish(topic, 64);
+            let (sizes, crashes) = work_in_batches(&mut rig, sub, Some(poison));
+            assert_eq!(sizes.iter().sum::<usize>(), 63, "{poison} of {max_deliveries}");
+            assert_eq!(rig.view(sub).dead, 1);
+            assert!(crashes <= 12, "{poison} has caused {crashes} crashes");
+        }
+    }
+}

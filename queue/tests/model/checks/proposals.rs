@@ -58,7 +58,7 @@ impl Model {
                 }
                 self.pending.truncate(mark);
                 self.pending.push(record.clone());
-                self.check_session_limits(*session);
+                self.check_session_limits(*session, ranges);
             }
             Proposal::Log(record) => {
                 self.check_proposed_record(record, now);
@@ -158,9 +158,9 @@ impl Model {
         }
     }
 
-    /// Checks the limits on a session's leases: it may hold one suspect, and after a hold timeout it
+    /// Checks the limits on a session's leases: it may get no suspect beyond its allowance, and after a hold timeout it
     /// may hold no more than it is working on.
-    fn check_session_limits(&self, to: SessionId) {
+    fn check_session_limits(&self, to: SessionId, given: &[DeliveryRange]) {
         let id = self.sessions[&to].sub;
         let held = self.leases_of(to);
         if let Some(max) = self.sessions[&to].held_max {
@@ -170,7 +170,13 @@ impl Model {
         let suspects = held
             .iter()
             .filter(|lease| self.isolated.contains(&(id, lease.offset.0, lease.delivery)));
-        assert!(suspects.count() <= 1, "{to:?} holds several suspects: {held:?}");
+        if given.iter().any(|run| self.isolated.contains(&(id, run.offset.0, run.delivery))) {
+            let allowance = 1 + self.suspects_acked.get(&id).unwrap_or(&0);
+            assert!(
+                suspects.count() <= allowance,
+                "{to:?} has over {allowance} suspects: {held:?}"
+            );
+        }
     }
 
     /// Returns whether the message must be delivered in isolation, or `None` if either is allowed. Isolation applies to
@@ -370,6 +376,7 @@ impl Model {
                     assert!(over <= now, "a message may wait until {over:?}, not {now:?}");
                 }
             }
+            Expired::Subscription { .. } => panic!("only `expiring` has subscriptions that expire"),
             Expired::Producers { producers } => {
                 for key in producers {
                     let over = self.producers[key].active.plus_ms(PRODUCER_IDLE_MS);

@@ -55,6 +55,7 @@ impl Model {
             }
             return self.apply(update, applied);
         }
+        self.count_acked_suspects(record);
         self.new_dead_letters.clear();
         self.lost.clear();
         self.maybe_lost.clear();
@@ -189,6 +190,29 @@ impl Model {
             while sub.gone.contains(&sub.committed) {
                 sub.committed += 1;
             }
+        }
+    }
+
+    /// Updates the allowance of suspects for a record that is about to be applied.
+    fn count_acked_suspects(&mut self, record: &Record<'_>) {
+        match record {
+            Record::Settle { subscription: id, acks, .. } => {
+                let Some(sub) = self.subs.get(id) else { return };
+                let acked = acks.iter().flat_map(|ack| (ack.offset.0..).take(ack.run as usize));
+                let suspects = acked.filter(|at| {
+                    let was_isolated = self.isolated.iter().any(|it| (it.0, it.1) == (*id, *at));
+                    sub.items.get(*at as usize).is_some_and(|item| {
+                        !item.is_finished() && (was_isolated || item.may_be_isolated())
+                    })
+                });
+                *self.suspects_acked.entry(*id).or_default() += suspects.count();
+            }
+            Record::SessionEnd { session, clean: false, .. } => {
+                if let Some(session) = self.sessions.get(session) {
+                    self.suspects_acked.remove(&session.sub);
+                }
+            }
+            _ => {}
         }
     }
 

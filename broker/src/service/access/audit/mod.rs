@@ -23,6 +23,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorClass, WireError};
+use millpond_queue::ExpiredSubscription;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -195,6 +196,21 @@ impl AuditLog {
             .name("millpond-audit".to_owned())
             .spawn(move || writer.run(&receiver))?;
         Ok(Self(Arc::new(Shared { messages, time, dropped, key })))
+    }
+
+    /// Records that the broker has deleted an idle subscription. The entry has no token.
+    pub fn record_expiry(&self, expired: &ExpiredSubscription) {
+        let ExpiredSubscription { topic, name, after_ms, backlog, dropped } = expired;
+        tracing::info!(target: LOG_TARGET, topic, subscription = name, backlog, dropped, "an idle subscription has expired");
+        self.queue(Entry {
+            action: "subscription.expire",
+            target: format!("{topic}/{name}"),
+            detail: Some(
+                json!({"expire_after_ms": after_ms, "backlog": backlog, "dropped": dropped}),
+            ),
+            outcome: Outcome::Done,
+            ..Entry::default()
+        });
     }
 
     /// Waits until the queued entries, and the number of any dropped ones, are written.

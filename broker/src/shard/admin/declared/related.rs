@@ -31,6 +31,7 @@ const LIFETIMES: &[&str] = &[
     "on_limit",
     "max_age",
     "drop_expired",
+    "drop_unsubscribed",
 ];
 
 /// Pairs of a *qualifier* and the settings whose behavior it modifies. Code chooses a qualifier to

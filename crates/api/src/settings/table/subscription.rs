@@ -20,6 +20,9 @@ pub const OF_SUBSCRIPTION: &[Row] = &[
         "Free text for operators, such as the purpose or the owner; at most 1,024 bytes. Empty text removes it."),
     config!("mode", mode, Kind::Choice(MODE)).fixed().text("Mode",
         "How messages are delivered."),
+    rule!("expire_after", expire_after_ms, Kind::Duration).text("Delete when idle for",
+        "Delete the subscription once it has had no consumer for this long, from 1s to 30d, and drop the messages that \
+         only it was waiting for; 0 removes the rule."),
     Row { set: set_attempts, ..config!("max_attempts", max_attempts, Kind::Count) }.for_queues().text("Max attempts",
         "Dead-letter a message after this many failed attempts."),
     config!("max_deliveries", max_deliveries, Kind::Count).for_queues().text("Max deliveries",

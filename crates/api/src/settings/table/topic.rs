@@ -24,6 +24,9 @@ pub const OF_TOPIC: &[Row] = &[
         "The action when the topic reaches a limit."),
     optional!("ttl", ttl_ms, Kind::Duration, Storage::Limit).text("Time to live",
         "The time to live of messages without their own TTL, including any delay."),
+    rule!("drop_unsubscribed", drop_unsubscribed, Kind::Flag).text("Drop while unsubscribed",
+        "Drop messages while the topic has no subscription, instead of keeping them for the next one. A dead-letter \
+         topic keeps them anyway."),
     rule!("idempotency_window", idempotency_window_ms, Kind::Duration).fallback("1h").text("Idempotency window",
         "How long new idempotency keys stay claimed, from 1s to 30d; 0 restores the default."),
     rule!("unique_max", unique_max_ms, Kind::Duration).fallback("24h").text("Longest unique claim",

@@ -101,6 +101,9 @@ rules! {
         /// it lets no seek or new subscription replay the message, and it ends early if the topic's limit or the disk
         /// needs the space. At most 365 days; 0 removes the rule.
         4 => history_ms(u64): u64,
+        /// Drops the topic's messages while it has no subscription, instead of keeping them for the next one. It has no
+        /// effect on a dead-letter topic, and needs feature level 7.
+        5 => drop_unsubscribed(bool): bool,
     }
 }
 
@@ -185,6 +188,10 @@ rules! {
         24 => rate_per_day(u64): u64,
         /// Replaces `rate_per_key_per_hour` in the same way.
         25 => rate_per_key_per_day(u64): u64,
+        /// Deletes the subscription once it has had no consumer for this many milliseconds, and drops the messages that
+        /// only it was waiting for. A paused subscription and one with a push URL never expire. Range: 1 s to 30 days; 0
+        /// removes the rule. It needs feature level 7.
+        26 => expire_after_ms(u64): u64,
     }
 }
 
@@ -326,6 +333,7 @@ impl SubscriptionRules {
         optional("breaker after (messages)", self.breaker_after.map(u64::from), 2, 1_000)?;
         optional("breaker probe (ms)", self.breaker_probe_ms, 100, 3_600_000)?;
         optional("breaker max (ms)", self.breaker_max_ms, 1_000, DELAY_MS_MAX)?;
+        optional("expire after (ms)", self.expire_after_ms, 1_000, DELAY_MS_MAX)?;
         optional("max retrying", self.max_retrying, 1, 1_000_000_000_000)?;
         let per_key = self.max_in_flight_per_key.map(u64::from);
         optional("max in flight per key", per_key, 1, 100_000)?;

@@ -106,7 +106,8 @@ impl Queue {
                 impact
             }),
             Record::TopicUpdate { topic, patch } => {
-                self.topic_update_impact(*topic, patch, &facts, now)
+                let impact = self.topic_update_impact(*topic, patch, &facts, now);
+                impact.map(|impact| self.with_unsubscribed_drops(*topic, record, impact))
             }
             Record::SubscriptionUpdate { subscription, patch } => {
                 self.subscription_update_impact(*subscription, patch, record, &facts, now)
@@ -126,6 +127,27 @@ impl Queue {
             _ => None,
         };
         impact.unwrap_or_default()
+    }
+
+    /// Adds the backlog that an update drops by setting `drop_unsubscribed`.
+    fn with_unsubscribed_drops(
+        &self,
+        id: TopicId,
+        record: &Record<'_>,
+        mut impact: Impact,
+    ) -> Impact {
+        if let Record::WithRules(with) = record
+            && let (_, Rules::Topic(rules)) = with.parts()
+            && rules.drop_unsubscribed == Some(true)
+            && let Some(topic) = self.topics.get(&id)
+            && topic.subscriptions.is_empty()
+            && !topic.is_dead_letter
+        {
+            impact.dropped = self.unclaimed(topic, 0..topic.next).len();
+            impact.removed = impact.removed.max(impact.dropped);
+            impact.blocks_publishes = false;
+        }
+        impact
     }
 
     fn purge_impact(&self, id: TopicId) -> Option<Impact> {
@@ -156,7 +178,9 @@ impl Queue {
         let (sub, topic) = self.subscription_and_topic(id)?;
         let mut impact = Impact::default();
         impact.dropped = sub.backlog(topic.next);
-        if let Some(ledger) = &topic.ledger {
+        if topic.drops_unsubscribed() && topic.subscriptions.len() == 1 {
+            impact.dropped += self.unclaimed(topic, 0..topic.next).len();
+        } else if let Some(ledger) = &topic.ledger {
             let backlog = sub.unfinished(0..topic.next);
             let mut kept = sub.reopened.clone();
             kept.insert_all(sub.arrivals.offsets(), 0);

@@ -84,6 +84,15 @@ impl GlobalArgs {
         };
     }
 
+    /// Returns whether the environment names a broker, and `--server` a host that is not that broker's.
+    #[must_use]
+    pub fn names_another_host(&self) -> bool {
+        let [server, api] =
+            ["MILLPOND_SERVER", "MILLPOND_API"].map(|name| std::env::var(name).unwrap_or_default());
+        let own: Vec<String> = hosts(&server).chain(hosts(&api)).collect();
+        !server.is_empty() && hosts(&self.server).any(|host| !own.contains(&host))
+    }
+
     #[must_use]
     pub const fn is_server_from_url(&self) -> bool {
         matches!(self.server_source, ServerSource::Url { .. })
@@ -101,6 +110,22 @@ impl GlobalArgs {
     pub fn has_token(&self) -> bool {
         self.token.is_some() || self.token_file.is_some() || self.token_in_url().is_some()
     }
+}
+
+/// Returns the hosts in a list of addresses or URLs.
+fn hosts(list: &str) -> impl Iterator<Item = String> {
+    list.split(',').map(|one| {
+        let rest = one.trim().rsplit("://").next().unwrap_or_default();
+        let authority = rest.split('/').next().unwrap_or_default();
+        let host = match authority.rsplit_once(':') {
+            Some((host, port)) if port.parse::<u16>().is_ok() => host,
+            _ => authority,
+        };
+        match host {
+            "127.0.0.1" | "[::1]" => "localhost".to_owned(),
+            _ => host.to_ascii_lowercase(),
+        }
+    })
 }
 
 /// Returns the name of an environment variable, or `None` if it is set but empty, so that clap treats it as unset.

@@ -156,6 +156,17 @@ pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli
     if matches.value_source("server") == Some(ValueSource::DefaultValue) {
         cli.global.fall_back_on_url();
     }
+    if cli.global.names_another_host() {
+        let is_inherited = |name| matches.value_source(name) == Some(ValueSource::EnvVariable);
+        let had_token = cli.global.has_token();
+        cli.global.token.take_if(|_| is_inherited("token"));
+        cli.global.token_file.take_if(|_| is_inherited("token_file"));
+        if had_token && !cli.global.has_token() {
+            let text = "the token from the environment is not sent, because --server names another host than \
+                        MILLPOND_SERVER; give that broker's token with --token or --token-file";
+            cli.warnings.push(text.to_owned());
+        }
+    }
     // The image sets MILLPOND_DATA, which must not hide the directory that its user has chosen.
     if matches.value_source("data") != Some(ValueSource::CommandLine)
         && let Ok(data) = std::env::var("MILLPOND_BROKER_DATA")

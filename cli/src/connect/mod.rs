@@ -144,10 +144,11 @@ fn with_token(builder: ClientBuilder, global: &GlobalArgs) -> ClientBuilder {
     }
 }
 
-/// Warns if the environment holds a token for one broker, and `--server` sends it to another.
+/// Warns if the environment holds a token for one broker, and `--server` sends it to another port of the same host.
 fn warn_of_foreign_token(global: &GlobalArgs) {
     let file = variable("MILLPOND_TOKEN_FILE").map(PathBuf::from);
     let is_from_environment = (global.token.is_some() || global.token_file.is_some())
+        && !global.names_another_host()
         && global.token == variable("MILLPOND_TOKEN")
         && global.token_file == file;
     let Some(own) = variable("MILLPOND_SERVER").filter(|_| is_from_environment) else {

@@ -107,16 +107,26 @@ fn a_misleading_schedule_gets_the_same_warning_from_flags_files_and_the_status()
 }
 
 #[test]
-fn the_token_from_the_environment_goes_to_another_broker_only_with_a_warning() {
+fn the_token_from_the_environment_goes_to_no_other_host() {
     let broker = Broker::fresh();
-    let token = text(&broker.json("token new ops")["token"]);
-    let is_warned = |server: &str| {
-        let mut command = broker.command("status");
+    let token = text(&broker.json("token new viewer --allow read:*")["token"]);
+    let list_tokens = |server: &str, flags: &str| {
+        let mut command = broker.command(&format!("token list{flags}"));
         command.env("MILLPOND_SERVER", server).env("MILLPOND_TOKEN", &token);
-        run(command).err.contains("not the broker in MILLPOND_SERVER")
+        run(command).err
     };
-    assert!(is_warned("other.invalid"));
-    assert!(!is_warned(&format!("other.invalid,{}", broker.listen)));
+    // This broker denies the request only if it gets the token.
+    let withheld = list_tokens("other.invalid", "");
+    assert!(withheld.contains("is not sent") && !withheld.contains("denied"), "{withheld}");
+    for (server, flags, is_warned) in [
+        (format!("other.invalid,{}", broker.listen), String::new(), false),
+        ("other.invalid".to_owned(), format!(" --token {token}"), false),
+        ("localhost:1".to_owned(), String::new(), true),
+    ] {
+        let sent = list_tokens(&server, &flags);
+        assert!(sent.contains("denied"), "{sent}");
+        assert_eq!(sent.contains("not the broker in MILLPOND_SERVER"), is_warned, "{sent}");
+    }
 }
 
 #[test]

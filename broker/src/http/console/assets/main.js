@@ -112,7 +112,9 @@ function drawError(path, error) {
 
 /** @param {ApiError} error */
 function askForToken(error) {
-  const problem = storedToken() && errorText(error);
+  // A broker that admits some clients without a token says why it refuses this one, and what else would help.
+  const isExplained = Boolean(storedToken()) || /requires a token (from|for) /.test(error.message);
+  const problem = isExplained ? errorText(error) : "";
   forgetToken();
   closeDialogs();
   shown = outage = null;

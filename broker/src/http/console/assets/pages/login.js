@@ -9,7 +9,7 @@ import { field, values } from "../ui/form.js";
 import { brand } from "../ui/frame.js";
 import { copyable, notice } from "../ui/widgets.js";
 
-/** @param {string} problem Why the stored token was refused, if there was one. */
+/** @param {string} problem Why the stored token or this user was refused, or empty. */
 export function loginPage(problem) {
   const outcome = h("div", { role: "alert" }, problem && notice("bad", problem));
   /** @param {SubmitEvent & {currentTarget: HTMLFormElement}} event */

@@ -126,8 +126,9 @@ fn a_whole_file_is_one_unchanged_message() {
     assert_eq!(contents(&broker, "files"), messages);
 
     let split = with_input(&broker, "send lines -f FILE", b"\x89PNG\r\n\0\n");
-    assert_eq!(split.code, 0, "{split:?}");
+    assert_eq!(split.code, 5, "{split:?}");
     assert!(split.err.starts_with("warning: line 1 is binary"), "{split:?}");
+    assert!(split.err.contains("line 2: the line has a NUL byte"), "{split:?}");
 }
 
 #[test]

@@ -10,6 +10,11 @@ pub enum InputError {
     FileTooLarge { name: String },
     #[error("{0}; for binary data use --whole-file or --raw")]
     Encoding(String),
+    #[error(
+        "this starts a JSON document, whose lines are no messages; use --whole-file to send it as one message, \
+         --input jsonl if it lists messages, or --raw to send each line anyway"
+    )]
+    JsonDocument,
     #[error("the JSON object is longer than {} MiB, the limit for one message in JSON", .limit >> 20)]
     RecordTooLong { limit: u64 },
     #[error(

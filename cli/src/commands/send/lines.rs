@@ -11,7 +11,7 @@ use millpond_client::Message;
 use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
 
 use super::item::{Entry, Item, read_failure};
-use crate::failure::Failure;
+use crate::failure::{Failure, InputError};
 
 /// Emits one item per line of text, without line endings and byte-order marks.
 pub fn read_text(
@@ -29,7 +29,9 @@ pub fn read_text(
             emit(Item::Blank);
             continue;
         }
-        if let Some(problem) = problem(&line, lines.number)
+        check(&line, lines.number)
+            .map_err(|error| Failure::from(error).at_line(Some(lines.number)))?;
+        if let Some(problem) = problem(&line)
             && !reported.contains(&problem)
         {
             reported.push(problem);
@@ -62,16 +64,24 @@ fn clean(line: &mut Vec<u8>) {
     }
 }
 
-/// Returns the text of a warning if the line suggests that the input is not meant to be split into lines.
-fn problem(line: &[u8], number: u64) -> Option<&'static str> {
-    Some(if memchr(0, line).is_some() || str::from_utf8(line).is_err() {
+/// Refuses a line that shows that the input is not meant to be split into lines.
+fn check(line: &[u8], number: u64) -> Result<(), InputError> {
+    if memchr(0, line).is_some() {
+        Err(InputError::Encoding("the line has a NUL byte, so it is no text".to_owned()))
+    } else if number == 1 && matches!(line.trim_ascii(), b"{" | b"[") {
+        Err(InputError::JsonDocument)
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the text of a warning if the line has bytes that its author may not expect.
+fn problem(line: &[u8]) -> Option<&'static str> {
+    Some(if str::from_utf8(line).is_err() {
         "is binary data or text that is not UTF-8, and is sent without conversion; \
          use --whole-file to send a file as one message, or --raw to keep every byte of each line"
     } else if memchr(b'\r', line).is_some() {
         "contains a carriage return, which stays in the payload because other lines end in a line feed"
-    } else if number == 1 && matches!(line.trim_ascii(), b"{" | b"[") {
-        "looks like the start of a JSON document, but each line is sent as its own message; \
-         use --whole-file to send a file as one message"
     } else {
         return None;
     })
@@ -198,9 +208,8 @@ mod tests {
     #[test]
     fn suspicious_input_is_sent_with_one_warning() {
         for (input, warning, rest) in [
-            (&b"\xff\n\0\n"[..], "line 1 is binary", ["\\xff", "\\x00"]),
+            (&b"\xff\n\xfe\n"[..], "line 1 is binary", ["\\xff", "\\xfe"]),
             (b"a\rb\nc\n", "line 1 contains a carriage return", ["a\\rb", "c"]),
-            (b"{\n}\n", "line 1 looks like the start of a JSON", ["{", "}"]),
         ] {
             let items = text(input);
             assert!(items[0].starts_with(warning), "{items:?}");
@@ -209,8 +218,18 @@ mod tests {
     }
 
     #[test]
+    fn a_binary_file_and_a_json_document_are_not_split() {
+        for (input, expected) in
+            [("a\n\0\n", "line 2: the line has a NUL"), ("{\n}\n", "line 1: this starts a JSON")]
+        {
+            let read = read_text(input.as_bytes(), Path::new("test"), &Message::default(), drop);
+            assert!(read.unwrap_err().to_string().starts_with(expected), "{input:?}");
+        }
+    }
+
+    #[test]
     fn one_kind_of_warning_does_not_hide_another() {
-        let items = text(&b"{\n\xff\n"[..]);
+        let items = text(&b"a\rb\n\xff\n"[..]);
         assert!(items[2].starts_with("line 2 is binary"), "{items:?}");
     }
 

@@ -126,14 +126,14 @@ def test_a_large_job_is_explained_with_its_task(queue):
     assert queue.api.ok("GET", f"{queue.path}/messages/0/explain")["task"] == "import"
 
 
-def test_an_export_is_sent_again_without_a_warning_but_a_field_task_of_ones_own_gets_one(queue, tmp_path):
+def test_an_export_is_sent_again_but_a_field_task_of_ones_own_is_refused(queue, tmp_path):
     queue.run("charge", "reject")
     lines = tmp_path / "lines"
     send = ["send", "tasks", "--input", "jsonl", "--file", str(lines)]
     lines.write_text(text(queue.broker, "dead-letters", "export", "tasks", "run"))
-    assert "ignored" not in queue.broker.run(*send).stderr
+    assert queue.broker.run(*send).returncode == 0
     lines.write_text('{"payload": "{}", "task": "charge"}\n')
-    assert '"task" is ignored' in queue.broker.run(*send).stderr
+    assert 'no field "task"' in queue.broker.run(*send).stderr
 
 
 def test_the_finished_jobs_of_one_task_come_in_pages(queue):

@@ -129,10 +129,10 @@ def test_an_export_does_not_replace_an_unrelated_or_handled_dead_letter(broker, 
     path = tmp_path / "dead.jsonl"
     resend = ["dead-letters", "resend", "orders", "billing", "--export", str(path)]
     for other in [{"source_offset": 99}, {"dead_at": "2001-01-01T00:00:00.000000Z"}]:
-        path.write_text(json.dumps(first | other))
-        assert broker.cli(*resend) == {"sent": 0, "gone": 1}
-    path.write_text(json.dumps({name: value for name, value in first.items() if name != "dead_at"}))
-    assert '"dead_at"' in broker.run(*resend).stderr
+        path.write_text(json.dumps(first | other | {"id": third["id"]}))
+        assert "another message" in broker.run(*resend).stderr
+    path.write_text(json.dumps({name: value for name, value in first.items() if name != "offset"}))
+    assert '"offset"' in broker.run(*resend).stderr
 
     handler = "/v1/topics/orders.billing.dead/subscriptions/handler"
     api.ok("PUT", handler, {"from": "earliest"})

@@ -6,7 +6,6 @@ use millpond_parse::duration;
 use millpond_protocol::Message;
 use millpond_protocol::limits::{HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX, PRIORITY_MAX};
 use millpond_protocol::message::OutboxRow;
-use millpond_protocol::message::OutboxRow;
 use millpond_protocol::name::check_topic;
 use serde_json::{Map, Value};
 

@@ -70,7 +70,7 @@ const FORMAT_WITH_SIZES: u32 = 3;
 const FORMAT_MIN: u32 = 1;
 
 /// The chunks that belong to no topic, subscription or producer.
-const QUEUE_CHUNKS: [u64; 10] = [
+const QUEUE_CHUNKS: [u64; 11] = [
     dirty::META,
     dirty::TOKENS,
     dirty::LEGACY_REDRIVES,

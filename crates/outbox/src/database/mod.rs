@@ -296,7 +296,7 @@ impl Connection {
         &self,
         sql: &str,
         arguments: Arguments<'_>,
-        read: fn(&Row) -> Result<T, tokio_postgres::Error>,
+        read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Error> {
         self.finish(async {
             let rows = self.client.query_typed(sql, arguments).await?;

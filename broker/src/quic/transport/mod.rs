@@ -111,7 +111,9 @@ impl Allowance {
         let used = Arc::clone(&self.open);
         let wanted = Arc::strong_count(&self.open).saturating_mul(2);
         if self.allowed < self.max && wanted > self.allowed as usize {
-            self.allowed = self.allowed.saturating_mul(2).min(self.max);
+            // quinn announces no increase of less than an eighth, so leave no small step for last.
+            let is_last_step = self.allowed.saturating_mul(3) > self.max;
+            self.allowed = if is_last_step { self.max } else { self.allowed * 2 };
             connection.set_max_concurrent_bi_streams(VarInt::from_u32(self.allowed));
         }
         used

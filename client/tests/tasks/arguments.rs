@@ -376,3 +376,36 @@ async fn a_result_that_was_not_kept_does_not_pass_for_none() {
     assert!(matches!(result, Err(JobError::ResultLost { .. })));
     assert_eq!(quiet.result(NOW).await, Ok(()));
 }
+
+#[test]
+fn a_send_refuses_to_lose_a_field_that_is_renamed_only_for_writing() {
+    #[derive(Serialize, Deserialize)]
+    struct Wipe {
+        #[serde(default, rename(serialize = "simulate"))]
+        dry_run: bool,
+        #[serde(skip_deserializing)]
+        cached: u32,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Nested {
+        wipes: Option<Vec<Wipe>>,
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "kind", rename_all_fields(serialize = "camelCase"))]
+    enum Buffered {
+        Wipe {
+            #[serde(default)]
+            dry_run: bool,
+        },
+    }
+    tasks_of!(Wipe, Nested, Buffered);
+    let wipe = |dry_run| Wipe { dry_run, cached: 7 };
+    payload(&wipe(false)).unwrap();
+    let nested = Nested { wipes: Some(vec![wipe(false), wipe(true)]) };
+    for refused in
+        [payload(&wipe(true)), payload(&nested), payload(&Buffered::Wipe { dry_run: true })]
+    {
+        let error = refused.unwrap_err().to_string();
+        assert!(error.contains("reads it as `dry_run`"), "{error}");
+    }
+}

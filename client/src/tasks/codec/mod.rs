@@ -1,10 +1,11 @@
 //! Converts arguments, results, progress and saved values to and from the JSON that all languages share.
 //!
-//! Serde loses data silently in two ways: it writes NaN as `null`, and it skips unknown fields. `finite` and `unknown`
-//! turn both into errors.
+//! Serde loses data silently: it writes NaN as `null`, and it skips unknown fields, even one that the same type has written
+//! under another name. `finite`, `unknown` and `renamed` turn these into errors.
 
 mod finite;
 pub(super) mod optional;
+mod renamed;
 mod unknown;
 
 use millpond_protocol::limits::SAVED_VALUE_BYTES_MAX;
@@ -119,6 +120,11 @@ pub(super) fn encode_saved(value: &(impl Serialize + ?Sized)) -> Result<String, 
 pub(super) fn decode_saved<V: DeserializeOwned>(json: &str) -> Result<V, String> {
     let json = json.as_bytes();
     serde_json::from_slice(without_types(json).unwrap_or(json)).map_err(|error| error.to_string())
+}
+
+/// Returns the JSON Pointer of a path.
+fn pointer(path: &[String]) -> String {
+    path.iter().map(|name| format!("/{}", name.replace('~', "~0").replace('/', "~1"))).collect()
 }
 
 fn within(text: String, bytes_max: usize) -> Result<String, String> {

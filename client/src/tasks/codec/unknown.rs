@@ -1,7 +1,7 @@
 //! Decodes JSON, and fails if the type would skip a field. Running without one could be harmful, as with `dry_run`.
 //!
 //! A field that the type itself writes is not unknown, even if the type does not read it: the tag of a struct, or a field
-//! with `skip_deserializing`.
+//! with `skip_deserializing`. But it must not lose its value because the type reads it under another name.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::{Value, json};
+
+use super::{pointer, renamed};
 
 /// Text that no payload is expected to have.
 const MARKER: &str = "millpond-probe-5d1c9e";
@@ -22,10 +24,8 @@ pub(super) fn decode_whole<T: Serialize + DeserializeOwned>(payload: &[u8]) -> R
     {
         skipped.retain(|name, _| !own.contains_key(name));
     }
-    match (skipped.into_values().next()).or_else(|| skipped_in_buffer(&value, payload)) {
-        Some(field) => Err(format!("unknown field `{field}`")),
-        None => Ok(value),
-    }
+    let unknown = skipped.into_values().next().map(|field| format!("unknown field `{field}`"));
+    unknown.or_else(|| compare_with_written(&value, payload)).map_or(Ok(value), Err)
 }
 
 /// Returns the value, and the first path for the name of each field that `T` has skipped.
@@ -48,37 +48,48 @@ fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<(T, BTreeMap<String, Strin
 ///
 /// Such a field is missing when the value is written again. So is one with an alias or `skip_serializing_if`, but only an
 /// unknown field can hold anything at all without an effect.
-fn skipped_in_buffer<T: Serialize + DeserializeOwned>(value: &T, payload: &[u8]) -> Option<String> {
+///
+/// It also finds a renamed field, which is written again with another value. Returns the problem.
+fn compare_with_written<T: Serialize + DeserializeOwned>(
+    value: &T,
+    payload: &[u8],
+) -> Option<String> {
     let written = serde_json::to_vec(value).ok()?;
     if written == payload {
         return None;
     }
     let given: Value = serde_json::from_slice(payload).ok()?;
     let written: Value = serde_json::from_slice(&written).ok()?;
-    let mut missing = BTreeMap::new();
-    find_missing(&given, &written, &mut Vec::new(), &mut missing);
-    let mut paths = missing.into_values();
-    let path = paths.find(|path| has_no_effect::<T>(given.clone(), path))?;
-    Some(path.join("."))
+    let mut differences = BTreeMap::new();
+    find_differences(&given, &written, &mut Vec::new(), &mut differences);
+    let mut skipped =
+        differences.into_values().filter(|path| has_no_effect::<T>(given.clone(), path));
+    skipped.find_map(|path| {
+        let field = path.join(".");
+        if written.pointer(&pointer(&path)).is_none() {
+            return Some(format!("unknown field `{field}`"));
+        }
+        let name = renamed::name_to_read::<T>(&given, &written, &path)?;
+        Some(format!("the field `{field}` would lose its value, because the type reads it as `{name}`; add an alias"))
+    })
 }
 
-/// Collects the paths of the fields that `written` lacks. It keeps one for each depth and name, so that a long list costs
+/// Collects the paths of the fields that `written` lacks, or has with another value. It keeps one for each depth and name, so that a long list costs
 /// no more probes than one of its items.
-fn find_missing<'a>(
+fn find_differences<'a>(
     given: &'a Value,
     written: &Value,
     path: &mut Vec<String>,
-    missing: &mut BTreeMap<(usize, &'a str), Vec<String>>,
+    found: &mut BTreeMap<(usize, &'a str), Vec<String>>,
 ) {
     match (given, written) {
         (Value::Object(given), Value::Object(written)) => {
             for (name, given) in given {
                 path.push(name.clone());
-                if let Some(written) = written.get(name) {
-                    find_missing(given, written, path, missing);
-                } else {
-                    let field = missing.entry((path.len(), name));
-                    field.or_insert_with(|| path.clone());
+                let written = written.get(name);
+                if written != Some(given) {
+                    found.entry((path.len(), name)).or_insert_with(|| path.clone());
+                    find_differences(given, written.unwrap_or(&Value::Null), path, found);
                 }
                 path.pop();
             }
@@ -86,7 +97,7 @@ fn find_missing<'a>(
         (Value::Array(given), Value::Array(written)) => {
             for (index, (given, written)) in given.iter().zip(written).enumerate() {
                 path.push(index.to_string());
-                find_missing(given, written, path, missing);
+                find_differences(given, written, path, found);
                 path.pop();
             }
         }
@@ -96,8 +107,7 @@ fn find_missing<'a>(
 
 /// Returns true if `T` accepts an arbitrary value at `path`, and does not keep it.
 fn has_no_effect<T: Serialize + DeserializeOwned>(mut given: Value, path: &[String]) -> bool {
-    let step = |name: &String| format!("/{}", name.replace('~', "~0").replace('/', "~1"));
-    let Some(field) = given.pointer_mut(&path.iter().map(step).collect::<String>()) else {
+    let Some(field) = given.pointer_mut(&pointer(path)) else {
         return false;
     };
     *field = json!([[MARKER]]);

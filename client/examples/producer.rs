@@ -27,14 +27,14 @@ pub async fn publish(client: &Client) -> anyhow::Result<()> {
     let policy = SubscriptionConfig { max_attempts: 5, ..SubscriptionConfig::default() };
     client.ensure_subscription("orders", "billing", policy, StartAt::Earliest).await?;
 
-    let mut producer = client.producer("orders").open().await?;
     let message = Message::json(&Order { id: 1, cents: 250 })?
         .key("customer-7")
         .header("source", "checkout")
         .ttl(Duration::from_secs(24 * 3600));
-    let receipt = producer.send(message).await?;
+    let receipt = client.publish("orders", message).await?;
     eprintln!("order 1 is on disk at {:?}", receipt.offset);
 
+    let mut producer = client.producer("orders").open().await?;
     for id in 2..=100 {
         let message = Message::json(&Order { id, cents: 100 })?;
         // `flush` reports any failure, so the receipt is not needed.

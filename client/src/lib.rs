@@ -89,7 +89,7 @@
 //! |---|---|
 //! | connect | [`Client`], [`ClientBuilder`], [`Error`] |
 //! | declare topics and subscriptions | [`Client::ensure_topic`], [`TopicConfig`], [`SubscriptionConfig`], [`SubscriptionRules`] |
-//! | publish | [`Producer`], [`Message`] |
+//! | publish | [`Client::publish`], [`Producer`], [`Message`] |
 //! | run a handler for each message | [`WorkerBuilder`], [`Job`] |
 //! | settle messages yourself | [`Subscription`], [`Delivery`] |
 //! | read in order and commit offsets | [`StreamSubscription`], [`StreamCheckpoint`] |
@@ -141,6 +141,7 @@ mod completion;
 mod connection;
 mod error;
 pub mod limits;
+mod log;
 mod message;
 mod transport;
 mod unreported;

@@ -254,6 +254,32 @@ async fn white_space_around_a_token_is_ignored_and_a_malformed_one_is_not_called
 }
 
 #[tokio::test]
+async fn a_producer_works_again_once_its_token_file_is_replaced() {
+    let (broker, token) = broker_with_tokens().await;
+    let admin = with_token(&broker, &token).await.unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, admin.new_token("old").await.unwrap()).unwrap();
+    admin.ensure_topic("orders", TopicConfig::default()).await.unwrap();
+    let builder = builder(&broker).token_file(&file).request_timeout(Duration::from_millis(500));
+    let client = builder.connect(&broker.url()).await.unwrap();
+    let producer = client.producer("orders").open().await.unwrap();
+    admin.revoke_token("old").await.unwrap();
+    let until_connected_is = async |is_connected| {
+        while client.is_connected() != is_connected {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TIMEOUT, until_connected_is(false)).await.unwrap();
+    let refused = producer.send(Message::new("m")).await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::Unauthorized));
+
+    std::fs::write(&file, admin.new_token("new").await.unwrap()).unwrap();
+    timeout(TIMEOUT, until_connected_is(true)).await.unwrap();
+    producer.send(Message::new("m")).await.unwrap();
+    broker.shutdown().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_token_file_is_read_again_when_its_token_is_revoked() {
     let (broker, token) = broker_with_tokens().await;
     let admin = with_token(&broker, &token).await.unwrap();

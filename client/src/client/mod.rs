@@ -6,6 +6,7 @@ pub(crate) mod http;
 use std::any::Any;
 use std::fmt;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -108,7 +109,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Reads the API token from a file when connecting, and again when the broker refuses it on a reconnect.
+    /// Reads the API token from a file when connecting, and again before each reconnect that follows a refusal.
     #[must_use]
     pub fn token_file(mut self, path: impl AsRef<Path>) -> Self {
         self.token = Some(Token::File(path.as_ref().to_owned()));
@@ -380,11 +381,18 @@ impl Client {
 
     /// Sends a request or a call, and retries within the request timeout where that is safe.
     pub(crate) async fn exchange(&self, request: ControlRequest) -> Result<ControlResponse, Error> {
+        self.shared().io.timed(pin!(self.exchange_with_retries(&request))).await
+    }
+
+    async fn exchange_with_retries(
+        &self,
+        request: &ControlRequest,
+    ) -> Result<ControlResponse, Error> {
         let deadline = Instant::now() + self.shared().request_timeout;
         let mut backoff = RetryBackoff::default();
         loop {
             self.shared().allow()?;
-            let wait = match self.attempt(&request, deadline).await {
+            let wait = match self.attempt(request, deadline).await {
                 Ok(response) => return Ok(response),
                 Err(RequestFailure::Final(error)) => return Err(error),
                 Err(RequestFailure::Retry(error, wait)) => {
@@ -421,7 +429,7 @@ impl Client {
     /// Fails like [`Producer::flush`](crate::Producer::flush) if any such message has failed, now or earlier, and no receipt,
     /// flush or close of its producer has returned that. The client is closed in any case.
     pub async fn close(self) -> Result<(), Error> {
-        self.shared().close().await;
+        self.shared().io.timed(pin!(self.shared().close())).await;
         flush_result(self.shared().unreported.lock().error())
     }
 

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::connection::progress::CommitProgress;
 use crate::error::Error;
 use crate::limits::{CONTROL_PENDING_MAX, CONTROL_QUEUE};
+use crate::log;
 use crate::transport::io::{self, FrameReader, StreamEnd};
 
 /// A request and the channel for its result.
@@ -182,11 +183,13 @@ impl ControlStream {
             }
             FrameType::GoAway => {
                 let notice: GoAway = frame.decode()?;
-                tracing::info!(
-                    deadline_ms = notice.deadline_ms,
-                    reason = notice.reason,
-                    "the broker is shutting down"
-                );
+                log::defer(move || {
+                    tracing::info!(
+                        deadline_ms = notice.deadline_ms,
+                        reason = notice.reason,
+                        "the broker is shutting down"
+                    )
+                });
                 self.leaving.cancel();
                 Ok(())
             }

@@ -24,6 +24,7 @@ use super::handshake;
 use super::{DialSettings, blocking};
 use crate::error::Error;
 use crate::limits::ELECTION_POLL_SLOW;
+use crate::log;
 use crate::transport::io::{self, StreamEnd};
 use crate::transport::token::Token;
 
@@ -155,7 +156,9 @@ impl HttpLink {
             let error = result.err().map(PostError::into_error);
             let was_served = self.is_served.swap(error.is_none(), Ordering::Relaxed);
             if let Some(error) = error.filter(|_| was_served) {
-                tracing::warn!(%error, "the broker no longer serves this client");
+                log::defer(
+                    move || tracing::warn!(%error, "the broker no longer serves this client"),
+                );
             }
         }
     }

@@ -42,6 +42,7 @@ use crate::limits::{
     CONNECTION_WINDOW_BYTES, DIAL_ROUND, IDLE_TIMEOUT_MAX, INITIAL_RTT, KEEP_ALIVE,
     SEND_WINDOW_BYTES, SOCKET_BUFFER_BYTES, STREAM_WINDOW_BYTES,
 };
+use crate::log;
 use crate::transport::address::Address;
 use crate::transport::dial::{Resolver, race};
 use crate::transport::io::{self, FrameReader, StreamEnd};
@@ -183,9 +184,9 @@ impl Dialer {
         if matches!(error, Error::Tls(_)) && self.settings.trust.can_change() {
             match load_trust(&self.settings).await {
                 Ok(trusted) => *self.trusted.lock() = trusted,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot reload the CA certificates; keeping the previous ones")
-                }
+                Err(error) => log::defer(
+                    move || tracing::warn!(%error, "cannot reload the CA certificates; keeping the previous ones"),
+                ),
             }
         }
         if error.code() == Some(ErrorCode::Unauthorized)
@@ -194,9 +195,9 @@ impl Dialer {
             match blocking(move || token.can_change().then(|| token.load()).transpose()).await {
                 Ok(Some(token)) => *self.token.lock() = Some(token),
                 Ok(None) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "cannot reload the token; keeping the previous one")
-                }
+                Err(error) => log::defer(
+                    move || tracing::warn!(%error, "cannot reload the token; keeping the previous one"),
+                ),
             }
         }
     }

@@ -1,5 +1,6 @@
 //! The retry steps shared by producers and consumers when they open a stream.
 
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
 
 use millpond_protocol::ErrorClass;
@@ -10,15 +11,22 @@ use crate::connection::supervisor::Shared;
 use crate::error::Error;
 use crate::transport::io::StreamEnd;
 
+const WAITING_FOR_STREAM: &str = "waiting for a free stream (the broker's quic.streams_max limits those of one client, and each \
+                                  consumer uses two)";
+
 /// Runs one attempt until the deadline. Any response from the broker closes the circuit breaker.
 pub async fn attempt<T>(
     shared: &Shared,
+    link: &Link,
     opening: impl Future<Output = Result<T, StreamEnd>>,
     what: &'static str,
     deadline: Instant,
 ) -> Result<Result<T, StreamEnd>, Error> {
     let result = shared.progress.wait(opening, deadline, shared.request_renewal);
-    let result = result.await.map_err(|_| Error::Timeout { what })?;
+    let result = result.await.map_err(|_| {
+        let lacks_streams = link.connection.open_bi().now_or_never().is_none();
+        Error::Timeout { what: if lacks_streams { WAITING_FOR_STREAM } else { what } }
+    })?;
     if let Ok(_) | Err(StreamEnd::Refused(_)) = &result {
         shared.succeeded();
     }

@@ -2,8 +2,10 @@
 //!
 //! On the application's runtime, a handler that blocks would stop the renewal of its own lease, and a client would end with
 //! the runtime that connected it. So the process has up to one I/O thread for each core. They start on demand and never
-//! end, and each client stays on one of them. No code of the application runs there, apart from wakers and log subscribers.
+//! end, and each client stays on one of them. No code of the application runs there, apart from wakers.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
@@ -16,6 +18,7 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::error::Error;
 use crate::limits::IO_THREADS_MAX;
+use crate::log;
 
 /// The runtime of one client's background tasks.
 #[derive(Clone, Debug)]
@@ -37,7 +40,23 @@ impl IoRuntime {
             .map_err(|error| Error::Connect(format!("cannot start an I/O thread: {error}")))
     }
 
-    /// Spawns a task that logs to the caller's subscriber, even if that is set only for the caller's thread.
+    /// Runs a future on the caller's task, but with this runtime's clock and timers. If the caller pauses its own clock later,
+    /// that would pass every timeout while the I/O thread works.
+    pub fn timed<F: Future + Unpin>(&self, mut future: F) -> impl Future<Output = F::Output> {
+        poll_fn(move |context| {
+            let _entered = self.0.enter();
+            Pin::new(&mut future).poll(context)
+        })
+    }
+
+    /// Returns the time on this runtime's clock.
+    pub fn now(&self) -> tokio::time::Instant {
+        let _entered = self.0.enter();
+        tokio::time::Instant::now()
+    }
+
+    /// Spawns a task that logs to the caller's subscriber, even if that is set only for the caller's thread. The task must
+    /// log through [`log::defer`].
     pub fn spawn<F>(&self, task: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -83,7 +102,9 @@ impl Threads {
 fn start_thread() -> io::Result<Handle> {
     let (started, result) = mpsc::sync_channel(1);
     // The thread builds its own runtime, because dropping one after a failure would panic in the caller's async context.
-    let run = move || match Builder::new_current_thread().enable_all().build() {
+    let build =
+        || log::start_thread().and_then(|()| Builder::new_current_thread().enable_all().build());
+    let run = move || match build() {
         Ok(runtime) => {
             let _ = started.send(Ok(runtime.handle().clone()));
             runtime.block_on(std::future::pending::<()>());

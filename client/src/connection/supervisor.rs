@@ -25,6 +25,7 @@ use crate::connection::runtime::IoRuntime;
 use crate::connection::{Dialer, Link};
 use crate::error::Error;
 use crate::limits::{ACK_AND_PUBLISH_IN_FLIGHT_MAX, CLOSE_TIMEOUT, REQUEST_TIMEOUT};
+use crate::log;
 use crate::unreported::Unreported;
 
 /// The state shared by all tasks of one client.
@@ -245,11 +246,13 @@ async fn serve(
     let mut control = pin!(control.run(&shared.progress));
     tokio::select! {
         end = &mut control => {
-            tracing::info!(?end, "the connection to the broker has ended");
+            log::defer(move || tracing::info!(?end, "the connection to the broker has ended"));
             close("the control stream ended");
         }
         established = successor(dialer, roster, link) => {
-            tracing::info!(old = %link.address, new = %established.0.address, "the cluster has a new leader");
+            let old = link.address.clone();
+            let new = established.0.address.clone();
+            log::defer(move || tracing::info!(%old, %new, "the cluster has a new leader"));
             close("the cluster has a new leader");
             // The stream now ends at once, and tells its requests whether they were written.
             control.await;

@@ -42,6 +42,7 @@ use crate::limits::{
     BUFFER_REPORT_EVERY, CONTACT_SAMPLE_MAX, CONTACT_SAMPLE_MIN, JOB_RENEWAL_MAX, KEEP_ALIVE,
     RECONNECT_MAX, SETTLE_TIMEOUT,
 };
+use crate::log;
 use crate::transport::io::{self, FrameReader, StreamEnd};
 
 /// The parameters with which a consumer opens and reopens its streams.
@@ -125,7 +126,8 @@ pub async fn open(
         let link = shared.link(deadline).await?;
         let jobs = params.worker.as_deref().map(|worker| (worker, receipts));
         let once = open_once(&link, &mut request, jobs);
-        let end = match opening::attempt(shared, once, "opening the subscription", deadline).await?
+        let end = match opening::attempt(shared, &link, once, "opening the subscription", deadline)
+            .await?
         {
             Ok(streams) => return Ok(streams),
             Err(end) => end,
@@ -246,11 +248,15 @@ async fn serve(
             }
         }
         if let (StreamsEnd::Hung, Some(pulse)) = (ended, &mut pulse) {
-            tracing::warn!(
-                topic = params.topic,
-                subscription = params.subscription,
-                "the consumer's runtime is blocked, so it leaves its stream to a standby"
-            );
+            let topic = params.topic.clone();
+            let subscription = params.subscription.clone();
+            log::defer(move || {
+                tracing::warn!(
+                    topic,
+                    subscription,
+                    "the consumer's runtime is blocked, so it leaves its stream to a standby"
+                )
+            });
             pulse.resumed().await;
         }
         let reopened = tokio::select! {
@@ -279,14 +285,16 @@ async fn reopen(
     let mut resume = Some(session.resume());
     let mut backoff = RetryBackoff::default();
     let mut log = RetryLog::after(RECONNECT_MAX);
-    let topic = &params.topic;
-    let subscription = &params.subscription;
     loop {
         let deadline = Instant::now() + shared.request_timeout;
         let error = match open(shared, params, resume, &session.receipts(), deadline).await {
             Ok(streams) => {
                 if log.has_warned() {
-                    tracing::info!(topic, subscription, "the consumer takes messages again");
+                    let topic = params.topic.clone();
+                    let subscription = params.subscription.clone();
+                    log::defer(move || {
+                        tracing::info!(topic, subscription, "the consumer takes messages again")
+                    });
                 }
                 return Ok(streams);
             }
@@ -314,7 +322,11 @@ async fn reopen(
             _ => return Err(error),
         };
         if log.is_due(&error) {
-            tracing::warn!(topic, subscription, %error, "cannot take messages; trying again");
+            let topic = params.topic.clone();
+            let subscription = params.subscription.clone();
+            log::defer(
+                move || tracing::warn!(topic, subscription, %error, "cannot take messages; trying again"),
+            );
         }
         sleep(wait).await;
     }
@@ -368,12 +380,13 @@ async fn serve_streams(
         StreamEnd::Refused(wire) => match Error::from(wire) {
             error if error.class() == ErrorClass::RequestFatal => Err(error),
             error => {
-                tracing::info!(%error, "the broker ended a consumer's stream");
-                Ok(if error.is_retriable() { StreamsEnd::Busy } else { StreamsEnd::Broken })
+                let end = if error.is_retriable() { StreamsEnd::Busy } else { StreamsEnd::Broken };
+                log::defer(move || tracing::info!(%error, "the broker ended a consumer's stream"));
+                Ok(end)
             }
         },
         StreamEnd::Malformed(what) => {
-            tracing::warn!(what, "protocol violation by the broker");
+            log::defer(move || tracing::warn!(what, "protocol violation by the broker"));
             Ok(StreamsEnd::Broken)
         }
         StreamEnd::Lost => Ok(StreamsEnd::Broken),

@@ -3,18 +3,22 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use millpond_protocol::control::LostReason;
 use millpond_protocol::group::GroupMessage;
 use millpond_protocol::{Message, Offset};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 
 use super::delivery::{Extender, SettleReceipt};
 use super::error_hints::DecodeErrorTracker;
 use super::settle::Report;
 use crate::client::{Client, ClientInner};
 use crate::error::Error;
+use crate::log;
 use crate::message::json::DecodeError;
 use crate::message::received::Received;
 
@@ -38,6 +42,7 @@ pub(crate) struct JobOutputs {
     pub report: Report,
     /// The broker has refused a request of the handler, because the job is no longer this worker's.
     pub is_lease_lost: bool,
+    pub work: Option<OutlivingWork>,
     has_ended: bool,
 }
 
@@ -49,6 +54,27 @@ impl JobOutputs {
 }
 
 pub(crate) type SharedOutputs = Arc<Mutex<JobOutputs>>;
+
+/// Work that goes on after its handler has been dropped, such as a blocking call.
+#[derive(Clone)]
+pub(crate) struct OutlivingWork {
+    pub tracker: TaskTracker,
+    /// How long the job waits for it.
+    pub limit: Duration,
+}
+
+impl OutlivingWork {
+    pub async fn wait(self) {
+        self.tracker.close();
+        if timeout(self.limit, self.tracker.wait()).await.is_err() {
+            log::defer(|| {
+                tracing::error!(
+                    "the work of a job that has ended does not stop; continuing beside it"
+                )
+            });
+        }
+    }
+}
 
 /// The subscription that a worker's jobs come from.
 pub(crate) struct JobSource {
@@ -123,6 +149,10 @@ impl Job {
 
     pub(crate) fn set_report(&self, report: Report) {
         self.outputs.lock().report = report;
+    }
+
+    pub(crate) fn set_work(&self, work: OutlivingWork) {
+        self.outputs.lock().work = Some(work);
     }
 
     pub(crate) fn set_lease_lost(&self) {

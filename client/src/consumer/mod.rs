@@ -28,7 +28,7 @@ use futures_core::Stream;
 use millpond_protocol::control::CreateSubscription;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{ErrorCode, StartAt, SubscriptionConfig, SubscriptionMode, WireError};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use self::delivery::Delivery;
 use self::driver::{ConsumerParams, RegisteredWorker};
@@ -218,8 +218,9 @@ impl SubscribeBuilder {
             waits_for_token: self.waits_for_token,
             pulse: (mode == SubscriptionMode::Stream).then(Pulse::start),
         };
-        let deadline = Instant::now() + shared.request_timeout;
-        let streams = driver::open(shared, &params, None, &[], deadline).await?;
+        let deadline = shared.io.now() + shared.request_timeout;
+        let opening = Box::pin(driver::open(shared, &params, None, &[], deadline));
+        let streams = shared.io.timed(opening).await?;
         // The subscription exists now. If it is deleted later, a reconnect must not create it again.
         let params = ConsumerParams { create: None, ..params };
         let found = streams.opened.mode;

@@ -1,5 +1,6 @@
 //! A request that carries messages on a stream of its own: its first frame, an `Outputs` frame, and one response.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -39,7 +40,7 @@ impl OutputsCall {
         messages: Bytes,
     ) -> Self {
         Self {
-            deadline: Instant::now() + shared.send_timeout.unwrap_or(SEND_TIMEOUT),
+            deadline: shared.io.now() + shared.send_timeout.unwrap_or(SEND_TIMEOUT),
             shared,
             what,
             first_frame,
@@ -51,6 +52,11 @@ impl OutputsCall {
 
     /// Sends the request until it has a result, fails permanently, or the deadline is near.
     pub async fn send<R>(&mut self, read: Read<R>) -> Result<R, Error> {
+        let io = self.shared.io.clone();
+        io.timed(pin!(self.send_with_retries(read))).await
+    }
+
+    async fn send_with_retries<R>(&mut self, read: Read<R>) -> Result<R, Error> {
         let what = self.what;
         let shared = Arc::clone(&self.shared);
         let deadline = self.deadline;

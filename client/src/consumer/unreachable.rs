@@ -51,8 +51,8 @@ const CAUSES_MAX: usize = 64;
 /// Returns true if the error, or one of its causes, says that a service cannot be reached: a refusal, a reset, a hang-up,
 /// failed DNS, no route or a connect timeout. Pass it to [`Tasks::outage_if`](crate::Tasks::outage_if).
 ///
-/// It knows the errors of `std::io`, Tokio, reqwest, hyper, sqlx and this crate. It is false for an HTTP status, a rejected
-/// certificate, a slow response and an error of a query. It is true for any `io::ErrorKind::UnexpectedEof`, which does not
+/// It knows the errors of `std::io`, Tokio, reqwest, hyper, sqlx and this crate, including its `Timeout`. It is false for an HTTP
+/// status, a rejected certificate, a slow response over HTTP and an error of a query. It is true for any `io::ErrorKind::UnexpectedEof`, which does not
 /// tell a socket from a file.
 ///
 /// Give reqwest a `connect_timeout` below its `timeout`. The latter reports a silent host like a slow response.
@@ -92,9 +92,15 @@ fn cause_of(error: Cause<'_>) -> Option<Cause<'_>> {
 }
 
 fn has_known_type(error: Cause<'_>) -> bool {
-    let own = error.downcast_ref::<Error>();
-    matches!(own, Some(Error::Connect(_) | Error::CircuitOpen { .. }))
+    error.downcast_ref().is_some_and(is_broker_away)
         || error.downcast_ref().is_some_and(is_network_failure)
+}
+
+fn is_broker_away(error: &Error) -> bool {
+    match error {
+        Error::FlushFailed { cause } => is_broker_away(cause),
+        _ => matches!(error, Error::Connect(_) | Error::CircuitOpen { .. } | Error::Timeout { .. }),
+    }
 }
 
 fn is_network_failure(error: &io::Error) -> bool {
@@ -150,6 +156,14 @@ mod tests {
         let timeout = || anyhow!("operation timed out");
         assert!(is_recognized(timeout().context("client error (Connect)")));
         assert!(!is_recognized(timeout().context("error sending request")));
+    }
+
+    #[test]
+    fn a_send_that_found_no_broker_counts_but_one_that_was_refused_does_not() {
+        let timeout = Error::Timeout { what: "waiting for the connection to the broker" };
+        assert!(is_unreachable(&timeout));
+        assert!(is_unreachable(&Error::FlushFailed { cause: Box::new(timeout) }));
+        assert!(!is_unreachable(&Error::Fenced));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The state shared by a producer's handles, its driver task and its publish stream. It puts the [`Pipeline`] behind a
 //! briefly held lock, and wakes the tasks that wait for it.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use millpond_protocol::control::{ProducerOpened, PublishRefused};
@@ -13,9 +14,11 @@ use super::failures::CloneId;
 use super::pipeline::{Next, Pipeline, Pressure, Slot, Verdict};
 use super::stream::{PublishStream, StreamSlot};
 use crate::completion::Wakeups;
+use crate::connection::runtime::IoRuntime;
 use crate::error::Error;
 
 pub struct Core {
+    io: IoRuntime,
     send_timeout: Duration,
     state: Mutex<CoreState>,
     /// Wakes one blocked sender, which wakes the next if capacity remains.
@@ -70,8 +73,9 @@ impl CoreState {
 }
 
 impl Core {
-    pub fn new(pipeline: Pipeline, send_timeout: Duration) -> Self {
+    pub fn new(pipeline: Pipeline, send_timeout: Duration, io: IoRuntime) -> Self {
         Self {
+            io,
             send_timeout,
             state: Mutex::new(CoreState {
                 opening: None,
@@ -130,9 +134,19 @@ impl Core {
         sender: CloneId,
     ) -> Result<Slot, Error> {
         match self.try_push(message, sequence, sender) {
-            Err(error) if is_full(&error) => {}
-            taken => return taken,
+            Err(error) if is_full(&error) => {
+                self.io.timed(pin!(self.push_when_free(message, sequence, sender))).await
+            }
+            taken => taken,
         }
+    }
+
+    async fn push_when_free(
+        &self,
+        message: &Message,
+        sequence: Option<Sequence>,
+        sender: CloneId,
+    ) -> Result<Slot, Error> {
         let mut deadline = tokio::time::Instant::now() + self.send_timeout;
         // Only these messages renew the wait. Otherwise smaller ones could overtake this one for ever.
         let ahead = self.state.lock().pipeline.last_assigned();

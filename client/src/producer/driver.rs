@@ -20,6 +20,7 @@ use crate::connection::reopening::{Reopening, StreamFate};
 use crate::connection::supervisor::Shared;
 use crate::error::Error;
 use crate::limits::RECONNECT_MAX;
+use crate::log;
 
 /// A producer that is open on a publish stream.
 pub struct OpenedProducer {
@@ -43,14 +44,16 @@ impl OpenedProducer {
 pub struct ProducerParams {
     pub topic: String,
     pub producer_id: Option<String>,
-    /// True if the owner creates a missing topic, and opens a new producer for it.
-    pub ends_with_topic: bool,
+    /// True if the owner opens a new producer after a refusal, and perhaps creates the topic first.
+    pub is_replaced_by_owner: bool,
 }
 
 impl ProducerParams {
     /// Returns true if this refusal to reopen fails only the waiting messages. The next message then asks again.
     pub fn outlasts(&self, error: &Error) -> bool {
-        !self.ends_with_topic && error.code() == Some(ErrorCode::UnknownTopic)
+        let may_end =
+            matches!(error.code(), Some(ErrorCode::UnknownTopic | ErrorCode::Unauthorized));
+        may_end && !self.is_replaced_by_owner
     }
 }
 
@@ -74,7 +77,8 @@ pub async fn open(
             resume,
         };
         let once = PublishStreams::of(&link).open(shared, &link.connection, request);
-        let response = opening::attempt(shared, once, "opening the producer", deadline).await;
+        let response =
+            opening::attempt(shared, &link, once, "opening the producer", deadline).await;
         let end = match response? {
             Ok((registration, opened)) => {
                 return Ok(OpenedProducer {
@@ -196,7 +200,10 @@ async fn reopen(
             }
             Err(error) if params.outlasts(&error) => core.fail_and_wait(waiting, &error).await?,
             Err(error) if error.is_retriable() => {
-                tracing::debug!(topic = params.topic, %error, "cannot reopen the producer yet; retrying");
+                let topic = params.topic.clone();
+                log::defer(
+                    move || tracing::debug!(topic, %error, "cannot reopen the producer yet; retrying"),
+                );
                 sleep(RetryBackoff::default().next(random())).await;
             }
             Err(Error::Tls(_) | Error::Version(_)) => {

@@ -23,6 +23,7 @@ use crate::client::ClientInner;
 use crate::connection::http::{HttpLink, PostError};
 use crate::error::Error;
 use crate::limits::FINISH_TIMEOUT;
+use crate::log;
 use crate::transport::io;
 
 const HANDLE: ProducerHandle = ProducerHandle(1);
@@ -115,12 +116,14 @@ impl HttpProducer {
                     error,
                 }),
             });
-            match verdict
-                .inspect_err(|what| tracing::warn!(what, "protocol violation by the broker"))
-            {
+            match verdict {
                 Ok(Verdict::Continue) => {}
                 Ok(Verdict::Fatal(error)) => return Err(error),
-                Ok(Verdict::Reopen) | Err(_) => return Ok(()),
+                Ok(Verdict::Reopen) => return Ok(()),
+                Err(what) => {
+                    log::defer(move || tracing::warn!(what, "protocol violation by the broker"));
+                    return Ok(());
+                }
             }
         }
     }

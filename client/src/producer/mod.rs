@@ -143,6 +143,11 @@ impl ProducerBuilder {
     /// `Rejected` with a code such as `UnknownTopic` or `Unauthorized`. `TooLong` for the topic name or the ID.
     /// `Connect`, `Timeout` or `CircuitOpen` if the broker is unreachable.
     pub async fn open(self) -> Result<Producer, Error> {
+        let io = self.inner.shared.io.clone();
+        io.timed(Box::pin(self.open_now())).await
+    }
+
+    async fn open_now(self) -> Result<Producer, Error> {
         let shared = &self.inner.shared;
         check_length("topic's name", &self.topic, NAME_BYTES_MAX)?;
         let id = self.id.as_deref().unwrap_or_default();
@@ -159,7 +164,7 @@ impl ProducerBuilder {
         let params = ProducerParams {
             topic: self.topic,
             producer_id: self.id,
-            ends_with_topic: self.is_owned_by_client,
+            is_replaced_by_owner: self.is_owned_by_client,
         };
         let chosen = self.send_timeout.or(shared.send_timeout);
         let send_timeout = chosen.unwrap_or(SEND_TIMEOUT);
@@ -174,7 +179,7 @@ impl ProducerBuilder {
         let new_core = |opened: &ProducerOpened| {
             let pipeline =
                 Pipeline::new(config, opened, self.first_sequence, Arc::clone(&failures));
-            Arc::new(Core::new(pipeline, send_timeout))
+            Arc::new(Core::new(pipeline, send_timeout, shared.io.clone()))
         };
         let inner = Arc::clone(&self.inner);
         let topic = params.topic.clone();
@@ -226,7 +231,7 @@ fn check_length(what: &'static str, name: &str, max: usize) -> Result<(), Error>
 /// [`flush`](Self::flush), each needs a clone of its own, which accounts for its own messages.
 ///
 /// While its topic is deleted, messages fail with `UnknownTopic`. It works again once a topic has that name, unless the
-/// application [numbers](Self::send_with_sequence) its messages.
+/// application [numbers](Self::send_with_sequence) its messages. It also outlasts a refusal of the client's token.
 ///
 /// When the last clone is dropped, enqueued messages are still sent as long as the process runs. Await
 /// [`flush`](Self::flush) or [`close`](Self::close) before the process exits.
@@ -281,8 +286,8 @@ impl Producer {
     /// - `Fenced` if another producer has opened the same ID.
     /// - `Message` if the message exceeds a limit.
     /// - `Rejected` with `UnknownTopic` if the topic has been deleted.
-    pub async fn send(&self, message: Message) -> Result<SendReceipt, Error> {
-        self.accept(message, None).await?.await
+    pub async fn send(&self, mut message: Message) -> Result<SendReceipt, Error> {
+        self.accept(&mut message, None).await?.await
     }
 
     /// Like [`send`](Self::send), with the application's own sequence number, such as a position in a file. Sequence
@@ -306,10 +311,10 @@ impl Producer {
     ///   `first_sequence`, that includes every sequence up to the highest that the broker has.
     pub async fn send_with_sequence(
         &self,
-        message: Message,
+        mut message: Message,
         sequence: Sequence,
     ) -> Result<SendReceipt, Error> {
-        self.accept(message, Some(sequence)).await?.await
+        self.accept(&mut message, Some(sequence)).await?.await
     }
 
     /// Waits only until the message is accepted into the window, and returns a [`Receipt`] for its result. Messages are
@@ -319,18 +324,18 @@ impl Producer {
     ///
     /// # Errors
     /// The same as [`send`](Self::send). Failures after the message was accepted are reported by the receipt.
-    pub async fn enqueue(&mut self, message: Message) -> Result<Receipt, Error> {
-        self.accept(message, None).await
+    pub async fn enqueue(&mut self, mut message: Message) -> Result<Receipt, Error> {
+        self.accept(&mut message, None).await
     }
 
     /// Like [`enqueue`](Self::enqueue), with the application's own sequence number. See
     /// [`send_with_sequence`](Self::send_with_sequence) for the rules and errors.
     pub async fn enqueue_with_sequence(
         &mut self,
-        message: Message,
+        mut message: Message,
         sequence: Sequence,
     ) -> Result<Receipt, Error> {
-        self.accept(message, Some(sequence)).await
+        self.accept(&mut message, Some(sequence)).await
     }
 
     /// Like [`enqueue`](Self::enqueue), but never waits.
@@ -384,6 +389,11 @@ impl Producer {
         self.core().check_not_lost()
     }
 
+    /// Like [`send`](Self::send), but the caller keeps the message for another producer.
+    pub(crate) async fn send_borrowed(&self, message: &mut Message) -> Result<SendReceipt, Error> {
+        self.accept(message, None).await?.await
+    }
+
     /// Returns true if the producer is closed or has failed, and so accepts no more messages.
     pub(crate) fn has_ended(&self) -> bool {
         self.core().has_ended()
@@ -396,14 +406,14 @@ impl Producer {
 
     async fn accept(
         &self,
-        mut message: Message,
+        message: &mut Message,
         sequence: Option<Sequence>,
     ) -> Result<Receipt, Error> {
-        self.add_trace_context(&mut message);
+        self.add_trace_context(message);
         if sequence.is_some() {
             self.warn_of_numbers_without_id();
         }
-        self.core().push(&message, sequence, self.id).await.map(Receipt::new)
+        self.core().push(message, sequence, self.id).await.map(Receipt::new)
     }
 
     fn warn_of_numbers_without_id(&self) {

@@ -1,6 +1,7 @@
 //! The calls of workers and handles, most of which carry the JSON of an HTTP route. Each has a stream of its own, so a
 //! long wait blocks nothing, and dropping its future cancels it.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,8 +35,8 @@ impl From<ItemError> for Error {
 
 /// Fails if the connection cannot serve tasks, so that a worker creates nothing there.
 pub(super) async fn check_broker(shared: &Shared) -> Result<(), Error> {
-    let deadline = Instant::now() + shared.request_timeout;
-    link(shared, deadline).await.map(drop)
+    let deadline = shared.io.now() + shared.request_timeout;
+    shared.io.timed(pin!(link(shared, deadline))).await.map(drop)
 }
 
 pub(super) async fn register(shared: &Shared, json: String) -> Result<String, Error> {
@@ -58,7 +59,7 @@ pub(super) async fn look_up(
 ) -> Result<String, Error> {
     let mut call = LookUpMessages::default();
     call.json = json;
-    Ok(run(shared, &call, "looking up the job", wait).await?.json)
+    Ok(shared.io.timed(pin!(run(shared, &call, "looking up the job", wait))).await?.json)
 }
 
 /// Makes a call that the broker does not hold.
@@ -67,7 +68,7 @@ pub(super) async fn call<M: Method>(
     call: &M,
     what: &'static str,
 ) -> Result<M::Reply, Error> {
-    run(shared, call, what, Duration::ZERO).await
+    shared.io.timed(pin!(run(shared, call, what, Duration::ZERO))).await
 }
 
 pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
@@ -86,7 +87,9 @@ async fn run<M: Method>(
     let mut backoff = RetryBackoff::default();
     loop {
         let link = link(shared, deadline).await?;
-        let end = match opening::attempt(shared, once(&link, call), what, deadline + wait).await? {
+        let end = match opening::attempt(shared, &link, once(&link, call), what, deadline + wait)
+            .await?
+        {
             Ok(reply) => return Ok(reply),
             Err(StreamEnd::Refused(wire)) if wire.code == ErrorCode::Ambiguous => StreamEnd::Lost,
             Err(end) => end,

@@ -280,6 +280,10 @@ impl<T: Task> JobHandle<T> {
     }
 
     async fn finished(&self, limit: Duration) -> Result<Found, JobError> {
+        self.client.inner.shared.io.timed(Box::pin(self.follow(limit))).await
+    }
+
+    async fn follow(&self, limit: Duration) -> Result<Found, JobError> {
         let mut followed = None;
         let waiting = async {
             let name = match self.name_when_reachable().await? {

@@ -51,6 +51,8 @@ pub(super) struct Effects {
     pub draining: CancellationToken,
     /// Tracks the work that can outlive a dropped handler: its blocking calls, and whatever it has given the job to.
     pub work: TaskTracker,
+    /// Tracks the blocking calls alone. Even a handler that has returned waits for those.
+    pub blocking_work: TaskTracker,
     /// `None` for an example, which has no broker.
     pub job: Option<Job>,
 }
@@ -151,9 +153,9 @@ impl<T> TaskJob<T> {
 
     /// Runs blocking work on Tokio's threads for it, as a part of this job and of the caller's step, and in its span.
     ///
-    /// A timeout cannot stop such work. So the attempt lasts until the work has ended, within the
+    /// Nothing can stop such work. So however the handler ends, the attempt lasts until the work has ended, within the
     /// [abort timeout](crate::TaskWorkerBuilder::abort_timeout), and neither its retry nor the next job under its limits or
-    /// its key starts beside it. The same holds for any thread or task that the handler has moved this `TaskJob` into.
+    /// its key starts beside it. A handler that is dropped also waits for any thread or task that it has moved this `TaskJob` into.
     ///
     /// # Panics
     /// Panics outside a Tokio runtime.
@@ -163,7 +165,11 @@ impl<T> TaskJob<T> {
     ) -> JoinHandle<R> {
         let span = tracing::Span::current();
         let work = steps::in_same_step(&self.effects, work);
-        self.effects.work.spawn_blocking(move || span.in_scope(work))
+        let blocking = self.effects.blocking_work.token();
+        self.effects.work.spawn_blocking(move || {
+            let _blocking = blocking;
+            span.in_scope(work)
+        })
     }
 
     /// Returns true if the worker is stopping. The handler is dropped at the drain timeout, so a long one should

@@ -1,29 +1,49 @@
-//! The producers with which a client sends jobs: one for each queue, opened at its first job.
+//! The producers that a client keeps for its jobs and for [`Client::publish`]: one for each topic in recent use.
 //!
 //! A publish yields only an offset, which another job gets if the queue is deleted or restored. So a send also finds the
 //! job's ID. The jobs that one opening of a producer appends have IDs that differ only in their offsets.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Once, Weak};
+use std::time::Duration;
 
 use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{ErrorClass, ErrorCode, Message, Offset, TopicId};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ClientTasks;
 use super::queue::{self, QueueSettings};
 use super::tree::JobTree;
 use crate::backoff::{RetryBackoff, random};
-use crate::client::Client;
+use crate::client::{Client, ClientInner};
 use crate::error::Error;
 use crate::limits::SEND_TIMEOUT;
-use crate::producer::{Opening, Producer};
+use crate::producer::{Opening, Producer, SendReceipt};
 
-/// It is bounded by the number of queues in the program's code.
+/// A producer is dropped after one to two such periods without a message.
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
+
+/// It is bounded by the number of topics that the program uses within two idle periods.
 #[derive(Default)]
-pub(super) struct Producers(Mutex<HashMap<String, Slot>>);
+pub(super) struct Producers {
+    by_topic: Mutex<HashMap<String, Entry>>,
+    sweeping: Once,
+}
+
+#[derive(Default)]
+struct Entry {
+    slot: Slot,
+    was_used: bool,
+}
+
+/// The reaction to a topic that does not exist.
+#[derive(Copy, Clone, PartialEq)]
+enum IfMissing {
+    Create,
+    Fail,
+}
 
 type Slot = Arc<OnceCell<QueueProducer>>;
 
@@ -45,16 +65,39 @@ pub(super) struct Sent {
     pub is_duplicate: bool,
 }
 
+/// # Publishing by name
+impl Client {
+    /// Publishes a message to an existing topic, and waits until it is durable.
+    ///
+    /// The client keeps a producer for each topic, so concurrent calls share batches. It drops one that has been idle for a
+    /// minute or two, and replaces one that has ended. For a producer ID, or to enqueue without waiting, open a
+    /// [`producer`](Self::producer).
+    ///
+    /// # Errors
+    /// The same as [`Producer::send`], which also describes cancellation. A missing topic gives `UnknownTopic`, and is not
+    /// created.
+    pub async fn publish(&self, topic: &str, mut message: Message) -> Result<SendReceipt, Error> {
+        let mut is_repeat = false;
+        loop {
+            let slot = slot(self, topic);
+            let kept = opened_for_send(&slot, self, topic, IfMissing::Fail).await?;
+            match kept.producer.send_borrowed(&mut message).await {
+                Err(error) if has_ended_unsent(&error) && !is_repeat => is_repeat = true,
+                sent => return sent,
+            }
+        }
+    }
+}
+
 /// Publishes a job to its queue.
 pub(super) async fn send(client: &Client, job: &JobTree) -> Result<Sent, Error> {
     let queue = job.queue.as_str();
     let slot = slot(client, queue);
-    let producer = opened_for_send(&slot, client, queue).await?;
+    let producer = opened_for_send(&slot, client, queue, IfMissing::Create).await?;
     match producer.send(client, queue, job.message_now()).await {
-        // The producer has ended and stored nothing, as when its queue was deleted.
-        Err(error) if is_missing(&error) || error.class() == ErrorClass::HandleFatal => {
+        Err(error) if has_ended_unsent(&error) => {
             let slot = self::slot(client, queue);
-            let producer = opened_for_send(&slot, client, queue).await?;
+            let producer = opened_for_send(&slot, client, queue, IfMissing::Create).await?;
             producer.send(client, queue, job.message_now()).await
         }
         sent => sent,
@@ -102,25 +145,56 @@ async fn ask_id(client: &Client, queue: &str, topic: TopicId, offset: Offset) ->
 
 /// Creates the topic of a queue, unless this client knows that it exists.
 pub(super) async fn ensure_topic(client: &Client, queue: &str) -> Result<(), Error> {
-    opened(&slot(client, queue), client, queue).await.map(drop)
+    opened(&slot(client, queue), client, queue, IfMissing::Create).await.map(drop)
 }
 
 /// Creates the topic and the subscription of a queue, unless this client knows that they exist.
 pub(super) async fn ensure_subscription(client: &Client, queue: &str) -> Result<(), Error> {
     let slot = slot(client, queue);
     let settings = QueueSettings::new();
-    let known = &opened(&slot, client, queue).await?.subscription;
+    let known = &opened(&slot, client, queue, IfMissing::Create).await?.subscription;
     let create = || queue::create_subscription(client, queue, &settings);
     known.get_or_try_init(create).await.copied()
 }
 
-fn slot(client: &Client, queue: &str) -> Slot {
-    let mut slots = ClientTasks::of(client).producers.0.lock();
-    let slot = slots.entry(queue.to_owned()).or_default();
-    if slot.get().is_some_and(|it| it.producer.has_ended()) {
-        *slot = Slot::default();
+fn slot(client: &Client, topic: &str) -> Slot {
+    let producers = &ClientTasks::of(client).producers;
+    producers.sweeping.call_once(|| {
+        client.inner.shared.io.spawn(sweep(Arc::downgrade(&client.inner)));
+    });
+    producers.slot(topic)
+}
+
+impl Producers {
+    fn slot(&self, topic: &str) -> Slot {
+        let mut by_topic = self.by_topic.lock();
+        if let Some(entry) = by_topic.get_mut(topic)
+            && !entry.slot.get().is_some_and(|it| it.producer.has_ended())
+        {
+            entry.was_used = true;
+            return Arc::clone(&entry.slot);
+        }
+        let slot = Slot::default();
+        by_topic.insert(topic.to_owned(), Entry { slot: Arc::clone(&slot), was_used: true });
+        slot
     }
-    Arc::clone(slot)
+
+    /// Drops the producers that have not been used since the last call. They still send what they have accepted.
+    fn drop_idle(&self) {
+        let is_in_use = |entry: &mut Entry| {
+            std::mem::take(&mut entry.was_used) || Arc::strong_count(&entry.slot) > 1
+        };
+        self.by_topic.lock().retain(|_, entry| is_in_use(entry));
+    }
+}
+
+/// Drops idle producers for as long as the client exists.
+async fn sweep(client: Weak<ClientInner>) {
+    loop {
+        sleep(IDLE_PERIOD).await;
+        let Some(inner) = client.upgrade() else { return };
+        ClientTasks::of(&Client::from_inner(inner)).producers.drop_idle();
+    }
 }
 
 /// Like [`opened`], but waits for the broker as long as a send of an open producer would.
@@ -128,42 +202,47 @@ async fn opened_for_send<'a>(
     slot: &'a Slot,
     client: &Client,
     queue: &str,
+    if_missing: IfMissing,
 ) -> Result<&'a QueueProducer, Error> {
     if let Some(producer) = slot.get() {
         return Ok(producer);
     }
     let shared = &client.inner.shared;
-    let deadline = Instant::now() + shared.send_timeout.unwrap_or(SEND_TIMEOUT);
-    let mut backoff = RetryBackoff::default();
-    loop {
-        if shared.http.is_none() {
-            Box::pin(shared.link(deadline)).await?;
+    let opening = Box::pin(async {
+        let deadline = Instant::now() + shared.send_timeout.unwrap_or(SEND_TIMEOUT);
+        let mut backoff = RetryBackoff::default();
+        loop {
+            if shared.http.is_none() {
+                shared.link(deadline).await?;
+            }
+            let error = match opened(slot, client, queue, if_missing).await {
+                Err(error) if error.may_pass() => error,
+                result => return result,
+            };
+            let retry_at = Instant::now() + backoff.next(random());
+            if retry_at >= deadline {
+                return Err(error);
+            }
+            sleep_until(retry_at).await;
         }
-        let error = match opened(slot, client, queue).await {
-            Err(error) if error.may_pass() => error,
-            result => return result,
-        };
-        let retry_at = Instant::now() + backoff.next(random());
-        if retry_at >= deadline {
-            return Err(error);
-        }
-        Box::pin(sleep_until(retry_at)).await;
-    }
+    });
+    shared.io.timed(opening).await
 }
 
 async fn opened<'a>(
     slot: &'a Slot,
     client: &Client,
     queue: &str,
+    if_missing: IfMissing,
 ) -> Result<&'a QueueProducer, Error> {
     // Boxed, so that later sends do not reserve space for it.
-    slot.get_or_try_init(|| Box::pin(open_or_create(client, queue))).await
+    slot.get_or_try_init(|| Box::pin(open(client, queue, if_missing))).await
 }
 
-async fn open_or_create(client: &Client, queue: &str) -> Result<QueueProducer, Error> {
+async fn open(client: &Client, queue: &str, if_missing: IfMissing) -> Result<QueueProducer, Error> {
     let open = || client.producer(queue).owned_by_client().open();
     let producer = match open().await {
-        Err(error) if is_missing(&error) => {
+        Err(error) if is_missing(&error) && if_missing == IfMissing::Create => {
             queue::create_topic(client, queue).await?;
             open().await?
         }
@@ -172,6 +251,30 @@ async fn open_or_create(client: &Client, queue: &str) -> Result<QueueProducer, E
     Ok(QueueProducer { producer, sample: Mutex::default(), subscription: OnceCell::new() })
 }
 
+/// Returns true if the producer has ended and stored nothing, as when its topic was deleted.
+fn has_ended_unsent(error: &Error) -> bool {
+    is_missing(error) || error.class() == ErrorClass::HandleFatal
+}
+
 fn is_missing(error: &Error) -> bool {
     error.code() == Some(ErrorCode::UnknownTopic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_producer_is_dropped_after_a_whole_period_without_a_user() {
+        let producers = Producers::default();
+        let idle = Arc::downgrade(&producers.slot("idle"));
+        let busy = Arc::downgrade(&producers.slot("busy"));
+        let waiting = producers.slot("waiting");
+        producers.drop_idle();
+        assert!(idle.upgrade().is_some());
+        drop(producers.slot("busy"));
+        producers.drop_idle();
+        assert!(idle.upgrade().is_none() && busy.upgrade().is_some());
+        assert!(Arc::ptr_eq(&waiting, &producers.slot("waiting")));
+    }
 }

@@ -7,7 +7,9 @@ mod handlers;
 mod history;
 mod holding;
 mod producers;
+mod publishing;
 mod refusals;
+mod runtimes;
 mod selections;
 mod setup;
 

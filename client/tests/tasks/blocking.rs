@@ -1,7 +1,9 @@
 //! Tests workers whose only thread is blocked by a handler.
 
 use std::sync::{Arc, Barrier};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use millpond_broker::EmbeddedBroker;
 use millpond_client::{JobPhase, QueueSettings, Task, TaskJob, TaskPolicy, Tasks};
 use tokio::time::sleep;
@@ -96,4 +98,74 @@ async fn blocking_work_that_has_timed_out_keeps_its_place_under_a_limit() {
         let failure = job.result(TIMEOUT).await.unwrap_err().to_string();
         assert!(failure.contains("processing timeout"), "{failure}");
     }
+}
+
+#[tokio::test]
+async fn a_result_that_a_blocked_thread_has_delayed_still_counts() {
+    let (broker, client) = start().await;
+    let stop = CancellationToken::new();
+    let stopped = stop.clone().cancelled_owned();
+    let worker = OwnRuntime::start(&broker, async move |client| {
+        let late = |_: TaskJob<Hasty>, ()| async { std::thread::sleep(SECOND * 3 / 2) };
+        client.task_worker(Tasks::new(()).handle(late)).run(stopped).await.unwrap();
+    });
+    client.send(&Hasty).await.unwrap().result(TIMEOUT).await.unwrap();
+    stop.cancel();
+    worker.join().await;
+}
+
+#[derive(Copy, Clone, Debug, PartialEq)]
+enum Ending {
+    Return,
+    Cancel,
+    Purge,
+    Drain,
+    DropWorker,
+}
+
+#[tokio::test]
+async fn the_next_job_of_a_key_waits_for_blocking_work_however_the_handler_ends() {
+    use Ending::{Cancel, Drain, DropWorker, Purge, Return};
+    join_all([Return, Cancel, Purge, Drain, DropWorker].map(check_no_overlap)).await;
+}
+
+async fn check_no_overlap(ending: Ending) {
+    task!(Export { waits: bool } as "export" -> ());
+    let (_broker, client) = start().await;
+    let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
+    let tasks = Tasks::new(started).handle(|job: TaskJob<Export>, started| async move {
+        let (go_on, wait) = std::sync::mpsc::channel::<()>();
+        let handler = CancellationToken::new();
+        let _running = handler.clone().drop_guard();
+        let work = job.spawn_blocking(move || _ = wait.recv());
+        started.send((go_on, handler)).unwrap();
+        if job.args.waits {
+            work.await.unwrap();
+        }
+    });
+    let tasks = tasks.queue("tasks", QueueSettings::new().order_by_key());
+    let worker = client.task_worker(tasks.clone()).drain_timeout(Duration::ZERO);
+    let worker = worker.start().await.unwrap();
+    let export = Export { waits: ending != Ending::Return };
+    let first = client.send(&export).key("k").await.unwrap();
+    let (go_on, handler) = starts.recv().await.unwrap();
+
+    let mut workers = vec![worker];
+    match ending {
+        Ending::Return => {}
+        Ending::Cancel => assert!(first.cancel_even_if_running().await.unwrap()),
+        Ending::Purge => client.purge_topic("tasks").await.unwrap(),
+        Ending::Drain => drop(tokio::spawn(workers.remove(0).stop())),
+        Ending::DropWorker => workers.clear(),
+    }
+    if workers.is_empty() {
+        workers.push(super::work(&client, tasks).await);
+    }
+    client.send(&export).key("k").await.unwrap();
+    handler.cancelled().await;
+    // A dropped job is released with a delay of a second.
+    sleep(SECOND * 3 / 2).await;
+    assert!(starts.is_empty(), "{ending:?}");
+    drop(go_on);
+    tokio::time::timeout(TIMEOUT, starts.recv()).await.unwrap();
 }

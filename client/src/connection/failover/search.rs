@@ -24,6 +24,7 @@ use crate::limits::{
     ELECTION_POLL, ELECTION_POLL_SLOW, ELECTION_POLL_SLOW_AFTER, MEMBER_STAGGER, REDIAL_TIMEOUT,
     REDIAL_TIMEOUT_FIRST,
 };
+use crate::log;
 use crate::transport::address::Address;
 
 type Dialled = Result<(Link, ControlStream), Error>;
@@ -236,11 +237,9 @@ impl<'a> Search<'a> {
         candidate.has_missed = true;
         candidate.idle_since = now;
         candidate.wait = candidate.backoff.next(random());
-        tracing::debug!(
-            attempts = candidate.backoff.attempts(),
-            result = candidate.describe(),
-            "no connection to the broker"
-        );
+        let attempts = candidate.backoff.attempts();
+        let result = candidate.describe();
+        log::defer(move || tracing::debug!(attempts, result, "no connection to the broker"));
         None
     }
 
@@ -365,12 +364,12 @@ impl<'a> Candidate<'a> {
         let contact = Arc::new(Contact::default());
         let target = Arc::clone(&self.target);
         let reported = Arc::clone(&contact);
+        let refusal = self.refusal().filter(|_| reloads).cloned();
         let dialling = async move {
-            let dialled = dialer.dial(&target, limit, &reported).await;
-            if reloads && let Err(error) = &dialled {
+            if let Some(error) = &refusal {
                 dialer.reload_after(error).await;
             }
-            dialled
+            dialer.dial(&target, limit, &reported).await
         };
         self.attempt = Some(Attempt { dialling: dialling.boxed(), contact, started: now });
     }

@@ -14,6 +14,7 @@ use super::search::{Search, has_peers};
 use crate::connection::control::ControlStream;
 use crate::connection::{Dialer, Link};
 use crate::limits::{SILENCE_MIN, SILENCE_ROUND_TRIPS, SILENCE_SAMPLE};
+use crate::log;
 
 /// Returns a connection to a newer leader, once the one on `link` is silent and has been replaced. Sets no timer unless
 /// the cluster has other members.
@@ -28,7 +29,10 @@ pub async fn successor(dialer: &Dialer, roster: &mut Roster, link: &Link) -> (Li
         if !silence.sample(&link.connection).await {
             continue;
         }
-        tracing::debug!(leader = %link.address, "the leader is silent; dialling the other members");
+        let leader = link.address.clone();
+        log::defer(
+            move || tracing::debug!(%leader, "the leader is silent; dialling the other members"),
+        );
         let mut search = Search::replace(dialer, roster, link);
         let found = async {
             loop {

@@ -10,6 +10,7 @@ use millpond_protocol::hot::Delivered;
 use super::{BufferedDelivery, Item, NO_SESSION, OrphanedLease, Phase, Session, SessionState};
 use crate::completion::Wakeups;
 use crate::limits::LOST_LEASES_MAX;
+use crate::log;
 
 impl Session {
     /// Adds the messages of a deliver frame to the buffer.
@@ -65,10 +66,10 @@ impl Session {
                 state.clear_buffer();
             }
             ConsumerNotice::Paused { reason } if reason.is_empty() => {
-                tracing::info!("deliveries have resumed");
+                log::defer(move || tracing::info!("deliveries have resumed"));
             }
             ConsumerNotice::Paused { reason } => {
-                tracing::info!(reason, "deliveries are paused");
+                log::defer(move || tracing::info!(reason, "deliveries are paused"));
             }
             // A resumed stream repeats corrupt ranges that have already been reported to the application.
             ConsumerNotice::Corrupt { next, .. } if next <= state.stream.skip_below => {}

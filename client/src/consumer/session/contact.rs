@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::{Session, SessionState};
 use crate::limits::{BUFFER_REPORT_EVERY, BUFFER_TRUST_MIN, SESSION_GRACE, SILENCE_MAX};
+use crate::log;
 
 pub(super) struct Contact {
     /// The broker has received this client's packets at this time or later.
@@ -76,9 +77,11 @@ impl Session {
             match ends_at.checked_duration_since(Instant::now()) {
                 Some(left) => _ = timeout(left, changed).await,
                 None => {
-                    tracing::warn!(
-                        "the broker is unreachable, and may give this consumer's messages to another"
-                    );
+                    log::defer(move || {
+                        tracing::warn!(
+                            "the broker is unreachable, and may give this consumer's messages to another"
+                        )
+                    });
                     self.leases_lost.notify_waiters();
                     changed.await;
                 }

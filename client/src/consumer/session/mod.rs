@@ -55,6 +55,7 @@ use super::ack_and_publish::Origin;
 use super::settle::{Report, SettleQueue, SettleSlot, Settlement};
 use crate::error::Error;
 use crate::limits::DROPPED_DELAY_MS;
+use crate::log;
 
 /// The limits on a consumer's outstanding deliveries.
 #[derive(Copy, Clone, Debug)]
@@ -382,11 +383,13 @@ impl Session {
         let release = Outcome::Release { delay_ms: Some(DROPPED_DELAY_MS) };
         if self.settle(taken, Settlement::Other(release), Report::default()).is_ok() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(
-                offset = taken.lease.offset.0,
-                delivery = taken.lease.delivery.0,
-                "a delivery was dropped without being settled; releasing it"
-            );
+            log::defer(move || {
+                tracing::warn!(
+                    offset = taken.lease.offset.0,
+                    delivery = taken.lease.delivery.0,
+                    "a delivery was dropped without being settled; releasing it"
+                )
+            });
         }
     }
 

@@ -15,6 +15,7 @@ use super::contact::Contact;
 use super::{Item, NO_SESSION, OrphanedLease, Phase, SESSION_LOST, Session, SessionState};
 use crate::completion::Wakeups;
 use crate::limits::LOST_LEASES_MAX;
+use crate::log;
 
 impl Session {
     /// Waits until the current streams must be replaced. That happens after a seek, for an abandoned session, for a stalled
@@ -76,7 +77,9 @@ impl Session {
         state.lease_ms = opened.lease_ms;
         state.processing_timeout_ms = opened.processing_timeout_ms;
         if !same {
-            tracing::warn!("the consumer's session was lost; continuing in a new session");
+            log::defer(move || {
+                tracing::warn!("the consumer's session was lost; continuing in a new session")
+            });
             state.settle.fail(&SESSION_LOST, &mut wakeups);
         }
         // `opened` lists the valid leases, which supersedes earlier notices. Keeping those would be wrong, because the

@@ -17,6 +17,7 @@ use super::{BufferedDelivery, DeliveryHandle, Item, Phase, Session, SessionState
 use crate::consumer::settle::{Report, Settlement};
 use crate::error::Error;
 use crate::limits::STALL_CHECKS;
+use crate::log;
 
 /// Returns the nack for a job whose handler is past its timeout, or `None` if it is not.
 pub type TimeoutCheck = Arc<dyn Fn() -> Option<Outcome> + Send + Sync>;
@@ -152,10 +153,12 @@ impl Session {
             state.lost.insert(lease, LostReason::ProcessingTimeout);
             drop(state);
             self.leases_lost.notify_waiters();
-            tracing::warn!(
-                offset = lease.offset.0,
-                "a job has exceeded its timeout, and its handler cannot be stopped because a thread is blocked"
-            );
+            log::defer(move || {
+                tracing::warn!(
+                    offset = lease.offset.0,
+                    "a job has exceeded its timeout, and its handler cannot be stopped because a thread is blocked"
+                )
+            });
         }
     }
 }

@@ -6,6 +6,7 @@
 
 mod failures;
 mod gate;
+mod outliving;
 mod running;
 
 use std::any::Any;
@@ -19,10 +20,12 @@ use millpond_protocol::control::LostReason;
 use millpond_protocol::{ErrorClass, TraceContext};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 use tracing::{Instrument, Span};
 
 use self::failures::FailureLog;
 use self::gate::Gate;
+use self::outliving::LeaseGuard;
 use self::running::{Running, TaskEnd};
 use super::delivery::{Delivery, Lease, Nack, SettleReceipt, release};
 use super::error_hints::DecodeErrorTracker;
@@ -168,6 +171,7 @@ impl OpenWorker {
             session: Arc::clone(&self.subscription.session.0),
             source: self.source,
             span: Span::current(),
+            releases: TaskTracker::new(),
         });
         let subscription = self.subscription;
         let concurrency = self.concurrency;
@@ -206,6 +210,8 @@ impl OpenWorker {
                 stats.released += running.tasks() as u64;
             }
         }
+        shared.releases.close();
+        shared.releases.wait().await;
         subscription.close().await;
         end.map(|()| stats)
     }
@@ -220,6 +226,8 @@ struct Shared<H> {
     source: Arc<JobSource>,
     /// The parent of the handlers' spans.
     span: Span,
+    /// The releases of aborted handlers that wait for their work.
+    releases: TaskTracker,
 }
 
 /// The result of one handler task.
@@ -288,18 +296,29 @@ where
         decode_errors.clone(),
         outputs.clone(),
     );
+    let guard = LeaseGuard::new(lease, &outputs, &shared.session, &shared.releases);
     // The conversion is inside `catch_unwind` too, because formatting an error can also panic.
     let handling = AssertUnwindSafe(async {
-        let _pass = pass;
         let handler = async { (shared.handler)(job).await };
         let returned = inherited_trace::scope(received.trace_context(), handler).await;
         outcome_of(returned, &decode_errors)
     });
-    let handled = tokio::select! {
+    let ended = tokio::select! {
         biased;
-        handled = handling.catch_unwind() => handled,
-        reason = lease.must_stop() => return TaskEnd::Done(stopped(lease, reason)),
+        handled = handling.catch_unwind() => Ok(handled),
+        reason = guard.lease().must_stop() => Err(reason),
     };
+    let is_lease_lost = outputs.lock().is_lease_lost;
+    let handled = match ended {
+        Ok(handled) if !is_lease_lost => handled,
+        ended => {
+            let reason = ended.err().unwrap_or(LostReason::LeaseExpired);
+            let lease = Box::pin(guard.into_lease_after_work()).await;
+            return TaskEnd::Done(stopped(lease, reason));
+        }
+    };
+    let lease = guard.into_lease();
+    drop(pass);
     let (outcome, panicked) = match handled {
         Ok(outcome) => (outcome, false),
         Err(panic) => {
@@ -308,9 +327,6 @@ where
         }
     };
     let outputs = outputs.lock().end();
-    if outputs.is_lease_lost {
-        return TaskEnd::Done(stopped(lease, LostReason::LeaseExpired));
-    }
     let (outcome, result) = match outcome {
         // Boxed, so that the tasks of other handlers do not reserve space for it.
         Outcome::Ack if !outputs.messages.is_empty() => {

@@ -35,6 +35,7 @@ use crate::error::Error;
 use crate::limits::{
     BATCH_CAPACITY_MIN, COALESCE_BYTES, COALESCE_FRAMES, PRODUCER_WINDOW_BYTES, RESPONSE_WAIT,
 };
+use crate::log;
 
 #[derive(Copy, Clone, Debug)]
 pub struct PipelineConfig {
@@ -591,7 +592,9 @@ impl Pipeline {
         if self.numbered && !self.config.is_reopened_by_caller {
             if !self.broken && !batch.in_doubt {
                 let sequence = batch.first.0;
-                tracing::warn!(%error, sequence, "a numbered message has timed out, which ends its producer");
+                log::defer(
+                    move || tracing::warn!(%error, sequence, "a numbered message has timed out, which ends its producer"),
+                );
             }
             error = Error::SequenceBroken;
         }

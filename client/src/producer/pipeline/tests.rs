@@ -753,3 +753,27 @@ fn a_small_batch_waits_for_an_ack_while_several_frames_are_in_flight() {
         "a flushed batch is never held back"
     );
 }
+
+#[test]
+fn a_message_that_probes_a_full_topic_at_its_timeout_fails_with_the_refusal() {
+    let start = Instant::now();
+    let mut pipeline = pipeline(0, WIDE);
+    let mut wakeups = Wakeups::default();
+    let slot = push(&mut pipeline, "a", start);
+    let refuse = |pipeline: &mut Pipeline, sent: &Publish, now| {
+        let full = refusal(sent, 0, ErrorCode::BacklogLimit);
+        pipeline.refused(&full, now, &mut Wakeups::default()).unwrap();
+    };
+    let first = frame(&mut pipeline, start).unwrap();
+    refuse(&mut pipeline, &first, start);
+    let due = start + TIMEOUT;
+    let probe = frame(&mut pipeline, due - Duration::from_millis(10)).unwrap();
+    pipeline.expire(due, &mut wakeups).unwrap();
+    assert_eq!(outcome(&slot), None);
+
+    refuse(&mut pipeline, &probe, due);
+    let later = due + Duration::from_secs(1);
+    assert!(frame(&mut pipeline, later).is_none());
+    pipeline.expire(later, &mut wakeups).unwrap();
+    assert!(matches!(outcome(&slot), Some(Err(Error::Backpressure { .. }))));
+}

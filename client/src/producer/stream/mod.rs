@@ -34,6 +34,7 @@ use crate::connection::Link;
 use crate::connection::supervisor::Shared;
 use crate::error::Error;
 use crate::limits::{COPY_BYTES_MAX, FINISH_TIMEOUT, WRITE_BYTES_TARGET};
+use crate::log;
 use crate::transport::io::{self, FrameReader, StreamEnd};
 
 /// The publish streams of one connection. A further stream is opened only when the existing ones are full.
@@ -316,9 +317,13 @@ impl PublishStream {
         match end {
             StreamEnd::Lost => {}
             StreamEnd::Refused(error) => {
-                tracing::info!(%error, "the broker ended a publish stream");
+                let error = error.clone();
+                log::defer(move || tracing::info!(%error, "the broker ended a publish stream"));
             }
-            StreamEnd::Malformed(what) => tracing::warn!(what, "protocol violation by the broker"),
+            StreamEnd::Malformed(what) => {
+                let what = what.clone();
+                log::defer(move || tracing::warn!(what, "protocol violation by the broker"));
+            }
         }
         let mut state = self.state.lock();
         state.closed = true;

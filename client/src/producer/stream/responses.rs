@@ -12,6 +12,7 @@ use super::super::core::Core;
 use super::super::pipeline::Verdict;
 use super::{PublishStream, RegistrationEnd, StreamProducer};
 use crate::error::Error;
+use crate::log;
 use crate::transport::io::{FrameReader, StreamEnd};
 
 impl PublishStream {
@@ -83,7 +84,7 @@ impl PublishStream {
             Ok(Verdict::Reopen) => RegistrationEnd::Reopen,
             Ok(Verdict::Fatal(error)) => RegistrationEnd::Fatal(error),
             Err(what) => {
-                tracing::warn!(what, "protocol violation by the broker");
+                log::defer(move || tracing::warn!(what, "protocol violation by the broker"));
                 RegistrationEnd::Reopen
             }
         };
@@ -111,8 +112,9 @@ impl StreamProducer {
             None => RegistrationEnd::Reopen,
             Some(Error::Fenced) => RegistrationEnd::Fatal(Error::Fenced),
             Some(error) => {
-                tracing::info!(%error, "the broker ended a producer");
-                if error.is_retriable() { RegistrationEnd::Busy } else { RegistrationEnd::Reopen }
+                let is_busy = error.is_retriable();
+                log::defer(move || tracing::info!(%error, "the broker ended a producer"));
+                if is_busy { RegistrationEnd::Busy } else { RegistrationEnd::Reopen }
             }
         };
         if let Some(sender) = self.ended {

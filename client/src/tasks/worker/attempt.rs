@@ -123,6 +123,7 @@ impl Router {
             code,
         };
         time_out_if_blocked(&job, &effects, clock);
+        job.set_work(clock.outliving(&effects.work));
         let returned = tokio::select! {
             biased;
             () = effects.lease_lost.notified() => Err(None),
@@ -130,19 +131,19 @@ impl Router {
             step = time_is_up(&effects, clock) => Err(step),
             never = relay_progress(&job, &effects) => match never {},
         };
-        let (is_lease_lost, refusal, returned) = {
+        let (is_lease_lost, refusal) = {
             let mut state = effects.state.lock();
-            let is_late = clock.is_late(&state);
-            let returned = returned.and_then(|caught| if is_late { Err(None) } else { Ok(caught) });
             state.has_ended = true;
             state.is_stopping = returned.is_err();
-            (state.is_lease_lost, state.steps.refusal(), returned)
+            (state.is_lease_lost, state.steps.refusal())
         };
         if is_lease_lost {
             return lease_lost(&job);
         }
         if returned.is_err() {
             Box::pin(wait_for_work(&effects, clock)).await;
+        } else if !effects.blocking_work.is_empty() {
+            Box::pin(clock.outliving(&effects.blocking_work).wait()).await;
         }
         if let Some(error) = refusal {
             return error.into_outcome();

@@ -62,13 +62,13 @@ impl TaskWorkerBuilder {
     }
 
     /// Sets how long running handlers may continue after a stop. Any that remain are then dropped, and their jobs run again
-    /// at no cost in attempts. Default: 25 s.
+    /// at no cost in attempts. The stop still waits for their [blocking work](Self::abort_timeout). Default: 25 s.
     pub fn drain_timeout(mut self, limit: Duration) -> Self {
         self.drain_timeout = limit.min(SETTING_MAX);
         self
     }
 
-    /// Sets how long a job that has timed out stays running while its [blocking work](crate::TaskJob::spawn_blocking) goes on.
+    /// Sets how long a job whose handler has ended stays running while its [blocking work](crate::TaskJob::spawn_blocking) goes on.
     /// After that, other jobs may start beside the work. Default: another processing timeout, and at least 30 s.
     pub fn abort_timeout(mut self, limit: Duration) -> Self {
         self.abort_timeout = Some(limit.min(SETTING_MAX));
@@ -224,11 +224,14 @@ async fn serve(
         queues.into_iter().map(|(worker, router)| serve_queue(worker, router, stop.clone())),
     ));
     let hooks = join_all(Vec::from_iter(hooks.into_iter().map(|hook| hook.serve(stop.clone()))));
+    let repeating = registration.repeat_in_background(series);
     let ends = tokio::select! {
         (ends, _) = join(serving, hooks) => ends,
-        never = Box::pin(registration.repeat(series)) => match never {},
         never = Box::pin(registration.announce_drain(&stop)) => match never {},
     };
+    // A later heartbeat would register the worker again.
+    repeating.abort();
+    let _ = repeating.await;
     registration.leave().await;
     ends.into_iter().try_fold(WorkerStats::default(), |sum, end| Ok(sum.plus(end?)))
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::{ErrorCode, WireError};
@@ -13,11 +14,13 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::backoff::{RetryBackoff, random};
 use crate::client::Client;
 use crate::consumer::driver::RegisteredWorker;
 use crate::error::Error;
+use crate::log;
 use crate::tasks::calls::{self, ItemError};
 use crate::tasks::policy::TaskPolicy;
 use crate::tasks::registry::{Catalog, without_nulls};
@@ -154,8 +157,18 @@ impl Registration {
         Ok([declarations, heartbeats])
     }
 
-    /// Repeats the declaration and the heartbeat. No failure here reaches the worker.
-    pub async fn repeat(&self, [mut declarations, mut heartbeats]: [Series; 2]) -> Infallible {
+    /// Repeats the declaration and the heartbeat on the I/O thread, where no handler can block them. No failure there reaches
+    /// the worker.
+    pub fn repeat_in_background(
+        self: &Arc<Self>,
+        series: [Series; 2],
+    ) -> AbortOnDropHandle<Infallible> {
+        let registration = Arc::clone(self);
+        let repeating = async move { registration.repeat(series).await };
+        AbortOnDropHandle::new(self.client.inner.shared.io.spawn(repeating))
+    }
+
+    async fn repeat(&self, [mut declarations, mut heartbeats]: [Series; 2]) -> Infallible {
         let declaring = async {
             loop {
                 let forgotten = async { tokio::join!(self.forgotten.notified(), sleep(PAUSE_MIN)) };
@@ -164,7 +177,9 @@ impl Registration {
                     _ = forgotten => {}
                 }
                 if let Err(error) = self.declare(&mut declarations).await {
-                    tracing::debug!(%error, "cannot repeat the worker's declaration");
+                    log::defer(
+                        move || tracing::debug!(%error, "cannot repeat the worker's declaration"),
+                    );
                 }
             }
         };
@@ -172,7 +187,9 @@ impl Registration {
             loop {
                 heartbeats.wait().await;
                 if let Err(error) = self.beat(&mut heartbeats).await {
-                    tracing::debug!(%error, "cannot send the worker's heartbeat");
+                    log::defer(
+                        move || tracing::debug!(%error, "cannot send the worker's heartbeat"),
+                    );
                 }
             }
         };
@@ -217,13 +234,13 @@ impl Registration {
         let mut logged = BTreeSet::new();
         let mut invalid = Vec::new();
         for Notice { kind, message } in reply.notices {
+            logged.insert(message.clone());
             match kind.as_str() {
-                "invalid" => invalid.push(message.clone()),
+                "invalid" => invalid.push(message),
                 _ if series.logged.contains(&message) => {}
-                "changed" => tracing::info!("{message}"),
-                _ => tracing::warn!("{message}"),
+                "changed" => log::defer(move || tracing::info!("{message}")),
+                _ => log::defer(move || tracing::warn!("{message}")),
             }
-            logged.insert(message);
         }
         series.logged = logged;
         Ok(invalid)
@@ -256,8 +273,8 @@ impl Registration {
             warnings.extend(texts.map(|text| format!("queue {queue}: {text}")));
             refusal = refusal.or(standing.error);
         }
-        for warning in warnings.difference(&series.logged) {
-            tracing::warn!("{warning}");
+        for warning in warnings.difference(&series.logged).cloned() {
+            log::defer(move || tracing::warn!("{warning}"));
         }
         series.logged = warnings;
         refusal.map_or(Ok(()), |error| Err(error.into()))

@@ -1,19 +1,21 @@
 //! The processing timeout of an attempt.
 //!
 //! At the timeout, the handler is dropped. The attempt keeps its lease until its work has stopped too, so that the work still
-//! counts against the task's limits and its key. After the abort timeout, the attempt fails anyway.
+//! counts against the task's limits and its key. After the abort timeout, the attempt fails anyway. Until then, the result
+//! of a handler that returns late still counts.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::task::TaskTracker;
 
 use crate::consumer::delivery::Nack;
-use crate::consumer::job::Job;
+use crate::consumer::job::{Job, OutlivingWork};
 use crate::consumer::outcome::in_step;
 use crate::tasks::job::{Effects, EffectsState};
 
-/// How long the worker's runtime may be late, because a thread is blocked, before that changes an outcome.
+/// How long the worker's runtime may be late, because a thread is blocked, before the I/O thread fails an attempt.
 const BLOCKED_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Copy, Clone)]
@@ -26,9 +28,8 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Returns true if a handler that returns now has timed out, though it could not be dropped.
-    pub fn is_late(self, state: &EffectsState) -> bool {
-        Instant::now() > self.deadline(state) + BLOCKED_GRACE
+    pub fn outliving(self, tracker: &TaskTracker) -> OutlivingWork {
+        OutlivingWork { tracker: tracker.clone(), limit: self.abort_timeout }
     }
 
     pub fn nack(self, step: Option<&str>) -> Nack {

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::backoff::random;
 use crate::limits::{DNS_ATTEMPTS, DNS_RETRY, DNS_SECOND_FAMILY};
+use crate::log;
 
 pub struct NameServers {
     servers: Vec<SocketAddr>,
@@ -52,7 +53,9 @@ impl NameServers {
             match result {
                 Ok(found) if !found.is_empty() => return Some(found),
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "a name server cannot be used"),
+                Err(error) => {
+                    log::defer(move || tracing::debug!(%error, "a name server cannot be used"))
+                }
             }
         }
         None

@@ -119,6 +119,20 @@ def test_undoing_a_purge_returns_each_unfinished_job_once_with_its_options(broke
     assert take(broker) == []
 
 
+@pytest.mark.parametrize(("later", "expected"), [([], "200"), (["300"], "300")])
+def test_an_undo_leaves_the_newest_payload_of_a_coalesce_key(broker, url, later, expected):
+    start(broker)
+    moment = back_up(broker, url)
+    send(broker, "100", "200", coalesce_key="price")
+    purge(broker)
+    for payload in later:
+        send(broker, payload, coalesce_key="price")
+    back_up(broker, url)
+    undo(broker, url, "--after", moment)
+    assert payloads(take(broker)) == [expected]
+    assert backlog(broker) == 1
+
+
 def test_purges_are_undone_in_any_order_and_a_deletion_too(broker, url):
     start(broker)
     moments = []

@@ -129,8 +129,12 @@ export function usedPayloadOf(json: ContentJson): string | undefined {
     .replace(/("[^"\\]*(?:\\.[^"\\]*)*")|(?<=\{)\s*,/g, "$1");
 }
 
-/** Returns false for a schedule whose data no library has checked. It could otherwise fail for ever. */
-export function needsEveryField(json: ContentJson): boolean {
+/**
+ * Returns false for a job that was stored before 0.7.0, or whose schedule was and has not been checked since. Their
+ * senders relied on unknown fields being ignored.
+ */
+export function needsEveryField(json: ContentJson & { strict_fields?: boolean }): boolean {
+  if (!json.strict_fields) return false;
   const names = allHeadersOf(json).map(([name]) => name);
   return !names.includes("mp-schedule") || names.includes(CHECKED_HEADER);
 }

@@ -50,6 +50,7 @@ def test_a_peeked_message_can_be_published_again_unchanged(api):
         ({"payload": "cut \ud83d"}, 400, "not valid JSON"),
         ({}, 400, '"payload" of item 1 is missing'),
         ({"payload": "a", "dealy": "1s"}, 400, '"dealy" of item 1 is not known'),
+        ({"payload": "a", "ttl_ms": 0}, 400, "must be at least 1ms"),
         ({"payload": "a", "delay": "1m", "ttl": "1s"}, 400, "must be longer than the delay"),
         ({"payload": "a", "headers": {"mp-x": "1"}}, 400, "reserved"),
         ({"payload": "a", "key": "k" * 1025}, 413, "the limit is 1024"),

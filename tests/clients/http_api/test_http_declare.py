@@ -357,6 +357,50 @@ def test_only_its_own_application_is_told_of_a_schedule_that_no_code_has(api, ma
     assert [schedule["name"] for schedule in api.ok("GET", "/v1/schedules")] == ["by-hand"]
 
 
+def task_worker(api, task, *, has_schedule):
+    """Returns a worker that runs `task`. Its schedule is always one of the task `report`."""
+    schedule = {"every": "1d", "headers": {"millpond-task": "report"}}
+    program = Program(api, schedule=schedule if has_schedule else None)
+    queue = {"topic": "orders", "subscription": "billing", "tasks": [{"task": task}]}
+    program.body["worker"] = {"worker": f"{task}-{has_schedule}", "subscriptions": [queue]}
+    program.start()
+    return program
+
+
+def test_a_schedule_is_paused_while_the_workers_of_its_task_lack_it(api):
+    old, new = task_worker(api, "report", has_schedule=True), task_worker(api, "report", has_schedule=False)
+    assert run(120, old, new) == {}
+    assert run(120, task_worker(api, "other", has_schedule=False)) == {None: "leftover"}
+    assert not api.ok("GET", NIGHTLY)["paused"]
+
+    for _ in range(2):
+        assert run(60, new) == {None: "leftover"}
+        assert "it is paused" in new.notices[0]["message"]
+        assert api.ok("GET", NIGHTLY)["paused"]
+        assert old.declare() == {"paused": "changed"}
+        assert not api.ok("GET", NIGHTLY)["paused"]
+
+
+def test_an_operator_has_the_last_word_on_a_leftover_schedule(api):
+    old, new = task_worker(api, "report", has_schedule=True), task_worker(api, "report", has_schedule=False)
+    run(60, new)
+    api.ok("POST", f"{NIGHTLY}/resume")
+    run(60, new)
+    assert not api.ok("GET", NIGHTLY)["paused"]
+
+    old.declare()
+    api.ok("POST", f"{NIGHTLY}/pause")
+    run(60, new)
+    old.start()
+    assert api.ok("GET", NIGHTLY)["paused"]
+
+
+def test_a_schedule_for_the_task_of_another_program_keeps_firing(api):
+    task_worker(api, "other", has_schedule=True)
+    assert run(120, task_worker(api, "report", has_schedule=False)) == {None: "leftover"}
+    assert not api.ok("GET", NIGHTLY)["paused"]
+
+
 def test_a_declaration_that_races_with_an_operator_never_overwrites_the_operator(manual):
     api = Api(manual)
     api.ok("PUT", ORDERS)

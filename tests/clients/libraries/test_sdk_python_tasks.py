@@ -337,7 +337,7 @@ class NewerLine(Line):
     dry_run: bool
 
 
-def test_only_a_schedule_that_no_library_has_checked_runs_without_a_field(app, millpond_broker):
+def test_the_job_of_a_schedule_also_waits_for_a_field(app, millpond_broker):
     def ship_newer(line: NewerLine) -> None: ...
 
     app.task(name="ship")(ship_line)
@@ -347,11 +347,10 @@ def test_only_a_schedule_that_no_library_has_checked_runs_without_a_field(app, m
         .set_schedule("new", every=60, arguments={"line": NewerLine(1, True)})
     )
     assert checked.headers == {}
-    old = {"payload": '{"line": {"id": 2, "gift": true}}', "headers": {"millpond-task": "ship"}}
-    app.request("PUT", "/v1/schedules/old", {"topic": "tasks", "every": "1m", **old})
+    job = {"payload": '{"line": {"id": 2, "gift": true}}', "headers": {"millpond-task": "ship"}}
+    app.request("PUT", "/v1/schedules/by-hand", {"topic": "tasks", "every": "1m", **job})
     runs = millpond_broker.drain(app, advance=60.5)
-    assert {run.outcome for run in runs} == {"ack", "release"}
-    assert [job.result for job in app.queue("tasks").jobs(state="succeeded")] == [2]
+    assert [run.outcome for run in runs] == ["release", "release"]
 
 
 def test_a_job_that_has_polled_is_delayed_and_still_outwaits_a_rollback(app, millpond_broker):

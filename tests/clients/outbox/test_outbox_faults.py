@@ -142,6 +142,22 @@ def test_a_relay_that_is_killed_before_its_delete_stores_nothing_twice(route, da
     assert (payloads(api), database.count()) == (numbers, 0)
 
 
+def test_a_row_is_recognized_after_any_outage_and_a_new_one_may_reuse_its_key(database, start_broker, outbox):
+    broker = start_broker(args=["--manual-clock"])
+    api = create_topics(broker, "orders")
+    with held_before_delete(database):
+        insert(database, "old", idempotency_key="k")
+        relay = outbox.relay(database, broker)
+        wait_until(lambda: is_blocked(database))
+        relay.kill()
+    api.ok("POST", "/v1/clock/advance", {"by": "90d"})
+    assert outbox.drain(database, broker)["duplicates"] == 1
+    database.execute("TRUNCATE millpond_outbox RESTART IDENTITY")
+    insert(database, "new", idempotency_key="k")
+    outbox.drain(database, broker)
+    assert payloads(api) == ["old", "new"]
+
+
 def test_a_relay_finishes_its_round_on_sigterm(database, broker, outbox):
     api = create_topics(broker, "orders")
     with held_before_delete(database):

@@ -178,6 +178,6 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A late ack is recorded by the next round, which must come well within the idempotency window.
+/// A late ack is recorded by the next round, which below feature level 7 must come well within the idempotency window.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -31,6 +31,7 @@ pub use self::silent::SilentSchedule;
 pub use self::slots::Calendar;
 use self::slots::Slots;
 pub use self::view::{CronSchedule, ScheduleTotals};
+use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{
@@ -38,6 +39,9 @@ use crate::record::{
 };
 use crate::rules::errors::unknown_schedule;
 use crate::state::topic::schedule::ScheduleRow;
+
+/// Tells a library that a scheduled job must not run without a field that its worker lacks.
+const CHECKED_HEADER: &str = "millpond-checked";
 use crate::state::topic::usage::Usage;
 
 /// Under `--missed skip`, a slot is dropped once it is older than this.
@@ -301,11 +305,22 @@ impl Queue {
         slot: Timestamp,
         marks: &[(&str, &str)],
     ) -> Result<Bytes, WireError> {
-        let message = build::<C>(name, self.planned_message(name)?, slot, marks);
+        let mut stored = self.planned_message(name)?;
+        if stored.task().is_some() && self.has_strict_fields(name) {
+            stored.headers.retain(|(name, _)| name != CHECKED_HEADER);
+            stored.headers.push((CHECKED_HEADER.to_owned(), Bytes::from_static(b"1")));
+        }
+        let message = build::<C>(name, stored, slot, marks);
         let mut encoded = BytesMut::new();
         message.encode(Sequence(1), &mut encoded);
         self.admit_append(PublishRecord::without_producer(topic, 1, &encoded))?;
         Ok(encoded.freeze())
+    }
+
+    /// Returns whether a schedule was created at `Level::Holds` or later.
+    fn has_strict_fields(&self, name: &str) -> bool {
+        let created_at = self.schedule_names.get(name).map(|(_, id)| Timestamp(*id));
+        self.has_level(Level::Holds) && created_at.is_none_or(|at| at >= self.strict_fields_from)
     }
 
     /// Refuses a message that is larger than its topic may ever hold.

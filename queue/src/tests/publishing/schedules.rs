@@ -393,3 +393,28 @@ fn the_view_says_which_job_a_slot_overlaps_and_why_it_is_unfinished() {
     rig.ack(sub, 1, 0, 1);
     assert_eq!(details(&rig.queue, rig.now).overlapping, None);
 }
+
+#[test]
+fn only_the_jobs_of_a_schedule_from_level_7_on_need_every_field() {
+    let mut rig = Rig::at(Level::Failures);
+    let topic = rig.topic("t");
+    let settings = || {
+        let mut settings = each_second();
+        settings.headers = Some(vec![("millpond-task".to_owned(), Bytes::from_static(b"a"))]);
+        settings
+    };
+    rig.schedule("old", topic, settings()).unwrap();
+    rig.apply(&Record::Level(Level::Holds.number()));
+    rig.restart_from_snapshot();
+    rig.schedule("new", topic, settings()).unwrap();
+    let is_checked = ["old", "new"].map(|name| {
+        let target = ScheduleName { name: name.to_owned(), topic: None };
+        let plan = rig.queue.plan_schedule_run::<NoCron>(&target, rig.now).unwrap();
+        rig.apply_plan(&plan);
+        let Some(Record::Append(publish)) = plan.append() else {
+            panic!("the run publishes no message");
+        };
+        publish.messages.windows(16).any(|bytes| bytes == b"millpond-checked")
+    });
+    assert_eq!(is_checked, [false, true]);
+}

@@ -483,4 +483,5 @@ def _as_taken(fields: Fields) -> Fields:
         "attempt": 1,
         "deliveries": 1,
         "last_attempt": False,
+        "strict_fields": True,
     }

@@ -547,6 +547,7 @@ function asTaken(item: Omit<MessageJson, "topic">, offset: number): TakenMessage
     attempt: 1,
     deliveries: 1,
     last_attempt: item.max_attempts === 1,
+    strict_fields: true,
     suspect: false,
     published_at: new Date().toISOString(),
     receipt: "",

@@ -70,6 +70,8 @@ export interface TakenMessageJson extends ContentJson {
   last_attempt: boolean;
   /** @internal */
   misfit_wait_ms?: number | undefined;
+  /** @internal */
+  strict_fields?: boolean;
   suspect: boolean;
   damaged?: boolean;
   published_at: string;

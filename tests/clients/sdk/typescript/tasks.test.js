@@ -126,15 +126,15 @@ test("a consumer of a topic may read only some fields", async (t) => {
   assert.equal((await broker.drain(app))[0]?.outcome, "ack");
 });
 
-test("only a schedule that no library has checked runs without a field", async (t) => {
+test("the job of a schedule also waits for a field", async (t) => {
   const { broker, app } = await setUp(t);
   app.task("ship", { schema: z.object({ id: z.int() }) }).work(({ data }) => data.id);
   const newer = broker.app().task("ship", { schema: z.object({ id: z.int(), dryRun: z.boolean() }) });
   assert.deepEqual((await newer.setSchedule("new", { every: "1m", data: { id: 1, dryRun: true } })).headers, {});
-  const old = { payload: '{"id": 2, "gift": true}', headers: { "millpond-task": "ship" } };
-  await app.request("PUT", "/v1/schedules/old", { topic: "tasks", every: "1m", ...old });
+  const job = { payload: '{"id": 2, "gift": true}', headers: { "millpond-task": "ship" } };
+  await app.request("PUT", "/v1/schedules/by-hand", { topic: "tasks", every: "1m", ...job });
   const runs = await broker.drain(app, { advance: 60_500 });
-  assert.deepEqual(new Set(runs.map(({ outcome, result }) => result ?? outcome)), new Set([2, "release"]));
+  assert.deepEqual(runs.map(({ outcome }) => outcome), ["release", "release"]);
 });
 
 /**

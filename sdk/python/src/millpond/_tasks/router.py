@@ -199,9 +199,12 @@ class _Stranger(Handler):
 
 
 def _needs_every_field(job: Content) -> bool:
-    """Returns false for a schedule whose arguments no library has checked. It could otherwise fail for ever."""
+    """Returns false for a job that was stored before 0.7.0, or whose schedule was and has not been checked since.
+
+    Their senders relied on unknown fields being ignored.
+    """
     headers = job._all_headers()
-    return "mp-schedule" not in headers or CHECKED_HEADER in headers
+    return "strict_fields" in job._fields and ("mp-schedule" not in headers or CHECKED_HEADER in headers)
 
 
 def _matches(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bool:

@@ -14,7 +14,8 @@
 //! - a task's policy, pause and limits hold for each of its jobs, and its counts agree with the listings (`book::tasks`,
 //!   `worker`, `task_views`);
 //! - a feature keeps its own promise beside the others (`promises`, `task_promises`);
-//! - a group survives an operator's repairs (`groups`).
+//! - a group survives an operator's repairs (`groups`);
+//! - an idle subscription expires on time, and costs only its own messages (`expiry`).
 //!
 //! A run reports each kind of fault once, with a shrunk sequence, its requests and the command that replays it.
 //! `docs/internals/testing.md` lists the environment variables.
@@ -40,6 +41,7 @@ mod broker;
 mod consumer;
 mod counts;
 mod dice;
+mod expiry;
 mod features;
 mod groups;
 mod http;

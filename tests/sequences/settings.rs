@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::features::{Feature, Plan};
 
 /// The settings that no feature sets, each with the reason.
-const EXEMPT: [(&str, &str); 10] = [
+const EXEMPT: [(&str, &str); 12] = [
     ("description", "it has no effect on messages"),
     ("mode", "a stream subscription has none of the subscription features"),
     ("rate_per_day", "it is the limit of `rate_per_hour` in another unit"),
@@ -19,6 +19,8 @@ const EXEMPT: [(&str, &str); 10] = [
     ("max_deliveries", "the SQS queue's redrive policy sets it"),
     ("dead_letter", "the SQS queue's redrive policy sets it"),
     ("push_url", "it depends on the receiver's port, so `push::set_up` sets it"),
+    ("expire_after_ms", "it has sequences of its own, in expiry.rs"),
+    ("drop_unsubscribed", "it has sequences of its own, in expiry.rs"),
 ];
 
 #[test]

@@ -20,6 +20,7 @@
 //!    In some, `lanes` gives it a filter, order by key, fair sharing or priorities, and stands in for the sorter.
 //!    In some, `operator` edits messages and starts jobs, through `edits`.
 //!    In some, `schedules` keeps two schedules, and checks their slots at the end.
+//!    In some, `visitor` leaves subscriptions to expire, and checks that none does so early.
 //!    In all, `explain` asks now and then why messages wait, and `ids` looks up the IDs and results that clients know.
 //! 4. Requests, responses and the state found after each recovery are appended to the `history`.
 //! 5. `oracle` checks the history and reports each violation with the name of its invariant.
@@ -101,6 +102,7 @@ mod sessions;
 mod shrink;
 mod stats;
 mod tasks;
+mod visitor;
 mod world;
 
 use std::fmt;
@@ -153,6 +155,7 @@ fn run(seed: u64, options: Options) -> Result<Stats, Failure> {
     })?;
     let mut violations = check_history_with(&outcome.history, &outcome.serial);
     violations.extend(outcome.slots);
+    violations.extend(outcome.expiries);
     violations.extend(outcome.ledgers);
     violations.extend(outcome.ids);
     if violations.is_empty() {

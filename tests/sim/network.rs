@@ -16,6 +16,7 @@ use crate::history::{ProducerIdentity, Sent, Settlement, TopicNo};
 use crate::operations::Call;
 use crate::requests::Request;
 use crate::tasks::TaskCall;
+use crate::visitor::VisitorCall;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnId(pub u64);
@@ -89,6 +90,7 @@ pub enum ToBroker {
     },
     Call(Call),
     Tasks(TaskCall),
+    Visitor(VisitorCall),
     /// Asks for the next step of a running job.
     StepJob,
 }

@@ -15,6 +15,7 @@ use crate::operator::Operator;
 use crate::rng::Rng;
 use crate::schedules::Timekeeper;
 use crate::tasks::TasksPlan;
+use crate::visitor::Visitor;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -34,6 +35,7 @@ pub struct Plan {
     pub lanes: Option<LanesPlan>,
     pub has_operator: bool,
     pub has_schedules: bool,
+    pub has_visitor: bool,
     /// A world of tasks has none of the above.
     pub tasks: Option<TasksPlan>,
     /// Length of the fault phase, in microseconds.
@@ -157,6 +159,7 @@ impl Plan {
         LanesPlan::add_to(&mut plan, rng);
         Operator::add_to(&mut plan, rng);
         Timekeeper::add_to(&mut plan, rng);
+        Visitor::add_to(&mut plan, rng);
         if topology == Topology::Cluster {
             plan.add_cluster(rng);
         }
@@ -169,6 +172,7 @@ impl Plan {
         (self.topics, self.subs, self.flow, self.lanes) = Default::default();
         (self.producers, self.consumers, self.appenders, self.takers) = Default::default();
         (self.is_sqs_queue, self.has_operator, self.has_schedules) = Default::default();
+        self.has_visitor = false;
         self.faults.admin_permille = 0;
     }
 
@@ -180,6 +184,7 @@ impl Plan {
             + self.takers.len()
             + usize::from(self.has_operator)
             + usize::from(self.has_schedules)
+            + usize::from(self.has_visitor)
             + self.tasks.as_ref().map_or(0, |tasks| tasks.clients().len())
     }
 
@@ -279,6 +284,7 @@ impl Plan {
             lanes: None,
             has_operator: false,
             has_schedules: false,
+            has_visitor: false,
             tasks: None,
             chaos_us,
             faults: faults(rng, size, chaos_us),

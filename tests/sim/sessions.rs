@@ -50,6 +50,9 @@ impl World {
             ToBroker::Tasks(call) => {
                 return self.enqueue_any(ShardInput::Tasks(stream, call), InputNote::Nothing);
             }
+            ToBroker::Visitor(call) => {
+                return self.enqueue_any(call.into_input(stream), InputNote::Nothing);
+            }
             ToBroker::StepJob => return self.step_job(stream),
             ToBroker::OpenProducer(open) => {
                 let input = Input::OpenProducer { stream, open };
@@ -205,6 +208,7 @@ impl World {
         self.count_shared_commits();
         self.machine.out.fresh.clear();
         self.machine.out.revoked.clear();
+        self.machine.out.expired.clear();
         let replies = std::mem::take(&mut self.machine.out.replies);
         if self.machine.disk.sync_failed() && !replies.is_empty() {
             self.record(Event::ResponseAfterFailedSync);

@@ -80,6 +80,7 @@ counts! {
         results_found,
         /// Slots of schedules for which a message was published.
         slots_fired,
+        subscriptions_expired,
         /// The operator's requests, including the steps of jobs.
         edits,
         messages_edited,

@@ -3,7 +3,7 @@
 use super::{Client, World};
 use crate::history::{End, Event};
 use crate::oracle::Violation;
-use crate::{observe, operator, schedules, tasks};
+use crate::{observe, operator, schedules, tasks, visitor};
 
 /// The drain deadline (invariant I11) allows for these four waits plus some time per message: a session's grace period,
 /// the longest lease, the longest delay or backoff, and clients reconnecting. In microseconds.
@@ -42,6 +42,7 @@ impl World {
             + flow_us
             + u64::from(self.plan.has_operator) * operator::DRAIN_US
             + u64::from(self.plan.has_schedules) * schedules::DRAIN_US
+            + u64::from(self.plan.has_visitor) * visitor::DRAIN_US
             + u64::from(self.plan.tasks.is_some()) * tasks::DRAIN_US
             + messages * self.plan.subs.len() as u64 * message_us
     }
@@ -71,6 +72,7 @@ impl World {
             Client::Appender(appender) => appender.is_done(),
             Client::Taker(taker) => taker.is_done(),
             Client::Timekeeper(keeper) => keeper.is_done(),
+            Client::Visitor(visitor) => visitor.is_done(),
             Client::Tasks(_) => self.tasks.as_ref().is_some_and(|it| it.is_drained()),
             Client::Operator(_) => shard.engine().running_bulk_actions().next().is_none(),
         });
@@ -91,6 +93,19 @@ impl World {
         self.machine.disk.cancel_faults();
         let fired = keeper.check(self.machine.shard.as_mut()?);
         fired.map(|count| self.stats.counts.slots_fired += count).err()
+    }
+
+    /// Checks the visitor's subscriptions and topic on the broker that serves.
+    pub(super) fn check_expiries(&mut self) -> Option<Violation> {
+        if !self.plan.has_visitor || self.is_cluster() && !self.select_leader() {
+            return None;
+        }
+        let visitor = self.clients.iter().flatten().find_map(|client| match client {
+            Client::Visitor(visitor) => Some(visitor),
+            _ => None,
+        })?;
+        self.stats.counts.subscriptions_expired += visitor.expired;
+        visitor.check(self.machine.shard.as_ref()?.engine())
     }
 
     /// Records the final state of every topic and subscription.
@@ -147,6 +162,7 @@ impl World {
                     all.push(format!("{appender:?}"))
                 }
                 Client::Timekeeper(keeper) if !keeper.is_done() => all.push(format!("{keeper:?}")),
+                Client::Visitor(visitor) if !visitor.is_done() => all.push(format!("{visitor:?}")),
                 Client::Taker(taker) => all.push(format!("{taker:?}")),
                 Client::Admin(admin) if !admin.is_done() => all.push(format!("{admin:?}")),
                 _ => {}

@@ -43,6 +43,7 @@ use crate::sessionless::{Appender, Taker};
 use crate::sessions::InputNote;
 use crate::stats::Stats;
 use crate::tasks::{Fault, TaskClient, Tasks};
+use crate::visitor::Visitor;
 
 /// Wall-clock time at the start of a world: 2026-01-01.
 const WALL_US: u64 = 1_767_225_600_000_000;
@@ -79,6 +80,8 @@ pub struct Outcome {
     pub stats: Stats,
     /// The first fault in the slots of the schedules, which are not part of the history.
     pub slots: Option<Violation>,
+    /// The first fault in the expiries of subscriptions.
+    pub expiries: Option<Violation>,
     /// The first fault in the ledgers.
     pub ledgers: Option<Violation>,
     /// The first fault in the IDs and results.
@@ -138,6 +141,7 @@ enum Client {
     Taker(Box<Taker>),
     Operator(Operator),
     Timekeeper(Box<Timekeeper>),
+    Visitor(Box<Visitor>),
     Tasks(Box<dyn TaskClient>),
 }
 
@@ -187,6 +191,7 @@ impl World {
         }
         clients.extend(plan.has_operator.then(|| Client::Operator(Operator::default())));
         clients.extend(plan.has_schedules.then(|| Client::Timekeeper(Box::default())));
+        clients.extend(plan.has_visitor.then(|| Client::Visitor(Box::default())));
         clients.extend(plan.tasks.iter().flat_map(|it| it.clients()).map(Client::Tasks));
         Self {
             tasks: Tasks::new(&plan),
@@ -222,6 +227,7 @@ impl World {
         self.run_events();
         self.check_tasks()?;
         let slots = self.check_slots();
+        let expiries = self.check_expiries();
         self.end();
         self.check_tasks()?;
         self.stats.tasks = self.tasks.map(|it| it.checker.counts).unwrap_or_default();
@@ -229,6 +235,7 @@ impl World {
         Ok(Outcome {
             serial: (0..self.plan.subs.len()).filter(is_serial).collect(),
             slots,
+            expiries,
             ledgers: self.ledgers.violation,
             ids: self.jobs.violation,
             history: self.history,
@@ -672,6 +679,7 @@ impl Client {
             Self::Taker(taker) => taker.tick(cx),
             Self::Operator(operator) => operator.tick(cx),
             Self::Timekeeper(keeper) => keeper.tick(cx),
+            Self::Visitor(visitor) => visitor.tick(cx),
             Self::Tasks(client) => client.tick(tasks.expect("its world has tasks"), cx),
         }
     }
@@ -691,6 +699,7 @@ impl Client {
             Self::Taker(taker) => taker.receive(conn, &down, cx),
             Self::Operator(operator) => operator.receive(conn, &down),
             Self::Timekeeper(keeper) => keeper.receive(conn, &down, cx),
+            Self::Visitor(visitor) => visitor.receive(conn, &down, cx),
             Self::Tasks(client) => {
                 if let (ToClient::Output(output), Some(tasks)) = (down, tasks) {
                     client.receive(conn, &output, tasks, cx);
@@ -709,6 +718,7 @@ impl Client {
             Self::Taker(taker) => taker.lost(conn),
             Self::Operator(operator) => operator.lost(conn),
             Self::Timekeeper(keeper) => keeper.lost(conn),
+            Self::Visitor(visitor) => visitor.lost(conn),
             Self::Tasks(client) => client.lost(conn),
         }
     }

@@ -79,6 +79,8 @@ pub enum Invariant {
     I23,
     /// No delivery passes a higher priority, or an equal one whose key has fewer leases. No key exceeds its limit.
     I24,
+    /// A subscription expires only after its idle time, and a topic with `drop_unsubscribed` keeps nothing without one.
+    I30,
     /// Members apply only committed entries, and have the same state after the same entry.
     C1,
     /// A response to a write implies a durable majority, and no response comes from stale state.

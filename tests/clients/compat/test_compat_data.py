@@ -9,6 +9,7 @@ import re
 import subprocess
 import tarfile
 import time
+from dataclasses import dataclass
 from pathlib import Path
 
 import millpond
@@ -475,3 +476,35 @@ def test_members_that_were_upgraded_at_different_times_have_the_same_state(tmp_p
 
     wait_until(is_upgraded, 60)
     wait_until(has_compared_everything, 180)
+
+
+@dataclass
+class Order:
+    id: int
+
+
+def refund(order: Order) -> int:
+    return order.id
+
+
+@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
+def test_only_the_releases_jobs_and_schedules_run_without_a_field(tmp_path, request):
+    broker = Broker(tmp_path)
+    request.addfinalizer(broker.kill)
+    broker.args.append("--manual-clock")
+    for number, binary in enumerate([RELEASED_BINARY, os.environ["MILLPOND_BINARY"]]):
+        broker.kill()
+        broker.binary = binary
+        broker.start()
+        api, headers = Api(broker), {"millpond-task": "refund"}
+        job = {"payload": json.dumps({"order": {"id": number, "gift": True}}), "headers": headers}
+        api.ok("PUT", "/v1/topics/tasks", {"history": "1d"})
+        api.ok("POST", "/v1/topics/tasks/messages/batch", [job])
+        api.ok("PUT", f"/v1/schedules/s{number}", {"topic": "tasks", "every": "1m", **job})
+    api.ok("POST", "/v1/clock/advance", {"by": "61s"})
+    wait_until(lambda: api.ok("GET", "/v1/topics/tasks")["next_offset"] == 4)
+
+    app = millpond.App(f"http://{broker.api}")
+    app.task(name="refund")(refund)
+    work_until(app, lambda: app.queue("tasks").counts().succeeded >= 2 and not app.queue("tasks").counts().ready)
+    assert [job.result for job in app.queue("tasks").jobs(state="succeeded")] == [0, 0]

@@ -38,13 +38,25 @@ def test_an_update_during_a_run_gets_a_run_of_its_own(broker):
     assert [send(), send()] == [(1, False), (1, True)]
 
     # The outputs of an ack follow the same rule.
-    outputs = [{"topic": "orders", "payload": "again", "coalesce_key": key} for key in ["index", "other", "other"]]
+    outputs = [{"topic": "orders", "payload": "rebuild", "coalesce_key": key} for key in ["index", "other", "other"]]
     done = api.ok("POST", f"{BILLING}/ack-and-publish", {"receipt": running["receipt"], "messages": outputs})
     assert [(one["offset"], one["duplicate"]) for one in done["messages"]] == [(1, True), (2, False), (2, True)]
 
     # A worker may have begun a job that it gives back.
     api.settle(api.take()[0], "give_back")
     assert send() == (3, False)
+
+
+@pytest.mark.parametrize("options", [{}, {"delay": 60}])
+def test_the_newest_arguments_run_once_and_every_handle_gets_that_result(options):
+    with millpond.testing.Broker() as broker:
+        app = millpond.App()
+        set_price = app.task(name="set_price")(lambda cents: cents)
+        broker.drain(app)
+        jobs = [set_price.options(coalesce_key="7", **options).send(cents) for cents in [100, 200, 300, 300]]
+        assert [job.duplicate for job in jobs] == [False, False, False, True]
+        assert len(broker.drain(app, advance=62)) == 1
+        assert [job.result(0) for job in jobs] == [300] * 4
 
 
 def test_a_debounced_job_gets_the_newest_payload_and_keeps_its_deadline_across_a_restart(timed):
@@ -174,7 +186,7 @@ def test_an_id_follows_its_redriven_copy_to_the_later_send_that_replaces_it(time
 
 def test_the_command_line_takes_flags_and_fields_and_imports_no_key(timed, tmp_path):
     api, file = Api(timed).with_billing(), tmp_path / "input.jsonl"
-    assert timed.cli("send", "orders", "a", "b", "--coalesce-key", "index")["duplicates"] == 1
+    assert timed.cli("send", "orders", "a", "b", "b", "--coalesce-key", "index")["duplicates"] == 1
     timed.cli("send", "orders", "draft 1", "--coalesce-key", "doc", "--debounce", "5s")
     exported = {"payload": "copy", "headers": {"mp-coalesce-key": "index"}}
     file.write_text(json.dumps(exported))
@@ -183,7 +195,7 @@ def test_the_command_line_takes_flags_and_fields_and_imports_no_key(timed, tmp_p
         assert "needs a coalesce key" in timed.run("send", "orders", *arguments, "--debounce", "5s").stderr
     file.write_text(json.dumps({"payload": "draft 2", "coalesce_key": "doc"}))
     timed.cli("send", "orders", "-i", "jsonl", "-f", str(file), "--debounce", "5s")
-    assert taken(api) == ["a", "copy"]
+    assert taken(api) == ["b", "copy"]
     advance(api, 6)
     assert taken(api) == ["draft 2"]
 

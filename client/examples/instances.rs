@@ -30,7 +30,7 @@ async fn main() -> anyhow::Result<()> {
         quote = request_quote(&client, &mut replies, "web-1", "1") => eprintln!("{}", quote?),
     }
 
-    client.close().await;
+    client.close().await?;
     broker.shutdown().await?;
     Ok(())
 }

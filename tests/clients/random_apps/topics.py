@@ -143,21 +143,13 @@ class Verdict:
                 yield f"{row['id']} is stored, but has failed with {error}"
 
     def _false_flushes(self) -> Iterator[str]:
-        """Writers that share a handle also share its reports, so a flush need not repeat one from before its start."""
         lost: dict[tuple[str, int], list[str]] = defaultdict(list)
-        flushing: set[tuple[str, int]] = set()
-        for row in self._all("enqueued", "flushing", "flushed"):
+        for row in self._all("enqueued", "flushed"):
             writer = row["worker"], row["writer"]
             if row["kind"] == "enqueued":
                 lost[writer] += [] if row["error"] or row["id"] in self._messages else [row["id"]]
-            elif row["kind"] == "flushing":
-                flushing.add(writer)
-            else:
-                flushing.remove(writer)
-                if (unreported := lost.pop(writer, [])) and not row["error"]:
-                    yield f"a flush has succeeded, but {unreported} are not stored"
-                if row["error"] and self._producer["sharing"] != "clone":
-                    lost = defaultdict(list, {other: lost[other] for other in flushing})
+            elif (unreported := lost.pop(writer, [])) and not row["error"]:
+                yield f"a flush has succeeded, but {unreported} are not stored"
 
     def _disorder(self) -> Iterator[str]:
         if self._producer["kind"] == "numbered":

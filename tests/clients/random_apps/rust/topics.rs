@@ -85,10 +85,7 @@ impl Application {
                 }
                 Write::Send => ("sent", producer.send(message).await.map(drop)),
                 Write::Enqueue => ("enqueued", own.enqueue(message).await.map(drop)),
-                Write::Flush => {
-                    self.write(json!({ "kind": "flushing", "writer": writer }));
-                    ("flushed", own.flush().await)
-                }
+                Write::Flush => ("flushed", own.flush().await),
             };
             let error = result.err().map(described);
             self.write(json!({ "kind": kind, "writer": writer, "id": id, "error": error }));

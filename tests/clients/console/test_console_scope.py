@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 from console_support import SUBSCRIPTION, Console, await_counts, fail
-from console_tasks import RUN, Shop
+from console_tasks import QUEUE, RUN, Shop
 from harness import Broker, wait_until
 from http_support import BILLING, ORDERS, Api
 
@@ -118,6 +118,41 @@ def test_a_replaced_dead_letter_says_so_and_warns_before_it_runs_again(broker: B
     expect(console.dialog.locator(".notice.warn")).to_contain_text("with its original body")
 
 
+def test_a_message_without_a_history_that_may_have_died_warns_too(broker: Broker, tab: Tab) -> None:
+    api = Api(broker).with_billing()
+    api.ok("PATCH", ORDERS, {"history": "0s", "retention": "1h"})
+    fail(api, "typo")
+    api.ok("POST", f"{BILLING}/dead/0/resend", {"payload": "corrected"})
+    console = tab(broker).open(f"{SUBSCRIPTION}/messages/0")
+    console.press("Run again")
+    expect(console.dialog.locator(".notice.warn")).to_contain_text("with its original body")
+
+
+def test_a_dialog_spares_what_has_come_to_match_since_its_count(broker: Broker, tab: Tab) -> None:
+    api = Api(broker).with_billing()
+    fail(api, "timeout", "timeout")
+    console = tab(broker).open(f"{SUBSCRIPTION}/dead")
+    console.press("Purge all")
+    expect(console.dialog).to_contain_text("2 dead letters will be deleted")
+    api.ok("POST", f"{BILLING}/dead/purge", {"offsets": [0]})
+    fail(api, "unseen")
+    console.confirm("Purge 2 dead letters")
+    await_counts(api, dead=1)
+    assert [letter["error"] for letter in api.ok("GET", f"{BILLING}/dead")] == ["unseen"]
+
+    api.publish("a")
+    console.open("topics/orders").press("Purge")
+    expect(console.dialog).to_contain_text("Loses 1 unfinished message.")
+    api.publish("b")
+    console.dialog.get_by_role("button", name=re.compile("^Purge")).click()
+    expect(console.dialog).to_contain_text("Messages have arrived")
+    expect(console.dialog).to_contain_text("Loses 2 unfinished messages.")
+    await_counts(api, ready=2)
+    api.publish("c")
+    console.dialog.get_by_role("button", name=re.compile("^Purge")).click()
+    await_counts(api, ready=0)
+
+
 def test_results_and_steps_are_shown_as_they_were_written(broker: Broker, tab: Tab) -> None:
     api = Api(broker).with_billing()
     api.ok("PATCH", ORDERS, {"history": "1h"})
@@ -145,7 +180,14 @@ def test_tables_count_each_job_once_and_lead_to_all_of_them(manual: Broker, tab:
     shop.api.ok("POST", "/v1/workers", {"worker": "twin", "consumer": "web-1", "subscriptions": [queue]})
     shop.send("charge")
     [job] = wait_until(shop.take)
-    expect(console.open("workers").rows("Live workers")).to_contain_text(["1 of 32for all 2", "counted above"])
+    expect(console.open("workers").rows("Live workers")).to_contain_text(["0 of 16", "1 of 16"])
+    shop.send("charge")
+    take = {"consumer": "web-1", "registered_as": "twin", "subscriptions": [QUEUE], "wait": "5s"}
+    shop.api.ok("POST", "/v1/take", take)
+    expect(console.rows("Live workers")).to_contain_text(["1 of 16", "1 of 16"])
+    console.main.get_by_role("link", name="1 of 16").last.click()
+    expect(console.rows("Running")).to_contain_text([job["id"]])
+    expect(console.rows("Running")).to_have_count(1)
     console.open(f"topics/tasks/run/messages/{job['offset']}").press("Cancel")
     expect(console.dialog).to_contain_text(f"Job {job['id']} in tasks/run.")
     console.confirm("Cancel 1 job")

@@ -42,14 +42,14 @@ fn the_calls_about_tasks_have_these_bytes() {
     let worker = WorkerStatus {
         topic: t(), subscription: s(), name: "w".into(), version: Some("v".into()), library: Some("l".into()),
         started_at: Some(Timestamp(11)), slots: Some(12), seen_at: Some(Timestamp(13)), running: 14, tasks: vec![a()],
-        draining: false,
+        draining: false, instance: None,
     };
     exchange(&mut listing, "Call::ListWorkers", &list, &WorkerPage { workers: vec![worker], total: 15, now: Timestamp(16) });
 
     let list = ListRunning { topic: Some(t()), subscription: Some(s()), task: Some(a()), limit: 11 };
     let job = RunningJob {
         topic: t(), subscription: s(), offset: Offset(500), id: "i".into(), task: Some(a()), worker: "w".into(),
-        started_at: Some(Timestamp(11)), attempt: 12, max_attempts: 13,
+        started_at: Some(Timestamp(11)), attempt: 12, max_attempts: 13, instance: None,
     };
     exchange(&mut listing, "Call::ListRunning", &list, &RunningPage { jobs: vec![job], total: 14, now: Timestamp(15) });
 

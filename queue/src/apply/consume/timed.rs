@@ -105,6 +105,9 @@ impl Queue {
                 scope,
             };
             sub.leases.takes.insert(at.timestamp, facts);
+            let first = take.ranges.first();
+            let instance = first.and_then(|it| sub.dispatch.addressee(it.offset.0, it.delivery.0));
+            sub.leases.takes.set_instance(at.timestamp, instance);
         }
         let term = Term { taken_at: at.timestamp, deadline: at.timestamp.plus_ms(take.lease_ms) };
         let mut taken = Vec::new();

@@ -38,10 +38,14 @@ impl Dispatcher<'_> {
             return 0;
         };
         let dispatch = &mut self.sub.dispatch;
+        let instance = dispatch.takers.instance(taker.id);
         dispatch.takers.remove(taker.id);
         for range in &ranges {
             let holder = taker.kind.holder();
             dispatch.propose(range.first, range.end, range.delivery, holder, range.fresh);
+        }
+        if let Some(range) = ranges.first() {
+            dispatch.address(range.first, range.delivery, instance);
         }
         let leases = ranges.iter().map(|range| LeaseRange {
             offset: Offset(range.first),

@@ -120,6 +120,8 @@ pub struct Proposed {
     pub session: SessionId,
     /// Whether it advanced the dispatch cursor.
     pub fresh: bool,
+    /// The worker whose take it serves.
+    pub instance: Option<u32>,
 }
 
 impl DispatchState {
@@ -136,8 +138,20 @@ impl DispatchState {
         if fresh {
             self.cursor = self.cursor.max(end);
         }
-        let proposed = Proposed { end, session, fresh };
+        let proposed = Proposed { end, session, fresh, instance: None };
         self.overlay.insert((first, delivery), proposed);
+    }
+
+    /// Notes the worker that a pending proposal is for.
+    pub fn address(&mut self, first: u64, delivery: u32, instance: Option<u32>) {
+        if let Some(proposed) = self.overlay.get_mut(&(first, delivery)) {
+            proposed.instance = instance;
+        }
+    }
+
+    /// Returns the worker that a pending proposal is for.
+    pub fn addressee(&self, first: u64, delivery: u32) -> Option<u32> {
+        self.overlay.get(&(first, delivery))?.instance
     }
 
     /// Removes a proposal from the overlay when its record is applied.

@@ -29,27 +29,41 @@ pub enum TakeScope {
 
 #[derive(Clone, Debug, Default)]
 pub struct Takes {
-    /// Each take, with its number of lease runs.
-    all: BTreeMap<Timestamp, (Take, usize)>,
+    all: BTreeMap<Timestamp, Entry>,
     /// The takes that have been without a run since the last sweep.
     idle: Vec<Timestamp>,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    take: Take,
+    /// The number of its lease runs.
+    runs: usize,
+    /// The worker that has sent it. Volatile: only the broker that has served the take knows it.
+    instance: Option<u32>,
 }
 
 impl Takes {
     /// Adds a take. Call it before its leases are inserted.
     pub fn insert(&mut self, at: Timestamp, take: Take) {
-        self.all.insert(at, (take, 0));
+        self.all.insert(at, Entry { take, runs: 0, instance: None });
         self.idle.push(at);
     }
 
+    pub fn set_instance(&mut self, at: Timestamp, instance: Option<u32>) {
+        if let Some(entry) = self.all.get_mut(&at) {
+            entry.instance = instance;
+        }
+    }
+
     pub(super) fn add_run(&mut self, at: Timestamp) {
-        if let Some((_, runs)) = self.all.get_mut(&at) {
+        if let Some(Entry { runs, .. }) = self.all.get_mut(&at) {
             *runs += 1;
         }
     }
 
     pub(super) fn remove_run(&mut self, at: Timestamp) {
-        if let Some((_, runs)) = self.all.get_mut(&at) {
+        if let Some(Entry { runs, .. }) = self.all.get_mut(&at) {
             *runs -= 1;
             self.idle.extend((*runs == 0).then_some(at));
         }
@@ -58,19 +72,23 @@ impl Takes {
     /// Removes the takes that have no lease left.
     pub fn sweep(&mut self) {
         for at in std::mem::take(&mut self.idle) {
-            if self.all.get(&at).is_some_and(|(_, runs)| *runs == 0) {
+            if self.all.get(&at).is_some_and(|entry| entry.runs == 0) {
                 self.all.remove(&at);
             }
         }
     }
 
     pub fn get(&self, at: Timestamp) -> Option<&Take> {
-        self.all.get(&at).map(|(take, _)| take)
+        self.all.get(&at).map(|entry| &entry.take)
+    }
+
+    pub fn instance(&self, at: Timestamp) -> Option<u32> {
+        self.all.get(&at)?.instance
     }
 
     /// Returns the takes that have leases, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (Timestamp, &Take)> {
-        let held = self.all.iter().filter(|(_, (_, runs))| *runs > 0);
-        held.map(|(at, (take, _))| (*at, take))
+        let held = self.all.iter().filter(|(_, entry)| entry.runs > 0);
+        held.map(|(at, entry)| (*at, &entry.take))
     }
 }

@@ -11,6 +11,7 @@ use crate::queue::Queue;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lease::LeaseRun;
 use crate::state::subscription::redelivery::Retry;
+use crate::state::subscription::tasks::instance_of;
 
 impl Queue {
     /// Returns the number of a subscription's workers that match the `task` and `lost` of a call, and those after the first
@@ -47,7 +48,8 @@ impl Queue {
         let running = LazyCell::new(move || {
             let mut running = BTreeMap::<_, u64>::new();
             for run in sub.leases.iter() {
-                *running.entry(self.holder_name(sub, run)).or_default() += run.end - run.first;
+                let holder = (self.holder_name(sub, run), holder_instance(sub, run));
+                *running.entry(holder).or_default() += run.end - run.first;
             }
             running
         });
@@ -59,7 +61,13 @@ impl Queue {
             status.subscription = sub.name.to_string();
             status.name = name.to_owned();
             status.seen_at = seen_at;
-            status.running = running.get(name).copied().unwrap_or(0);
+            status.instance = worker.map(|it| instance_of(&it.registration.id));
+            // After a restart or a failover, only the name of a lease's holder is known.
+            let is_own =
+                |holder: Option<u32>| holder.zip(status.instance).is_none_or(|(a, b)| a == b);
+            let of_name = running.range((name, None)..=(name, Some(u32::MAX)));
+            let own = of_name.filter(|((_, holder), _)| is_own(*holder));
+            status.running = own.map(|(_, count)| *count).sum();
             if let Some(worker) = worker {
                 let own = &worker.registration;
                 status.version = own.version.clone();
@@ -107,6 +115,7 @@ impl Queue {
             job.offset = Offset(offset);
             job.task = name.map(str::to_owned);
             job.worker = self.holder_name(sub, run).to_owned();
+            job.instance = holder_instance(sub, run);
             job.started_at = run.start();
             job.attempt = retry.failures + 1;
             job.max_attempts = self.max_attempts(sub, offset, retry);
@@ -136,4 +145,8 @@ impl Queue {
         let taker = || sub.leases.taker_of(run).unwrap_or(TAKER_NAME);
         session.map_or_else(taker, |session| &session.consumer)
     }
+}
+
+fn holder_instance(sub: &Subscription, run: &LeaseRun) -> Option<u32> {
+    sub.leases.takes.instance(run.term?.taken_at)
 }

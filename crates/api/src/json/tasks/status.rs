@@ -163,6 +163,8 @@ pub struct WorkerStatus<'a> {
     tasks: &'a [String],
     /// Whether it has said that it takes no more jobs, and stops once the running ones have ended.
     draining: bool,
+    /// Distinguishes it from other workers of its name. Null for a consumer that does not register.
+    instance: Option<u32>,
 }
 
 /// The jobs that have run longest.
@@ -189,6 +191,8 @@ pub struct RunningJob<'a> {
     started_at: Option<Time>,
     attempt: u32,
     max_attempts: u32,
+    /// The `instance` of its worker. Null if the job was taken before a restart or a failover.
+    instance: Option<u32>,
 }
 
 impl<'a> From<&'a call::TaskPage> for TaskPage<'a> {
@@ -288,6 +292,7 @@ impl<'a> From<&'a call::WorkerStatus> for WorkerStatus<'a> {
             running: worker.running,
             tasks: &worker.tasks,
             draining: worker.draining,
+            instance: worker.instance,
         }
     }
 }
@@ -314,6 +319,7 @@ impl<'a> From<&'a call::RunningJob> for RunningJob<'a> {
             started_at: job.started_at.map(Time),
             attempt: job.attempt,
             max_attempts: job.max_attempts,
+            instance: job.instance,
         }
     }
 }

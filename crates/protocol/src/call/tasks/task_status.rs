@@ -248,6 +248,8 @@ tagged! {
         10 => tasks: Vec<String>,
         /// Whether it has said that it takes no more jobs, and stops once the running ones have ended.
         11 => draining: bool,
+        /// Distinguishes it from other workers of its name. `None` for a consumer that does not register.
+        12 => instance: Option<u32>,
     }
 }
 
@@ -289,5 +291,7 @@ tagged! {
         7 => started_at: Option<Timestamp>,
         8 => attempt: u32,
         9 => max_attempts: u32,
+        /// The [`WorkerStatus::instance`] of its worker. `None` if the job was taken before a restart or a failover.
+        10 => instance: Option<u32>,
     }
 }

@@ -34,7 +34,9 @@ pub use self::outages::{Outages, Scope};
 pub use self::pace::{doubtful_slots, exceeds_failing_share};
 pub use self::task::{JobCounts, LastFailure, Task};
 pub use self::watch::{DoubtfulRun, Watch};
-pub use self::workers::{DeclarationState, Registration, Statement, TaskChoice, Worker, Workers};
+pub use self::workers::{
+    DeclarationState, Registration, Statement, TaskChoice, Worker, Workers, instance_of,
+};
 use super::lanes::{Member, Stage};
 use crate::level::Level;
 use crate::record::KeyHash;

@@ -2,6 +2,7 @@
 //! failover, workers learn that they are unknown, and register again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use millpond_protocol::Timestamp;
@@ -69,6 +70,11 @@ pub struct Workers {
     pub seen_at: Timestamp,
     /// When their statements were last compared with the stored policies.
     pub compared_at: Timestamp,
+}
+
+/// Returns the number that distinguishes the worker with this registration from others of its name.
+pub fn instance_of(id: &str) -> u32 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(id) as u32
 }
 
 impl Worker {

@@ -1,16 +1,15 @@
-// Counts the jobs of one task for a dialog, and later changes no more than those.
+// Counts the jobs of one task for a dialog, and later changes no others.
 
 import { call } from "../lib/api.js";
-import { now } from "../lib/format.js";
 import { awaitAction, bulkAction, countFinished, eraseDead } from "../lib/task-jobs.js";
-import { matchCounter } from "./matches.js";
+import { boundOf, matchCounter } from "./matches.js";
 
 /** @import { runAgain } from "../lib/task-jobs.js" */
 /** @import { Period } from "../lib/times.js" */
 /** @import { Work } from "../ui/dialog.js" */
 /** @import { NamedTask } from "./task.js" */
 /**
- * The counted jobs of one state. `run` changes no more than those, even if more have come to match since.
+ * The counted jobs of one state. `run` changes no others, even if more have come to match since.
  * It returns the number that it has changed, or has left to a bulk action.
  * @typedef {{matched: number, skipped: number, run: (work: Work, rate?: string) => Promise<number>}} Part
  */
@@ -20,9 +19,10 @@ export const sum = (parts) => parts.reduce((total, { matched }) => total + match
 
 /** @type {(request: {path: string, body: object}, work: Work) => Promise<Part>} */
 export async function countAction({ path, body }, work) {
-  const { matched, skipped } = await matchCounter(path, body)(work);
+  const matches = await matchCounter(path, body)(work);
+  const { matched, skipped } = matches;
   const run = (/** @type {Work} */ _, /** @type {string | undefined} */ rate) =>
-    call("POST", path, { body: { ...body, limit: matched, rate: rate || undefined } }).then(() => matched);
+    call("POST", path, { body: { ...body, ...boundOf(matches), rate: rate || undefined } }).then(() => matched);
   return { matched, skipped, run };
 }
 
@@ -32,9 +32,10 @@ export async function countAction({ path, body }, work) {
  */
 export async function countDeadLetters(task, period, work) {
   const { path, body } = bulkAction(task, "dead", { action: "purge" }, period);
-  const { matched, skipped } = await matchCounter(path, body)(work);
+  const matches = await matchCounter(path, body)(work);
+  const { matched, skipped } = matches;
   const run = async (/** @type {Work} */ later) => {
-    const { job } = await call("POST", path, { body: { ...body, limit: matched } });
+    const { job } = await call("POST", path, { body: { ...body, ...boundOf(matches) } });
     await awaitAction(task, job, later);
     await eraseDead(task, "dead", period, matched, later);
     return matched;
@@ -43,11 +44,9 @@ export async function countDeadLetters(task, period, work) {
 }
 
 /** @type {(task: NamedTask, state: string, period: Period, change: typeof runAgain, work: Work) => Promise<Part>} */
-export async function countHistory(task, state, { since, until }, change, work) {
-  // Jobs that finish after the count must not take the place of the counted ones.
-  const period = { since, until: new Date(Math.min(Date.parse(until ?? "") || Infinity, now() + 1)).toISOString() };
-  const matched = await countFinished(task, state, period, work);
-  return { matched, skipped: 0, run: (later) => change(task, state, period, matched, later) };
+export async function countHistory(task, state, period, change, work) {
+  const { total: matched, until } = await countFinished(task, state, period, work);
+  return { matched, skipped: 0, run: (later) => change(task, state, { ...period, until }, matched, later) };
 }
 
 /**

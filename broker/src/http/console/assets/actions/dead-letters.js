@@ -7,7 +7,7 @@ import { download } from "../lib/content.js";
 import { duration, plural, size } from "../lib/format.js";
 import { retryEffect } from "../lib/groups.js";
 import { openAction } from "../ui/dialog.js";
-import { RATE_FIELD, matchCounter, scopeText } from "./matches.js";
+import { RATE_FIELD, boundOf, matchCounter, scopeText } from "./matches.js";
 
 /** @import { Query } from "../lib/api.js" */
 /** @import { Work } from "../ui/dialog.js" */
@@ -22,7 +22,7 @@ export const DESTINATIONS = { subscription: "This subscription only", topic: "Ev
 export function redrive(target, after) {
   const { sub, offsets, conditions, parts } = target;
   const [countForOne, countForAll] = [counter("redrive", target), counter("redrive_to_topic", target)];
-  let limit = 0;
+  let bound = boundOf({ matched: 0, skipped: 0 });
   openAction({
     title: "Redrive dead letters",
     intro: scopeText(target),
@@ -35,8 +35,9 @@ export function redrive(target, after) {
     async preview({ to, rate }, work) {
       // Only the plain spelling gets an estimate.
       const perSecond = Number(/^(\d+)(\/s)?$/.exec(rate ?? "")?.[1]);
-      const { matched, skipped, warnings } = await (to === "topic" ? countForAll : countForOne)(work);
-      limit = matched;
+      const matches = await (to === "topic" ? countForAll : countForOne)(work);
+      const { matched: limit, skipped, warnings } = matches;
+      bound = boundOf(matches);
       const letters = plural(limit, "dead letter");
       const rest =
         skipped > 0
@@ -53,12 +54,12 @@ export function redrive(target, after) {
     },
     async run({ to, rate }) {
       const action = to === "topic" ? "redrive_to_topic" : "redrive";
-      const selection = offsets.length > 0 ? { offsets: offsets.map(BigInt) } : { ...conditions, limit };
+      const selection = offsets.length > 0 ? { offsets: offsets.map(BigInt) } : { ...conditions, ...bound };
       const started = await call("POST", subscriptionPath(sub, "dead", "jobs"), {
         body: { action, ...selection, rate: rate || undefined },
       });
       after?.();
-      return `Redriving ${plural(limit, "dead letter")} as bulk action ${started.job}.`;
+      return `Redriving ${plural(bound.limit, "dead letter")} as bulk action ${started.job}.`;
     },
   });
 }
@@ -67,7 +68,7 @@ export function redrive(target, after) {
 export function purge(target, after) {
   const { sub, offsets, conditions } = target;
   const countMatches = counter("purge", target);
-  let limit = 0;
+  let bound = boundOf({ matched: 0, skipped: 0 });
   openAction({
     title: "Purge dead letters",
     intro: scopeText(target),
@@ -75,8 +76,9 @@ export function purge(target, after) {
     isDestructive: true,
     command: () => commandOf("purge", target, {}),
     async preview(_, work) {
-      const { matched, warnings } = await countMatches(work);
-      limit = matched;
+      const matches = await countMatches(work);
+      const { matched: limit, warnings } = matches;
+      bound = boundOf(matches);
       const letters = plural(limit, "dead letter");
       return {
         text: `${letters} will be deleted for good.`,
@@ -86,15 +88,14 @@ export function purge(target, after) {
       };
     },
     async run() {
-      // The limit spares the messages that have died since the count was shown.
       const [route, body] =
         offsets.length > 0
           ? ["purge", { offsets: offsets.map(BigInt) }]
-          : ["jobs", { action: "purge", ...conditions, limit }];
+          : ["jobs", { action: "purge", ...conditions, ...bound }];
       const { job, purged } = await call("POST", subscriptionPath(sub, "dead", route), { body });
       after?.();
       return route === "jobs"
-        ? `Purging ${plural(limit, "dead letter")} as bulk action ${job}.`
+        ? `Purging ${plural(bound.limit, "dead letter")} as bulk action ${job}.`
         : `Purged ${plural(purged, "dead letter")}.`;
     },
   });

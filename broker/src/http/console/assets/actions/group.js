@@ -4,7 +4,7 @@ import { call, subscriptionPath } from "../lib/api.js";
 import { command } from "../lib/command.js";
 import { plural } from "../lib/format.js";
 import { loadStory } from "../lib/story.js";
-import { openAction } from "../ui/dialog.js";
+import { Recount, openAction } from "../ui/dialog.js";
 import { isUnfinished } from "../ui/fate.js";
 
 /** @import { Int } from "../types.js" */
@@ -40,6 +40,7 @@ export function editParts(kind, { sub, offset, id }) {
     if (isUnfinished(story) === needsUnfinished) return story.parts?.[state] ?? 0;
     throw new Error(`the follow-up has ${needsUnfinished ? "ended" : "been retried"} meanwhile, so nothing is changed`);
   };
+  let counted = 0;
   openAction({
     title: `${verb} the ${state} parts`,
     intro: `The group of job ${id}. The follow-up stays as it is.`,
@@ -49,12 +50,12 @@ export function editParts(kind, { sub, offset, id }) {
     async preview(_, { signal }) {
       // The broker's preview refuses a token that lacks the right to a part's queue.
       await call("POST", path, { query: { preview: true }, body, signal });
-      const matched = await countParts(signal);
-      const parts = plural(matched, `${state} part`);
-      return { text: `${parts} ${effect}.`, confirm: `${verb} ${parts}`, isPointless: Number(matched) === 0 };
+      counted = Number(await countParts(signal));
+      const parts = plural(counted, `${state} part`);
+      return { text: `${parts} ${effect}.`, confirm: `${verb} ${parts}`, isPointless: counted === 0 };
     },
     async run(_, { signal }) {
-      await countParts(signal);
+      if (Number(await countParts(signal)) > counted) throw new Recount();
       const { changed } = await call("POST", path, { body });
       return changed > 0 ? `${done} the ${state} parts.` : `The group has no ${state} parts any more.`;
     },

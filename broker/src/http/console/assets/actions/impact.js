@@ -1,8 +1,14 @@
-// Puts into words what a purge, a deletion, a seek or an update would do to messages.
+// Puts into words what a purge, a deletion, a seek or an update would do to messages, and holds it to that.
 
+import { ApiError, call } from "../lib/api.js";
 import { plural } from "../lib/format.js";
+import { Recount } from "../ui/dialog.js";
 
+/** @import { Query } from "../lib/api.js" */
 /** @import { Int } from "../types.js" */
+
+const ARRIVED =
+  "messages have arrived since the first count, so nothing was changed. If you go on, those that arrive until then are affected too";
 
 /** @type {Record<string, (messages: (noun: string) => string) => string>} */
 const EFFECTS = {
@@ -28,4 +34,35 @@ export function impact(response) {
   if (!counts.exact) sentences.push("A filter will skip the messages that do not match it.");
   const text = sentences.join(" ");
   return { text: text || "No message is lost.", isHarmful: text !== "" };
+}
+
+/**
+ * Returns the preview of a request, and the request itself, which discards no message that has arrived since. On a busy
+ * topic every count is outdated by the time of the press, so after one refusal the preview warns of later messages instead.
+ * @type {(method: string, path: string) => CountedRequest}
+ * @typedef {{query?: Query, body?: object, signal?: AbortSignal}} Options
+ * @typedef {object} CountedRequest
+ * @property {(options: Options) => Promise<ReturnType<typeof impact> & {counts: Record<string, Int>, warnings: string[]}>} preview
+ * @property {(options?: Options) => Promise<Record<string, Int>>} run
+ */
+export function countedRequest(method, path) {
+  /** @type {Int | undefined} */
+  let position;
+  let isBusy = false;
+  return {
+    async preview({ query, body, signal }) {
+      const counts = await call(method, path, { query: { ...query, preview: true }, body, signal });
+      position = isBusy ? undefined : counts.position;
+      return { ...impact(counts), counts, warnings: isBusy && counts.position !== undefined ? [ARRIVED] : [] };
+    },
+    async run({ query, body } = {}) {
+      try {
+        return await call(method, path, { query: { ...query, position }, body });
+      } catch (error) {
+        if (position === undefined || !(error instanceof ApiError) || error.status !== 409) throw error;
+        isBusy = true;
+        throw new Recount();
+      }
+    },
+  };
 }

@@ -7,7 +7,10 @@ import { count } from "../lib/format.js";
 /** @import { Work } from "../ui/dialog.js" */
 /** @import { Field } from "../ui/form.js" */
 /** @import { Conditions, Int, Parts } from "../types.js" */
-/** @typedef {{matched: number, skipped: number, warnings?: string[]}} Matches */
+/**
+ * A request that has `counted` changes no other messages than those of this count.
+ * @typedef {{matched: number, skipped: number, counted?: string, warnings?: string[]}} Matches
+ */
 /**
  * The rows that an action applies to: those at `offsets`, or without any, all that meet the conditions. The
  * offsets of dead letters differ from those of their `messages`, which the lists show. One job has its `jobId`, and one
@@ -32,12 +35,17 @@ export function matchCounter(path, body) {
   return async ({ signal, report }) => {
     while (from !== null) {
       /** @type {Matches & {next: Int | null, room?: Int}} */
-      const part = await call("POST", path, { query: { preview: true, from }, body, signal });
+      const part = await call("POST", path, {
+        query: { preview: true, from },
+        body: { ...body, counted: total.counted },
+        signal,
+      });
       signal.throwIfAborted();
       if (room === Infinity && part.room !== undefined) room = total.matched + Number(part.room);
       const fitting = Math.min(part.matched, room - total.matched);
       total.matched += fitting;
       total.skipped += part.skipped + part.matched - fitting;
+      total.counted = part.counted;
       total.warnings = part.warnings;
       from = part.next;
       if (from !== null) report(`Counting… ${count(total.matched)} so far`);
@@ -45,6 +53,12 @@ export function matchCounter(path, body) {
     return total;
   };
 }
+
+/**
+ * Returns the fields that limit a bulk action to a count.
+ * @param {Matches} matches
+ */
+export const boundOf = ({ matched, counted }) => ({ limit: matched, counted });
 
 /** @param {Target} target */
 export function scopeText({ sub, offsets, messages, conditions, jobId }) {

@@ -7,11 +7,11 @@ import { flagsOf } from "../lib/conditions.js";
 import { plural } from "../lib/format.js";
 import { cancelEffect, retryEffect } from "../lib/groups.js";
 import { openAction } from "../ui/dialog.js";
-import { RATE_FIELD, matchCounter, scopeText } from "./matches.js";
+import { RATE_FIELD, boundOf, matchCounter, scopeText } from "./matches.js";
 
 /** @import { Work } from "../ui/dialog.js" */
-/** @import { Parts } from "../types.js" */
-/** @import { Target } from "./matches.js" */
+/** @import { Int, Parts } from "../types.js" */
+/** @import { Matches, Target } from "./matches.js" */
 
 const EDITS = {
   run_now: { verb: "Run", done: "Made due", effect: "will be due at once", isDestructive: false },
@@ -56,13 +56,16 @@ export function editMessages(action, target, options) {
     const body = { ...selection, running, delay_ms: action === "reschedule" ? ANY_DELAY_MS : undefined };
     if (isJob) return matchCounter(path, body);
     return async (/** @type {Work} */ { signal }) => {
-      const { changed } = await call("POST", path, { query: { preview: true }, body, signal });
-      return { matched: Number(changed), skipped: offsets.length - changed, warnings: [] };
+      /** @type {{results: {offset: Int, result: string}[]}} */
+      const { results } = await call("POST", path, { query: { preview: true }, body, signal });
+      const chosen = results.filter(({ result }) => result === "changed").map(({ offset }) => BigInt(offset));
+      return { matched: chosen.length, skipped: offsets.length - chosen.length, chosen };
     };
   };
   const [countWaiting, countWithRunning] = [counter(undefined), counter(true)];
   const adverb = action.startsWith("run_") ? action.replace("run_", " ") : "";
-  let limit = 0;
+  /** The fields that limit the request to the messages that the dialog has counted. */
+  let bound = {};
   openAction({
     title: `${verb} ${jobId ? "this job" : offsets.length === 1 ? `message ${offsets[0]}` : "messages"}${adverb}`,
     intro: scopeText(target),
@@ -88,8 +91,10 @@ export function editMessages(action, target, options) {
       });
     },
     async preview({ running }, work) {
-      const { matched, skipped, warnings } = await (running ? countWithRunning : countWaiting)(work);
-      limit = matched;
+      /** @type {Matches & {chosen?: bigint[]}} */
+      const matches = await (running ? countWithRunning : countWaiting)(work);
+      const { matched, skipped, warnings, chosen } = matches;
+      bound = chosen ? { offsets: chosen } : boundOf(matches);
       const waiting = running ? "already finished" : "in flight or finished";
       const why = action === "run_again" ? "unfinished, dead, no longer stored, or over the topic's limit" : waiting;
       const rest = skipped > 0 ? ` This leaves out ${plural(skipped, noun)}: ${why}.` : "";
@@ -104,8 +109,7 @@ export function editMessages(action, target, options) {
       };
     },
     async run({ delay, rate, running }) {
-      // The limit keeps a job to the count that was confirmed, even if more have come to match since.
-      const more = { delay, rate: rate || undefined, limit: isJob ? limit : undefined };
+      const more = { delay, rate: rate || undefined, ...bound };
       const result = await call("POST", path, { body: { ...selection, ...more, running: running ? true : undefined } });
       return isJob ? `Started bulk action ${result.job}.` : `${done}: ${plural(result.changed, noun)}.`;
     },

@@ -8,7 +8,7 @@ import { SUBSCRIPTION } from "../lib/settings-table.js";
 import { changeOf, fieldOf, flagsOf } from "../lib/settings.js";
 import { openAction } from "../ui/dialog.js";
 import { toast } from "../ui/toast.js";
-import { impact } from "./impact.js";
+import { countedRequest, impact } from "./impact.js";
 import { editSettings } from "./settings.js";
 
 /** @import { Values } from "../ui/form.js" */
@@ -106,7 +106,7 @@ export function replay(sub) {
 
 /** @param {Row} sub */
 export function seek(sub) {
-  const path = subscriptionPath(sub, "seek");
+  const request = countedRequest("POST", subscriptionPath(sub, "seek"));
   const hint = "earliest, latest, an offset, or a time such as 10m ago or 2026-01-31T09:30:00Z.";
   openAction({
     title: `Seek ${sub.topic}/${sub.name}`,
@@ -115,17 +115,17 @@ export function seek(sub) {
     fields: [{ name: "to", label: "Position", isRequired: true, hint }],
     command: ({ to }) => command("subscription seek", [sub.topic, sub.name, to]),
     async preview({ to }, { signal }) {
-      const counts = await call("POST", path, { query: { preview: true }, body: { to }, signal });
-      const { text, isHarmful } = impact(counts);
+      const { counts, text, isHarmful, warnings } = await request.preview({ body: { to }, signal });
       const from = counts.from === counts.to ? "to offset" : `from offset ${counts.from} to`;
-      return { text: `Moves ${from} ${counts.to}. ${text}`, isHarmful };
+      return { text: `Moves ${from} ${counts.to}. ${text}`, isHarmful, warnings };
     },
-    run: ({ to }) => call("POST", path, { body: { to } }).then((done) => `Moved to offset ${done.to}.`),
+    run: ({ to }) => request.run({ body: { to } }).then((done) => `Moved to offset ${done.to}.`),
   });
 }
 
 /** @param {Row} sub */
 export function deleteSubscription(sub) {
+  const request = countedRequest("DELETE", subscriptionPath(sub));
   openAction({
     title: `Delete ${sub.topic}/${sub.name}`,
     intro: "Its consumers are disconnected. This cannot be undone.",
@@ -133,11 +133,10 @@ export function deleteSubscription(sub) {
     isDestructive: true,
     command: () => command("subscription delete", [sub.topic, sub.name]),
     async preview(_, { signal }) {
-      const counts = await call("DELETE", subscriptionPath(sub), { query: { preview: true }, signal });
-      return { ...impact(counts), isHarmful: true };
+      return { ...(await request.preview({ signal })), isHarmful: true };
     },
     async run() {
-      await call("DELETE", subscriptionPath(sub));
+      await request.run();
       go(href(["topics", sub.topic]));
       return `Deleted ${sub.topic}/${sub.name}.`;
     },

@@ -6,7 +6,7 @@ import { plural } from "../lib/format.js";
 import { go, href } from "../lib/location.js";
 import { TOPIC } from "../lib/settings-table.js";
 import { openAction } from "../ui/dialog.js";
-import { impact } from "./impact.js";
+import { countedRequest } from "./impact.js";
 import { editSettings } from "./settings.js";
 
 /** @import { Topic } from "../types.js" */
@@ -33,7 +33,7 @@ export function editTopic(topic) {
 
 /** @param {Topic} topic */
 export function purgeTopic({ name }) {
-  const path = pathOf("topics", name, "purge");
+  const request = countedRequest("POST", pathOf("topics", name, "purge"));
   openAction({
     title: `Purge ${name}`,
     intro: "All of its messages are removed, finished or not. This cannot be undone.",
@@ -41,16 +41,16 @@ export function purgeTopic({ name }) {
     isDestructive: true,
     command: () => command("topic purge", [name]),
     async preview(_, { signal }) {
-      const counts = await call("POST", path, { query: { preview: true }, signal });
-      return { ...impact(counts), confirm: `Purge ${plural(counts.removed, "message")}` };
+      const preview = await request.preview({ signal });
+      return { ...preview, confirm: `Purge ${plural(preview.counts.removed, "message")}` };
     },
-    run: () => call("POST", path).then((done) => `Purged ${plural(done.removed, "message")}.`),
+    run: () => request.run().then((done) => `Purged ${plural(done.removed, "message")}.`),
   });
 }
 
 /** @param {Topic} topic */
 export function deleteTopic({ name, subscriptions }) {
-  const path = pathOf("topics", name);
+  const request = countedRequest("DELETE", pathOf("topics", name));
   openAction({
     title: `Delete ${name}`,
     intro: `This deletes the topic with its ${plural(subscriptions, "subscription")}, and cannot be undone.`,
@@ -59,11 +59,10 @@ export function deleteTopic({ name, subscriptions }) {
     fields: [{ name: "force", label: "Delete it even if its subscriptions have dead letters", type: "checkbox" }],
     command: ({ force }) => command("topic delete", [name], { force: force !== "" }),
     async preview({ force }, { signal }) {
-      const counts = await call("DELETE", path, { query: { preview: true, force: force !== "" }, signal });
-      return { ...impact(counts), isHarmful: true };
+      return { ...(await request.preview({ query: { force: force !== "" }, signal })), isHarmful: true };
     },
     async run({ force }) {
-      await call("DELETE", path, { query: { force: force !== "" } });
+      await request.run({ query: { force: force !== "" } });
       go("#/topics");
       return `Deleted ${name}.`;
     },

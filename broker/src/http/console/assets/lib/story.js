@@ -19,3 +19,10 @@ export const loadStory = (sub, offset, signal) =>
  * @param {Pick<Explanation, "state" | "outcome">} story
  */
 export const hasLostItsLetter = ({ state, outcome }) => state === "acked" && outcome === "dead";
+
+/**
+ * Returns whether a finished message has died, or may have because its history is not kept.
+ * @param {Pick<Explanation, "outcome" | "finished_as">} story
+ */
+export const mayHaveDied = ({ outcome, finished_as: causes }) =>
+  outcome === null ? causes.includes("dead_lettered") : outcome === "dead";

@@ -6,6 +6,7 @@ import { taskFilter } from "./tasks.js";
 /** @import { Period } from "./times.js" */
 /** @import { FinishedMessage, Int, Job } from "../types.js" */
 /** @typedef {{topic: string, subscription: string, task: string}} Task */
+/** @typedef {{total: number, until?: string}} Covered */
 /** @typedef {{signal: AbortSignal, report: (text: string) => void}} Work */
 
 /** @type {Record<string, string[]>} The outcomes in the history that each state of a job covers. */
@@ -30,11 +31,14 @@ export const bulkAction = (task, list, edit, period) => ({
   body: { ...edit, ...period, filter: [taskFilter(task.task)] },
 });
 
-/** @type {(task: Task, state: string, period: Period, work: Work) => Promise<number>} */
+/**
+ * Counts finished jobs. As the end of the period, the result's `until` leaves out those that finish after the count.
+ * @type {(task: Task, state: string, period: Period, work: Work) => Promise<Covered>}
+ */
 export const countFinished = (task, state, period, work) => overHistory("count", task, state, period, Infinity, work);
 
 /** @type {(task: Task, state: string, period: Period, limit: number, work: Work) => Promise<number>} */
-export const removeFinished = (...parts) => overHistory("purge", ...parts);
+export const removeFinished = (...parts) => overHistory("purge", ...parts).then(({ total }) => total);
 
 /**
  * Removes up to `limit` dead jobs that have no dead letter any more. A cluster below feature level 4 keeps their history.
@@ -83,7 +87,7 @@ export async function runAgain(task, state, period, limit, { signal, report }) {
 
 /**
  * Counts or removes up to `limit` finished jobs. The broker covers a part of the history with each request.
- * @type {(verb: "count" | "purge", task: Task, state: string, period: Period, limit: number, work: Work) => Promise<number>}
+ * @type {(verb: "count" | "purge", task: Task, state: string, period: Period, limit: number, work: Work) => Promise<Covered>}
  */
 async function overHistory(verb, task, state, { since, until }, limit, { signal, report }) {
   const outcomes = OUTCOMES_OF[state] ?? [state];
@@ -91,11 +95,12 @@ async function overHistory(verb, task, state, { since, until }, limit, { signal,
   let total = 0;
   for (let from = /** @type {Int | null} */ (0); from !== null && total < limit;) {
     const body = { ...selection, from: BigInt(from), limit: limit === Infinity ? undefined : limit - total };
-    /** @type {{count?: number, purged?: number, next: Int | null}} */
+    /** @type {{count?: number, purged?: number, finished_before?: string, next: Int | null}} */
     const part = await call("POST", queuePath(task, "finished", verb), { body, signal });
     total += part.count ?? part.purged ?? 0;
+    selection.finished_before = part.finished_before ?? selection.finished_before;
     from = part.next;
     if (from !== null) report(`${total} so far…`);
   }
-  return total;
+  return { total, until: selection.finished_before };
 }

@@ -9,7 +9,7 @@ import { count, duration, localTime, sentence } from "../lib/format.js";
 import { isWaitingForParts } from "../lib/groups.js";
 import { amendAddress, subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
-import { hasLostItsLetter, loadStory } from "../lib/story.js";
+import { loadStory, mayHaveDied } from "../lib/story.js";
 import { ofLimit, taskOf } from "../lib/tasks.js";
 import { fate, isUnfinished, lastError } from "../ui/fate.js";
 import { jobHeading } from "../ui/job-name.js";
@@ -71,7 +71,7 @@ export async function messagePage(visit, topic, name, offset) {
   const { id, parts } = story;
   const list = isOpen ? "messages" : "finished";
   const job = await jobHeading(visit, sub, { task: story.task ?? (message ? taskOf(message) : null), id, list });
-  const target = { sub, offsets: [offset], conditions: {}, parts, jobId: job && id, hasDied: hasLostItsLetter(story) };
+  const target = { sub, offsets: [offset], conditions: {}, parts, jobId: job && id, hasDied: !isOpen && mayHaveDied(story) };
   const followUp = isAdmin && id !== null && { sub, offset, id };
   const buttons = [
     message &&

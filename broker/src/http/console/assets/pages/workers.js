@@ -43,14 +43,15 @@ function lostCard({ workers, total }) {
 }
 
 /** @type {(visit: Visit) => Promise<View>} */
-export async function runningPage({ query: { topic, subscription, task, worker, jobs: wanted }, signal }) {
+export async function runningPage({ query: { topic, subscription, task, worker, instance, jobs: wanted }, signal }) {
   if (!maySeeTasks()) return tasksRefused("running");
   // The broker cannot select one worker's jobs.
   const limit = wanted === "all" || worker ? JOBS.many : JOBS.few;
   /** @type {RunningPage} */
   const page = await get("running", { topic, subscription, task, limit }, signal);
   setClock(page.now);
-  const jobs = page.jobs.filter((job) => !worker || job.worker === worker);
+  const ofName = page.jobs.filter((job) => !worker || job.worker === worker);
+  const jobs = ofName.filter((job) => !instance || job.instance === null || `${job.instance}` === instance);
   const more = tableFooter(
     `Only the ${count(page.jobs.length)} of ${count(page.total)} jobs that have run longest were ${worker ? "searched" : "listed"}.`,
     limit === JOBS.few ? [["Show more", hrefWith({ jobs: "all" })]] : [],

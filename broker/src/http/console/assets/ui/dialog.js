@@ -29,8 +29,13 @@ import { actions, button, copyable, notice } from "./widgets.js";
 const TYPING_MS = 250;
 /** How long a preview that has met an outage waits before it tries again. */
 const RETRY_MS = 2_000;
+/** How long the button stays disabled after an outdated preview, so that a double click cannot confirm the new one. */
+const RECOUNT_MS = 1_000;
 /** A longer command is not shown. */
 const COMMAND_LENGTH_MAX = 20_000;
+
+/** Thrown by a `run` that has changed nothing because its preview is outdated. */
+export class Recount extends Error {}
 
 /** @param {Action} action */
 export function openAction(action) {
@@ -99,6 +104,7 @@ export function openAction(action) {
     isRunning = true;
     submit.setAttribute("aria-disabled", "true");
     const work = begin();
+    let isOutdated = false;
     try {
       const done = await action.run(values(form), work);
       dialog.close();
@@ -106,12 +112,15 @@ export function openAction(action) {
       events.dispatchEvent(new Event("acted"));
       reload();
     } catch (error) {
-      if (dialog.open) patch(outcome, notice("bad", refusalText(error, fields)));
+      isOutdated = error instanceof Recount;
+      if (isOutdated) work.report("Nothing was changed. Counting again…");
+      else if (dialog.open) patch(outcome, notice("bad", refusalText(error, fields)));
       else if (error !== work.signal.reason) toast(errorText(error));
       redraw();
     }
     isRunning = false;
     submit.removeAttribute("aria-disabled");
+    if (isOutdated && dialog.open) update(RECOUNT_MS);
   }
 }
 

@@ -65,19 +65,12 @@ export function lostWorkerTable(workers) {
 /** @type {(workers: Worker[], options: {showsTasks: boolean}) => HTMLElement} */
 export function workerTable(workers, { showsTasks }) {
   const name = (/** @type {Worker} */ worker) => workerName(worker, worker.draining && badge("Draining", "info"));
-  const keyOf = (/** @type {Worker} */ worker) => `${queueName(worker)} ${worker.name}`;
-  // The broker knows only the name of the worker that holds a job.
-  const byName = Map.groupBy(workers, keyOf);
+  const keyOf = (/** @type {Worker} */ worker) => `${queueName(worker)} ${worker.name} ${worker.instance}`;
   const busy = (/** @type {Worker} */ worker) => {
-    const { topic, subscription, running, slots } = worker;
-    const namesakes = byName.get(keyOf(worker)) ?? [];
-    if (namesakes[0] !== worker) return muted("counted above");
-    const allSlots = namesakes.reduce((sum, one) => sum + (one.slots ?? 0), 0);
-    const text = slots === null ? count(running) : `${count(running)} of ${count(allSlots)}`;
-    return [
-      Number(running) > 0 ? link(href(["running"], { topic, subscription, worker: worker.name }), text) : muted(text),
-      namesakes.length > 1 && h("p.hint", {}, `for all ${count(namesakes.length)} of this name`),
-    ];
+    const { topic, subscription, running, slots, instance } = worker;
+    const text = slots === null ? count(running) : `${count(running)} of ${count(slots)}`;
+    const jobs = href(["running"], { topic, subscription, worker: worker.name, instance: instance ?? undefined });
+    return Number(running) > 0 ? link(jobs, text) : muted(text);
   };
   return table(workers, keyOf, [
     { label: "Worker", kind: "main", cell: name },

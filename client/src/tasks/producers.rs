@@ -4,12 +4,12 @@
 //! job's ID. The jobs that one opening of a producer appends have IDs that differ only in their offsets.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{ErrorClass, ErrorCode, Message, Offset, TopicId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, Once};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -22,6 +22,8 @@ export interface TopicSettings {
 export interface TopicOptions extends TopicSettings {
   /** How long finished messages can be found and run again; 0 turns that off. Default: 1 day, or the `retention`. */
   history?: Duration;
+  /** Drops messages while the topic has no subscription. By default they wait for the next one. */
+  dropUnsubscribed?: boolean;
 }
 
 /** The subscription follows them, except where an operator has changed them. */
@@ -73,6 +75,8 @@ export interface SubscriptionOptions extends SubscriptionSettings {
   /** The deliveries of each key, written as `rate` is. Messages without a key are not limited. */
   ratePerKey?: number | string;
   burstPerKey?: number;
+  /** The broker deletes the subscription once it has had no consumer for this long. Default: never. */
+  expireAfter?: Duration;
 }
 
 /** Settings as the HTTP API spells them. The broker checks their names and ranges. */
@@ -84,6 +88,7 @@ const DURATIONS = new Set<string>([
   "ttl",
   "idempotencyWindow",
   "uniqueMax",
+  "expireAfter",
   "maxAge",
   "backoff",
   "backoffInitial",
@@ -105,12 +110,14 @@ export const TOPIC_NAMES = Object.keys({
   idempotencyWindow: true,
   uniqueMax: true,
   history: true,
+  dropUnsubscribed: true,
 } satisfies Record<keyof TopicOptions, true>);
 
 /** @internal */
 export const SUBSCRIPTION_NAMES = Object.keys({
   description: true,
   from: true,
+  expireAfter: true,
   maxAttempts: true,
   maxDeliveries: true,
   maxAge: true,

@@ -210,7 +210,7 @@ def test_mistakes_are_refused_before_any_request():
 def test_every_declared_setting_is_accepted(millpond_broker):
     durations = ["retention", "history", "ttl", "idempotency_window", "unique_max"]
     of_topic = {"description": "d", "max_bytes": "1GiB", "max_messages": 10, "on_limit": "dead_letter"}
-    of_topic |= dict.fromkeys(durations, timedelta(hours=1))
+    of_topic |= dict.fromkeys(durations, timedelta(hours=1)) | {"drop_unsubscribed": True}
     of_subscriptions = [
         {"description": "d", "start": "latest", "max_attempts": 3, "max_deliveries": 9, "max_age": 600.5},
         {"drop_expired": True, "dead_letter": "graveyard", "jitter": "none", "lease": 20, "processing_timeout": 60},
@@ -219,7 +219,7 @@ def test_every_declared_setting_is_accepted(millpond_broker):
         {"backoff_fixed": 2, "breaker_after": 5, "breaker_code": [503], "breaker_probe": 1, "breaker_max": 60},
         {"order": "key", "on_key_dead": "block", "start": 0},
         {"fair": True, "max_in_flight_per_key": 2, "priorities": True},
-        {"rate_per_key": "10/min", "burst_per_key": 3},
+        {"rate_per_key": "10/min", "burst_per_key": 3, "expire_after": 600},
     ]
     assert set(of_topic) == set(millpond.TopicSettings.__annotations__)
     assert set().union(*of_subscriptions) == set(millpond.SubscriptionSettings.__annotations__)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import threading
 import time
 from collections import Counter
@@ -317,6 +318,25 @@ def test_a_deleted_subscription_stops_only_its_handler_until_it_is_back(library,
     api.ok("PUT", BILLING)
     publish(api, {"id": "after"})
     worker.wait_for("end", id="after")
+
+
+def test_a_worker_keeps_its_subscription_alive_and_does_not_create_it_again_once_it_has_expired(library, broker):
+    api = Api(broker)
+    worker = library.work(broker, kinds=1, settings={"expire_after_ms": 2_000})
+    wait_until(lambda: api.send("GET", BILLING).ok)
+    api.ok("PUT", f"{ORDERS}/subscriptions/idle", {"expire_after": "3s"})
+    wait_until(lambda: api.send("GET", f"{ORDERS}/subscriptions/idle").status_code == 404)
+    assert api.send("GET", BILLING).ok
+    # The broker cannot tell this from a broken network.
+    os.killpg(worker.process.pid, signal.SIGSTOP)
+    try:
+        wait_until(lambda: api.send("GET", BILLING).status_code == 404, 60)
+    finally:
+        os.killpg(worker.process.pid, signal.SIGCONT)
+    wait_until(lambda: "ERROR" in worker.log)
+    publish_kind(api, 0, {"id": "other"})
+    worker.wait_for("end", id="other")
+    assert api.send("GET", BILLING).status_code == 404
 
 
 def test_a_handler_that_ignores_its_timeout_keeps_its_key_but_not_its_slot(library, broker, tmp_path):

@@ -145,7 +145,7 @@ impl Queue {
             reasons.push(reason("expired", text, None));
         }
         if retry.is_some_and(|retry| retry.needs_isolation(self.max_attempts(sub, offset, retry))) {
-            let text = "it may have crashed a consumer, so it goes only to a consumer that holds no other suspect";
+            let text = "it may have crashed a consumer, so it goes only to a consumer with room for another suspect";
             reasons.push(reason("suspect", text, None));
         }
         if sub.flow.outage.is_none() && sub.key_in_outage(offset).is_some() {

@@ -17,6 +17,7 @@ class TopicSettings(TypedDict, total=False):
     max_bytes: int | str
     max_messages: int
     on_limit: Literal["refuse_publish", "dead_letter", "drop"]
+    drop_unsubscribed: bool
     idempotency_window: Duration
     unique_max: Duration
 
@@ -24,6 +25,7 @@ class TopicSettings(TypedDict, total=False):
 class SubscriptionSettings(TypedDict, total=False):
     description: str
     start: Literal["earliest", "latest"] | int
+    expire_after: Duration
     max_attempts: int
     max_deliveries: int
     max_age: Duration

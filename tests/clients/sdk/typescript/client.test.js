@@ -55,7 +55,7 @@ test("every setting has a name and a form that the broker takes", async (t) => {
   /** @type {Required<import("millpond").TopicOptions>} */
   const topic = {
     ...{ description: "d", retention: "1d", ttl: "2d", maxBytes: "1GiB", maxMessages: 99, onLimit: "drop" },
-    ...{ idempotencyWindow: 60_000, uniqueMax: "1.5h", history: "2d" },
+    ...{ idempotencyWindow: 60_000, uniqueMax: "1.5h", history: "2d", dropUnsubscribed: true },
   };
   /** @type {Required<Omit<import("millpond").SubscriptionOptions, "backoff">>} */
   const subscription = {
@@ -64,13 +64,13 @@ test("every setting has a name and a form that the broker takes", async (t) => {
     ...{ lease: 5000, processingTimeout: "1m", maxInFlight: 50, maxRetrying: 0, rate: 100, burst: 5 },
     ...{ breakerAfter: 4, breakerCode: [503], breakerProbe: 1000, breakerMax: "1h", filter: ["region=eu"] },
     ...{ order: "key", onKeyDead: "block", fair: false, maxInFlightPerKey: 0, priorities: false },
-    ...{ ratePerKey: "10/min", burstPerKey: 3 },
+    ...{ ratePerKey: "10/min", burstPerKey: 3, expireAfter: 600_000 },
   };
   app.topic("orders", undefined, topic).work("billing", subscription, () => {});
   await broker.drain(app);
   const { config, rules } = await get(app, "/v1/topics/orders/subscriptions/billing");
   assert.deepEqual([config.lease_ms, rules.rate_per_hour, rules.order_by_key], [5000, 360_000, true]);
-  assert.deepEqual([rules.rate_per_key_per_hour, rules.burst_per_key], [600, 3]);
+  assert.deepEqual([rules.rate_per_key_per_hour, rules.burst_per_key, rules.expire_after_ms], [600, 3, 600_000]);
   assert.equal((await get(app, "/v1/topics/orders")).rules.unique_max_ms, 5_400_000);
   assert.deepEqual(warnings, []);
 

@@ -141,6 +141,7 @@ function settings({ config, rules, created_at: createdAt }) {
     ["Max messages", config.max_messages === null ? muted("none") : count(config.max_messages)],
     ["Max bytes", config.max_bytes === null ? muted("none") : `${count(config.max_bytes)} (${size(config.max_bytes)})`],
     ["At a limit", hasLimit && ON_LIMIT[config.on_limit]],
+    ["Without a subscription", rules?.drop_unsubscribed ? "messages are dropped" : null],
     ["Idempotency window", exactDuration(rules?.idempotency_window_ms ?? 3_600_000)],
     ["Longest unique claim", exactDuration(rules?.unique_max_ms ?? 86_400_000)],
     ["Created", localTime(createdAt)],

@@ -15,7 +15,9 @@ export function settingFacts(sub, rules, { isByTask, countedSince }) {
   const { config, mode, floor, dead_letter: deadLetter, breaker, lanes } = sub;
   const none = () => muted("none");
   const position = /** @type {[string, string]} */ (["Finished below", `offset ${floor}`]);
-  if (mode === "stream") return facts([position, ["Lease", exactDuration(config.lease_ms)]]);
+  /** @type {[string, Child]} */
+  const expiry = ["Deleted when idle for", rules.expire_after_ms ? exactDuration(rules.expire_after_ms) : null];
+  if (mode === "stream") return facts([position, ["Lease", exactDuration(config.lease_ms)], expiry]);
   const triggers = [
     rules.breaker_after && `after ${plural(rules.breaker_after, "failure")}`,
     rules.breaker_codes?.length && `at code ${rules.breaker_codes.join(", ")}`,
@@ -51,6 +53,7 @@ export function settingFacts(sub, rules, { isByTask, countedSince }) {
     ["Lease", exactDuration(config.lease_ms)],
     ["Expired messages", rules.drop_expired ? "dropped" : null],
     ["Dead-letter topic", deadLetter || null],
+    expiry,
     position,
   ]);
 }

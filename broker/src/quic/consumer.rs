@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use millpond_protocol::control::{ConsumerNotice, ConsumerOpened};
+use millpond_protocol::control::{ConsumerNotice, ConsumerOpened, SessionTiming};
 use millpond_protocol::frame::{self, Frame, FrameType};
 use millpond_protocol::hot::{ConsumerCredit, Credit};
 use millpond_protocol::{SessionId, SubscriptionId, SubscriptionMode, WireError};
@@ -117,7 +117,8 @@ async fn write_opened(
     opened: ConsumerOpened,
 ) -> Result<(), StreamError> {
     let what = "the list of its leases";
-    let mut frame = [frame::encode(FrameType::ConsumerOpened, &opened)?];
+    let timing = SessionTiming { idle_timeout_ms: context.config.quic.idle_timeout_ms };
+    let mut frame = [frame::encode(FrameType::ConsumerOpened, &(&opened, timing))?];
     drop(opened);
     let is_contended = || context.memory.is_contended(&peer.caller.share);
     tokio::select! {
@@ -222,14 +223,24 @@ impl DeliveryWriter<'_> {
     }
 
     async fn notice(&mut self, notice: ConsumerNotice) -> Result<(), StreamError> {
+        let mut history = None;
         if let ConsumerNotice::Active { .. } = notice {
             // Deliveries from before this activation are void.
             let void = self.pending.drain(..).map(|run| range(&run, run.count));
             let void = void.collect();
             self.drop_unsent(void).await?;
+            let subscription = self.subscription;
+            let query = self.context.shard.inspect(move |shard| {
+                let now = shard.now();
+                shard.engine().stream_history(subscription, now)
+            });
+            history = query.await?;
         }
-        let writing = self.writer.write_control(FrameType::ConsumerNotice, &notice);
-        with_write_timeout(writing, || false, "a notice").await
+        let frame = match history {
+            Some(history) => frame::encode(FrameType::ConsumerNotice, &(notice, history))?,
+            None => frame::encode(FrameType::ConsumerNotice, &notice)?,
+        };
+        with_write_timeout(self.writer.write(frame), || false, "a notice").await
     }
 
     /// Reports dispatched messages that will never be sent, so that they use none of the consumer's credit. Must be

@@ -96,7 +96,7 @@ impl ControlStream<'_> {
                 is_draining = wait_for_drain(&mut draining), if !drain_seen => {
                     drain_seen = true;
                     if is_draining {
-                        Box::pin(self.go_away(writer, "the broker is shutting down")).await?;
+                        Box::pin(self.go_away(writer, GoAway::SHUTDOWN)).await?;
                     }
                     continue;
                 }

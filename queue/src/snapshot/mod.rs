@@ -372,6 +372,10 @@ impl Queue {
                     Some(stopping).filter(|it| !it.is_empty() && self.has_level(Level::Outages))?,
                 )
             }
+            (15, _) if id == dirty::last_commit(sub, 0) => {
+                let offset = self.subscriptions.get(&sub)?.last_commit;
+                encode_unless_empty(offset == 0, &offset)
+            }
             (15, _) if part == 4 => {
                 let spared = &self.subscriptions.get(&sub)?.spared;
                 let keys = spared.chunk_keys();

@@ -204,6 +204,9 @@ impl Queue {
             (15, _) if id == dirty::stopping(sub, 0) => {
                 self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.stopping = decode(id, bytes)?;
             }
+            (15, _) if id == dirty::last_commit(sub, 0) => {
+                self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.last_commit = decode(id, bytes)?;
+            }
             (15, _) if id == dirty::flow(sub, 0) => {
                 let flow = Flow::decode(bytes).ok_or(RestoreError::Chunk { chunk: id })?;
                 self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.flow = flow;

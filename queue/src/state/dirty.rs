@@ -153,6 +153,11 @@ pub fn stopping(id: SubscriptionId, _: u64) -> u64 {
     sqs_queue(id, 13)
 }
 
+/// Returns the id of the chunk for a stream subscription's last commit.
+pub fn last_commit(id: SubscriptionId, _: u64) -> u64 {
+    sqs_queue(id, 20)
+}
+
 /// Returns the id of the chunk for a part of a subscription's `closed`.
 pub fn closed(id: SubscriptionId, part: u64) -> u64 {
     sqs_queue(id, 4 * PARTS + part % PARTS)
@@ -215,6 +220,7 @@ pub const OF_SUBSCRIPTION: &[fn(SubscriptionId, u64) -> u64] = &[
     tasks,
     outages,
     stopping,
+    last_commit,
 ];
 
 /// Adds the chunks that record which of the given chunks are full. Each covers a span of 4,096 chunks and has the part

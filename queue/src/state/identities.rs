@@ -94,6 +94,11 @@ impl Identities {
         self.store != store && self.head.as_ref().is_none_or(is_logged)
     }
 
+    /// Returns the `count` of the identity with which the store's ID last changed.
+    pub fn store_replaced_by(&self) -> Option<u64> {
+        Some(self.head.as_ref()?.former_stores.back()?.1)
+    }
+
     /// Returns the run of a message with its last offset, unless the message has the current identity.
     pub fn run_of(&self, (topic, offset): (TopicId, Offset)) -> Option<(Offset, Run)> {
         if self.runs.is_empty() {

@@ -163,6 +163,19 @@ impl Frame {
         }
     }
 
+    /// Decodes the body, and the trailer that follows it if there is one.
+    pub fn decode_with_trailer<T: DeserializeOwned, U: DeserializeOwned>(
+        &self,
+    ) -> Result<(T, Option<U>), FrameError> {
+        let invalid = |_| FrameError::Body("its fields cannot be decoded");
+        let (value, rest) = postcard::take_from_bytes(&self.body).map_err(invalid)?;
+        if rest.is_empty() {
+            return Ok((value, None));
+        }
+        let (trailer, _) = postcard::take_from_bytes(rest).map_err(invalid)?;
+        Ok((value, Some(trailer)))
+    }
+
     /// Returns the frame if it has type `kind`, and an error otherwise.
     pub fn expect(self, kind: FrameType) -> Result<Self, FrameError> {
         if self.kind == kind { Ok(self) } else { Err(FrameError::Unexpected { found: self.kind }) }

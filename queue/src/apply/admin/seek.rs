@@ -75,6 +75,7 @@ impl Queue {
         };
         // A replayed message must not reuse any of its earlier delivery numbers.
         sub.void_deliveries();
+        sub.last_commit = 0;
         let untested_from = sub.untested_from();
         if let Some(sorting) = &mut sub.sorting {
             sorting.generation = self.last;
@@ -84,7 +85,7 @@ impl Queue {
             }
             self.scheduler.to_sort.insert(id);
         }
-        for chunk in [dirty::subscription, dirty::ledger, dirty::retest] {
+        for chunk in [dirty::subscription, dirty::ledger, dirty::retest, dirty::last_commit] {
             self.dirty.mark(chunk(id, 0));
         }
         self.reset_dispatch(id);

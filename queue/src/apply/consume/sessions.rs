@@ -362,6 +362,7 @@ impl Queue {
         session: SessionId,
         next: Offset,
     ) -> Applied {
+        let remembers_commit = self.has_level(Level::Holds);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
@@ -384,7 +385,10 @@ impl Queue {
             );
             return Applied::error(ErrorCode::OffsetOutOfRange, message);
         }
-        let id = sub.id;
+        if remembers_commit && next > sub.position() {
+            sub.last_commit = next.0;
+            self.dirty.mark(dirty::last_commit(id, 0));
+        }
         self.finish_below(id, next.0, Cause::Acked);
         Applied::Committed { next: self.subscriptions[&id].position() }
     }

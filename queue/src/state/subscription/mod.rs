@@ -155,6 +155,8 @@ pub struct Subscription {
     pub sessions: BTreeSet<SessionId>,
     /// In stream mode, the session that reads.
     pub active: Option<SessionId>,
+    /// In stream mode, the offset of the last commit that moved `ack_floor`. 0 after a seek, and below `Level::Holds`.
+    pub last_commit: u64,
     pub dispatch: DispatchState,
     /// Volatile. Behind a lock only so that read-only queries can refresh it.
     pub due_times: Mutex<DueTimes>,
@@ -219,6 +221,7 @@ impl Subscription {
             stopping: StoppingHandlers::default(),
             sessions: BTreeSet::new(),
             active: None,
+            last_commit: 0,
             dispatch: DispatchState::default(),
             due_times: Mutex::default(),
             counters: SubscriptionCounters::default(),

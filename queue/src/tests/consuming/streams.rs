@@ -133,3 +133,19 @@ fn stream_deliveries_dropped_by_a_seek_are_not_scanned() {
     let most = crate::LeaseRange { offset: Offset(0), count: u32::MAX, delivery: Delivery(0) };
     assert_eq!(rig.queue.unreadable(SessionId(1), &[most; 1_000]), None);
 }
+
+#[test]
+fn the_last_commit_outlives_a_restart_but_not_a_seek() {
+    let mut rig = Rig::new();
+    let (_, sub) = stream(&mut rig);
+    let last_commit = |rig: &Rig| rig.queue.stream_history(sub, rig.now).unwrap().committed;
+    rig.consumer(sub, 1, 10);
+    commit(&mut rig, sub, 1, 2);
+    commit(&mut rig, sub, 1, 1);
+    rig.restart_from_snapshot();
+    assert_eq!(last_commit(&rig), Offset(2));
+    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::At(Offset(4)) });
+    // A client confirms a seek in this way.
+    commit(&mut rig, sub, 1, 4);
+    assert_eq!(last_commit(&rig), Offset(0));
+}

@@ -2,8 +2,9 @@
 
 use std::ops::RangeInclusive;
 
+use millpond_protocol::control::{IDENTITY_RUNS_MAX, IdentityRun, StreamHistory};
 use millpond_protocol::message_id::MessageId;
-use millpond_protocol::{Offset, SessionId, SubscriptionId, TopicId};
+use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 
 use crate::queue::Queue;
 use crate::record::{Identity, IdentityRecord, Record};
@@ -79,6 +80,29 @@ impl Queue {
         let identity = Identity(identity);
         let place = (topic, offset);
         (identity.id(place) == id && self.identities.names(identity, place)).then_some(place)
+    }
+
+    /// Returns the identities of a stream's messages, and its last commit.
+    #[must_use]
+    pub fn stream_history(&self, id: SubscriptionId, now: Timestamp) -> Option<StreamHistory> {
+        let sub = self.subscriptions.get(&id)?;
+        let topic = sub.topic;
+        let identities = &self.identities;
+        let replaced_by = identities.store_replaced_by();
+        let mut restored_at = replaced_by.map(|_| Offset(0));
+        let mut runs = Vec::new();
+        let all = (topic, Offset(0))..=(topic, Offset(u64::MAX));
+        for ((_, last), run) in identities.runs.range(all) {
+            let end = Offset(last.0.saturating_add(1));
+            if replaced_by.is_some_and(|count| run.ended_by <= count) {
+                restored_at = Some(end);
+            }
+            runs.push(IdentityRun { identity: run.identity.0, end });
+        }
+        runs.drain(..runs.len().saturating_sub(IDENTITY_RUNS_MAX));
+        let identity = identities.current().unwrap_or(identities.store).0;
+        let committed = Offset(sub.last_commit);
+        Some(StreamHistory { topic, runs, identity, restored_at, committed, now })
     }
 
     #[must_use]

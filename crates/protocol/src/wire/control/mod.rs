@@ -6,6 +6,7 @@
 //! `golden/v1.txt` pins the bytes of every frame.
 
 mod requests;
+mod trailers;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,7 @@ pub use self::requests::{
     Request, RequestFrame, Response, ResponseFrame, StatusView, SubscriptionView, TokenView,
     TopicView,
 };
+pub use self::trailers::{IDENTITY_RUNS_MAX, IdentityRun, SessionTiming, StreamHistory};
 use crate::basics::error::{ErrorCode, WireError};
 pub use crate::basics::error_text::cut_reason;
 use crate::basics::ids::{
@@ -52,6 +54,11 @@ pub struct GoAway {
     /// Milliseconds until the broker closes the connection. The client should settle its messages and reconnect.
     pub deadline_ms: u32,
     pub reason: String,
+}
+
+impl GoAway {
+    /// The `reason` of a broker that shuts down. After any other, it keeps running.
+    pub const SHUTDOWN: &str = "the broker is shutting down";
 }
 
 /// Opens a producer. As the first frame of a stream, it makes that stream a publish stream.

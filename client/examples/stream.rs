@@ -1,4 +1,4 @@
-//! Sums up revenue from a stream subscription, counting each order exactly once across restarts.
+//! Sums up revenue from a stream subscription, counting each order exactly once across restarts and takeovers.
 //!
 //! The total and a checkpoint are saved together, so a message that is delivered again can be recognized and
 //! skipped. Run `cargo run -p millpond-client --example stream -- revenue.json`, then the `producer` example.
@@ -7,7 +7,9 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context;
-use millpond_client::{Client, StartAt, StreamCheckpoint, SubscriptionConfig, TopicConfig};
+use millpond_client::{
+    Client, StartAt, StreamCheckpoint, StreamEvent, SubscriptionConfig, TopicConfig,
+};
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 
@@ -25,24 +27,31 @@ async fn main() -> anyhow::Result<()> {
 }
 
 pub async fn sum_revenue(client: &Client, path: &Path) -> anyhow::Result<()> {
-    let mut revenue = Revenue::load(path).await?;
     let mut stream = client
         .subscribe("orders", "revenue")
         .create(SubscriptionConfig::default(), StartAt::Earliest)
         .open_stream()
         .await?;
-    while let Some(message) = stream.next().await {
-        let message = message?;
-        if revenue.checkpoint.advance(&message) {
-            // A stream has no dead letters. Stopping here would block every later message.
-            match message.json::<Order>() {
-                Ok(order) => revenue.cents += order.cents,
-                Err(error) => eprintln!("skipping {}: {error}", message.offset()),
+    let mut revenue = Revenue::default();
+    while let Some(event) = stream.next_event().await {
+        match event? {
+            // Another process may have been active until now.
+            StreamEvent::Activated { .. } => revenue = Revenue::load(path).await?,
+            StreamEvent::Message(message) => {
+                if revenue.checkpoint.try_advance(&message)? {
+                    // A stream has no dead letters. Stopping here would block every later message.
+                    match message.json::<Order>() {
+                        Ok(order) => revenue.cents += order.cents,
+                        Err(error) => eprintln!("skipping {}: {error}", message.offset()),
+                    }
+                    revenue.save(path).await?;
+                }
+                // A lost commit only causes a redelivery, so there is no need to await it.
+                drop(stream.commit(message.next_offset()));
             }
-            revenue.save(path).await?;
+            // Each message is saved at once, so there is nothing to discard.
+            StreamEvent::Revoked => {}
         }
-        // A lost commit only causes a redelivery, so there is no need to await it.
-        drop(stream.commit(message.next_offset()));
     }
     Ok(())
 }

@@ -72,6 +72,18 @@ pub enum Error {
         /// The offset after the last corrupt one.
         next: Offset,
     },
+    /// A consumer has committed messages that a [`StreamCheckpoint`](crate::StreamCheckpoint) has not seen, so the state that
+    /// was saved with it lacks their results.
+    #[error(
+        "the checkpoint is at offset {checkpoint}, but a consumer has committed up to {committed}; load the state that this consumer saved, or seek back to {checkpoint}"
+    )]
+    #[non_exhaustive]
+    StreamGap {
+        /// The offset that the checkpoint expects next.
+        checkpoint: Offset,
+        /// The offset that was committed.
+        committed: Offset,
+    },
     /// The broker is older than 0.6.0, or the operation needs a newer broker or a higher feature level.
     #[error("{0}")]
     Version(String),
@@ -182,6 +194,7 @@ impl Error {
             | Self::SequenceExpired
             | Self::SequenceBroken
             | Self::SessionEnded
+            | Self::StreamGap { .. }
             | Self::Closed => ErrorClass::HandleFatal,
             Self::LeaseLost { .. } => ErrorClass::LeaseLost,
             Self::Rejected(wire) => wire.code.class(),

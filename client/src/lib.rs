@@ -92,7 +92,8 @@
 //! | publish | [`Client::publish`], [`Producer`], [`Message`] |
 //! | run a handler for each message | [`WorkerBuilder`], [`Job`] |
 //! | settle messages yourself | [`Subscription`], [`Delivery`] |
-//! | read in order and commit offsets | [`StreamSubscription`], [`StreamCheckpoint`] |
+//! | receive many messages at once | [`Subscription::next_batch`], [`BatchLimits`], [`Batch`] |
+//! | read in order and commit offsets | [`StreamSubscription`], [`StreamEvent`], [`StreamCheckpoint`] |
 //!
 //! For tasks:
 //!
@@ -185,13 +186,15 @@ pub use crate::admin::health::Probe;
 pub use crate::admin::*;
 pub use crate::client::{Client, ClientBuilder};
 pub use crate::consumer::ack_and_publish::{AckAndSendError, OutputReceipt};
+pub use crate::consumer::batch::Batch;
+pub use crate::consumer::batch_limits::BatchLimits;
 pub use crate::consumer::checkpoint::StreamCheckpoint;
 pub use crate::consumer::delivery::{Delivery, Nack, Reject, SettleReceipt};
 pub use crate::consumer::job::Job;
 pub use crate::consumer::outcome::{
     HandlerError, HandlerResultExt, IntoOutcome, OutageResultExt, Outcome,
 };
-pub use crate::consumer::stream::{StreamMessage, StreamSubscription};
+pub use crate::consumer::stream::{StreamEvent, StreamMessage, StreamSubscription};
 pub use crate::consumer::unreachable::is_unreachable;
 pub use crate::consumer::worker::{WorkerBuilder, WorkerStats};
 pub use crate::consumer::{SubscribeBuilder, Subscription};

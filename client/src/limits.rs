@@ -159,6 +159,8 @@ pub const BATCH_CAPACITY_MIN: usize = 4 << 10;
 pub const PREFETCH_MESSAGES: u32 = 1_000;
 /// The default limit on their total size, in bytes.
 pub const PREFETCH_BYTES: u64 = 32 << 20;
+/// The default limit on the size of a batch of received messages, in bytes.
+pub const RECEIVED_BATCH_BYTES: u64 = 16 << 20;
 /// How often a consumer with untaken deliveries tells the broker that it is alive. The broker recalls deliveries only from
 /// a consumer it has just heard from. Not a round number, so that recalls do not coincide with the application's timers.
 pub const BUFFER_REPORT_EVERY: Duration = Duration::from_millis(330);
@@ -166,11 +168,10 @@ pub const BUFFER_REPORT_EVERY: Duration = Duration::from_millis(330);
 pub(crate) const STALL_CHECKS: u32 = 3;
 /// How long the broker keeps a session whose streams have broken.
 pub(crate) const SESSION_GRACE: Duration = Duration::from_secs(10);
-/// How long the runtime of a stream's consumer may hang before the consumer leaves. The broker then waits `SESSION_GRACE`.
+/// How long the runtime of a stream's consumer may hang while a standby waits. The broker then waits `SESSION_GRACE`.
 pub(crate) const STREAM_HANG_MAX: Duration = IDLE_TIMEOUT;
-/// How long a session outlasts the last sign of its broker: a second less than the broker needs to notice and to end it.
-pub(crate) const SILENCE_MAX: Duration =
-    Duration::from_secs(IDLE_TIMEOUT.as_secs() + SESSION_GRACE.as_secs() - 1);
+/// A session that gets no sign of its broker gives up this long before the broker may end it.
+pub(crate) const SILENCE_MARGIN: Duration = Duration::from_secs(1);
 /// A consumer looks for such a sign ten times in each lease, within these bounds.
 pub(crate) const CONTACT_SAMPLE_MIN: Duration = Duration::from_millis(50);
 pub(crate) const CONTACT_SAMPLE_MAX: Duration = Duration::from_secs(1);

@@ -12,8 +12,8 @@ use millpond_client::{
 };
 use millpond_client::{Delivery, Subscription};
 use millpond_protocol::control::{
-    ConsumerNotice, ConsumerOpened, OpenConsumer, Outcome as Wire, RejectKind, SettleRefused,
-    Settled,
+    ConsumerNotice, ConsumerOpened, GoAway, OpenConsumer, Outcome as Wire, RejectKind,
+    SettleRefused, Settled,
 };
 use millpond_protocol::frame::{FrameType, empty};
 use millpond_protocol::hot::{ConsumerCredit, decode_acks};
@@ -860,3 +860,25 @@ async fn a_resumed_session_grants_no_credit_until_its_settlements_are_resolved()
 
 /// The number of disconnections, each less than `RECONNECT_MAX` after the previous one.
 const BREAKS: usize = 24;
+
+#[tokio::test]
+async fn only_an_announced_shutdown_lets_work_outlast_the_grace_period() {
+    let lost_after_outage = async |reason: &str| {
+        let broker = FakeBroker::start();
+        let (client, mut connection) = broker.connected().await;
+        let first = opened(1, SubscriptionMode::Queue);
+        let opening = client.subscribe("orders", "billing").open();
+        let (orders, (_, mut deliveries, _settlements)) =
+            tokio::join!(opening, connection.consumer(&first));
+        deliveries.deliver(1, [0]).await;
+        let mut orders = orders.unwrap();
+        let delivery = with_timeout(orders.next()).await.unwrap().unwrap();
+        connection.go_away_because(reason).await;
+        crate::embedded::until(async || !client.is_connected()).await;
+        let _stopped = broker.stop().await;
+        tokio::time::timeout(Duration::from_secs(12), delivery.must_stop()).await.ok()
+    };
+    let shutdown = lost_after_outage(GoAway::SHUTDOWN);
+    let lost = tokio::join!(shutdown, lost_after_outage("reconnect"));
+    assert_eq!(lost, (None, Some(LostReason::LeaseExpired)));
+}

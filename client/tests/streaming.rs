@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::fake::{Duplex, FakeBroker, FakeConnection, opened, with_timeout};
 use millpond_client::{
-    Client, Error, Offset, Request, Response, StartAt, StreamMessage, StreamSubscription,
-    SubscribeBuilder, SubscriptionConfig, SubscriptionMode,
+    Client, Error, Offset, Request, Response, StartAt, StreamEvent, StreamMessage,
+    StreamSubscription, SubscribeBuilder, SubscriptionConfig, SubscriptionMode,
 };
 use millpond_protocol::control::{
     ConsumerNotice, ConsumerOpened, MessageState, SettleRefused, Settled,
@@ -494,4 +494,31 @@ async fn a_refused_seek_keeps_the_buffered_messages() {
     let (seek_result, ()) = tokio::join!(seeking, refusing);
     assert!(seek_result.is_err());
     assert_eq!(offsets(&mut subscription, 1).await, [3]);
+}
+
+/// The application discards its unsaved work when it is revoked, so no message may be skipped.
+#[tokio::test]
+async fn a_session_that_is_resumed_after_a_revocation_reads_from_the_committed_offset() {
+    let broker = FakeBroker::start();
+    let (client, connection) = broker.connected().await;
+    let (mut subscription, mut deliveries, settlements) = open(&client, &connection).await;
+    deliveries.deliver(0, [0]).await;
+    let mut next_event = async || {
+        timeout(Duration::from_secs(60), subscription.next_event()).await.unwrap().unwrap().unwrap()
+    };
+    assert!(matches!(next_event().await, StreamEvent::Activated { from: Offset(0) }));
+    assert!(matches!(next_event().await, StreamEvent::Message(_)));
+    let stopped = broker.stop().await;
+    drop((connection, deliveries, settlements));
+    assert!(matches!(next_event().await, StreamEvent::Revoked));
+
+    let broker = stopped.start_again().await;
+    let connection = broker.accept().await;
+    let _replaced = connection
+        .consumer(&ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Stream) })
+        .await;
+    let (mut deliveries, _settlements) = resumes(&connection, 0).await;
+    deliveries.deliver(0, 0..3).await;
+    assert!(matches!(next_event().await, StreamEvent::Activated { from: Offset(0) }));
+    assert!(matches!(next_event().await, StreamEvent::Message(it) if it.offset() == Offset(0)));
 }

@@ -85,6 +85,7 @@ pub struct ControlStream {
     unwritten: Bytes,
     last_id: u64,
     leaving: CancellationToken,
+    shutting_down: CancellationToken,
     members: watch::Sender<Members>,
 }
 
@@ -99,6 +100,7 @@ impl ControlStream {
         send: SendStream,
         reader: FrameReader,
         leaving: CancellationToken,
+        shutting_down: CancellationToken,
         members: watch::Sender<Members>,
     ) -> (mpsc::Sender<PendingRequest>, Self) {
         let (sender, requests) = mpsc::channel(CONTROL_QUEUE);
@@ -110,6 +112,7 @@ impl ControlStream {
             unwritten: Bytes::new(),
             last_id: 0,
             leaving,
+            shutting_down,
             members,
         };
         (sender, stream)
@@ -183,6 +186,9 @@ impl ControlStream {
             }
             FrameType::GoAway => {
                 let notice: GoAway = frame.decode()?;
+                if notice.reason == GoAway::SHUTDOWN {
+                    self.shutting_down.cancel();
+                }
                 log::defer(move || {
                     tracing::info!(
                         deadline_ms = notice.deadline_ms,

@@ -61,6 +61,8 @@ pub struct Link {
     pub members: watch::Receiver<Members>,
     /// Cancelled when the broker announces its shutdown. Users should finish their work in flight and leave.
     pub leaving: CancellationToken,
+    /// Cancelled with `leaving`, unless the broker keeps running and only wants this connection replaced.
+    pub shutting_down: CancellationToken,
     /// Tracks the requests, producers and consumers that are using the connection.
     pub users: TaskTracker,
     /// The streams that the producers share. Only the layer above knows their type: see `PublishStreams::of`.
@@ -71,6 +73,11 @@ impl Link {
     /// Returns true if no new work should start on this connection.
     pub fn is_closing(&self) -> bool {
         self.connection.close_reason().is_some() || self.leaving.is_cancelled()
+    }
+
+    /// Returns true if the broker has announced its shutdown, and has no cluster that would go on without it.
+    pub fn is_lone_broker_stopping(&self) -> bool {
+        self.shutting_down.is_cancelled() && self.members.borrow().addresses.len() <= 1
     }
 }
 
@@ -273,7 +280,9 @@ impl Dialer {
         let welcome: Welcome = welcome.decode()?;
         handshake::check(&welcome)?;
         let leaving = CancellationToken::new();
-        let (control, stream) = ControlStream::new(send, reader, leaving.clone(), named);
+        let shutting_down = CancellationToken::new();
+        let (control, stream) =
+            ControlStream::new(send, reader, leaving.clone(), shutting_down.clone(), named);
         let link = Link {
             address: target.address.clone(),
             endpoint,
@@ -282,6 +291,7 @@ impl Dialer {
             welcome,
             members,
             leaving,
+            shutting_down,
             users: TaskTracker::new(),
             publishing: OnceLock::new(),
         };

@@ -17,6 +17,7 @@ use super::ack_and_publish::{self, AckAndSendError, OutputReceipt};
 use super::session::{BufferedDelivery, DeliveryHandle, Session, TimeoutCheck};
 use super::settle::{Report, SettleSlot, Settlement};
 use crate::error::Error;
+use crate::log;
 use crate::message::json::DecodeError;
 use crate::message::received::Received;
 
@@ -107,6 +108,12 @@ impl Delivery {
     pub(crate) fn new(session: Arc<Session>, buffered: BufferedDelivery) -> Self {
         let lease = Lease { session, taken: buffered.handle(), settled: false };
         Self { received: Received::new(buffered.delivered), lease }
+    }
+
+    /// Returns the name of the topic from which the message was delivered.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.lease.session.origin.topic
     }
 
     /// Returns the delivery number, starting at 1. Unlike [`attempt`](Self::attempt), it also rises after a release.
@@ -207,6 +214,19 @@ impl Delivery {
         self.lease.extend()
     }
 
+    /// Like [`extend`](Self::extend), and the processing timeout then does not end before `duration` has passed. It is never
+    /// shortened. A later call replaces this one.
+    ///
+    /// The client's background thread repeats the extension as needed, so the receipt covers only the first. The lease still ends
+    /// if the process dies.
+    pub fn extend_by(&self, duration: Duration) -> SettleReceipt {
+        self.lease.extend_by(duration)
+    }
+
+    pub(crate) fn from_parts(received: Received, lease: Lease) -> Self {
+        Self { received, lease }
+    }
+
     pub(crate) fn into_parts(self) -> (Received, Lease) {
         (self.received, self.lease)
     }
@@ -289,6 +309,16 @@ impl Lease {
         Extender { session: Arc::clone(&self.session), taken: self.taken }
     }
 
+    pub fn extend_by(&self, duration: Duration) -> SettleReceipt {
+        SettleReceipt::new(self.session.extend_by(self.taken, duration))
+    }
+
+    /// Like a drop, but leaves the warning to the caller. Returns false if the lease can no longer be settled.
+    pub fn release_dropped(mut self) -> bool {
+        self.settled = true;
+        self.session.dropped(self.taken)
+    }
+
     fn extend(&self) -> SettleReceipt {
         SettleReceipt::new(self.session.extend(self.taken))
     }
@@ -296,8 +326,15 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if !self.settled {
-            self.session.dropped(self.taken);
+        if !self.settled && self.session.dropped(self.taken) {
+            let lease = self.taken.lease;
+            log::defer(move || {
+                tracing::warn!(
+                    offset = lease.offset.0,
+                    delivery = lease.delivery.0,
+                    "a delivery was dropped without being settled; releasing it"
+                );
+            });
         }
     }
 }
@@ -312,6 +349,10 @@ pub(crate) struct Extender {
 impl Extender {
     pub fn extend(&self) -> SettleReceipt {
         SettleReceipt::new(self.session.extend(self.taken))
+    }
+
+    pub fn extend_by(&self, duration: Duration) -> SettleReceipt {
+        SettleReceipt::new(self.session.extend_by(self.taken, duration))
     }
 
     /// Returns the receipt of a job, or `Closed` once it is settled.

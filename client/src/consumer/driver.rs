@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use millpond_protocol::call::OpenJobs;
 use millpond_protocol::control::{
-    ConsumerOpened, CreateSubscription, OpenConsumer, OpenSettlements, SessionResume,
+    ConsumerOpened, CreateSubscription, OpenConsumer, OpenSettlements, SessionResume, SessionTiming,
 };
 use millpond_protocol::frame::{self, FrameType};
 use millpond_protocol::hot::ConsumerCredit;
@@ -31,7 +31,7 @@ use super::pulse::Pulse;
 use super::reader::{read_deliveries, read_responses};
 use super::session::{Session, SettleNext};
 use crate::backoff::{RetryBackoff, RetryLog, random};
-use crate::client::ClientInner;
+use crate::client::{Client, ClientInner};
 use crate::connection::Link;
 use crate::connection::hearing::Hearing;
 use crate::connection::opening;
@@ -39,8 +39,8 @@ use crate::connection::reopening::{Reopening, StreamFate};
 use crate::connection::supervisor::Shared;
 use crate::error::Error;
 use crate::limits::{
-    BUFFER_REPORT_EVERY, CONTACT_SAMPLE_MAX, CONTACT_SAMPLE_MIN, JOB_RENEWAL_MAX, KEEP_ALIVE,
-    RECONNECT_MAX, SETTLE_TIMEOUT,
+    BUFFER_REPORT_EVERY, CONTACT_SAMPLE_MAX, CONTACT_SAMPLE_MIN, IDLE_TIMEOUT, JOB_RENEWAL_MAX,
+    KEEP_ALIVE, RECONNECT_MAX, SETTLE_TIMEOUT,
 };
 use crate::log;
 use crate::transport::io::{self, FrameReader, StreamEnd};
@@ -91,6 +91,8 @@ pub struct Streams {
     settle_send: SendStream,
     responses: FrameReader,
     pub opened: ConsumerOpened,
+    /// How long the broker keeps a silent connection.
+    idle_timeout: Duration,
 }
 
 /// The reason why the driver stopped using a pair of streams.
@@ -100,7 +102,7 @@ enum StreamsEnd {
     /// The streams must be replaced at once, although the connection is healthy. See `Session::must_reopen`.
     Replace,
     Broken,
-    /// The application's runtime hangs.
+    /// The application's runtime hangs, and a standby waits.
     Hung,
     /// The broker ended a stream because it is overloaded.
     Busy,
@@ -152,7 +154,7 @@ async fn open_once(
         }
     };
     let first = deliveries.next().await?.expect(FrameType::ConsumerOpened)?;
-    let opened: ConsumerOpened = first.decode()?;
+    let (opened, timing): (ConsumerOpened, Option<SessionTiming>) = first.decode_with_trailer()?;
     request.resume = Some(SessionResume { session: opened.session, token: opened.token });
     let settlements = OpenSettlements { session: opened.session, token: opened.token };
     let (settle_send, responses, _) = io::open(
@@ -170,6 +172,7 @@ async fn open_once(
         settle_send,
         responses,
         opened,
+        idle_timeout: timing.map_or(IDLE_TIMEOUT, |it| Duration::from_millis(it.idle_timeout_ms)),
     })
 }
 
@@ -198,8 +201,9 @@ pub async fn run(
     first: Streams,
 ) {
     let shared = Arc::clone(&inner.shared);
+    let client = Client::from_inner(inner);
     let error = tokio::select! {
-        error = serve(&shared, &session, &params, first) => error,
+        error = serve(&client, &session, &params, first) => error,
         never = drain(&shared, &session) => never,
         never = session.announce_cut_offs() => never,
         never = session.limit_gathering() => never,
@@ -212,29 +216,26 @@ pub async fn run(
 /// Serves the streams and reopens them whenever they end. Returns the error that ends the session, which is `Closed`
 /// after a clean shutdown.
 async fn serve(
-    shared: &Shared,
+    client: &Client,
     session: &Session,
     params: &ConsumerParams,
     first: Streams,
 ) -> Error {
+    let shared = &client.inner.shared;
     let mut streams = first;
     let mut reopening = Reopening::default();
     let mut pulse = params.pulse.clone();
     loop {
         let link = Arc::clone(&streams.link);
         let started = Instant::now();
-        let ended = match serve_streams(session, streams, pulse.as_mut()).await {
+        let ended = match serve_streams(client, session, streams, pulse.as_mut()).await {
             Ok(StreamsEnd::Finished) => return Error::Closed,
             Ok(ended) => ended,
             Err(error) if params.outlasts(&error) => StreamsEnd::Busy,
             Err(error) => return error,
         };
         session.stream_lost();
-        // The client's idle timeout starts again with its first unanswered ping, so the broker's can end that much sooner.
-        session.grace_started(match link.connection.close_reason() {
-            Some(ConnectionError::TimedOut) => KEEP_ALIVE,
-            _ => Duration::ZERO,
-        });
+        note_disconnection(session, params, &link);
         let epoch = link.welcome.recovery_epoch;
         let mut fate = StreamFate::of(&link, started.elapsed() > RECONNECT_MAX);
         drop(link);
@@ -274,6 +275,20 @@ async fn serve(
             worker.reopened();
         }
     }
+}
+
+/// Tells the session how long the broker will keep it, now that its streams have ended.
+fn note_disconnection(session: &Session, params: &ConsumerParams, link: &Link) {
+    // A stream has no work to lose, so it takes no risk of staying active beside a standby.
+    let is_stream = params.pulse.is_some();
+    if link.is_lone_broker_stopping() && !is_stream {
+        return session.await_restart();
+    }
+    // The client's idle timeout starts again with its first unanswered ping, so the broker's can end that much sooner.
+    session.grace_started(match link.connection.close_reason() {
+        Some(ConnectionError::TimedOut) => KEEP_ALIVE,
+        _ => Duration::ZERO,
+    });
 }
 
 /// Resumes the session, or opens a new one if it has expired. Retries without a time limit, and logs why.
@@ -342,6 +357,7 @@ async fn reconnect_abandoned(shared: &Shared, session: &Session) {
 }
 
 async fn serve_streams(
+    client: &Client,
     session: &Session,
     streams: Streams,
     pulse: Option<&mut Pulse>,
@@ -353,9 +369,11 @@ async fn serve_streams(
         mut deliveries,
         mut settle_send,
         mut responses,
+        idle_timeout,
         ..
     } = streams;
-    let hung = OptionFuture::from(pulse.map(|pulse| pulse.stopped(session)));
+    session.set_idle_timeout(idle_timeout);
+    let hung = OptionFuture::from(pulse.map(|pulse| pulse.must_hand_over(client, session)));
     let mut end = tokio::select! {
         end = write_credit(session, &mut delivery_send) => end,
         end = read_deliveries(session, &mut deliveries) => end,
@@ -365,6 +383,7 @@ async fn serve_streams(
             Err(end) => end,
         },
         never = watch_contact(session, &link.connection) => never,
+        never = session.repeat_extensions() => never,
         () = leave_on_broker_shutdown(session, &link) => StreamEnd::Lost,
         () = session.must_reopen() => return Ok(StreamsEnd::Replace),
         Some(()) = hung => return Ok(StreamsEnd::Hung),

@@ -211,6 +211,11 @@ impl Job {
         self.extender.extend()
     }
 
+    /// Gives the handler at least `duration` from now, as [`Delivery::extend_by`](crate::Delivery::extend_by) does.
+    pub fn extend_by(&self, duration: Duration) -> SettleReceipt {
+        self.extender.extend_by(duration)
+    }
+
     /// Returns the reason if this lease is lost, as [`Delivery::lost`](crate::Delivery::lost) does. A handler that blocks its
     /// thread can then stop early.
     #[must_use]

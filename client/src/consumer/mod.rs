@@ -4,6 +4,8 @@
 //! three use a `session`, which holds the state, and a `driver` task, which does the I/O.
 
 pub(crate) mod ack_and_publish;
+pub(crate) mod batch;
+pub(crate) mod batch_limits;
 pub(crate) mod checkpoint;
 pub(crate) mod delivery;
 pub(crate) mod driver;
@@ -30,10 +32,12 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{ErrorCode, StartAt, SubscriptionConfig, SubscriptionMode, WireError};
 use tokio::time::timeout;
 
+use self::batch::Batch;
+use self::batch_limits::BatchLimits;
 use self::delivery::Delivery;
 use self::driver::{ConsumerParams, RegisteredWorker};
 use self::pulse::Pulse;
-use self::session::{Item, Prefetch, Session};
+use self::session::{Collection, Item, Prefetch, Session};
 use self::stream::StreamSubscription;
 use self::worker::WorkerBuilder;
 use crate::client::{Client, ClientInner};
@@ -89,6 +93,7 @@ impl SubscribeBuilder {
     /// holds. Default: 1,000. At least 1. A worker ignores it and uses its `concurrency`.
     ///
     /// An application that waits for more than this many deliveries before it settles any will wait forever.
+    /// [`Subscription::next_batch`] raises the limit so that its batch fits.
     ///
     /// If deliveries stay buffered for more than 0.5 s while another consumer is idle, the broker moves them there, and
     /// then sends only as many as this consumer takes. That counts neither as an attempt nor towards `max_deliveries`.
@@ -158,7 +163,7 @@ impl SubscribeBuilder {
         let topic = self.topic.clone();
         let name = self.subscription.clone();
         let session = self.open_session(SubscriptionMode::Queue).await?;
-        Ok(Subscription { topic, name, session })
+        Ok(Subscription { topic, name, session, collection: Collection::default() })
     }
 
     /// Opens a consumer of a stream subscription. If [`create`](Self::create) is set, it creates a stream subscription.
@@ -250,7 +255,7 @@ impl SubscribeBuilder {
 pub(crate) struct SessionHandle(pub(crate) Arc<Session>);
 
 impl SessionHandle {
-    async fn close(self) {
+    async fn close(&self) {
         self.0.close();
         if timeout(CLOSE_TIMEOUT, self.0.ended()).await.is_err() {
             self.0.end(&Error::Closed);
@@ -276,12 +281,33 @@ pub struct Subscription {
     topic: String,
     name: String,
     session: SessionHandle,
+    collection: Collection,
 }
 
 impl Subscription {
     /// Returns the next delivery, or `None` once the subscription is closed. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
         std::future::poll_fn(|context| self.poll_delivery(context)).await
+    }
+
+    /// Waits for a delivery, and returns it with those that follow within the limits. The prefetch grows so that the batch fits.
+    ///
+    /// The broker recalls no message of a batch that is being collected, and the processing timeout counts from the batch's return.
+    /// The batch may stay smaller than the limits while the application holds other deliveries, or because of the subscription's
+    /// `max_in_flight`.
+    ///
+    /// Cancel-safe: the deliveries of a cancelled call go to the next call of this method, or of [`next`](Self::next).
+    ///
+    /// # Errors
+    /// The error that has ended the subscription, and `Closed` from then on.
+    pub async fn next_batch(&mut self, limits: BatchLimits) -> Result<Batch, Error> {
+        let session = &self.session.0;
+        session.grow_prefetch(limits);
+        let collecting = self.collection.complete(limits, |collection, context| {
+            session.poll_batch(collection, limits, context)
+        });
+        let deliveries = collecting.await?.into_iter();
+        Ok(Batch::new(deliveries.map(|buffered| Delivery::new(Arc::clone(session), buffered))))
     }
 
     /// Like [`next`](Self::next) if `has_capacity` is true. Otherwise takes no delivery, and waits only for the
@@ -304,13 +330,26 @@ impl Subscription {
 
     /// Sends the pending settlements, ends the session, and waits up to 10 s for the broker to confirm. Unsettled
     /// deliveries are released at once, and their leases count as lost.
-    pub async fn close(self) {
+    pub async fn close(mut self) {
+        self.session.0.release_collected(&mut self.collection);
         self.session.close().await;
     }
 
     #[inline]
-    fn poll_delivery(&self, context: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+    fn poll_delivery(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Delivery, Error>>> {
         let session = &self.session.0;
+        if !self.collection.is_empty() {
+            let polled =
+                session.poll_batch(&mut self.collection, BatchLimits::messages(1), context);
+            return polled.map(|batch| match batch {
+                Ok(mut one) => Some(Ok(Delivery::new(Arc::clone(session), one.pop()?))),
+                Err(Error::Closed) => None,
+                Err(error) => Some(Err(error)),
+            });
+        }
         session
             .poll_item(context)
             .map_ok(|item| match item {
@@ -318,6 +357,12 @@ impl Subscription {
                 Item::Corrupt { first, next } => Err(Error::Corrupt { first, next }),
             })
             .map(|item| item.map(|item| item.and_then(|item| item)))
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.session.0.release_collected(&mut self.collection);
     }
 }
 
@@ -334,6 +379,6 @@ impl Stream for Subscription {
     type Item = Result<Delivery, Error>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_delivery(context)
+        self.get_mut().poll_delivery(context)
     }
 }

@@ -23,7 +23,9 @@ pub async fn read_deliveries(session: &Session, reader: &mut FrameReader) -> Str
             Err(end) => return end,
         };
         let handled = match frame.kind {
-            FrameType::ConsumerNotice => frame.decode().map(|notice| session.notice(notice)),
+            FrameType::ConsumerNotice => {
+                frame.decode_with_trailer().map(|(notice, history)| session.notice(notice, history))
+            }
             found => Err(FrameError::Unexpected { found }),
         };
         if let Err(error) = handled {

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
-use millpond_protocol::control::Request;
+use millpond_protocol::control::{Request, StreamHistory};
 use millpond_protocol::{Offset, StartAt};
 use tokio::time::timeout;
 
 use super::SessionHandle;
+use super::batch_limits::BatchLimits;
 use super::delivery::SettleReceipt;
-use super::session::Item;
+use super::session::{BufferedDelivery, Collection, Item, RoleChanges, StreamItem};
 use crate::client::{Client, ClientInner};
 use crate::error::Error;
 use crate::message::received::Received;
@@ -22,9 +23,15 @@ use crate::message::received::Received;
 #[derive(Clone, Debug)]
 pub struct StreamMessage {
     received: Received,
+    pub(super) history: Option<Arc<StreamHistory>>,
 }
 
 impl StreamMessage {
+    #[inline]
+    fn new(buffered: BufferedDelivery) -> Self {
+        Self { received: Received::new(buffered.delivered), history: buffered.history }
+    }
+
     /// Returns the offset to commit once this message has been processed.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
@@ -40,13 +47,30 @@ impl Deref for StreamMessage {
     }
 }
 
+/// An event of a stream's consumer. They come in the order `Activated`, any number of `Message`, `Revoked`, and then again.
+#[derive(Clone, Debug)]
+pub enum StreamEvent<T = StreamMessage> {
+    /// This consumer has become the active one. Load the state now, because another consumer may have changed it.
+    Activated {
+        /// The offset at which reading starts: the committed one, or the target of a seek.
+        from: Offset,
+    },
+    /// The next message, or the next batch of them.
+    Message(T),
+    /// Another consumer may take over, a seek has moved the subscription, or this consumer is ending. Discard the work that is
+    /// not saved, because its messages will be delivered again. A short disconnection revokes nothing.
+    Revoked,
+}
+
 /// A consumer of a stream subscription. While it is the active consumer, it yields the messages in offset order.
 ///
 /// It is a `Stream` of `Result<StreamMessage, Error>`. [`Error::Corrupt`] reports a skipped range, and the stream
 /// continues after it. Any other error is its last item.
 ///
-/// Offsets can go back without notice: to the last committed offset after a disconnection of more than 10 s, and to the
-/// target of any seek. To process each message once, save a [`StreamCheckpoint`](crate::StreamCheckpoint) in the same
+/// Offsets can jump: to the last committed offset after a disconnection of more than 10 s, and to the target of any seek. A
+/// consumer with state must learn of that, so it reads with [`next_event`](Self::next_event).
+///
+/// To process each message once, save a [`StreamCheckpoint`](crate::StreamCheckpoint) in the same
 /// transaction as your results. An offset alone would skip new messages after a restore. Commit here as well, because the
 /// broker keeps uncommitted messages on disk.
 pub struct StreamSubscription {
@@ -54,6 +78,7 @@ pub struct StreamSubscription {
     topic: String,
     name: String,
     session: SessionHandle,
+    collection: Collection,
 }
 
 impl StreamSubscription {
@@ -63,12 +88,58 @@ impl StreamSubscription {
         name: String,
         session: SessionHandle,
     ) -> Self {
-        Self { inner, topic, name, session }
+        Self { inner, topic, name, session, collection: Collection::default() }
     }
 
     /// Returns the next message, or `None` once the subscription is closed. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<StreamMessage, Error>> {
         std::future::poll_fn(|context| self.poll_message(context)).await
+    }
+
+    /// Like [`next`](Self::next), but also says when this consumer becomes active, and when that ends. Cancel-safe.
+    pub async fn next_event(&mut self) -> Option<Result<StreamEvent, Error>> {
+        let session = &self.session.0;
+        let collection = &mut self.collection;
+        let one = BatchLimits::messages(1);
+        let next = std::future::poll_fn(|context| {
+            session.poll_stream(collection, one, RoleChanges::Report, context)
+        });
+        Some(match next.await {
+            Ok(StreamItem::Activated { from }) => Ok(StreamEvent::Activated { from }),
+            Ok(StreamItem::Messages(mut all)) => {
+                Ok(StreamEvent::Message(StreamMessage::new(all.pop()?)))
+            }
+            Ok(StreamItem::Revoked) => Ok(StreamEvent::Revoked),
+            Err(Error::Closed) => return None,
+            Err(error) => Err(error),
+        })
+    }
+
+    /// Waits for a message, and returns it with those that follow within the limits. The prefetch grows so that the batch fits.
+    /// Cancel-safe.
+    ///
+    /// Commit the [`next_offset`](StreamMessage::next_offset) of its last message. A batch never spans a seek or a takeover.
+    ///
+    /// # Errors
+    /// `Corrupt` for a skipped range, after which the stream continues. Otherwise the error that has ended the subscription, and
+    /// `Closed` from then on.
+    pub async fn next_batch(&mut self, limits: BatchLimits) -> Result<Vec<StreamMessage>, Error> {
+        loop {
+            if let StreamEvent::Message(batch) = self.collect(limits, RoleChanges::Skip).await? {
+                return Ok(batch);
+            }
+        }
+    }
+
+    /// Like [`next_batch`](Self::next_batch), with the events of [`next_event`](Self::next_event). Cancel-safe.
+    ///
+    /// # Errors
+    /// The same as [`next_batch`](Self::next_batch).
+    pub async fn next_batch_event(
+        &mut self,
+        limits: BatchLimits,
+    ) -> Result<StreamEvent<Vec<StreamMessage>>, Error> {
+        self.collect(limits, RoleChanges::Report).await
     }
 
     /// Marks every message before `next` as finished. The receipt resolves when the commit is durable.
@@ -120,6 +191,25 @@ impl StreamSubscription {
         self.session.close().await;
     }
 
+    async fn collect(
+        &mut self,
+        limits: BatchLimits,
+        role_changes: RoleChanges,
+    ) -> Result<StreamEvent<Vec<StreamMessage>>, Error> {
+        let session = &self.session.0;
+        session.grow_prefetch(limits);
+        let collecting = self.collection.complete(limits, |collection, context| {
+            session.poll_stream(collection, limits, role_changes, context)
+        });
+        Ok(match collecting.await? {
+            StreamItem::Activated { from } => StreamEvent::Activated { from },
+            StreamItem::Messages(all) => {
+                StreamEvent::Message(all.into_iter().map(StreamMessage::new).collect())
+            }
+            StreamItem::Revoked => StreamEvent::Revoked,
+        })
+    }
+
     #[inline]
     fn poll_message(
         &self,
@@ -127,9 +217,7 @@ impl StreamSubscription {
     ) -> Poll<Option<Result<StreamMessage, Error>>> {
         self.session.0.poll_item(context).map(|item| {
             item.map(|item| match item? {
-                Item::Message(buffered) => {
-                    Ok(StreamMessage { received: Received::new(buffered.delivered) })
-                }
+                Item::Message(buffered) => Ok(StreamMessage::new(buffered)),
                 Item::Corrupt { first, next } => Err(Error::Corrupt { first, next }),
             })
         })

@@ -34,6 +34,9 @@ mod producer;
 #[path = "../../examples/retries.rs"]
 mod retries;
 #[expect(dead_code, reason = "the example's `main` is not called")]
+#[path = "../../examples/sqlite_sink.rs"]
+mod sqlite_sink;
+#[expect(dead_code, reason = "the example's `main` is not called")]
 #[path = "../../examples/stream.rs"]
 mod stream;
 #[expect(dead_code, reason = "the example's `main` is not called")]
@@ -228,6 +231,55 @@ async fn the_stream_reader_counts_each_order_once_when_messages_are_redelivered(
     rewind.await.unwrap();
     publish(&client, [Message::new(r#"{"cents":300}"#)]).await;
     assert_eq!(read_all().await, 321);
+}
+
+#[tokio::test]
+async fn the_stream_reader_goes_on_from_the_state_of_the_one_that_it_replaces() {
+    let (_broker, client) = start().await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("revenue.json");
+    let spawn = || {
+        let client = client.clone();
+        let path = path.clone();
+        tokio::spawn(async move { stream::sum_revenue(&client, &path).await.unwrap() })
+    };
+    let order = async |cents: u32| {
+        publish(&client, [Message::new(format!(r#"{{"cents":{cents}}}"#))]).await;
+        drained(&client, "orders", "revenue").await;
+    };
+    let old = spawn();
+    order(1).await;
+    let _new = spawn();
+    let view = || client.subscription("orders", "revenue");
+    until(async || view().await.unwrap().consumers == 2).await;
+    order(20).await;
+    old.abort();
+    order(300).await;
+    assert_eq!(stream::Revenue::load(&path).await.unwrap().cents, 321);
+}
+
+#[tokio::test]
+async fn the_sqlite_sink_stores_the_neighbors_of_a_bad_row() {
+    let (_broker, client) = start().await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("orders.db");
+    let order = |id: u32| match id {
+        100 => "not json".to_owned(),
+        200 => r#"{"id":200,"cents":-1}"#.to_owned(),
+        _ => format!(r#"{{"id":{id},"cents":1}}"#),
+    };
+    // The last one repeats the first.
+    publish(&client, (0..499).chain([0]).map(order).map(Message::new)).await;
+    tokio::select! {
+        result = sqlite_sink::store_orders(&client, &path) => panic!("{result:?}"),
+        () = drained(&client, "orders", "warehouse") => {}
+    }
+    let dead = client.dead_letters("orders", "warehouse", Offset(0), 10).await.unwrap();
+    let dead = Vec::from_iter(dead.decoded().map(|letter| letter.source_offset.0));
+    assert_eq!(dead, [100, 200]);
+    let database = rusqlite::Connection::open(&path).unwrap();
+    let sum = database.query_row("SELECT sum(cents) FROM orders", [], |row| row.get::<_, i64>(0));
+    assert_eq!(sum.unwrap(), 497);
 }
 
 #[tokio::test]

@@ -151,6 +151,35 @@ async fn a_stream_consumer_whose_runtime_hangs_hands_over_and_returns_as_a_stand
 }
 
 #[tokio::test]
+async fn the_only_consumer_of_a_stream_stays_active_while_its_runtime_hangs() {
+    let (broker, client) = start().await;
+    publish_some(&client, 1).await;
+    let hung = OwnRuntime::start(&broker, async |client| {
+        let mut reader = subscribe(&client, "audit").open_stream().await.unwrap();
+        let message = soon(reader.next()).await.unwrap().unwrap();
+        // Longer than it would take to leave and to lose the session.
+        std::thread::sleep(Duration::from_secs(19));
+        assert!(reader.active());
+        soon(reader.commit(message.next_offset())).await.unwrap();
+    });
+    hung.join().await;
+}
+
+#[tokio::test]
+async fn a_consumer_without_a_network_waits_for_as_long_as_its_broker_does() {
+    let started =
+        millpond_broker::EmbeddedBroker::start_with(|it| it.quic.idle_timeout_ms = 60_000);
+    let broker = started.await.unwrap();
+    let (client, set_cut) = super::connect_through_relay(&broker).await;
+    client.ensure_topic("orders", Default::default()).await.unwrap();
+    let reader = subscribe(&client, "audit").open_stream().await.unwrap();
+    set_cut(true);
+    // With the default timeout, it gives up after 15 s.
+    sleep(Duration::from_secs(16)).await;
+    assert!(reader.active());
+}
+
+#[tokio::test]
 async fn a_stream_consumer_that_works_through_a_backlog_without_yielding_stays_active() {
     const BACKLOG: usize = 95;
     let (broker, client) = start().await;

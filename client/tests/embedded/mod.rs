@@ -1,5 +1,6 @@
 //! Tests the client's convenience API and its examples against an embedded broker.
 
+mod batches;
 mod consumer_errors;
 mod examples;
 mod flow;
@@ -12,6 +13,7 @@ mod refusals;
 mod runtimes;
 mod selections;
 mod setup;
+mod takeovers;
 
 use std::time::Duration;
 

@@ -197,7 +197,11 @@ impl FakeConnection {
 
     /// Announces a shutdown.
     pub async fn go_away(&mut self) {
-        let away = GoAway { deadline_ms: 60_000, reason: "test".to_owned() };
+        self.go_away_because("test").await;
+    }
+
+    pub async fn go_away_because(&mut self, reason: &str) {
+        let away = GoAway { deadline_ms: 60_000, reason: reason.to_owned() };
         self.control.write(FrameType::GoAway, &away).await;
     }
 

@@ -1,69 +1,139 @@
 //! The position that a stream consumer saves with its results.
 //!
-//! An offset alone does not identify a message, because a restore or a re-created topic gives it out again. The message
-//! that then gets it is newer than all that the consumer has seen, so the position also has a time.
+//! An offset alone does not identify a message, because a restore or a re-created topic gives it out again. So the position
+//! also has the topic and the identity that the ID of its last message carries. The broker lists its identities when it activates
+//! a consumer, and that list shows up to which offset it has the messages that the checkpoint has seen:
+//!
+//! ```text
+//! the checkpoint's topic     its identity   messages are new from
+//! is another                                0
+//! is this one                is listed      the checkpoint, or the end of that identity if a restore has cut it short
+//! is this one                is not listed  the last restore, or the start of the identity that now has its last offset
+//! ```
+//!
+//! Times decide only where identities cannot: for a checkpoint or a broker of 0.6.0, and beside the last row, where a copy of
+//! the data directory that was put back has left no record of a restore.
 
+mod stored;
+#[cfg(test)]
+mod tests;
+
+use millpond_protocol::control::StreamHistory;
 use millpond_protocol::{Offset, Timestamp};
-use serde::{Deserialize, Serialize};
 
 use super::stream::StreamMessage;
+use crate::error::Error;
+
+/// How far a saved time may be ahead of the broker's, because it may come from the application's clock.
+const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
 /// Tells the messages that a stream consumer has processed from new ones, even after a restore or in a topic that was
-/// created again. Save it atomically with the results. The default is the position before any message.
+/// created again. Save it atomically with the results, with Serde or as three numbers. The default is the position before any message.
 ///
-/// A message with a reused offset is recognized by its later time. So start again from the default after you undo a step
-/// of the broker's clock. A message that is redriven to its topic keeps its old time, and is mistaken for a processed one if
-/// it gets a reused offset before any newly published message does.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Load it at each [`StreamEvent::Activated`](crate::StreamEvent::Activated), because another consumer may have gone on meanwhile.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StreamCheckpoint {
     /// The offset after the last processed message.
     pub next_offset: Offset,
     /// The latest time at which a processed message was published, or became a dead letter.
     pub latest: Timestamp,
+    /// Identifies the topic, and the run of the broker, that gave the last processed message its offset. It fits an `i64`.
+    ///
+    /// While it is 0, a message with a reused offset is recognized by its later time, which fails if the clock was wrong.
+    pub origin: u64,
 }
 
 impl StreamCheckpoint {
     /// Returns a checkpoint from its saved fields. If you have saved only the offset so far, pass the current time.
     #[must_use]
     pub fn new(next_offset: Offset, latest: Timestamp) -> Self {
-        Self { next_offset, latest }
+        Self { next_offset, latest, origin: 0 }
+    }
+
+    /// Sets the saved [`origin`](Self::origin).
+    #[must_use]
+    pub fn with_origin(self, origin: u64) -> Self {
+        Self { origin, ..self }
     }
 
     /// Moves past a new message and returns true. Returns false for one that has been processed.
-    #[must_use = "a message must be processed only if it is new"]
-    pub fn advance(&mut self, message: &StreamMessage) -> bool {
-        // A dead letter has the publish time of its original.
-        let died_at = message.dead_letter().map(|letter| letter.dead_at);
-        self.advance_to(message.offset(), died_at.unwrap_or(message.published_at()))
+    ///
+    /// # Errors
+    /// `StreamGap` if a consumer has committed messages between this checkpoint and this message. The checkpoint is then unchanged.
+    /// Messages that were purged, have expired or were skipped by a seek are no gap. The check needs feature level 7.
+    pub fn try_advance(&mut self, message: &StreamMessage) -> Result<bool, Error> {
+        self.check_gap(message)?;
+        Ok(self.advance(message))
     }
 
-    fn advance_to(&mut self, offset: Offset, time: Timestamp) -> bool {
-        let is_new = offset >= self.next_offset || time > self.latest;
-        if is_new {
-            *self = Self::new(offset.next(), self.latest.max(time));
+    /// Like [`try_advance`](Self::try_advance), but moves past a gap too, with a warning in the log.
+    #[must_use = "a message must be processed only if it is new"]
+    pub fn advance(&mut self, message: &StreamMessage) -> bool {
+        if let Err(error) = self.check_gap(message) {
+            tracing::warn!(%error, "a stream's checkpoint skips messages");
         }
-        is_new
+        // A dead letter has the publish time of its original.
+        let died_at = message.dead_letter().map(|letter| letter.dead_at);
+        let time = died_at.unwrap_or(message.published_at());
+        self.advance_to(message.offset(), time, message.history.as_deref())
+    }
+
+    fn check_gap(&self, message: &StreamMessage) -> Result<(), Error> {
+        let committed = message.history.as_ref().map_or(Offset(0), |it| it.committed);
+        if self.next_offset < committed.min(message.offset()) {
+            return Err(Error::StreamGap { checkpoint: self.next_offset, committed });
+        }
+        Ok(())
+    }
+
+    fn advance_to(
+        &mut self,
+        offset: Offset,
+        time: Timestamp,
+        history: Option<&StreamHistory>,
+    ) -> bool {
+        let is_reused = offset < self.next_offset;
+        if is_reused && !self.is_replaced(offset, time, history) {
+            return false;
+        }
+        // The times of a lost history say nothing about this one.
+        self.latest = if is_reused && history.is_some() { time } else { self.latest.max(time) };
+        self.next_offset = offset.next();
+        self.origin =
+            history.map_or(0, |it| topic_part(it) << 32 | u64::from(it.identity_at(offset)));
+        true
+    }
+
+    /// Returns whether the message at an offset that this checkpoint has passed is another than the one that it saw.
+    fn is_replaced(
+        &self,
+        offset: Offset,
+        time: Timestamp,
+        history: Option<&StreamHistory>,
+    ) -> bool {
+        let is_later = time > self.latest;
+        let Some(history) = history else {
+            return is_later;
+        };
+        if self.origin == 0 {
+            // A broker's time never goes back, so a time from its future belongs to a history that it has lost.
+            if self.latest <= history.now.plus_ms(CLOCK_SKEW_MAX_MS) {
+                return is_later;
+            }
+        } else if self.origin >> 32 != topic_part(history) {
+            return true;
+        } else if let Some(end) = history.end_of(self.origin as u32) {
+            return offset >= end;
+        }
+        let last = Offset(self.next_offset.0 - 1);
+        is_later
+            || offset >= history.start_of_run(last)
+            || history.restored_at.is_some_and(|at| offset >= at)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_higher_offset_or_a_later_time_is_new() {
-        let mut checkpoint = StreamCheckpoint::default();
-        let mut are_new = |messages: &[(u64, u64)]| -> Vec<_> {
-            let advance = |&(offset, time)| checkpoint.advance_to(Offset(offset), Timestamp(time));
-            messages.iter().map(advance).collect()
-        };
-        // The last was redriven to the topic.
-        let first = [(0, 10), (1, 10), (2, 20), (3, 5)];
-        assert_eq!(are_new(&first), [true; 4]);
-        assert_eq!(are_new(&first), [false; 4]);
-        let restored = [(0, 10), (1, 30), (2, 30)];
-        assert_eq!(are_new(&restored), [false, true, true]);
-        assert_eq!(are_new(&restored), [false; 3]);
-    }
+/// Returns the upper half of an origin, which is never 0.
+fn topic_part(history: &StreamHistory) -> u64 {
+    u64::from(history.topic.0) + 1
 }

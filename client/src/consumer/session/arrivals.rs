@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use millpond_protocol::SubscriptionMode;
-use millpond_protocol::control::{ConsumerNotice, LeaseName, LostReason, Outcome, Settled};
+use millpond_protocol::control::{
+    ConsumerNotice, LeaseName, LostReason, Outcome, Settled, StreamHistory,
+};
 use millpond_protocol::hot::Delivered;
 
 use super::{BufferedDelivery, Item, NO_SESSION, OrphanedLease, Phase, Session, SessionState};
@@ -51,7 +53,7 @@ impl Session {
         self.buffer_watched.load(Ordering::Relaxed)
     }
 
-    pub fn notice(&self, notice: ConsumerNotice) {
+    pub fn notice(&self, notice: ConsumerNotice, history: Option<StreamHistory>) {
         let mut state = self.state.lock();
         match notice {
             ConsumerNotice::LeasesLost { leases, .. } if state.mode == SubscriptionMode::Stream => {
@@ -60,9 +62,10 @@ impl Session {
                 }
             }
             ConsumerNotice::LeasesLost { leases, reason } => state.leases_lost(leases, reason),
-            ConsumerNotice::Active { from } => state.activated(from),
+            ConsumerNotice::Active { from } => state.activated(from, history),
             ConsumerNotice::Standby => {
                 state.stream.active = Some(false);
+                state.stream.activation = None;
                 state.clear_buffer();
             }
             ConsumerNotice::Paused { reason } if reason.is_empty() => {
@@ -126,6 +129,7 @@ impl SessionState {
             slot: 0,
             ordinal: self.received,
             generation: self.generation,
+            history: self.stream.history.clone(),
         };
         // Every delivery uses credit, including those that the checks below discard.
         let bytes = buffered.bytes();

@@ -24,7 +24,7 @@ impl Session {
     }
 
     pub fn processing_timeout(&self) -> Duration {
-        Duration::from_millis(self.state.lock().processing_timeout_ms)
+        self.state.lock().processing_timeout()
     }
 
     /// Waits until the work on a delivery should stop, and returns the reason. While the lease is valid, the broker
@@ -73,7 +73,7 @@ impl Session {
 }
 
 impl SessionState {
-    fn lost_reason(&self, taken: DeliveryHandle) -> Option<LostReason> {
+    pub(super) fn lost_reason(&self, taken: DeliveryHandle) -> Option<LostReason> {
         if taken.session != self.resume.session {
             return Some(LostReason::LeaseExpired);
         }

@@ -10,6 +10,8 @@
 //! - `arrivals`: deliveries, notices and settlement responses from the broker.
 //! - `outgoing`: the credit and the settlements that the driver writes next.
 //! - `gathering`: holding those back until the jobs that arrived together have started.
+//! - `batches`: collecting messages until a batch is full or due.
+//! - `extensions`: restarting processing timeouts, once or until a given time.
 //! - `leases`: lost leases, and when the work on them must stop.
 //! - `contact`: how long the session is trusted while the broker is not heard.
 //! - `workers`: claims, stalls and timeouts, for a worker whose runtime may be blocked.
@@ -22,7 +24,9 @@
 //! is released.
 
 mod arrivals;
+mod batches;
 mod contact;
+mod extensions;
 mod gathering;
 mod leases;
 mod outgoing;
@@ -32,12 +36,15 @@ mod stream_mode;
 mod workers;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use millpond_protocol::call::JOB_RECEIPT_HEADER;
-use millpond_protocol::control::{ConsumerOpened, LeaseName, LostReason, Outcome, SessionResume};
+use millpond_protocol::control::{
+    ConsumerOpened, LeaseName, LostReason, Outcome, SessionResume, StreamHistory,
+};
 use millpond_protocol::hot::{Credit, Delivered};
 use millpond_protocol::message::Headers;
 use millpond_protocol::{Offset, SessionId, SubscriptionMode, Timestamp};
@@ -46,7 +53,9 @@ use slab::Slab;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+pub use self::batches::{Collection, RoleChanges, StreamItem};
 use self::contact::Contact;
+use self::extensions::Extension;
 pub use self::outgoing::SettleNext;
 use self::stream_mode::StreamPosition;
 pub use self::workers::TimeoutCheck;
@@ -55,7 +64,6 @@ use super::ack_and_publish::Origin;
 use super::settle::{Report, SettleQueue, SettleSlot, Settlement};
 use crate::error::Error;
 use crate::limits::DROPPED_DELAY_MS;
-use crate::log;
 
 /// The limits on a consumer's outstanding deliveries.
 #[derive(Copy, Clone, Debug)]
@@ -75,6 +83,8 @@ pub struct BufferedDelivery {
     /// The position of the delivery on its stream, and the generation of that stream.
     ordinal: u64,
     generation: u32,
+    /// Only a message of a stream has it.
+    pub history: Option<Arc<StreamHistory>>,
 }
 
 /// Identifies a delivery that the application holds, with the credit and the slot to free when it is settled.
@@ -105,7 +115,6 @@ enum Phase {
 
 pub struct Session {
     pub origin: Origin,
-    prefetch: Prefetch,
     state: Mutex<SessionState>,
     /// Wakes the credit writer. Like `settle_work`, it is signalled at most once per writer pass; see `Notified`.
     credit_work: Notify,
@@ -115,6 +124,7 @@ pub struct Session {
     leases_lost: Notify,
     contact_changed: Notify,
     gathering_began: Notify,
+    extension_added: Notify,
     dropped: AtomicU64,
     /// True if deliveries have arrived since the buffer was last found empty.
     buffer_watched: AtomicBool,
@@ -124,6 +134,7 @@ pub struct Session {
 
 struct SessionState {
     phase: Phase,
+    prefetch: Prefetch,
     /// True once the terminal error has been returned to the application.
     error_reported: bool,
     resume: SessionResume,
@@ -179,6 +190,7 @@ struct ActiveDelivery {
     /// Only a job has one.
     receipt: Option<Bytes>,
     timeout_check: Option<TimeoutCheck>,
+    extension: Option<Extension>,
 }
 
 /// A lease that the application held when the session was resumed, but that the restarted broker no longer knows. The
@@ -208,9 +220,9 @@ impl Session {
     pub fn new(opened: &ConsumerOpened, prefetch: Prefetch, origin: Origin) -> Self {
         Self {
             origin,
-            prefetch,
             state: Mutex::new(SessionState {
                 phase: Phase::Open,
+                prefetch,
                 error_reported: false,
                 resume: SessionResume { session: opened.session, token: opened.token },
                 mode: opened.mode,
@@ -247,6 +259,7 @@ impl Session {
             leases_lost: Notify::new(),
             contact_changed: Notify::new(),
             gathering_began: Notify::new(),
+            extension_added: Notify::new(),
             dropped: AtomicU64::new(0),
             buffer_watched: AtomicBool::new(false),
             arriving: AtomicBool::new(false),
@@ -365,36 +378,23 @@ impl Session {
         self.progress.notify_waiters();
     }
 
-    /// Restarts the processing timeout of a delivery.
-    pub fn extend(&self, taken: DeliveryHandle) -> Result<SettleSlot, Error> {
-        let mut state = self.state.lock();
-        state.check_can_settle(taken.session)?;
-        if let Some(work) = state.held_mut(taken) {
-            work.since = Some(Instant::now());
-        }
-        let slot = state.settle.settle(taken.lease, Outcome::Extend);
-        drop(state);
-        self.settle_work.notify_one();
-        Ok(slot)
-    }
-
-    /// Releases, logs and counts a delivery that was dropped unsettled.
-    pub fn dropped(&self, taken: DeliveryHandle) {
+    /// Releases and counts a delivery that was dropped unsettled. Returns false if it can no longer be settled.
+    pub fn dropped(&self, taken: DeliveryHandle) -> bool {
         let release = Outcome::Release { delay_ms: Some(DROPPED_DELAY_MS) };
-        if self.settle(taken, Settlement::Other(release), Report::default()).is_ok() {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
-            log::defer(move || {
-                tracing::warn!(
-                    offset = taken.lease.offset.0,
-                    delivery = taken.lease.delivery.0,
-                    "a delivery was dropped without being settled; releasing it"
-                )
-            });
-        }
+        let is_released = self.settle(taken, Settlement::Other(release), Report::default()).is_ok();
+        self.dropped.fetch_add(u64::from(is_released), Ordering::Relaxed);
+        is_released
     }
 
     pub fn dropped_count(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
+    }
+
+    fn wake_application(&self) {
+        let waker = self.state.lock().waker.take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }
 
@@ -479,6 +479,7 @@ impl SessionState {
             since: None,
             receipt: buffered.receipt(),
             timeout_check: None,
+            extension: None,
         });
         if is_from_old_stream {
             self.settle.settle(lease, Outcome::Extend);

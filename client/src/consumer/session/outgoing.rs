@@ -7,7 +7,7 @@ use bytes::Bytes;
 use millpond_protocol::SubscriptionMode;
 use millpond_protocol::hot::ConsumerCredit;
 
-use super::{Phase, Prefetch, Session, SessionState};
+use super::{Phase, Session, SessionState};
 use crate::limits::{SETTLEMENTS_PENDING_MAX, STREAM_CREDIT_PART};
 
 /// The next action for the settlement stream's writer.
@@ -25,10 +25,10 @@ impl Session {
         state.notified.credit = false;
         // In queue mode the broker must learn at once that a delivery has started. Stream mode has no leases, so its
         // credit frames can be batched.
-        if state.mode == SubscriptionMode::Stream && state.has_ample_credit(self.prefetch) {
+        if state.mode == SubscriptionMode::Stream && state.has_ample_credit() {
             return None;
         }
-        state.grant(self.prefetch);
+        state.grant();
         let credit = ConsumerCredit { credit: state.granted, begun: state.started };
         (credit != written).then_some(credit)
     }
@@ -113,7 +113,8 @@ impl Session {
 }
 
 impl SessionState {
-    fn grant(&mut self, prefetch: Prefetch) {
+    fn grant(&mut self) {
+        let prefetch = self.prefetch;
         if self.phase != Phase::Open || self.worker.is_stalled() || self.awaits_responses() {
             return;
         }
@@ -129,7 +130,8 @@ impl SessionState {
     }
 
     /// Returns true if the unused credit still covers nearly all of the prefetch.
-    fn has_ample_credit(&self, prefetch: Prefetch) -> bool {
+    fn has_ample_credit(&self) -> bool {
+        let prefetch = self.prefetch;
         let is_ample = |granted: u64, received, all: u64| {
             granted.saturating_sub(received) > all - all / STREAM_CREDIT_PART
         };

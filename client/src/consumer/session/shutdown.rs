@@ -14,6 +14,8 @@ impl Session {
     /// Stops passing deliveries to the application until the streams are reopened.
     pub fn pause(&self) {
         self.state.lock().paused = true;
+        // A partial batch is passed on now, so that it can be settled in time.
+        self.wake_application();
     }
 
     /// Stops deliveries and gives the buffered ones back. The session ends once the application has settled its own.

@@ -1,8 +1,10 @@
 //! The read position of a stream subscription: commits, seeks, and switches between active and standby.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use millpond_protocol::Offset;
+use millpond_protocol::control::StreamHistory;
 
 use super::{Phase, SESSION_LOST, Session, SessionState};
 use crate::consumer::settle::SettleSlot;
@@ -25,9 +27,30 @@ pub(super) struct StreamPosition {
     pub taken_since_seek: Option<Offset>,
     /// True if the previous session was lost. The messages taken in it can no longer be committed.
     pub is_new: bool,
+    /// Set while the buffer continues one unbroken sequence of messages.
+    pub activation: Option<Activation>,
+    /// True if the last change of role that the application has taken is an activation.
+    pub is_reported_active: bool,
+    /// The trailer of the last `Active` notice. A broker of 0.6.0 sends none.
+    pub history: Option<Arc<StreamHistory>>,
+}
+
+/// The start of an unbroken sequence of messages.
+#[derive(Copy, Clone)]
+pub(super) struct Activation {
+    pub from: Offset,
+    /// True once the application has been told of it.
+    pub is_reported: bool,
 }
 
 impl StreamPosition {
+    /// Returns false if the last message that has arrived is not in this history, as on a copy of the data that was put back.
+    fn is_part_of(&self, history: Option<&StreamHistory>) -> bool {
+        let last = Offset(self.next.0.saturating_sub(1));
+        let both = self.history.as_deref().zip(history).filter(|_| self.next > self.committed);
+        both.is_none_or(|(old, new)| old.identity_at(last) == new.identity_at(last))
+    }
+
     pub fn record_taken(&mut self, end: Offset) {
         if let Some(taken) = &mut self.taken_since_seek {
             *taken = end.max(*taken);
@@ -53,10 +76,7 @@ impl Session {
     }
 
     pub fn is_active(&self) -> bool {
-        let state = self.state.lock();
-        state.stream.active == Some(true)
-            && state.phase == Phase::Open
-            && !state.contact.is_cut_off()
+        self.state.lock().is_active()
     }
 
     /// Returns how many messages the application has taken.
@@ -80,6 +100,10 @@ impl Session {
 }
 
 impl SessionState {
+    pub(super) fn is_active(&self) -> bool {
+        self.stream.active == Some(true) && self.phase == Phase::Open && !self.contact.is_cut_off()
+    }
+
     pub(super) fn stream_reopened(&mut self, same: bool, position: Offset) {
         let seek_pending = self.stream.seek_pending;
         if same && seek_pending.is_none() && position >= self.stream.committed {
@@ -99,6 +123,7 @@ impl SessionState {
                 committed: position,
                 taken_since_seek: Some(position),
                 is_new: !same,
+                is_reported_active: self.stream.is_reported_active,
                 ..StreamPosition::default()
             };
         }
@@ -114,10 +139,15 @@ impl SessionState {
     }
 
     /// Handles the notice that this consumer is active and reads from `from`.
-    pub(super) fn activated(&mut self, from: Offset) {
+    pub(super) fn activated(&mut self, from: Offset, history: Option<StreamHistory>) {
         let was_active = self.stream.active.replace(true) == Some(true);
         // A resumed session continues after the messages that it has. Any other activation restarts at `from`.
-        if !std::mem::take(&mut self.stream.resumed) {
+        let continues = std::mem::take(&mut self.stream.resumed)
+            && self.stream.activation.is_some()
+            && self.stream.is_part_of(history.as_ref());
+        self.stream.history = history.map(Arc::new);
+        if !continues {
+            self.stream.activation = Some(Activation { from, is_reported: false });
             self.clear_buffer();
             // Also drop corrupt ranges. The broker reports them again if the new position reaches them.
             self.buffer.clear();

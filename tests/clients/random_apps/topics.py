@@ -37,10 +37,15 @@ def application(seed: int) -> Json:
     producer |= {"linger_ms": random.choice([0, 20]), "window": random.choice([2, 8, 1_000])}
     producer |= {"send_timeout_ms": random.choice([300, 300, 5_000])}
     prefetch, forwards = random.choice([1, 4, 64]), random.random() < 0.5
+    batch = {"messages": random.choice([1, 3, 100]), "bytes": random.choice([60, 1 << 20])}
+    batch |= {"wait_ms": random.choice([0, 30, 150]), "cancel_after_ms": random.choice([50, 60_000])}
+    turns = {"readers": random.choice([1, 2]), "batches_per_turn": random.choice([1, 3, 1_000])}
     consumers: list[Json] = [
         {"kind": "worker", "concurrency": random.choice([1, 4]), "forwards": forwards},
         {"kind": "pull", "prefetch": prefetch, "forwards": forwards},
         {"kind": "stream", "prefetch": prefetch, "commit_every": random.choice([1, 3])},
+        {"kind": "batches", "prefetch": prefetch, "batch": batch},
+        {"kind": "stateful", "batch": batch, **turns},
     ]
     replies = random.choice([[], [], ["error"], ["reject"]])
     return {"seed": seed, "producer": producer, "consumer": random.choice(consumers), "replies": replies}
@@ -71,7 +76,7 @@ class TopicDay(Day):
             self._api.ok("PATCH", f"/v1/topics/{topic}", {"max_messages": 1 if is_full else None})
 
     def _queues(self) -> list[str]:
-        return [topic for topic, app in self.apps.items() if app["consumer"]["kind"] != "stream"]
+        return [topic for topic, app in self.apps.items() if app["consumer"]["kind"] not in ("stream", "stateful")]
 
     def _plan(self, is_rollback: bool) -> Json:
         return {"apps": [], "topics": [app | {"topic": topic} for topic, app in self.apps.items()]}
@@ -98,7 +103,7 @@ class TopicDay(Day):
     def _unfinished(self) -> dict[str, str]:
         rows, left = self._table.read(), {}
         produced = {row["app"] for row in rows if row["kind"] == "produced" and row["worker"] == self._worker_name}
-        handled = {(row["app"], row["id"]) for row in rows if row["kind"] == "effect"}
+        handled = {(row["app"], one) for row in rows for one in _handled_in(row)}
         for topic in self.apps:
             if topic not in produced:
                 left[topic] = "the producer has not ended"
@@ -119,7 +124,7 @@ class Verdict:
     def __init__(self, app: Json, rows: list[Json], messages: list[str], forwarded: list[str]) -> None:
         self._producer, self._consumer = app["producer"], app["consumer"]
         self._rows, self._messages, self._forwarded = rows, messages, forwarded
-        self._handled = {row["id"] for row in self._all("effect")}
+        self._handled = {one for row in rows for one in _handled_in(row)}
         self._failed = {row["id"] for row in self._all("cancelled", "dead") if row.get("is_final", True)}
 
     def faults(self) -> list[Fault]:
@@ -131,6 +136,8 @@ class Verdict:
             "a message dies only of its own failures": self._needless_deaths,
             "an ack forwards its message once": self._wrong_forwards,
             "a stream skips nothing, and repeats nothing that is committed": self._wrong_positions,
+            "a stream's state has each message once, whoever has read it": self._wrong_states,
+            "a batch keeps its limit": self._oversized_batches,
         }
         return [(promise, text) for promise, check in promises.items() for text in check()]
 
@@ -192,5 +199,20 @@ class Verdict:
                     yield f"{row['worker']} got position {position}, after {handled} and a commit of {committed}"
                 handled = max(handled, position)
 
+    def _wrong_states(self) -> Iterator[str]:
+        yield from (row["text"] for row in self._all("stream_fault"))
+        for row in self._all("saved"):
+            if row["ids"] != self._messages[: len(row["ids"])]:
+                yield f"{row['worker']} has saved {row['ids']}"
+
+    def _oversized_batches(self) -> Iterator[str]:
+        sizes = (row["messages"] for row in self._all("batch"))
+        return (f"a batch has {size}" for size in sizes if not 0 < size <= self._consumer["batch"]["messages"])
+
     def _all(self, *kinds: str) -> list[Json]:
         return [row for row in self._rows if row["kind"] in kinds]
+
+
+def _handled_in(row: Json) -> list[str]:
+    """Returns the messages that a row shows to be handled."""
+    return [row["id"]] if row["kind"] == "effect" else list(row["ids"]) if row["kind"] == "saved" else []

@@ -3,6 +3,7 @@
 //! It only does what a program says, and writes what happened to the table. The test draws the conclusions.
 
 mod plan;
+mod stateful;
 mod tasks;
 mod topics;
 mod world;

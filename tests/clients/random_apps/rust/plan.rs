@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+use std::time::Duration;
 
+use millpond_client::BatchLimits;
 use serde::Deserialize;
 
 pub static PLAN: LazyLock<Plan> = LazyLock::new(|| {
@@ -129,7 +131,47 @@ pub enum Write {
 #[derive(Copy, Clone, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum ConsumerPlan {
-    Worker { concurrency: usize, forwards: bool },
-    Pull { prefetch: u32, forwards: bool },
-    Stream { prefetch: u32, commit_every: u32 },
+    Worker {
+        concurrency: usize,
+        forwards: bool,
+    },
+    Pull {
+        prefetch: u32,
+        forwards: bool,
+    },
+    Stream {
+        prefetch: u32,
+        commit_every: u32,
+    },
+    Batches {
+        prefetch: u32,
+        batch: BatchPlan,
+    },
+    /// Each worker has this many readers of one stream, and a reader hands over after `batches_per_turn`.
+    Stateful {
+        readers: u32,
+        batches_per_turn: u32,
+        batch: BatchPlan,
+    },
+}
+
+#[derive(Copy, Clone, Deserialize)]
+pub struct BatchPlan {
+    pub messages: u32,
+    pub bytes: u64,
+    pub wait_ms: u64,
+    /// A call that takes longer is cancelled and made again.
+    pub cancel_after_ms: u64,
+}
+
+impl BatchPlan {
+    pub fn limits(self) -> BatchLimits {
+        BatchLimits::messages(self.messages)
+            .bytes(self.bytes)
+            .wait(Duration::from_millis(self.wait_ms))
+    }
+
+    pub fn cancel_after(self) -> Duration {
+        Duration::from_millis(self.cancel_after_ms)
+    }
 }

@@ -9,9 +9,10 @@ use millpond_client::{
 };
 use serde_json::{Value, json};
 use tokio::task::JoinError;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::plan::{ConsumerPlan, PLAN, ProducerKind, Sharing, TopicApp, Write};
+use crate::plan::{BatchPlan, ConsumerPlan, PLAN, ProducerKind, Sharing, TopicApp, Write};
+use crate::stateful;
 use crate::world::{RETRY, Run, Shutdown, call, until_ok, write};
 
 /// Runs all applications until the shutdown.
@@ -23,7 +24,11 @@ pub async fn run(client: &Client, shutdown: &Shutdown) -> Result<(), JoinError> 
         let shutdown = shutdown.clone();
         let app = Application { plan, client, shutdown };
         running.push(tokio::spawn(app.clone().produce()));
-        running.push(tokio::spawn(app.consume()));
+        let consumers = match plan.consumer {
+            ConsumerPlan::Stateful { readers, .. } => readers,
+            _ => 1,
+        };
+        running.extend((0..consumers).map(|_| tokio::spawn(app.clone().consume())));
     }
     try_join_all(running).await.map(drop)
 }
@@ -172,6 +177,42 @@ impl Application {
                 stream.close().await;
                 ended.unwrap_or(Ok(()))
             }
+            ConsumerPlan::Batches { prefetch, batch } => {
+                let mut queue = subscribe.prefetch(prefetch).open().await?;
+                let ended = shutdown.or(self.pull_batches(&mut queue, batch)).await;
+                queue.close().await;
+                ended.unwrap_or(Ok(()))
+            }
+            ConsumerPlan::Stateful { batches_per_turn, batch, .. } => loop {
+                let mut stream = self.client.subscribe(topic, "run").open_stream().await?;
+                let turn = stateful::take_turn(topic, &mut stream, batch, batches_per_turn);
+                let ended = shutdown.or(turn).await;
+                stream.close().await;
+                let Some(ended) = ended else { return Ok(()) };
+                ended?;
+            },
+        }
+    }
+
+    async fn pull_batches(&self, queue: &mut Subscription, plan: BatchPlan) -> Result<(), Error> {
+        loop {
+            let Ok(batch) = timeout(plan.cancel_after(), queue.next_batch(plan.limits())).await
+            else {
+                continue;
+            };
+            let mut batch = batch?;
+            self.write(json!({ "kind": "batch", "messages": batch.len() }));
+            for index in 0..batch.len() {
+                match handle(&self.plan.topic, &batch[index]).await {
+                    Ok(()) => {}
+                    Err(error) if error.is_permanent() => {
+                        batch.reject(index, Reject::new(error.reason()))
+                    }
+                    Err(error) => batch.nack(index, Nack::new(error.reason())),
+                }
+            }
+            // A message whose settlement has failed comes again.
+            let _ = batch.ack_rest().await;
         }
     }
 

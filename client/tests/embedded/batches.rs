@@ -83,7 +83,7 @@ async fn a_batch_ends_at_its_size_or_after_its_wait() {
     }
     publish_some(&client, 1).await;
     assert_eq!(offsets(&next_batch(&mut orders, BatchLimits::messages(100)).await), [5]);
-    client.close().await;
+    client.close().await.unwrap();
     assert_eq!(orders.next_batch(by_time).await.unwrap_err(), Error::Closed);
     assert_eq!(stream.next_batch(by_time).await.unwrap_err(), Error::Closed);
 }

@@ -54,7 +54,7 @@ async fn a_takeover_and_a_seek_are_activations_but_a_restart_is_none() {
     let _broker = broker.restart().await.unwrap();
     publish_some(&client, 1).await;
     assert_eq!(events(&mut second, 1).await, ["3"]);
-    client.close().await;
+    client.close().await.unwrap();
     assert_eq!(events(&mut second, 1).await, ["revoked"]);
     assert!(second.next_event().await.is_none());
 }

@@ -130,8 +130,7 @@ async fn a_redrive_moves_only_the_dead_letters_that_match_its_filter() {
     assert_eq!((left[2].redrives, left[2].failures), (1, 1));
     assert_no_delivery(&mut consumer, Duration::from_millis(50)).await;
 
-    let count =
-        client.purge_dead_letters("orders", "billing", DeadFilter::default()).await.unwrap();
+    let count = client.purge_dead_letters("orders", "billing", DeadFilter::all()).await.unwrap();
     assert_eq!(count, 3);
     assert!(dead_letters(&client).await.is_empty());
     broker.shutdown().await.unwrap();
@@ -446,7 +445,7 @@ async fn purging_dead_letters_of_a_dead_letter_topic_is_refused_with_the_reason(
     let config = quick_retries(1, 1);
     let creating = client.create_subscription(dead, "readers", config, StartAt::Earliest);
     creating.await.unwrap();
-    let purged = client.purge_dead_letters(dead, "readers", DeadFilter::default());
+    let purged = client.purge_dead_letters(dead, "readers", DeadFilter::all());
     let error = purged.await.unwrap_err();
     assert!(error.to_string().contains("stay in the topic"), "{error}");
     broker.shutdown().await.unwrap();

@@ -174,10 +174,7 @@ async fn a_purge_of_protocol_1_runs_in_steps_if_it_is_large_and_still_returns_it
     let (_, impact) =
         client.execute(Request::DeadPurge { topic, subscription, filter }).await.unwrap();
     assert_eq!(impact.removed, 5);
-    assert_eq!(
-        client.purge_dead_letters("orders", "billing", DeadFilter::default()).await,
-        Ok(10_005)
-    );
+    assert_eq!(client.purge_dead_letters("orders", "billing", DeadFilter::all()).await, Ok(10_005));
     let jobs = client.jobs(None, None).await.unwrap();
     assert_eq!(Vec::from_iter(jobs.iter().map(|job| job.changed)), [10_010, 5, 10_005]);
     broker.shutdown().await.unwrap();
@@ -196,7 +193,9 @@ async fn a_purge_of_protocol_1_fails_with_its_count_if_its_job_is_cancelled() {
             }
         }
     };
-    let purge = client.purge_dead_letters("orders", "billing", DeadFilter::default());
+    let unnamed = DeadFilter { offsets: Vec::new(), ..DeadFilter::default() };
+    assert!(client.purge_dead_letters("orders", "billing", unnamed).await.is_err());
+    let purge = client.purge_dead_letters("orders", "billing", DeadFilter::all());
     let (purged, status) = tokio::join!(purge, timeout(3 * TIMEOUT, cancel));
     let status = status.unwrap();
     // The purge needs 40 commits and the cancellation one, so the purge hardly ever wins.

@@ -190,7 +190,7 @@ async fn dead_letters_and_their_jobs_stay_within_the_scopes() {
     };
     for client in [&narrow, &stranger] {
         assert_denied(client.dead_letters("orders", "billing", Offset(0), 1).await);
-        assert_denied(client.purge_dead_letters("orders", "billing", DeadFilter::default()).await);
+        assert_denied(client.purge_dead_letters("orders", "billing", DeadFilter::all()).await);
         assert_denied(redrive(client).await);
     }
     let job = redrive(&wide).await.unwrap().job;
@@ -357,7 +357,7 @@ async fn a_name_with_a_dot_reveals_nothing_about_the_dead_letter_topics_of_other
     let responses = async |name: &str| {
         let created = narrow.create_subscription("orders", name, config(), StartAt::Earliest);
         let listed = narrow.dead_letters("orders", name, Offset(0), 1);
-        let purged = narrow.purge_dead_letters("orders", name, DeadFilter::default());
+        let purged = narrow.purge_dead_letters("orders", name, DeadFilter::all());
         let errors = [created.await.err(), listed.await.err(), purged.await.err()];
         errors.map(|error| error.map(|error| error.to_string().replace(name, "NAME")))
     };

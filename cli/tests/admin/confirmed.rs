@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::admin::{backlog, post, with_backlog, with_queue};
 use crate::common::terminal::{PROMPT, Terminal};
-use crate::common::{Broker, text};
+use crate::common::{Broker, run, text};
 use crate::http;
 
 const RUN: &str = "/v1/topics/tasks/subscriptions/run";
@@ -146,4 +146,27 @@ fn over_http_a_condition_without_a_value_is_refused() {
     }
     let shown = broker.json("subscription show tasks run");
     assert_eq!((&shown["dead"], &shown["backlog"]), (&json!(1), &json!(2)));
+}
+
+#[test]
+fn an_empty_variable_or_a_slip_in_a_command_selects_nothing() {
+    let broker = with_backlog();
+    broker.good("send orders f --header tenant=acme");
+    for condition in [
+        ["--filter", ""],
+        ["--filter", "tenant!="],
+        ["--filter", "tenant^="],
+        ["--filter", "tenant!=acme|zeta"],
+        ["--search", ""],
+        ["--state", ""],
+        ["--until", ""],
+        ["--limit", ""],
+    ] {
+        let mut command = broker.command("message cancel orders work --all");
+        command.args(condition);
+        assert_ne!(run(command).code, 0, "{condition:?}");
+        assert_eq!(backlog(&broker), 6, "{condition:?}");
+    }
+    broker.good(r#"message cancel orders work --all --filter tenant!=="acme|zeta""#);
+    assert_eq!(backlog(&broker), 0);
 }

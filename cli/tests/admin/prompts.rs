@@ -18,7 +18,7 @@ fn every_destructive_command_prompts_and_declining_changes_nothing() {
         ),
         ("dead-letters purge orders work --all", "This will purge 1 dead letter", "\x04"),
         (
-            "dead-letters purge orders work --filter mp-dead-reason^=",
+            "dead-letters purge orders work --filter mp-dead-reason",
             "This will purge 1 dead letter",
             "n\n",
         ),

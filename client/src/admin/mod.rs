@@ -49,7 +49,7 @@ pub use millpond_protocol::control::{
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 pub use millpond_protocol::policy::{PolicyError, SubscriptionPatch, TopicPatch};
 pub use millpond_protocol::scope::{Action, Scope, ScopeError};
-use millpond_protocol::{Offset, StartAt, SubscriptionConfig, TopicConfig};
+use millpond_protocol::{ErrorCode, Offset, StartAt, SubscriptionConfig, TopicConfig, WireError};
 
 pub use self::edits::DeadLetterMatches;
 pub use self::rules::{SubscriptionDetails, TopicDetails};
@@ -286,13 +286,18 @@ impl Client {
         expect_response!(self, Request::RedriveCancel { job }, Response::Redrive(view) => view)
     }
 
-    /// Deletes the dead letters selected by `filter`, and returns how many were deleted.
+    /// Deletes the dead letters selected by `filter`, and returns how many were deleted. A filter without any
+    /// condition is refused, so use [`DeadFilter::all`] to delete all of them.
     pub async fn purge_dead_letters(
         &self,
         topic: &str,
         subscription: &str,
         filter: DeadFilter,
     ) -> Result<u64, Error> {
+        if filter == DeadFilter::default() {
+            let text = "the filter has no offset and no other condition; to purge every dead letter, use DeadFilter::all()";
+            return Err(WireError::new(ErrorCode::Malformed, text).into());
+        }
         let request = Request::DeadPurge {
             topic: topic.to_owned(),
             subscription: subscription.to_owned(),

@@ -29,7 +29,7 @@ def test_filters_searches_and_ticks_bound_an_action_on_dead_letters(broker: Brok
     expect(console.section("Dead letters").locator(".notice")).to_contain_text("ambiguous")
     console.search("Header, as NAME=VALUE", "region!=eu|us")
     console.press("Purge all matches")
-    expect(console.dialog).to_contain_text("is taken literally")
+    expect(console.dialog).to_contain_text("is ambiguous")
 
     console.open(f"{SUBSCRIPTION}/dead?search=26")
     console.rows("By error").get_by_role("button", name="Redrive").click()

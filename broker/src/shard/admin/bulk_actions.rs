@@ -211,6 +211,8 @@ pub fn plan_bulk_action(
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
     let rate = bulk_action_rate(queue, &bulk_action)?;
+    let slip = bulk_action.selection.filter.check_for_change();
+    slip.map_err(|error| WireError::new(ErrorCode::Malformed, error.to_string()))?;
     messages::check_loggable(queue, &bulk_action.selection.filter)?;
     if bulk_action.selection.error_shape.is_some() && !queue.has_level(Level::Accounting) {
         let text = "a bulk action that selects by the shape of an error needs feature level 2; upgrade every member, and run \

@@ -135,6 +135,14 @@ impl Filter {
         self.0.iter().filter_map(slips::warning).collect()
     }
 
+    /// Checks the filter of a change, for which a [warning](Self::warnings) would come too late.
+    ///
+    /// # Errors
+    /// Fails if a condition is probably a slip that selects more than was meant, such as `region!=eu|us` or `tenant^=`.
+    pub fn check_for_change(&self) -> Result<(), FilterError> {
+        self.0.iter().find_map(slips::widening).map_or(Ok(()), Err)
+    }
+
     /// Returns an equal filter whose conditions [`new`](Self::new) accepts, with quotes if it needs them.
     #[must_use]
     pub fn unambiguous(&self) -> Self {

@@ -24,13 +24,25 @@ struct Slip {
 pub(super) fn refusal(conditions: &[Condition]) -> Option<FilterError> {
     let ambiguous = conditions.iter().find_map(|condition| {
         let Slip { cause, .. } = slips(condition).find(|slip| slip.is_likely)?;
-        Some(FilterError::Ambiguous {
-            condition: condition.text.clone(),
-            cause,
-            literal: condition.quoted().text,
-        })
+        Some(as_error(condition, cause))
     });
     ambiguous.or_else(|| contradiction(conditions))
+}
+
+/// Returns an error if the condition may be a slip, and would then hold for nearly every message.
+pub(super) fn widening(condition: &Condition) -> Option<FilterError> {
+    let is_wide = match &condition.test {
+        Test::NoneOf(_) | Test::Absent => true,
+        Test::Prefix(prefix) => prefix.is_empty(),
+        Test::OneOf(_) | Test::Present => false,
+    };
+    let Slip { cause, .. } = slips(condition).next().filter(|_| is_wide)?;
+    Some(as_error(condition, cause))
+}
+
+fn as_error(condition: &Condition, cause: &'static str) -> FilterError {
+    let literal = condition.quoted().text;
+    FilterError::Ambiguous { condition: condition.text.clone(), cause, literal }
 }
 
 /// Returns a sentence if the condition may be a slip.

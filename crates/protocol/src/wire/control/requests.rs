@@ -141,6 +141,15 @@ pub struct DeadFilter {
     pub limit: Option<u64>,
 }
 
+impl DeadFilter {
+    /// Returns the filter that selects every dead letter on purpose. A purge refuses the default, which is also what an
+    /// empty list of offsets leads to.
+    #[must_use]
+    pub fn all() -> Self {
+        Self { limit: Some(u64::MAX), ..Self::default() }
+    }
+}
+
 /// Where a redrive sends dead letters.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

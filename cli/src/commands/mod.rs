@@ -175,7 +175,7 @@ pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli
         cli.global.data = Some(unquote(&data).into());
     }
     cli.misplaced = spelling::misplaced_subscription(&matches);
-    cli.warnings = doubts::of_options(&command, &matches);
+    cli.warnings.extend(doubts::of_options(&command, &matches));
     if let Some(line) = with_id {
         cli.command = Command::Request(RequestCommand::WithId(line));
     }

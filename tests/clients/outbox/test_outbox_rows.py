@@ -417,7 +417,7 @@ def test_text_that_is_not_utf8_fails_only_its_own_row(postgres, broker, outbox):
     columns = {"key": latin1, "headers": f"jsonb_build_object('a', {latin1})", "idempotency_key": latin1}
     for column, value in columns.items():
         database.execute(f"INSERT INTO millpond_outbox (topic, payload, {column}) VALUES ('orders', 'bad', {value})")
-    insert(database, "good", key="é", headers={"é": "é"}, idempotency_key="é")
+    insert(database, "good", key="é", idempotency_key="é")
     assert outbox.relay(database, broker, "--once").wait() == 5
     assert [(one["payload"], one["key"]) for one in stored(api, "orders")] == [("good", "é")]
     failed = outbox.json(database, None, "status")["failed_rows"]

@@ -4,6 +4,7 @@ import * as net from "node:net";
 import * as tls from "node:tls";
 
 import { contentTypeOf, type HttpRequest } from "../transport.js";
+import { Addresses } from "./addresses.js";
 import type { HeaderFields } from "./headers.js";
 import { type Carrier, type Exchange, Lanes, type Started } from "./lanes.js";
 import { PatchedClient } from "./patched.js";
@@ -13,6 +14,7 @@ const HANDSHAKES_MAX = 8;
 
 export class Endpoint implements Carrier, SocketOwner {
   readonly lanes: Lanes = new Lanes(this);
+  readonly #addresses = new Addresses();
   readonly #patched: PatchedClient;
   readonly #url: URL;
   readonly #pathPrefix: string;
@@ -28,7 +30,7 @@ export class Endpoint implements Carrier, SocketOwner {
 
   constructor(url: URL, ca: string | undefined, headers: HeaderFields) {
     const lines = Object.entries({ host: url.host, ...headers }).map(([name, value]) => `${name}: ${value}\r\n`);
-    this.#patched = new PatchedClient(url, ca, headers);
+    this.#patched = new PatchedClient(url, ca, headers, this.#addresses);
     this.#url = url;
     this.#pathPrefix = url.pathname.replace(/\/$/, "");
     this.#commonLines = ` HTTP/1.1\r\n${lines.join("")}`;
@@ -47,7 +49,7 @@ export class Endpoint implements Carrier, SocketOwner {
     while (this.#idle.at(-1)?.isStale) this.#idle.pop()?.close();
     let socket = this.#idle.pop();
     if (!socket) {
-      this.#sockets.add((socket = new KeptSocket(this)));
+      this.#sockets.add((socket = new KeptSocket(this, exchange.request.timeoutMs)));
       this.#handshakes++;
     }
     socket.start(this.#headOf(target, exchange.request), exchange);
@@ -68,16 +70,17 @@ export class Endpoint implements Carrier, SocketOwner {
     for (const socket of this.#sockets) socket.close(reason);
   }
 
-  dial(onread: net.OnReadOpts | undefined, onReady: () => void): net.Socket {
+  dial(onread: net.OnReadOpts | undefined, onReady: () => void, timeoutMs: number): net.Socket {
     const [host, secureContext] = [this.#url.hostname.replace(/^\[|\]$/g, ""), this.#secureContext];
-    const options = { host, port: Number(this.#url.port || (secureContext ? 443 : 80)), onread };
-    if (!secureContext) return net.connect(options, onReady);
+    const port = Number(this.#url.port || (secureContext ? 443 : 80));
+    const options = { host, port, onread, ...this.#addresses.options(timeoutMs) };
+    if (!secureContext) return this.#addresses.watch(net.connect(options, onReady));
     // Some versions of Bun and Deno read `ca` instead of the context.
     const trust = { secureContext, ca: this.#ca, servername: net.isIP(host) ? undefined : host };
     // The broker accepts a session once. A server with TLS 1.2 sends no further one, so the last is kept.
     const session = this.#sessions.length > 1 ? this.#sessions.pop() : this.#sessions[0];
-    return tls
-      .connect({ ...options, ...trust, session }, onReady)
+    return this.#addresses
+      .watch(tls.connect({ ...options, ...trust, session }, onReady))
       .on("session", (next) => (this.#sessions = [...this.#sessions, next].slice(-HANDSHAKES_MAX)))
       .on("error", () => (this.#sessions = []));
   }

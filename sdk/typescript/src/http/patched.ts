@@ -8,6 +8,7 @@ import { urlToHttpOptions } from "node:url";
 
 import { type Moment, moment, msSince } from "../clock.js";
 import { headersOf, type HttpResponse, SLOW_MEMBER_HEADER, type Watch } from "../transport.js";
+import type { Addresses } from "./addresses.js";
 import type { HeaderFields } from "./headers.js";
 import type { Exchange, Started } from "./lanes.js";
 import { BODY_BYTES_MAX } from "./parser.js";
@@ -24,6 +25,7 @@ export class PatchedClient {
   readonly #url: URL;
   readonly #ca: string | undefined;
   readonly #headers: HeaderFields;
+  readonly #addresses: Addresses;
   readonly #module: typeof http | typeof https;
   #agent: http.Agent | undefined;
   #examined: unknown;
@@ -31,7 +33,8 @@ export class PatchedClient {
   /** When each socket was last used. */
   readonly #uses = new WeakMap<object, Moment>();
 
-  constructor(url: URL, ca: string | undefined, headers: HeaderFields) {
+  constructor(url: URL, ca: string | undefined, headers: HeaderFields, addresses: Addresses) {
+    this.#addresses = addresses;
     this.#headers = headers;
     this.#url = url;
     this.#ca = ca;
@@ -52,7 +55,9 @@ export class PatchedClient {
     if (this.#idle.some((socket) => msSince(this.#uses.get(socket) ?? moment()) >= IDLE_MS)) this.closeIdle();
     const agent = (this.#agent ??= new this.#module.Agent({ keepAlive: true, timeout: IDLE_MS, ca: this.#ca }));
     const headers = { ...headersOf(request, this.#headers), "content-length": String(Buffer.byteLength(body ?? "")) };
-    const sent = this.#module.request({ hostname, port, agent, method, headers, path, timeout: timeoutMs });
+    const connection = { hostname, port, agent, ...this.#addresses.options(timeoutMs) };
+    const sent = this.#module.request({ ...connection, method, headers, path, timeout: timeoutMs });
+    sent.on("socket", (socket) => socket.connecting && this.#addresses.watch(socket));
     new Promise<HttpResponse>((resolve, reject) => {
       sent.on("timeout", () => sent.destroy(new Error(`the connection was silent for ${Math.round(timeoutMs)} ms`)));
       sent.on("error", reject).on("response", (response) => resolve(read(response, watch)));

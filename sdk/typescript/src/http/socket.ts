@@ -18,7 +18,7 @@ import { ResponseParser } from "./parser.js";
 
 export interface SocketOwner {
   /** Opens a socket, and calls `onReady` once its peer is verified. */
-  dial(onread: OnReadOpts | undefined, onReady: () => void): Socket;
+  dial(onread: OnReadOpts | undefined, onReady: () => void, timeoutMs: number): Socket;
   /** Is called once, also if the handshake fails. */
   onHandshakeEnd(): void;
   onIdle(socket: KeptSocket): void;
@@ -54,7 +54,8 @@ export class KeptSocket {
   #idleSince = moment();
   #isRetired = false;
 
-  constructor(owner: SocketOwner) {
+  /** `timeoutMs` is that of the first request. */
+  constructor(owner: SocketOwner, timeoutMs: number) {
     const onread = READ_BUFFER && {
       buffer: READ_BUFFER,
       callback: (length: number) => {
@@ -64,7 +65,7 @@ export class KeptSocket {
     };
     this.#owner = owner;
     this.#socket = owner
-      .dial(onread, () => this.#onReady())
+      .dial(onread, () => this.#onReady(), timeoutMs)
       .on("data", (bytes) => this.#onData(bytes))
       .on("timeout", () => this.#onTick())
       .on("end", () => this.close(this.#parser.end()))

@@ -213,12 +213,15 @@ function busySocket() {
   /** @type {string[]} */
   const events = [];
   let connect = () => {};
-  const kept = new KeptSocket({
-    dial: (_, onReady) => ((connect = onReady), wire),
-    onHandshakeEnd: () => {},
-    onIdle: () => events.push("idle"),
-    onClose: () => events.push("closed"),
-  });
+  const kept = new KeptSocket(
+    {
+      dial: (_, onReady) => ((connect = onReady), wire),
+      onHandshakeEnd: () => {},
+      onIdle: () => events.push("idle"),
+      onClose: () => events.push("closed"),
+    },
+    60_000,
+  );
   connect();
   kept.start("", {
     path: "/",
@@ -279,7 +282,9 @@ test("a tool that patches node:http or listens to it sees the requests, for as l
 test("a TLS session is resumed, unless its server was refused", async (t) => {
   const command = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -keyout - -addext";
   for (const address of ["127.0.0.1", "127.0.0.2"]) {
-    const pem = String(execFileSync("openssl", `${command} subjectAltName=IP:${address}`.split(" "), { stdio: "pipe" }));
+    const pem = String(
+      execFileSync("openssl", `${command} subjectAltName=IP:${address}`.split(" "), { stdio: "pipe" }),
+    );
     for (const maxVersion of /** @type {const} */ (["TLSv1.2", "TLSv1.3"])) {
       const server = tls.createServer({ key: pem, cert: pem, maxVersion }, (socket) =>
         socket.once("data", () => socket.end(`${OK}\r\n${socket.isSessionReused()}`)).on("error", () => {}),

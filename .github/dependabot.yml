@@ -16,7 +16,7 @@ updates:
         update-types: [minor, patch]
 
   - package-ecosystem: npm
-    directories: [/sdk/typescript, /tests/clients, /tests/clients/generators]
+    directories: [/sdk/typescript, /tests/clients, /tests/clients/generators, /tests/clients/orms]
     schedule:
       interval: monthly
     cooldown:

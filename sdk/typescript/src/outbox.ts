@@ -19,11 +19,13 @@ import {
   type SendOptions,
 } from "./message.js";
 
-/** A `Client` of `pg`, or the result of `pool.connect()`. */
+/** A `Client` of `pg`, the result of `pool.connect()`, or the object of a transaction in TypeORM or pg-promise. */
 export interface OutboxClient {
   query(text: string, values: string[]): Promise<unknown>;
   /** Excludes a `Pool`, whose queries run outside the transaction. */
   totalCount?: never;
+  /** Excludes the database object of pg-promise, which is a pool too. */
+  $pool?: never;
 }
 
 export interface OutboxTarget {
@@ -154,11 +156,19 @@ export function encodeRow(topic: string, payload: Data, options: SendOptions, tr
 function checkClient(client: unknown): asserts client is OutboxClient {
   const fields = Object(client) as Record<string, unknown>;
   if (typeof fields.query !== "function") throw new TypeError("outbox must be the pg client of your transaction");
-  if ("totalCount" in fields) {
+  if (isPool(fields)) {
     throw new TypeError(
-      "outbox is a pool, which would insert outside your transaction; pass the client that ran BEGIN",
+      "outbox is a pool, which would insert outside your transaction; pass the client that ran BEGIN, " +
+        "or the object that your transaction's callback gets",
     );
   }
+}
+
+/** Returns true for an object of pg, pg-promise or TypeORM that takes a connection from a pool for each query. */
+function isPool(client: Record<string, unknown>): boolean {
+  // TypeORM's data sources, repositories and query runners all have a manager, which may be bound to one connection.
+  const manager = Object(client.manager ?? client) as Record<string, unknown>;
+  return "totalCount" in client || "$pool" in client || ("getRepository" in manager && !manager.queryRunner);
 }
 
 function quoted(table: string): string {

@@ -289,6 +289,23 @@ def test_sqlalchemy_sees_the_insert_as_a_write_and_keeps_its_schema(database, mo
     assert [(state.is_insert, state.is_orm_statement) for state in seen] == [(True, has_zope)]
 
 
+@pytest.mark.parametrize("version", ["2.0", "2.1"])
+def test_a_keyed_send_follows_the_pending_updates_of_a_sqlalchemy_session(database, version):
+    older = {"PYTHONPATH": str(REPOSITORY / "target/clients/python-orms")} if version == "2.0" else {}
+    found = json.loads(run(sys.executable, CLIENTS / "orms/flushes.py", database.url, **older))
+    assert found.pop("version").startswith(version)
+    flushing = ["session", "scoped session", "async session", "async scoped session", "coalesce key", "one of many"]
+    quiet = ["no_autoflush", "autoflush off", "during a flush"]
+    assert found == dict.fromkeys(flushing, True) | dict.fromkeys(quiet, False) | {"no key": version == "2.1"}
+
+
+def test_typescript_takes_the_transaction_of_an_orm_and_refuses_its_pool(database):
+    refused = json.loads(run("node", CLIENTS / "orms/transactions.js", database.url, MILLPOND_API=NO_BROKER))
+    assert refused == ["DataSource", "its manager", "its repository", "pg-promise's database", "its pool"]
+    rows = database.execute("SELECT payload FROM millpond_outbox ORDER BY id")
+    assert [json.loads(payload) for (payload,) in rows] == ["manager", "repository", "query runner", "pg-promise"]
+
+
 def test_python_refuses_anything_but_a_connection_of_the_right_kind(database):
     async def mix_up(connection):
         with pytest.raises(TypeError, match="is a sync connection"):

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from ._coalesce import coalesce_headers
 from ._limits import all_headers, check_header_sizes, check_options, refuse_reserved
@@ -61,6 +61,12 @@ AsyncConnection: TypeAlias = _CommittingAsyncConnection | _AsyncpgConnection
 """A connection of asyncpg, psycopg's `AsyncConnection`, or an async session or connection of SQLAlchemy."""
 
 
+class _Rows(NamedTuple):
+    json: str
+    is_ordered: bool
+    """Whether one has a key or a coalesce key, so that its place among the rows of other transactions matters."""
+
+
 class Outbox:
     def __init__(self, table: str) -> None:
         self._table, quoted = table, _quoted(table)
@@ -70,18 +76,22 @@ class Outbox:
         self._find = _FIND.format(table=quoted.replace("%", "%%"))
 
     def insert(self, connection: Any, topic: str, messages: Iterable[Fields]) -> None:
-        rows = checked_rows(connection, topic, messages, is_async=False)
+        rows, is_ordered = checked_rows(connection, topic, messages, is_async=False)
         if _is_sqlalchemy(connection):
+            if is_ordered and (session := _session(connection)):
+                _autoflush(session)
             connection.execute(self._for_sqlalchemy(rows))
         else:
             with connection.cursor() as cursor:
                 cursor.execute(self._for_cursor, [rows])
 
     async def ainsert(self, connection: Any, topic: str, messages: Iterable[Fields]) -> None:
-        rows = checked_rows(connection, topic, messages, is_async=True)
+        rows, is_ordered = checked_rows(connection, topic, messages, is_async=True)
         if _is_asyncpg(connection):
             await connection.execute(self._for_asyncpg, rows)
         elif _is_sqlalchemy(connection):
+            if is_ordered and (session := _session(connection)):
+                await session.run_sync(_autoflush)
             await connection.execute(self._for_sqlalchemy(rows))
         else:
             async with connection.cursor() as cursor:
@@ -124,8 +134,8 @@ class Outbox:
         return row
 
 
-def checked_rows(connection: Any, topic: str, messages: Iterable[Fields], *, is_async: bool) -> str:
-    """Returns the statement's parameter. Raises if the connection does not suit the caller, or a message the table."""
+def checked_rows(connection: Any, topic: str, messages: Iterable[Fields], *, is_async: bool) -> _Rows:
+    """Returns the rows to insert. Raises if the connection does not suit the caller, or a message the table."""
     if other := _OTHER_DATABASE.fullmatch(_database(connection)):
         raise TypeError(
             f"the outbox needs PostgreSQL, but this connection is to {other[1]}; leave outbox out and send after "
@@ -172,6 +182,20 @@ def _is_sqlalchemy(connection: Any) -> bool:
     return hasattr(type(connection), "begin_nested") and not is_plain
 
 
+def _session(connection: Any) -> Any:
+    """Returns the session that an object of SQLAlchemy is or stands for, or None for a connection."""
+    session = connection() if hasattr(connection, "session_factory") else connection
+    return session if hasattr(session, "autoflush") else None
+
+
+def _autoflush(session: Any) -> None:
+    """Sends a session's pending updates. Their locks put the rows of concurrent transactions in the order of commit.
+
+    Only this private method knows whether a flush is already running. It also obeys `no_autoflush`.
+    """
+    session._autoflush()
+
+
 def _quoted(table: str) -> str:
     parts = table.split(".")
     has_control = re.search("[\0-\x1f\x7f-\x9f]", table)
@@ -183,13 +207,14 @@ def _quoted(table: str) -> str:
     return ".".join('"' + part.replace('"', '""') + '"' for part in parts)
 
 
-def _rows(topic: str, messages: Iterable[Fields]) -> str:
-    rows, size = [], 0
+def _rows(topic: str, messages: Iterable[Fields]) -> _Rows:
+    rows, size, is_ordered = [], 0, False
     for fields in messages:
         rows.append(json.dumps({"topic": fields.get("topic", topic), **_row(fields)}))
+        is_ordered = is_ordered or bool(read_bytes(fields, "key") or coalesce_headers(fields))
         if (size := size + len(rows[-1])) > _ROWS_BYTES_MAX:
             raise ValueError(f"the messages exceed {_ROWS_BYTES_MAX >> 20} MiB as JSON; send them in several calls")
-    return f"[{','.join(rows)}]"
+    return _Rows(f"[{','.join(rows)}]", is_ordered)
 
 
 def _row(fields: Fields) -> Fields:

@@ -14,14 +14,28 @@ export type OutageFor = OutageTest | typeof OWN_TIMEOUT | readonly (OutageTest |
 export const OUTAGE_CODE = 69;
 
 const CONNECTION_CODE =
-  /^(ECONN(REFUSED|RESET|ABORTED)|E(HOST|NET)(UNREACH|DOWN)|ETIMEDOUT|EPIPE|ENOTFOUND|EAI_AGAIN|UND_ERR_(SOCKET|\w+_TIMEOUT))$/;
+  /^(ECONN(REFUSED|RESET|ABORTED)|E(HOST|NET)(UNREACH|DOWN)|ETIMEDOUT|ENOTFOUND|EAI_AGAIN|UND_ERR_(SOCKET|\w+_TIMEOUT|RES_CONTENT_LENGTH_MISMATCH))$/;
 /** The codes of nodemailer, and PostgreSQL's for a failed connection, too many of them, and a stop or a start. */
 const CLIENT_CODE = /^(ECONNECTION|EDNS|08...|53300|57P0[123])$/;
-/** The errors of pg, ioredis and axios that have no code of their own. */
-const CLIENT_MESSAGE =
-  /^(Connection terminated (unexpectedly|due to)|timeout (expired$|exceeded when trying to connect)|Client has encountered a connection error|Connection is closed\.|Reached the max retries per request|Stream isn't writeable|stream has been aborted)/;
-/** PgBouncer refuses a login with the code of a failed connection, and so does PostgreSQL a malformed query. */
-const DATABASE_REFUSAL = /authentication failed|no such (user|database)|bind message/;
+/** The errors that have no code of their own. */
+const CLIENT_MESSAGES = [
+  // pg
+  /^(Connection terminated (unexpectedly|due to)|timeout (expired$|exceeded when trying to connect)|Client has encountered a connection error)/,
+  // Redis
+  /^(CLUSTERDOWN|LOADING|MASTERDOWN|ERR max number of clients)\b/,
+  // ioredis
+  /^(Connection is closed\.|Reached the max retries per request|Stream isn't writeable|Command timed out|All sentinels are unreachable)/,
+  /^(None of startup nodes|Failed to refresh slots cache|Cluster isn't ready|Too many Cluster redirections)/,
+  // axios and fetch, for a body that is cut short
+  /^stream has been aborted|\(Invalid EOF state\)$/,
+];
+/** ioredis also reports a refused login as the last error of its unreachable nodes. */
+const REDIS_REFUSAL = /\b(NOAUTH|WRONGPASS)\b/;
+/** A pooler has one code for all of its own errors, and PostgreSQL has the same for a malformed query. */
+const POOLER_STATE = "08P01";
+/** The texts with that code that mean an outage. */
+const POOLER_DOWN =
+  /database system is|shutting down|terminating connection|too many|connection slots|no more conn|max client|(not|n't|failed to) (connect|fork|get conn)|(connect|lookup) failed|server conn|try again|timeout/i;
 const CAUSES_MAX = 16;
 
 type Fields = Record<string, unknown>;
@@ -31,7 +45,11 @@ type Fields = Record<string, unknown>;
  * failed DNS, no route or a client's timeout. Pass it as a task's `outageFor`.
  */
 export function isUnreachable(error: unknown): boolean {
-  return withCauses(error, isRefusal).some((one) => lacksConnection(Object(one) as Fields));
+  const errors = withCauses(error, (one) => isRefusal(one) || isOfChildProcess(one)).map(
+    (one) => Object(one) as Fields,
+  );
+  // The pipe to a child process breaks with the same error as a socket.
+  return errors.some(lacksConnection) || (errors.some(({ code }) => code === "EPIPE") && errors.some(isOfHttpClient));
 }
 
 /** @internal Returns the option `outageFor` as one function, or undefined if it names no error. */
@@ -68,22 +86,41 @@ function withCauses(error: unknown, isLeftOut: (fields: Fields) => boolean = () 
     if (isLeftOut(fields)) continue;
     found.push(one);
     if (Array.isArray(fields.errors)) pending.push(...(fields.errors as unknown[]).slice(0, CAUSES_MAX));
-    if (fields.cause !== undefined) pending.push(fields.cause);
+    const cause = causeOf(fields);
+    if (cause !== undefined) pending.push(cause);
   }
   return found;
 }
 
-/** Returns true if a database or an HTTP server has responded, and has found fault with the request. */
-function isRefusal({ code, message, severity, status }: Fields): boolean {
+/** axios keeps the reason for a cancellation only in the request's signal. */
+function causeOf({ cause, code, config }: Fields): unknown {
+  const signal = code === "ERR_CANCELED" ? (Object(config) as Fields).signal : undefined;
+  return cause ?? (Object(signal) as Fields).reason;
+}
+
+/** Returns true if a server has responded, and has found fault with the request or the login. */
+function isRefusal({ code, lastNodeError, message, status }: Fields): boolean {
   if (typeof status === "number") return status >= 400 && status < 500;
-  return typeof severity === "string" && typeof code === "string" && matches(DATABASE_REFUSAL, message);
+  // The names of roles and databases are in quotes, and may contain any words.
+  if (code === POOLER_STATE) return !POOLER_DOWN.test(String(message).replace(/"[^"]*"/g, ""));
+  return [message, (Object(lastNodeError) as Fields).message].some((text) => matches(REDIS_REFUSAL, text));
+}
+
+/** The timeout of a child process has the same code or cause as that of a connection. */
+function isOfChildProcess({ stack }: Fields): boolean {
+  return matches(/\(node:(internal\/)?child_process:/, stack);
+}
+
+/** Returns true for an error of fetch, axios or the AWS SDK. */
+function isOfHttpClient({ $metadata, isAxiosError, message }: Fields): boolean {
+  return message === "fetch failed" || isAxiosError === true || $metadata !== undefined;
 }
 
 function lacksConnection(fields: Fields): boolean {
   const { code, message, syscall } = fields;
   // nodemailer replaces the code of a system error with ESOCKET, which it also gives to a bad certificate.
   if (syscall === "connect" || syscall === "getaddrinfo" || (code === "ESOCKET" && syscall !== undefined)) return true;
-  return isSystemError(fields) || matches(CLIENT_CODE, code) || matches(CLIENT_MESSAGE, message);
+  return isSystemError(fields) || matches(CLIENT_CODE, code) || CLIENT_MESSAGES.some((one) => matches(one, message));
 }
 
 function isSystemError({ name, code }: Fields): boolean {

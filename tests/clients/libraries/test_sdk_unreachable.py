@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 import smtplib
 import socket
 import socketserver
@@ -16,11 +17,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
 import asyncpg
 import boto3
+import boto3.s3.transfer
 import botocore.config
 import httpx
 import millpond
@@ -28,18 +31,30 @@ import psycopg
 import psycopg2
 import pytest
 import redis
+import redis.asyncio
+import redis.crc
 import requests
 import sqlalchemy
+import uvloop
 from millpond._outages import is_unreachable
 from millpond.testing import Broker
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from postgres_support import Database
+from harness import wait_until
+from postgres_support import PASSWORD, Database, PgBouncer, Postgres
+from redis_support import free_port, running_redis
 from sdk_support import SCENARIOS
 
 pytestmark = pytest.mark.usefixtures("only_loopback")
 Call = Callable[[], object]
+# The rest of each response that ends too soon, by its path.
+CUTS = {
+    "/cut": b"Content-Length: 9\r\n\r\n{}",
+    "/closing": b"Connection: close\r\nContent-Length: 9\r\n\r\n{}",
+    "/chunked": b"Transfer-Encoding: chunked\r\n\r\n9\r\n{}",
+    "/last-chunks": b"Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n",
+}
 
 
 class Address(NamedTuple):
@@ -64,12 +79,14 @@ def reset(connection: socket.socket) -> None:
 
 
 def respond(connection: socket.socket) -> None:
-    """Hangs up in the middle of /cut, never responds to /slow, and finds nothing else."""
+    """Hangs up in the middle of each of the CUTS, never responds to /slow, and finds nothing else."""
     request = connection.recv(65_536)
     if b"/slow" in request:
         connection.recv(1)
-    is_cut = b"/cut" in request
-    connection.sendall(b"HTTP/1.1 %d X\r\nContent-Length: %d\r\n\r\n{}" % ((200, 9) if is_cut else (404, 2)))
+    cut = next((rest for path, rest in CUTS.items() if path.encode() in request), None)
+    if request.startswith(b"HEAD"):
+        cut = b"Connection: close\r\nContent-Length: 9\r\n\r\n"
+    connection.sendall(b"HTTP/1.1 200 X\r\n" + cut if cut else b"HTTP/1.1 404 X\r\nContent-Length: 2\r\n\r\n{}")
     hang_up(connection)
 
 
@@ -112,7 +129,66 @@ def web() -> Iterator[Address]:
         yield serve(stack, respond)
 
 
+@pytest.fixture
+def caches(tmp_path: Path) -> Iterator[dict[str, int]]:
+    """The ports of Redis servers, by their state."""
+    with ExitStack() as stack:
+        closed = free_port()
+        settings = {
+            "working": "",
+            "locked": "requirepass secret",
+            "full": "maxclients 1",
+            "cluster": f"cluster-enabled yes\ncluster-port {free_port()}",
+            "replica": f"replicaof 127.0.0.1 {closed}\nreplica-serve-stale-data no",
+        }
+        ports = {name: stack.enter_context(running_redis(tmp_path, text)) for name, text in settings.items()}
+        watch = f"sentinel monitor shop 127.0.0.1 {closed} 1\nsentinel down-after-milliseconds shop 1"
+        ports["sentinel"] = stack.enter_context(running_redis(tmp_path, watch, "--sentinel"))
+
+        def is_filled() -> bool:
+            with suppress(redis.ConnectionError):
+                return bool(stack.enter_context(redis.Redis(port=ports["full"], single_connection_client=True)).ping())
+            return False
+
+        wait_until(is_filled)
+        # With one slot, the node belongs to a cluster that lacks all the others.
+        with redis.Redis(port=ports["cluster"]) as node, redis.Redis(port=ports["sentinel"]) as sentinel:
+            node.execute_command("CLUSTER", "ADDSLOTS", redis.crc.key_slot(b"visits"))
+            wait_until(lambda: sentinel.sentinel_masters()["shop"]["is_sdown"])
+        yield ports | {"closed": closed}
+
+
+@pytest.fixture
+def logins(postgres: Postgres, pooled: Database, database: Database) -> Iterator[dict[str, Database]]:
+    """Logins that PostgreSQL, PgBouncer or the driver refuses. Those that are an outage have a name that says so."""
+    private, closed = (f"{database.name}_{kind}" for kind in ["private", "closed"])
+    for statement in [
+        f"CREATE ROLE disabled PASSWORD '{PASSWORD}'",
+        f"CREATE ROLE limited LOGIN CONNECTION LIMIT 0 PASSWORD '{PASSWORD}'",
+        f"CREATE DATABASE {private}",
+        f"REVOKE ALL ON DATABASE {private} FROM PUBLIC",
+        f"CREATE DATABASE {closed} ALLOW_CONNECTIONS false",
+    ]:
+        postgres.admin.execute(statement)
+    yield {
+        "disabled role": replace(database, user="disabled"),
+        "disabled role at two addresses": replace(database, user="disabled", host="localhost"),
+        "no right": replace(database, name=private),
+        "closed database": replace(database, name=closed),
+        "missing database": replace(database, name="too_many"),
+        "rejected host": replace(database, user="certified"),
+        "bad setting": replace(database, parameters="sslmode=disable&options=-cwork_mem%3Dmuch"),
+        "pooler's bad setting": replace(pooled, parameters="sslmode=disable&options=-cwork_mem%3D1MB"),
+        "pooler's missing user": replace(pooled, user="nobody"),
+        "no TLS": replace(pooled, parameters="sslmode=require"),
+        "missing authority": replace(database, parameters="sslmode=verify-full&sslrootcert=/missing"),
+        "outage: too many connections": replace(database, user="limited"),
+    }
+    postgres.admin.execute("DROP ROLE disabled, limited")
+
+
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+ONCE: dict[str, Any] = {"retry": Retry(NoBackoff(), 0)}
 AWS, AWS_LOCK = boto3.Session(), threading.Lock()
 
 
@@ -193,12 +269,141 @@ def test_python_knows_each_failure_of_each_client(failures: dict[str, Address]) 
         cache = redis.Redis(host, port, socket_connect_timeout=timeout_s, retry=Retry(NoBackoff(), 1))
         calls[f"{failure}: redis"] = cache.ping
         calls[f"{failure}: smtplib"] = partial(smtplib.SMTP, host, port, "localhost", timeout_s)
-    calls["no Unix socket: redis"] = redis.Redis(unix_socket_path="/missing", retry=Retry(NoBackoff(), 1)).ping
     assert misjudged(calls, expected=True) == {}
 
 
-def test_python_knows_a_hang_up_during_a_response(web: Address, empty_database: Database) -> None:
-    calls: dict[str, Call] = {name: partial(get, f"{web.url()}/cut", 60) for name, get in HTTP_CLIENTS.items()}
+def test_python_knows_a_stopped_server_on_a_unix_socket() -> None:
+    async def with_connector() -> None:
+        async with aiohttp.ClientSession(connector=aiohttp.UnixConnector("/missing")) as session:
+            await session.get("http://shop")
+
+    def with_socket() -> None:
+        with socket.socket(socket.AF_UNIX) as plain:
+            plain.connect("/missing")
+
+    transport = httpx.AsyncHTTPTransport(uds="/missing")
+    waits = {
+        "aiohttp": with_connector,
+        "asyncpg": partial(asyncpg.connect, host="/missing", user="app"),
+        "httpx": partial(httpx.AsyncClient(transport=transport).get, "http://shop"),
+        "redis": lambda: redis.asyncio.Redis(unix_socket_path="/missing", retry=None).execute_command("PING"),
+        "streams": partial(asyncio.open_unix_connection, "/missing"),
+    }
+    calls: dict[str, Call] = {
+        "httpx": partial(httpx.Client(transport=httpx.HTTPTransport(uds="/missing")).get, "http://shop"),
+        "psycopg": partial(psycopg.connect, host="/missing"),
+        "psycopg2": partial(psycopg2.connect, host="/missing"),
+        "redis": redis.Redis(unix_socket_path="/missing", **ONCE).ping,
+        "socket": with_socket,
+    }
+    assert misjudged(calls, expected=True) == {}
+    for loop in asyncio, uvloop:
+        calls = {name: lambda wait=wait, loop=loop: loop.run(wait()) for name, wait in waits.items()}
+        assert misjudged(calls, expected=True) == {}, loop
+
+
+def test_python_tells_a_redis_that_cannot_serve_from_one_that_refuses(caches: dict[str, int]) -> None:
+    def sentinel(port: int) -> redis.Sentinel:
+        return redis.Sentinel([("127.0.0.1", port)], sentinel_kwargs=ONCE)
+
+    def count_in_cluster(port: int, **options: Any) -> None:
+        redis.RedisCluster("127.0.0.1", port, **ONCE, **options).incr("visits")
+
+    calls: dict[str, Call] = {
+        name: partial(redis.Redis(port=caches[name], **ONCE).get, "visits") for name in ["full", "cluster", "replica"]
+    }
+    for name in "sentinel", "closed":
+        calls[f"{name}: master"] = sentinel(caches[name]).master_for("shop", **ONCE).ping
+        calls[f"{name}: replica"] = sentinel(caches[name]).slave_for("shop", **ONCE).ping
+    calls["no node"] = partial(count_in_cluster, caches["closed"])
+    calls["missing slots"] = partial(count_in_cluster, caches["cluster"])
+    calls["cluster is down"] = partial(count_in_cluster, caches["cluster"], require_full_coverage=False)
+    assert misjudged(calls, expected=True) == {}
+
+    calls = {
+        "no password": redis.Redis(port=caches["locked"], **ONCE).ping,
+        "wrong password": redis.Redis(port=caches["locked"], password="wrong", **ONCE).ping,
+        "cluster's password": partial(count_in_cluster, caches["locked"]),
+        "sentinel's password": sentinel(caches["locked"]).master_for("shop", **ONCE).ping,
+        "no cluster": partial(count_in_cluster, caches["working"]),
+        "bad command": partial(redis.Redis(port=caches["working"]).execute_command, "CLUSTERDOWN"),
+    }
+    assert misjudged(calls, expected=False) == {}
+
+
+def test_python_takes_no_refused_login_for_an_outage(logins: dict[str, Database]) -> None:
+    for expected in True, False:
+        calls: dict[str, Call] = {
+            f"{login}: {name}": partial(run, database, 60, "SELECT 1")
+            for login, database in logins.items()
+            for name, run in SQL_CLIENTS.items()
+            if login.startswith("outage") == expected
+        }
+        assert misjudged(calls, expected=expected) == {}
+
+
+def test_both_libraries_know_a_pooler_whose_database_is_down() -> None:
+    pooler = PgBouncer()
+    try:
+        pooler.start(free_port(), "query_wait_timeout = 1\nclient_login_timeout = 1")
+        database = Database(pooler.port, "shop")
+        # It responds in other words once it has seen the server fail.
+        for _ in range(2):
+            calls: dict[str, Call] = {name: partial(run, database, 60, "SELECT 1") for name, run in SQL_CLIENTS.items()}
+            assert misjudged(calls, expected=True) == {}
+        assert misjudged_by_typescript(logins={"outage": database.url}) == {}
+    finally:
+        pooler.remove(signal.SIGKILL)
+
+
+def test_python_tells_the_pipe_of_a_subprocess_from_a_socket() -> None:
+    def send_report() -> None:
+        with subprocess.Popen(["true"], stdin=subprocess.PIPE) as child:
+            child.wait()
+            pipe = child.stdin
+            pipe.write(bytes(100_000))
+
+    async def write_async() -> None:
+        child = await asyncio.create_subprocess_exec("true", stdin=subprocess.PIPE)
+        while True:
+            child.stdin.write(bytes(100_000))
+            await child.stdin.drain()
+
+    async def wait_async() -> None:
+        child = await asyncio.create_subprocess_exec("sleep", "0.3")
+        try:
+            await asyncio.wait_for(child.wait(), 0.01)
+        finally:
+            await child.wait()
+
+    def send(write: Callable[[socket.socket], object]) -> None:
+        own, other = socket.socketpair()
+        other.close()
+        with own:
+            write(own)
+
+    calls: dict[str, Call] = {
+        "pipe": send_report,
+        "async pipe": lambda: asyncio.run(write_async()),
+        "timeout": partial(subprocess.run, ["sleep", "60"], timeout=0.01),
+        "async timeout": lambda: asyncio.run(wait_async()),
+        "missing program": partial(subprocess.run, ["/missing"]),
+    }
+    assert misjudged(calls, expected=False) == {}
+    calls = {
+        "socket": partial(send, lambda own: own.sendall(b"x")),
+        "socket as a file": partial(send, lambda own: own.makefile("wb", 0).write(b"x")),
+    }
+    assert misjudged(calls, expected=True) == {}
+
+
+def test_python_knows_a_hang_up_during_a_response(web: Address, empty_database: Database, tmp_path: Path) -> None:
+    bucket = AWS.client("s3", endpoint_url=web.url(), config=botocore.config.Config(s3={"addressing_style": "path"}))
+    transfer = boto3.s3.transfer.TransferConfig(num_download_attempts=1)
+    calls: dict[str, Call] = {}
+    for path in CUTS:
+        calls |= {f"{path}: {name}": partial(get, web.url() + path, 60) for name, get in HTTP_CLIENTS.items()}
+        calls[f"{path}: download"] = partial(bucket.download_file, "shop", path[1:], tmp_path / "file", Config=transfer)
     end_session = "SELECT pg_terminate_backend(pg_backend_pid())"
     calls |= {name: partial(run, empty_database, 60, end_session) for name, run in SQL_CLIENTS.items()}
     assert misjudged(calls, expected=True) == {}
@@ -291,11 +496,22 @@ def test_the_python_library_imports_no_client() -> None:
     assert {"aiohttp", "botocore", "django", "httpx", "psycopg", "redis", "smtplib", "urllib3"}.isdisjoint(loaded)
 
 
+def misjudged_by_typescript(**given: object) -> dict[str, str]:
+    """Makes the calls of unreachable.js for the given servers. Those whose names start with `fault` are no outage."""
+    command = ["node", str(SCENARIOS / "unreachable.js"), json.dumps(given)]
+    outcomes = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    assert len(outcomes) >= sum(len(one) for one in given.values() if isinstance(one, dict)) > 0
+    return {name: error for name, is_outage, error in outcomes if is_outage == name.startswith("fault")}
+
+
+def test_typescript_tells_a_server_that_cannot_serve_from_one_that_refuses(
+    caches: dict[str, int], logins: dict[str, Database]
+) -> None:
+    assert misjudged_by_typescript(caches=caches, logins={name: one.url for name, one in logins.items()}) == {}
+
+
 def test_typescript_knows_each_failure_of_each_client_and_no_fault_of_a_request(
     failures: dict[str, Address], web: Address, pooled: Database, database: Database
 ) -> None:
-    given = {"failures": failures, "database": database.url, "pooler": pooled.url, "web": web.url()}
-    command = ["node", str(SCENARIOS / "unreachable.js"), json.dumps(given)]
-    outcomes = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
-    assert len(outcomes) > 8 * len(failures)
-    assert {name: error for name, is_outage, error in outcomes if is_outage == name.startswith("fault")} == {}
+    working = {"database": database.url, "pooler": pooled.url, "web": web.url(), "cuts": list(CUTS)}
+    assert misjudged_by_typescript(failures=failures, working=working) == {}

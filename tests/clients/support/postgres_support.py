@@ -165,8 +165,8 @@ class Postgres(Server):
 class PgBouncer(Server):
     """PgBouncer in transaction mode, without TLS, in front of every database of a server."""
 
-    def start(self, postgres: Postgres) -> None:
-        settings = PGBOUNCER_SETTINGS.format(port=self.port, server_port=postgres.port)
+    def start(self, server_port: int, more_settings: str = "") -> None:
+        settings = PGBOUNCER_SETTINGS.format(port=self.port, server_port=server_port) + more_settings
         (self.directory / "pgbouncer.ini").write_text(settings)
         (self.directory / "users.txt").write_text("".join(f'"{role}" "{PASSWORD}"\n' for role in ROLES))
         self.process = self.spawn("/usr/sbin/pgbouncer", "pgbouncer.ini")
@@ -255,7 +255,7 @@ def postgres() -> Iterator[Postgres]:
 def pgbouncer(postgres: Postgres) -> Iterator[PgBouncer]:
     server = PgBouncer()
     try:
-        server.start(postgres)
+        server.start(postgres.port)
         yield server
     finally:
         # PgBouncer has no handler for SIGQUIT, which the background jobs of a shell ignore.

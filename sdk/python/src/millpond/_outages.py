@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from traceback import walk_tb
+from traceback import FrameSummary, walk_tb
 from typing import Any
 
 from ._outcomes import Verdict
@@ -23,6 +23,7 @@ _CLIENT_ERRORS = {
     ("aiohttp", "ContentLengthError"): "",
     ("aiohttp", "ServerDisconnectedError"): "",
     ("aiohttp", "TransferEncodingError"): "Not enough data",
+    ("botocore", "IncompleteReadError"): "",
     ("builtins", "OSError"): "^Multiple exceptions: ",  # asyncio has tried several addresses.
     ("http", "IncompleteRead"): "",
     ("httpx", "ConnectTimeout"): "",
@@ -31,7 +32,10 @@ _CLIENT_ERRORS = {
     ("psycopg", "OperationalError"): "connect|resolve host|SSL SYSCALL|unexpected eof",
     ("psycopg2", "OperationalError"): "connect|translate host|SSL SYSCALL|unexpected eof",
     ("redis", "BusyLoadingError"): "",
-    ("redis", "ConnectionError"): "closed by server|^Error 2 connecting",  # It removes its Unix socket when it stops.
+    ("redis", "ClusterDownError"): "",
+    ("redis", "ConnectionError"): "closed by server|max number of clients|^No (master|slave) found",
+    ("redis", "RedisClusterException"): "slots are not covered",
+    ("redis", "SlotNotCoveredError"): "",
     ("smtplib", "SMTPServerDisconnected"): "unexpectedly closed",
     ("ssl", "SSLEOFError"): "",
     ("ssl", "SSLZeroReturnError"): "",
@@ -39,10 +43,19 @@ _CLIENT_ERRORS = {
 }
 
 # PostgreSQL's codes for a failed connection, too many connections, and a server that is stopping or starting.
-_DATABASE_DOWN = re.compile("08...|53300|57P0[123]")
-# A refused login has no code in libpq, and the code of a failed connection in PgBouncer. So has a malformed query.
-_DATABASE_REFUSAL = re.compile(
-    "authentication failed|no password|does not exist|no such (user|database)|pg_hba|certificate|bind message"
+_DOWN_STATE = re.compile("08...|53300|57P0[123]")
+# libpq has no code for an error at login, and a pooler has one code for all of its own. These texts mean an outage.
+_DOWN_TEXT = re.compile(
+    "database system is|shutting down|terminating connection|too many|connection slots|no more conn|max client"
+    "|(not|n't|failed to) (connect|fork|get conn)|(connect|lookup) failed|server conn|try again|timeout",
+    re.IGNORECASE,
+)
+_POOLER_STATE = "08P01"
+_SERVER_TEXT = re.compile(r"\b(?:FATAL|ERROR): (.*)")
+# These are the faults of a login that a client finds itself, or that it reports like a missing server.
+_LOGIN_FAULT = re.compile(
+    r"no password|AuthenticationError|certificate(\s|$)|(support|rejected) SSL|channel binding"
+    r"|invalid \w+ (value|number)"
 )
 
 
@@ -87,6 +100,9 @@ def _with_causes(
         pending.extend(cause for cause in (one.__cause__, one.__context__) if cause is not None)
         if isinstance(one, BaseExceptionGroup):
             pending.extend(one.exceptions)
+        # boto3 has the cause of a failed transfer only here.
+        if isinstance(last := vars(one).get("last_exception"), BaseException):
+            pending.append(last)
 
 
 def _holds(test: Callable[[Any], bool], error: BaseException) -> bool:
@@ -97,11 +113,15 @@ def _holds(test: Callable[[Any], bool], error: BaseException) -> bool:
 
 
 def _is_refusal(error: Any) -> bool:
-    """Returns whether a database or an HTTP server has responded, and has found fault with the request."""
+    """Returns whether a server has responded, and has found fault with the request or the login."""
     if state := _sql_state(error):
-        return not _DATABASE_DOWN.fullmatch(state) or bool(_DATABASE_REFUSAL.search(str(error)))
-    if ("psycopg", "Error") in (names := _names(error)) or ("psycopg2", "Error") in names:
-        return bool(_DATABASE_REFUSAL.search(str(error)))
+        return not _says_down(str(error)) if state == _POOLER_STATE else not _DOWN_STATE.fullmatch(state)
+    names = _names(error)
+    is_libpq = ("psycopg", "Error") in names or ("psycopg2", "Error") in names
+    if is_libpq and (responses := _SERVER_TEXT.findall(str(error))):
+        return not all(map(_says_down, responses))
+    if is_libpq or ("redis", "ConnectionError") in names or type(error) is ConnectionError:
+        return bool(_LOGIN_FAULT.search(str(error)))
     response: Any = getattr(error, "response", None)
     if isinstance(response, dict):
         return response["ResponseMetadata"]["HTTPStatusCode"] in range(400, 500)
@@ -109,23 +129,44 @@ def _is_refusal(error: Any) -> bool:
     return status in range(400, 500) or any(name in ("IntegrityError", "ProgrammingError") for _, name in names)
 
 
+def _says_down(text: str) -> bool:
+    """The names of roles and databases are in quotes, and may contain any words."""
+    return bool(_DOWN_TEXT.search(re.sub('"[^"]*"', "", text)))
+
+
 def _lacks_connection(error: BaseException) -> bool:
-    if isinstance(error, ConnectionError | socket.gaierror) or (
-        isinstance(error, OSError) and error.errno in _NO_ROUTE
-    ):
+    """Files and pipes have some of the errors of sockets, so the code that has raised one decides."""
+    if isinstance(error, BrokenPipeError):
+        return _was_raised_by(error, r"\.send\w*\(|_sslobj")
+    if isinstance(error, FileNotFoundError):
+        # A server removes its Unix socket when it stops.
+        return error.filename is None and _was_raised_by(error, r"\.connect\(|(_connect|unix_connection) ")
+    if isinstance(error, ConnectionError):
+        return not any(".stdin." in (frame.line or "") for frame in _frames(error))
+    if isinstance(error, socket.gaierror) or (isinstance(error, OSError) and error.errno in _NO_ROUTE):
         return True
     if isinstance(error, TimeoutError):
         # Under asyncio, it is the cancellation behind the timeout that has the place.
         return error.errno == errno.ETIMEDOUT or _was_connecting(error) or _was_connecting(error.__cause__)
     if state := _sql_state(error):
-        return bool(_DATABASE_DOWN.fullmatch(state))
+        return bool(_DOWN_STATE.fullmatch(state))
     return any(re.search(_CLIENT_ERRORS[name], str(error)) for name in _names(error) & _CLIENT_ERRORS.keys())
 
 
 def _was_connecting(error: BaseException | None) -> bool:
     """The standard library has one class for all timeouts, so only the traceback tells them apart."""
+    return any(frame.name in _CONNECTING_FUNCTIONS for frame in _frames(error))
+
+
+def _was_raised_by(error: BaseException, pattern: str) -> bool:
+    """Returns whether the name of the innermost function, or its line of code, has a pattern."""
+    return any(re.search(pattern, f"{frame.name} {frame.line}") for frame in _frames(error)[-1:])
+
+
+def _frames(error: BaseException | None) -> list[FrameSummary]:
+    """Unlike `extract_tb`, this ignores `sys.tracebacklimit`, and reads a line only when it is asked for."""
     frames = walk_tb(error.__traceback__ if error else None)
-    return any(frame.f_code.co_name in _CONNECTING_FUNCTIONS for frame, _ in frames)
+    return [FrameSummary(it.f_code.co_filename, line, it.f_code.co_name, lookup_line=False) for it, line in frames]
 
 
 def _sql_state(error: BaseException) -> str | None:

@@ -504,7 +504,7 @@ def test_only_the_releases_jobs_and_schedules_run_without_a_field(tmp_path, requ
     api.ok("POST", "/v1/clock/advance", {"by": "61s"})
     wait_until(lambda: api.ok("GET", "/v1/topics/tasks")["next_offset"] == 4)
 
-    app = millpond.App(f"http://{broker.api}")
+    app = millpond.App(broker.url)
     app.task(name="refund")(refund)
     work_until(app, lambda: app.queue("tasks").counts().succeeded >= 2 and not app.queue("tasks").counts().ready)
     assert [job.result for job in app.queue("tasks").jobs(state="succeeded")] == [0, 0]

@@ -51,7 +51,7 @@ pub fn misplaced_subscription(mut matches: &ArgMatches) -> Option<(String, Strin
         // The broker says which characters a new name may have.
         ["topic", "create"] => &[],
         ["topic", _] => &["name"],
-        _ => &["topic", "topics", "forward"],
+        _ => &["topic", "topics"],
     };
     let given = ids.iter().filter_map(|id| matches.try_get_raw(id).ok().flatten());
     let (topic, name) = given.flatten().find_map(|value| split(value.to_str()?))?;

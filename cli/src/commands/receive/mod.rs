@@ -108,7 +108,7 @@ Examples:
   Publish the output for each message to another topic, exactly once:
     millpond receive orders billing -x ./invoice --forward invoices
   Move the backlog to another broker:
-    millpond receive orders billing -t 5s --forward millpond://new:7400/orders --forward-ca new.pem";
+    millpond receive orders billing -t 5s --forward millpond://new/orders";
 
 /// An invalid value for `--timeout` or `--kill-after`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

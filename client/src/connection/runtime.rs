@@ -13,6 +13,7 @@ use std::{io, thread};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinHandle;
+use tokio::time::Timeout;
 use tracing::instrument::WithSubscriber;
 use tracing::subscriber::NoSubscriber;
 
@@ -47,6 +48,12 @@ impl IoRuntime {
             let _entered = self.0.enter();
             Pin::new(&mut future).poll(context)
         })
+    }
+
+    /// Limits a future by this runtime's clock.
+    pub fn timeout<F: Future>(&self, limit: Duration, future: F) -> Timeout<F> {
+        let _entered = self.0.enter();
+        tokio::time::timeout(limit, future)
     }
 
     /// Returns the time on this runtime's clock.

@@ -30,7 +30,6 @@ use futures_core::Stream;
 use millpond_protocol::control::CreateSubscription;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{ErrorCode, StartAt, SubscriptionConfig, SubscriptionMode, WireError};
-use tokio::time::timeout;
 
 use self::batch::Batch;
 use self::batch_limits::BatchLimits;
@@ -178,7 +177,7 @@ impl SubscribeBuilder {
         let topic = self.topic.clone();
         let name = self.subscription.clone();
         let session = self.open_session(SubscriptionMode::Stream).await?;
-        let _ = timeout(ROLE_WAIT, session.0.role_known()).await;
+        let _ = inner.shared.io.timeout(ROLE_WAIT, session.0.role_known()).await;
         Ok(StreamSubscription::new(inner, topic, name, session))
     }
 
@@ -257,7 +256,9 @@ pub(crate) struct SessionHandle(pub(crate) Arc<Session>);
 impl SessionHandle {
     async fn close(&self) {
         self.0.close();
-        if timeout(CLOSE_TIMEOUT, self.0.ended()).await.is_err() {
+        if let Some(shared) = self.0.origin.shared.upgrade()
+            && shared.io.timeout(CLOSE_TIMEOUT, self.0.ended()).await.is_err()
+        {
             self.0.end(&Error::Closed);
         }
     }

@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use millpond_protocol::control::{Request, StreamHistory};
 use millpond_protocol::{Offset, StartAt};
-use tokio::time::timeout;
 
 use super::SessionHandle;
 use super::batch_limits::BatchLimits;
@@ -164,8 +163,8 @@ impl StreamSubscription {
     pub async fn seek(&self, to: StartAt) -> Result<(), Error> {
         let session = &self.session.0;
         // Commits and the seek travel on different streams. A commit that arrived after the seek would undo it.
-        let limit = self.inner.shared.request_timeout;
-        let committed = timeout(limit, session.all_settled()).await;
+        let shared = &self.inner.shared;
+        let committed = shared.io.timeout(shared.request_timeout, session.all_settled()).await;
         committed.map_err(|_| Error::Timeout { what: "waiting for the response to a commit" })?;
         let request =
             Request::SubscriptionSeek { topic: self.topic.clone(), name: self.name.clone(), to };

@@ -50,7 +50,7 @@ async fn rate(senders: usize, send: impl AsyncFn(Message) -> Result<SendReceipt,
     f64::from(sent) / started.elapsed().as_secs_f64()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement: run it with --release and --nocapture"]
 async fn publish_is_about_as_fast_as_a_kept_producer() {
     let (_broker, client) = start().await;

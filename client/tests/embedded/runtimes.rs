@@ -5,24 +5,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_broker::EmbeddedBroker;
-use millpond_client::{Message, StartAt};
+use millpond_client::{Client, Message, StartAt};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::embedded::{TIMEOUT, start, until};
+use crate::embedded::{OwnRuntime, TIMEOUT, start, until};
 
 #[tokio::test]
 async fn requests_succeed_if_the_clock_is_paused_after_connecting() {
-    let (_broker, client) = start().await;
-    tokio::time::pause();
-    let created = client.ensure_subscription("orders", "s", Default::default(), StartAt::Earliest);
-    created.await.unwrap();
-    client.publish("orders", Message::new("m")).await.unwrap();
-    let producer = client.producer("orders").window_messages(1).open().await.unwrap();
-    let send = || producer.send(Message::new("m"));
-    tokio::try_join!(send(), send()).unwrap();
-    let mut orders = client.subscribe("orders", "s").open().await.unwrap();
-    orders.next().await.unwrap().unwrap().ack().await.unwrap();
+    let (broker, _) = start().await;
+    let application = OwnRuntime::start(&broker, async |client| {
+        tokio::time::pause();
+        let start = StartAt::Earliest;
+        client.ensure_subscription("orders", "s", Default::default(), start).await.unwrap();
+        client.publish("orders", Message::new("m")).await.unwrap();
+        let producer = client.producer("orders").window_messages(1).open().await.unwrap();
+        let send = || producer.send(Message::new("m"));
+        tokio::try_join!(send(), send()).unwrap();
+        let mut orders = client.subscribe("orders", "s").open().await.unwrap();
+        let acked = orders.next().await.unwrap().unwrap().ack_later();
+        orders.close().await;
+        acked.await.unwrap();
+        client.close().await.unwrap();
+    });
+    application.join().await;
 }
 
 /// Stands in for standard output, which the test can lock.
@@ -50,7 +56,9 @@ async fn a_client_reconnects_while_its_log_is_blocked() {
     let writer = output.clone();
     let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
     let _logging = tracing::subscriber::set_default(subscriber);
-    let client = broker.client().await.unwrap();
+    // The broker's own builder would keep the client on this thread.
+    let builder = Client::builder().ca_pem(broker.ca_pem().unwrap());
+    let client = builder.connect(&broker.url()).await.unwrap();
     let locked = output.0.lock();
     let _broker = broker.restart().await.unwrap();
     timeout(TIMEOUT, client.publish("orders", Message::new("m"))).await.unwrap().unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use millpond_broker::EmbeddedBroker;
-use millpond_client::{JobPhase, QueueSettings, Task, TaskJob, TaskPolicy, Tasks};
+use millpond_client::{JobPhase, ListWorkers, QueueSettings, Task, TaskJob, TaskPolicy, Tasks};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -43,7 +43,11 @@ async fn a_blocked_worker_keeps_its_job_and_gives_back_the_others_until_it_runs_
     let render = client.send(&Render).await.unwrap();
     until_running(&render).await;
     let sum = client.send(&Add { a: 1, b: 2 }).await.unwrap();
+    let seen_at =
+        async || client.workers(&ListWorkers::default()).await.unwrap().workers[0].seen_at;
+    let blocked_at = seen_at().await;
     sleep(4 * SECOND).await;
+    until(async || seen_at().await > blocked_at).await;
     assert_eq!(state(&render).await, JobPhase::Running);
     until(async || state(&sum).await == JobPhase::Ready).await;
 
@@ -144,7 +148,7 @@ async fn check_no_overlap(ending: Ending) {
         }
     });
     let tasks = tasks.queue("tasks", QueueSettings::new().order_by_key());
-    let worker = client.task_worker(tasks.clone()).drain_timeout(Duration::ZERO);
+    let worker = client.task_worker(tasks.clone()).concurrency(1).drain_timeout(Duration::ZERO);
     let worker = worker.start().await.unwrap();
     let export = Export { waits: ending != Ending::Return };
     let first = client.send(&export).key("k").await.unwrap();
@@ -158,9 +162,7 @@ async fn check_no_overlap(ending: Ending) {
         Ending::Drain => drop(tokio::spawn(workers.remove(0).stop())),
         Ending::DropWorker => workers.clear(),
     }
-    if workers.is_empty() {
-        workers.push(super::work(&client, tasks).await);
-    }
+    workers.push(super::work(&client, tasks).await);
     client.send(&export).key("k").await.unwrap();
     handler.cancelled().await;
     // A dropped job is released with a delay of a second.

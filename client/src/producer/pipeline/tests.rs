@@ -170,7 +170,7 @@ fn withdrawn_messages_get_their_responses_but_are_never_written_again() {
 
     push(&mut pipeline, "later", now);
     pipeline.fail_withdrawn(wakeups);
-    let later = frame(&mut pipeline, now + TIMEOUT).unwrap();
+    let later = frame(&mut pipeline, now + TIMEOUT / 2).unwrap();
     assert_eq!((later.previous, later.count), (Sequence(1), 1));
 }
 

@@ -147,7 +147,10 @@ impl SessionState {
             && self.stream.is_part_of(history.as_ref());
         self.stream.history = history.map(Arc::new);
         if !continues {
-            self.stream.activation = Some(Activation { from, is_reported: false });
+            // The broker may repeat the notice of a seek. That is no new activation unless a message has arrived in between.
+            let repeated =
+                self.stream.activation.filter(|it| it.from == from && self.stream.next == from);
+            self.stream.activation = repeated.or(Some(Activation { from, is_reported: false }));
             self.clear_buffer();
             // Also drop corrupt ranges. The broker reports them again if the new position reaches them.
             self.buffer.clear();

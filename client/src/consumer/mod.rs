@@ -36,7 +36,7 @@ use self::batch_limits::BatchLimits;
 use self::delivery::Delivery;
 use self::driver::{ConsumerParams, RegisteredWorker};
 use self::pulse::Pulse;
-use self::session::{Collection, Item, Prefetch, Session};
+use self::session::{BatchTimer, Item, Prefetch, Session};
 use self::stream::StreamSubscription;
 use self::worker::WorkerBuilder;
 use crate::client::{Client, ClientInner};
@@ -162,7 +162,7 @@ impl SubscribeBuilder {
         let topic = self.topic.clone();
         let name = self.subscription.clone();
         let session = self.open_session(SubscriptionMode::Queue).await?;
-        Ok(Subscription { topic, name, session, collection: Collection::default() })
+        Ok(Subscription { topic, name, session, timer: BatchTimer::default() })
     }
 
     /// Opens a consumer of a stream subscription. If [`create`](Self::create) is set, it creates a stream subscription.
@@ -254,7 +254,7 @@ impl SubscribeBuilder {
 pub(crate) struct SessionHandle(pub(crate) Arc<Session>);
 
 impl SessionHandle {
-    async fn close(&self) {
+    async fn close(self) {
         self.0.close();
         if let Some(shared) = self.0.origin.shared.upgrade()
             && shared.io.timeout(CLOSE_TIMEOUT, self.0.ended()).await.is_err()
@@ -282,7 +282,7 @@ pub struct Subscription {
     topic: String,
     name: String,
     session: SessionHandle,
-    collection: Collection,
+    timer: BatchTimer,
 }
 
 impl Subscription {
@@ -297,16 +297,17 @@ impl Subscription {
     /// The batch may stay smaller than the limits while the application holds other deliveries, or because of the subscription's
     /// `max_in_flight`.
     ///
-    /// Cancel-safe: the deliveries of a cancelled call go to the next call of this method, or of [`next`](Self::next).
+    /// Cancel-safe: the deliveries of a cancelled call go to the next call of this method, or of [`next`](Self::next). They are
+    /// released when the subscription or the client is closed, and time out if no call follows soon after the batch's wait.
     ///
     /// # Errors
     /// The error that has ended the subscription, and `Closed` from then on.
     pub async fn next_batch(&mut self, limits: BatchLimits) -> Result<Batch, Error> {
         let session = &self.session.0;
         session.grow_prefetch(limits);
-        let collecting = self.collection.complete(limits, |collection, context| {
-            session.poll_batch(collection, limits, context)
-        });
+        let collecting = self
+            .timer
+            .complete(limits, |timer, context| session.poll_batch(timer, limits, context));
         let deliveries = collecting.await?.into_iter();
         Ok(Batch::new(deliveries.map(|buffered| Delivery::new(Arc::clone(session), buffered))))
     }
@@ -331,8 +332,7 @@ impl Subscription {
 
     /// Sends the pending settlements, ends the session, and waits up to 10 s for the broker to confirm. Unsettled
     /// deliveries are released at once, and their leases count as lost.
-    pub async fn close(mut self) {
-        self.session.0.release_collected(&mut self.collection);
+    pub async fn close(self) {
         self.session.close().await;
     }
 
@@ -342,9 +342,8 @@ impl Subscription {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Delivery, Error>>> {
         let session = &self.session.0;
-        if !self.collection.is_empty() {
-            let polled =
-                session.poll_batch(&mut self.collection, BatchLimits::messages(1), context);
+        if self.timer.is_running() {
+            let polled = session.poll_batch(&mut self.timer, BatchLimits::messages(1), context);
             return polled.map(|batch| match batch {
                 Ok(mut one) => Some(Ok(Delivery::new(Arc::clone(session), one.pop()?))),
                 Err(Error::Closed) => None,
@@ -358,12 +357,6 @@ impl Subscription {
                 Item::Corrupt { first, next } => Err(Error::Corrupt { first, next }),
             })
             .map(|item| item.map(|item| item.and_then(|item| item)))
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        self.session.0.release_collected(&mut self.collection);
     }
 }
 

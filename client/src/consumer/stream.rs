@@ -13,7 +13,7 @@ use millpond_protocol::{Offset, StartAt};
 use super::SessionHandle;
 use super::batch_limits::BatchLimits;
 use super::delivery::SettleReceipt;
-use super::session::{BufferedDelivery, Collection, Item, RoleChanges, StreamItem};
+use super::session::{BatchTimer, BufferedDelivery, Item, RoleChanges, StreamItem};
 use crate::client::{Client, ClientInner};
 use crate::error::Error;
 use crate::message::received::Received;
@@ -77,7 +77,7 @@ pub struct StreamSubscription {
     topic: String,
     name: String,
     session: SessionHandle,
-    collection: Collection,
+    timer: BatchTimer,
 }
 
 impl StreamSubscription {
@@ -87,7 +87,7 @@ impl StreamSubscription {
         name: String,
         session: SessionHandle,
     ) -> Self {
-        Self { inner, topic, name, session, collection: Collection::default() }
+        Self { inner, topic, name, session, timer: BatchTimer::default() }
     }
 
     /// Returns the next message, or `None` once the subscription is closed. Cancel-safe.
@@ -98,10 +98,10 @@ impl StreamSubscription {
     /// Like [`next`](Self::next), but also says when this consumer becomes active, and when that ends. Cancel-safe.
     pub async fn next_event(&mut self) -> Option<Result<StreamEvent, Error>> {
         let session = &self.session.0;
-        let collection = &mut self.collection;
+        let timer = &mut self.timer;
         let one = BatchLimits::messages(1);
         let next = std::future::poll_fn(|context| {
-            session.poll_stream(collection, one, RoleChanges::Report, context)
+            session.poll_stream(timer, one, RoleChanges::Report, context)
         });
         Some(match next.await {
             Ok(StreamItem::Activated { from }) => Ok(StreamEvent::Activated { from }),
@@ -197,8 +197,8 @@ impl StreamSubscription {
     ) -> Result<StreamEvent<Vec<StreamMessage>>, Error> {
         let session = &self.session.0;
         session.grow_prefetch(limits);
-        let collecting = self.collection.complete(limits, |collection, context| {
-            session.poll_stream(collection, limits, role_changes, context)
+        let collecting = self.timer.complete(limits, |timer, context| {
+            session.poll_stream(timer, limits, role_changes, context)
         });
         Ok(match collecting.await? {
             StreamItem::Activated { from } => StreamEvent::Activated { from },

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use millpond_client::limits::SETTLE_TIMEOUT;
 use millpond_client::{
     Batch, BatchLimits, Client, Error, LostReason, Message, Nack, Offset, Reject, StartAt,
     SubscribeBuilder, Subscription, SubscriptionConfig,
@@ -121,6 +122,17 @@ async fn a_cancelled_call_loses_no_delivery() {
     drop(orders);
     let last = timeout(TIMEOUT, open(&client).await.next()).await.unwrap().unwrap().unwrap();
     assert_eq!((last.offset(), last.attempt()), (Offset(3), 1));
+}
+
+#[tokio::test]
+async fn closing_the_client_releases_an_incomplete_batch_at_once() {
+    let (broker, client) = start().await;
+    let mut orders = open(&client).await;
+    collect_and_cancel(&client, &mut orders, 2).await;
+    timeout(SETTLE_TIMEOUT, client.close()).await.unwrap().unwrap();
+    let mut next = open(&broker.client().await.unwrap()).await;
+    let deliveries = next_batch(&mut next, exactly(2)).await.into_deliveries();
+    assert!(deliveries.iter().all(|delivery| delivery.attempt() == 1));
 }
 
 #[tokio::test]

@@ -17,19 +17,22 @@ use tokio::time::{Instant, sleep};
 use super::extensions::Extension;
 use super::{BufferedDelivery, Item, Phase, Session, SessionState};
 use crate::consumer::batch_limits::BatchLimits;
-use crate::consumer::settle::{Report, Settlement};
 use crate::error::Error;
 
 /// A batch that was collected within the processing timeout divided by this needs no restart of its timeouts.
 const NEGLIGIBLE_PART: u32 = 100;
 
-/// An incomplete batch. It belongs to the consumer's handle, so that it outlives a cancelled call.
+/// The deliveries of a queue's incomplete batch. They count as taken, but the application has not seen them.
 #[derive(Default)]
-pub struct Collection {
-    /// Always empty for a stream.
+pub(super) struct Collected {
     deliveries: VecDeque<BufferedDelivery>,
     bytes: u64,
-    /// When its first message was seen.
+}
+
+/// The wait of an incomplete batch. It belongs to the consumer's handle, so that it outlives a cancelled call.
+#[derive(Default)]
+pub struct BatchTimer {
+    /// When the batch's first message was seen.
     since: Option<Instant>,
 }
 
@@ -49,9 +52,9 @@ pub enum StreamItem {
     Revoked,
 }
 
-impl Collection {
-    pub fn is_empty(&self) -> bool {
-        self.deliveries.is_empty()
+impl BatchTimer {
+    pub fn is_running(&self) -> bool {
+        self.since.is_some()
     }
 
     /// Repeats `poll` until it is ready, and also when the batch becomes due.
@@ -60,7 +63,7 @@ impl Collection {
         limits: BatchLimits,
         mut poll: impl FnMut(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> T {
-        let mut timer = pin!(sleep(Duration::ZERO));
+        let mut due = pin!(sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
             loop {
                 let was_due = self.is_due(limits);
@@ -68,8 +71,8 @@ impl Collection {
                 let Some(since) = self.since.filter(|_| polled.is_pending() && !was_due) else {
                     return polled;
                 };
-                timer.as_mut().reset(since + limits.wait);
-                if timer.as_mut().poll(context).is_pending() {
+                due.as_mut().reset(since + limits.wait);
+                if due.as_mut().poll(context).is_pending() {
                     return Poll::Pending;
                 }
             }
@@ -106,23 +109,27 @@ impl Session {
     /// Polls for a batch of a queue. It is never empty.
     pub fn poll_batch(
         &self,
-        collection: &mut Collection,
+        timer: &mut BatchTimer,
         limits: BatchLimits,
         context: &Context<'_>,
     ) -> Poll<Result<Vec<BufferedDelivery>, Error>> {
         let mut state = self.state.lock();
         let outstanding = state.outstanding;
-        state.discard_lost(collection);
-        let held = collection.deliveries.len();
-        state.collect(collection, limits);
-        let has_grown = collection.deliveries.len() > held;
+        state.discard_lost();
+        let held = state.collected.deliveries.len();
+        state.collect(limits);
+        let has_grown = state.collected.deliveries.len() > held;
         let has_changed = has_grown || state.outstanding != outstanding;
-        let polled = if state.is_complete(collection, limits) {
-            Poll::Ready(Ok(state.hand_over(collection, limits)))
+        timer.set_has_messages(!state.collected.deliveries.is_empty());
+        let waited = timer.since.map_or(Duration::ZERO, |since| since.elapsed());
+        let polled = if state.is_complete(timer, limits) {
+            let batch = state.hand_over(limits, waited);
+            timer.set_has_messages(!state.collected.deliveries.is_empty());
+            Poll::Ready(Ok(batch))
         } else if state.phase != Phase::Open {
             Poll::Ready(Err(state.take_error().unwrap_or(Error::Closed)))
         } else {
-            if has_grown && state.extend_while_waiting(collection, held, limits) {
+            if has_grown && state.extend_while_waiting(held, limits.wait.saturating_sub(waited)) {
                 self.extension_added.notify_one();
             }
             state.set_waker(context);
@@ -140,19 +147,10 @@ impl Session {
         polled
     }
 
-    /// Gives back the deliveries of an incomplete batch.
-    pub fn release_collected(&self, collection: &mut Collection) {
-        for delivery in std::mem::take(collection).deliveries {
-            let release = Settlement::Other(Outcome::Release { delay_ms: None });
-            // If the session has ended, the broker has released it already.
-            let _ = self.settle(delivery.handle(), release, Report::None);
-        }
-    }
-
     /// Polls for a batch of a stream, or for a change of its role.
     pub fn poll_stream(
         &self,
-        collection: &mut Collection,
+        timer: &mut BatchTimer,
         limits: BatchLimits,
         role_changes: RoleChanges,
         context: &Context<'_>,
@@ -162,16 +160,15 @@ impl Session {
             && let Some(change) = state.take_role_change()
         {
             drop(state);
-            collection.set_has_messages(false);
+            timer.set_has_messages(false);
             self.progress.notify_waiters();
             return Poll::Ready(Ok(change));
         }
         let may_read = role_changes == RoleChanges::Skip || state.stream.is_reported_active;
-        collection
-            .set_has_messages(may_read && !state.buffer.is_empty() && !state.withholds_buffer());
-        if collection.since.is_some() && (collection.is_due(limits) || state.fills_batch(limits)) {
+        timer.set_has_messages(may_read && !state.buffer.is_empty() && !state.withholds_buffer());
+        if timer.is_running() && (timer.is_due(limits) || state.fills_batch(limits)) {
             let taken = state.take_from_stream(limits);
-            collection.set_has_messages(false);
+            timer.set_has_messages(false);
             self.wake_credit_writer(state);
             return Poll::Ready(taken.map(StreamItem::Messages));
         }
@@ -193,92 +190,87 @@ impl Session {
 
 /// The batches of a queue.
 impl SessionState {
-    fn discard_lost(&mut self, collection: &mut Collection) {
-        let oldest = collection.deliveries.front();
+    /// Gives back the deliveries of an incomplete batch.
+    pub(super) fn release_collected(&mut self) {
+        for delivery in std::mem::take(&mut self.collected).deliveries {
+            self.free(delivery.handle());
+            if self.check_can_settle(delivery.session).is_ok() {
+                self.settle.settle(delivery.lease(), Outcome::Release { delay_ms: None });
+            }
+        }
+    }
+
+    fn discard_lost(&mut self) {
+        let oldest = self.collected.deliveries.front();
         if self.lost.is_empty() && oldest.is_none_or(|it| it.session == self.resume.session) {
             return;
         }
-        collection.deliveries.retain(|delivery| {
-            let is_lost = self.lost_reason(delivery.handle()).is_some();
-            if is_lost {
+        for delivery in std::mem::take(&mut self.collected.deliveries) {
+            if self.lost_reason(delivery.handle()).is_some() {
                 self.free(delivery.handle());
-                collection.bytes -= delivery.bytes();
+                self.collected.bytes -= delivery.bytes();
+            } else {
+                self.collected.deliveries.push_back(delivery);
             }
-            !is_lost
-        });
+        }
     }
 
     /// Takes the buffered deliveries that fit.
-    fn collect(&mut self, collection: &mut Collection, limits: BatchLimits) {
-        if !self.withholds_buffer() {
-            while let Some(delivery) =
-                self.take_fitting(limits, collection.deliveries.len(), collection.bytes)
-            {
-                collection.bytes += delivery.bytes();
-                collection.deliveries.push_back(delivery);
-            }
+    fn collect(&mut self, limits: BatchLimits) {
+        if self.buffer.is_empty() || self.withholds_buffer() {
+            return;
         }
-        collection.set_has_messages(!collection.is_empty());
+        while let Some(delivery) =
+            self.take_fitting(limits, self.collected.deliveries.len(), self.collected.bytes)
+        {
+            self.collected.bytes += delivery.bytes();
+            self.collected.deliveries.push_back(delivery);
+        }
     }
 
-    fn is_complete(&self, collection: &Collection, limits: BatchLimits) -> bool {
-        let may_settle = matches!(self.phase, Phase::Open | Phase::Detached);
-        if collection.is_empty() || !may_settle || self.contact.is_cut_off() {
+    fn is_complete(&self, timer: &BatchTimer, limits: BatchLimits) -> bool {
+        let Collected { deliveries, bytes } = &self.collected;
+        if deliveries.is_empty() || self.phase != Phase::Open || self.contact.is_cut_off() {
             return false;
-        }
-        // No more will come before the broker or the client has shut down.
-        if self.paused || self.phase == Phase::Detached {
-            return true;
         }
         // A delivery that is still buffered has not fitted.
         let is_full = !self.buffer.is_empty()
-            || limits.is_reached(collection.deliveries.len() as u64, collection.bytes)
+            || limits.is_reached(deliveries.len() as u64, *bytes)
             || self.taken_total >= self.prefetch.total;
-        (is_full || collection.is_due(limits)) && !self.is_buffer_in_doubt()
+        // A broker that shuts down sends no more, and waits for the settlements.
+        self.paused || ((is_full || timer.is_due(limits)) && !self.is_buffer_in_doubt())
     }
 
     /// Makes the timeouts of the deliveries from index `first` on outlast the wait. Returns true if that takes extensions.
-    fn extend_while_waiting(
-        &mut self,
-        collection: &Collection,
-        first: usize,
-        limits: BatchLimits,
-    ) -> bool {
-        let waited = collection.since.map_or(Duration::ZERO, |since| since.elapsed());
+    fn extend_while_waiting(&mut self, first: usize, wait: Duration) -> bool {
         let timeout = self.processing_timeout();
-        let needed = limits.wait.saturating_sub(waited) + timeout / 2;
-        let Some(extension) = Extension::covering(needed, timeout) else {
+        let Some(extension) = Extension::covering(wait + timeout / 2, timeout) else {
             return false;
         };
-        for delivery in collection.deliveries.range(first..) {
+        for delivery in self.collected.deliveries.range(first..) {
             self.taken[delivery.slot].extension = Some(extension);
         }
         true
     }
 
-    /// Removes a batch from the collection, which has more only if an earlier call had higher limits.
-    fn hand_over(
-        &mut self,
-        collection: &mut Collection,
-        limits: BatchLimits,
-    ) -> Vec<BufferedDelivery> {
-        let negligible = self.processing_timeout() / NEGLIGIBLE_PART;
-        let has_waited = collection.since.is_some_and(|since| since.elapsed() > negligible);
-        let mut batch = Vec::with_capacity(collection.deliveries.len());
+    /// Removes a batch from the collected deliveries. Some remain only if an earlier call had higher limits.
+    fn hand_over(&mut self, limits: BatchLimits, waited: Duration) -> Vec<BufferedDelivery> {
+        let needs_restart = waited > self.processing_timeout() / NEGLIGIBLE_PART;
+        let mut batch = Vec::with_capacity(self.collected.deliveries.len());
         let mut bytes = 0;
-        while let Some(next) = collection.deliveries.front()
+        while let Some(next) = self.collected.deliveries.front()
             && limits.admits(batch.len(), bytes + next.bytes())
         {
             bytes += next.bytes();
-            self.taken[next.slot].extension = None;
-            if has_waited {
+            let handle = next.handle();
+            self.taken[handle.slot].extension = None;
+            if needs_restart {
                 // A failure shows when the delivery is settled.
-                let _ = self.restart_timeout(next.handle());
+                let _ = self.restart_timeout(handle);
             }
-            batch.extend(collection.deliveries.pop_front());
+            batch.extend(self.collected.deliveries.pop_front());
         }
-        collection.bytes -= bytes;
-        collection.set_has_messages(!collection.is_empty());
+        self.collected.bytes -= bytes;
         batch
     }
 

@@ -53,7 +53,8 @@ use slab::Slab;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-pub use self::batches::{Collection, RoleChanges, StreamItem};
+use self::batches::Collected;
+pub use self::batches::{BatchTimer, RoleChanges, StreamItem};
 use self::contact::Contact;
 use self::extensions::Extension;
 pub use self::outgoing::SettleNext;
@@ -143,6 +144,7 @@ struct SessionState {
     processing_timeout_ms: u64,
     generation: u32,
     buffer: VecDeque<Item>,
+    collected: Collected,
     received: u64,
     received_bytes: u64,
     started: u64,
@@ -230,6 +232,7 @@ impl Session {
                 processing_timeout_ms: opened.processing_timeout_ms,
                 generation: 0,
                 buffer: VecDeque::new(),
+                collected: Collected::default(),
                 received: 0,
                 received_bytes: 0,
                 started: 0,

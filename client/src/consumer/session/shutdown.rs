@@ -90,6 +90,7 @@ impl Session {
             state.has_unwanted_credit =
                 !state.buffer.is_empty() || state.received < state.granted.max_messages;
             state.phase = phase;
+            state.release_collected();
             state.clear_buffer();
         }
         let waker = state.waker.take();

@@ -121,7 +121,7 @@ impl Fleet {
         let region = self.dice.pick(REGIONS);
         let message = json!({"payload": "x", "headers": {"region": region}, "ttl_ms": 3_600_000});
         self.api
-            .change("POST", &format!("{}/messages", self.topic), &json!(vec![message; 3]))
+            .change("POST", &format!("{}/messages/batch", self.topic), &json!(vec![message; 3]))
             .await?;
         let offsets = self.published..self.published + 3;
         self.published = offsets.end;

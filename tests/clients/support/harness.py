@@ -166,7 +166,7 @@ class Cluster:
         return [member for member in self.members if member.process and member is not leader]
 
 
-def audit_entries(broker: Broker, file: str, token: str, count: int) -> list[Any]:
+def audit_entries(broker: Broker, file: str, token: str | None, count: int) -> list[Any]:
     """Waits until a file of the audit log has `count` entries of a token, and returns all of them."""
 
     def read() -> list[Any] | None:

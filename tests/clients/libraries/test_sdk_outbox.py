@@ -228,7 +228,7 @@ def test_rows_coalesce_and_are_debounced(driver, database, outbox, broker):
         outbox.drain(database, broker)
     assert database.count() == 0
     rebuild, draft = api.ok("GET", f"{ORDERS}/subscriptions/billing/messages")["messages"]
-    assert (rebuild["payload"], draft["payload"], draft["state"]) == ("rebuild 0", "draft 2", "delayed")
+    assert (rebuild["payload"], draft["payload"], draft["state"]) == ("rebuild 1", "draft 2", "delayed")
     assert draft["headers"]["mp-debounce-max-ms"] == "36000000"
 
 

@@ -9,17 +9,18 @@ fn price(cents: u32) -> Message {
 
 #[test]
 fn the_newest_payload_runs_in_the_place_of_the_first() {
+    let other = || Message::new("other");
     for rules in layouts() {
         let mut rig = Rig::new();
         let topic = rig.topic("t");
         let sub = rig.ruled_sub(topic, "s", rules);
-        rig.append_keyed(topic, &[price(100), Message::new("other")]);
-        assert_eq!(rig.send_coalescing(topic, price(200)), (2, true));
-        assert_eq!(rig.send_coalescing(topic, price(100)), (3, true));
+        rig.append_keyed(topic, &[other(), price(100), other(), other()]);
+        assert_eq!(rig.send_coalescing(topic, price(200)), (4, true));
+        assert_eq!(rig.send_coalescing(topic, price(100)), (5, true));
         rig.restart_from_snapshot();
-        assert_eq!(rig.work_off(sub), [3, 1]);
-        for old in [0, 2] {
-            assert_eq!(rig.queue.replacement_in(topic, None, Offset(old)), Some(Offset(3)));
+        assert_eq!(rig.work_off(sub), [0, 5, 2, 3]);
+        for old in [1, 4] {
+            assert_eq!(rig.queue.replacement_in(topic, None, Offset(old)), Some(Offset(5)));
         }
     }
 }

@@ -44,6 +44,13 @@ def test_a_subscription_shows_its_ledger_and_warns_of_a_filter_without_a_match(b
     expect(console.main.locator(".notice")).to_contain_text("matched none of 25 messages")
 
 
+def test_a_refused_client_of_a_broker_without_tokens_is_told_why(broker, tab):
+    console = tab(broker)
+    console.page.set_extra_http_headers({"X-Forwarded-For": "203.0.113.7"})
+    console.page.goto(broker.url)
+    expect(console.page.get_by_role("alert")).to_contain_text("a proxy has forwarded")
+
+
 def test_signing_in_keeps_the_page_and_a_revoked_token_signs_out(secured, tab):
     api = Api(secured).with_billing()
     console = tab(secured).open("tokens")

@@ -343,25 +343,6 @@ fn a_closed_pipe_ends_receive_quietly_and_loses_nothing() {
 }
 
 #[test]
-fn receive_warns_that_a_closed_pipe_may_have_lost_acknowledged_messages() {
-    let broker = Broker::fresh();
-    broker.good("topic create orders");
-    broker.good("subscription create orders work");
-    broker.good("send orders a b");
-    let mut child = broker.command("receive orders work").spawn().unwrap();
-    let mut out = child.stdout.take().unwrap();
-    std::io::Read::read_exact(&mut out, &mut [0; 4]).unwrap();
-    drop(out);
-    broker.good("send orders c");
-    let ended = crate::common::Run::of(&child.wait_with_output().unwrap());
-    assert_eq!(ended.code, 0, "{ended:?}");
-    assert!(ended.err.contains("after 2 messages"), "{ended:?}");
-    assert_eq!(broker.good("receive orders work --limit 1").out, "c\n");
-    let help = broker.good("receive -h").out;
-    assert!(help.contains("head") && help.contains("--limit"), "{help}");
-}
-
-#[test]
 fn a_terminated_worker_finishes_running_commands_and_releases_the_rest() {
     let broker = Broker::fresh();
     broker.good("topic create orders");

@@ -164,7 +164,11 @@ fn count_lines(bytes: &[u8]) -> u64 {
 /// Converts the parser's position, which is relative to the object, to a line of the input.
 fn syntax_error(error: &serde_json::Error, first_line: u64) -> InputError {
     let text = error.to_string();
-    let problem = text.split(" at line ").next().unwrap_or_default();
+    let problem = match text.split(" at line ").next().unwrap_or_default() {
+        // Python writes these for a missing number.
+        "expected value" => "expected a value, which cannot be NaN, Infinity or unquoted text",
+        problem => problem,
+    };
     InputError::Json {
         problem: problem.to_owned(),
         line: first_line + (error.line() as u64).saturating_sub(1),
@@ -246,6 +250,7 @@ mod tests {
             ),
             ("{\"payload\":\"b", "line 2: invalid JSON: EOF while parsing a string"),
             ("{\n\"id\": 1\n}", "line 2: the object has no \"payload\""),
+            ("{\"ttl\":NaN}", "line 2: invalid JSON: expected a value, which cannot be NaN"),
             ("[\n", "line 2: the JSON array is not closed"),
         ] {
             let (messages, error) = parse(&format!("{{\"payload\":\"a\"}}\n{bad}"));

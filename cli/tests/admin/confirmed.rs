@@ -149,6 +149,18 @@ fn over_http_a_condition_without_a_value_is_refused() {
 }
 
 #[test]
+fn the_python_library_of_0_6_0_may_leave_a_condition_out_with_null() {
+    let (_broker, api) = with_queue();
+    let body = json!({"offsets": null, "reason": null, "limit": null, "rate": null});
+    for (version, status) in [("0.6.0", 200), ("0.7.0", 400), ("0.60.0", 400)] {
+        let request = http::request("POST", api, &format!("{RUN}/dead/redrive"));
+        let request = request.header("user-agent", format!("millpond-python/{version}"));
+        let response = http::send_blocking(request.body(body.to_string())).unwrap();
+        assert_eq!(response.status, status, "{version}: {response}");
+    }
+}
+
+#[test]
 fn an_empty_variable_or_a_slip_in_a_command_selects_nothing() {
     let broker = with_backlog();
     broker.good("send orders f --header tenant=acme");

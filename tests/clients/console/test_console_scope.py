@@ -141,7 +141,7 @@ def test_a_dialog_spares_what_has_come_to_match_since_its_count(broker: Broker, 
     assert [letter["error"] for letter in api.ok("GET", f"{BILLING}/dead")] == ["unseen"]
 
     api.publish("a")
-    console.open("topics/orders").press("Purge")
+    console.open("topics/orders").press("Purge topic")
     expect(console.dialog).to_contain_text("Loses 1 unfinished message.")
     api.publish("b")
     console.dialog.get_by_role("button", name=re.compile("^Purge")).click()

@@ -6,6 +6,7 @@ import os
 import pty
 import subprocess
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -161,7 +162,8 @@ def test_jobs_follow_the_scopes_of_their_topic_and_are_audited(secured):
     ops, viewer = with_scope("ops", "admin:orders"), with_scope("viewer", "read:orders")
     other = with_scope("other", "admin:other")
     body = {"action": "dead_letter", "filter": ["odd=1"]}
-    assert ops.ok("POST", f"{BILLING}/messages/jobs?preview=true", body) == {"matched": 1, "skipped": 0, "next": None}
+    preview = ops.ok("POST", f"{BILLING}/messages/jobs?preview=true", body)
+    assert preview == {"matched": 1, "skipped": 0, "next": None, "counted": ANY}
     job = ended(viewer, ops.ok("POST", f"{BILLING}/messages/jobs", body))
     assert viewer.ok("GET", f"{BILLING}/dead/0")["error"] == "dead-lettered by ops"
     viewer.refused(403, "POST", f"/v1/jobs/{job['job']}/cancel")

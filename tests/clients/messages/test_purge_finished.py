@@ -1,5 +1,7 @@
 """Removes finished messages over HTTP. `test_sdk_manage.py` has the libraries' selections."""
 
+from unittest.mock import ANY
+
 import millpond
 
 from harness import Broker, audit_entries
@@ -21,7 +23,8 @@ def test_a_purge_applies_its_whole_selection_is_audited_and_survives_a_kill(secu
     api.refused(400, "POST", PURGE, {**acked, "task": "a"})
     assert [api.ok("POST", PURGE, {**acked, "tasks": tasks})["purged"] for tasks in ([], ["a"])] == [0, 0]
 
-    assert operator.ok("POST", f"{PURGE}?preview=true", acked) == {"done": False, "purged": 4, "next": None}
+    preview = operator.ok("POST", f"{PURGE}?preview=true", acked)
+    assert preview == {"done": False, "purged": 4, "next": None, "finished_before": ANY}
     step = {**acked, "from": 1, "limit": 2}
     assert operator.ok("POST", PURGE, step) == {"done": True, "purged": 2, "next": 3}
     [entry] = audit_entries(secured, "actions.jsonl", "ops", 1)

@@ -6,6 +6,7 @@ import tarfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import millpond
 import pytest
@@ -60,8 +61,9 @@ def test_each_count_equals_its_list_and_no_other_task_is_examined(secured: Broke
     assert (len(found["messages"]), found["examined"]) == (6, 6)
 
     count = {"outcomes": ["acked"], "tasks": ["report", "export"]}
-    assert reader.ok("POST", f"{RUN}/finished/count", count) == {"count": 3, "next": None}
-    assert reader.ok("POST", f"{RUN}/finished/count", count | {"limit": 1}) == {"count": 1, "next": OTHERS + 1}
+    assert reader.ok("POST", f"{RUN}/finished/count", count) == {"count": 3, "next": None, "finished_before": ANY}
+    first = reader.ok("POST", f"{RUN}/finished/count", count | {"limit": 1})
+    assert first == {"count": 1, "next": OTHERS + 1, "finished_before": ANY}
     assert reader.ok("POST", f"{RUN}/finished/count", count | {"finished_before": "2020-01-01T00:00:00Z"})["count"] == 0
     reader.refused(400, "POST", f"{RUN}/finished/count", {"outcomes": ["purged"]})
     for dead, state in (("true", "dead"), ("false", "ready")):

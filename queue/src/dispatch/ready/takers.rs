@@ -11,7 +11,7 @@ use crate::level::Level;
 use crate::policy::due_by;
 use crate::record::{LeaseKind, LeaseRange, Record, TakeRecord};
 use crate::state::subscription::takers::Taker;
-use crate::state::subscription::tasks::TaskId;
+use crate::state::subscription::tasks::{TaskId, instance_of};
 use crate::state::volatile::expected::Incoming;
 
 impl Dispatcher<'_> {
@@ -37,8 +37,10 @@ impl Dispatcher<'_> {
         else {
             return 0;
         };
+        let open = self.worker_takes.open.get(&taker.id);
+        let choice = open.and_then(|take| take.choices.get(&self.sub.id));
+        let instance = choice.and_then(|it| it.worker.as_deref()).map(instance_of);
         let dispatch = &mut self.sub.dispatch;
-        let instance = dispatch.takers.instance(taker.id);
         dispatch.takers.remove(taker.id);
         for range in &ranges {
             let holder = taker.kind.holder();

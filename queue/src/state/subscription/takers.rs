@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use millpond_protocol::{SubscriptionId, Timestamp};
 
-use super::tasks::{TaskChoice, Workers, instance_of};
+use super::tasks::{TaskChoice, Workers};
 use crate::limits::{TAKER_ACTIVE_MS, TAKER_NAMES_MAX};
 use crate::record::LeaseKind;
 
@@ -194,11 +194,6 @@ impl Takers {
         let members = groups.iter().filter_map(|it| self.member_from(*it, id));
         let head = self.heads.range(id..).next().copied();
         Some(self.by_id.get(&members.chain(head).min()?)?.taker)
-    }
-
-    /// Returns the instance of the worker that has sent a take, if it has named its registration.
-    pub fn instance(&self, id: u64) -> Option<u32> {
-        self.by_id.get(&id)?.worker.as_deref().map(instance_of)
     }
 
     pub fn group_of(&self, id: u64) -> Option<TakerGroup> {

@@ -1,4 +1,4 @@
-//! The list of the workers that went silent.
+//! The lists of the live workers, and of those that went silent.
 
 use millpond_protocol::call::ListWorkers;
 
@@ -29,4 +29,22 @@ fn the_latest_hundred_are_listed_for_an_hour_and_the_others_are_forgotten() {
     assert_eq!(workers.all.len(), 101);
     shop.rig.wait(101_000);
     assert_eq!(shop.lost_workers(), ["new"]);
+}
+
+#[test]
+fn workers_of_one_name_each_have_only_their_own_jobs() {
+    let mut shop = Shop::new(rules());
+    shop.send("mail mail mail");
+    for (id, count) in [("a", 1), ("b", 2)] {
+        let name = crate::limits::TAKER_NAME.to_owned();
+        let registration = Registration { id: id.to_owned(), name, ..Registration::default() };
+        let policies = [("mail".to_owned(), attempts(16))].into();
+        let statement = Statement { default_attempts: Some(16), policies };
+        shop.rig.queue.register_worker(shop.sub, registration, statement, shop.rig.now).unwrap();
+        shop.heartbeat(id);
+        assert_eq!(shop.take(count).len(), count as usize);
+    }
+    let call = ListWorkers::default();
+    let (_, workers) = shop.rig.queue.task_workers(shop.sub, &call, 0, shop.rig.now).unwrap();
+    assert_eq!(Vec::from_iter(workers.map(|worker| worker.running)), [1, 2]);
 }

@@ -71,7 +71,14 @@ export async function messagePage(visit, topic, name, offset) {
   const { id, parts } = story;
   const list = isOpen ? "messages" : "finished";
   const job = await jobHeading(visit, sub, { task: story.task ?? (message ? taskOf(message) : null), id, list });
-  const target = { sub, offsets: [offset], conditions: {}, parts, jobId: job && id, hasDied: !isOpen && mayHaveDied(story) };
+  const target = {
+    sub,
+    offsets: [offset],
+    conditions: {},
+    parts,
+    jobId: job && id,
+    hasDied: !isOpen && mayHaveDied(story),
+  };
   const followUp = isAdmin && id !== null && { sub, offset, id };
   const buttons = [
     message &&

@@ -88,7 +88,7 @@ impl<'a> Records<'a> {
 
 /// Refuses the fields that are left in `object`, unless they are null or come from an export.
 fn refuse_unknown(object: &Object) -> Result<(), InputError> {
-    let is_listed = object.contains_key("offset");
+    let is_listed = object.contains_key("offset") || object.contains_key("published_at");
     let is_exported =
         |name: &str| EXPORT_FIELDS.contains(&name) || (is_listed && LISTING_FIELDS.contains(&name));
     let unknown = object.iter().filter(|(name, value)| !value.is_null() && !is_exported(name));
@@ -281,8 +281,8 @@ fn wrong_type(field: &str, expected: &'static str) -> InputError {
 const UNKNOWN_NAMED_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 100;
 
-/// Further fields of the listings that show messages. They are ignored only in an object with an `offset`. In any other,
-/// their author may expect them to have an effect.
+/// Further fields of the listings that show messages. They are ignored only in an object with `offset` or
+/// `published_at`. In any other, their author may expect them to have an effect.
 #[rustfmt::skip]
 const LISTING_FIELDS: &[&str] = &[
     "code", "damaged", "dead_letter", "dead_reason", "due", "duration_ms", "earlier", "failures", "finished_as",

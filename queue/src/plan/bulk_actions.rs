@@ -281,10 +281,11 @@ impl Queue {
         (!self.subscriptions.contains_key(&letter.subscription_id)).then_some(letter.source)
     }
 
-    /// Returns the filters of a topic's subscriptions, if it has subscriptions and each has one.
+    /// Returns the filters of a topic's subscriptions, if it keeps no message that passes none of them.
     fn filters_of_all(&self, topic: TopicId) -> Option<Arc<[Filter]>> {
-        let subs = self.subscriptions_of(self.topics.get(&topic)?);
+        let topic = self.topics.get(&topic)?;
+        let subs = self.subscriptions_of(topic);
         let filters: Option<Arc<[_]>> = subs.map(|sub| sub.rules.filter.clone()).collect();
-        filters.filter(|filters| !filters.is_empty())
+        filters.filter(|filters| !filters.is_empty() || topic.drops_all())
     }
 }

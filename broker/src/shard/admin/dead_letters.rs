@@ -67,6 +67,7 @@ pub(super) fn check_destination(queue: &Queue, bulk_action: &BulkEdit) -> Result
         );
         return Err(WireError::new(ErrorCode::UnknownTopic, text));
     }
+    queue.topic_id(topic).map_or(Ok(()), |id| queue.check_keeps_returns(id))?;
     if bulk_action.edit.action == EditAction::Redrive && are_orphans(RedriveTarget::Subscription) {
         let text = format!(
             "the subscription {subscription:?} that these dead letters came from was deleted; redrive them to the topic instead (`--to-topic`)"

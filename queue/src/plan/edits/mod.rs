@@ -201,6 +201,7 @@ impl Queue {
     ) -> Result<TopicId, WireError> {
         let (topic, id) = self.resend_destination(dead, offset, target)?;
         self.check_evicts_nothing(topic, copy.len() as u64)?;
+        self.check_keeps_returns(topic)?;
         let subs = self.topics.get(&topic).into_iter();
         let recipients = subs
             .flat_map(|topic| self.subscriptions_of(topic))
@@ -213,6 +214,22 @@ impl Queue {
             true => Err(filtered_copy()),
             false => Ok(topic),
         }
+    }
+
+    /// Checks that dead letters may return to a topic.
+    ///
+    /// # Errors
+    /// Fails if it would drop them at once.
+    pub fn check_keeps_returns(&self, topic: TopicId) -> Result<(), WireError> {
+        let Some(topic) = self.topics.get(&topic).filter(|topic| topic.drops_all()) else {
+            return Ok(());
+        };
+        let text = format!(
+            "the topic {:?} drops its messages while it has no subscription, so the dead letters were kept; \
+             create a subscription first",
+            topic.name
+        );
+        Err(WireError::new(ErrorCode::UnknownSubscription, text))
     }
 
     /// Returns the record that must precede the edited copy of a dead letter, if it needs one.

@@ -12,12 +12,14 @@
 //!
 //! A copy of a job, such as a resent dead letter, counts as having been sent when its original was.
 //! It merges only by rule 4. A replayed job is not replaced before it has run again, even if it is
-//! still delayed. A job that is sent again after a purge replaces none that is newer.
+//! still delayed. A job that is sent again after a purge replaces none that is newer, and the
+//! success of a newer one replaces it.
 //!
 //! Dispatch does not know these rules, and may propose a lease that they refuse. Deliveries are
 //! therefore sent only after their lease records have been applied. Each operation reads a bounded
 //! number of siblings. Beyond that bound, jobs merge later or not at all, but rule 1 always holds.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use millpond_protocol::{SubscriptionId, TopicId};
@@ -332,7 +334,15 @@ impl Queue {
         // A job at a higher offset can be older than this one only if it is a copy.
         let before = sub.siblings.of_key(job.key, 0).take_while(|at| *at < new);
         let candidates = before.chain(sub.siblings.copies_of_key(job.key, new + 1));
-        for old in Vec::from_iter(candidates.take(SUPERSEDED_MAX).filter(is_superseded)) {
+        let mut older = BTreeSet::from_iter(candidates.take(SUPERSEDED_MAX).filter(is_superseded));
+        // Or if it has been sent again after a purge. Its run would undo this one's.
+        if rank.sent_as == new {
+            let after = sub.siblings.of_key(job.key, new + 1).take(COMPARED_MAX);
+            let is_stale =
+                |at: &u64| topic.is_outdated_by(*at, new) && sub.leases.get(*at).is_none();
+            older.extend(after.filter(is_stale));
+        }
+        for old in older {
             self.replace_sibling(id, old, new);
         }
     }

@@ -93,3 +93,14 @@ fn a_job_that_returns_after_a_purge_yields_to_newer_ones() {
     rig.wait(10_000);
     assert_eq!(rig.work_off(sub), [2]);
 }
+
+#[test]
+fn a_job_that_returns_after_a_purge_does_not_run_after_a_newer_one() {
+    let (mut rig, topic, sub) = with_subscription();
+    assert_eq!(rig.send_coalescing(topic, price(300)), (0, true));
+    let running = rig.take_granted(sub, 1);
+    assert_eq!(rig.send_coalescing(topic, price(100).returned_from(7)), (1, true));
+    rig.act(sub, running[0], Action::Ack).unwrap();
+    assert_eq!(rig.work_off(sub), NONE);
+    assert_eq!(rig.queue.replacement_in(topic, None, Offset(1)), Some(Offset(0)));
+}

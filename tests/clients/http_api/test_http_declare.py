@@ -381,6 +381,16 @@ def test_a_schedule_is_paused_while_the_workers_of_its_task_lack_it(api):
         assert not api.ok("GET", NIGHTLY)["paused"]
 
 
+def test_a_schedule_that_has_moved_to_a_script_is_not_paused_again(api):
+    old, new = task_worker(api, "report", has_schedule=True), task_worker(api, "report", has_schedule=False)
+    run(60, new)
+    script = Program(api, None)
+    script.body["schedules"] = old.body["schedules"]
+    assert script.start() == {"paused": "changed"}
+    assert run(120, new) == {None: "leftover"}
+    assert not api.ok("GET", NIGHTLY)["paused"]
+
+
 def test_an_operator_has_the_last_word_on_a_leftover_schedule(api):
     old, new = task_worker(api, "report", has_schedule=True), task_worker(api, "report", has_schedule=False)
     run(60, new)

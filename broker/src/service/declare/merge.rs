@@ -187,14 +187,17 @@ pub fn merge(
         merge.changes.clear();
     }
     merge.hold_dependent_changes();
-    note_own_task(&mut merge.declared, name, wish, declarer, now);
+    note_own_task(&mut merge, name, wish, declarer, now);
     merge
 }
 
 /// Keeps the entry [`OWN_TASK`]. A worker that serves only other queues declares the schedule too, and leaves it alone.
-fn note_own_task(declared: &mut Declared, name: &Name, wish: &Wish, by: &Declarer, now: Timestamp) {
+/// Whoever resumes the schedule decides anew, because the schedule may have moved to a program that seldom runs.
+fn note_own_task(merge: &mut Merge, name: &Name, wish: &Wish, by: &Declarer, now: Timestamp) {
     let task = wish.scheduled_task();
-    if declared.settings.get(OWN_TASK).and_then(|it| it.stated.as_deref()) == task {
+    let is_resumed = merge.changes.get(PAUSED).is_some_and(|value| value == RUNNING);
+    let declared = &mut merge.declared;
+    if !is_resumed && declared.settings.get(OWN_TASK).and_then(|it| it.stated.as_deref()) == task {
         return;
     }
     declared.settings.remove(OWN_TASK);

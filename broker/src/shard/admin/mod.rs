@@ -211,8 +211,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         position: Option<u64>,
     ) -> Planned<'a, AnyReply> {
         let plan = self.plan(mutation, operator)?;
-        let present = self.queue.arrival_position(&plan.record);
-        if position.zip(present).is_some_and(|(counted, present)| counted != present) {
+        if position.is_some_and(|counted| self.queue.has_arrivals_since(&plan.record, counted)) {
             let text = "messages have arrived since the count, so nothing was changed; count again";
             return Err(WireError::new(ErrorCode::NotEmpty, text));
         }

@@ -293,3 +293,17 @@ fn a_batch_that_would_not_fit_the_empty_topic_is_refused_for_good_unless_its_pro
         rig.publish(topic, 3);
     }
 }
+
+#[test]
+fn a_publish_counts_as_arrived_from_its_admission() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let purge = Record::TopicPurge { topic };
+    let counted = rig.queue.arrival_position(&purge).unwrap();
+    assert!(!rig.queue.has_arrivals_since(&purge, counted));
+    let bytes = batch(&[Message::new("x")], 1..);
+    let append = rig.queue.admit_append(PublishRecord::without_producer(topic, 1, &bytes)).unwrap();
+    assert!(rig.queue.has_arrivals_since(&purge, counted));
+    rig.apply(&append);
+    assert!(rig.queue.has_arrivals_since(&purge, counted));
+}

@@ -34,6 +34,18 @@ impl Queue {
     /// for a record that spares such messages, or whose purpose includes future ones.
     #[must_use]
     pub fn arrival_position(&self, record: &Record<'_>) -> Option<u64> {
+        self.topic_and_arrivals(record).map(|(_, position)| position)
+    }
+
+    /// Returns whether `record` would discard a message that has arrived since [`Self::arrival_position`] gave `counted`. A
+    /// publish that is only admitted counts too, because it is applied first.
+    #[must_use]
+    pub fn has_arrivals_since(&self, record: &Record<'_>, counted: u64) -> bool {
+        self.topic_and_arrivals(record)
+            .is_some_and(|(topic, position)| position != counted || topic.admitted.messages > 0)
+    }
+
+    fn topic_and_arrivals(&self, record: &Record<'_>) -> Option<(&Topic, u64)> {
         let entered = |sub: &Subscription, topic: &Topic| {
             sub.ledger.as_ref().map_or(topic.next, |ledger| ledger.entered(topic.next))
         };
@@ -41,12 +53,13 @@ impl Queue {
             Record::TopicPurge { topic } | Record::TopicDelete { topic } => {
                 let topic = self.topics.get(topic)?;
                 let counts = self.subscriptions_of(topic).map(|sub| entered(sub, topic));
-                Some(counts.fold(topic.next, u64::wrapping_add))
+                Some((topic, counts.fold(topic.next, u64::wrapping_add)))
             }
             Record::SubscriptionDelete { subscription }
             | Record::SubscriptionSeek { subscription, to: StartPosition::Latest } => {
                 let sub = self.subscriptions.get(subscription)?;
-                Some(entered(sub, self.topics.get(&sub.topic)?))
+                let topic = self.topics.get(&sub.topic)?;
+                Some((topic, entered(sub, topic)))
             }
             _ => None,
         }

@@ -4,7 +4,7 @@
 use bytes::{Buf, Bytes};
 use millpond_protocol::call::{JOB_ID_HEADER, JOB_LAST_ATTEMPT_HEADER};
 use millpond_protocol::hot::{DeliverMeta, Delivered};
-use millpond_protocol::message::Headers;
+use millpond_protocol::message::{Headers, SEND_ID_HEADER};
 use millpond_protocol::{MessageView, Offset, Timestamp, TraceContext};
 use serde::Deserialize;
 
@@ -89,6 +89,8 @@ impl Received {
         Headers::new(&self.extra)
             .chain(Headers::new(own.unwrap_or_default()))
             .filter_map(Result::ok)
+            // A copy with this header could count as a repeat of its original.
+            .filter(|(name, _)| *name != SEND_ID_HEADER)
     }
 
     /// Returns the value of the first header with this name.
@@ -169,6 +171,7 @@ mod tests {
         let mut message = Message::new("payload");
         message.key = Bytes::from_static(b"key");
         message.headers.push(("a".into(), Bytes::from_static(b"b")));
+        message.headers.push((SEND_ID_HEADER.into(), Bytes::from_static(b"row:1:2")));
         let received = Received::new(delivered(&message));
         assert_eq!(received.key(), b"key");
         assert_eq!(&received.payload()[..], b"payload");

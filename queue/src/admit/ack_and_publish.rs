@@ -7,7 +7,7 @@ use millpond_protocol::{
 };
 
 use super::Batching;
-use super::keys::Resends;
+use super::keys::ResendProof;
 use crate::queue::Queue;
 use crate::record::{AckAndPublishRecord, AckOutput, PublishingAck, Record, publishes_of, views};
 use crate::state::subscription::Subscription;
@@ -54,7 +54,7 @@ impl Queue {
             [acked, original].contains(&Some((sub.topic, Offset(offset))))
                 || finishing.contains(&(sub.id, Offset(offset)))
         };
-        let resends = ack.map_or(Resends::BySendId, |_| Resends::ByLease);
+        let resends = ack.map_or(ResendProof::SendId, |_| ResendProof::Lease);
         let mut outputs = Vec::with_capacity(topics.len());
         let mut rest = messages;
         for &(id, count) in topics {

@@ -17,12 +17,12 @@ use crate::state::topic::claims::Claim;
 
 /// How the messages of a request are recognized if that is sent again.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Resends {
+pub(super) enum ResendProof {
     /// By the lease of their ack. A send ID is ignored, because it was copied from another message.
-    ByLease,
+    Lease,
     /// By their sequences. A relay that restarts has a new producer, so a send ID counts if it names an outbox row.
-    BySequence,
-    BySendId,
+    Sequence,
+    SendId,
 }
 
 impl Queue {
@@ -53,8 +53,8 @@ impl Queue {
             let unseen = (0..).zip(views(publish.messages));
             let unseen = unseen.filter(move |(_, message)| message.sequence() > last);
             let resends = match publish.has_producer() {
-                true => Resends::BySequence,
-                false => Resends::BySendId,
+                true => ResendProof::Sequence,
+                false => ResendProof::SendId,
             };
             check = self.find_claims(topic, unseen.clone(), resends, now, |claim, _| {
                 self.holds(topic, claim, now, |_, _| false)
@@ -140,7 +140,7 @@ impl Queue {
         &self,
         topic: &Topic,
         messages: impl Iterator<Item = (u32, MessageView<'a>)>,
-        resends: Resends,
+        resends: ResendProof,
         now: Timestamp,
         holds: impl Fn(Claim, &MessageView<'a>) -> bool,
     ) -> Result<KeyCheck, WireError> {
@@ -157,9 +157,9 @@ impl Queue {
             let claim = message.idempotency_key().and_then(|key| topic.claim_on(key.bytes));
             let claim = claim.filter(|claim| holds(*claim, &message));
             let sent = match resends {
-                Resends::ByLease => None,
-                Resends::BySequence => topic.claims.stored_by_row(&message),
-                Resends::BySendId => topic.stored_by_send(&message, now),
+                ResendProof::Lease => None,
+                ResendProof::Sequence => topic.claims.stored_by_row(&message),
+                ResendProof::SendId => topic.stored_by_send(&message, now),
             };
             let claimant = sent.or(claim.map(|claim| claim.offset)).or(waiting);
             if claimant.is_none() {

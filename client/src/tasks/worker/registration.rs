@@ -273,7 +273,8 @@ impl Registration {
             warnings.extend(texts.map(|text| format!("queue {queue}: {text}")));
             refusal = refusal.or(standing.error);
         }
-        for warning in warnings.difference(&series.logged).cloned() {
+        for warning in warnings.difference(&series.logged) {
+            let warning = warning.clone();
             log::defer(move || tracing::warn!("{warning}"));
         }
         series.logged = warnings;

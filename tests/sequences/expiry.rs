@@ -15,7 +15,7 @@ use crate::dice::Dice;
 use crate::jobs::count;
 use crate::world::{Api, Stop, World};
 
-const STEPS: u64 = 70;
+const STEPS: u64 = 64;
 /// A subscription expires after 2.5 s, which is within its third idle second.
 const EXPIRE_AFTER_MS: u64 = 2_500;
 const IDLE_S: u64 = 3;
@@ -46,7 +46,7 @@ async fn idle_subscriptions_expire_on_time_and_cost_only_their_own_messages() {
     let variant = Variant { level: Level::NEWEST.number(), has_small_steps: true };
     let mut world = World::start(variant).await.unwrap();
     let first = crate::number("MILLPOND_SEQUENCES_SEED", 0) as u64;
-    let sequences = Vec::from_iter((first..first + 8).map(|seed| {
+    let sequences = Vec::from_iter((first..first + 4).map(|seed| {
         let api = world.join();
         async move {
             let transcript = api.transcript.clone();

@@ -322,7 +322,7 @@ def test_a_deleted_subscription_stops_only_its_handler_until_it_is_back(library,
 
 def test_a_worker_keeps_its_subscription_alive_and_does_not_create_it_again_once_it_has_expired(library, broker):
     api = Api(broker)
-    worker = library.work(broker, kinds=1, settings={"expire_after_ms": 2_000})
+    worker = library.work(broker, kinds=1, settings={"expire_after_ms": 2_000, "lease_ms": 1_000})
     wait_until(lambda: api.send("GET", BILLING).ok)
     api.ok("PUT", f"{ORDERS}/subscriptions/idle", {"expire_after": "3s"})
     wait_until(lambda: api.send("GET", f"{ORDERS}/subscriptions/idle").status_code == 404)
@@ -330,6 +330,8 @@ def test_a_worker_keeps_its_subscription_alive_and_does_not_create_it_again_once
     # The broker cannot tell this from a broken network.
     os.killpg(worker.process.pid, signal.SIGSTOP)
     try:
+        # This ends its waiting take.
+        publish(api, {"id": "unread"})
         wait_until(lambda: api.send("GET", BILLING).status_code == 404, 60)
     finally:
         os.killpg(worker.process.pid, signal.SIGCONT)

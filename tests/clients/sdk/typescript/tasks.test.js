@@ -13,7 +13,11 @@ const RUN = "/v1/topics/tasks/subscriptions/run";
 const Id = z.strictObject({ id: z.int() });
 
 function recorded() {
-  const app = new Millpond({ api: "http://127.0.0.1:1", startWorkers: false, logger: { warn() {} } });
+  const app = new Millpond({
+    api: "http://127.0.0.1:1",
+    startWorkers: false,
+    logger: { warn() {} },
+  });
   return { app, recorder: record(app) };
 }
 
@@ -27,7 +31,10 @@ test("mistakes with tasks are refused", async () => {
     [/could not decode/, () => add.send({ id: "1" })],
     [/must be an object/, () => app.task("any").send([1])],
     [/1 to 196 bytes/, () => add.send({ id: 1 }, { idempotencyKey: "" })],
-    [/1 to 196 bytes/, () => add.send({ id: 1 }, { idempotencyKey: "k".repeat(197) })],
+    [
+      /1 to 196 bytes/,
+      () => add.send({ id: 1 }, { idempotencyKey: "k".repeat(197) }),
+    ],
     [/plain object/, () => add.send({ id: 1 }, { headers: new Map() })],
     [/pg client/, () => add.send({ id: 1 }, { outbox: undefined })],
     [/already has a handler/, () => app.task("add").work(() => {})],
@@ -42,7 +49,8 @@ test("mistakes with tasks are refused", async () => {
     [/before the first work/, () => app.queue("tasks", { concurrency: 2 })],
     [/needs a broker/, () => app.request("GET", "/v1/topics")],
   ];
-  for (const [message, mistake] of mistakes) await assert.rejects(async () => mistake(), message);
+  for (const [message, mistake] of mistakes)
+    await assert.rejects(async () => mistake(), message);
   assert.deepEqual(recorder.sent, []);
 });
 
@@ -50,37 +58,66 @@ test("refused data names its task", async () => {
   const { app, recorder } = recorded();
   const plain = app.task("plain");
   const checked = app.task("checked", { schema: Id });
-  const slow = app.task("slow", { schema: () => Promise.reject(new Error("no such order")) });
+  const slow = app.task("slow", {
+    schema: () => Promise.reject(new Error("no such order")),
+  });
   /** @type {[RegExp, () => unknown][]} */
   const mistakes = [
-    [/^TypeError: the task plain cannot be sent: .*bigint/, () => plain.send({ id: 1n })],
-    [/the first with: the task plain cannot be sent: .*Map/, () => plain.sendMany([{ ids: new Map() }])],
-    [/^TypeError: the task plain cannot be sent: .*object/, () => plain.schedule("daily", { every: "1d", data: [] })],
-    [/^TypeError: the task checked cannot be sent: .*decode/, () => checked.send({ id: NaN })],
-    [/^TypeError: the task slow cannot be sent: .*no such order/, () => slow.send(/** @type {never} */ ({}))],
+    [
+      /^TypeError: the task plain cannot be sent: .*bigint/,
+      () => plain.send({ id: 1n }),
+    ],
+    [
+      /the first with: the task plain cannot be sent: .*Map/,
+      () => plain.sendMany([{ ids: new Map() }]),
+    ],
+    [
+      /^TypeError: the task plain cannot be sent: .*object/,
+      () => plain.schedule("daily", { every: "1d", data: [] }),
+    ],
+    [
+      /^TypeError: the task checked cannot be sent: .*decode/,
+      () => checked.send({ id: NaN }),
+    ],
+    [
+      /^TypeError: the task slow cannot be sent: .*no such order/,
+      () => slow.send(/** @type {never} */ ({})),
+    ],
   ];
-  for (const [message, mistake] of mistakes) await assert.rejects(async () => mistake(), message);
+  for (const [message, mistake] of mistakes)
+    await assert.rejects(async () => mistake(), message);
   assert.deepEqual(recorder.sent, []);
 });
 
 test("an unknown task outwaits the usual limits, and wrong data dies after an hour", async (t) => {
   const { broker, app: old } = await setUp(t);
   const [app, calls] = [broker.app(), /** @type {unknown[]} */ ([])];
-  old.task("greet", { schema: z.strictObject({}) }).work(() => calls.push("old"));
-  const [greet, invoice] = [app.task("greet", { schema: Id }), app.task("invoice")];
-  for (const task of [greet, invoice]) task.work((job) => calls.push([job.task, job.attempt]));
+  old
+    .task("greet", { schema: z.strictObject({}) })
+    .work(() => calls.push("old"));
+  const [greet, invoice] = [
+    app.task("greet", { schema: Id }),
+    app.task("invoice"),
+  ];
+  for (const task of [greet, invoice])
+    task.work((job) => calls.push([job.task, job.attempt]));
   await new Edge({ api: broker.api }).task("invoice").send({});
   await greet.send({ id: 1 });
 
   // The waits are 1, 2, 4, 8, 16 and 30 s.
-  const outcomes = (await broker.drain(old, { advance: "62s" })).map((run) => run.outcome);
+  const outcomes = (await broker.drain(old, { advance: "62s" })).map(
+    (run) => run.outcome,
+  );
   assert.deepEqual(outcomes, Array(14).fill("release"));
   // Releases for another reason, as of a job that polls, use up none of the hour.
   await broker.advance("30s");
   for (let count = 0; count < 125; count++) {
     /** @type {{ messages: { receipt: string }[] }} */
     const { messages } = await old.request("POST", `${RUN}/take`, { count: 2 });
-    const releases = messages.map(({ receipt }) => ({ receipt, outcome: "release" }));
+    const releases = messages.map(({ receipt }) => ({
+      receipt,
+      outcome: "release",
+    }));
     await old.request("POST", `${RUN}/settle`, releases);
   }
   await broker.drain(old, { advance: "59m" });
@@ -100,13 +137,28 @@ test("an unknown task outwaits the usual limits, and wrong data dies after an ho
 
 test("a job with a field that its schema strips waits for a deployment, and its send is refused", async (t) => {
   const { broker, app } = await setUp(t);
-  const schema = z.object({ at: z.coerce.date(), lines: z.array(z.object({ id: z.int() })) });
+  const schema = z.object({
+    at: z.coerce.date(),
+    lines: z.array(z.object({ id: z.int() })),
+  });
   const known = { at: "2030-01-02", lines: [{ id: 1, unset: null }] };
   assert.equal(await unknownField(t, schema, known), undefined);
-  assert.equal(await unknownField(t, schema, { ...known, lines: [{ id: 1, gift: false }] }), "data.lines.*.gift");
+  assert.equal(
+    await unknownField(t, schema, {
+      ...known,
+      lines: [{ id: 1, gift: false }],
+    }),
+    "data.lines.*.gift",
+  );
 
-  const [ship, data] = [app.task("ship", { schema }), { ...known, dryRun: "secret" }];
-  await assert.rejects(ship.send(Object(data)), /cannot be sent: the schema has no field for data.dryRun; leave/);
+  const [ship, data] = [
+    app.task("ship", { schema }),
+    { ...known, dryRun: "secret" },
+  ];
+  await assert.rejects(
+    ship.send(Object(data)),
+    /cannot be sent: the schema has no field for data.dryRun; leave/,
+  );
   ship.work(() => "for real");
   const newer = broker.app();
   const job = await newer.task("ship").send(data);
@@ -114,7 +166,9 @@ test("a job with a field that its schema strips waits for a deployment, and its 
     (await broker.drain(app)).map((run) => run.outcome),
     ["release"],
   );
-  newer.task("ship", { schema: schema.extend({ dryRun: z.string() }) }).work(({ data }) => data.dryRun);
+  newer
+    .task("ship", { schema: schema.extend({ dryRun: z.string() }) })
+    .work(({ data }) => data.dryRun);
   await broker.drain(newer, { advance: "5s" });
   assert.equal(await job.result(0), "secret");
 });
@@ -128,13 +182,35 @@ test("a consumer of a topic may read only some fields", async (t) => {
 
 test("the job of a schedule also waits for a field", async (t) => {
   const { broker, app } = await setUp(t);
-  app.task("ship", { schema: z.object({ id: z.int() }) }).work(({ data }) => data.id);
-  const newer = broker.app().task("ship", { schema: z.object({ id: z.int(), dryRun: z.boolean() }) });
-  assert.deepEqual((await newer.setSchedule("new", { every: "1m", data: { id: 1, dryRun: true } })).headers, {});
-  const job = { payload: '{"id": 2, "gift": true}', headers: { "millpond-task": "ship" } };
-  await app.request("PUT", "/v1/schedules/by-hand", { topic: "tasks", every: "1m", ...job });
+  app
+    .task("ship", { schema: z.object({ id: z.int() }) })
+    .work(({ data }) => data.id);
+  const newer = broker
+    .app()
+    .task("ship", { schema: z.object({ id: z.int(), dryRun: z.boolean() }) });
+  assert.deepEqual(
+    (
+      await newer.setSchedule("new", {
+        every: "1m",
+        data: { id: 1, dryRun: true },
+      })
+    ).headers,
+    {},
+  );
+  const job = {
+    payload: '{"id": 2, "gift": true}',
+    headers: { "millpond-task": "ship" },
+  };
+  await app.request("PUT", "/v1/schedules/by-hand", {
+    topic: "tasks",
+    every: "1m",
+    ...job,
+  });
   const runs = await broker.drain(app, { advance: 60_500 });
-  assert.deepEqual(runs.map(({ outcome }) => outcome), ["release", "release"]);
+  assert.deepEqual(
+    runs.map(({ outcome }) => outcome),
+    ["release", "release"],
+  );
 });
 
 /**
@@ -158,36 +234,65 @@ test("a field is unknown if only another member of a union has it", async (t) =>
     z.object({ kind: z.literal("charge") }),
     z.object({ kind: z.literal("refund"), dryRun: z.boolean() }),
   ]);
-  assert.equal(await unknownField(t, schema, { kind: "charge", dryRun: true }), "data.dryRun");
+  assert.equal(
+    await unknownField(t, schema, { kind: "charge", dryRun: true }),
+    "data.dryRun",
+  );
 });
 
 test("a field that a transform renames or that a schema allows is not unknown, but one beside it is", async (t) => {
   const schema = z.object({
-    user: z.strictObject({ first_name: z.string() }).transform((user) => ({ firstName: user.first_name })),
+    user: z
+      .strictObject({ first_name: z.string() })
+      .transform((user) => ({ firstName: user.first_name })),
     old: z.preprocess((old) => ({ id: Object(old).key }), Id),
-    cut: z.preprocess((old) => ({ line: { id: Object(old).line.id } }), z.object({ line: Id })),
+    cut: z.preprocess(
+      (old) => ({ line: { id: Object(old).line.id } }),
+      z.object({ line: Id }),
+    ),
     loose: z.looseObject({}).transform(() => ({})),
     renamed: z.object({ a: z.int() }).transform(({ a }) => ({ b: a })),
     count: z.int().default(1),
   });
-  const others = { cut: { line: { id: 1, gift: true }, more: 1 }, loose: { a: 1 }, renamed: { a: 1 } };
+  const others = {
+    cut: { line: { id: 1, gift: true }, more: 1 },
+    loose: { a: 1 },
+    renamed: { a: 1 },
+  };
   const data = { user: { first_name: "a" }, old: { key: 1 }, ...others };
   assert.equal(await unknownField(t, schema, data), undefined);
-  assert.equal(await unknownField(t, schema, { ...data, gift: true }), "data.gift");
-  assert.equal(await unknownField(t, schema, { ...data, renamed: { a: 1, gift: true } }), "data.renamed.gift");
+  assert.equal(
+    await unknownField(t, schema, { ...data, gift: true }),
+    "data.gift",
+  );
+  assert.equal(
+    await unknownField(t, schema, { ...data, renamed: { a: 1, gift: true } }),
+    "data.renamed.gift",
+  );
 });
 
 test("the keys of a record schema are not taken for fields", async (t) => {
   const schema = z.object({
-    lines: z.lazy(() => z.record(z.string(), z.object({ item: z.object({ id: z.int() }) }))).optional(),
+    lines: z
+      .lazy(() =>
+        z.record(z.string(), z.object({ item: z.object({ id: z.int() }) })),
+      )
+      .optional(),
     counts: z
       .record(z.string(), z.int())
-      .transform((counts) => Object.fromEntries(Object.entries(counts).filter(([, count]) => count > 0))),
+      .transform((counts) =>
+        Object.fromEntries(
+          Object.entries(counts).filter(([, count]) => count > 0),
+        ),
+      ),
   });
   const line = { item: { id: 1, gift: true } };
   const data = { lines: { ada: line, bob: line }, counts: { ada: 0, bob: 1 } };
   assert.equal(await unknownField(t, schema, data), "data.lines.*.item.gift");
-  assert.equal(await unknownField(t, schema, { counts: data.counts }), undefined);
+  assert.equal(
+    await unknownField(t, schema, { counts: data.counts }),
+    undefined,
+  );
 });
 
 test("a task from any sender gets the worker's attempts", async (t) => {
@@ -204,32 +309,50 @@ test("a task from any sender gets the worker's attempts", async (t) => {
   // These failures stand for the ones that the broker charges after a worker's death.
   await fail.send({});
   for (let count = 0; count < 3; count++) {
-    const { messages } = /** @type {any} */ (await app.request("POST", `${RUN}/take`, {}));
-    await app.request("POST", `${RUN}/settle`, [{ receipt: messages[0].receipt, outcome: "nack", delay_ms: 0 }]);
+    const { messages } = /** @type {any} */ (
+      await app.request("POST", `${RUN}/take`, {})
+    );
+    await app.request("POST", `${RUN}/settle`, [
+      { receipt: messages[0].receipt, outcome: "nack", delay_ms: 0 },
+    ]);
   }
   assert.deepEqual(
-    (await collect(fail.deadLetters())).map(({ reason, attempts }) => `${reason} ${attempts}`),
+    (await collect(fail.deadLetters())).map(
+      ({ reason, attempts }) => `${reason} ${attempts}`,
+    ),
     ["max_attempts 3", "max_attempts 3"],
   );
 });
 
 test("each task has its own idempotency keys", async (t) => {
   const { broker, app } = await setUp(t);
-  const [mail, chain, keys] = [app.task("mail"), app.task("chain"), /** @type {(string | undefined)[]} */ ([])];
+  const [mail, chain, keys] = [
+    app.task("mail"),
+    app.task("chain"),
+    /** @type {(string | undefined)[]} */ ([]),
+  ];
   const options = { idempotencyKey: "7" };
   mail.work((job) => keys.push(job.idempotencyKey));
   chain.work((job) => job.sendOnAck(mail, {}, options));
-  const sent = await Promise.all([mail, chain, mail].map((task) => task.send({}, options)));
+  const sent = await Promise.all(
+    [mail, chain, mail].map((task) => task.send({}, options)),
+  );
   assert.deepEqual(
     sent.map((one) => one.duplicate),
     [false, false, true],
   );
-  assert.deepEqual([(await broker.drain(app)).map((run) => run.task), keys], [["mail", "chain"], ["7"]]);
+  assert.deepEqual(
+    [(await broker.drain(app)).map((run) => run.task), keys],
+    [["mail", "chain"], ["7"]],
+  );
 
   // A generated key serves to repeat the send.
   await mail.send({});
   await broker.drain(app);
-  assert.equal((await mail.send({}, { idempotencyKey: keys[1] })).duplicate, true);
+  assert.equal(
+    (await mail.send({}, { idempotencyKey: keys[1] })).duplicate,
+    true,
+  );
 
   const query = t.mock.fn(async () => ({}));
   await mail.send({}, { ...options, outbox: { query } });
@@ -240,7 +363,8 @@ test("each task warns once of data that would arrive in another form", async () 
   const warnings = /** @type {string[]} */ ([]);
   const app = new Millpond({ logger: { warn: (text) => warnings.push(text) } });
   record(app);
-  for (const name of ["a", "b", "a"]) await app.task(name).send({ at: new Date() });
+  for (const name of ["a", "b", "a"])
+    await app.task(name).send({ at: new Date() });
   assert.deepEqual(
     warnings.map((text) => /task (\w+): data.at is a Date/.exec(text)?.[1]),
     ["a", "b"],
@@ -272,28 +396,67 @@ test("a recorder takes every kind of send, and applies no rule of the queue", as
   });
   dates.work("a", (job) => seen.push(job.data));
 
-  const options = { key: "k", priority: 9, idempotencyKey: "same", headers: { tenant: "acme" } };
+  const options = {
+    key: "k",
+    priority: 9,
+    idempotencyKey: "same",
+    headers: { tenant: "acme" },
+  };
   const later = { ...options, delay: "1m" };
   await first.send({ id: 1 }, later);
   const repeated = await first.send({ id: 2 }, later);
-  assert.deepEqual({ ...repeated }, { offset: 1, duplicate: false, id: repeated.id });
+  assert.deepEqual(
+    { ...repeated },
+    { offset: 1, duplicate: false, id: repeated.id },
+  );
   await app.topic("elsewhere").send("no handler");
-  const outbox = { query: () => assert.fail("the recorder has used the database") };
+  const outbox = {
+    query: () => assert.fail("the recorder has used the database"),
+  };
   await first.sendMany([{ id: 3 }], () => ({}), { outbox });
-  await assert.rejects(first.sendMany([{ id: 4 }, { id: 0.5 }], { outbox }), /could not decode/);
-  await assert.rejects(first.send({ id: 4 }, /** @type {any} */ ({ outbox, ttl: 5 })), /no column for ttl/);
+  await assert.rejects(
+    first.sendMany([{ id: 4 }, { id: 0.5 }], { outbox }),
+    /could not decode/,
+  );
+  await assert.rejects(
+    first.send({ id: 4 }, /** @type {any} */ ({ outbox, ttl: 5 })),
+    /no column for ttl/,
+  );
 
-  const expected = { topic: "tasks", task: "first", data: { id: 1 }, delayMs: 60_000, outbox: false, ...options };
-  assert.deepEqual([recorder.sent[0], recorder.sent[3]?.outbox, seen], [expected, true, []]);
+  const expected = {
+    topic: "tasks",
+    task: "first",
+    data: { id: 1 },
+    delayMs: 60_000,
+    outbox: false,
+    ...options,
+  };
+  assert.deepEqual(
+    [recorder.sent[0], recorder.sent[3]?.outbox, seen],
+    [expected, true, []],
+  );
   assert.equal((await recorder.run()).length, 6);
-  assert.deepEqual(seen, ["1 same", "2 same", "3 undefined", new Date(1), new Date(2), new Date(3)]);
-  assert.deepEqual([recorder.sent.at(-1)?.data, await recorder.run()], [new Date(3), []]);
+  assert.deepEqual(seen, [
+    "1 same",
+    "2 same",
+    "3 undefined",
+    new Date(1),
+    new Date(2),
+    new Date(3),
+  ]);
+  assert.deepEqual(
+    [recorder.sent.at(-1)?.data, await recorder.run()],
+    [new Date(3), []],
+  );
 });
 
 test("a recorder shows a coalesce key and a debounce as they were given", async () => {
   const { app, recorder } = recorded();
   await app.task("save").send({}, { coalesceKey: "doc-7", debounce: "5s" });
-  assert.deepEqual([recorder.sent[0]?.coalesceKey, recorder.sent[0]?.debounceMs], ["doc-7", 5000]);
+  assert.deepEqual(
+    [recorder.sent[0]?.coalesceKey, recorder.sent[0]?.debounceMs],
+    ["doc-7", 5000],
+  );
 });
 
 test("a recorder throws a failure, and refuses what needs a broker", async () => {
@@ -317,12 +480,16 @@ test("a recorder throws a failure, and refuses what needs a broker", async () =>
 
   const job = exampleJob(1);
   job.sendOnAck(count, { id: 1 });
-  assert.deepEqual(job.sent, [{ topic: "tasks", task: "count", data: { id: 1 }, options: {} }]);
+  assert.deepEqual(job.sent, [
+    { topic: "tasks", task: "count", data: { id: 1 }, options: {} },
+  ]);
 });
 
 test("a test without a broker costs under 5 ms", async (t) => {
   const { app } = recorded();
-  const tasks = Array.from({ length: 50 }, (_, kind) => app.task(`kind-${kind}`, { schema: Id }));
+  const tasks = Array.from({ length: 50 }, (_, kind) =>
+    app.task(`kind-${kind}`, { schema: Id }),
+  );
   for (const task of tasks) task.work(() => {});
   const [count, before] = [200, process.cpuUsage()];
   for (let index = 0; index < count; index++) {

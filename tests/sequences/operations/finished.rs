@@ -62,10 +62,12 @@ fn select(user: &mut User, listed: &[Finished]) -> (Value, Vec<u64>) {
             && before.is_none_or(|before| at < before.trim_end_matches('Z'))
     };
     let selected = listed.iter().rev().filter(is_selected).map(|it| it.offset);
-    (
-        json!({"outcomes": outcomes, "tasks": tasks, "finished_before": before, "limit": limit}),
-        selected.take(limit.unwrap_or(usize::MAX)).collect(),
-    )
+    let mut request =
+        json!({"outcomes": outcomes, "tasks": tasks, "finished_before": before, "limit": limit});
+    if let Some(fields) = request.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    (request, selected.take(limit.unwrap_or(usize::MAX)).collect())
 }
 
 /// Repeats a request up to its limit, because a busy broker may end a step early. Returns the sum of `purged`.
@@ -79,7 +81,9 @@ async fn send_steps(user: &User, route: &str, mut request: Value) -> Result<u64>
             return Ok(purged);
         }
         request["from"] = step["next"].clone();
-        request["limit"] = json!(limit.map(|limit| limit - purged));
+        if let Some(limit) = limit {
+            request["limit"] = json!(limit - purged);
+        }
     }
 }
 

@@ -298,7 +298,8 @@ impl Subscription {
     /// `max_in_flight`.
     ///
     /// Cancel-safe: the deliveries of a cancelled call go to the next call of this method, or of [`next`](Self::next). They are
-    /// released when the subscription or the client is closed, and time out if no call follows soon after the batch's wait.
+    /// released when the subscription or the client is closed, or if no call follows within half a processing timeout after the
+    /// batch's wait. That costs them no attempt.
     ///
     /// # Errors
     /// The error that has ended the subscription, and `Closed` from then on.

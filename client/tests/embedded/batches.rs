@@ -90,6 +90,29 @@ async fn a_batch_ends_at_its_size_or_after_its_wait() {
 }
 
 #[tokio::test]
+async fn the_messages_of_a_cancelled_call_lose_no_attempt_if_no_call_follows() {
+    let (_broker, client) = start().await;
+    let mut orders = open_with_timeout_of_a_second(&client).await;
+    publish_some(&client, 1).await;
+    let limits = BatchLimits::messages(100).wait(Duration::from_millis(400));
+    assert!(timeout(Duration::from_millis(200), orders.next_batch(limits)).await.is_err());
+    let mut other = open(&client).await;
+    let delivery = timeout(TIMEOUT, other.next()).await.unwrap().unwrap().unwrap();
+    assert_eq!(delivery.attempt(), 1);
+}
+
+#[tokio::test]
+async fn the_messages_of_a_cancelled_call_outlast_the_longer_wait_of_the_next() {
+    let (_broker, client) = start().await;
+    let mut orders = open_with_timeout_of_a_second(&client).await;
+    publish_some(&client, 1).await;
+    let limits = BatchLimits::messages(100).wait(Duration::from_millis(400));
+    assert!(timeout(Duration::from_millis(200), orders.next_batch(limits)).await.is_err());
+    let batch = next_batch(&mut orders, limits.wait(Duration::from_millis(1_500))).await;
+    assert_eq!(batch.into_deliveries()[0].attempt(), 1);
+}
+
+#[tokio::test]
 async fn each_message_of_a_batch_has_its_own_outcome_and_a_drop_acks_none() {
     let (_broker, client) = start().await;
     let mut orders = open(&client).await;

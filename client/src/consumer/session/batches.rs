@@ -1,20 +1,21 @@
 //! Collects messages until a batch is full or due.
 //!
 //! A queue's deliveries are taken as they arrive, because the broker recalls those that are not started. Their processing
-//! timeouts are extended while the batch waits, and restart when it is complete. A stream has no leases, so its messages stay
-//! in the buffer, where a purge, a seek or a takeover can still discard them.
+//! timeouts are extended while the batch waits, and restart when it is complete. If no call comes for them, they are released,
+//! because a timeout would cost them an attempt.
+//!
+//! A stream has no leases, so its messages stay in the buffer, where a purge, a seek or a takeover can still discard them.
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant as RealInstant};
 
 use millpond_protocol::control::Outcome;
 use millpond_protocol::{Offset, SubscriptionMode};
 use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep};
 
-use super::extensions::Extension;
 use super::{BufferedDelivery, Item, Phase, Session, SessionState};
 use crate::consumer::batch_limits::BatchLimits;
 use crate::error::Error;
@@ -27,6 +28,17 @@ const NEGLIGIBLE_PART: u32 = 100;
 pub(super) struct Collected {
     deliveries: VecDeque<BufferedDelivery>,
     bytes: u64,
+    /// `None` while there are no deliveries.
+    renewal: Option<Renewal>,
+}
+
+/// The times by which the driver keeps the collected deliveries, or releases them.
+#[derive(Copy, Clone)]
+struct Renewal {
+    /// When the oldest of their processing timeouts began.
+    restarted_at: RealInstant,
+    /// The end of the last call's wait.
+    due_at: RealInstant,
 }
 
 /// The wait of an incomplete batch. It belongs to the consumer's handle, so that it outlives a cancelled call.
@@ -129,12 +141,12 @@ impl Session {
         } else if state.phase != Phase::Open {
             Poll::Ready(Err(state.take_error().unwrap_or(Error::Closed)))
         } else {
-            if has_grown && state.extend_while_waiting(held, limits.wait.saturating_sub(waited)) {
-                self.extension_added.notify_one();
-            }
             state.set_waker(context);
             Poll::Pending
         };
+        if state.keep_collected(limits.wait.saturating_sub(waited)) {
+            self.extension_added.notify_one();
+        }
         let has_settlements = state.settle.has_next();
         if has_changed {
             self.wake_credit_writer(state);
@@ -200,6 +212,28 @@ impl SessionState {
         }
     }
 
+    /// Restarts the timeouts of the collected deliveries once in each `interval`, and returns the time of the next restart.
+    /// Releases them instead if their batch has been due for that long.
+    pub(super) fn renew_collected(&mut self, interval: Duration) -> Option<RealInstant> {
+        let renewal = self.collected.renewal?;
+        let now = RealInstant::now();
+        if now < renewal.restarted_at + interval {
+            return Some(renewal.restarted_at + interval);
+        }
+        self.discard_lost();
+        if now > renewal.due_at + interval {
+            self.release_collected();
+            return None;
+        }
+        for index in 0..self.collected.deliveries.len() {
+            let handle = self.collected.deliveries[index].handle();
+            // A failure shows when the delivery is settled.
+            let _ = self.restart_timeout(handle);
+        }
+        self.collected.renewal = Some(Renewal { restarted_at: now, ..renewal });
+        Some(now + interval)
+    }
+
     fn discard_lost(&mut self) {
         let oldest = self.collected.deliveries.front();
         if self.lost.is_empty() && oldest.is_none_or(|it| it.session == self.resume.session) {
@@ -229,7 +263,7 @@ impl SessionState {
     }
 
     fn is_complete(&self, timer: &BatchTimer, limits: BatchLimits) -> bool {
-        let Collected { deliveries, bytes } = &self.collected;
+        let Collected { deliveries, bytes, .. } = &self.collected;
         if deliveries.is_empty() || self.phase != Phase::Open || self.contact.is_cut_off() {
             return false;
         }
@@ -241,16 +275,16 @@ impl SessionState {
         self.paused || ((is_full || timer.is_due(limits)) && !self.is_buffer_in_doubt())
     }
 
-    /// Makes the timeouts of the deliveries from index `first` on outlast the wait. Returns true if that takes extensions.
-    fn extend_while_waiting(&mut self, first: usize, wait: Duration) -> bool {
-        let timeout = self.processing_timeout();
-        let Some(extension) = Extension::covering(wait + timeout / 2, timeout) else {
+    /// Records that the collected deliveries are due after `wait`. Returns true if the driver does not know of them yet.
+    fn keep_collected(&mut self, wait: Duration) -> bool {
+        let known = self.collected.renewal.take();
+        if self.collected.deliveries.is_empty() {
             return false;
-        };
-        for delivery in self.collected.deliveries.range(first..) {
-            self.taken[delivery.slot].extension = Some(extension);
         }
-        true
+        let now = RealInstant::now();
+        let restarted_at = known.map_or(now, |it| it.restarted_at);
+        self.collected.renewal = Some(Renewal { restarted_at, due_at: now + wait });
+        known.is_none()
     }
 
     /// Removes a batch from the collected deliveries. Some remain only if an earlier call had higher limits.
@@ -263,7 +297,6 @@ impl SessionState {
         {
             bytes += next.bytes();
             let handle = next.handle();
-            self.taken[handle.slot].extension = None;
             if needs_restart {
                 // A failure shows when the delivery is settled.
                 let _ = self.restart_timeout(handle);

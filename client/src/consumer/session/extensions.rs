@@ -23,7 +23,7 @@ pub(super) struct Extension {
 
 impl Extension {
     /// Returns the restarts that make a timeout which begins now last for `duration`, or `None` if it does anyway.
-    pub fn covering(duration: Duration, processing_timeout: Duration) -> Option<Self> {
+    fn covering(duration: Duration, processing_timeout: Duration) -> Option<Self> {
         let beyond = duration.min(SETTING_MAX).checked_sub(processing_timeout)?;
         let now = Instant::now();
         Some(Self { restarted_at: now, last_at: now + beyond })
@@ -68,6 +68,8 @@ impl Session {
             if self.has_settle_work() {
                 self.settle_work.notify_one();
             }
+            // The deliveries of an incomplete batch may have been released.
+            self.credit_work.notify_one();
             match next {
                 Some(at) => _ = timeout(at.saturating_duration_since(Instant::now()), added).await,
                 None => added.await,
@@ -107,7 +109,8 @@ impl SessionState {
                 self.settle.settle(held.lease, Outcome::Extend);
             }
         }
+        let of_batch = self.renew_collected(interval);
         let extensions = self.taken.iter().filter_map(|(_, held)| held.extension);
-        extensions.map(|it| it.due_after(interval)).min()
+        extensions.map(|it| it.due_after(interval)).chain(of_batch).min()
     }
 }

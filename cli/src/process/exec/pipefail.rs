@@ -7,17 +7,29 @@
 //! ```text
 //! { { STAGE | STAGE >&8; } 7>&1 | millpond_status; } 8>&1
 //! ```
+//!
+//! If the command uses one of these descriptors itself, another takes its place.
 
 use super::syntax::{self, Pipeline};
 
-/// Returns the command to run, or `None` if its pipelines cannot be found. One without a pipeline is unchanged.
+/// The descriptors that the rewritten command uses for itself.
+#[derive(Copy, Clone)]
+struct Descriptors {
+    codes: u8,
+    output: u8,
+}
+
+/// Returns the command to run, or `None` if its pipelines cannot be found or it leaves no descriptors for them. One without
+/// a pipeline is unchanged.
 pub fn rewrite(command: &str) -> Option<String> {
     let pipelines = if command.contains('|') { syntax::pipelines(command)? } else { Vec::new() };
     if pipelines.is_empty() {
         return Some(command.to_owned());
     }
+    let mut free = DESCRIPTORS.into_iter().filter(|number| !uses_descriptor(command, *number));
+    let descriptors = Descriptors { codes: free.next()?, output: free.next()? };
     let mut insertions: Vec<_> =
-        pipelines.iter().flat_map(|pipeline| wrappers(command, pipeline)).collect();
+        pipelines.iter().flat_map(|pipeline| wrappers(command, pipeline, descriptors)).collect();
     insertions.sort_by_key(|(at, _)| *at);
     let mut rewritten = FUNCTIONS.to_owned();
     let mut copied = 0;
@@ -29,21 +41,31 @@ pub fn rewrite(command: &str) -> Option<String> {
     Some(rewritten + command.get(copied..)?)
 }
 
+/// Returns true if the command may redirect or open this descriptor.
+fn uses_descriptor(command: &str, number: u8) -> bool {
+    let uses = [format!("{number}<"), format!("{number}>"), format!("fd/{number}")];
+    uses.iter().any(|text| command.contains(text))
+}
+
 /// Returns the texts to insert around the stages of a pipeline, each with its position.
-fn wrappers(command: &str, stages: &Pipeline) -> Vec<(usize, String)> {
+fn wrappers(command: &str, stages: &Pipeline, descriptors: Descriptors) -> Vec<(usize, String)> {
+    let Descriptors { codes, output } = descriptors;
+    let hidden = format!("{codes}>&- {output}>&-");
     let mut insertions = Vec::new();
     let mut harmless = String::new();
     for (number, stage) in (1_usize..).zip(stages) {
         // The subshell keeps an `exec` or a `trap` of the stage from replacing the report. `&& :` keeps `set -e` from
         // acting on the `$?` that the stage inherits.
         let outer = if number == 1 { "{ { " } else { "" };
-        insertions.push((stage.start, format!("{outer}{{ millpond_stage {number} $? && :; ( ")));
+        let open = format!("{outer}{{ millpond_stage {number} $? {codes} && :; ( ");
+        insertions.push((stage.start, open));
         if number == stages.len() {
             let status = format!("millpond_status {number} '{harmless} '");
-            let close = format!(" ) >&8 7>&- 8>&-; }}; }} 7>&1 | {status}; }} 8>&1");
+            let close =
+                format!(" ) >&{output} {hidden}; }}; }} {codes}>&1 | {status}; }} {output}>&1");
             insertions.push((stage.end, close));
         } else {
-            insertions.push((stage.end, " ) 7>&- 8>&-; }".to_owned()));
+            insertions.push((stage.end, format!(" ) {hidden}; }}")));
             harmless.push_str(&format!(" {number}:{KILLED_BY_SIGPIPE}"));
             if command.get(stage.clone()).is_some_and(is_grep) {
                 harmless.push_str(&format!(" {number}:{NO_MATCH}"));
@@ -59,17 +81,19 @@ fn is_grep(stage: &str) -> bool {
     matches!(name, Some("grep" | "egrep" | "fgrep" | "zgrep" | "rg"))
 }
 
+/// The descriptors that every `sh` can redirect, apart from the standard ones, in the order of preference.
+const DESCRIPTORS: [u8; 7] = [7, 8, 9, 6, 5, 4, 3];
 /// The exit code of a stage whose reader has all that it needs.
 const KILLED_BY_SIGPIPE: u8 = 141;
 /// The exit code of a `grep` that has passed on no line.
 const NO_MATCH: u8 = 1;
 
-/// `millpond_stage NUMBER CODE` reports the stage's exit code when it ends, and restores `$?` to `CODE`.
+/// `millpond_stage NUMBER CODE DESCRIPTOR` reports the stage's exit code when it ends, and restores `$?` to `CODE`.
 /// `millpond_status STAGES HARMLESS` returns the code of the last stage that has failed, or 1 if a report is missing.
 ///
 /// They are on one line, so that the shell's errors have the line numbers of the command.
 const FUNCTIONS: &str = concat!(
-    r#"millpond_stage() { trap "echo $1 \$? >&7" EXIT; return "$2"; }; "#,
+    r#"millpond_stage() { trap "echo $1 \$? >&$3" EXIT; return "$2"; }; "#,
     r#"millpond_status() { set -- "$1" "$2" 0 0; "#,
     r#"while IFS=' ' read -r millpond_number millpond_code; do "#,
     r#"case $2 in *" $millpond_number:$millpond_code "*) millpond_code=0;; esac; "#,
@@ -114,6 +138,7 @@ mod tests {
             ("false <<E | cat\n'\nE", 1),
             ("set -e; { false; echo sent; } | cat; echo sent", 1),
             ("false | cat || exit 9", 9),
+            ("exec 7>&1 8>&1; exit 3 | cat >&8", 3),
         ] {
             assert_eq!(run(&rewrite(command).unwrap()), (code, String::new()), "{command}");
         }
@@ -137,6 +162,8 @@ mod tests {
             "echo a | while read -r x; do echo \"$(echo \"$x\" | cat)\" | cat; done",
             "f() { for x do echo $x | cat; done; }; f a b",
             "{ (echo a | cat) }; echo b | cat & wait",
+            "exec 8>&1; echo a | cat >&8",
+            "{ echo a >&7 | cat; } 7>&1",
         ] {
             let expected = run(command);
             assert_eq!(expected.0, 0, "{command}");

@@ -23,8 +23,8 @@ pub async fn prepare(command: &str) -> Result<String, Failure> {
         Some(same) if same == command => Ok(same),
         Some(text) if shell(&["-n", "-c", &text]).await?.status.success() => Ok(text),
         _ => {
-            let problem = "its pipelines are not in POSIX syntax, so a failed stage would go unnoticed; put it \
-                           into a script with `set -o pipefail`";
+            let problem = "its pipelines are not in POSIX syntax, or it uses too many file descriptors, so a failed \
+                           stage would go unnoticed; put it into a script with `set -o pipefail`";
             Err(CommandError::Invalid(problem.to_owned()).into())
         }
     }

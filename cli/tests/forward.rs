@@ -1,8 +1,10 @@
 //! `receive --forward` moves messages to another topic or broker.
 
+use std::time::{Duration, Instant};
+
 use serde_json::{Value, json};
 
-use crate::common::{Broker, Running};
+use crate::common::{Broker, Running, signal};
 
 /// Returns a broker with the subscription `orders/work`, and another with the topic `copy`.
 fn brokers(subscription: &str, topic: &str) -> (Broker, Broker) {
@@ -63,6 +65,22 @@ fn messages_stay_while_the_other_broker_is_down() {
     assert_eq!(running.end().0, 0);
     assert_eq!(payloads(&new), ["a", "b"]);
     assert_eq!(backlog(&old), 0);
+}
+
+#[test]
+fn a_stop_does_not_wait_for_a_broker_that_is_down() {
+    let (old, mut new) = brokers("", "");
+    let mut forwarder = old.command(&forward_to(&new)).spawn().unwrap();
+    old.wait_for_consumers("orders", "work", 1);
+    new.kill();
+    let started = Instant::now();
+    old.good("send orders a");
+    old.wait_for("subscription show orders work", |shown| shown["in_flight"] == 1);
+    signal(forwarder.id(), "TERM");
+    assert_eq!(forwarder.wait().unwrap().code(), Some(0));
+    // The copy itself fails only after 30 s.
+    assert!(started.elapsed() < Duration::from_secs(28));
+    old.wait_for("subscription show orders work", |shown| shown["ready"] == 1);
 }
 
 #[test]

@@ -226,12 +226,12 @@ pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> 
     if result.is_ok() && args.timeout.is_some() {
         pause.check().await;
     }
-    client.close().await?;
     let Some(target) = target else {
-        return result;
+        let closed = client.close().await;
+        return result.and(closed.map_err(Failure::from));
     };
     let printed = if runner.is_none() { target.print_totals(global.output) } else { Ok(()) };
-    target.close().await;
+    target.close(client).await;
     result.and(printed)
 }
 

@@ -6,7 +6,7 @@ use millpond_client::Received;
 
 use super::message::ReceivedMessage;
 use super::target::Target;
-use super::{BATCH_MESSAGES, LAST_RESPONSE_WAIT, RunLimits};
+use super::{BATCH_MESSAGES, RunLimits};
 use crate::failure::Failure;
 use crate::output::{self, Format, pipe};
 
@@ -53,7 +53,7 @@ impl<'a> Sink<'a> {
         let written = match self {
             Self::Topic(target) => {
                 let sources: Vec<_> = messages.iter().map(|one| &one.message).collect();
-                let copied = limits.finish(target.copy(&sources), LAST_RESPONSE_WAIT).await;
+                let copied = limits.finish(target.copy(&sources), COPY_GRACE).await;
                 return copied.unwrap_or_else(|stop| vec![Err(Failure::Stopped(stop))]);
             }
             Self::Output(format) => print(messages, format),
@@ -82,3 +82,5 @@ fn print(messages: &[Outgoing], format: Format) -> Result<(), Failure> {
 
 /// How long a pipe's reader has to take the last message after a stop signal.
 const READ_GRACE: Duration = Duration::from_secs(1);
+/// How long a topic has to store the last copies after a stop signal. A container is killed after 10 s.
+const COPY_GRACE: Duration = Duration::from_secs(5);

@@ -4,6 +4,7 @@
 //! the source, and acknowledged afterwards. If it is delivered again in between, the target drops the repeat.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use millpond_client::{Client, Error, Message, Producer, Received, SubscriptionView};
@@ -163,11 +164,12 @@ impl Target {
         self.totals.lock().print(format)
     }
 
-    pub async fn close(self) {
+    /// Closes the connections to both brokers. The source's subscription must be closed already.
+    pub async fn close(self, source: Client) {
         drop(self.producer);
-        if let Some(other) = self.other {
-            // A failed message was not acknowledged, so its failure changes nothing here.
-            let _ = other.close().await;
+        for client in std::iter::once(source).chain(self.other) {
+            // The message of an unconfirmed copy stays in its subscription, so that copy is not worth a wait or an error.
+            let _ = tokio::time::timeout(CLOSE_WAIT, client.close()).await;
         }
     }
 
@@ -200,3 +202,6 @@ fn not_stored(source: &Received, cause: Failure) -> Failure {
         advice: "; it stays in its subscription",
     }
 }
+
+/// How long a connection has to close.
+const CLOSE_WAIT: Duration = Duration::from_secs(1);

@@ -3,6 +3,8 @@
 import base64
 import json
 import os
+import pty
+import subprocess
 import time
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -255,6 +257,22 @@ def test_retry_and_discard_change_only_failed_rows(pooled, broker, outbox):
     api.ok("PATCH", ORDERS, {"max_bytes": None})
     outbox.drain(pooled, broker)
     assert sorted(payloads(api)) == ["b" * 2_000, "c" * 2_000, "pending"]
+
+
+def test_a_confirmed_discard_spares_an_older_row_that_fails_meanwhile(database, broker):
+    older = insert(database, "older")
+    insert(database, "counted", error="refused")
+    ours, theirs = pty.openpty()
+    command = [broker.binary, "outbox", "discard", "--all", "--database-url", database.url]
+    with subprocess.Popen(command, env=broker.env(), stdin=theirs, stderr=theirs, stdout=subprocess.DEVNULL):
+        os.close(theirs)
+        asked = b""
+        while b"[y/N]" not in asked:
+            asked += os.read(ours, 4096)
+        database.execute(f"UPDATE millpond_outbox SET error = 'refused' WHERE id = {older} RETURNING id")
+        os.write(ours, b"y\n")
+    os.close(ours)
+    assert database.execute("SELECT id FROM millpond_outbox") == [(older,)]
 
 
 def test_status_and_metrics_show_the_backlog(database, broker, outbox):

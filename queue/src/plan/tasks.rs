@@ -81,6 +81,14 @@ impl Queue {
         sub.is_some_and(|sub| sub.dispatch.workers.refresh(worker, now))
     }
 
+    /// Returns the tasks that a worker has stated, or none if the subscription does not know it.
+    #[must_use]
+    pub fn tasks_of_worker(&self, id: SubscriptionId, worker: &str) -> Vec<String> {
+        let worker =
+            self.subscriptions.get(&id).and_then(|sub| sub.dispatch.workers.all.get(worker));
+        worker.map(|it| it.statement.policies.keys().cloned().collect()).unwrap_or_default()
+    }
+
     /// Notes whether a worker drains. That changes only how it is listed.
     pub fn set_worker_draining(&mut self, id: SubscriptionId, worker: &str, is_draining: bool) {
         let sub = self.subscriptions.get_mut(&id);

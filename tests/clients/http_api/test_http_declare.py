@@ -391,6 +391,15 @@ def test_a_schedule_that_has_moved_to_a_script_is_not_paused_again(api):
     assert not api.ok("GET", NIGHTLY)["paused"]
 
 
+def test_a_schedule_is_paused_by_a_worker_whose_repeats_leave_out_its_tasks(api):
+    task_worker(api, "report", has_schedule=True)
+    new = task_worker(api, "report", has_schedule=False)
+    # The libraries state their tasks only until the broker knows them.
+    del new.body["worker"]["subscriptions"][0]["tasks"]
+    run(60, new)
+    assert api.ok("GET", NIGHTLY)["paused"]
+
+
 def test_an_operator_has_the_last_word_on_a_leftover_schedule(api):
     old, new = task_worker(api, "report", has_schedule=True), task_worker(api, "report", has_schedule=False)
     run(60, new)

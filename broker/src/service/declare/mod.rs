@@ -100,7 +100,10 @@ pub(crate) async fn run(
         }
         _ => None,
     });
-    let tasks = worker.as_ref().map(|_| tasks_of(&declaration.queues)).unwrap_or_default();
+    let tasks = match &worker {
+        Some(worker) => tasks_of(context, worker.id.clone(), &declaration.queues).await?,
+        None => WorkerTasks::default(),
+    };
     let declarer = Declarer { subscriptions: subscriptions.collect(), tasks, is_repeat };
     let unlimited_queues = (!has_level).then(|| {
         let queues = worker.iter().flat_map(|_| &declaration.queues);
@@ -284,14 +287,31 @@ impl Run<'_> {
     }
 }
 
-fn tasks_of(queues: &Queues) -> WorkerTasks {
+/// Returns the tasks that a worker runs. A repeat leaves out those that the worker has stated before.
+async fn tasks_of(
+    context: &Context,
+    worker: String,
+    queues: &Queues,
+) -> Result<WorkerTasks, WireError> {
     let mut tasks = WorkerTasks::default();
+    let mut unstated = Vec::new();
     for (name, queue) in queues {
         if let Ok(WorkerQueue { presence: Presence::Stated { statement, .. }, .. }) = queue {
             tasks.add(name.topic(), statement.policies.keys().cloned());
+        } else if let Name::Subscription { topic, name } = name {
+            unstated.push((topic.clone(), name.clone()));
         }
     }
-    tasks
+    let found = context.shard.inspect(move |shard| {
+        let queue = shard.engine();
+        for (topic, name) in &unstated {
+            if let Some(id) = queue.topic_id(topic).and_then(|id| queue.subscription_id(id, name)) {
+                tasks.add(topic, queue.tasks_of_worker(id, &worker).into_iter());
+            }
+        }
+        tasks
+    });
+    found.await.map_err(|_| stopped())
 }
 
 fn has_task_limits(queue: &WorkerQueue) -> bool {

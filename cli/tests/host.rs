@@ -77,7 +77,8 @@ fn a_broker_on_ramfs_takes_messages_and_has_its_reserve_and_spare_segments() {
     assert_eq!(broker.good("send orders a").json()["appended"], 1);
     let status = broker.good("status").json();
     assert_eq!(status["ready"], true);
-    assert!(text(&status["remarks"][0]).contains("reports no size"), "{status}");
+    assert!(text(&status["remarks"][0]).contains("is in memory"), "{status}");
+    assert!(text(&status["remarks"][1]).contains("reports no size"), "{status}");
     let size = |name| std::fs::metadata(broker.file(name)).map(|file| file.len());
     assert_eq!(size("reserve").unwrap(), 32 << 20);
     crate::common::wait::until(crate::common::WAIT_MAX, || {

@@ -593,6 +593,25 @@ async fn a_new_session_invalidates_the_leases_of_the_old_one() {
 }
 
 #[tokio::test]
+async fn a_consumer_ends_if_its_subscription_was_replaced_while_it_was_away() {
+    let broker = FakeBroker::start();
+    let (client, connection) = broker.connected().await;
+    let session = opened(1, SubscriptionMode::Queue);
+    let opening = client.subscribe("t", "s").open();
+    let (subscription, _streams) = tokio::join!(opening, connection.consumer(&session));
+    let mut subscription = subscription.unwrap();
+    connection.disconnect();
+    let connection = broker.accept().await;
+    let other = ConsumerOpened {
+        subscription: millpond_protocol::SubscriptionId(2),
+        ..opened(2, SubscriptionMode::Queue)
+    };
+    let _streams = connection.consumer(&other).await;
+    let error = with_timeout(subscription.next()).await.unwrap().unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::UnknownSubscription), "{error}");
+}
+
+#[tokio::test]
 async fn sessions_that_end_while_they_are_opened_are_followed_by_another() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;

@@ -22,7 +22,7 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::frame::{self, FrameType};
 use millpond_protocol::hot::ConsumerCredit;
-use millpond_protocol::{ErrorClass, ErrorCode};
+use millpond_protocol::{ErrorClass, ErrorCode, SubscriptionId, TopicId, WireError};
 use quinn::{Connection, ConnectionError, SendStream};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -93,6 +93,13 @@ pub struct Streams {
     pub opened: ConsumerOpened,
     /// How long the broker keeps a silent connection.
     idle_timeout: Duration,
+}
+
+impl Streams {
+    /// Returns the identities of the store and the topic, and that of the subscription.
+    fn source(&self) -> (([u8; 16], TopicId), SubscriptionId) {
+        ((self.link.welcome.store_id, self.opened.topic), self.opened.subscription)
+    }
 }
 
 /// The reason why the driver stopped using a pair of streams.
@@ -227,6 +234,7 @@ async fn serve(
     let mut pulse = params.pulse.clone();
     loop {
         let link = Arc::clone(&streams.link);
+        let (topic, subscription) = streams.source();
         let started = Instant::now();
         let ended = match serve_streams(client, session, streams, pulse.as_mut()).await {
             Ok(StreamsEnd::Finished) => return Error::Closed,
@@ -268,6 +276,17 @@ async fn serve(
             Ok(streams) => streams,
             Err(error) => return error,
         };
+        // A consumer that would have ended without its subscription must not miss the gap because another has its name.
+        let (new_topic, new_subscription) = streams.source();
+        let is_replaced = new_topic == topic && new_subscription != subscription;
+        if is_replaced && params.create.is_none() && params.worker.is_none() {
+            let text = format!(
+                "the subscription {:?} expired or was deleted while its consumer was away, and a new one has its name; \
+                 messages may be missing",
+                params.subscription
+            );
+            return WireError::new(ErrorCode::UnknownSubscription, text).into();
+        }
         // A crash loses no lease of a job session, so none can be orphaned.
         let is_restarted = streams.link.welcome.recovery_epoch != epoch;
         session.reopened(&streams.opened, is_restarted && params.worker.is_none());

@@ -596,10 +596,7 @@ async fn a_new_session_invalidates_the_leases_of_the_old_one() {
 async fn a_consumer_ends_if_its_subscription_was_replaced_while_it_was_away() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
-    let session = opened(1, SubscriptionMode::Queue);
-    let opening = client.subscribe("t", "s").open();
-    let (subscription, _streams) = tokio::join!(opening, connection.consumer(&session));
-    let mut subscription = subscription.unwrap();
+    let mut consumer = open(&client, &connection, 10).await;
     connection.disconnect();
     let connection = broker.accept().await;
     let other = ConsumerOpened {
@@ -607,7 +604,7 @@ async fn a_consumer_ends_if_its_subscription_was_replaced_while_it_was_away() {
         ..opened(2, SubscriptionMode::Queue)
     };
     let _streams = connection.consumer(&other).await;
-    let error = with_timeout(subscription.next()).await.unwrap().unwrap_err();
+    let error = with_timeout(consumer.subscription.next()).await.unwrap().unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::UnknownSubscription), "{error}");
 }
 

@@ -131,13 +131,21 @@ pub fn draw_options(plan: &TasksPlan, rng: &mut Rng) -> SendOptions {
     }
 }
 
-/// Returns the message of the send with this number.
+/// The header with the number of a coalesced send. The broker leaves it out when it compares two sends.
+pub const NUMBER_HEADER: &str = "baggage";
+
+/// Returns the message of the send with this number. Most coalesced sends have one payload, so that they can be repeats.
 pub fn message(number: usize, options: SendOptions) -> Message {
-    let mut payload = (number as u64).to_le_bytes().to_vec();
+    let is_alike = options.coalesce_key.is_some() && !number.is_multiple_of(8);
+    let number = (number as u64).to_le_bytes().to_vec();
+    let mut payload = if is_alike { Vec::new() } else { number.clone() };
     payload.resize(PAYLOAD_BYTES, b'j');
     let task = TASKS[options.task];
     let mut message =
         Message::new(payload).header("millpond-task", task).with_priority(options.priority);
+    if is_alike {
+        message = message.header(NUMBER_HEADER, number);
+    }
     if let Some(key) = options.key {
         message = message.key([b'a' + key]);
     }

@@ -24,7 +24,7 @@ use super::policy::{Control, OUTAGE_CODE, Policy};
 
 pub struct Witness {
     pub queue: Queue,
-    /// The options of every send, by its number. The number begins its payload.
+    /// The options of every send, by its number. The number is in a header, or begins its payload.
     pub sends: Vec<SendOptions>,
     /// The job of each send that has been committed.
     pub stored: BTreeMap<usize, JobNo>,
@@ -442,8 +442,10 @@ fn saved(save: &SaveRecord, is_accepted: bool, now: Timestamp) -> Vec<Event> {
 
 /// Returns the number of a message's send.
 fn send_of(message: &MessageView<'_>) -> usize {
-    let number = message.payload().first_chunk();
-    u64::from_le_bytes(*number.expect("the payload has a number")) as usize
+    let header =
+        message.headers().flatten().find(|(name, _)| *name == super::sender::NUMBER_HEADER);
+    let number = header.map_or(message.payload(), |(_, value)| value).first_chunk();
+    u64::from_le_bytes(*number.expect("the message has a number")) as usize
 }
 
 fn has_released_itself(record: &Record<'_>, lease: LeaseName) -> bool {

@@ -231,6 +231,7 @@ def test_a_preview_counts_what_the_change_then_does(api):
     ]:
         preview = api.ok(method, f"{path}?preview=true", body)
         assert (preview["done"], preview[name]) == (False, count)
+        preview.pop("position", None)
         assert api.ok(method, path, body) == preview | {"done": True}
     api.refused(404, "GET", ORDERS)
 

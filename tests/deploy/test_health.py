@@ -122,10 +122,23 @@ def test_a_slow_and_then_hung_disk_of_a_single_broker_is_reported_until_it_recov
     diagnosed(broker, "unreachable", "not_serving", exit_code=3, args=["--connect-timeout", "200ms"])
 
 
+def aged_certificate(directory):
+    """Returns the files of a self-signed certificate with 2 of its 30 days left. Only `openssl ca` can backdate one."""
+    cert, key, request, index, config = (directory / name for name in ["cert.pem", "key.pem", "csr", "index", "ca.cnf"])
+    new = "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost"
+    run("openssl", *new.split(), "-addext", "subjectAltName=DNS:localhost", "-keyout", key, "-out", request)
+    index.touch()
+    config.write_text(f"[own]\ndatabase = {index}\nrand_serial = yes\ncopy_extensions = copy\n[names]\nCN = supplied\n")
+    start = time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() - 28 * 86400))
+    sign = f"ca -batch -selfsign -notext -name own -policy names -md sha256 -startdate {start} -days 2"
+    files = ["-config", config, "-keyfile", key, "-in", request, "-outdir", directory, "-out", cert]
+    run("openssl", *sign.split(), *files)
+    return cert, key
+
+
 def test_an_expiring_certificate_and_a_failing_backup_are_reported(broker, tmp_path):
-    cert, key, store = tmp_path / "cert.pem", tmp_path / "key.pem", tmp_path / "store"
-    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=localhost"
-    run("openssl", *request.split(), "-addext", "subjectAltName=DNS:localhost", "-keyout", key, "-out", cert)
+    cert, key = aged_certificate(tmp_path)
+    store = tmp_path / "store"
     store.write_text("a file where a directory belongs")
     configure(broker, f'tls = {{ cert = "{cert}", key = "{key}" }}')
     configure(broker, f'backup = {{ to = "file://{store}/backups", lag_ms = "1s" }}')

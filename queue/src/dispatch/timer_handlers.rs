@@ -244,7 +244,7 @@ impl Queue {
                     // The lease was extended, and a later clock covers it.
                     Some(_) => {}
                     // The lease survived a resume and was never started, so it is released.
-                    None => held.push(range(&run)),
+                    None => held.extend(not_sent_since_resume(session, run)),
                 }
             }
         }
@@ -405,6 +405,25 @@ fn overdue_items(
             story: failure_history(sub, &one, &last),
         }
     })
+}
+
+/// Returns the parts of `run` that the session has not been sent since it resumed. A lease that was proposed at the resume
+/// may have been refused, and its clock must not release a later lease of the same name.
+fn not_sent_since_resume(session: &Session, run: LeaseRun) -> Vec<LeaseRange> {
+    let sent = session.live.sent.iter().filter(|sent| {
+        sent.delivery == run.delivery && sent.first < run.end && run.first < sent.first + sent.count
+    });
+    let mut sent = Vec::from_iter(sent.map(|sent| (sent.first, sent.first + sent.count)));
+    sent.sort_unstable();
+    let mut parts = Vec::new();
+    let mut first = run.first;
+    for (end, next) in sent.into_iter().chain([(run.end, run.end)]) {
+        if first < end {
+            parts.push(range(&LeaseRun { first, end, ..run }));
+        }
+        first = first.max(next);
+    }
+    parts
 }
 
 pub(super) fn range(run: &LeaseRun) -> LeaseRange {

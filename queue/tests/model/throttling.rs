@@ -306,3 +306,16 @@ fn a_seek_forgets_an_earlier_receipt_that_an_outage_left_uncounted() {
     ];
     run(SubscriptionMode::Queue, 45, &ops);
 }
+
+#[test]
+fn the_clock_of_a_refused_lease_does_not_release_a_later_one_of_its_name() {
+    let ops = [
+        Op(Kind::Append, 0, 0, 23),
+        Op(Kind::Rules, 0, 0, 36),
+        Op(Kind::Wake, 0, 0, 0),
+        Op(Kind::Fail, 30, 192, 0),
+        Op(Kind::Attach, 0, 9, 0),
+        Op(Kind::Probe, 0, 0, 0),
+    ];
+    run(SubscriptionMode::Queue, 224, &ops);
+}

@@ -353,3 +353,26 @@ fn a_purge_of_dead_letters_that_a_stream_has_read_replays_to_the_same_state() {
     ];
     run(SubscriptionMode::Queue, 0, &ops);
 }
+
+#[test]
+fn a_message_that_a_closed_session_releases_goes_to_a_free_one() {
+    let ops = [
+        Op(Kind::Publish, 0, 0, 196),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Late, 0, 60, 141),
+        Op(Kind::Attach, 0, 1, 0),
+        Op(Kind::SessionOpen, 0, 0, 0),
+        Op(Kind::Redrive, 0, 2, 42),
+        Op(Kind::Publish, 0, 0, 7),
+        Op(Kind::Wake, 0, 0, 0),
+        Op(Kind::Credit, 92, 1, 0),
+        Op(Kind::Credit, 49, 4, 0),
+        Op(Kind::Dispatch, 0, 0, 0),
+        Op(Kind::Close, 14, 0, 0),
+        Op(Kind::ApplyPending, 190, 0, 0),
+        Op(Kind::Dispatch, 0, 0, 0),
+        Op(Kind::ApplyPending, 2, 0, 0),
+        Op(Kind::Dispatch, 0, 0, 0),
+    ];
+    run(SubscriptionMode::Queue, 0, &ops);
+}

@@ -85,10 +85,17 @@ impl Model {
     /// Returns the offsets of the messages that are certainly deliverable now.
     pub fn waiting(&self, sub: &Sub, now: Timestamp) -> Vec<u64> {
         let proposed = self.proposed_of(sub.id);
+        // A new message whose lease was refused returns when the next lease of a later message is applied.
+        let is_passed = |at: u64| {
+            sub.items[at as usize].leases.is_empty()
+                && self.proposed_at.keys().any(|(_, lease)| lease.offset.0 == at)
+                && proposed.iter().any(|lease| lease.offset.0 > at)
+        };
         let surely = |at: &u64| {
             self.available(sub, *at)
                 .is_some_and(|(_, until)| until <= now)
                 && !self.is_proposed(sub.id, *at)
+                && !is_passed(*at)
                 && !sub.withholds(*at)
                 && !self.is_trim_pending(sub.topic, *at)
                 && self.outlived(sub, *at, now) == Some(false)

@@ -1,7 +1,7 @@
 //! The operations of an operator who edits messages and runs bulk actions, the properties for them, and the cases that have
 //! broken those.
 
-use millpond_protocol::call::{BulkActionState, PendingState, Selection};
+use millpond_protocol::call::{BulkActionState, EditResult, PendingState, Selection};
 use millpond_protocol::control::{DeadReason, RedriveTarget};
 use millpond_protocol::policy::SubscriptionMode;
 use millpond_protocol::{Offset, Timestamp};
@@ -161,8 +161,16 @@ impl World {
         let offsets: Vec<_> = (first..=first + u64::from(c % 4)).map(Offset).collect();
         let now = self.now.next();
         let preview = self.core.preview_edit(&collection, &change, &offsets, now);
-        let record = self.core.edit_record(collection, change, &offsets, now);
-        assert_eq!(self.commit(&record.unwrap()), Applied::Edited(preview.unwrap()));
+        let parks = matches!(change, Change::DeadLetter { .. });
+        let record = self.core.edit_record(collection.clone(), change, &offsets, now);
+        let mut preview = preview.unwrap();
+        let applied = self.commit(&record.unwrap());
+        // Parking a message takes the topic's next offset, which the same edit then finds finished.
+        let parked = end..self.core.offsets_of(&collection).end;
+        for one in preview.iter_mut().filter(|one| parks && parked.contains(&one.offset.0)) {
+            one.result = EditResult::Finished;
+        }
+        assert_eq!(applied, Applied::Edited(preview));
     }
 
     /// Changes the due times of a bulk action's next messages, which may take them out of its selection.

@@ -145,7 +145,8 @@ fn salvage_and_check(fixture: &Fixture, lost: &[u64]) {
     // Each startup ends with the record of a new identity.
     let queue = shard.engine();
     let identity = queue.identity().expect("it has logged one");
-    expected.recover_identity(queue.last_timestamp(), identity);
+    let index = millpond_protocol::LogIndex(shard.log().applied().0);
+    expected.recover_identity(index, queue.last_timestamp(), identity);
     assert_eq!(
         without_meta(queue),
         without_meta(&expected),

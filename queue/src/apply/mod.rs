@@ -138,7 +138,9 @@ impl Queue {
             Record::TopicCreate { name, config } => self.topic_create(at, name, config),
             Record::TopicUpdate { topic, patch } => self.topic_update(at, *topic, patch),
             Record::Restored => self.restored(at, out),
-            Record::Identity(record) => self.begin_identity(at.timestamp, *record),
+            Record::Identity(record) => {
+                self.begin_identity(at.record_id.index, at.timestamp, *record)
+            }
             Record::Operator { name } => self.name_operator(name),
             Record::Level(level) => self.raise_level(*level),
             Record::WithRules(with) => self.apply_with_rules(at, with, out),

@@ -3,13 +3,16 @@
 //! A copy of a log that is put back gives the original's later offsets to other messages, and cannot know that it does.
 //! So every start logs a new random identity, which is part of the IDs of the messages that follow. A *run* is a range of
 //! a topic's offsets with the same identity. A start ends the run of each topic that has grown, so a publish changes
-//! nothing here, and a start without traffic adds no row.
+//! nothing here, and a start without traffic adds no run.
+//!
+//! From `Level::Holds` on, the entries of the log have identities too. They show whether a backup is of this log, or of
+//! a copy that has since gone another way, even when those entries have been reclaimed.
 //!
 //! Invariant: the identity of a message never changes while the message is kept.
 
 use std::collections::VecDeque;
 
-use millpond_protocol::{Offset, Timestamp, TopicId};
+use millpond_protocol::{LogIndex, Offset, Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
 use crate::record::{Identity, IdentityRecord};
@@ -19,6 +22,9 @@ use crate::table::{Owner, Row, Store, Table, TableId, owns_tables};
 /// The number of starts for which unused identities are remembered, and the number of former store IDs. Replaying a log
 /// depends on this value.
 pub const RECENT_MAX: usize = 64;
+/// The number of starts for which the identities of entries are remembered. A crash loop that restarts every second
+/// reaches it after 12 days, with about 20 MB of rows. Replaying a log depends on this value.
+const ENTRY_RUNS_MAX: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub struct Identities {
@@ -26,11 +32,13 @@ pub struct Identities {
     pub head: Option<Head>,
     /// The runs that have ended, by their last offset. Each begins after the one before it.
     pub runs: Table<(TopicId, Offset), Run>,
+    /// The same for the entries of the log, by their last index.
+    entry_runs: Table<u64, Run>,
     /// Volatile: the identity of the log's store ID, which a restore changes while no broker runs.
     pub store: Identity,
 }
 
-owns_tables!(Identities: runs);
+owns_tables!(Identities: runs, entry_runs);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
@@ -59,6 +67,7 @@ impl Identities {
         Self {
             head: None,
             runs: Table::new(TableId(Owner::Queue, 4), store),
+            entry_runs: Table::new(TableId(Owner::Queue, 30), store),
             store: Identity::default(),
         }
     }
@@ -74,6 +83,23 @@ impl Identities {
             head.store = record.store;
         }
         Run { identity: previous, ended_by: head.count, ended_at: now }
+    }
+
+    /// Ends the run of the entries before `next`, unless an earlier record of that entry has done so.
+    pub fn end_entry_run(&mut self, next: LogIndex, run: Run) {
+        let last = next.0.saturating_sub(1);
+        if self.entry_runs.first_in(last..).is_none() {
+            self.entry_runs.insert_new(last, run);
+        }
+        if self.entry_runs.len() > ENTRY_RUNS_MAX {
+            self.entry_runs.pop_first_in(..);
+        }
+    }
+
+    /// Returns the identity that was the current one after an entry.
+    pub fn of_entry(&self, index: LogIndex) -> Option<Identity> {
+        let ended = self.entry_runs.range(index.0..).next();
+        ended.map(|(_, run)| run.identity).or(self.current())
     }
 
     pub fn current(&self) -> Option<Identity> {

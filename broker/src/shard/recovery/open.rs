@@ -334,7 +334,8 @@ impl Replayer {
         let mark = match Record::decode(record.kind, record.body)? {
             Record::Mark(mark) => mark,
             Record::IdentifiedMark(mark, identity) => {
-                self.queue.recover_identity(Timestamp(record.stamp), identity);
+                let index = LogIndex(record.place.index.0);
+                self.queue.recover_identity(index, Timestamp(record.stamp), identity);
                 mark
             }
             _ => return Ok(Vec::new()),

@@ -3,9 +3,10 @@
 
 use std::ops::Range;
 
-use millpond_protocol::{Offset, Timestamp, TopicId};
+use millpond_protocol::{LogIndex, Offset, Timestamp, TopicId};
 
 use crate::effect::Applied;
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Identity, IdentityRecord};
 use crate::state::dirty;
@@ -16,9 +17,17 @@ use crate::state::identities::{RECENT_MAX, Run};
 const EXAMINED_MIN: usize = 4_096;
 
 impl Queue {
-    /// Applies an `Identity` record.
-    pub(crate) fn begin_identity(&mut self, now: Timestamp, record: IdentityRecord) -> Applied {
+    /// Applies an `Identity` record of the entry `index`.
+    pub(crate) fn begin_identity(
+        &mut self,
+        index: LogIndex,
+        now: Timestamp,
+        record: IdentityRecord,
+    ) -> Applied {
         let run = self.identities.begin(record, now);
+        if self.has_level(Level::Holds) {
+            self.identities.end_entry_run(index, run);
+        }
         let topics = self.topics.values();
         let live = topics.filter_map(|topic| Some((topic.id, Offset(topic.next.checked_sub(1)?))));
         // The messages of a deleted topic live on as dead letters, or in the topics to which they were moved.
@@ -35,11 +44,11 @@ impl Queue {
     }
 
     /// Begins the identity that a recovery hint names, if its record was among the lost entries.
-    pub fn recover_identity(&mut self, now: Timestamp, identity: Identity) {
+    pub fn recover_identity(&mut self, index: LogIndex, now: Timestamp, identity: Identity) {
         if self.identities.current() != Some(identity) {
             let head = self.identities.head.as_ref();
             let store = head.map_or(self.identities.store, |head| head.store);
-            self.begin_identity(now, IdentityRecord { identity, store });
+            self.begin_identity(index, now, IdentityRecord { identity, store });
         }
     }
 

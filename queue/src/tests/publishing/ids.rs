@@ -127,6 +127,32 @@ fn a_crash_loop_leaves_only_the_identities_of_recent_starts_and_of_kept_messages
 }
 
 #[test]
+fn an_entry_keeps_its_identity_through_a_crash_loop_and_has_another_in_a_copy() {
+    let [(mut original, topic, _), (mut copy, ..)] = [(); 2].map(|()| Rig::with_store());
+    let last_entry = |rig: &Rig| LogIndex(rig.log.len() as u64);
+    original.start_as(1);
+    copy.start_as(1);
+    // The copy was taken while the original ran, so both have had the identity, but not for the same entries.
+    let shared = last_entry(&copy);
+    for _ in 0..3 {
+        original.job(topic);
+    }
+    let later = last_entry(&original);
+    for identity in 2..3 * RECENT {
+        original.start_as(identity);
+        copy.start_as(1_000 + identity);
+    }
+    assert_eq!(original.queue.identity_at(later), Some(Identity(1)));
+    assert_eq!(copy.queue.identity_at(shared), Some(Identity(1)));
+    assert_eq!(copy.queue.identity_at(later), Some(Identity(1_002)));
+    assert_eq!(copy.queue.identity_at(last_entry(&copy)), copy.queue.identity());
+
+    let mut old = Rig::at(Level::Tasks);
+    old.start_as(1);
+    assert_eq!(old.queue.identity_at(last_entry(&old)), None);
+}
+
+#[test]
 fn a_dead_letter_keeps_its_id_when_its_topic_is_deleted() {
     let (mut rig, topic, sub) = Rig::with_store();
     let mut ids = Vec::new();
@@ -174,7 +200,7 @@ fn a_recovery_hint_brings_back_an_identity_whose_record_is_lost() {
         appended: Some(Vec::new()),
         messages_max: 0,
     });
-    salvaged.queue.recover_identity(salvaged.now, identity);
+    salvaged.queue.recover_identity(LogIndex(91), salvaged.now, identity);
     assert_eq!(salvaged.job(topic), after);
     salvaged.expect_id(before[0]);
 }

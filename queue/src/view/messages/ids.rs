@@ -4,8 +4,9 @@ use std::ops::RangeInclusive;
 
 use millpond_protocol::control::{IDENTITY_RUNS_MAX, IdentityRun, StreamHistory};
 use millpond_protocol::message_id::MessageId;
-use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
+use millpond_protocol::{LogIndex, Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Identity, IdentityRecord, Record};
 use crate::state::identities::Identities;
@@ -59,6 +60,13 @@ impl Queue {
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {
         self.identities.current()
+    }
+
+    /// Returns the identity that the log had after an applied entry, or `None` below `Level::Holds`. Once there is a
+    /// result for the last entry, it stays the same for a million starts.
+    #[must_use]
+    pub fn identity_at(&self, index: LogIndex) -> Option<Identity> {
+        self.identities.of_entry(index).filter(|_| self.has_level(Level::Holds))
     }
 
     #[must_use]

@@ -1,14 +1,17 @@
 //! The parts of keeping backups in a directory that the object store library does not cover.
 
-use std::fs::{DirBuilder, File};
+use std::fs::{DirBuilder, DirEntry, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
+use std::time::SystemTime;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::repository::{BACKUPS, DATA};
+use super::hold::HOLD;
+use super::repository::{BACKUPS, DATA, LATEST, PENDING, PRUNING};
+use crate::host::random_id;
 use crate::outbound::causes;
 
 /// A file that every broker's data directory has.
@@ -34,6 +37,8 @@ pub(super) fn create(path: &Path) -> Result<(), String> {
     for directory in &private {
         builder.create(directory).map_err(|error| error.to_string())?;
     }
+    // A full disk may have no room for the directory of a pruner's marker. The library deletes one that is empty.
+    builder.create(path.join(PRUNING).join("keep")).map_err(|error| error.to_string())?;
     // Make the new names durable. A directory that cannot be opened was not created here.
     for parent in path.ancestors() {
         let _ = File::open(parent).and_then(|parent| parent.sync_all());
@@ -58,7 +63,10 @@ pub(super) fn lacks_hard_links(error: &object_store::Error) -> bool {
 /// Writes a whole file durably and without a hard link, unless it exists.
 pub(super) fn write_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let parent = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut staged = tempfile::NamedTempFile::new_in(parent)?;
+    // Like the library's temporary files, it is named `NAME#NUMBER`, so that listings skip it and pruning finds it.
+    let mut prefix = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
+    prefix.push(format!("#{}", random_id()));
+    let mut staged = tempfile::Builder::new().prefix(&prefix).rand_bytes(0).tempfile_in(parent)?;
     staged.write_all(bytes)?;
     staged.as_file().sync_all()?;
     // Some file systems store a file only when it is closed.
@@ -66,6 +74,50 @@ pub(super) fn write_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
     match renameat_with(CWD, &*staged, CWD, path, RenameFlags::NOREPLACE) {
         Ok(()) | Err(Errno::EXIST) => File::open(parent)?.sync_all(),
         Err(errno) => Err(errno.into()),
+    }
+}
+
+/// Deletes the temporary files that killed uploads have left, if they were last written before a time. Returns their size.
+///
+/// The library writes each object as `NAME#NUMBER` and then renames it. It neither lists nor deletes such names.
+pub(super) fn remove_staged(root: &Path, before: SystemTime) -> io::Result<u64> {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let of_keys = entries(&root.join(DATA))?.into_iter().map(|key| key.path());
+    let fixed = [BACKUPS, PENDING, PRUNING].map(|name| root.join(name));
+    let mut bytes = 0;
+    for directory in of_keys.chain(fixed).chain([root.to_owned()]) {
+        for entry in entries(&directory)? {
+            let name = entry.file_name();
+            let parts = name.to_str().and_then(|name| name.split_once('#'));
+            // The root may also have the files of other programs.
+            let is_staged = parts.is_some_and(|(object, number)| {
+                is_number(number) && (directory != root || [LATEST, HOLD].contains(&object))
+            });
+            if is_staged
+                && let Ok(file) = entry.metadata()
+                && file.is_file()
+                && file.modified()? < before
+            {
+                match std::fs::remove_file(entry.path()) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    removed => bytes += removed.map(|()| file.len())?,
+                }
+                // This succeeds only if the key has nothing else.
+                if directory.starts_with(root.join(DATA)) {
+                    let _ = std::fs::remove_dir(&directory);
+                }
+            }
+        }
+    }
+    Ok(bytes)
+}
+
+/// Lists a directory, which another process may have deleted.
+fn entries(directory: &Path) -> io::Result<Vec<DirEntry>> {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    match std::fs::read_dir(directory) {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(Vec::new()),
+        entries => entries?.collect(),
     }
 }
 

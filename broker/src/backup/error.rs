@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 
+use super::Hold;
 use super::transport::Failure;
 use crate::outbound::causes;
 use millpond_api::timestamp::rfc3339;
@@ -43,6 +44,11 @@ pub enum BackupError {
         "pruning was stopped because the store was too slow for other writers to be kept out; run it again"
     )]
     PruneStalled,
+    #[error(
+        "nothing was pruned, because {0}; restore that backup to get the data back, or pass --accept-loss to go on \
+         without it"
+    )]
+    Held(Hold),
     #[error(
         "the backup had to start over {attempts} times, last because {reason}; run it again, and it continues"
     )]

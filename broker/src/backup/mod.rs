@@ -5,6 +5,7 @@
 //! PREFIX/latest                      the highest number, so that the loss of the newest backup is noticed
 //! PREFIX/data/KEY/START-END-DIGEST   a piece of a part: at most 4 MiB of one file, shared by all backups that need it
 //! PREFIX/data/KEY/START-END-DIGEST-SIZE.zst    the same, as one Zstandard frame
+//! PREFIX/hold                        exists while backups may have something that the broker has lost
 //! PREFIX/pending/WRITER              the keys that an unfinished backup needs
 //! PREFIX/pruning/PRUNER              the keys that a running prune may delete
 //! ```
@@ -12,6 +13,7 @@
 //! Invariants:
 //! - A backup's object is written last, and only if its number is free. Every listed backup is therefore complete.
 //! - The backups of one prefix are states of one log, in order.
+//! - No backup is deleted while there is a hold, unless an operator accepts the loss.
 //! - Every object carries a checksum, and no byte is used before it has passed.
 //!
 //! A [`Source`] supplies the bytes, from this process or over a connection. Only three modules know the broker:
@@ -25,6 +27,7 @@ mod continuous;
 mod directory;
 mod download;
 mod error;
+mod hold;
 mod location;
 mod piece;
 mod prune;
@@ -43,6 +46,7 @@ mod verify;
 pub(crate) use self::continuous::ContinuousBackup;
 pub use self::download::{LostMessages, Moment, Selected};
 pub use self::error::BackupError;
+pub use self::hold::Hold;
 pub(crate) use self::location::{check_environment, check_outside};
 pub use self::prune::{Keep, Pruned};
 pub use self::purged_topic::{PurgedMessage, PurgedTopic};

@@ -7,6 +7,8 @@
 //!
 //! A writer waits only if it needs a key in a marker. A new backup hardly ever does, so a prune that is slow, fails or is
 //! killed does not hold up backups.
+//!
+//! A full disk has no room for a marker. The pruner then writes an empty file instead, which stands for all keys.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -28,6 +30,8 @@ const MARKER_LIFETIME: Duration = Duration::from_secs(600);
 /// A pruner deletes nothing once its marker is older than this.
 const MARKER_AGE_MAX: Duration = Duration::from_secs(240);
 const MARKER_RENEWAL: Duration = Duration::from_secs(30);
+/// The age at which the temporary file of an upload counts as abandoned. Writing a piece takes seconds.
+const STAGED_LIFETIME: Duration = Duration::from_secs(600);
 /// The most objects that are deleted in one step, which is also S3's limit for one request.
 const DELETE_BATCH_MAX: usize = 1_000;
 /// The most keys in a marker, which then has 35 MB. Further ones are left to the next prune.
@@ -52,6 +56,14 @@ pub struct Pruned {
     pub removed_bytes: u64,
 }
 
+/// The backups at the start of a prune.
+struct Plan {
+    old: Vec<u64>,
+    rest: Vec<u64>,
+    /// The keys of the backups in `rest`.
+    needed: BTreeSet<String>,
+}
+
 /// The object that keeps writers from reusing the keys that a pruner may delete.
 struct Marker<'a> {
     repository: &'a Repository,
@@ -73,20 +85,24 @@ impl Repository {
     }
 
     /// Removes the backups before the first of `kept`, and all pieces that the others do not need. It deletes nothing if
-    /// one of those cannot be read. `progress` counts the backups that have been read.
+    /// one of those cannot be read, or if the old ones are held. `progress` counts the backups that have been read.
     pub async fn prune(&self, kept: &[u64], progress: Progress<'_>) -> Result<Pruned, BackupError> {
-        let mut needed = BTreeSet::new();
-        self.add_keys(kept, &mut needed, progress).await?;
-        let mut marker = Marker {
-            repository: self,
-            name: format!("{PRUNING}/{:016x}", random_id()),
-            keys: BTreeSet::new(),
-            written: SystemTime::now(),
-        };
-        marker.write().await?;
-        let pruned = self.sweep(kept, needed, &mut marker).await;
-        let unmarked = marker.remove().await;
-        pruned.and_then(|pruned| unmarked.map(|()| pruned))
+        let plan = self.read_kept(kept, progress).await?;
+        if !plan.old.is_empty() {
+            self.check_not_held().await?;
+        }
+        self.remove(plan).await
+    }
+
+    /// Like [`Self::prune`], but also removes backups that may have what the broker has lost, and ends their hold.
+    pub async fn prune_accepting_loss(
+        &self,
+        kept: &[u64],
+        progress: Progress<'_>,
+    ) -> Result<Pruned, BackupError> {
+        let pruned = self.remove(self.read_kept(kept, progress).await?).await?;
+        self.release_hold().await?;
+        Ok(pruned)
     }
 
     /// Fails if a pruner may delete one of `keys`. `claim` is the object that the caller has just written.
@@ -109,7 +125,7 @@ impl Repository {
             let is_in_the_way = match marked {
                 Ok(Some(marked)) => keys.iter().any(|key| marked.contains(*key)),
                 Err(BackupError::Missing { .. }) => false,
-                // The markers of older releases have no list, and stand for all keys.
+                // The markers of older releases and of a full disk have no list, and stand for all keys.
                 Ok(None) | Err(BackupError::Corrupt { .. }) => true,
                 Err(error) => return Err(error),
             };
@@ -139,22 +155,46 @@ impl Repository {
         Ok(oldest_kept)
     }
 
+    async fn read_kept(&self, kept: &[u64], progress: Progress<'_>) -> Result<Plan, BackupError> {
+        let mut needed = BTreeSet::new();
+        self.add_keys(kept, &mut needed, progress).await?;
+        let (old, rest) = self.add_new_backups(kept, &mut needed).await?;
+        Ok(Plan { old, rest, needed })
+    }
+
+    async fn remove(&self, Plan { old, rest, needed }: Plan) -> Result<Pruned, BackupError> {
+        // Backups go before their pieces, so that an interruption leaves no incomplete backup. They also go before the
+        // marker, which may need their space.
+        for numbers in old.chunks(DELETE_BATCH_MAX) {
+            let names: Vec<_> = numbers.iter().copied().map(backup_name).collect();
+            self.delete(&names).await?;
+        }
+        let mut marker = Marker {
+            repository: self,
+            name: format!("{PRUNING}/{:016x}", random_id()),
+            keys: BTreeSet::new(),
+            written: SystemTime::now(),
+        };
+        marker.write().await?;
+        let swept = self.sweep(&rest, needed, &mut marker).await;
+        let unmarked = marker.remove().await;
+        let swept = swept?;
+        unmarked.map(|()| Pruned { removed_backups: old.len(), kept_backups: rest.len(), ..swept })
+    }
+
+    /// Deletes the pieces that are not `needed` by the backups in `rest`, by newer ones or by writers.
     async fn sweep(
         &self,
-        kept: &[u64],
+        rest: &[u64],
         mut needed: BTreeSet<String>,
         marker: &mut Marker<'_>,
     ) -> Result<Pruned, BackupError> {
-        // 1. Delete backups before their pieces, so that an interruption leaves no incomplete backup.
+        // 1. Delete what killed writers and pruners have left.
         let expired = self.add_claims(marker, &mut needed).await?;
-        let (old, rest) = self.add_new_backups(kept, &mut needed).await?;
         marker.delete(&expired).await?;
-        for numbers in old.chunks(DELETE_BATCH_MAX) {
-            let names: Vec<_> = numbers.iter().copied().map(backup_name).collect();
-            marker.delete(&names).await?;
-        }
-        let mut pruned =
-            Pruned { removed_backups: old.len(), kept_backups: rest.len(), ..Pruned::default() };
+        let now = SystemTime::from(self.head(&marker.name).await?.last_modified);
+        let removed_bytes = self.remove_staged(now - STAGED_LIFETIME).await?;
+        let mut pruned = Pruned { removed_bytes, ..Pruned::default() };
 
         // 2. Mark the keys that nothing needs so far.
         let mut unneeded = BTreeSet::new();
@@ -175,7 +215,7 @@ impl Repository {
         // 3. Spare those that writers have claimed before they could see the marker. The claims are read before the
         //    backups, because a writer withdraws its claim after it has committed.
         self.add_claims(marker, &mut needed).await?;
-        self.add_new_backups(&rest, &mut needed).await?;
+        self.add_new_backups(rest, &mut needed).await?;
         let mut batch = Vec::new();
         let mut objects = self.list(DATA);
         while let Some((name, object)) = objects.try_next().await? {
@@ -260,7 +300,10 @@ impl Marker<'_> {
     /// Writes the marker. Fails if it may have been taken for expired meanwhile.
     async fn write(&mut self) -> Result<(), BackupError> {
         let previous = std::mem::replace(&mut self.written, SystemTime::now());
-        self.repository.write(&self.name, &self.keys).await?;
+        match self.repository.write(&self.name, &self.keys).await {
+            Err(error) if !error.is_retriable() => self.repository.write_empty(&self.name).await?,
+            written => written?,
+        }
         match elapsed(previous) > MARKER_AGE_MAX {
             true => Err(BackupError::PruneStalled),
             false => Ok(()),

@@ -26,6 +26,8 @@ use crate::service::backup::ALLOWS_COMPRESSION;
 const MAGIC: &str = "millpond-backup";
 const FORMAT: &str = "1";
 const COMPRESSED_FORMAT: &str = "2";
+/// The number of losses beyond which a backup drops the oldest that it has inherited.
+const LOSSES_MAX: usize = 1_024;
 
 /// One complete backup. It has no `Debug`, because it may hold private keys.
 #[derive(Clone, Serialize, Deserialize)]
@@ -39,6 +41,12 @@ pub struct Backup {
     /// The last log entry.
     pub index: u64,
     pub(super) fingerprint: Option<u64>,
+    /// The identity that the log had at that entry. Backups from below feature level 7 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) identity: Option<u32>,
+    /// The ranges of entries that the log had lost by the time of this backup, oldest loss first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<String>,
     pub(super) description: Base64,
     pub(super) parts: Vec<Part>,
     keys: BTreeMap<String, Base64>,
@@ -70,10 +78,24 @@ impl Backup {
             store_id: hex::encode(plan.store_id),
             index: plan.index,
             fingerprint: plan.fingerprint,
+            identity: plan.identity,
+            losses: plan.losses,
             description: Base64(plan.description.into()),
             parts: parts.collect(),
             keys: keys.map(|(name, bytes)| (name, Base64(bytes.into()))).collect(),
         }
+    }
+
+    /// Puts the losses that `previous` records before its own, and returns the first that is new. Without them, a loss
+    /// that only one member remembers would be new each time that member leads.
+    pub(super) fn inherit_losses(&mut self, previous: &Self) -> Option<String> {
+        let mut new = std::mem::replace(&mut self.losses, previous.losses.clone());
+        new.retain(|loss| !previous.losses.contains(loss));
+        let first = new.first().cloned();
+        let excess = (self.losses.len() + new.len()).saturating_sub(LOSSES_MAX);
+        self.losses.drain(..excess.min(previous.losses.len()));
+        self.losses.extend(new);
+        first
     }
 
     /// Returns the size of the files that it restores. Backups share most of these bytes.

@@ -1,6 +1,7 @@
 //! The objects under one prefix: their names, and checked reads and writes.
 
 use std::ops::Range;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, future, stream};
@@ -171,6 +172,12 @@ impl Repository {
         written.map(drop).map_err(self.failed("write", name))
     }
 
+    /// Writes an object without bytes, for which a full disk has room.
+    pub(super) async fn write_empty(&self, name: &str) -> Result<(), BackupError> {
+        let written = self.store.put(&self.path(name), Bytes::new().into()).await;
+        written.map(drop).map_err(self.failed("write", name))
+    }
+
     /// Writes a backup's object. Returns false if its number is taken.
     pub(super) async fn commit(&self, backup: &Backup) -> Result<bool, BackupError> {
         let name = backup_name(backup.number);
@@ -235,6 +242,17 @@ impl Repository {
             }
         }
         Ok(())
+    }
+
+    /// Deletes the temporary files of uploads that were last written before a time, and returns their size. Only a
+    /// directory has them.
+    pub(super) async fn remove_staged(&self, before: SystemTime) -> Result<u64, BackupError> {
+        let Location::Directory(root) = self.place.clone() else {
+            return Ok(0);
+        };
+        let removed = spawn_blocking(move || directory::remove_staged(&root, before)).await;
+        let removed = removed.map_err(std::io::Error::other).flatten();
+        removed.map_err(|error| self.place.unusable(error))
     }
 
     pub(super) fn url(&self, name: &str) -> String {

@@ -17,6 +17,9 @@ use crate::service::backup::ALLOWS_COMPRESSION;
 struct Fake<'a> {
     keys: Vec<&'static str>,
     index: u64,
+    losses: Vec<String>,
+    /// The identity of all its entries.
+    identity: Option<u32>,
     /// Runs while the last part is being read.
     meanwhile: RefCell<Option<LocalBoxFuture<'a, ()>>>,
     reads: Cell<u32>,
@@ -36,6 +39,9 @@ impl Source for &Fake<'_> {
             time: Timestamp(self.index * 100),
             description: "manifest".into(),
             parts: self.keys.iter().map(part).collect(),
+            identity: self.identity,
+            previous_identity: self.identity,
+            losses: self.losses.clone(),
             ..BackupPlan::default()
         })
     }
@@ -168,6 +174,65 @@ async fn pruning_stops_at_an_unreadable_backup() {
     assert!(problems(&repository).await[0].ends_with("000000000003 is missing"));
     let between = repository.select(Moment::At(Timestamp(350))).await;
     assert!(matches!(between, Err(BackupError::Missing { .. })));
+}
+
+#[tokio::test]
+async fn a_new_loss_holds_the_backups_until_it_is_accepted() {
+    let (_directory, repository) = repository();
+    let create_with = async |index, losses: &[&str]| {
+        let losses = losses.iter().map(ToString::to_string).collect();
+        create(&repository, &Fake { losses, ..fake(index, &["a"]) }).await.unwrap();
+        repository.hold().await.unwrap().map(|hold| hold.backup)
+    };
+    // No backup here can have what was lost before the first one.
+    assert_eq!(create_with(1, &["1..=1"]).await, None);
+    assert_eq!(create_with(2, &["1..=1"]).await, None);
+    assert_eq!(create_with(3, &["1..=1", "2..=2"]).await, Some(2));
+    assert_eq!(create_with(4, &["3..=3"]).await, Some(2));
+    let refused = prune(&repository, Keep::Newest(1)).await;
+    assert!(matches!(refused, Err(BackupError::Held(_))));
+    assert_eq!(repository.numbers().await.unwrap(), [1, 2, 3, 4]);
+
+    let pruned = repository.prune_accepting_loss(&[4], &|_, _| ()).await.unwrap();
+    assert_eq!(pruned.removed_backups, 3);
+    // Another member leads, and then the one that remembers the losses again.
+    assert_eq!(create_with(5, &[]).await, None);
+    assert_eq!(create_with(6, &["2..=2", "3..=3"]).await, None);
+    assert_eq!(create_with(7, &["4..=4"]).await, Some(6));
+}
+
+#[tokio::test]
+async fn a_writer_needs_the_identity_of_the_previous_backup_if_that_has_one() {
+    let (_directory, repository) = repository();
+    let create_as = async |index, identity| {
+        create(&repository, &Fake { identity, ..fake(index, &["a"]) }).await
+    };
+    assert_eq!(create_as(1, None).await.unwrap(), 1);
+    assert_eq!(create_as(2, Some(7)).await.unwrap(), 2);
+    for other in [None, Some(8)] {
+        assert!(matches!(create_as(3, other).await, Err(BackupError::OtherWriter { .. })));
+    }
+    assert_eq!(create_as(3, Some(7)).await.unwrap(), 3);
+}
+
+#[tokio::test]
+async fn pruning_deletes_the_files_of_killed_uploads_and_no_others() {
+    let (directory, repository) = repository();
+    create(&repository, &fake(1, &["a"])).await.unwrap();
+    let at = |name: &str| directory.path().join(name);
+    std::fs::create_dir(at("data/b")).unwrap();
+    let abandoned = ["data/a/piece#1", "data/b/piece#2", "backups/000000000002#1", "latest#1"];
+    let foreign = ["notes#1", "data/a/piece#one"];
+    for name in abandoned.into_iter().chain(foreign) {
+        std::fs::write(at(name), "12345").unwrap();
+        let file = std::fs::File::open(at(name)).unwrap();
+        file.set_modified(SystemTime::now() - Duration::from_secs(660)).unwrap();
+    }
+    std::fs::write(at("data/a/running#1"), "12345").unwrap();
+    assert_eq!(prune(&repository, Keep::Newest(1)).await.unwrap().removed_bytes, 20);
+    assert!(abandoned.iter().chain(&["data/b"]).all(|name| !at(name).exists()));
+    assert!(foreign.iter().chain(&["data/a/running#1"]).all(|name| at(name).exists()));
+    assert_eq!(problems(&repository).await, [""; 0]);
 }
 
 #[tokio::test]

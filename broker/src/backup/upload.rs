@@ -15,8 +15,9 @@ use super::piece::{PIECE_BYTES_MAX, Piece, Tile, split};
 use super::prune::PENDING_LIFETIME;
 use super::record::{Backup, Part};
 use super::repository::{LATEST, PENDING};
-use super::{BackupError, Progress, Repository};
+use super::{BackupError, Hold, Progress, Repository};
 use crate::host::random_id;
+use crate::status::cluster_state::BackupId;
 
 /// The most uploads in flight. Each holds one piece in memory.
 const UPLOADS_MAX: usize = 4;
@@ -72,6 +73,10 @@ pub struct Uploader<'a, S> {
     newest: Cell<u64>,
     /// The state at the first capture of the current backup, which any result must have.
     wanted: Cell<Option<Wanted>>,
+    /// The backup that the current attempt continues.
+    continued: Cell<Option<BackupId>>,
+    /// Whether a loss has been found whose hold is not in the store yet.
+    lacks_hold: Cell<bool>,
     uploaded_bytes: Cell<u64>,
     follows_keys: Cell<bool>,
     warnings: RefCell<Vec<String>>,
@@ -82,6 +87,13 @@ struct Wanted {
     number: u64,
     index: u64,
     time: Timestamp,
+}
+
+/// What the source's log had at the last entry of the previous backup.
+#[derive(Copy, Clone)]
+struct Ancestor {
+    fingerprint: Option<u64>,
+    identity: Option<u32>,
 }
 
 enum Attempt {
@@ -99,6 +111,8 @@ impl<'a, S: Source> Uploader<'a, S> {
             claim: Cell::new((random_id(), SystemTime::now())),
             newest: Cell::new(0),
             wanted: Cell::new(None),
+            continued: Cell::new(None),
+            lacks_hold: Cell::new(false),
             uploaded_bytes: Cell::new(0),
             follows_keys: Cell::new(false),
             warnings: RefCell::default(),
@@ -152,7 +166,14 @@ impl<'a, S: Source> Uploader<'a, S> {
         Err(BackupError::Restarted { attempts, reason })
     }
 
+    /// Returns whether the last attempt, even if it failed, has shown that the backups are of the source's log, and has
+    /// placed a hold for every loss that it found.
+    pub(crate) fn has_checked_backups(&self) -> bool {
+        self.continued.get().is_some() && !self.lacks_hold.get()
+    }
+
     async fn attempt(&self, trust: Trust, progress: Progress<'_>) -> Result<Attempt, BackupError> {
+        self.continued.set(None);
         // The previous backup is read before the capture, so the same log cannot be behind it.
         let previous = match self.newest_number().await? {
             0 => None,
@@ -179,7 +200,8 @@ impl<'a, S: Source> Uploader<'a, S> {
     ) -> Result<Attempt, BackupError> {
         let repository = self.repository;
         let capture = plan.capture;
-        let fingerprint = plan.previous_fingerprint;
+        let ancestor =
+            Ancestor { fingerprint: plan.previous_fingerprint, identity: plan.previous_identity };
         let after = previous.map_or(0, |previous| previous.number);
         let mut backup = Backup::new(after + 1, plan);
         let wanted = self.wanted.get().unwrap_or(Wanted {
@@ -189,7 +211,11 @@ impl<'a, S: Source> Uploader<'a, S> {
         });
         self.wanted.set(Some(wanted));
         if let Some(previous) = previous {
-            self.check_same_log(previous, &backup, fingerprint)?;
+            self.check_same_log(previous, &backup, ancestor)?;
+            self.continued.set(Some(BackupId { number: previous.number, time: previous.time }));
+            if let Some(entries) = backup.inherit_losses(previous) {
+                self.hold(format!("entries {entries} of its log are missing or corrupt")).await?;
+            }
             if self.enough.is_some_and(|index| previous.index >= index) {
                 return Ok(Attempt::Done(Box::new(previous.clone())));
             }
@@ -267,19 +293,24 @@ impl<'a, S: Source> Uploader<'a, S> {
         format!("{PENDING}/{:016x}", self.claim.get().0)
     }
 
-    /// Fails unless `next` continues the log that `previous` holds. `fingerprint` is the source's for `previous`.
+    /// Fails unless `next` continues the log that `previous` holds.
     fn check_same_log(
         &self,
         previous: &Backup,
         next: &Backup,
-        fingerprint: Option<u64>,
+        ancestor: Ancestor,
     ) -> Result<(), BackupError> {
         let differs = |(stored, own): (u64, u64)| stored != own;
+        // The fingerprint is gone once its entry is reclaimed, whereas the identity stays.
+        let has_other_identity = previous.index <= next.index
+            && previous.identity.is_some_and(|stored| Some(stored) != ancestor.identity);
         let reason = if previous.store_id != next.store_id {
             "is of a different log"
         } else if previous.index > next.index && self.enough.is_none() {
             "is ahead of this broker, whose data directory may be an old copy"
-        } else if previous.fingerprint.zip(fingerprint).is_some_and(differs) {
+        } else if has_other_identity
+            || previous.fingerprint.zip(ancestor.fingerprint).is_some_and(differs)
+        {
             "is of a copy of this broker's data directory that has changed in other ways"
         } else {
             return Ok(());
@@ -289,6 +320,17 @@ impl<'a, S: Source> Uploader<'a, S> {
             number: previous.number,
             reason,
         })
+    }
+
+    /// Keeps the earlier backups from being pruned, if there are any.
+    async fn hold(&self, loss: String) -> Result<(), BackupError> {
+        let Some(last) = self.continued.get() else {
+            return Ok(());
+        };
+        self.lacks_hold.set(true);
+        self.repository.place_hold(&Hold { backup: last.number, time: last.time, loss }).await?;
+        self.lacks_hold.set(false);
+        Ok(())
     }
 
     /// Returns the ranges of a part that the store lacks. `trusted` is the end of the bytes that it is known to have.
@@ -330,6 +372,10 @@ impl<'a, S: Source> Uploader<'a, S> {
                 part.file
             );
             return Err(BackupError::Source(WireError::new(ErrorCode::Malformed, text)));
+        }
+        // The hold comes before the piece, because a stored piece is not read again.
+        if let Some(warning) = &read.warning {
+            self.hold(warning.clone()).await?;
         }
         if self.warnings.borrow().len() < WARNINGS_MAX {
             self.warnings.borrow_mut().extend(read.warning);

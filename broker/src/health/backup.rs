@@ -33,6 +33,8 @@ pub(super) struct Backups {
     lost: Option<(RangeInclusive<u64>, Instant)>,
     /// The finding that the location has the backups of data that this broker lacks.
     data_lost: Option<Finding>,
+    /// The findings about backups that are kept because of a loss.
+    held: Vec<Finding>,
     /// Why this follower cannot read its leader's backup.
     unshared: Option<String>,
     is_versioned: bool,
@@ -58,6 +60,10 @@ impl Health {
             )
         });
         self.inner.observed.lock().backups.data_lost = finding;
+    }
+
+    pub(crate) fn set_backups_held(&self, findings: Vec<Finding>) {
+        self.inner.observed.lock().backups.held = findings;
     }
 
     pub(crate) fn set_backup_versioned(&self, is_versioned: bool) {
@@ -109,6 +115,7 @@ impl Health {
 impl Backups {
     fn check(&self, found: &mut Vec<Finding>) {
         found.extend(self.data_lost.clone());
+        found.extend(self.held.iter().cloned());
         found.extend(self.is_versioned.then(versioned_bucket));
         if let Some((numbers, at)) = &self.lost
             && at.elapsed() < LOSS_REPORTED_FOR

@@ -51,6 +51,16 @@ impl BrokerBuilder {
     }
 }
 
+/// Like [`BrokerBuilder::found_cluster`], but accepts a log in which some messages are lost.
+pub fn found_on_damaged(builder: BrokerBuilder) -> Result<Founded, StartError> {
+    cluster::found_cluster(builder.into_checked()?, Origin::DamagedBroker)
+}
+
+/// Makes the checks of [`found_on_damaged`], and changes nothing.
+pub fn plan_on_damaged(builder: BrokerBuilder) -> Result<FoundingPlan, StartError> {
+    cluster::plan_founding(builder.into_checked()?, Origin::DamagedBroker)
+}
+
 /// Returns the cut that [`cut_log`] would make, and changes nothing.
 pub fn plan_cut(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
     cutting::plan_cut(builder.into_checked()?, at)
@@ -77,7 +87,9 @@ pub async fn restore_once(
     builder: BrokerBuilder,
     from: &Location,
     moment: Moment,
+    lost: LostMessages,
     progress: Progress<'_>,
 ) -> Result<(), BackupError> {
-    backup::restoring::once::restore_once(builder.into_checked()?, from, moment, progress).await
+    backup::restoring::once::restore_once(builder.into_checked()?, from, moment, lost, progress)
+        .await
 }

@@ -27,14 +27,12 @@ use super::cluster::Cluster;
 use crate::host::random_id;
 use crate::host::small_file::read_if_exists;
 use crate::runner::thread::ControlMessage;
-use crate::runner::view::ShardView;
 use crate::security::{KEY_FILES, tls};
 use crate::shard::admin::command::{Command, Kind, Task};
 use crate::status::cluster_state::Serving;
 
 /// Ends the description of a capture that no release without compression can open. Other backups stay plain, because
-/// a rollback or a member of the older release may need them. `BackupPlan` cannot gain a field, and a description's
-/// readers ignore the bytes after its manifest.
+/// a rollback or a member of the older release may need them. A description's readers ignore the bytes after its manifest.
 pub(crate) const ALLOWS_COMPRESSION: &[u8] = b"\0compression allowed";
 
 /// The most captures at a time. A new one ends the one that has been unused for longest.
@@ -127,8 +125,9 @@ async fn capture(
 ) -> Result<BackupPlan, WireError> {
     let stopped = || WireError::new(ErrorCode::Recovering, "the broker is shutting down");
     // The level never falls, so the capture has at least this one.
-    let is_new = |shard: &mut dyn ShardView| shard.engine().has_level(Level::Tasks);
-    let suffix = match context.shard.inspect(is_new).await.unwrap_or(false) {
+    let level = context.shard.inspect(|shard| shard.engine().level()).await;
+    let level = level.map_err(|_| stopped())?;
+    let suffix = match level >= Level::Tasks.number() {
         true => ALLOWS_COMPRESSION,
         false => &[],
     };
@@ -138,7 +137,7 @@ async fn capture(
     let (capturing, time) = response.await.map_err(|_| stopped())?;
     let capturing = capturing.map_err(|error| unreadable(&error))?;
     let keys_in = call.with_keys.then(|| tls::directory(&context.config.data));
-    let (capture, plan) = on_disk(move || {
+    let (capture, mut plan) = on_disk(move || {
         let capture = capturing.run()?;
         let mut keys = Vec::new();
         for name in KEY_FILES {
@@ -161,10 +160,21 @@ async fn capture(
             description: [&capture.description(), suffix].concat().into(),
             parts: parts.collect(),
             keys,
+            losses: capture.losses().iter().map(ToString::to_string).collect(),
+            ..BackupPlan::default()
         };
         Ok((capture, plan))
     })
     .await?;
+
+    // An entry's identity never changes, so it can be read after the capture.
+    let indexes = [plan.index, call.previous_index].map(millpond_protocol::LogIndex);
+    let identities = context.shard.inspect(move |shard| {
+        indexes.map(|index| shard.engine().identity_at(index).map(|identity| identity.0))
+    });
+    let [identity, previous_identity] = identities.await.map_err(|_| stopped())?;
+    plan.identity = identity.filter(|_| level >= Level::Holds.number());
+    plan.previous_identity = previous_identity;
 
     let captures = &context.captures;
     let oldest = {

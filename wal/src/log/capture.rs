@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::Log;
+use super::{Log, losses};
 use crate::error::{IndexRange, LogError, ReadError};
 use crate::format::entry::{EntryHeader, EntryKind, LogIndex, check_payload};
 use crate::format::segment::{Contents, ENTRIES_START};
@@ -62,12 +62,14 @@ pub struct CaptureJob<S: Storage> {
     snapshot: Option<Snapshot<S>>,
     snapshot_files: Vec<(String, S::File)>,
     segments: Vec<Pin<Segment<S::File>>>,
+    recovered_losses: Vec<IndexRange>,
 }
 
 /// A consistent set of files that restores the log as of one entry. It keeps their disk space until they are released.
 pub struct Capture<S: Storage> {
     log: LogFiles<S>,
     parts: Vec<CapturedPart>,
+    losses: Vec<IndexRange>,
     /// The file of each part, until it is released.
     sources: Mutex<Vec<Held<S::File>>>,
 }
@@ -126,6 +128,7 @@ impl<S: Storage> Log<S> {
             snapshot: self.newest_snapshot.clone(),
             snapshot_files: names.map(open).collect::<io::Result<_>>()?,
             segments,
+            recovered_losses: self.recovered_losses(),
             log: LogFiles {
                 storage: self.storage.clone(),
                 pool: self.pool.clone(),
@@ -162,7 +165,8 @@ impl<S: Storage> CaptureJob<S> {
                 add(&name, key, range, source.clone());
             }
         }
-        Ok(Capture { log: self.log, parts, sources: Mutex::new(sources) })
+        let losses = losses::all(&self.log.storage, &self.recovered_losses)?;
+        Ok(Capture { log: self.log, parts, losses, sources: Mutex::new(sources) })
     }
 }
 
@@ -183,6 +187,11 @@ impl<S: Storage> Capture<S> {
 
     pub fn parts(&self) -> &[CapturedPart] {
         &self.parts
+    }
+
+    /// Returns the acknowledged entries that the log is known to have lost, even if it no longer needs them.
+    pub fn losses(&self) -> &[IndexRange] {
+        &self.losses
     }
 
     /// Returns a digest of the last entry with records at or before `index`. It is the same on every replica, and differs

@@ -95,6 +95,8 @@ impl<S: Storage> Log<S> {
         std::mem::swap(&mut *self.catalog.write(), &mut *log.catalog.write());
         log.catalog = self.catalog.clone();
         *self = log;
+        // A loss that stays behind only keeps backups for longer than is needed.
+        let _ = self.forget_losses();
         Ok(restored)
     }
 

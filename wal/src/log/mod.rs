@@ -15,6 +15,7 @@ mod capture;
 mod copy;
 mod erasure;
 mod info;
+mod losses;
 mod open;
 mod pack;
 mod reclaim;

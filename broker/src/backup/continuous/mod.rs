@@ -1,12 +1,13 @@
 //! The continuous backup: a thread of low priority that writes a backup whenever the log has changed and one is due.
 //!
 //! It shares nothing with the path of an acknowledgement but the disk. In a cluster, only the leader's thread writes.
-//! The same thread prunes, and no backup waits for that. On a `follower`, it checks that it sees the leader's backups.
+//! The same thread does the `pruning`, and no backup waits for that. A `follower` checks that it sees the leader's backups.
 //! A graceful shutdown ends with a `last` backup. If the location refuses this log, `loss` finds out whether data is missing.
 
 mod follower;
 mod last;
 mod loss;
+mod pruning;
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
 use millpond_wal::LogIndex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::backup::{Backup, BackupError, Keep, Location, Repository, Source, Trust, Uploader};
+use crate::backup::{Backup, BackupError, Location, Repository, Source, Trust, Uploader};
 use crate::config::BackupConfig;
 use crate::observe::metrics::BackupStep;
 use crate::service::{Context, backup};
@@ -31,11 +32,6 @@ const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
 const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often a directory is checked for the newest backup. Requests to a bucket cost money, and follow `backup.lag_ms`.
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Pruning reads every kept backup, so it runs only this many times in the period that is kept.
-const PRUNES_PER_PERIOD: u32 = 8;
-const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The longest wait after a prune has failed.
-const PRUNE_RETRY_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The nice value of the backup's threads.
 const NICENESS: i32 = 10;
 
@@ -167,6 +163,7 @@ impl Writer {
                 _ = context.cluster.ended(serving) => {
                     context.health.set_newest_backup(None);
                     context.health.set_data_lost(None);
+                    context.health.set_backups_held(Vec::new());
                     context.health.set_backup_versioned(false);
                 }
             }
@@ -194,16 +191,17 @@ impl Writer {
                 Err(error) => self.back_off(&error).await,
             }
         };
-        let period = self.config.keep_ms.map(Duration::from_millis);
-        let written = Notify::new();
+        let interval = self.check_interval();
+        let checked = Notify::new();
         tokio::select! {
-            () = Box::pin(self.write_when_due(&repository, &written)) => {}
-            () = Box::pin(prune_when_due(&context, &repository, period, &written)) => {}
+            () = Box::pin(self.write_when_due(&repository, &checked)) => {}
+            () = Box::pin(pruning::run(&context, &repository, interval, &checked)) => {}
         }
     }
 
-    /// Writes backups until the shard has stopped, and notifies `written` of each.
-    async fn write_when_due(&mut self, repository: &Repository, written: &Notify) {
+    /// Writes backups until the shard has stopped, and notifies `checked` of each attempt after which the older ones
+    /// may be pruned.
+    async fn write_when_due(&mut self, repository: &Repository, checked: &Notify) {
         let context = self.context.clone();
         let uploader =
             Uploader::new(repository, Local::serving(&context)).with_keys(self.config.with_keys);
@@ -254,6 +252,10 @@ impl Writer {
                     if let BackupError::OtherWriter { number, .. } = error {
                         loss::check(&context, repository, number).await;
                     }
+                    // The store may be full, and then only pruning helps.
+                    if uploader.has_checked_backups() {
+                        checked.notify_one();
+                    }
                     self.back_off(&error).await;
                     continue;
                 }
@@ -283,7 +285,7 @@ impl Writer {
                 let is_versioned = repository.is_versioned(number).await;
                 context.health.set_backup_versioned(is_versioned);
             }
-            written.notify_one();
+            checked.notify_one();
         }
     }
 
@@ -303,51 +305,6 @@ impl Writer {
             self.failure = Some((kind, Instant::now()));
         }
         tokio::time::sleep(RETRY_WAIT_MAX.min(self.lag / 2)).await;
-    }
-}
-
-/// Prunes the backups that are older than `period`, if there is one, and never returns. Each prune follows a backup,
-/// which has shown that the location is this broker's.
-async fn prune_when_due(
-    context: &Context,
-    repository: &Repository,
-    period: Option<Duration>,
-    written: &Notify,
-) {
-    let Some(period) = period else {
-        return std::future::pending().await;
-    };
-    let interval = PRUNE_INTERVAL_MAX.min(period / PRUNES_PER_PERIOD);
-    let mut has_failed = false;
-    loop {
-        written.notified().await;
-        let pruning = async {
-            let (old, kept) = repository.plan_prune(Keep::Period(period)).await?;
-            // A prune that failed may have deleted the old backups, but not their data.
-            if has_failed || !old.is_empty() {
-                let pruned = repository.prune(&kept, &|_, _| ()).await?;
-                tracing::info!(
-                    backups = pruned.removed_backups,
-                    bytes = pruned.removed_bytes,
-                    "pruned old backups"
-                );
-            }
-            Ok::<(), BackupError>(())
-        };
-        let result = pruning.await;
-        has_failed = result.is_err();
-        let wait = match result {
-            Ok(()) => {
-                context.metrics.backup.pruned();
-                interval
-            }
-            Err(error) => {
-                context.metrics.backup.failed(BackupStep::Prune, &error);
-                tracing::warn!(%error, "old backups could not be pruned; new ones are still written");
-                interval.min(PRUNE_RETRY_WAIT_MAX)
-            }
-        };
-        tokio::time::sleep(wait).await;
     }
 }
 

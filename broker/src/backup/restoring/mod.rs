@@ -84,6 +84,9 @@ pub async fn restore(
     }
     let index = repository.download(selected, &storage, progress).await?;
     let base = selected.base.clone();
+    // The log may have dropped every trace of a loss, so that only the hold shows it.
+    let hold = repository.hold().await.ok().flatten().filter(|hold| hold.backup < base.number);
+    let hold = hold.map(|hold| hold.to_string());
     let location = repository.location().to_owned();
     let time = selected.time;
     let finish = move || {
@@ -91,7 +94,14 @@ pub async fn restore(
         save_keys(&config.data, &base)?;
         once::save_source(&config.data, &location, time)?;
         let TakenOver { store_id, losses, paused } = take_over(&config, &storage)?;
-        let mut warnings = lost.judge(losses.into_iter().map(|loss| loss.description).collect())?;
+        let judged = lost.judge(losses.into_iter().map(|loss| loss.description).collect());
+        let mut warnings = match (judged, &hold) {
+            (Err(BackupError::LostMessages(first)), Some(hold)) => {
+                return Err(BackupError::LostMessages(format!("{first}; {hold}")));
+            }
+            (judged, _) => judged?,
+        };
+        warnings.extend(hold);
         warnings.extend((paused > 0).then(|| paused_warning(paused, &base)));
         std::fs::remove_file(restore_marker(&config.data))?;
         sync_directory(&config.data)?;

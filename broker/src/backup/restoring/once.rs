@@ -26,6 +26,7 @@ pub async fn restore_once(
     config: Config,
     from: &Location,
     moment: Moment,
+    lost: LostMessages,
     progress: Progress<'_>,
 ) -> Result<(), BackupError> {
     let data = config.data.clone();
@@ -65,7 +66,7 @@ pub async fn restore_once(
     {
         tracing::warn!(%error, path = %outer.display(), "the outer data directory keeps its reserved space");
     }
-    let restored = restore(config, &repository, &selected, LostMessages::Refuse, progress).await?;
+    let restored = restore(config, &repository, &selected, lost, progress).await?;
     for warning in &restored.warnings {
         tracing::warn!("{warning}");
     }

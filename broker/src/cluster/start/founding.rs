@@ -50,6 +50,8 @@ pub struct FoundingPlan {
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub enum Origin {
     SingleBroker,
+    /// A single broker's, whose lost messages the operator has accepted.
+    DamagedBroker,
     Survivor,
 }
 
@@ -80,7 +82,9 @@ pub fn plan_founding(mut config: Config, origin: Origin) -> Result<FoundingPlan,
     if config.tls.cert.is_some() && config.tls.key.is_some() {
         tls::server_config(&config, SystemClock::new().wall_us())?;
     }
-    if let (Origin::SingleBroker, Some(file)) = (origin, &config.cluster.first_token_file) {
+    if let (Origin::SingleBroker | Origin::DamagedBroker, Some(file)) =
+        (origin, &config.cluster.first_token_file)
+    {
         first_token::load(file)?;
     }
     Ok(FoundingPlan { address: addresses.client, peer_address: addresses.peer })
@@ -138,11 +142,11 @@ pub(super) fn found(
         first_token::adopt(name, hash, &mut shard).map_err(failed)?;
     }
     match (origin, &config.cluster.first_token_file) {
-        (Origin::SingleBroker, Some(file)) => {
+        (Origin::SingleBroker | Origin::DamagedBroker, Some(file)) => {
             let hash = first_token::load(file)?;
             first_token::adopt(name, hash, &mut shard).map_err(failed)?;
         }
-        (Origin::SingleBroker, None) if wants_token => {
+        (Origin::SingleBroker | Origin::DamagedBroker, None) if wants_token => {
             first_token = first_token::create(name, &mut shard, token_file).map_err(failed)?;
         }
         _ => {}
@@ -170,7 +174,7 @@ fn check_origin(
     let old = replica.map(member::decode::<MemberState>).transpose();
     let old = old.map_err(|error| failure(data, io::Error::other(error)))?;
     let problem = match (origin, &old) {
-        (Origin::SingleBroker, Some(old)) => {
+        (Origin::SingleBroker | Origin::DamagedBroker, Some(old)) => {
             format!("it already belongs to cluster {}; start it with `millpond serve`", old.cluster)
         }
         (Origin::Survivor, None) => "it is not a member's; use `millpond cluster init`".to_owned(),
@@ -188,10 +192,16 @@ fn check_intact(data: &Path, origin: Origin, storage: &Store) -> Result<(), Star
     // A survivor may have the last copy, so lost bodies are accepted. Others can join once those are reclaimed.
     let severity_max = match origin {
         Origin::SingleBroker => millpond_wal::Severity::None,
-        Origin::Survivor => millpond_wal::Severity::Bodies,
+        Origin::DamagedBroker | Origin::Survivor => millpond_wal::Severity::Bodies,
     };
     if report.severity() > severity_max {
-        let text = "its log is corrupt; `millpond log verify` shows where";
+        let text = match report.severity() {
+            millpond_wal::Severity::Bodies => {
+                "its log is corrupt; `millpond log verify` shows where, and `millpond cluster init --accept-loss` goes \
+                 on without the lost messages"
+            }
+            _ => "its log is corrupt; `millpond log verify` shows where",
+        };
         return Err(failure(data, io::Error::other(text)));
     }
     Ok(())

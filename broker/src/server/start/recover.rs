@@ -102,6 +102,9 @@ fn finish_opening(
         tracing::warn!(%error, "a step of the clock at this start could not be undone");
     }
     save_first_anchor(&config.data, &shard.anchor())?;
+    if let Err(error) = shard.log().save_losses() {
+        tracing::warn!(%error, "the log's losses could not be noted for later starts");
+    }
     shard.erase_within(config.erasure.within_ms);
     if config.backup.to.is_some() {
         shard.note_backed_up(LogIndex::NONE);

@@ -513,6 +513,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn damaged(&mut self, topic: TopicId, first: Offset, next: Offset) {
         if !self.admission.read_only {
             let ranges = self.queue.without_references(topic, first, next);
+            // A member that is repaired forgets this again.
+            if let Err(error) = self.log.save_lost_message(topic.0, first.0) {
+                tracing::error!(%error, "a loss could not be noted, so the backups that have the message may be pruned");
+            }
             self.log_corruption(&Record::Damaged { topic, ranges });
         }
     }

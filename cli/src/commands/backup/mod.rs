@@ -72,15 +72,7 @@ pub enum BackupCommand {
     /// It downloads every object, and runs the checks of a restore in a temporary directory.
     Verify(VerifyArgs),
     /// Delete old backups, and the data that no other backup needs.
-    Prune {
-        #[command(flatten)]
-        from: FromArgs,
-        /// The number of backups to keep, or how far back from the newest every moment must stay restorable, such as 7d.
-        #[arg(long, value_name = "N|DURATION", value_parser = parse_keep)]
-        keep: Keep,
-        #[command(flatten)]
-        confirm: ConfirmArgs,
-    },
+    Prune(PruneArgs),
     /// Restore a backup into the new or empty directory that --data names.
     ///
     /// The result is a single broker's data directory with a new identity. Serve it, or found a cluster on it.
@@ -115,6 +107,20 @@ pub struct VerifyArgs {
     /// Check only the objects. This needs no temporary files, but does not show that a restore succeeds.
     #[arg(long, conflicts_with_all = ["scratch", "accept_loss"])]
     objects_only: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct PruneArgs {
+    #[command(flatten)]
+    from: FromArgs,
+    /// The number of backups to keep, or how far back from the newest every moment must stay restorable, such as 7d.
+    #[arg(long, value_name = "N|DURATION", value_parser = parse_keep)]
+    keep: Keep,
+    /// Give up the data that the broker has lost, so that this and later prunes may delete the backups that have it.
+    #[arg(long)]
+    accept_loss: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 #[derive(Debug, Args)]
@@ -162,26 +168,7 @@ async fn dispatch(command: BackupCommand, global: &GlobalArgs) -> Result<(), Fai
         }
         BackupCommand::List { from, limit } => list(&from.open()?, limit, format).await,
         BackupCommand::Verify(args) => Box::pin(verify(args, global)).await,
-        BackupCommand::Prune { from, keep, confirm } => {
-            let repository = from.open()?;
-            let (old, kept) = repository.plan_prune(keep).await?;
-            let counts = format!("{} of the {} backups", old.len(), old.len() + kept.len());
-            let newest = kept.last().copied().unwrap_or_default();
-            let is_versioned = repository.is_versioned(newest).await;
-            if is_versioned {
-                let notice = versioned_bucket();
-                output::warn(format, format!("{}; {}", notice.problem, notice.remedy));
-            }
-            if confirm.is_dry_run() {
-                let object = json!({"removed_backups": old.len(), "kept_backups": kept.len(), "versioned": is_versioned});
-                return output::dry_run(format, &format!("delete {counts}"), object);
-            }
-            if !old.is_empty() && confirm.asks(format) {
-                confirm::ask(&format!("Delete the oldest {counts}?")).await?;
-            }
-            let pruned = Box::pin(prune(&repository, &kept, format)).await?;
-            print_pruned(pruned, is_versioned, format)
-        }
+        BackupCommand::Prune(args) => Box::pin(prune(args, format)).await,
         BackupCommand::Restore(args) => Box::pin(run_restore(args, global)).await,
         BackupCommand::UndoPurge(args) => Box::pin(undo_purge::run(&args, global)).await,
     }
@@ -237,6 +224,7 @@ async fn list(
     if numbers.is_empty() && format == Format::Human {
         return output::line("no backups");
     }
+    warn_of_hold(repository, format).await;
     let columns = [
         Column::Right("BACKUP"),
         Column::Left("TIME"),
@@ -309,10 +297,41 @@ async fn verify(args: VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     problems(verified.problem_count)
 }
 
-async fn prune(repository: &Repository, kept: &[u64], format: Format) -> Result<Pruned, Failure> {
+async fn prune(args: PruneArgs, format: Format) -> Result<(), Failure> {
+    let repository = args.from.open()?;
+    let (old, kept) = repository.plan_prune(args.keep).await?;
+    if !old.is_empty() && !args.accept_loss {
+        repository.check_not_held().await?;
+    }
+    let counts = format!("{} of the {} backups", old.len(), old.len() + kept.len());
+    let newest = kept.last().copied().unwrap_or_default();
+    let is_versioned = repository.is_versioned(newest).await;
+    if is_versioned {
+        let notice = versioned_bucket();
+        output::warn(format, format!("{}; {}", notice.problem, notice.remedy));
+    }
+    warn_of_hold(&repository, format).await;
+    if args.confirm.is_dry_run() {
+        let object = json!({"removed_backups": old.len(), "kept_backups": kept.len(), "versioned": is_versioned});
+        return output::dry_run(format, &format!("delete {counts}"), object);
+    }
+    if !old.is_empty() && args.confirm.asks(format) {
+        confirm::ask(&format!("Delete the oldest {counts}?")).await?;
+    }
     let meter = Meter::new(format, "pruning; backups read", |count| count.to_string());
     let progress = |done, total| meter.set(done, total);
-    Ok(repository.prune(kept, &progress).await?)
+    let pruned = match args.accept_loss {
+        true => Box::pin(repository.prune_accepting_loss(&kept, &progress)).await?,
+        false => Box::pin(repository.prune(&kept, &progress)).await?,
+    };
+    drop(meter);
+    print_pruned(pruned, is_versioned, format)
+}
+
+async fn warn_of_hold(repository: &Repository, format: Format) {
+    if let Ok(Some(hold)) = repository.hold().await {
+        output::warn(format, hold.to_string());
+    }
 }
 
 fn print_pruned(pruned: Pruned, is_versioned: bool, format: Format) -> Result<(), Failure> {
@@ -500,6 +519,7 @@ fn to_json(backup: &Backup) -> Value {
         "index": backup.index,
         "store_id": backup.store_id,
         "has_keys": backup.has_keys(),
+        "losses": backup.losses,
     })
 }
 

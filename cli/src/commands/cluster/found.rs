@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use millpond_broker::internal::{FoundingPlan, LOG_FOLDER};
+use millpond_broker::internal::{FoundingPlan, LOG_FOLDER, found_on_damaged, plan_on_damaged};
 use millpond_broker::{BrokerBuilder, Config, Founded, StartError};
 use serde_json::json;
 
@@ -26,6 +26,9 @@ pub struct InitArgs {
     /// token named `admin` is created unless the cluster is on loopback.
     #[arg(long, value_name = "NAME")]
     first_token: Option<String>,
+    /// Go on even if some messages in the log are lost or corrupt. Other members can join once none of those is needed.
+    #[arg(long)]
+    accept_loss: bool,
 }
 
 /// Found a new cluster on the data directory of a stopped member, after the majority is lost for good.
@@ -60,10 +63,12 @@ pub async fn init(args: InitArgs, global: &GlobalArgs) -> Result<(), Failure> {
     }
     if args.member.preview.dry_run {
         let effect = "there is no way back to a single broker";
-        return dry_run(builder, BrokerBuilder::plan_founding, effect, global.output).await;
+        let plan = if args.accept_loss { plan_on_damaged } else { BrokerBuilder::plan_founding };
+        return dry_run(builder, plan, effect, global.output).await;
     }
     let config = builder.config().clone();
-    let founded = with_progress(builder, BrokerBuilder::found_cluster, global.output).await?;
+    let found = if args.accept_loss { found_on_damaged } else { BrokerBuilder::found_cluster };
+    let founded = with_progress(builder, found, global.output).await?;
     let then = "Then add two more members, each with a token of its own:";
     args.member.report(&founded, &config, then, global.output)
 }

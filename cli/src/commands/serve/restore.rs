@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use millpond_broker::BrokerBuilder;
 use millpond_broker::internal::backup::{Location, Moment};
-use millpond_broker::internal::restore_once;
+use millpond_broker::internal::{LostMessages, restore_once};
 use millpond_protocol::Timestamp;
 use parking_lot::Mutex;
 
@@ -24,6 +24,9 @@ pub struct RestoreFromArgs {
     /// With --restore-from, restore the state at this time.
     #[arg(long, value_name = "TIME", value_parser = parse_time, requires = "restore_from")]
     restore_at: Option<Timestamp>,
+    /// With --restore-from, restore even if some messages were corrupt on the broker's disk when they were backed up.
+    #[arg(long, requires = "restore_from")]
+    accept_loss: bool,
 }
 
 impl RestoreFromArgs {
@@ -36,6 +39,7 @@ impl RestoreFromArgs {
         let invalid = |problem| Failure::Conflict(format!("--restore-from {problem}"));
         let from: Location = url.parse().map_err(invalid)?;
         let moment = self.restore_at.map_or(Moment::Newest, Moment::At);
+        let lost = if self.accept_loss { LostMessages::Accept } else { LostMessages::Refuse };
         let logged = Mutex::new(Instant::now());
         let progress = |bytes: u64, total: u64| {
             let mut logged = logged.lock();
@@ -44,6 +48,6 @@ impl RestoreFromArgs {
                 tracing::info!(bytes, total, "downloading the backup");
             }
         };
-        Ok(Box::pin(restore_once(builder.clone(), &from, moment, &progress)).await?)
+        Ok(Box::pin(restore_once(builder.clone(), &from, moment, lost, &progress)).await?)
     }
 }

@@ -191,7 +191,7 @@ fn protocol_2_has_these_bytes() {
                 let reply = BackupPlan {
                     capture: 11, store_id: "s".into(), index: 12, time: Timestamp(13), fingerprint: Some(14), previous_fingerprint: Some(15),
                     description: "d".into(), parts: vec![BackupPart { file: "f".into(), key: "k".into(), start: 16, end: 17 }],
-                    keys: vec![("n".into(), "v".into())],
+                    keys: vec![("n".into(), "v".into())], ..BackupPlan::default()
                 };
                 exchange(&mut listing, name, arguments, &reply)
             }

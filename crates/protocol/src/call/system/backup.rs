@@ -14,7 +14,7 @@ const _: () =
 tagged! {
     /// Captures the log as of its last applied entry.
     pub struct BeginBackup {
-        /// The last entry of the previous backup, whose fingerprint is wanted.
+        /// The last entry of the previous backup, whose fingerprint and identity are wanted.
         1 => previous_index: u64,
         /// Whether to include the broker's private keys.
         2 => with_keys: bool,
@@ -40,6 +40,12 @@ tagged! {
         8 => parts: Vec<BackupPart>,
         /// The names and contents of the key files, if they were asked for.
         9 => keys: Vec<(String, Bytes)>,
+        /// The identity that the log had at `index`, from feature level 7. Each start and each leader has its own.
+        10 => identity: Option<u32>,
+        /// The same for `previous_index`, even if that entry is reclaimed.
+        11 => previous_identity: Option<u32>,
+        /// The ranges of acknowledged entries that the log has lost, each as `FIRST..=LAST`.
+        12 => losses: Vec<String>,
     }
 }
 

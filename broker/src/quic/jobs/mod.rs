@@ -3,6 +3,7 @@
 //! It has the frames of any delivery stream. `service::tasks::job_session` holds the leases.
 
 pub mod settlement;
+mod takes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use millpond_protocol::control::ConsumerOpened;
 use millpond_protocol::frame::FrameType;
 use millpond_protocol::hot::{ConsumerCredit, Credit, DeliverHead, DeliverMeta};
 use millpond_protocol::message::put_header;
-use millpond_protocol::{ErrorClass, ErrorCode, WireError};
+use millpond_protocol::{ErrorCode, WireError};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -33,10 +34,6 @@ use crate::service::tasks::job_session::{self, Event, JobSession};
 
 /// How long a session outlives its stream, so that a resume can give back the jobs that were on their way.
 const RESUME_WAIT: Duration = Duration::from_secs(10);
-/// The pause after a take that the broker was too busy for, unless the error names one.
-const RETRY_MS: u32 = 200;
-/// How long the ordinary slots are full before each take for a reserved one. Short jobs so cause no such take.
-const RESERVE_WAIT: Duration = Duration::from_millis(100);
 /// How often a session that has stopped taking looks whether its client is back.
 const SILENCE_RECHECK: Duration = Duration::from_millis(100);
 
@@ -139,7 +136,7 @@ async fn take_while_heard(
     loop {
         tokio::select! {
             biased;
-            error = take(context, session, &mut credit, &mut sent) => return error,
+            error = takes::run(context, session, &mut credit, &mut sent) => return error,
             () = falls_silent() => {}
         }
         while session.unrenewed_for() > silence_max {
@@ -148,46 +145,10 @@ async fn take_while_heard(
     }
 }
 
-/// Takes jobs for as long as the client has credit beyond `sent`. Returns only when it cannot go on. Cancel-safe.
-async fn take(
-    context: &Context,
-    session: &JobSession,
-    credit: &mut watch::Receiver<Credit>,
-    sent: &mut Credit,
-) -> WireError {
-    loop {
-        let has_credit =
-            |it: &Credit| it.max_messages > sent.max_messages && it.max_bytes > sent.max_bytes;
-        let granted = credit.wait_for(has_credit).await.map(|it| *it).ok();
-        // A broker that shuts down ends every take at once, but still accepts settlements.
-        let Some(granted) = granted.filter(|_| !*context.draining.borrow()) else {
-            return std::future::pending().await;
-        };
-        let bytes = granted.max_bytes - sent.max_bytes;
-        let reserve_end = sent.max_messages + session.reserved_slots();
-        let taken = if granted.max_messages > reserve_end {
-            session.take(granted.max_messages - reserve_end, bytes).await
-        } else {
-            let freeing = credit.wait_for(|it| it.max_messages > reserve_end);
-            if matches!(timeout(RESERVE_WAIT, freeing).await, Ok(Ok(_))) {
-                continue;
-            }
-            Box::pin(session.take_for_reserve(bytes)).await
-        };
-        match taken {
-            Ok((count, bytes)) => {
-                sent.max_messages += count;
-                sent.max_bytes += bytes;
-            }
-            Err(error) => match error.code.class() {
-                ErrorClass::Retriable | ErrorClass::Backpressure => {
-                    let ms = error.retry_after_ms.unwrap_or(RETRY_MS);
-                    sleep(Duration::from_millis(ms.into())).await;
-                }
-                _ => return error,
-            },
-        }
-    }
+/// Returns true if a take or a settlement of `count` jobs should begin beside those for `in_flight` jobs. Each one costs
+/// CPU time. With this rule, at most 12 are in flight for 32 jobs and 32 for 2,048, and at most a fifth of the jobs wait.
+fn is_worth_overlapping(count: u64, in_flight: u64) -> bool {
+    4 * count >= in_flight
 }
 
 /// Passes on the client's credit, which is cumulative and so never decreases.

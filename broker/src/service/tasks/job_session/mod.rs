@@ -9,6 +9,7 @@ mod settle;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use millpond_protocol::call::{OpenJobs, SESSION_JOBS_MAX};
@@ -38,7 +39,7 @@ use crate::shard::time::manual_time::QueueWorker;
 
 /// How long one take waits.
 const WAIT_MS: u64 = 20_000;
-/// The same while the worker runs a suspect, during which its take accepts no other.
+/// The same for a take that accepts no suspect, because the worker runs one or another take may return one.
 const WAIT_BESIDE_SUSPECT_MS: u64 = 1_000;
 /// How long a lost lease is renewed, which keeps the place of a cancelled job until its handler has stopped.
 const LOST_KEPT: Duration = Duration::from_secs(60);
@@ -67,6 +68,7 @@ pub(crate) struct JobSession {
     reserved_slots: u64,
     jobs: Mutex<BTreeMap<LeaseName, HeldJob>>,
     job_left: Notify,
+    has_slow_commits: AtomicBool,
     /// Receives the leases that a renewal has found lost.
     events: mailbox::Sender<Event>,
     ended: CancellationToken,
@@ -77,6 +79,16 @@ pub(crate) struct JobSession {
 pub(crate) enum Event {
     Jobs(Vec<LeaseName>, Taken),
     Lost(ConsumerNotice),
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TakeKind {
+    Ordinary,
+    /// Runs beside a take of another kind, and leaves the suspects to that one.
+    Additional,
+    /// Accepts only tasks of which the session has no job. It does not wait, because an ordinary slot may become free at
+    /// any time.
+    Reserve,
 }
 
 struct HeldJob {
@@ -192,6 +204,7 @@ impl JobSession {
             },
             jobs: Mutex::new(jobs),
             job_left: Notify::new(),
+            has_slow_commits: AtomicBool::new(false),
             events,
             ended: CancellationToken::new(),
             _memory: memory,
@@ -214,37 +227,35 @@ impl JobSession {
         Ok(valid.map(|(lease, _)| *lease).collect())
     }
 
-    /// Waits a while for up to `count` jobs of about `bytes` in all, and sends them as an event. Returns their number and
-    /// their size. Cancel-safe.
-    pub async fn take(&self, count: u64, bytes: u64) -> Result<(u64, u64), WireError> {
-        self.take_jobs(count, bytes, None).await
-    }
-
-    /// Returns how much of the client's credit only [`take_for_reserve`](Self::take_for_reserve) may use.
+    /// Returns how much of the client's credit only [`TakeKind::Reserve`] may use.
     pub fn reserved_slots(&self) -> u64 {
         self.reserved_slots
     }
 
-    /// Like [`take`](Self::take), for one job of a task of which the session has none. It does not wait, because an ordinary
-    /// slot may become free at any time.
-    pub async fn take_for_reserve(&self, bytes: u64) -> Result<(u64, u64), WireError> {
-        let offsets = Vec::from_iter(self.jobs.lock().keys().map(|lease| lease.offset));
-        let id = self.subscription;
-        let running = self.context.shard.inspect(move |shard| {
-            let task = |offset| shard.engine().task_of(id, offset).map(str::to_owned);
-            offsets.into_iter().filter_map(task).collect()
-        });
-        let running = running.await.map_err(|_| stopped())?;
-        self.take_jobs(1, bytes, Some(running)).await
+    /// Returns the number of jobs that the table can still hold. Takes that overlap must not ask for more in all.
+    pub fn room(&self) -> u64 {
+        SESSION_JOBS_MAX.saturating_sub(self.jobs.lock().len()) as u64
     }
 
-    async fn take_jobs(
+    /// Returns true if the last settlement took so long that requests to the shard should overlap.
+    pub fn has_slow_commits(&self) -> bool {
+        self.has_slow_commits.load(Ordering::Relaxed)
+    }
+
+    /// Waits a while for up to `count` jobs of about `bytes` in all, and sends them as an event. Returns their number and
+    /// their size. Cancel-safe.
+    pub async fn take(
         &self,
+        kind: TakeKind,
         count: u64,
         bytes: u64,
-        except: Option<BTreeSet<String>>,
     ) -> Result<(u64, u64), WireError> {
+        let except = match kind {
+            TakeKind::Reserve => Box::pin(self.running_tasks()).await?,
+            TakeKind::Ordinary | TakeKind::Additional => BTreeSet::new(),
+        };
         let (running, holds_suspect) = self.wait_for_room().await;
+        let accepts_suspect = !holds_suspect && kind != TakeKind::Additional;
         let room = (SESSION_JOBS_MAX - running).min(TAKE_MESSAGES_MAX as usize);
         let count = count.min(room as u64) as u32;
         let want = Want {
@@ -252,23 +263,20 @@ impl JobSession {
             options: TakeOptions {
                 count,
                 bytes: bytes.min(TAKE_BYTES_MAX as u64),
-                wait_ms: match holds_suspect {
-                    _ if except.is_some() => 0,
-                    true => WAIT_BESIDE_SUSPECT_MS,
+                wait_ms: match accepts_suspect {
+                    _ if kind == TakeKind::Reserve => 0,
+                    false => WAIT_BESIDE_SUSPECT_MS,
                     // A manual clock jumps, and would end thousands of takes in a day.
-                    false if self.context.has_manual_clock => DELAY_MS_MAX,
-                    false => WAIT_MS,
+                    true if self.context.has_manual_clock => DELAY_MS_MAX,
+                    true => WAIT_MS,
                 },
                 lease_ms: None,
                 kind: LeaseKind::Native,
             },
             running: running as u32,
-            choice: Some(TaskChoice {
-                worker: Some(Arc::clone(&self.worker)),
-                except: except.unwrap_or_default(),
-            }),
+            choice: Some(TaskChoice { worker: Some(Arc::clone(&self.worker)), except }),
         };
-        let suspects = u32::from(!holds_suspect);
+        let suspects = u32::from(accepts_suspect);
         let request = take::Request {
             consumer: Some(self.consumer.clone()),
             wants: vec![want],
@@ -383,6 +391,17 @@ impl JobSession {
             let giving = async move { take::give_back(&context, target, id, leases).await };
             self.context.tasks.spawn(giving);
         }
+    }
+
+    /// Returns the tasks of the jobs in the table.
+    async fn running_tasks(&self) -> Result<BTreeSet<String>, WireError> {
+        let offsets = Vec::from_iter(self.jobs.lock().keys().map(|lease| lease.offset));
+        let id = self.subscription;
+        let running = self.context.shard.inspect(move |shard| {
+            let task = |offset| shard.engine().task_of(id, offset).map(str::to_owned);
+            offsets.into_iter().filter_map(task).collect()
+        });
+        running.await.map_err(|_| stopped())
     }
 
     /// Waits until the table has room. Returns the number of its jobs, and whether a suspect runs.

@@ -1,5 +1,8 @@
 //! Settles and renews the jobs of a session, by the receipts in its table.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use millpond_api::json::request::MissingHandler;
 use millpond_protocol::call::JobSettlement;
 use millpond_protocol::control::{ConsumerNotice, LeaseName, LostReason, MessageState, Outcome};
@@ -14,6 +17,8 @@ use crate::service::tasks::waiting_tasks;
 
 /// The most items that one request to the shard settles.
 const BATCH_MAX: usize = TAKE_MESSAGES_MAX as usize;
+/// With settlements that take at most this long, more requests would cost more CPU time than they save in waiting.
+const FAST_COMMIT_MAX: Duration = Duration::from_millis(1);
 
 /// Why a settlement has changed nothing, and the state of its job.
 pub(crate) type Refused = (ErrorCode, MessageState);
@@ -28,7 +33,11 @@ impl JobSession {
         let mut items = items.into_iter().peekable();
         while items.peek().is_some() {
             let (request, ended) = self.request_for(items.by_ref().take(BATCH_MAX))?;
+            let began = Instant::now();
             let response = take::exchange(&self.context, &self.caller, request).await?;
+            // The course of a test with a manual clock must not depend on the speed of its disk.
+            let is_slow = began.elapsed() > FAST_COMMIT_MAX && !self.context.has_manual_clock;
+            self.has_slow_commits.store(is_slow, Ordering::Relaxed);
             let mut jobs = self.jobs.lock();
             for lease in &ended {
                 jobs.remove(lease);

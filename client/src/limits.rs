@@ -144,6 +144,11 @@ pub const WRITE_BYTES_TARGET: usize = 256 << 10;
 pub const COPY_BYTES_MAX: usize = 8 << 10;
 /// With this many frames in flight, a producer holds back small batches to coalesce them.
 pub const COALESCE_FRAMES: usize = 4;
+/// It holds one back for the time between the oldest and the newest of those frames, divided by this number. A steady
+/// producer so has about this many frames in flight, however long an ack takes.
+pub(crate) const COALESCE_PART: u32 = 8;
+/// The shortest such time. The ack of a fast broker nearby arrives sooner.
+pub(crate) const COALESCE_WAIT_MIN: Duration = Duration::from_micros(500);
 /// A batch of at least this many bytes is sent regardless of the number of frames in flight.
 pub const COALESCE_BYTES: usize = 16 << 10;
 /// The number of receipts per window that consume cooperative budget: twice the 128 units that Tokio allows per poll.

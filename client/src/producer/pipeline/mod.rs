@@ -33,7 +33,8 @@ use super::failures::{CloneId, Failures};
 use crate::completion::Wakeups;
 use crate::error::Error;
 use crate::limits::{
-    BATCH_CAPACITY_MIN, COALESCE_BYTES, COALESCE_FRAMES, PRODUCER_WINDOW_BYTES, RESPONSE_WAIT,
+    BATCH_CAPACITY_MIN, COALESCE_BYTES, COALESCE_FRAMES, COALESCE_PART, COALESCE_WAIT_MIN,
+    PRODUCER_WINDOW_BYTES, RESPONSE_WAIT,
 };
 use crate::log;
 
@@ -129,6 +130,8 @@ pub struct Pipeline {
     /// ack.
     frame_messages: u64,
     flushing: bool,
+    /// The time at which the writer will poll again for the open batch, if it has been given one.
+    poll_at: Option<Instant>,
     last_batch_bytes: usize,
     /// One in this many receipts consumes cooperative budget, or none if it is 0.
     counted_every: u32,
@@ -199,6 +202,7 @@ impl Pipeline {
             hold_until: None,
             frame_messages: u64::MAX,
             flushing: false,
+            poll_at: None,
             last_batch_bytes: BATCH_CAPACITY_MIN,
             counted_every: 0,
             failures,
@@ -261,6 +265,7 @@ impl Pipeline {
 
     /// Returns the next frame to write, or how long to wait.
     pub fn next(&mut self, now: Instant) -> Next {
+        self.poll_at = None;
         // 1. Send nothing without a stream, during a round of refusals, or before a retry delay has passed.
         let Some(credit) = self.credit else {
             return Next::Wait(None);
@@ -284,11 +289,13 @@ impl Pipeline {
                 Some(filling) => {
                     let due = filling.created + self.config.linger;
                     // Lingering is pointless without capacity: no message can join the batch until it has been acked.
-                    if !self.flushing && now < due && self.has_capacity(0) {
-                        return Next::Wait(Some(due));
-                    }
-                    if self.is_coalescing() {
-                        return Next::Wait(None);
+                    self.poll_at = if !self.flushing && now < due && self.has_capacity(0) {
+                        Some(due)
+                    } else {
+                        self.coalesces_until().filter(|until| now < *until)
+                    };
+                    if self.poll_at.is_some() {
+                        return Next::Wait(self.poll_at);
                     }
                 }
             }
@@ -313,9 +320,22 @@ impl Pipeline {
         self.frame_messages < u64::from(BATCH_MESSAGES_MAX)
     }
 
-    /// Returns true if the open batch is too small to send while several frames are in flight. The next ack, or more
-    /// data, releases it. Without this rule, many producers would send one frame per message.
+    /// Returns true if the writer need not be woken: the open batch is held back, and the writer knows until when.
     pub fn is_coalescing(&self) -> bool {
+        self.poll_at.is_some() && self.is_batch_small()
+    }
+
+    /// Returns the time until which a small batch is held back, unless acks or more data release it. Without this rule,
+    /// many producers would send one frame per message. If only an ack released it, it would miss a slow broker's next commit.
+    fn coalesces_until(&self) -> Option<Instant> {
+        let oldest = self.sent.front()?.written_at;
+        let newest = self.sent.back()?.written_at;
+        let wait = newest.saturating_duration_since(oldest) / COALESCE_PART;
+        self.is_batch_small().then(|| newest + wait.max(COALESCE_WAIT_MIN))
+    }
+
+    /// Returns true if the open batch is too small to follow several frames in flight at once.
+    fn is_batch_small(&self) -> bool {
         let is_small = |filling: &Filling| filling.bytes_len() < COALESCE_BYTES;
         self.sent.len() >= COALESCE_FRAMES
             && self.waiting.is_empty()
@@ -494,6 +514,7 @@ impl Pipeline {
     /// earlier.
     fn close_filling(&mut self, now: Instant) {
         self.flushing = false;
+        self.poll_at = None;
         if let Some(filling) = self.filling.take() {
             self.last_batch_bytes = filling.bytes_len();
             let since = now.min(filling.created + self.config.linger);

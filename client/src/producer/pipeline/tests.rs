@@ -755,6 +755,54 @@ fn a_small_batch_waits_for_an_ack_while_several_frames_are_in_flight() {
 }
 
 #[test]
+fn a_steady_producer_sends_few_frames_and_does_not_wait_for_a_slow_commit() {
+    // The broker acks every 20 ms what had arrived 20 ms earlier. The producer sends ten messages a millisecond.
+    const TICKS_PER_COMMIT: u32 = 200;
+    let start = Instant::now();
+    let mut pipeline = pipeline(0, WIDE);
+    let mut acked = 0;
+    let mut committing = 0;
+    let mut arrived = 0;
+    let mut counts = Vec::new();
+    for tick in 0..10 * TICKS_PER_COMMIT {
+        let now = start + tick * Duration::from_micros(100);
+        if tick.is_multiple_of(TICKS_PER_COMMIT) {
+            if committing > 0 {
+                let ack = appended(acked + u64::from(committing), acked, committing);
+                pipeline.acked(&ack, &mut Wakeups::default()).unwrap();
+            }
+            acked += u64::from(committing);
+            committing = std::mem::take(&mut arrived);
+        }
+        push(&mut pipeline, "a", now);
+        if let Some(sent) = frame(&mut pipeline, now) {
+            arrived += sent.count;
+            counts.push(sent.count);
+        }
+    }
+    assert!(counts.iter().all(|count| *count <= TICKS_PER_COMMIT / 4), "{counts:?}");
+    assert!(counts.len() <= 100, "{counts:?}");
+}
+
+#[test]
+fn the_writer_is_woken_once_to_learn_when_a_held_batch_is_due() {
+    let now = Instant::now();
+    let mut pipeline = pipeline(0, WIDE);
+    for _ in 0..COALESCE_FRAMES {
+        push(&mut pipeline, "a", now);
+        frame(&mut pipeline, now).unwrap();
+    }
+    push(&mut pipeline, "b", now);
+    assert!(!pipeline.is_coalescing());
+    let Next::Wait(Some(due)) = pipeline.next(now) else { panic!("the batch has no timer") };
+    push(&mut pipeline, "c", now);
+    assert!(pipeline.is_coalescing());
+    assert_eq!(frame(&mut pipeline, due).map(|f| f.count), Some(2));
+    push(&mut pipeline, "d", due);
+    assert!(!pipeline.is_coalescing());
+}
+
+#[test]
 fn a_message_that_probes_a_full_topic_at_its_timeout_fails_with_the_refusal() {
     let start = Instant::now();
     let mut pipeline = pipeline(0, WIDE);

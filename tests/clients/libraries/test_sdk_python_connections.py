@@ -145,6 +145,64 @@ def test_topics_share_a_request_keep_their_order_and_fail_alone(broker, proxy, m
     assert shared[0] >= 3 and (route == "served" or len(shared) == 2)
 
 
+@pytest.fixture
+def held(broker, proxy, monkeypatch):
+    """Yields a topic of a slow broker, the gate that holds a thread's send to it, and a pool of threads."""
+    monkeypatch.setattr("millpond._publisher._FAST_SEND_S", 0)
+    monkeypatch.setattr("millpond._members._UPLOAD_BYTES_PER_S", 0.01)  # No held request times out.
+    Api(broker).with_billing()
+    orders, gate = millpond.App(proxy.url, send_timeout=100).topic("orders"), Gate()
+    orders.send("first")
+    proxy.faults["batch"] = [gate]
+    with ThreadPoolExecutor(20) as pool:
+        try:
+            pool.submit(orders.send, "held", key="k")
+            wait_until(lambda: gate.held)
+            yield orders, gate, pool
+        finally:
+            gate.open()
+
+
+def waiting(topic):
+    """Returns the number of messages that are in no request."""
+    return len(topic._client.publisher._backlogs["orders"].queue)
+
+
+def test_a_thread_does_not_wait_for_the_send_of_another(broker, held):
+    orders, _, pool = held
+    assert pool.submit(lambda: [orders.send(number).offset for number in range(3)]).result(20) == [1, 2, 3]
+    assert payloads(Api(broker)) == ["first", 0, 1, 2]
+
+
+@pytest.mark.parametrize("kind", ["key", "coalesce_key", "async", "retry"])
+def test_no_send_passes_a_message_that_has_an_order(broker, proxy, held, kind):
+    orders, gate, pool = held
+    if kind == "async":
+        earlier = pool.submit(asyncio.run, orders.asend("earlier"))
+    elif kind == "retry":
+        proxy.faults["batch"] = [lose_response]
+        earlier = pool.submit(orders.send, "earlier")
+    else:
+        earlier = pool.submit(orders.send, "earlier", **{kind: "k"})
+    wait_until(lambda: waiting(orders) == 1)
+    later = pool.submit(orders.send, "later")
+    wait_until(lambda: waiting(orders) == 2)
+    gate.open()
+    assert not earlier.result(20).duplicate and later.result(20).offset == 3
+    first_two = ["earlier", "held"] if kind == "retry" else ["held", "earlier"]
+    assert payloads(Api(broker)) == ["first", *first_two, "later"]
+
+
+def test_threads_beyond_the_limit_share_a_request(proxy, held):
+    orders, gate, pool = held
+    proxy.faults["batch"] = [gate] * 8
+    sends = [pool.submit(orders.send, number) for number in range(18)]
+    wait_until(lambda: len(gate.held) == 9 and waiting(orders) == 10)
+    gate.open()
+    assert len({sent.result(20).offset for sent in sends}) == 18
+    assert [len(body) for body in proxy.bodies("batch")] == [1] * 10 + [10]
+
+
 def test_calls_beyond_the_limit_wait_but_sends_and_renewals_do_not(broker, proxy, monkeypatch):
     monkeypatch.setattr("millpond._http._CALLS_MAX", 2)
     monkeypatch.setitem(millpond._http.Transport.request.__kwdefaults__, "timeout_s", 100)  # No held request times out.

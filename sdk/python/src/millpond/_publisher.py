@@ -4,6 +4,9 @@ Each topic has one request in flight, which keeps its messages in order. A sende
 attempt itself. A few threads do the rest, one attempt at a time, so a topic that waits for a retry holds up no other.
 Topics that are ready together share a request.
 
+Senders that block have no order among each other, unless their messages have keys. So if the broker is slow or far away,
+a few of them make their attempts beside that request, as long as no other message of the topic is waiting.
+
 Every message has an idempotency key, so a request can always be repeated. Senders wait for their results, which
 limits the queue to one batch for each of them.
 """
@@ -22,9 +25,12 @@ from ._declaration import Declared, Declarer
 from ._declare import TopicSpec
 from ._errors import UNKNOWN_TOPIC, Refused, Unavailable
 from ._http import RESPONSE_TIMEOUT_S, Backoff, SharedRoute, Transport, error_of_part, topic_path
-from ._messages import Fields, read_bytes
+from ._messages import Fields, Sent, read_bytes
 
-_CALLERS_MAX, _THREADS_MAX = 4, 12
+_CALLERS_MAX, _OVERLAPS_MAX, _THREADS_MAX = 4, 8, 12
+# If a send can be this quick, a shared request saves more CPU time than the wait for it costs.
+_FAST_SEND_S = 0.002
+_ORDERING_FIELDS = frozenset(["key", "key_base64", "coalesce_key"])
 _DECLARE_TIMEOUT_S = 1.0
 _DECLARERS_MAX = 10_000
 _BODY_BYTES_MAX = 16 << 20
@@ -87,6 +93,9 @@ class Publisher:
         self._backlogs: dict[str, _Backlog] = {}
         self._callers: dict[_Backlog, int] = {}
         """The threads that are making their own attempts."""
+        self._overlaps: set[_Backlog] = set()
+        """The further attempts beside those. Their backlogs are not in `_backlogs`."""
+        self._quickest_s = math.inf
         self._declarers: dict[tuple[str, bytes], Declarer] = {}
         self._outages: dict[str | None, float] = {}
         """When a send last timed out: by topic if it was full, and otherwise under None."""
@@ -106,6 +115,8 @@ class Publisher:
 
     def send(self, topic: TopicSpec, message: Outgoing) -> None:
         """Is `submit` for a caller that will block anyway. If it is interrupted, the message is still sent."""
+        if self._may_overlap(topic, message):
+            return self._send_beside(topic, message)
         if topic.name in self._backlogs or len(self._callers) >= _CALLERS_MAX:
             return self.submit(topic, [message])
         backlog, time = _Backlog(topic, self._declarer(topic)), now()
@@ -120,6 +131,8 @@ class Publisher:
                     self._backlogs[topic.name] = backlog
             if backlog in self._callers:
                 self._send_alone(part)
+                if isinstance(message.outcome, Sent):
+                    self._quickest_s = min(self._quickest_s, now() - time)
             else:
                 self.submit(topic, [message])
         finally:
@@ -144,6 +157,38 @@ class Publisher:
             if now() - failed_at < _OUTAGE_MEMORY_S:
                 return min(config.send_timeout_s, _QUICK_TIMEOUT_S)
         return config.send_timeout_s
+
+    def _may_overlap(self, topic: TopicSpec, message: Outgoing) -> bool:
+        """Returns whether the broker is slow, and the topic's only messages are in the attempts of other senders."""
+        backlog = self._backlogs.get(topic.name)
+        return (
+            backlog is not None
+            and backlog in self._callers
+            and not (backlog.started or backlog.queue or backlog.is_busy or self._must_declare(backlog))
+            and _FAST_SEND_S < self._quickest_s < math.inf
+            and len(self._overlaps) < _OVERLAPS_MAX
+            and _ORDERING_FIELDS.isdisjoint(message.fields)
+        )
+
+    def _send_beside(self, topic: TopicSpec, message: Outgoing) -> None:
+        """Makes one attempt. If that gives no result, the message goes before the topic's later sends."""
+        own = _Backlog(topic, self._declarer(topic))
+        message.deadline = now() + self.timeout_s(topic)
+        try:
+            with self._lock:
+                if self._may_overlap(topic, message):
+                    self._overlaps.add(own)
+            if own in self._overlaps:
+                self._send_alone(_Part(own, [message]))
+            else:
+                self.submit(topic, [message])
+        finally:
+            with self._lock:
+                if own in self._overlaps:
+                    self._overlaps.remove(own)
+                    if message.outcome is None:
+                        self._backlogs.setdefault(topic.name, own).queue.appendleft(message)
+                        self._crew.wake()
 
     def _due_at(self) -> float:
         due_at, time = math.inf, now()

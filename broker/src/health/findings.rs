@@ -29,6 +29,8 @@ pub(crate) const PROBE_WAIT: Duration = Duration::from_secs(4);
 /// The latest results of the checks that run in the background.
 #[derive(Default)]
 pub(super) struct Observed {
+    /// The size of the buffers that the kernel has granted to the UDP socket for clients.
+    pub socket_buffer_bytes: Option<usize>,
     /// The findings that need the shard's state.
     shard: Vec<Finding>,
     history_limits: HistoryLimits,

@@ -1,14 +1,17 @@
 //! Decides the findings that a broker makes about its own process, disk and certificate.
 
+use std::net::UdpSocket;
+
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::STALLED_PREFIX;
 
 use super::{Health, Stage};
 use crate::host::clock;
+use crate::host::udp::{self, SOCKET_BUFFER_BYTES};
 use crate::resources::disk::{DiskLevel, IN_MEMORY_WARNING};
 use crate::status::cluster_state::STALL_MIN;
 use crate::status::copy_state::CopyState;
-use crate::status::finding::{Finding, Kind};
+use crate::status::finding::{Finding, Kind, Severity};
 
 /// The state of the certificate for clients.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +54,27 @@ impl Health {
                 ),
                 "check the disk and the kernel log (`dmesg`)",
             )
+        })
+    }
+
+    /// Examines the UDP socket for clients.
+    pub(crate) fn socket_bound(&self, socket: &UdpSocket) {
+        self.inner.observed.lock().socket_buffer_bytes = udp::buffer_bytes(socket).ok();
+    }
+
+    /// Reports small socket buffers. Most Linux hosts have them, so only a requested health check includes this notice.
+    pub(crate) fn small_socket_buffers(&self) -> Option<Finding> {
+        let bytes = self.inner.observed.lock().socket_buffer_bytes?;
+        (cfg!(target_os = "linux") && bytes < SOCKET_BUFFER_BYTES / 2).then(|| {
+            let problem = format!(
+                "the kernel limits the broker's UDP buffers to {} KiB, which slows down bulk traffic from Rust and the command line",
+                bytes >> 10
+            );
+            let remedy = format!(
+                "if you need high rates, run `sysctl -w net.core.rmem_max={SOCKET_BUFFER_BYTES} \
+                 net.core.wmem_max={SOCKET_BUFFER_BYTES}` on the hosts of the brokers and those clients, and restart the programs"
+            );
+            Finding::new("socket_buffers_small", Severity::Notice, &problem, &remedy)
         })
     }
 

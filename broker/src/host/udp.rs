@@ -2,10 +2,10 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 /// Enough for a burst of about 3,000 full packets between two wake-ups.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+pub(crate) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Binds a UDP socket with large buffers.
 pub(crate) fn open_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
@@ -23,4 +23,12 @@ pub(crate) fn open_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
         }
     }
     Ok(socket.into())
+}
+
+/// Returns the size of the socket's smaller buffer. Linux grants less than it was asked for without an error.
+pub(crate) fn buffer_bytes(socket: &UdpSocket) -> std::io::Result<usize> {
+    let socket = SockRef::from(socket);
+    let reported = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);
+    // Linux reports twice the size, to account for its own overhead.
+    Ok(if cfg!(target_os = "linux") { reported / 2 } else { reported })
 }

@@ -85,7 +85,7 @@ class Shop:
 
     def findings(self) -> Any:
         findings = json.loads(self.broker.run("doctor", "--output", "json").stdout)["findings"]
-        return [one for one in findings if one["code"] not in ("file_system", "clock_wrong")]
+        return [one for one in findings if one["code"] not in ("file_system", "clock_wrong", "socket_buffers_small")]
 
 
 @pytest.fixture

@@ -76,6 +76,7 @@ pub(super) async fn claim(
     // HTTP starts before recovery, so that health checks are served while the log is replayed.
     let health = Health::open(&config, started_at)?;
     health.set_settings(settings);
+    health.socket_bound(&quic.socket);
     let _ = health.symptoms().late_after_ms.set(config.problems.late_after_ms);
     let http = start_http(&config, &health, tasks).await?;
     let api = StartingApi::bind(config.api.clone())?;

@@ -44,6 +44,7 @@ impl Handler for CheckHealth {
         if !report.findings.iter().any(is_critical) {
             report.findings.extend(unclaimed(context).await);
         }
+        report.findings.extend(context.health.small_socket_buffers());
         Ok(report)
     }
 }

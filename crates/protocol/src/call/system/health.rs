@@ -22,7 +22,7 @@ tagged! {
     /// The reply to [`CheckHealth`].
     #[non_exhaustive]
     pub struct HealthReport {
-        /// Empty if all is well.
+        /// If all is well, it has only notices.
         1 => findings: Vec<Finding>,
         /// The broker that responds, followed by the other members of its cluster.
         2 => brokers: Vec<BrokerFigures>,

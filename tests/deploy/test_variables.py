@@ -64,7 +64,7 @@ def test_variables_have_the_effect_of_the_file(tmp_path):
         http = false
         require_tokens = true
         tls.names = ["a.example", "10.0.0.7"]
-        log.mmap = false
+        log.mmap = true
         api = { listen = "[::]:1", sqs_account = "111111111111", allowed_hosts = ["b.example"] }
         backup.keep_ms = "7d"
         traces.sample_ratio = 0.5
@@ -75,7 +75,7 @@ def test_variables_have_the_effect_of_the_file(tmp_path):
         http="false",
         require_tokens="true",
         tls_names="a.example, 10.0.0.7",
-        log_mmap="false",
+        log_mmap="true",
         api_listen="[::]:1",
         api_sqs_account="111111111111",
         api_allowed_hosts='["b.example"]',
@@ -103,7 +103,7 @@ def test_a_variable_overrides_the_file_and_a_flag_overrides_both(tmp_path):
 
 @pytest.mark.parametrize("quote", ['"', "'"])
 def test_quotes_around_a_value_are_ignored(quote):
-    env = named(data="/chosen", log_mmap="false", tls_names="a.example,b.example", backup_to="")
+    env = named(data="/chosen", log_mmap="true", tls_names="a.example,b.example", backup_to="")
     env |= named(admin_token=new_token()) | {"PORT": "10000"}
     assert settings({name: f"{quote}{value}{quote}\n" for name, value in env.items()}, *IMAGE) == settings(env, *IMAGE)
 

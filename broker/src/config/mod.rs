@@ -168,8 +168,8 @@ pub struct LogConfig {
     /// least 1 MiB. Default: 64 MiB.
     #[serde(deserialize_with = "values::bytes")]
     pub snapshot_every_bytes: u64,
-    /// Whether sealed segments are read through memory maps. Without them, a disk error fails one read instead of
-    /// killing the process. Default: true.
+    /// Whether sealed segments are read through memory maps. That saves system calls, but an unreadable sector then
+    /// kills the process. Default: false.
     pub mmap: bool,
     /// The number of preallocated segments, each taking `segment_bytes` of disk. The last one is kept for the next
     /// startup, which therefore needs no free space. Range: 1 to 16. Default: 2.
@@ -182,7 +182,7 @@ impl Default for LogConfig {
         Self {
             segment_bytes: 72 << 20,
             snapshot_every_bytes: 64 << 20,
-            mmap: true,
+            mmap: false,
             spare_segments: 2,
         }
     }

@@ -213,11 +213,6 @@ impl<F: StorageFile> Segment<F> {
         })
     }
 
-    /// Returns the memory map of a sealed segment, if it has one.
-    pub fn map(&self) -> Option<&Map> {
-        self.sealed().and_then(|sealed| sealed.map.as_ref())
-    }
-
     pub fn unreadable(&self, error: IndexError) -> ReadError {
         match error {
             IndexError::Corrupt => self.corrupt(),
@@ -235,6 +230,8 @@ impl<F: StorageFile> SealedBody<F> {
     /// ahead by megabytes, the first page fault of a new map waits for that whole read, and startup
     /// would pay that cost for every segment.
     pub fn open(file: F, footer: Footer) -> Result<SealedBody<F>, IndexError> {
+        // The log decides itself what to read ahead.
+        file.expect_random_reads();
         let mut body = SealedBody {
             file,
             map: None,

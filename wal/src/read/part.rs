@@ -87,13 +87,13 @@ impl<S: Storage> LogReader<S> {
         (part.start.after(buf) == part.end).then_some(buf)
     }
 
-    /// Asks the kernel to prefetch the bytes between two boundaries. Does nothing unless the segment is memory-mapped.
+    /// Asks the kernel to prefetch the bytes between two boundaries. Does nothing unless the segment is sealed.
     pub fn prefetch_part(&self, origin: &BodyPosition, part: &Range<Boundary>) {
         if let Some(segment) = self.segment_of(origin)
-            && let Some(map) = segment.map()
+            && let Some(sealed) = segment.sealed()
         {
-            let origin = origin.position as usize;
-            map.will_need(origin + part.start.at()..origin + part.end.at());
+            let position = |boundary: Boundary| origin.advanced(boundary.at()).position;
+            sealed.will_need(position(part.start)..position(part.end));
         }
     }
 

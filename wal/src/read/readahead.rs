@@ -156,11 +156,15 @@ impl<F: StorageFile> SealedBody<F> {
     }
 
     fn request(&self, range: Option<Range<u64>>) {
-        for hint in range.into_iter().flat_map(hints) {
-            match &self.map {
-                Some(map) => map.will_need(hint.start as usize..hint.end as usize),
-                None => self.file.will_need(hint),
-            }
+        range.into_iter().flat_map(hints).for_each(|hint| self.will_need(hint));
+    }
+
+    /// Gives the kernel one hint, whatever has been requested before.
+    pub fn will_need(&self, range: Range<u64>) {
+        let range = range.start..range.end.min(self.footer.file_bytes());
+        match &self.map {
+            Some(map) => map.will_need(range.start as usize..range.end as usize),
+            None => self.file.will_need(range),
         }
     }
 }

@@ -142,21 +142,6 @@ impl<S: Storage> LogReader<S> {
         read_record(&segment, location, place, bytes_max, &self.pool)
     }
 
-    /// Asks the kernel to prefetch the entries from `first` to `last`, up to `bytes` in total. Both must be in the same
-    /// segment. Does nothing unless that segment is memory-mapped.
-    pub fn prefetch(&self, first: RecordId, last: RecordId, bytes: usize) {
-        let pinned = self.catalog.read().holding(first.index).and_then(Shared::pin);
-        if let Some(segment) = pinned
-            && let Some(map) = segment.map()
-            && let Some(first) = segment.bytes_around(first)
-            && let Some(last) = segment.bytes_around(last)
-        {
-            let from = first.start as usize;
-            let to = last.end as usize;
-            map.will_need(from..to.min(from.saturating_add(bytes)));
-        }
-    }
-
     /// Asks the kernel to prefetch the records of `rows`, from which the caller is about to read
     /// `bytes`. Only the rows in the same segment as the first one are prefetched.
     pub fn prefetch_rows(&self, rows: &[Row], bytes: usize) {
@@ -176,7 +161,10 @@ impl<S: Storage> LogReader<S> {
         if rows.len() >= VISITS_MIN.into() && spacing <= SPACING_BYTES_MAX {
             segment.announce(front.start..back.end);
         } else if front.end - front.start > SMALL_ENTRY_BYTES_MAX {
-            self.prefetch(first.place, last.place, bytes);
+            if let Some(sealed) = segment.sealed() {
+                let end = back.end.min(front.start.saturating_add(bytes as u64));
+                sealed.will_need(front.start..end);
+            }
         } else {
             // The bytes between these entries belong to other topics, so request each entry
             // separately. The disk can then at least read them in parallel.
@@ -188,15 +176,15 @@ impl<S: Storage> LogReader<S> {
     }
 
     /// Asks the kernel to read ahead for a sequential reader that has just read `bytes`, ending with this record. It
-    /// prefetches as many bytes, far enough ahead to arrive in time. Does nothing unless the segment is memory-mapped.
+    /// prefetches as many bytes, far enough ahead to arrive in time. Does nothing unless the segment is sealed.
     pub fn read_ahead(&self, place: RecordId, bytes: usize) {
         let pinned = self.catalog.read().holding(place.index).and_then(Shared::pin);
         if let Some(segment) = pinned
-            && let Some(map) = segment.map()
+            && let Some(sealed) = segment.sealed()
             && let Some(read) = segment.bytes_around(place)
         {
-            let from = read.end as usize + AHEAD_BYTES;
-            map.will_need(from..from.saturating_add(bytes));
+            let from = read.end + AHEAD_BYTES;
+            sealed.will_need(from..from.saturating_add(bytes as u64));
         }
     }
 
@@ -417,6 +405,6 @@ impl<R: Fn(usize, &mut [u8]) -> Result<(), ReadError>> EntryAt<R> {
 }
 
 /// The distance by which read-ahead leads a sequential reader.
-const AHEAD_BYTES: usize = 4 << 20;
+const AHEAD_BYTES: u64 = 4 << 20;
 /// An entry up to this size is prefetched whole, even if only one of its records is needed.
 const SMALL_ENTRY_BYTES_MAX: u64 = 32 << 10;

@@ -99,6 +99,9 @@ pub trait StorageFile: Send + Sync + 'static {
     /// Asks the system to read a range into its cache in the background. This is only a hint.
     fn will_need(&self, _range: Range<u64>) {}
 
+    /// Asks the system not to read ahead in this file, except as `will_need` says. This is only a hint.
+    fn expect_random_reads(&self) {}
+
     /// Makes the file's bytes and length durable.
     fn sync_data(&self) -> io::Result<()>;
 

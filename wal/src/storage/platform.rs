@@ -5,7 +5,7 @@
 
 pub use self::calls::try_fallocate;
 pub(super) use self::calls::{
-    advise_huge_pages, evict_cached, open_direct, open_direct_to_read, prefetch,
+    advise_huge_pages, advise_random, evict_cached, open_direct, open_direct_to_read, prefetch,
 };
 
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
@@ -42,6 +42,11 @@ mod calls {
     /// Starts to read a range of a file into the page cache. If the hint is ignored, later reads are slower.
     pub fn prefetch(file: &File, offset: u64, bytes: NonZeroU64) {
         let _ = rustix::fs::fadvise(file, offset, Some(bytes), Advice::WillNeed);
+    }
+
+    /// Turns the kernel's read-ahead off for a descriptor. If the hint is ignored, scattered reads are slower.
+    pub fn advise_random(file: &File) {
+        let _ = rustix::fs::fadvise(file, 0, None, Advice::Random);
     }
 
     /// Allocates the first `bytes` of a file. Returns false if the file system, the kernel or a sandbox does not offer
@@ -82,6 +87,8 @@ mod calls {
     }
 
     pub fn prefetch(_: &File, _: u64, _: NonZeroU64) {}
+
+    pub fn advise_random(_: &File) {}
 
     /// Returns false, so the caller must write the bytes. The `fallocate` that rustix has for macOS can shorten a file.
     pub fn try_fallocate(_: &File, _: u64) -> io::Result<bool> {

@@ -22,7 +22,9 @@ use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use thiserror::Error;
 
-use super::platform::{evict_cached, open_direct, open_direct_to_read, prefetch, try_fallocate};
+use super::platform::{
+    advise_random, evict_cached, open_direct, open_direct_to_read, prefetch, try_fallocate,
+};
 use super::{BLOCK_BYTES, Map, Storage, StorageFile, check_aligned, check_name};
 use crate::storage::buffer::{AlignedBuf, BufferPool, HUGE_PAGE_BYTES};
 
@@ -311,6 +313,10 @@ impl StorageFile for DirFile {
         if let Some(bytes) = NonZeroU64::new(range.end.saturating_sub(range.start)) {
             prefetch(&self.file, range.start, bytes);
         }
+    }
+
+    fn expect_random_reads(&self) {
+        advise_random(&self.file);
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -290,6 +290,7 @@ impl Stats {
                 counts.merges += u64::from(replaced > 1);
             }
             WorkResult::Unlink(_) => counts.unlinks += 1,
+            WorkResult::DurableIndex(_) => {}
         }
     }
 

@@ -19,7 +19,7 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let directory = tempfile::tempdir()?;
-//! let storage = DirStorage::open(directory.path(), Mapping::On)?;
+//! let storage = DirStorage::open(directory.path(), Mapping::Off)?;
 //! let options = Options { segment_bytes: 1 << 20, ..Options::default() };
 //!
 //! // Every run opens the log and replays it, also when it is new. Only then can it append.
@@ -92,6 +92,7 @@ pub use log::{
 };
 pub use log::{Capture, CaptureJob, CapturedBytes, CapturedPart, Export, Import, preview};
 pub use manifest::ReplicaState;
+pub use manifest::durable_index::DurableIndexJob;
 pub use options::Options;
 pub use read::extent::{Extent, ExtentRead};
 pub use read::part::{BodyPosition, Boundary};

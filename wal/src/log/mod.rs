@@ -44,6 +44,7 @@ use crate::error::{IndexRange, JobError, LogError};
 use crate::format::entry::LogIndex;
 use crate::format::segment::{ENTRIES_START, SegmentId};
 use crate::format::segment_index::Row;
+use crate::manifest::durable_index::DurableIndexJob;
 use crate::manifest::{Change, Manifest};
 use crate::options::Options;
 use crate::read::catalog::{Body, Catalog, Segment};
@@ -92,6 +93,8 @@ pub struct Log<S: Storage> {
     confirmed: LogIndex,
     /// The last entry that is not a commit marker.
     last_normal: LogIndex,
+    /// The entry that the last [`DurableIndexJob`] was created for.
+    recorded: LogIndex,
     stats: LogStats,
 }
 
@@ -166,6 +169,16 @@ impl<S: Storage> Log<S> {
         self.spares.push_back(done.0);
     }
 
+    /// Returns a job that confirms the entries so far in a file of its own, if the log
+    /// [needs one](Self::needs_durable_index). Run it on a background thread, about a second after a commit. Recovery then
+    /// reports the loss of these entries even if the disk has lost the headers that confirm them too.
+    pub fn durable_index_job(&mut self) -> Option<DurableIndexJob<S>> {
+        let segment = self.active.as_ref().filter(|_| self.needs_durable_index())?.segment.uuid;
+        // A commit marker is left out, because its loss alone does no harm.
+        self.recorded = self.last_normal.min(self.durable);
+        Some(DurableIndexJob::new(self.storage.clone(), &self.pool, segment, self.recorded))
+    }
+
     /// Shuts down cleanly: confirms every entry, and seals the segments that are fully applied.
     pub fn close(mut self) -> Result<(), LogError> {
         match self.health {
@@ -213,6 +226,11 @@ impl<S: Storage> Log<S> {
     /// Returns whether the last group is still unconfirmed. See [`write_commit_marker`](Self::write_commit_marker).
     pub fn needs_commit_marker(&self) -> bool {
         self.confirmed < self.last_normal
+    }
+
+    /// Returns whether the active segment has groups that no other file confirms.
+    pub fn needs_durable_index(&self) -> bool {
+        self.active.is_some() && self.last_normal > self.recorded.max(self.manifest.state().durable)
     }
 
     /// Seals applied segments inline, oldest first, until at most `left` are pending.

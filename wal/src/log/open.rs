@@ -10,7 +10,7 @@ use super::{Health, Log, LogStats};
 use crate::error::OpenError;
 use crate::format::entry::LogIndex;
 use crate::format::segment::SegmentId;
-use crate::manifest::{Change, Cut, Manifest};
+use crate::manifest::{Change, Cut, Manifest, durable_index};
 use crate::options::Options;
 use crate::planted::{self, Bug};
 use crate::recover::listing::{DirListing, FileNames};
@@ -134,7 +134,11 @@ impl<S: Storage> Log<S> {
         let (snapshot, older, restored) = restored?;
         // 3. Classify the entries. This needs both results, because a snapshot also confirms entries.
         let replay_from = snapshot.as_ref().map_or(LogIndex::NONE, Snapshot::index);
-        let classified = found?.classify(state, replay_from, &mut report);
+        let recorded = match listing.has_durable_index {
+            true => durable_index::read(&storage, state),
+            false => LogIndex::NONE,
+        };
+        let classified = found?.classify(state, replay_from, recorded, &mut report);
         report.epoch = manifest.state().epoch;
         report.torn_manifest = manifest.torn().map(|torn| TornManifest {
             position: torn.position,
@@ -170,6 +174,7 @@ impl<S: Storage> Log<S> {
             applied: replay_from,
             confirmed: durable,
             last_normal: durable,
+            recorded: LogIndex::NONE,
             stats: LogStats::default(),
             storage,
             options,

@@ -45,6 +45,7 @@ impl<S: Storage> Log<S> {
         self.durable = last;
         self.applied = self.applied.min(last);
         self.last_normal = self.last_normal.min(last);
+        self.recorded = self.recorded.min(last);
         self.change(Change::Truncated { from, epoch, cut, dropped })?;
         self.drop_entries_from(from)
     }

@@ -19,6 +19,7 @@
 //!
 //! This module never opens the files that the manifest lists.
 
+pub(crate) mod durable_index;
 mod state;
 
 use std::io;

@@ -78,15 +78,17 @@ pub(crate) fn find<S: Storage>(
 }
 
 impl<F: StorageFile> FoundSegments<F> {
-    /// Classifies all segments, given that replay starts after `replay_from`.
+    /// Classifies all segments, given that replay starts after `replay_from`, and that the file of the durable index
+    /// confirms `recorded`.
     pub fn classify(
         self,
         state: &State,
         replay_from: LogIndex,
+        recorded: LogIndex,
         report: &mut RecoveryReport,
     ) -> Classified<F> {
         // A later segment can confirm the entries of an earlier one, so the confirmed index is computed first.
-        let confirmed = self.confirmed(state, replay_from);
+        let confirmed = self.confirmed(state, replay_from).max(recorded);
         let mut classified = Classified {
             retirement: Retirement::new(),
             catalog: Catalog::new(),

@@ -8,7 +8,7 @@ use super::{io_error, newer};
 use crate::error::OpenError;
 use crate::format::entry::{EntryHeader, HEADER_BYTES};
 use crate::format::segment::{ENTRIES_START, Footer, SegmentId, file_name, parse_file_name};
-use crate::manifest::{NAME, NEW_NAME, SegmentEnd, SegmentEntry, State};
+use crate::manifest::{NAME, NEW_NAME, SegmentEnd, SegmentEntry, State, durable_index};
 use crate::snapshot;
 use crate::storage::{BLOCK_BYTES, Storage, StorageFile, read_exact_at};
 use crate::write::spare::{Spare, SpareName, parse_spare_name};
@@ -16,6 +16,7 @@ use crate::write::spare::{Spare, SpareName, parse_spare_name};
 /// The files in the data directory, as startup found them.
 pub(crate) struct DirListing {
     pub has_manifest: bool,
+    pub has_durable_index: bool,
     pub spares: Vec<Spare>,
     pub next_spare: u64,
     /// The highest number in any snapshot file's name.
@@ -35,6 +36,7 @@ impl DirListing {
         let names = storage.list().map_err(|source| io_error("list", ".", source))?;
         let mut listing = DirListing {
             has_manifest: names.iter().any(|name| name == NAME),
+            has_durable_index: names.iter().any(|name| name == durable_index::NAME),
             spares: Vec::new(),
             next_spare: 0,
             last_snapshot: names
@@ -103,8 +105,8 @@ impl DirListing {
 }
 
 impl FileNames {
-    /// Deletes the files that interrupted jobs left behind. A file that cannot be deleted is retried at the next
-    /// startup.
+    /// Deletes the files that interrupted jobs left behind, and the durable index of the last run. A file that cannot be
+    /// deleted is retried at the next startup.
     ///
     /// Returns the files of removed segments instead of deleting them. They take long to delete, and their names are
     /// never reused, so a background job can do it.
@@ -126,9 +128,9 @@ impl FileNames {
                 Some(SpareName::Unfinished) => true,
                 // A spare from a time when the segment size was smaller.
                 Some(SpareName::Ready(number)) => !self.spares.contains(&number),
-                None => false,
+                None => name == NEW_NAME || name == durable_index::NAME,
             };
-            if (ours && !named.contains(name)) || useless || name == NEW_NAME {
+            if (ours && !named.contains(name)) || useless {
                 let _ = storage.remove(name);
             }
         }

@@ -1,9 +1,9 @@
 //! Recovery: finds out which files and entries are valid, which are torn writes, and which are corrupt.
 //!
 //! **The commit-marker rule.** Every entry header, manifest record and snapshot confirms that the log was durable up to
-//! some index. The highest of these is the *confirmed index*. Invalid bytes after it are a torn write, which is saved
-//! to a separate file and discarded. Invalid bytes at or before it are corruption of acknowledged data, which is never
-//! truncated or deleted.
+//! some index, and so does the file `durable`. The highest of these is the *confirmed index*. Invalid bytes after it are
+//! a torn write, which is saved to a separate file and discarded. Invalid bytes at or before it are corruption of
+//! acknowledged data, which is never truncated or deleted.
 //!
 //! `listing` compares the directory with the manifest, `scan` reads unsealed segments, and `classify` applies the rule.
 //! `Log::open` and `Log::replay` drive them in this order, which makes a crash at any point harmless:

@@ -18,7 +18,7 @@ use crate::format::record::Records;
 use crate::format::segment::{Contents, SegmentDefect, SegmentHeader, SegmentId};
 use crate::format::segment_index::bad_blocks;
 use crate::manifest::{
-    Change, Manifest, ParsedManifest, ReplicaState, SegmentEnd, State, read_state,
+    Change, Manifest, ParsedManifest, ReplicaState, SegmentEnd, State, durable_index, read_state,
 };
 use crate::options::Options;
 use crate::read::catalog::{Body, SealedBody, Segment};
@@ -359,7 +359,9 @@ impl<F: StorageFile> Inspected<F> {
         let snapshot =
             choose_snapshot(storage, state, &mut report, |_| true)?.map(|(snapshot, _)| snapshot);
         let replay_from = snapshot.as_ref().map_or(LogIndex::NONE, Snapshot::index);
-        let classified = classify::find(storage, state)?.classify(state, replay_from, &mut report);
+        let recorded = durable_index::read(storage, state);
+        let found = classify::find(storage, state)?;
+        let classified = found.classify(state, replay_from, recorded, &mut report);
         Ok(Inspected { classified, report, replay_from })
     }
 
@@ -376,7 +378,11 @@ impl<F: StorageFile> Inspected<F> {
     ///   are valid when the range reads as zeros.
     /// - In an unsealed segment, it needs everything.
     /// - In a snapshot file, it needs the range if the newest snapshot had to be passed over.
+    /// - It never needs the durable index.
     fn needs(&self, file: &str, bytes: &Range<u64>) -> bool {
+        if file == durable_index::NAME {
+            return false;
+        }
         if crate::snapshot::number_of(file).is_some() {
             return !self.report.snapshots_lost.is_empty();
         }

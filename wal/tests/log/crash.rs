@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use millpond_wal::sim::{Call, Failure, Fault, SimStorage};
 use millpond_wal::storage::Storage;
-use millpond_wal::{ChunkId, Log, LogError, LogIndex, Pace, ReadError, RecordId, ReplayEnd};
+use millpond_wal::{
+    ChunkId, DurableIndexJob, Log, LogError, LogIndex, Pace, ReadError, RecordId, ReplayEnd,
+};
 
 use crate::support::{Replayed, cover, keep, reopen, row, stamp_of};
 
@@ -27,6 +29,8 @@ struct World {
     failing: bool,
     /// The highest acknowledged index.
     durable: LogIndex,
+    /// A write of the durable index that has yet to run. Any step may come first, also a truncation.
+    index_job: Option<DurableIndexJob<SimStorage>>,
 }
 
 /// The result of one random operation.
@@ -52,6 +56,7 @@ fn run_seed(seed: u64, runs: usize) {
         truncating: None,
         failing: false,
         durable: LogIndex::NONE,
+        index_job: None,
     };
     for run in 0..runs {
         let calls = world.rng.below(if run % 3 == 2 { 12 } else { 90 });
@@ -63,6 +68,7 @@ fn run_seed(seed: u64, runs: usize) {
             world.storage.crash_after(calls);
         }
         world.run_once(seed, run);
+        world.index_job = None;
         if world.rng.below(4) == 0 {
             world.storage.restart_process();
         } else {
@@ -182,7 +188,7 @@ impl World {
     }
 
     fn step(&mut self, log: &mut Log<SimStorage>, seed: u64) -> StepEnd {
-        let done = match self.rng.below(22) {
+        let done = match self.rng.below(27) {
             0..=11 => self.append(log),
             12 => log.write_commit_marker(),
             13 => log.roll(),
@@ -192,7 +198,8 @@ impl World {
             17 => self.remove(log),
             18 => self.compact(log),
             19 | 20 => self.pack(log),
-            _ => self.truncate(log),
+            21 => self.truncate(log),
+            _ => self.write_durable_index(log),
         };
         match done {
             Ok(()) => {
@@ -230,6 +237,12 @@ impl World {
         }
         log.set_applied(index);
         Ok(())
+    }
+
+    /// Runs the job that the last call has created, and creates the next.
+    fn write_durable_index(&mut self, log: &mut Log<SimStorage>) -> Result<(), LogError> {
+        let job = std::mem::replace(&mut self.index_job, log.durable_index_job());
+        job.map_or(Ok(()), |job| job.run().map_err(|error| disk(error.source)))
     }
 
     fn seal(&mut self, log: &mut Log<SimStorage>) -> Result<(), LogError> {

@@ -10,6 +10,7 @@ mod corruption;
 mod crash;
 mod extent;
 mod golden;
+mod lost_end;
 mod pack;
 mod replica;
 mod support;

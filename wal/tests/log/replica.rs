@@ -194,6 +194,7 @@ fn after_a_crash_at_any_point_a_replica_has_its_old_log_or_the_whole_copy() {
         let storage = SimStorage::new(calls);
         let mut log = new_replica(&storage);
         append(&mut log, 1, 7);
+        log.durable_index_job().unwrap().run().unwrap();
         let reader = log.reader();
         storage.crash_after(calls);
         let installed = stage(&sender, &storage).ok().and_then(|import| {

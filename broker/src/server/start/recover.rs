@@ -105,6 +105,7 @@ fn finish_opening(
     if let Err(error) = shard.log().save_losses() {
         tracing::warn!(%error, "the log's losses could not be noted for later starts");
     }
+    shard.enable_durable_index();
     shard.erase_within(config.erasure.within_ms);
     if config.backup.to.is_some() {
         shard.note_backed_up(LogIndex::NONE);

@@ -14,10 +14,11 @@
 //! snapshots early when space is short, which speeds up step 1. `account` counts the space,
 //! `history` shortens the history of finished messages, and `drops` logs the messages that topic
 //! limits drop. `erasure` forces all four steps from time to time, so that removed messages leave
-//! the disk within a deadline.
+//! the disk within a deadline. `durable_index` confirms the log's end in another file.
 
 pub(crate) mod account;
 mod drops;
+mod durable_index;
 mod erasure;
 pub(super) mod history;
 mod reclaim;
@@ -33,10 +34,11 @@ use millpond_queue::{OffsetRun, RecordId, SnapshotDelta};
 use millpond_wal::snapshot::SnapshotError;
 use millpond_wal::storage::{Storage, is_full};
 use millpond_wal::{
-    ChunkId, CompactDone, CompactJob, JobError, LogError, Pace, SealDone, SealJob, SegmentId,
-    SegmentInfo, SnapshotDone, SnapshotJob, SpareDone, SpareJob, UnlinkDone, UnlinkJob,
+    ChunkId, CompactDone, CompactJob, DurableIndexJob, JobError, LogError, Pace, SealDone, SealJob,
+    SegmentId, SegmentInfo, SnapshotDone, SnapshotJob, SpareDone, SpareJob, UnlinkDone, UnlinkJob,
 };
 
+use self::durable_index::IndexWrite;
 use self::erasure::Erasure;
 use self::reclaim::Packing;
 use self::room::Room;
@@ -98,6 +100,7 @@ pub enum WorkItem<S: Storage> {
     /// Compacts or packs segments, so that only their live data remains.
     Clean(CompactJob<S>),
     Unlink(UnlinkJob<S>),
+    DurableIndex(DurableIndexJob<S>),
 }
 
 /// The result of a [`WorkItem`], to be passed to [`Shard::work_done`].
@@ -107,6 +110,7 @@ pub enum WorkResult<S: Storage> {
     Spare(Result<SpareDone, JobError>),
     Clean(Result<CompactDone<S>, JobError>),
     Unlink(UnlinkDone),
+    DurableIndex(Result<(), JobError>),
 }
 
 impl<S: Storage> WorkItem<S> {
@@ -119,6 +123,7 @@ impl<S: Storage> WorkItem<S> {
             Self::Spare(work) => WorkResult::Spare(work.run()),
             Self::Clean(work) => WorkResult::Clean(work.run()),
             Self::Unlink(work) => WorkResult::Unlink(work.run()),
+            Self::DurableIndex(work) => WorkResult::DurableIndex(work.run()),
         }
     }
 }
@@ -155,6 +160,7 @@ pub(super) struct Maintenance {
     space: Space,
     room: Room,
     erasure: Erasure,
+    index_write: IndexWrite,
     /// When the running deletion step was planned.
     unlink_since_us: Option<u64>,
     /// When the pause after the last deletion step ends.
@@ -204,6 +210,7 @@ impl Maintenance {
     pub(super) fn restart_at(&mut self, index: millpond_wal::LogIndex) {
         *self = Self {
             erasure: std::mem::take(&mut self.erasure),
+            index_write: self.index_write,
             ..Self::new(self.snapshot_every_bytes, index, 0, &[])
         };
     }
@@ -244,7 +251,7 @@ impl Maintenance {
         // A deadline that had already passed at the last check is blocked by something else. Waking for it would spin.
         let checked_us = self.snapshot_checked_us;
         let snapshot_us = self.next_snapshot_us.filter(|at| *at > checked_us);
-        [self.next_unlink_us, snapshot_us, self.erasure.next_us()]
+        [self.next_unlink_us, snapshot_us, self.erasure.next_us(), self.index_write.due_us()]
             .into_iter()
             .flatten()
             .fold(self.next_us, u64::min)
@@ -287,6 +294,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.report_drops_if_due(clock_us);
         self.erase(clock_us, out)?;
         self.plan_snapshot(clock_us)?;
+        self.plan_durable_index(clock_us, out);
         self.plan_seal(clock_us, out);
         self.plan_unlink(clock_us, out);
         // The rest scans the segments, so it runs only about once a second. A large log is scanned in slices, without a
@@ -388,6 +396,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             WorkResult::Clean(result) => self.cleaned(result)?,
             WorkResult::Unlink(done) => self.unlinked(done),
+            WorkResult::DurableIndex(result) => self.wrote_durable_index(result)?,
         }
         Ok(())
     }
@@ -531,6 +540,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             || state.spare_running
             || state.compaction_running
             || state.unlink_since_us.is_some()
+            || state.index_write == IndexWrite::Running
     }
 
     /// Serializes part of the pending snapshot, so that no single round pays for all of it. Creates its work item once

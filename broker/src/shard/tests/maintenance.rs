@@ -20,6 +20,27 @@ fn spare_segments_are_preallocated_back_to_back() {
     assert_eq!(made, 2, "within the same microsecond");
 }
 
+#[test]
+fn the_durable_index_is_written_a_second_after_a_commit_and_never_while_idle() {
+    let mut rig = Rig::new();
+    rig.shard.enable_durable_index();
+    let mut writes_at = Vec::new();
+    for quarter in 0..60 {
+        if quarter < 8 {
+            rig.publish();
+        }
+        let mut out = Outbox::default();
+        rig.shard.confirm_if_due().unwrap();
+        rig.shard.plan_maintenance(&mut out).unwrap();
+        for work in out.jobs {
+            writes_at.extend(matches!(work, WorkItem::DurableIndex(_)).then_some(quarter));
+            rig.shard.work_done(work.run()).unwrap();
+        }
+        rig.clock.advance_us(QUARTER_US);
+    }
+    assert_eq!(writes_at, [4, 9]);
+}
+
 /// A nack takes little space in the log but is slow to replay.
 #[test]
 fn a_snapshot_follows_many_nacks_although_they_are_few_bytes() {
@@ -249,6 +270,7 @@ fn every_work_item_reports_a_disk_failure_with_its_cause_and_remedy() {
         WorkResult::Seal(Err(error())),
         WorkResult::Spare(Err(error())),
         WorkResult::Clean(Err(error())),
+        WorkResult::DurableIndex(Err(error())),
         WorkResult::Snapshot(Err(snapshot)),
     ];
     let failed = results.map(|done| Rig::new().shard.work_done(done).unwrap_err());

@@ -175,6 +175,14 @@ groups:
           summary: "{{ $labels.instance }} has missed the deadline for erasing removed jobs from its disk."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/erasure.md#the-deadline-is-missed'
 
+      - alert: MillpondDiskUnreadable
+        expr: max by (job, instance) (millpond_findings{code="disk_unreadable"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} cannot read some messages."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#the-disk-returns-read-errors'
+
       - alert: MillpondDiskSlow
         expr: max by (job, instance) (millpond_findings{code="disk_slow"}) > 0
         for: 5m

@@ -465,6 +465,7 @@ tests:
       - { series: 'millpond_findings{job="millpond", instance="a", code="commits_stalled"}', values: 0x9 1x70 }
       - { series: 'millpond_findings{job="millpond", instance="a", code="no_leader"}', values: 0x9 1x70 }
       - { series: 'millpond_findings{job="millpond", instance="a", code="disk_slow"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="disk_unreadable"}', values: 0x9 1x70 }
       - { series: 'millpond_findings{job="millpond", instance="a", code="certificate"}', values: 0x9 1x70 }
       - { series: 'millpond_findings{job="millpond", instance="a", code="data_lost"}', values: 0x9 1x70 }
       - { series: 'millpond_findings{job="millpond", instance="a", code="backup_failing"}', values: 0x9 1x70 }
@@ -493,6 +494,7 @@ tests:
           - { labels: '{alertname="MillpondDataLost"}', value: 1 }
           - { labels: '{alertname="MillpondCopyDoesNotFit"}', value: 1 }
           - { labels: '{alertname="MillpondDiskSlow"}', value: 1 }
+          - { labels: '{alertname="MillpondDiskUnreadable"}', value: 1 }
           - { labels: '{alertname="MillpondLinkBad"}', value: 1 }
           - { labels: '{alertname="MillpondMemberStuck"}', value: 1 }
           - { labels: '{alertname="MillpondMembersDiffer"}', value: 1 }

@@ -2,12 +2,15 @@
 //   slow   every durable write takes 400 ms
 //   hung   durable writes wait until the file is removed
 //   clock  the system clock is 30 s ahead, if the file exists at startup; only on x86-64
+//   sector a hard link to a file, of which no bytes can be read that contain BAD-SECTOR
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -31,6 +34,17 @@ int fdatasync(int file) {
 ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
     if (fcntl(file, F_GETFL) & O_DSYNC) delay();
     return syscall(SYS_pwrite64, file, bytes, count, offset);
+}
+
+ssize_t pread64(int file, void *bytes, size_t count, off64_t offset) {
+    ssize_t read = syscall(SYS_pread64, file, bytes, count, offset);
+    if (read <= 0 || !memmem(bytes, read, "BAD-SECTOR", 10)) return read;
+    char path[4096];
+    snprintf(path, sizeof path, "%s/sector", getenv("FAULTS"));
+    struct stat bad, own;
+    if (stat(path, &bad) || fstat(file, &own) || bad.st_ino != own.st_ino) return read;
+    errno = EIO;
+    return -1;
 }
 
 static int clock_ahead(clockid_t clock, struct timespec *time) {

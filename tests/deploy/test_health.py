@@ -122,6 +122,104 @@ def test_a_slow_and_then_hung_disk_of_a_single_broker_is_reported_until_it_recov
     diagnosed(broker, "unreachable", "not_serving", exit_code=3, args=["--connect-timeout", "200ms"])
 
 
+def send_around_a_bad_sector(broker):
+    """Sends `1`, a batch of three that the fault `sector` can make unreadable, and `2`."""
+    topic = f"{broker.url}/v1/topics/t"
+    requests.put(topic, json={}).raise_for_status()
+    for payloads in (["1"], ["BAD-SECTOR", "x", "y"], ["2"]):
+        requests.post(f"{topic}/messages/batch", json=[{"payload": it} for it in payloads]).raise_for_status()
+
+
+def segment_with(broker, text):
+    return next(path for path in (broker.data / "log").glob("seg-*") if text in path.read_bytes())
+
+
+def take_all(broker, subscription):
+    """Takes and acks single messages until a response is empty. Returns their payloads."""
+    url = f"{broker.url}/v1/topics/t/subscriptions/{subscription}"
+    payloads = []
+    while messages := requests.post(f"{url}/take", json={}).json()["messages"]:
+        payloads.append(messages[0]["payload"])
+        requests.post(f"{url}/settle", json=[{"receipt": messages[0]["receipt"], "outcome": "ack"}]).raise_for_status()
+    return payloads
+
+
+def receive(broker, subscription, count):
+    done = broker.run("receive", "t", subscription, "--limit", str(count), "--timeout", "60s")
+    assert done.returncode == 0, done
+    return done.stdout.split()
+
+
+def test_unreadable_messages_are_reported_and_wait_while_the_others_are_delivered(broker, switch):
+    faults = switch(broker)
+    broker.start()
+    send_around_a_bad_sector(broker)
+    for queue in ("quic", "http"):
+        broker.cli("sub", "create", "t", queue, "--from", "earliest", "--max-attempts", "1", "--max-deliveries", "1")
+    broker.cli("sub", "create", "t", "stream", "--from", "earliest", "--mode", "stream")
+    broker.stop()
+    broker.start()
+    (faults / "sector").hardlink_to(segment_with(broker, b"BAD-SECTOR"))
+
+    assert receive(broker, "quic", 2) == ["1", "2"]
+    assert take_all(broker, "http") == ["1", "2"]
+    assert receive(broker, "stream", 1) == ["1"]
+    assert broker.run("receive", "t", "stream", "--timeout", "200ms").stdout == ""
+    [finding] = diagnosed(broker, "disk_unreadable")
+    assert "for 3 of the stored messages (cannot read seg-" in finding["problem"]
+    assert_announced(broker, "disk_unreadable")
+
+    (faults / "sector").unlink()
+    assert receive(broker, "stream", 4) == ["BAD-SECTOR", "x", "y", "2"]
+    for queue in ("quic", "http"):
+        assert sorted(receive(broker, queue, 3)) == ["BAD-SECTOR", "x", "y"]
+    wait_until_well(broker)
+
+
+def test_a_leader_that_cannot_read_a_message_hands_over_and_is_repaired(cluster, switch):
+    faults = {member: switch(member) for member in cluster.members}
+    cluster.start()
+    leader = cluster.leader()
+    # Without a subscription, the bodies are not cached.
+    send_around_a_bad_sector(leader)
+    leader.cli("sub", "create", "t", "s", "--from", "earliest")
+    (faults[leader] / "sector").hardlink_to(segment_with(leader, b"BAD-SECTOR"))
+    assert set(receive(leader, "s", 5)) >= {"BAD-SECTOR", "x", "y"}
+    wait_until(lambda: "replaced with an intact copy" in leader.log.read_text(), 90)
+
+
+def test_a_page_that_the_kernel_cannot_supply_does_not_kill_the_broker(broker):
+    """Through a memory map, a page beyond the file's end raises SIGBUS, as one on an unreadable sector does."""
+    broker.start()
+    send_around_a_bad_sector(broker)
+    broker.stop()
+    broker.start()
+    os.truncate(segment_with(broker, b"BAD-SECTOR"), 0)
+    broker.run("peek", "t")
+    assert broker.run("status").returncode == 0
+
+
+def test_a_zeroed_end_of_the_log_is_reported_until_its_loss_is_accepted(broker):
+    broker.start()
+    send_around_a_bad_sector(broker)
+    path = segment_with(broker, b"BAD-SECTOR")
+    log = path.read_bytes()
+    start = log.index(b"BAD-SECTOR") // 4096 * 4096
+    # Each entry has one block. So in the first segment, the number of a block is its entry's index.
+    durable = broker.data / "log" / "durable"
+    wait_until(lambda: durable.exists() and int.from_bytes(durable.read_bytes()[24:32], "little") >= start // 4096)
+    broker.kill()
+    path.write_bytes(log[:start].ljust(len(log), b"\0"))
+
+    broker.start()
+    diagnosed(broker, "log_corrupt")
+    broker.stop()
+    assert broker.run("log", "verify", str(broker.data)).returncode == 4
+    broker.cli("log", "salvage", str(broker.data), "--accept-loss")
+    broker.start()
+    assert broker.cli("send", "t", "3")["offset"] > 4
+
+
 def aged_certificate(directory):
     """Returns the files of a self-signed certificate with 2 of its 30 days left. Only `openssl ca` can backdate one."""
     cert, key, request, index, config = (directory / name for name in ["cert.pem", "key.pem", "csr", "index", "ca.cnf"])

@@ -2,22 +2,25 @@
 //!
 //! Bodies are read by the tasks that serve clients, never by the shard thread. The cache holds recently accepted
 //! messages, so a consumer at the tail causes no disk reads. Older bodies are read by a bounded number of blocking
-//! threads. Those threads also copy bytes out of memory-mapped segments, so that a page fault never stalls an async
+//! threads. Those threads also copy bytes out of any memory-mapped segments, so that a page fault never stalls an async
 //! worker.
 //!
 //! `readahead` serves consumers that read in offset order, and `scattered` those that want a few messages here and
-//! there. `resolve` chooses between them. `keys` tells a search by key which bodies it need not read.
+//! there. `resolve` chooses between them. `keys` tells a search by key which bodies it need not read. `failures`
+//! remembers the read errors of the disk.
 
 pub(crate) mod block;
 mod cache;
 #[cfg(test)]
 mod cold_tests;
+pub(crate) mod failures;
 pub(crate) mod keys;
 mod layout;
 pub(crate) mod readahead;
 pub(crate) mod resolve;
 pub(crate) mod scattered;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,6 +33,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use self::block::{Block, BlockRequest};
 pub use self::cache::{Cache, CacheMode};
+use self::failures::{Place, ReadFailures};
 use self::layout::Layouts;
 use self::scattered::{SPAN_MESSAGES_MAX, Span};
 use crate::resources::memory::Permit;
@@ -111,6 +115,9 @@ pub enum BodyError {
     /// Offsets `first..next` are corrupt on disk.
     #[error("offsets {first} to before {next} are damaged on disk")]
     Damaged { first: Offset, next: Offset },
+    /// The disk returns an error for these messages. Unlike corruption, that may pass.
+    #[error("the disk returns a read error for offsets {} to before {}: {cause}", .offsets.start, .offsets.end)]
+    Unreadable { topic: TopicId, offsets: Range<Offset>, cause: String },
     /// The record that holds the message is larger than the caller's limit.
     #[error("reading the message needs {bytes} bytes of memory")]
     TooLarge { bytes: u64 },
@@ -122,6 +129,19 @@ pub enum BodyError {
 }
 
 impl BodyError {
+    /// Returns the error for messages that the log has failed to read.
+    fn of(error: &ReadError, topic: TopicId, offsets: Range<Offset>) -> Self {
+        match error {
+            ReadError::Damaged(_) => Self::Damaged { first: offsets.start, next: offsets.end },
+            ReadError::Io { .. } => Self::Unreadable { topic, offsets, cause: error.to_string() },
+            &ReadError::TooLarge { bytes } => Self::TooLarge { bytes: bytes as u64 },
+            // The record was removed or compacted away after its row was found. Surviving records keep their IDs, so the
+            // message is gone.
+            ReadError::NotFound(_) => Self::Gone(offsets.start),
+            ReadError::NewerFormat { .. } => Self::Io(error.to_string()),
+        }
+    }
+
     /// Converts this to the error for a client whose request needed the body.
     pub(crate) fn into_wire_error(self) -> WireError {
         WireError::new(ErrorCode::Corrupt, self.to_string())
@@ -134,6 +154,7 @@ pub struct Bodies<S: Storage> {
     layouts: Arc<Layouts>,
     reader: LogReader<S>,
     readers: Arc<Semaphore>,
+    failures: ReadFailures,
 }
 
 impl<S: Storage> Clone for Bodies<S> {
@@ -143,6 +164,7 @@ impl<S: Storage> Clone for Bodies<S> {
             layouts: self.layouts.clone(),
             reader: self.reader.clone(),
             readers: self.readers.clone(),
+            failures: self.failures.clone(),
         }
     }
 }
@@ -156,7 +178,18 @@ impl<S: Storage> Bodies<S> {
             cache,
             reader,
             readers: Arc::new(Semaphore::new(readers)),
+            failures: ReadFailures::default(),
         }
+    }
+
+    /// Makes this reader keep the disk's read errors in `failures`.
+    #[must_use]
+    pub(crate) fn reporting_to(self, failures: ReadFailures) -> Self {
+        Self { failures, ..self }
+    }
+
+    pub(crate) const fn failures(&self) -> &ReadFailures {
+        &self.failures
     }
 
     /// Returns the cache, for the shard thread to fill.
@@ -196,6 +229,7 @@ impl<S: Storage> Bodies<S> {
             let runs = self.read_scattered(vec![span], bytes).await?;
             return Ok(runs.into_iter().map(|(_, run)| run).collect());
         }
+        self.failures.check(topic, offset)?;
         let reader = self.reader.clone();
         self.blocking(move || read_log(&reader, topic, offset, count, bytes)).await
     }
@@ -204,9 +238,12 @@ impl<S: Storage> Bodies<S> {
     /// may stop anywhere after that message, and only an error of that message is returned. Cancel-safe.
     pub(crate) async fn read_scattered(
         &self,
-        spans: Vec<Span>,
+        mut spans: Vec<Span>,
         bytes: usize,
     ) -> Result<Vec<(TopicId, Run)>, BodyError> {
+        let check = |span: &Span| self.failures.check(span.topic, span.offset);
+        spans.first().map_or(Ok(()), check)?;
+        spans.truncate(spans.iter().take_while(|span| check(span).is_ok()).count().max(1));
         let bodies = self.clone();
         self.blocking(move || scattered::read(&bodies, &spans, bytes)).await
     }
@@ -226,6 +263,7 @@ impl<S: Storage> Bodies<S> {
             }
             return Ok(Block { runs, paid: permit });
         }
+        self.failures.check(topic, offset)?;
         let reader = self.reader.clone();
         self.blocking(move || block::read(&reader, request, permit, end_tx)).await
     }
@@ -235,7 +273,17 @@ impl<S: Storage> Bodies<S> {
         let reader = self.reader.clone();
         let at =
             millpond_wal::RecordId { index: millpond_wal::LogIndex(id.index.0), record: id.record };
-        let read = move || reader.record(at).map_err(|e| BodyError::Io(e.to_string()));
+        self.failures.check_record(at)?;
+        let failures = self.failures.clone();
+        let read = move || {
+            reader.record(at).map_err(|error| {
+                let cause = error.to_string();
+                if matches!(error, ReadError::Io { .. }) {
+                    failures.note(Place::Record(at), &cause);
+                }
+                BodyError::Io(cause)
+            })
+        };
         self.blocking(read).await
     }
 
@@ -269,7 +317,11 @@ impl<S: Storage> Bodies<S> {
             let _permit = permit;
             work()
         });
-        task.await.map_err(stopped)?
+        let result = task.await.map_err(stopped)?;
+        if let Err(BodyError::Unreadable { topic, offsets, cause }) = &result {
+            self.failures.note(Place::Bodies { topic: *topic, offsets: offsets.clone() }, cause);
+        }
+        result
     }
 }
 
@@ -296,14 +348,9 @@ fn read_rows<S: Storage>(
     let max_rows = (count as usize).min(ROWS_MAX);
     let look_up = |max| reader.rows(topic.0, offset.0, max);
     // The unreadable index may be that of a later row, which must not fail this one.
-    let rows = match look_up(max_rows).or_else(|_| look_up(1)) {
-        Ok(rows) => rows,
-        // Both copies of a segment index are corrupt. Report only this offset; later reads find the others.
-        Err(ReadError::Damaged(_)) => {
-            return Err(BodyError::Damaged { first: offset, next: offset.next() });
-        }
-        Err(error) => return Err(BodyError::Io(error.to_string())),
-    };
+    let rows = look_up(max_rows).or_else(|_| look_up(1));
+    // If both copies of a segment index fail, report only this offset. Later reads find the others.
+    let rows = rows.map_err(|error| BodyError::of(&error, topic, offset..offset.next()))?;
     // Let the log prefetch the range that is about to be read.
     let end = offset.0.saturating_add(u64::from(count));
     reader.prefetch_rows(&rows[..rows.partition_point(|row| row.base < end)], bytes);
@@ -370,18 +417,10 @@ fn read_record<S: Storage>(
         first: Offset(row.base),
         next: Offset(row.base + u64::from(row.count)),
     };
-    let (record, position) = match reader.record_with_position(row.place, bytes_max) {
-        Ok(found) => found,
-        Err(ReadError::TooLarge { bytes }) => {
-            let bytes = bytes as u64;
-            return Err(BodyError::TooLarge { bytes });
-        }
-        Err(ReadError::Damaged { .. }) => return Err(corrupt()),
-        // The record was removed or compacted away after its row was found. Surviving records keep their IDs, so the
-        // message is gone.
-        Err(ReadError::NotFound(_)) => return Err(BodyError::Gone(Offset(row.base))),
-        Err(error) => return Err(BodyError::Io(error.to_string())),
-    };
+    let offsets = Offset(row.base)..Offset(row.end());
+    let read = reader.record_with_position(row.place, bytes_max);
+    let (record, position) =
+        read.map_err(|error| BodyError::of(&error, TopicId(row.topic), offsets))?;
     let record = OpenRecord::new(&record, row, record.body.len()).ok_or_else(corrupt)?;
     Ok((record, position))
 }

@@ -25,6 +25,10 @@ pub enum Unreadable {
         next: Offset,
         count: u32,
     },
+    /// The disk returns a read error for the delivery's first `count` messages.
+    Disk {
+        count: u32,
+    },
     /// The message can be read only with a limit of at least `bytes`.
     TooLarge {
         bytes: u64,
@@ -133,6 +137,10 @@ fn unreadable(error: BodyError, delivery: &DeliveryRun) -> Unreadable {
                 next,
                 count: affected.min(u64::from(delivery.count)).max(1) as u32,
             }
+        }
+        BodyError::Unreadable { offsets, .. } => {
+            let affected = offsets.end.0.saturating_sub(span_of(delivery).offset.0);
+            Unreadable::Disk { count: affected.min(u64::from(delivery.count)).max(1) as u32 }
         }
         BodyError::TooLarge { bytes } => Unreadable::TooLarge { bytes },
         BodyError::Gone(_) => Unreadable::Gone,

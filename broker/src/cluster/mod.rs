@@ -112,6 +112,7 @@ impl Member {
         let context = raft::Context::new(parts.recovered, parts.shard, parts.status, transport);
         progress::load(data, &context);
         divergence::load(data, &context)?;
+        let read_failures = parts.health.read_failures.clone();
         let node =
             Node::start(data, config, authority, parts.secret, parts.copies, context, parts.health)
                 .await?;
@@ -130,6 +131,7 @@ impl Member {
         tasks.spawn(leading::time::maintain(node.clone()));
         tasks.spawn(forming::former::stop_returning_members(node.clone()));
         tasks.spawn(scrub::run(node.clone()));
+        tasks.spawn(repair::on_read_failure(node.clone(), read_failures));
         tasks.spawn(divergence::run(node.clone()));
         tasks.spawn(repair::stop_when_allowed(node.clone()));
         Ok(Self { node, tasks })

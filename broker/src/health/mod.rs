@@ -34,6 +34,7 @@ use self::findings::Observed;
 pub(crate) use self::findings::PROBE_WAIT;
 use self::problems::{Symptoms, Tasks};
 use crate::bodies::Cache;
+use crate::bodies::failures::ReadFailures;
 use crate::config::Config;
 use crate::observe::metrics::{self, BrokerMetrics, Sample};
 use crate::resources::disk::{Commits, DiskLevel, DiskMonitor};
@@ -65,6 +66,8 @@ pub struct Health {
     pub memory: MemoryBudget,
     /// The state of the copy of the log that this cluster member needs, if it needs one. It is not ready meanwhile.
     pub copy: watch::Sender<Option<CopyState>>,
+    /// The reads that the disk has failed.
+    pub(crate) read_failures: ReadFailures,
     inner: Arc<HealthState>,
 }
 
@@ -110,6 +113,7 @@ impl Health {
             metrics: Arc::new(BrokerMetrics::new()),
             memory: MemoryBudget::new(&config.memory),
             copy: watch::Sender::new(None),
+            read_failures: ReadFailures::default(),
             inner: Arc::new(HealthState {
                 started_at,
                 data: config.data.clone(),

@@ -106,6 +106,12 @@ impl Health {
             IN_MEMORY_WARNING => Kind::DataInMemory.worded(text),
             _ => Kind::FileSystem.worded(text),
         }));
+        found.extend(self.read_failures.describe().map(|problem| {
+            Kind::DiskUnreadable.finding(
+                &problem,
+                "check the kernel log (`dmesg`), and replace the disk; those messages wait and keep their attempts",
+            )
+        }));
         if let Some(average) = self.metrics.syncs.slow_average() {
             let ms = average.as_millis();
             found.push(Kind::DiskSlow.finding(

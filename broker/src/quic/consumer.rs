@@ -18,7 +18,7 @@ use millpond_wal::storage::DirStorage;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::deliver::{Gathered, gather, range};
+use super::deliver::{Gathered, drop_front, gather, range};
 use super::duplex::run_duplex;
 use super::error::StreamError;
 use super::frames::{FrameReader, FrameWriter};
@@ -28,10 +28,11 @@ use crate::bodies::readahead::ReadAhead;
 use crate::resources::memory::Class;
 use crate::runner::mailbox::Mailbox;
 use crate::service::consuming::consume;
+use crate::service::consuming::unreadable::can_set_aside;
 use crate::service::{Context, Registration};
 use crate::shard::io::{DeliveryRun, Input, Output, StreamId};
 
-/// How long read-ahead data is kept for a consumer that is sent nothing.
+/// How long read-ahead data is kept for a consumer that is sent nothing, and how long it waits after a read error.
 const READAHEAD_IDLE_MAX: Duration = Duration::from_secs(1);
 /// The shard assumes a topic's average message size until it learns what was sent. After a frame of at most
 /// `FEW_MESSAGES`, with at least `AMPLE_BYTES` of credit left, that estimate still lets it dispatch more.
@@ -97,6 +98,7 @@ async fn serve(
             pending: VecDeque::new(),
             frame_bytes: context.memory.frame_bytes(),
             next_bytes: 0,
+            awaits_disk: false,
         };
         let writing = deliveries.run(&mut registration.outputs);
         run_duplex(reading, registration.sender, writing).await
@@ -167,6 +169,8 @@ struct DeliveryWriter<'a> {
     frame_bytes: u64,
     /// The expected size of the next message, which may exceed `frame_bytes`.
     next_bytes: u64,
+    /// The disk has failed to read the next message, which is tried again after a pause.
+    awaits_disk: bool,
 }
 
 impl DeliveryWriter<'_> {
@@ -181,7 +185,8 @@ impl DeliveryWriter<'_> {
                     // Credit matters only if something is pending. Otherwise every credit frame would wake this task
                     // twice.
                     Ok(()) = self.credit.changed(), if !self.pending.is_empty() => None,
-                    () = sleep_until(self.sent_at + READAHEAD_IDLE_MAX), if self.readahead.holds_memory() => {
+                    () = sleep_until(self.sent_at + READAHEAD_IDLE_MAX), if self.awaits_disk || self.readahead.holds_memory() => {
+                        self.awaits_disk = false;
                         self.readahead.release();
                         None
                     }
@@ -201,7 +206,7 @@ impl DeliveryWriter<'_> {
     }
 
     fn can_send(&self) -> bool {
-        !self.pending.is_empty() && self.credit_bytes_left() > 0
+        !self.pending.is_empty() && self.credit_bytes_left() > 0 && !self.awaits_disk
     }
 
     fn credit_bytes_left(&self) -> u64 {
@@ -254,6 +259,24 @@ impl DeliveryWriter<'_> {
         Ok(())
     }
 
+    /// Handles the next `count` messages, which the disk cannot read. A queue sets them aside. A stream must not skip
+    /// them, and waits.
+    async fn on_read_error(&mut self, count: u32) -> Result<(), StreamError> {
+        self.awaits_disk =
+            self.mode == SubscriptionMode::Stream || !can_set_aside(self.context).await;
+        let Some(run) = self.pending.front_mut().filter(|_| !self.awaits_disk) else {
+            return Ok(());
+        };
+        let ranges = vec![drop_front(run, count)];
+        if run.count == 0 {
+            self.pending.pop_front();
+        }
+        let holder = Some((self.session, self.stream));
+        let input = Input::SetAside { subscription: self.subscription, holder, ranges };
+        self.context.shard.input(input).await?;
+        Ok(())
+    }
+
     async fn write_with_timeout(&mut self, chunks: &mut [Bytes]) -> Result<(), StreamError> {
         let is_contended = || {
             // This runs only when the write has stalled. Such a slow consumer needs no read-ahead.
@@ -287,8 +310,11 @@ impl DeliveryWriter<'_> {
         let gathered =
             gather(self.context, self.subscription, &mut self.readahead, &mut self.pending, bytes)
                 .await?;
-        let Gathered { frame, dropped, corrupt, needed_bytes } = gathered;
+        let Gathered { frame, dropped, corrupt, unreadable, needed_bytes } = gathered;
         self.drop_unsent(dropped).await?;
+        if let Some(count) = unreadable {
+            self.on_read_error(count).await?;
+        }
         // 3. If the first message did not fit, there is no frame, and the next call reserves its size. After a frame
         //    with a single message, expect the next to be as large, which saves that second read.
         self.next_bytes = needed_bytes.unwrap_or(match &frame {

@@ -40,6 +40,8 @@ pub struct Gathered {
     pub dropped: Vec<LeaseRange>,
     /// The corrupt range that ended the frame: topic, first offset, and the offset after the last.
     pub corrupt: Option<(TopicId, Offset, Offset)>,
+    /// Set if there is no frame because the disk cannot read this many messages at the front of the first pending run.
+    pub unreadable: Option<u32>,
     /// Set if there is no frame because the first message needs this many bytes.
     pub needed_bytes: Option<u64>,
 }
@@ -58,6 +60,7 @@ pub async fn gather(
     let mut builder = DeliverBuilder::default();
     let limit = usize::try_from(max_bytes).unwrap_or(usize::MAX).max(1);
     let mut corrupt = None;
+    let mut unreadable = None;
     let mut needed_bytes = None;
     let mut dropped = Vec::new();
     let mut is_full = false;
@@ -93,6 +96,7 @@ pub async fn gather(
                 corrupt = Some((run.topic, first, next));
                 dropped.push(drop_front(&mut run, count));
             }
+            Err(Unreadable::Disk { count }) => unreadable = Some(count),
             Err(Unreadable::TooLarge { bytes }) => needed_bytes = Some(bytes),
             Err(Unreadable::Gone) => dropped.push(drop_front(&mut run, 1)),
             Err(Unreadable::Io(text)) if builder.head.messages() == 0 => {
@@ -109,7 +113,7 @@ pub async fn gather(
         if run.count > 0 {
             pending.push_front(run);
         }
-        if corrupt.is_some() || needed_bytes.is_some() {
+        if corrupt.is_some() || unreadable.is_some() || needed_bytes.is_some() {
             break;
         }
     }
@@ -118,8 +122,9 @@ pub async fn gather(
         return Err(StreamError::Gone("a message does not fit into a frame".to_owned()));
     }
     Ok(Gathered {
-        // If there is a frame, send it first. The large message then starts the next one.
+        // If there is a frame, send it first. The large or unreadable message then starts the next one.
         needed_bytes: needed_bytes.filter(|_| frame.is_none()),
+        unreadable: unreadable.filter(|_| frame.is_none()),
         frame,
         dropped,
         corrupt,
@@ -147,7 +152,8 @@ pub fn range(run: &DeliveryRun, count: u32) -> LeaseRange {
     LeaseRange { offset: run.offset, count, delivery: run.delivery }
 }
 
-fn drop_front(run: &mut DeliveryRun, count: u32) -> LeaseRange {
+/// Removes the first `count` messages of a run, and returns their leases.
+pub fn drop_front(run: &mut DeliveryRun, count: u32) -> LeaseRange {
     let dropped = range(run, count.min(run.count));
     skip(run, count);
     dropped

@@ -46,6 +46,7 @@ kinds! {
     HistoryShortened = "history_shortened", Warning;
     CopyRoomLow = "copy_room_low", Warning;
     ErasureOverdue = "erasure_overdue", Warning;
+    DiskUnreadable = "disk_unreadable", Warning;
     DiskSlow = "disk_slow", Warning;
     MemoryLow = "memory_low", Warning;
     ConnectionsLow = "connections_low", Warning;

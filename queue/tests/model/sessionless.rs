@@ -36,8 +36,12 @@ impl World {
             Kind::Take => self.take(a, b, c),
             Kind::CancelTake => self.cancel_take(a, b),
             Kind::GiveBack => {
+                let settlement = match a % 4 {
+                    0 => Settlement::SetAside { delay_ms: 100 },
+                    _ => Settlement::GiveBack,
+                };
                 for (sub, _, lease) in std::mem::take(&mut self.clients.unseen) {
-                    self.settle_taken(sub, vec![(lease, Settlement::GiveBack)]);
+                    self.settle_taken(sub, vec![(lease, settlement.clone())]);
                 }
             }
             Kind::SettleTaken => self.settle_current(a, b, c),

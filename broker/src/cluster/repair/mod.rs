@@ -1,8 +1,8 @@
 //! Repairs a member whose data is corrupt, with a copy of another member's log.
 //!
 //! 1. A member that needs corrupt data saves that fact and stops, so that it never reports the loss of a message that
-//!    the others still have. If only its `scrub` finds corruption, or its state has diverged, it keeps running until
-//!    the leader allows the stop.
+//!    the others still have. If only its `scrub` finds corruption, its disk fails a read, or its state has diverged,
+//!    it keeps running until the leader allows the stop.
 //! 2. At its next startup it fetches a copy and verifies it. Only then does it replace its own log. The sender must be
 //!    a voter whose log is at least as new, or a leader that a majority confirms without this member, and its entries
 //!    after the copy must be intact. So every committed entry that this member discards is still in the sender's log.
@@ -39,6 +39,7 @@ use super::peer::credentials::Authority;
 use super::peer::messages::{CopyHeader, CopyStep, Reply, Request};
 use super::peer::transport::{self, Lane, Transport};
 use super::raft::convert;
+use crate::bodies::failures::ReadFailures;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{self, Corruption, EntryId, MemberError, MemberId, MemberState};
 use crate::status::copy_state::CopyState;
@@ -125,6 +126,15 @@ pub async fn repair(
     copies.state.send_replace(None);
     tracing::warn!("this member's log was replaced with an intact copy");
     Ok(Repair::Done)
+}
+
+/// Marks the member as corrupt while its disk fails to read messages. They wait for a leader that can read them.
+pub async fn on_read_failure(node: Arc<Node>, failures: ReadFailures) {
+    loop {
+        failures.wait_for_any().await;
+        node.context.set_corrupt(true).await;
+        sleep(ASK_INTERVAL).await;
+    }
 }
 
 /// Stops a running member whose data is corrupt, once it has space for a copy and the leader allows it. A corrupt

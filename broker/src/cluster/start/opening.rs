@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use millpond_wal::OpenError;
+use millpond_wal::{LogError, OpenError, ReadError};
 
 use crate::cluster::forming::setup;
 use crate::cluster::repair::{Repair, repair};
@@ -41,14 +41,17 @@ pub(crate) async fn open_shard(
                 !matches!(error, millpond_queue::RestoreError::Format(_))
                     && setup::has_credentials(&config.data)
             }
-            Err(OpenShardError::Log(OpenError::HistoryMissing { .. })) => {
+            Err(
+                OpenShardError::Log(OpenError::HistoryMissing { .. })
+                | OpenShardError::Replay(LogError::Read(ReadError::Io { .. })),
+            ) => {
                 matches!(millpond_wal::is_replica(storage), Ok(true))
             }
             Err(_) => false,
         };
         match (cannot_start, last_repair) {
             (true, Some(Repair::Done | Repair::TooFewVoters)) => {
-                if let Err(error @ OpenShardError::Log(_)) = opened {
+                if let Err(error @ (OpenShardError::Log(_) | OpenShardError::Replay(_))) = opened {
                     return Err(StartError::shard(&config.data, error));
                 }
                 let text = "its data is corrupt and cannot be repaired; replace this member if the others can serve \

@@ -37,7 +37,9 @@ pub(super) async fn run(
     let config = &base.config;
     let metrics = &base.health.metrics;
     let cache_bytes = as_usize(config.memory.cache_bytes());
-    let bodies = Bodies::new(shard.log().reader(), cache_bytes, config.read_threads);
+    let bodies = Bodies::new(shard.log().reader(), cache_bytes, config.read_threads)
+        .reporting_to(base.health.read_failures.clone());
+    tasks.spawn(bodies.clone().retry_failed_reads());
     let serving = Serving {
         store_id: shard.log().store_id(),
         identity: shard.engine().identity(),

@@ -10,7 +10,7 @@ use millpond_protocol::control::{
 use millpond_protocol::hot::{AckRow, AckRun, Behind, ConsumerCredit};
 use millpond_protocol::{
     Delivery, Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
-    Timestamp, TopicId, WireError,
+    SubscriptionId, Timestamp, TopicId, WireError,
 };
 use millpond_queue::{DeadLetter, ExpiredSubscription, LeaseRange, RecordId, StartPosition};
 use millpond_wal::storage::Storage;
@@ -124,6 +124,13 @@ pub enum Input<K> {
         topic: TopicId,
         first: Offset,
         next: Offset,
+    },
+    /// Ends leases whose bodies the disk cannot read, so that their messages are tried again later.
+    SetAside {
+        subscription: SubscriptionId,
+        /// The session that holds them, with its delivery stream. `None` for a take.
+        holder: Option<(SessionId, StreamId)>,
+        ranges: Vec<LeaseRange>,
     },
     /// A publish without a producer. Its result is `Done::Appended`.
     Append {

@@ -6,9 +6,10 @@
 use millpond_protocol::control::{LeaseName, OpenConsumer, OpenProducer, Outcome, SettleItem};
 use millpond_protocol::hot::{AckRun, Behind};
 use millpond_protocol::{
-    ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId, WireError,
+    ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, SubscriptionId, TopicId,
+    WireError,
 };
-use millpond_queue::{PublishRecord, Record, SettleEntry, StartPosition};
+use millpond_queue::{LeaseRange, PublishRecord, Record, SettleEntry, Settlement, StartPosition};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
@@ -24,6 +25,10 @@ use crate::shard::{PUBLISH_COMMIT_US, PendingSeek, Shard};
 const ACK_COMMIT_US: u64 = 300;
 /// This many acks in the open group justify a sync of their own.
 const ACKS_WORTH_A_SYNC: u64 = 32;
+/// The time for which a message waits if the disk cannot read it, in milliseconds.
+const SET_ASIDE_MS: u64 = 5_000;
+/// The maximum number of such messages in one record.
+const SET_ASIDE_PER_RECORD_MAX: usize = 1_000;
 
 /// A publish that was refused without being logged.
 pub(in crate::shard) struct RefusedPublish {
@@ -160,6 +165,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Input::CloseSession { stream, session } => self.close_session(stream, session, out),
             Input::Authenticate { stream, hash } => self.authenticate(stream, hash, out),
             Input::Damaged { topic, first, next } => self.damaged(topic, first, next),
+            Input::SetAside { subscription, holder, ranges } => {
+                self.set_aside(subscription, holder, &ranges)
+            }
             Input::Append { stream, topic, count, messages, keep: _ } => {
                 self.append(stream, &topic, count, &messages, out)
             }
@@ -518,6 +526,33 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 tracing::error!(%error, "a loss could not be noted, so the backups that have the message may be pruned");
             }
             self.log_corruption(&Record::Damaged { topic, ranges });
+        }
+    }
+
+    fn set_aside(
+        &mut self,
+        subscription: SubscriptionId,
+        holder: Option<(SessionId, StreamId)>,
+        ranges: &[LeaseRange],
+    ) {
+        if let Some((session, stream)) = holder {
+            if !self.is_attached(session, stream) {
+                return;
+            }
+            self.queue.dropped(session, ranges);
+            self.more_to_dispatch = true;
+        }
+        if self.admission.read_only {
+            return;
+        }
+        let leases = ranges.iter().flat_map(|&LeaseRange { offset, count, delivery }| {
+            let offsets = (offset.0..offset.0 + u64::from(count)).map(Offset);
+            offsets.map(move |offset| LeaseName { offset, delivery })
+        });
+        for leases in Vec::from_iter(leases).chunks(SET_ASIDE_PER_RECORD_MAX) {
+            let settle = |&lease| (lease, Settlement::SetAside { delay_ms: SET_ASIDE_MS });
+            let record = self.queue.settle_taken_record(subscription, leases.iter().map(settle));
+            self.push_unawaited(&record);
         }
     }
 

@@ -57,7 +57,10 @@ impl Queue {
                 ReleaseCause::Unstarted if self.is_suspect(ended) => Cost::Delivery,
                 ReleaseCause::Unstarted | ReleaseCause::FullTopic => Cost::Nothing,
             },
-            LeaseEnd::Recall | LeaseEnd::Unsent | LeaseEnd::Deferred { .. } => Cost::Nothing,
+            LeaseEnd::Recall
+            | LeaseEnd::SetAside { .. }
+            | LeaseEnd::Unsent
+            | LeaseEnd::Deferred { .. } => Cost::Nothing,
         }
     }
 

@@ -81,6 +81,10 @@ pub(in crate::apply) enum LeaseEnd {
     Interrupted,
     /// Taken back from a prefetch buffer; the delivery is not counted.
     Recall,
+    /// The broker could not read the message; the delivery is not counted.
+    SetAside {
+        delay_ms: u64,
+    },
     /// The pusher gave the message back, because it is slowing down the message's key or the
     /// endpoint responded with 410 Gone.
     Unsent,
@@ -117,7 +121,9 @@ impl LeaseEnd {
         match self {
             Self::Failure { .. } | Self::Unsent | Self::Deferred { .. } => SettlementKind::Nack,
             Self::Reject { .. } => SettlementKind::Reject,
-            Self::Release { .. } | Self::Interrupted | Self::Recall => SettlementKind::Release,
+            Self::Release { .. } | Self::Interrupted | Self::Recall | Self::SetAside { .. } => {
+                SettlementKind::Release
+            }
         }
     }
 
@@ -136,6 +142,7 @@ impl LeaseEnd {
             Self::Failure { delay_ms, .. }
             | Self::Release { delay_ms, .. }
             | Self::Deferred { delay_ms } => delay_ms,
+            Self::SetAside { delay_ms } => Some(delay_ms),
             _ => None,
         }
     }
@@ -153,6 +160,7 @@ impl LeaseEnd {
         match (self, cost) {
             (_, Cost::Attempt) => Some(Wait::Backoff),
             (Self::Failure { .. } | Self::Deferred { .. }, _) => Some(Wait::Outage),
+            (Self::SetAside { .. }, _) => Some(Wait::Released),
             (Self::Release { cause, .. }, _) if is_settled => Some(match cause {
                 ReleaseCause::Misfit => before.after_misfit(self.delay_ms().unwrap_or(0)),
                 _ => Wait::Released,
@@ -261,7 +269,8 @@ impl Queue {
         }
         retry.settled = ended.settled.then_some(ending.settlement_kind());
         retry.was_interrupted &= !ended.settled;
-        let was_seen = !matches!(ending, LeaseEnd::Recall | LeaseEnd::Unsent);
+        let was_seen =
+            !matches!(ending, LeaseEnd::Recall | LeaseEnd::SetAside { .. } | LeaseEnd::Unsent);
         let taken_at = ended.run.logged_start().filter(|_| was_seen);
         let started_at = (ending.started_at()).filter(|_| matches!(cost, Cost::Attempt));
         retry.set_first_attempt_at(retry.first_attempt_at().or(started_at).or(taken_at));
@@ -298,7 +307,13 @@ impl Queue {
                 retry.suspect |= std::mem::replace(&mut retry.was_interrupted, true);
                 self.stats.counters.released += 1;
             }
-            (LeaseEnd::Recall | LeaseEnd::Unsent | LeaseEnd::Deferred { .. }, _) => {}
+            (
+                LeaseEnd::Recall
+                | LeaseEnd::SetAside { .. }
+                | LeaseEnd::Unsent
+                | LeaseEnd::Deferred { .. },
+                _,
+            ) => {}
         }
     }
 

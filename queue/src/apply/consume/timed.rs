@@ -241,7 +241,24 @@ impl Queue {
                 }
                 Ok(())
             }
+            LoggedSettlement::SetAside { delay_ms } => {
+                self.set_aside(at, id, lease, delay_ms);
+                Ok(())
+            }
         }
+    }
+
+    /// Ends a lease of any holder, if it is still current. The holder has not seen it, so it gets no notice.
+    fn set_aside(&mut self, at: RecordMeta, id: SubscriptionId, lease: LeaseName, delay_ms: u64) {
+        let run = self.subscriptions.get(&id).and_then(|sub| sub.leases.get(lease.offset.0));
+        let Some(run) = run.filter(|run| run.delivery == lease.delivery.0) else {
+            return;
+        };
+        if let Some(session) = self.sessions.get_mut(&run.session) {
+            session.leases = session.leases.saturating_sub(1);
+            self.dirty.mark(dirty::sessions(id, 0));
+        }
+        self.cut_and_end(at, id, lease.offset.0, LeaseEnd::SetAside { delay_ms }, false);
     }
 
     /// Returns the new deadline for an extension that does not specify a length.

@@ -46,6 +46,9 @@ pub enum Settlement {
     Hide { ms: u64 },
     /// Ends a lease of either kind whose message was never started. The delivery is not counted.
     GiveBack,
+    /// The broker's own end of any lease whose message it cannot read. The delivery is not counted, and the message is due
+    /// after `delay_ms`. It needs [`Level::Holds`](crate::Level::Holds).
+    SetAside { delay_ms: u64 },
 }
 
 /// The reason why the broker's pusher does not hold a failed push against its message. A nack that
@@ -98,6 +101,7 @@ impl From<Settlement> for LoggedSettlement {
             Settlement::Delete => Self::Delete,
             Settlement::Hide { ms } => Self::Hide { ms },
             Settlement::GiveBack => Self::GiveBack,
+            Settlement::SetAside { delay_ms } => Self::SetAside { delay_ms },
         }
     }
 }

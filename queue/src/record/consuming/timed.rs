@@ -68,6 +68,9 @@ pub enum LoggedSettlement {
     Hide { ms: u64 },
     /// Ends a lease of either kind whose message was never started. The delivery is not counted.
     GiveBack,
+    /// Ends any lease, also a session's, whose message the broker cannot read. The delivery is not counted, and the
+    /// message is due after `delay_ms`. Only from `Level::Holds` on.
+    SetAside { delay_ms: u64 },
 }
 
 /// One settlement of a timed lease. [`Queue::settle_taken_record`](crate::Queue::settle_taken_record) fills in

@@ -233,6 +233,25 @@ fn a_message_that_is_given_back_was_never_received() {
 }
 
 #[test]
+fn a_message_that_is_set_aside_waits_and_uses_no_delivery() {
+    for kind in [Native, Visibility] {
+        let (mut rig, _, sub) = one_message(SubscriptionConfig { max_deliveries: 1, ..plain() });
+        let set_aside = Action::SetAside { delay_ms: 5_000 };
+        let lease = rig.take_leases(sub, kind, 60_000)[0];
+        assert_eq!(rig.act(sub, lease, set_aside.clone()), Ok(()));
+        rig.restart_from_snapshot();
+        rig.wait(4_000);
+        assert_eq!(rig.take(sub, kind, 60_000), []);
+        rig.wait(1_000);
+        let again = rig.take(sub, kind, 60_000)[0];
+        assert_eq!((again.attempt, again.receives, again.first_received_at), (1, 1, rig.now));
+        // The first lease has ended, so it cannot end the second.
+        assert_eq!(rig.act(sub, lease, set_aside), Ok(()));
+        assert_eq!(rig.queue.leases_held(), 1);
+    }
+}
+
+#[test]
 fn waiting_takes_are_served_in_order_by_a_publish_a_delay_and_a_timeout() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");

@@ -289,6 +289,36 @@ fn the_first_message_of_a_take_returns_while_later_ones_are_leased() {
     lanes.receive([3]);
 }
 
+const SET_ASIDE: Action = Action::SetAside { delay_ms: 5_000 };
+
+#[test]
+fn a_key_waits_for_the_message_that_was_set_aside_from_a_session() {
+    let mut lanes = Lanes::new(ordered());
+    lanes.publish(&["a", "a", "b", "b"]);
+    assert_eq!(lanes.get(100), [0, 2]);
+    lanes.act(LeaseName { offset: Offset(0), delivery: Delivery(1) }, SET_ASIDE);
+    lanes.ack(2);
+    assert_eq!(lanes.get(0), [3]);
+    lanes.rig.wait(5_000);
+    assert_eq!(lanes.get(0), [0]);
+    lanes.ack(0);
+    assert_eq!(lanes.get(0), [1]);
+}
+
+#[test]
+fn a_key_waits_for_the_message_that_was_set_aside_in_the_middle_of_a_take() {
+    let mut lanes = Lanes::new(ordered());
+    lanes.publish(&["a", "a", "a", "b"]);
+    let [first, second, third, other] = lanes.receive([0, 1, 2, 3]);
+    lanes.act(second, SET_ASIDE);
+    lanes.act(third, Action::GiveBack);
+    lanes.act(other, Action::GiveBack);
+    lanes.act(first, Action::Delete);
+    lanes.receive([3]);
+    lanes.rig.wait(5_000);
+    lanes.receive([1, 2]);
+}
+
 #[test]
 fn a_redriven_message_waits_for_the_rest_of_a_take() {
     let mut lanes = Lanes::new(ordered());

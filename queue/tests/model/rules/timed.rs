@@ -113,6 +113,9 @@ impl Model {
                 LoggedSettlement::Delete => self.delete(id, lease, refusal, applied),
                 LoggedSettlement::Hide { ms } => self.hide(id, lease, ms, refusal, applied),
                 LoggedSettlement::GiveBack => self.give_back(id, lease, applied),
+                LoggedSettlement::SetAside { delay_ms } => {
+                    self.set_aside(id, lease, delay_ms, applied)
+                }
                 // The others follow the same rules as a session's settlements.
                 _ => {
                     let holder = LeaseKind::Native.holder();
@@ -312,6 +315,23 @@ impl Model {
             item.first_taken.take_if(|at| *at == item.term.taken_at);
             item.end(Some(Ending::Taken));
             self.recall(id, lease.offset.0, applied);
+        }
+        Ok(())
+    }
+
+    /// Gives a message back, and makes it wait.
+    fn set_aside(
+        &mut self,
+        id: SubscriptionId,
+        lease: LeaseName,
+        delay_ms: u64,
+        applied: &Observed<'_>,
+    ) -> Result<(), ErrorCode> {
+        let is_current = self.timed_lease(id, lease).is_some();
+        self.give_back(id, lease, applied)?;
+        if is_current && matches!(self.item(id, lease.offset.0).state, State::Ready) {
+            let due = applied.stamp.plus_ms(delay_ms);
+            self.item(id, lease.offset.0).state = State::Scheduled { from: due, to: due };
         }
         Ok(())
     }

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use millpond_protocol::limits::{EXTRA_BYTES_MAX, FRAME_BYTES_MAX, NAME_BYTES_MAX};
 use millpond_protocol::{Offset, TopicId, WireError};
+use millpond_queue::LeaseRange;
 
 use super::saved_values::{TakenValues, response_bytes};
 use super::{TAKE_BYTES_MAX, Taken, TakenMessage};
@@ -18,6 +19,7 @@ use crate::service::Context;
 use crate::service::access::auth::Caller;
 use crate::service::consuming::dead_letter::FailureReader;
 use crate::service::consuming::take::receipt;
+use crate::service::consuming::unreadable::can_set_aside;
 use crate::shard::io::{Input, Leased};
 use crate::status::cluster_state::Serving;
 
@@ -78,6 +80,12 @@ pub(crate) async fn read(
                 continue;
             }
             Err(Unread::Body(BodyError::Gone(_))) => continue,
+            Err(Unread::Body(BodyError::Unreadable { .. })) if can_set_aside(context).await => {
+                set_aside(context, leased, index).await;
+                taken.has_set_aside = true;
+                // A later message of the take may have the same ordered key, and must not overtake this one.
+                break;
+            }
             Err(_) if !is_first => break,
             Err(Unread::Body(error)) => return Err(error.into_wire_error()),
             Err(Unread::Memory(error)) => return Err(error),
@@ -137,6 +145,24 @@ pub(crate) async fn read(
         taken.memory = reader.permits;
     }
     Ok(taken)
+}
+
+/// Sets aside the message at `index`, and those after it that are known to be unreadable too.
+async fn set_aside(context: &Context, leased: &Leased, index: usize) {
+    let messages = leased.messages.iter().zip(places(leased)).enumerate().skip(index);
+    let ranges = messages.filter_map(|(nth, ((message, _), (topic, offset)))| {
+        let is_unreadable = nth == index || context.bodies.failures().check(topic, offset).is_err();
+        let lease = message.lease;
+        is_unreadable.then_some(LeaseRange {
+            offset: lease.offset,
+            count: 1,
+            delivery: lease.delivery,
+        })
+    });
+    let ranges = ranges.collect();
+    let input = Input::SetAside { subscription: leased.subscription, holder: None, ranges };
+    // If the shard has stopped, it has no use for this.
+    let _ = context.shard.input(input).await;
 }
 
 /// Returns where the body of each leased message is stored.

@@ -48,6 +48,8 @@ const WANT_BYTES: usize = 320;
 const NAME_BYTES: usize = 328;
 /// When a take that could not wait should be repeated.
 const CROWDED_RETRY_MS: u32 = 1_000;
+/// The maximum number of times that a take is repeated because it got only messages that the disk cannot read.
+const REPEATS_MAX: usize = 100;
 
 /// The size of the messages after which a take gets no more. A larger message is taken alone.
 pub const TAKE_BYTES_MAX: usize = 4 << 20;
@@ -90,6 +92,15 @@ pub struct Request {
     pub memory: Vec<Permit>,
 }
 
+impl Request {
+    /// Returns the take of this request alone, without its wait.
+    fn repeat(&self) -> Self {
+        let mut wants = self.wants.clone();
+        wants.iter_mut().for_each(|want| want.options.wait_ms = 0);
+        Self { consumer: self.consumer.clone(), wants, budget: self.budget, ..Self::default() }
+    }
+}
+
 pub struct Response {
     /// In the order of the request.
     pub settled: Vec<ItemResult>,
@@ -116,6 +127,8 @@ pub struct Taken {
     pub processing_timeout_ms: Option<u64>,
     /// Covers the messages and their encoded form.
     pub memory: Vec<Permit>,
+    /// The take ended early, at a message that the disk cannot read.
+    pub has_set_aside: bool,
 }
 
 impl Taken {
@@ -258,7 +271,9 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
     give_back_all(&context, lost).await;
     // Held until every lease is in the response or has been given back.
     let _pass = pass_gate(&context, &mut request, &turn).await;
-    let (serving, mut response, leased) =
+    // A copy for repeats would cost every take some allocations, so it is made only while the disk is known to fail.
+    let repeat = context.bodies.failures().has_any().then(|| Box::new(request.repeat()));
+    let (serving, mut response, mut leased) =
         match lease(&context, &caller, request, &turn, &mut reply).await {
             Ok(done) => done,
             Err(error) => return drop(reply.send(Err(error))),
@@ -268,6 +283,10 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
         taken = Box::pin(read_all(&context, &caller, &serving, &leased)) => taken,
         () = reply.closed() => Vec::new(),
     };
+    if let Some(repeat) = repeat {
+        let reading = Reading { leased: &mut leased, taken: &mut taken };
+        Box::pin(take_readable(&context, &caller, *repeat, &turn, &mut reply, reading)).await;
+    }
     let (sent, mut unseen) = split_leases(&leased, &taken);
     let is_wanted = turn.end(&sent);
     taken.retain(|(_, taken)| {
@@ -278,6 +297,40 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
         unseen.extend(sent);
     }
     give_back_all(&context, unseen).await;
+}
+
+/// The leases of a take, and the messages that have been read for them.
+struct Reading<'a> {
+    leased: &'a mut PerSubscription<Leased>,
+    taken: &'a mut PerSubscription<Taken>,
+}
+
+/// Repeats a take while unreadable messages leave it empty, because an empty response says that none is ready.
+async fn take_readable(
+    context: &Context,
+    caller: &Caller,
+    request: Request,
+    turn: &Turn<'_>,
+    reply: &mut Reply,
+    Reading { leased, taken }: Reading<'_>,
+) {
+    for _ in 0..REPEATS_MAX {
+        let is_empty =
+            taken.iter().all(|(_, it)| it.as_ref().is_ok_and(|it| it.messages.is_empty()));
+        let has_set_aside = taken.iter().flat_map(|(_, it)| it).any(|it| it.has_set_aside);
+        if !is_empty || !has_set_aside || reply.is_closed() {
+            return;
+        }
+        let (_, unseen) = split_leases(&std::mem::take(leased), &std::mem::take(taken));
+        give_back_all(context, unseen).await;
+        // The response may have the results of settlements, so an error must not replace it.
+        let Ok((serving, _, again)) = lease(context, caller, request.repeat(), turn, reply).await
+        else {
+            return;
+        };
+        *taken = read_all(context, caller, &serving, &again).await;
+        *leased = again;
+    }
 }
 
 /// Keeps a take from leasing messages once a planned handover has begun. It waits for the end of that, unless it has

@@ -105,7 +105,7 @@ fn unusual_messages() -> service::Taken {
         messages: messages.into(),
         lease_ms: Some(30_000),
         processing_timeout_ms: Some(0),
-        memory: Vec::new(),
+        ..service::Taken::default()
     }
 }
 

@@ -1,0 +1,138 @@
+//! Remembers the reads that the disk has failed, for the broker's finding and for a cluster member's repair.
+//!
+//! A disk may take seconds to give up on a bad sector. Requests for a remembered place therefore fail without touching
+//! the disk, and only [`Bodies::retry_failed_reads`] tries it again. A place is forgotten once it is readable or has been
+//! removed from the log.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use millpond_protocol::limits::FRAME_BYTES_MAX;
+use millpond_protocol::{Offset, TopicId};
+use millpond_wal::storage::Storage;
+use millpond_wal::{LogReader, ReadError, RecordId};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{Bodies, BodyError, read_log};
+
+/// The maximum number of places that are remembered. Each takes about 150 bytes. Reads of others go to the disk.
+const FAILURES_MAX: usize = 1_024;
+/// The pause after a read that has failed again.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+/// The places in the log that the disk cannot read, in the order in which they will be retried. Clones share them.
+#[derive(Clone, Default)]
+pub struct ReadFailures(watch::Sender<Vec<Failure>>);
+
+#[derive(Clone)]
+struct Failure {
+    place: Place,
+    cause: String,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Place {
+    Bodies { topic: TopicId, offsets: Range<Offset> },
+    Record(RecordId),
+}
+
+impl ReadFailures {
+    /// Remembers and logs a failure, unless it is known.
+    pub(super) fn note(&self, place: Place, cause: &str) {
+        let is_new = self.0.send_if_modified(|all| {
+            let is_new = all.len() < FAILURES_MAX && all.iter().all(|it| it.place != place);
+            all.extend(is_new.then(|| Failure { place, cause: cause.to_owned() }));
+            is_new
+        });
+        if is_new {
+            tracing::error!(cause, "the disk has failed a read; check the kernel log");
+        }
+    }
+
+    /// Fails as the last read of this message did, if that is remembered.
+    pub fn check(&self, topic: TopicId, offset: Offset) -> Result<(), BodyError> {
+        let all = self.0.borrow();
+        let known = all.iter().find_map(|Failure { place, cause }| match place {
+            Place::Bodies { topic: of, offsets } if *of == topic && offsets.contains(&offset) => {
+                let cause = cause.clone();
+                Some(BodyError::Unreadable { topic, offsets: offsets.clone(), cause })
+            }
+            _ => None,
+        });
+        known.map_or(Ok(()), Err)
+    }
+
+    /// Like [`Self::check`], for a raw record.
+    pub(super) fn check_record(&self, id: RecordId) -> Result<(), BodyError> {
+        let all = self.0.borrow();
+        let known = all.iter().find(|it| it.place == Place::Record(id));
+        known.map_or(Ok(()), |failure| Err(BodyError::Io(failure.cause.clone())))
+    }
+
+    /// Describes the failures in a sentence. Returns `None` if there are none.
+    pub fn describe(&self) -> Option<String> {
+        let all = self.0.borrow();
+        // The order changes with each retry, and the text should not.
+        let cause = all.iter().map(|it| &it.cause).min()?;
+        let counts = all.iter().map(|it| match &it.place {
+            Place::Bodies { offsets, .. } => offsets.end.0 - offsets.start.0,
+            Place::Record(_) => 1,
+        });
+        let count: u64 = counts.sum();
+        Some(format!("the disk returns read errors for {count} of the stored messages ({cause})"))
+    }
+
+    pub fn has_any(&self) -> bool {
+        !self.0.borrow().is_empty()
+    }
+
+    /// Waits until there is a failure.
+    pub async fn wait_for_any(&self) {
+        // This handle is a sender, so the channel stays open.
+        let _ = self.0.subscribe().wait_for(|all| !all.is_empty()).await;
+    }
+
+    fn next_to_retry(&self) -> Option<Place> {
+        self.0.borrow().first().map(|failure| failure.place.clone())
+    }
+}
+
+impl<S: Storage> Bodies<S> {
+    /// Reads the places that have failed again, one at a time. Run it in one task.
+    pub(crate) async fn retry_failed_reads(self) {
+        loop {
+            self.failures.wait_for_any().await;
+            sleep(RETRY_PAUSE).await;
+            while self.retry_next().await {}
+        }
+    }
+
+    /// Reads the next place again, and returns whether it could be forgotten.
+    async fn retry_next(&self) -> bool {
+        let Some(place) = self.failures.next_to_retry() else {
+            return false;
+        };
+        let reader = self.reader.clone();
+        let has_ended = self.blocking(move || Ok(!place.fails(&reader))).await == Ok(true);
+        // Others only append, so the place is still the first.
+        self.failures.0.send_modify(|all| match has_ended {
+            true => drop(all.remove(0)),
+            false => all.rotate_left(1),
+        });
+        has_ended
+    }
+}
+
+impl Place {
+    /// Returns whether the disk still fails to read this place. Blocks.
+    fn fails<S: Storage>(&self, reader: &LogReader<S>) -> bool {
+        match self {
+            Self::Bodies { topic, offsets } => {
+                let read = read_log(reader, *topic, offsets.start, 1, FRAME_BYTES_MAX);
+                matches!(read, Err(BodyError::Unreadable { .. }))
+            }
+            Self::Record(id) => matches!(reader.record(*id), Err(ReadError::Io { .. })),
+        }
+    }
+}

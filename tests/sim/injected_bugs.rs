@@ -95,6 +95,7 @@ const BUGS: &[(Bug, &[Invariant])] = &[
 const CLUSTER_BUGS: &[(Bug, &[Invariant])] = &[
     (Bug::Log(log::Bug::ReplayUncommitted), &[C1]),
     (Bug::Log(log::Bug::ReclaimUnpurged), &[I1]),
+    (Bug::Log(log::Bug::WriteConfirmsItself), &[I1]),
     (Bug::Shard(shard::Bug::LeaderClockNotAdvanced), &[I5]),
     (Bug::Shard(shard::Bug::LeaderClockIgnored), &[I5]),
     (Bug::Shard(shard::Bug::LocalEpochInSessionId), &[I6]),

@@ -191,6 +191,8 @@ counts! {
         deposed_deliveries,
         commits_before_own_write,
         appends_on_full_disk,
+        /// Writes of several entries that a fault ended, so that any subset of them may be on disk.
+        shared_writes_interrupted,
         truncations,
         truncations_interrupted,
         log_purges,

@@ -29,6 +29,8 @@ pub enum Bug {
     ReplayUncommitted,
     /// A replica reclaims entries that it has not purged.
     ReclaimUnpurged,
+    /// An entry confirms the earlier entries of its own write.
+    WriteConfirmsItself,
 }
 
 #[cfg(feature = "planted")]

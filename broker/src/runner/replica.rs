@@ -3,6 +3,8 @@
 //! The shard thread still owns the log and writes it inline. Requests arrive as control messages, so they are handled
 //! even while the inbox is blocked by a proposal in flight. Changes to the log keep their order in one queue, which
 //! stalls while the disk is full. Committed entries have their own queue, because applying them can free space.
+//!
+//! Entries that arrive during a write share the next one, so a member with a slower disk keeps up.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -118,7 +120,7 @@ pub struct ReplicaStatus {
     pub wall_offset_us: i64,
     /// When the shard thread last began a round. It begins one at least every second unless the disk hangs.
     pub last_round: Instant,
-    /// How long the last durable write of an entry or a vote took.
+    /// How long the last durable write of entries or of a vote took.
     pub write_time: Duration,
     pub is_disk_low: bool,
     pub is_disk_full: bool,
@@ -394,18 +396,13 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     fn write_log(&mut self) -> Result<(), Fatal> {
         while let Some((write, _)) = self.replica.writes.front_mut() {
             match write {
-                LogWrite::Append(entries) => {
-                    while let Some(entry) = entries.front() {
-                        let began = Instant::now();
-                        if !self.shard.append_entry(entry)? {
-                            // Raft may be waiting for a vote that is queued behind this entry, and then cannot purge.
-                            return self.shard.purge_for_space();
-                        }
-                        let bytes = entry.payload.bytes().len();
-                        self.router.observe_sync(bytes, began.elapsed());
-                        entries.pop_front();
-                        self.replica.status.lock().finish_write(began);
+                LogWrite::Append(entries) if entries.is_empty() => {}
+                LogWrite::Append(_) => {
+                    if self.append_waiting()? {
+                        continue;
                     }
+                    // Raft may be waiting for a vote that is queued behind this entry, and then cannot purge.
+                    return self.shard.purge_for_space();
                 }
                 LogWrite::Truncate(from) => self.shard.truncate_entries(*from)?,
                 LogWrite::Vote(vote) => {
@@ -419,6 +416,27 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             }
         }
         Ok(())
+    }
+
+    /// Makes one durable write of the entries at the front of the queue, across requests, and removes them from their
+    /// requests. Returns false if the disk is full.
+    fn append_waiting(&mut self) -> Result<bool, Fatal> {
+        let mut appends = Vec::new();
+        for (write, _) in &mut self.replica.writes {
+            let LogWrite::Append(entries) = write else { break };
+            appends.push(entries);
+        }
+        let began = Instant::now();
+        let count = self.shard.append_entries(appends.iter().flat_map(|entries| entries.iter()))?;
+        if count == 0 {
+            return Ok(false);
+        }
+        let unwritten =
+            appends.into_iter().flat_map(|entries| std::iter::from_fn(move || entries.pop_front()));
+        let bytes = unwritten.take(count).map(|entry| entry.payload.bytes().len()).sum();
+        self.router.observe_sync(bytes, began.elapsed());
+        self.replica.status.lock().finish_write(began);
+        Ok(true)
     }
 
     /// Applies committed entries as far as they are durable here. Other members may have committed them first.

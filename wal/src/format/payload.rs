@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::format::entry::{Defect, EntryHeader, EntryKind, HEADER_BYTES, LogIndex};
 use crate::format::record::{FinishedEntry, Group, Records};
-use crate::storage::buffer::BufferPool;
+use crate::storage::buffer::{AlignedBuf, BufferPool};
 
 /// The kind and the records of one entry, with valid checksums. Clones share the bytes.
 #[derive(Clone, Debug)]
@@ -73,8 +73,24 @@ impl Payload {
         self.header.records
     }
 
+    /// Returns the size of its entry on disk, including padding.
+    pub(crate) fn disk_bytes(&self) -> usize {
+        self.header.disk_bytes()
+    }
+
     /// Copies the payload into an entry that is ready to be written. `placement` supplies the local header fields.
     pub(crate) fn to_entry(&self, placement: EntryHeader, pool: &BufferPool) -> FinishedEntry {
+        let mut buf = pool.take(self.disk_bytes());
+        let (header, crc) = self.encode_entry(placement, &mut buf);
+        FinishedEntry { header, crc, buf }
+    }
+
+    /// Like [`Self::to_entry`], but adds the entry to those in `buf`. Returns its header and the header's CRC.
+    pub(crate) fn encode_entry(
+        &self,
+        placement: EntryHeader,
+        buf: &mut AlignedBuf,
+    ) -> (EntryHeader, u32) {
         let header = EntryHeader {
             kind: self.header.kind,
             stamp: self.header.stamp,
@@ -84,11 +100,10 @@ impl Payload {
             ..placement
         };
         let (encoded, crc) = header.encode();
-        let mut buf = pool.take(header.disk_bytes());
         buf.extend_from_slice(&encoded);
         buf.extend_from_slice(&self.bytes[HEADER_BYTES..]);
         buf.pad_to_block();
-        FinishedEntry { header, crc, buf }
+        (header, crc)
     }
 
     fn of_kind(kind: EntryKind, group: Group) -> Payload {

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{Log, PENDING_SEALS_MAX};
 use crate::error::LogError;
 use crate::format::entry::{EntryHeader, EntryKind, LogIndex};
-use crate::format::record::{FinishedEntry, Group, RECORD_HEADER_BYTES, RecordHead, table_slot};
+use crate::format::record::{Group, RECORD_HEADER_BYTES, RecordHead, table_slot};
 use crate::format::segment::{
     Contents, ENTRIES_START, Layout, SegmentHeader, SegmentId, derive_uuid,
 };
@@ -116,36 +116,24 @@ impl<S: Storage> Log<S> {
 
     fn append(&mut self, kind: EntryKind, group: Group) -> Result<Appended, LogError> {
         assert!(self.replica().is_none(), "a replica writes no entry of its own");
-        let bytes = group.bytes();
-        let records = group.records();
-        self.append_with(bytes, records, 0, |placement| {
-            group.finish(EntryHeader { kind, ..placement })
-        })
+        let disk_bytes = group.bytes().next_multiple_of(BLOCK_BYTES);
+        self.ensure_capacity(disk_bytes as u64, u64::from(group.records()))?;
+        let finished = group.finish(EntryHeader { kind, ..self.next_placement() });
+        debug_assert_eq!(finished.buf.len(), disk_bytes);
+        self.write_entries(&finished.buf, &[(finished.header, finished.crc)])?;
+        Ok(Appended { index: self.durable, bytes: finished.buf.freeze() })
     }
 
-    /// Writes one entry of this size. `finish` builds the entry from a header in which only the
-    /// fields that place it in this log are set.
-    pub(super) fn append_with(
-        &mut self,
-        bytes: usize,
-        records: u32,
-        term: u64,
-        finish: impl FnOnce(EntryHeader) -> FinishedEntry,
-    ) -> Result<Appended, LogError> {
-        let disk_bytes = bytes.next_multiple_of(BLOCK_BYTES) as u64;
-        let records = u64::from(records);
-        self.ensure_capacity(disk_bytes, records)?;
-        let index = self.durable.next();
-        let epoch = self.recovery_epoch();
-        let Some(active) = &mut self.active else {
-            unreachable!("ensure_capacity started a segment");
-        };
-        let finished = finish(EntryHeader {
+    /// Returns a header for the next entry, in which only the fields that place it in this log are set. There must be
+    /// an active segment.
+    pub(super) fn next_placement(&self) -> EntryHeader {
+        let active = self.active.as_ref().expect("ensure_capacity started a segment");
+        EntryHeader {
             kind: EntryKind::Normal,
-            index,
-            term,
+            index: self.durable.next(),
+            term: 0,
             segment: active.segment.uuid,
-            epoch,
+            epoch: self.recovery_epoch(),
             previous_crc: active.last_crc,
             durable: self.durable,
             stamp: 0,
@@ -153,11 +141,20 @@ impl<S: Storage> Log<S> {
             payload_bytes: 0,
             payload_crc: 0,
             position: active.end,
-        });
-        debug_assert_eq!(finished.buf.len() as u64, disk_bytes);
-        let mut written = match planted::is(Bug::AckBeforeSync) && index.0.is_multiple_of(16) {
-            true => active.file.write_at(active.end, &finished.buf),
-            false => active.prezeroer.write(&*active.file, active.end, &finished.buf, &self.pool),
+        }
+    }
+
+    /// Makes consecutive entries durable with one write. `headers` has the header of each entry in `bytes`, and its CRC.
+    pub(super) fn write_entries(
+        &mut self,
+        bytes: &[u8],
+        headers: &[(EntryHeader, u32)],
+    ) -> Result<(), LogError> {
+        let first = self.durable.next();
+        let active = self.active.as_mut().expect("ensure_capacity started a segment");
+        let mut written = match planted::is(Bug::AckBeforeSync) && first.0.is_multiple_of(16) {
+            true => active.file.write_at(active.end, bytes),
+            false => active.prezeroer.write(&*active.file, active.end, bytes, &self.pool),
         };
         if written.is_err() && planted::is(Bug::RetryFailedSync) {
             written = active.file.sync_data();
@@ -166,21 +163,27 @@ impl<S: Storage> Log<S> {
             let name = active.segment.name.clone();
             return Err(self.poison_io("append to", &name, source));
         }
-        active.add_entry(&finished.header, finished.crc);
         self.confirmed = self.durable;
-        self.durable = index;
-        self.stats.entries += 1;
-        self.stats.records += records;
+        for (header, crc) in headers {
+            active.add_entry(header, *crc);
+            self.durable = header.index;
+            self.stats.entries += 1;
+            self.stats.records += u64::from(header.records);
+        }
         self.stats.syncs += 1;
-        self.stats.appended_bytes += disk_bytes;
-        Ok(Appended { index, bytes: finished.buf.freeze() })
+        self.stats.appended_bytes += bytes.len() as u64;
+        Ok(())
     }
 
     /// Ensures that there is an active segment with space for the entry and, later, for the segment index.
-    fn ensure_capacity(&mut self, disk_bytes: u64, records: u64) -> Result<(), LogError> {
+    pub(super) fn ensure_capacity(
+        &mut self,
+        disk_bytes: u64,
+        records: u64,
+    ) -> Result<(), LogError> {
         if let Some(active) = &self.active
             && active.entries > 0
-            && active.end + disk_bytes + active.seal_bytes_max(records) > active.bytes_max
+            && !active.has_capacity(disk_bytes, 1, records)
         {
             self.finish_active();
         }
@@ -343,15 +346,20 @@ impl<F> Active<F> {
         self.last_crc = crc;
     }
 
-    /// Returns the space that sealing needs in the worst case, where each record of one more entry adds a row for a new
-    /// topic.
-    fn seal_bytes_max(&self, records: u64) -> u64 {
+    /// Returns whether more entries of this total size fit, and still leave space for sealing.
+    pub fn has_capacity(&self, disk_bytes: u64, entries: u64, records: u64) -> bool {
+        self.end + disk_bytes + self.seal_bytes_max(entries, records) <= self.bytes_max
+    }
+
+    /// Returns the space that sealing needs in the worst case, where each record of the further entries adds a row for
+    /// a new topic.
+    fn seal_bytes_max(&self, entries: u64, records: u64) -> u64 {
         let Body::Open { open_index, .. } = &self.segment.body else {
             return 0;
         };
         let open_index = open_index.read();
         let topics = open_index.topics.len() as u64;
         let rows = open_index.rows as u64;
-        seal_bytes_max(topics + records, self.entries + 1, rows + records)
+        seal_bytes_max(topics + records, self.entries + entries, rows + records)
     }
 }

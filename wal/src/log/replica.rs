@@ -1,9 +1,10 @@
 //! The log as one replica of a replicated log.
 //!
-//! A log becomes a replica when a [`ReplicaState`] is first saved, and stays one. It then differs in three ways:
+//! A log becomes a replica when a [`ReplicaState`] is first saved, and stays one. It then differs in four ways:
 //!
 //! - It writes no entry of its own, because all replicas must have the same entry at each index. Commit markers go
 //!   into the manifest instead.
+//! - It may write several entries at once. They confirm only earlier writes.
 //! - Its last entries may still be replaced by a new leader. Replay therefore stops at the last entry that is known
 //!   to be committed.
 //! - Other replicas may need its entries, so space is reclaimed only up to `purged`.
@@ -12,11 +13,14 @@
 
 use super::Log;
 use crate::error::LogError;
-use crate::format::entry::LogIndex;
+use crate::format::entry::{EntryHeader, LogIndex};
 use crate::format::payload::Payload;
 use crate::manifest::{Change, ReplicaState};
 use crate::planted::{self, Bug};
 use crate::storage::Storage;
+
+/// The maximum size of a write that has several entries. They are copied into one buffer.
+const WRITE_BYTES_MAX: u64 = 4 << 20;
 
 impl<S: Storage> Log<S> {
     /// Returns the saved state if this log is a replica.
@@ -44,18 +48,73 @@ impl<S: Storage> Log<S> {
 
     /// Appends one entry and returns its index once it is durable. After `DiskFull` nothing was written.
     pub fn append_payload(&mut self, term: u64, payload: &Payload) -> Result<LogIndex, LogError> {
+        self.append_payloads([(term, payload)])?;
+        Ok(self.durable)
+    }
+
+    /// Appends the first of `entries`, each with its term, in one durable write, and returns their number.
+    ///
+    /// The write ends with the active segment or at about 4 MiB, but has at least one entry if there is any. After
+    /// `DiskFull` nothing was written. After a crash during the write, recovery keeps some prefix of its entries.
+    pub fn append_payloads<'a>(
+        &mut self,
+        entries: impl IntoIterator<Item = (u64, &'a Payload)>,
+    ) -> Result<usize, LogError> {
         self.check_writable()?;
-        let bytes = payload.bytes().len();
-        let max = self.options.entry_bytes_max;
-        if bytes > max {
-            return Err(LogError::GroupTooLarge { bytes, max });
+        let entries = self.plan_write(entries.into_iter())?;
+        if entries.is_empty() {
+            return Ok(0);
         }
-        let pool = self.pool.clone();
-        let appended = self.append_with(bytes, payload.record_count(), term, |placement| {
-            payload.to_entry(placement, &pool)
-        })?;
-        self.last_normal = appended.index;
-        Ok(appended.index)
+        let mut buf = self.pool.take(entries.iter().map(|(_, it)| it.disk_bytes()).sum());
+        let mut headers = Vec::with_capacity(entries.len());
+        let mut placement = self.next_placement();
+        for (term, payload) in entries {
+            let (header, crc) = payload.encode_entry(EntryHeader { term, ..placement }, &mut buf);
+            headers.push((header, crc));
+            // `durable` stays. Any of the blocks may reach the disk without the others, so an entry must not confirm
+            // one of the same write.
+            placement.index = header.index.next();
+            placement.previous_crc = crc;
+            placement.position += header.disk_bytes() as u64;
+            if planted::is(Bug::WriteConfirmsItself) {
+                placement.durable = header.index;
+            }
+        }
+        self.write_entries(&buf, &headers)?;
+        self.last_normal = self.durable;
+        Ok(headers.len())
+    }
+
+    /// Makes space for the first of `entries`, and returns it with those that can share its write.
+    fn plan_write<'a>(
+        &mut self,
+        entries: impl Iterator<Item = (u64, &'a Payload)>,
+    ) -> Result<Vec<(u64, &'a Payload)>, LogError> {
+        let mut planned = Vec::new();
+        let mut disk_bytes = 0;
+        let mut records = 0;
+        for (term, payload) in entries {
+            let bytes = payload.bytes().len();
+            let max = self.options.entry_bytes_max;
+            if bytes > max {
+                return Err(LogError::GroupTooLarge { bytes, max });
+            }
+            disk_bytes += payload.disk_bytes() as u64;
+            records += u64::from(payload.record_count());
+            let count = planned.len() as u64 + 1;
+            if planned.is_empty() {
+                self.ensure_capacity(disk_bytes, records)?;
+            } else if disk_bytes > WRITE_BYTES_MAX
+                || !self
+                    .active
+                    .as_ref()
+                    .is_some_and(|it| it.has_capacity(disk_bytes, count, records))
+            {
+                break;
+            }
+            planned.push((term, payload));
+        }
+        Ok(planned)
     }
 
     /// Removes the entries from `from` on, which a new leader has replaced. Refuses to remove an applied entry.

@@ -84,9 +84,10 @@ impl<S: Storage> Log<S> {
             let left = left.map_err(|source| self.poison_io("read", &name, source))?;
             pending.last = from.previous();
             pending.entries_end = left.entries_end;
-            pending.records = left.records;
-            pending.digest = left.digest.digest128().to_le_bytes();
-            pending.last_crc = left.last_crc;
+            let totals = left.totals_up_to(pending.last);
+            pending.records = totals.records;
+            pending.digest = totals.digest.digest128().to_le_bytes();
+            pending.last_crc = totals.last_crc;
         }
         self.predecessor = (pending.segment.uuid, pending.last_crc);
         self.pending_seals.push_back(pending);

@@ -248,6 +248,7 @@ impl<F: StorageFile> Classified<F> {
             });
         }
         // Drop valid entries beyond the bound: they follow a gap and were never confirmed.
+        let totals = scan.totals_up_to(bounds.last);
         let mut locations = scan.locations;
         locations.retain(|location| location.index <= bounds.last);
         if locations.is_empty() && bounds.last < entry.first {
@@ -255,7 +256,7 @@ impl<F: StorageFile> Classified<F> {
             return;
         }
         self.durable = self.durable.max(bounds.last);
-        self.predecessor = (entry.uuid, scan.last_crc);
+        self.predecessor = (entry.uuid, totals.last_crc);
         // The segment gets no more appends. Its end goes into the manifest, and it is queued for sealing.
         if let SegmentEnd::Open { .. } = entry.end {
             self.cuts.push((id, Cut { last: bounds.last, entries_end: bounds.entries_end }));
@@ -271,9 +272,9 @@ impl<F: StorageFile> Classified<F> {
             segment,
             last: bounds.last,
             entries_end: bounds.entries_end,
-            records: scan.records,
-            digest: scan.digest.digest128().to_le_bytes(),
-            last_crc: scan.last_crc,
+            records: totals.records,
+            digest: totals.digest.digest128().to_le_bytes(),
+            last_crc: totals.last_crc,
             written: Default::default(),
         });
     }

@@ -6,6 +6,7 @@
 //! Every accepted entry has passed all checks and has a higher index than the entries accepted before it. After invalid
 //! bytes the scan tries every remaining block, because a later header can confirm the entries before it.
 
+use std::collections::VecDeque;
 use std::io;
 
 use xxhash_rust::xxh3::Xxh3;
@@ -20,10 +21,11 @@ use crate::storage::{BLOCK_BYTES, StorageFile, is_zero};
 /// The result of scanning one segment.
 pub(crate) struct Scan {
     pub locations: Vec<EntryLocation>,
-    pub records: u64,
-    /// The digest of the valid entries' headers, as stored in the footer.
-    pub digest: Xxh3,
-    pub last_crc: u32,
+    /// The totals of the valid entries that are not in `unconfirmed`.
+    totals: Totals,
+    /// The last valid entries, which no header has confirmed yet. Recovery may discard some of them.
+    unconfirmed: VecDeque<EntryHeader>,
+    last_crc: u32,
     /// The highest durable index in any valid header, even if that entry's payload is invalid.
     pub confirmed: LogIndex,
     /// The end of the unbroken run of valid entries from the start of the segment.
@@ -40,6 +42,24 @@ pub(crate) struct Scan {
     pub file_bytes: u64,
     /// The format of the first entry that a newer release wrote, if any.
     pub newer: Option<u16>,
+}
+
+/// The figures about a segment's entries that its footer stores.
+#[derive(Clone, Default)]
+pub(crate) struct Totals {
+    pub records: u64,
+    /// The digest of the headers.
+    pub digest: Xxh3,
+    pub last_crc: u32,
+}
+
+impl Totals {
+    fn add(&mut self, header: &EntryHeader) {
+        let (encoded, crc) = header.encode();
+        self.records += u64::from(header.records);
+        self.digest.update(&encoded);
+        self.last_crc = crc;
+    }
 }
 
 /// The segment to scan. Its entries must have this UUID and epoch.
@@ -59,8 +79,8 @@ pub(crate) fn scan<F: StorageFile>(file: &F, target: ScanTarget) -> io::Result<S
     let mut window = Window::new(file, end);
     let mut scan = Scan {
         locations: Vec::new(),
-        records: 0,
-        digest: Xxh3::new(),
+        totals: Totals::default(),
+        unconfirmed: VecDeque::new(),
         last_crc: 0,
         confirmed: LogIndex::NONE,
         run_end: ENTRIES_START,
@@ -79,6 +99,15 @@ pub(crate) fn scan<F: StorageFile>(file: &F, target: ScanTarget) -> io::Result<S
 }
 
 impl Scan {
+    /// Returns the totals of the valid entries up to `last`, which is at least `confirmed`.
+    pub fn totals_up_to(&self, last: LogIndex) -> Totals {
+        let mut totals = self.totals.clone();
+        for header in self.unconfirmed.iter().take_while(|header| header.index <= last) {
+            totals.add(header);
+        }
+        totals
+    }
+
     /// Examines the block at `at`, and returns the next position to examine.
     fn step<F: StorageFile>(
         &mut self,
@@ -107,7 +136,7 @@ impl Scan {
                 return Ok(at + BLOCK_BYTES as u64);
             }
         };
-        // 3. A valid header confirms the earlier entries even if its own payload is torn, because it was written only
+        // 3. A valid header confirms the earlier writes even if its own payload is torn, because it was written only
         // after they were durable.
         self.confirmed = self.confirmed.max(header.durable);
         let disk_bytes = header.disk_bytes();
@@ -150,8 +179,11 @@ impl Scan {
             block: (at / BLOCK_BYTES as u64) as u32,
             blocks: blocks as u32,
         });
-        self.records += u64::from(header.records);
-        self.digest.update(&header.encode().0);
+        while let Some(earlier) = self.unconfirmed.front().filter(|it| it.index <= self.confirmed) {
+            self.totals.add(earlier);
+            self.unconfirmed.pop_front();
+        }
+        self.unconfirmed.push_back(*header);
         self.last_crc = crc;
         self.entries_end = at + header.disk_bytes() as u64;
         if at == self.run_end {

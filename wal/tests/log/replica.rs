@@ -3,7 +3,9 @@
 
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{Storage, StorageFile, read_exact_at};
-use millpond_wal::{ChunkId, EntryKind, Import, Kept, Log, LogError, LogIndex, Payload, RecordId};
+use millpond_wal::{
+    ChunkId, EntryKind, Import, Kept, Log, LogError, LogIndex, Payload, RecordId, ReplayEnd,
+};
 
 use crate::support::{TOPIC, body, files, pack, reopen, row, unlink};
 
@@ -28,6 +30,36 @@ fn append(log: &mut Replica, term: u64, count: u64) {
         let payload = Payload::parse(Payload::from_group(group).bytes().clone()).unwrap();
         assert_eq!(log.append_payload(term, &payload).unwrap(), LogIndex(index));
     }
+}
+
+/// Appends the next `count` entries like [`append`], but in one write. Returns how many it has held.
+fn append_together(log: &mut Replica, term: u64, count: usize) -> Result<usize, LogError> {
+    let payloads = (log.durable().next().0..).take(count).map(|index| {
+        let mut group = log.new_group();
+        group.push(index, 1, &[&body(index, term as u32, 10_000)]);
+        Payload::from_group(group)
+    });
+    let payloads = Vec::from_iter(payloads);
+    log.append_payloads(payloads.iter().map(|payload| (term, payload)))
+}
+
+/// Recovers a log whose entries are all of term 1, and goes on in term 2. Asserts that nothing looks corrupt, before or
+/// after the segments are sealed. Returns the number of entries that recovery has kept.
+#[track_caller]
+fn recover_and_continue(storage: &SimStorage) -> usize {
+    assert!(millpond_wal::verify(storage).unwrap().is_good());
+    let (opened, _, end) = reopen(storage).unwrap();
+    let mut log = opened.log;
+    assert_eq!(end, ReplayEnd::Healthy);
+    assert!(log.report().damaged.is_empty() && log.report().lost.is_empty());
+    let kept = log.durable().0 as usize;
+    append(&mut log, 2, 1);
+    let terms = [vec![1; kept], vec![2]].concat();
+    apply(&mut log, terms.len() as u64);
+    log.close().unwrap();
+    assert_eq!(millpond_wal::verify(storage).unwrap().findings, []);
+    assert_terms(&open(storage), &terms);
+    kept
 }
 
 fn apply(log: &mut Replica, upto: u64) {
@@ -93,6 +125,78 @@ fn replay_stops_at_the_last_committed_entry_and_no_entry_is_added() {
     assert_eq!((replayed.len(), opened.log.applied()), (3, LogIndex(3)));
     assert_terms(&opened.log, &[1; 12]);
     assert_eq!(opened.log.replica().unwrap().data, b"own");
+}
+
+#[test]
+fn waiting_entries_share_one_write_up_to_the_end_of_the_segment() {
+    let storage = SimStorage::new(1);
+    let mut log = new_replica(&storage);
+    assert_eq!(append_together(&mut log, 1, 0).unwrap(), 0);
+    append(&mut log, 1, 1);
+    let calls = storage.calls();
+    assert_eq!(append_together(&mut log, 1, 2).unwrap(), 2);
+    assert_eq!(storage.calls() - calls, 1);
+    assert!(log.needs_commit_marker());
+    let count = append_together(&mut log, 1, 20).unwrap();
+    assert!((2..5).contains(&count), "a segment has no room for {count} entries");
+    drop(log);
+    storage.crash();
+    assert_eq!(recover_and_continue(&storage), 3 + count);
+}
+
+#[test]
+fn any_subset_of_a_shared_write_is_a_torn_tail_of_which_the_whole_prefix_is_kept() {
+    const BLOCK: usize = 4_096;
+    // Each entry has three blocks. The write either begins its segment or follows one entry.
+    for (earlier, together) in [(0, 3), (1, 2)] {
+        let blocks = 3 * together;
+        for lost in 0..1_u32 << blocks {
+            let storage = SimStorage::new(1);
+            let mut log = new_replica(&storage);
+            append(&mut log, 1, earlier as u64);
+            assert_eq!(append_together(&mut log, 1, together).unwrap(), together);
+            drop(log);
+            let file = storage.open(&files(&storage, "seg-")[0]).unwrap();
+            for block in (0..blocks).filter(|&block| lost >> block & 1 == 1) {
+                let position = (1 + 3 * earlier + block) * BLOCK;
+                file.write_at(position as u64, &[0; BLOCK]).unwrap();
+            }
+            file.sync_data().unwrap();
+            let whole = together.min(lost.trailing_zeros() as usize / 3);
+            assert_eq!(recover_and_continue(&storage), earlier + whole, "lost {lost:b}");
+        }
+    }
+}
+
+#[test]
+fn a_crash_at_any_point_of_shared_writes_keeps_every_finished_one() {
+    let mut partly_kept = 0;
+    for seed in 0..200 {
+        let storage = SimStorage::new(seed);
+        let mut log = new_replica(&storage);
+        storage.crash_after(seed % 25);
+        let mut finished = 0;
+        while let Ok(count) = append_together(&mut log, 1, 3) {
+            finished += count;
+        }
+        drop(log);
+        storage.restart();
+        let kept = recover_and_continue(&storage);
+        assert!((finished..=finished + 3).contains(&kept), "seed {seed}: {kept} of {finished}");
+        partly_kept += usize::from(kept > finished);
+    }
+    assert!(partly_kept > 0);
+}
+
+#[test]
+fn corruption_in_a_shared_write_is_reported_once_that_is_confirmed() {
+    let storage = SimStorage::new(1);
+    let mut log = new_replica(&storage);
+    assert_eq!(append_together(&mut log, 1, 3).unwrap(), 3);
+    log.write_commit_marker().unwrap();
+    drop(log);
+    storage.corrupt(&files(&storage, "seg-")[0], 20_000, 1).unwrap();
+    assert!(!millpond_wal::verify(&storage).unwrap().is_good());
 }
 
 #[test]

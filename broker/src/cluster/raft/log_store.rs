@@ -21,7 +21,7 @@ use crate::shard::replica::Entry;
 
 /// A batch of entries ends after the entry that reaches this size.
 const BATCH_BYTES: usize = 1 << 20;
-/// The maximum number of entries in a batch. A follower syncs each of them before it replies.
+/// The maximum number of entries in a batch.
 const BATCH_ENTRIES_MAX: usize = 64;
 
 /// See the module.

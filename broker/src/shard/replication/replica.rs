@@ -379,12 +379,25 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Appends the next entry durably. Returns false, having written nothing, if the disk is full.
     pub fn append_entry(&mut self, entry: &Entry) -> Result<bool, Fatal> {
-        assert_eq!(entry.id.index, self.log.durable().next(), "the log has no gaps");
-        let is_full = match self.log.append_payload(entry.id.term, &entry.payload) {
-            Ok(_) => false,
-            Err(LogError::DiskFull) => true,
+        Ok(self.append_entries([entry])? > 0)
+    }
+
+    /// Appends as many of the next entries as fit into one durable write, and returns their number. There must be at
+    /// least one. Returns 0 if the disk is full.
+    pub fn append_entries<'a>(
+        &mut self,
+        entries: impl IntoIterator<Item = &'a Entry>,
+    ) -> Result<usize, Fatal> {
+        let payloads = (self.log.durable().next().0..).zip(entries).map(|(index, entry)| {
+            assert_eq!(entry.id.index.0, index, "the log has no gaps");
+            (entry.id.term, &entry.payload)
+        });
+        let count = match self.log.append_payloads(payloads) {
+            Ok(count) => count,
+            Err(LogError::DiskFull) => 0,
             Err(error) => return Err(error.into()),
         };
+        let is_full = count == 0;
         if std::mem::replace(&mut self.replica_mut().is_disk_full, is_full) != is_full {
             match is_full {
                 true => tracing::warn!(
@@ -396,7 +409,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !is_full {
             self.unconfirmed_since_us = Some(self.timestamper.clock().boottime_us());
         }
-        Ok(!is_full)
+        Ok(count)
     }
 
     /// Removes the entries from `from` on, which must not be committed.

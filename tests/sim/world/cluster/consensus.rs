@@ -169,23 +169,27 @@ impl World {
 
     /// Writes the member's own entries, until the disk is full.
     pub(super) fn write_unwritten(&mut self, shard: &mut SimShard) -> Result<(), Abort> {
-        while let Some(entry) = self.process().unwritten.front().cloned() {
-            if !self.write_entry(shard, &entry)? {
+        while !self.process().unwritten.is_empty() {
+            let entries = Vec::from_iter(self.process().unwritten.iter().cloned());
+            let count = self.write_entries(shard, &entries)?;
+            if count == 0 {
                 break;
             }
-            self.process().unwritten.pop_front();
+            self.process().unwritten.drain(..count);
             self.advance_commit();
         }
         Ok(())
     }
 
-    fn write_entry(&mut self, shard: &mut SimShard, entry: &Entry) -> Result<bool, Abort> {
-        let is_written = shard.append_entry(entry)?;
-        match is_written {
-            true => self.member_mut().terms.push(entry.id.term),
-            false => self.stats.cluster.appends_on_full_disk += 1,
-        }
-        Ok(is_written)
+    /// Makes one write of the first of `entries`. Returns their number, which is 0 if the disk is full.
+    fn write_entries(&mut self, shard: &mut SimShard, entries: &[Entry]) -> Result<usize, Abort> {
+        let written = shard.append_entries(entries);
+        self.stats.cluster.shared_writes_interrupted +=
+            u64::from(entries.len() > 1 && written.is_err());
+        let count = written?;
+        self.member_mut().terms.extend(entries[..count].iter().map(|entry| entry.id.term));
+        self.stats.cluster.appends_on_full_disk += u64::from(count == 0);
+        Ok(count)
     }
 
     pub(super) fn schedule_replication(&mut self) {
@@ -299,15 +303,18 @@ impl World {
             self.stats.cluster.truncations_interrupted += u64::from(truncated.is_err());
             truncated?;
         }
-        let mut matched = common;
-        for Entry { id, payload } in entries {
-            let payload =
-                Payload::parse(payload.bytes().clone()).expect("the leader's payload is valid");
-            if !self.write_entry(shard, &Entry { id, payload })? {
-                break;
+        let received = Vec::from_iter(entries.into_iter().map(|Entry { id, payload }| {
+            let payload = Payload::parse(payload.bytes().clone());
+            Entry { id, payload: payload.expect("the leader's payload is valid") }
+        }));
+        let mut stored = 0;
+        while stored < received.len() {
+            match self.write_entries(shard, &received[stored..])? {
+                0 => break,
+                count => stored += count,
             }
-            matched += 1;
         }
+        let matched = common + stored as u64;
         let member = &mut self.cluster.members[self.machine.selected];
         member.forgotten.take_if(|_| member.terms.starts_with(&self.cluster.committed));
         let process = &mut member.process;

@@ -5,6 +5,8 @@
 //! reply    length (u32, little-endian) | group (u8, 0) and `Reply` in postcard
 //! ```
 //!
+//! From version 3 on, more appends may follow an append on its stream. Their replies come in the same order.
+//!
 //! The group number is reserved for clusters with several Raft groups. The encoding has no field names, so fields
 //! never change and variants are only added at the end. A new request needs a new [`version`](super::version) of the
 //! protocol.
@@ -19,6 +21,9 @@ use super::credentials::AuthorityPem;
 use super::lineage::Lineage;
 use crate::shard::member::{Addresses, ClusterId, Corruption, EntryId, MemberId, Membership, Vote};
 use crate::shard::replica::ReclaimRequest;
+
+/// The maximum number of appends without a reply on one stream. Each may take a slot of the shard's control channel.
+pub const APPENDS_IN_FLIGHT_MAX: usize = 32;
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {

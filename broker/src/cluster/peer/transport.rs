@@ -126,24 +126,15 @@ impl Transport {
         payloads: &[Bytes],
     ) -> io::Result<Reply> {
         let connection = self.connect(id, address, lane).await?;
-        let mut exchange = pin!(async {
+        let exchange = async {
             let (mut send, mut recv) = connection.open_bi().await?;
             write_message(&mut send, request, payloads).await?;
             drop(send);
             read_reply(&mut recv).await
-        });
-        let mut frames_sent = None;
-        loop {
-            if let Ok(reply) = timeout(REPLY_TIMEOUT, &mut exchange).await {
-                return reply;
-            }
-            // The write returns when the last window is buffered, so only the connection knows what is still leaving.
-            let frames = (!payloads.is_empty()).then(|| connection.stats().frame_tx.stream);
-            if std::mem::replace(&mut frames_sent, frames) == frames {
-                let text =
-                    format!("{address} has not replied for {REPLY_TIMEOUT:?}; check its disk");
-                return Err(io::Error::new(io::ErrorKind::TimedOut, text));
-            }
+        };
+        match payloads.is_empty() {
+            true => timeout(REPLY_TIMEOUT, exchange).await.map_err(|_| no_reply(address))?,
+            false => while_sending(&connection, address, exchange).await,
         }
     }
 
@@ -223,6 +214,31 @@ impl Slot {
         let connection = self.connection.lock().clone();
         connection.filter(|open| open.close_reason().is_none())
     }
+}
+
+/// Waits for the reply to a request with entries. Fails once `connection` has sent no data for a whole timeout.
+pub async fn while_sending(
+    connection: &Connection,
+    address: &str,
+    reply: impl Future<Output = io::Result<Reply>>,
+) -> io::Result<Reply> {
+    let mut reply = pin!(reply);
+    let mut frames_sent = None;
+    loop {
+        if let Ok(reply) = timeout(REPLY_TIMEOUT, &mut reply).await {
+            return reply;
+        }
+        // A write returns when the last window is buffered, so only the connection knows what is still leaving.
+        let frames = connection.stats().frame_tx.stream;
+        if frames_sent.replace(frames) == Some(frames) {
+            return Err(no_reply(address));
+        }
+    }
+}
+
+fn no_reply(address: &str) -> io::Error {
+    let text = format!("{address} has not replied for {REPLY_TIMEOUT:?}; check its disk");
+    io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
 /// Sends one request without a certificate, as a broker that wants to join.

@@ -3,15 +3,27 @@
 use std::io;
 
 use millpond_protocol::release::{OLDEST_RELEASE, is_too_old};
-use quinn::{ConnectionError, TransportErrorCode};
+use quinn::crypto::rustls::HandshakeData;
+use quinn::{Connection, ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 use serde::{Deserialize, Serialize};
 
 use crate::status::cluster_state::LEVEL_MAX;
 
-/// Returns the names of the versions that this broker speaks.
+/// The version that allows several appends on one stream.
+const VERSION_3: &[u8] = b"millpond-peer/3";
+/// The newest version that release 0.6.0 speaks.
+const VERSION_2: &[u8] = b"millpond-peer/2";
+
+/// Returns the names of the versions that this broker speaks, the preferred one first.
 pub fn alpn_protocols() -> Vec<Vec<u8>> {
-    vec![b"millpond-peer/2".to_vec()]
+    vec![VERSION_3.to_vec(), VERSION_2.to_vec()]
+}
+
+/// Returns whether the other end of `connection` accepts several appends on one stream.
+pub fn has_append_streams(connection: &Connection) -> bool {
+    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+    data.is_some_and(|data| data.protocol.as_deref() == Some(VERSION_3))
 }
 
 /// Explains a failed handshake with `address`.

@@ -2,33 +2,32 @@
 //!
 //! A connection without a member's certificate may only ask to join.
 
+mod appends;
+
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use millpond_wal::LogIndex;
-use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest};
+use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::admission::{Slot, Slots};
 use super::forming::{membership, seeds};
 use super::leading::election;
-use super::node::{Node, VERSION};
+use super::node::Node;
 use super::peer::caller::Caller;
 use super::peer::credentials;
-use super::peer::messages::{Append, AppendResult, Ballot, Reply, Request};
+use super::peer::messages::{Ballot, Reply, Request};
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
 use super::peer::version::Greeting;
 use super::raft::convert;
 use super::repair;
 use super::watching::{guard, reports, survey};
 use crate::runner::replica::ReplicaRequest;
-use crate::shard::member::{EntryId, MemberError};
-use crate::shard::replica::Entry;
-use crate::status::cluster_state::Arrival;
+use crate::shard::member::MemberError;
 
 /// The time limit for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -161,10 +160,13 @@ async fn serve_member(
     if let Some(refusal) = refusal {
         return transport::write_message(&mut send, &refusal, &[]).await;
     }
-    if matches!(&request, Request::Append(append) if append.entries.is_empty()) {
-        node.elections.set_round_trip(caller.connection.rtt());
-    }
     let request = match request {
+        Request::Append(append) => {
+            if append.entries.is_empty() {
+                node.elections.set_round_trip(caller.connection.rtt());
+            }
+            return Box::pin(appends::serve(node, caller, append, send, recv)).await;
+        }
         Request::Tunnel => {
             node.tunnels.offer(&caller.connection, send, recv).await;
             return Ok(());
@@ -179,7 +181,7 @@ async fn serve_member(
         request => request,
     };
     let reply = tokio::select! {
-        reply = Box::pin(handle(node, request, &mut recv)) => reply,
+        reply = Box::pin(handle(node, request)) => reply,
         // The sender has given up. While this member's disk hangs, its requests would otherwise pile up here.
         _ = send.stopped() => return Ok(()),
     };
@@ -187,9 +189,8 @@ async fn serve_member(
     transport::write_message(&mut send, &reply, &[]).await
 }
 
-async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Result<Reply> {
+async fn handle(node: &Node, request: Request) -> io::Result<Reply> {
     match request {
-        Request::Append(append) => append_entries(node, append, recv).await,
         Request::Vote(ballot) => vote(node, ballot).await,
         Request::Transfer { to, .. }
             if to == node.context.id && node.context.forgotten.lock().is_some() =>
@@ -220,83 +221,12 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
         Request::MayRepair(id) => Ok(repair::permit(node, id)),
         Request::Join { .. }
         | Request::Seed { .. }
+        | Request::Append(_)
         | Request::Copy(..)
         | Request::OfferCopy(..)
         | Request::FetchCopy(_)
         | Request::AskForCopy(_)
         | Request::Tunnel => Ok(Reply::Refused("the request is out of place".to_owned())),
-    }
-}
-
-async fn append_entries(node: &Node, append: Append, recv: &mut RecvStream) -> io::Result<Reply> {
-    let context = &node.context;
-    let received_at = Instant::now();
-    let is_being_repaired = context.forgotten.lock().is_some();
-    let lengths: Vec<_> = append.entries.iter().map(|&(_, bytes)| bytes).collect();
-    let first = append.previous.map_or(0, |id| id.index.0) + 1;
-    let term = append.vote.term;
-    let mut bytes = 0;
-    let on_progress = |more: usize| {
-        bytes += more as u64;
-        context.hearing_from(append.vote, Arrival { term, first, bytes });
-    };
-    let payloads = transport::read_payloads(recv, &lengths, on_progress).await?;
-    let entries = (first..).zip(&append.entries).zip(payloads);
-    let entries = entries.map(|((index, &(term, _)), payload)| {
-        let id = EntryId { term, index: LogIndex(index) };
-        convert::raft_entry(Entry { id, payload })
-    });
-    let request = AppendEntriesRequest {
-        vote: convert::raft_vote(append.vote),
-        prev_log_id: append.previous.map(convert::log_id),
-        entries: entries.collect::<io::Result<_>>()?,
-        leader_commit: append.committed.map(convert::log_id),
-    };
-    let arrived_at = Instant::now();
-    // This returns once the entries, and all before them, are synced.
-    let result = match node.raft.append_entries(request).await.map_err(io::Error::other)? {
-        Ok(_) => {
-            let took = arrived_at.elapsed();
-            node.latencies.record_store(lengths.len(), took);
-            AppendResult::Stored
-        }
-        Err(AppendError::Conflict { .. }) => AppendResult::Conflict,
-        Err(AppendError::HigherVote(vote)) => AppendResult::HigherVote(convert::vote(vote)),
-    };
-    if !matches!(result, AppendResult::HigherVote(_)) {
-        context.heard_from_leader(&append, received_at);
-    }
-    if is_being_repaired && matches!(result, AppendResult::Stored) {
-        finish_repair_if_caught_up(node, &append).await;
-    }
-    let needs_repair = context.needs_repair();
-    let status = context.status.lock();
-    let is_disk_low = status.is_disk_low || status.is_disk_full;
-    Ok(Reply::Appended {
-        result,
-        is_disk_low,
-        needs_repair,
-        version: VERSION.to_owned(),
-        level_max: node.level_max,
-    })
-}
-
-/// Lets a repaired member campaign and vote freely again once its log is as new as its old one was, or has all of the
-/// leader's. That leader was not elected by a vote that ignored the forgotten entries, so it has all that matter.
-async fn finish_repair_if_caught_up(node: &Node, append: &Append) {
-    let previous = append.previous.map_or(0, |id| id.index.0);
-    let stored = append.entries.last().map(|&(term, _)| EntryId {
-        term,
-        index: LogIndex(previous + append.entries.len() as u64),
-    });
-    let stored = stored.or(append.previous);
-    let forgotten = *node.context.forgotten.lock();
-    let has_confirmed = stored.is_some_and(|id| id.index.0 >= append.confirmed);
-    if has_confirmed && (stored >= forgotten || stored >= append.last) {
-        node.context.send(ReplicaRequest::RepairFinished).await;
-        *node.context.forgotten.lock() = None;
-        node.raft.runtime_config().elect(true);
-        tracing::info!("this member has caught up after its repair");
     }
 }
 

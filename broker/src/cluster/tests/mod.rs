@@ -10,6 +10,7 @@ mod faults;
 mod histories;
 mod leaders;
 mod network;
+mod replication;
 mod stalls;
 mod world;
 

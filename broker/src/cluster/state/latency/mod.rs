@@ -70,11 +70,9 @@ impl Latencies {
         state.has_been_fast |= is_fast(&state.commits) && is_fast(&state.shard_waits);
     }
 
-    /// Records the time from the arrival of the leader's entries until they were synced, one after the other.
-    pub fn record_store(&self, entries: usize, took: Duration) {
-        if let Some(each) = took.checked_div(entries as u32) {
-            self.0.lock().stores.record(each, Instant::now());
-        }
+    /// Records the time from the arrival of the leader's entries until they were synced.
+    pub fn record_store(&self, took: Duration) {
+        self.0.lock().stores.record(took, Instant::now());
     }
 
     /// Records the time from when a request to the shard was due until its reply.

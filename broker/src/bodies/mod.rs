@@ -22,6 +22,7 @@ pub(crate) mod scattered;
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use millpond_protocol::message::MessageView;
@@ -231,7 +232,15 @@ impl<S: Storage> Bodies<S> {
         }
         self.failures.check(topic, offset)?;
         let reader = self.reader.clone();
-        self.blocking(move || read_log(&reader, topic, offset, count, bytes)).await
+        let layouts = self.layouts.clone();
+        // The other messages of a large record are then read without reserving and reading all of it again.
+        let add_layout = move |record: &Run, origin: BodyPosition| {
+            if record.pinned > RECORD_BYTES_FREE {
+                layouts.add(topic, record, origin, Instant::now());
+            }
+        };
+        let span = Span { topic, offset, count };
+        self.blocking(move || read_rows(&reader, span, bytes, add_layout)).await
     }
 
     /// Reads the messages of `spans` in order, on a reader thread: about `bytes` in all, but at least one message. It

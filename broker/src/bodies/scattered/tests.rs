@@ -40,13 +40,17 @@ struct Store {
 impl Store {
     /// Writes `records` batches, each after one duplicate that gets no offset. The last segment stays open.
     fn new(records: u64, cache_bytes: usize) -> Self {
+        Self::with_duplicate(records, cache_bytes, b"duplicate")
+    }
+
+    fn with_duplicate(records: u64, cache_bytes: usize, duplicate: &[u8]) -> Self {
         let options = Options { segment_bytes: 1 << 20, ..Options::default() };
         let storage = SimStorage::new(1);
         let mut log = Log::open(storage.clone(), options).unwrap().log;
         log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).unwrap();
         for base in (0..records).map(|nth| nth * BATCH) {
             let mut body = BytesMut::zeroed(PUBLISH_FIXED_BYTES);
-            Message::new("duplicate").encode(Sequence(1), &mut body);
+            Message::new(duplicate.to_vec()).encode(Sequence(1), &mut body);
             (base..base + BATCH).for_each(|offset| body.extend_from_slice(&message(offset)));
             let mut group = log.new_group();
             group.push(base + 1, 1, &[&body]);
@@ -163,6 +167,18 @@ fn a_second_read_of_a_record_touches_only_one_block() {
 }
 
 /// Invariant I8, for bytes that change after their record was verified.
+#[tokio::test]
+async fn a_large_record_is_read_whole_only_once_however_many_messages_were_wanted() {
+    let store = Store::with_duplicate(1, CACHE_BYTES, &vec![0; RECORD_BYTES_FREE]);
+    let Err(BodyError::TooLarge { bytes }) = store.check(&[one(200)]) else {
+        panic!("the record is too large to be read without a reservation");
+    };
+    let count = SPAN_MESSAGES_MAX + 1;
+    store.bodies.read(TOPIC, Offset(0), count, bytes as usize).await.unwrap();
+    store.check(&[one(200)]).unwrap();
+    assert!(store.block_bytes(200).unwrap() <= 1 << 10);
+}
+
 #[test]
 fn a_message_that_is_corrupted_after_its_layout_was_made_is_never_served() {
     for offset in [0, 1, 50, 51, 150, BATCH - 1] {

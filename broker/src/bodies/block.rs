@@ -1,10 +1,10 @@
 //! Reads one block of read-ahead for a sequential consumer.
 //!
-//! If the topic fills most of that part of the log, the block is a single direct I/O read. Otherwise, or if anything
+//! If the topic fills most of that part of the log, the block is a single read. Otherwise, or if anything
 //! unexpected happens, it is read record by record.
 //!
-//! Direct I/O saves CPU, because frames are slices of a reused buffer. But each reader of a backlog reads it from disk
-//! again.
+//! A topic's only reader uses direct I/O, which saves CPU. Several readers use the page cache, because each would
+//! otherwise read the backlog from disk again.
 
 use std::sync::Arc;
 
@@ -60,6 +60,8 @@ pub struct BlockRequest {
     /// The estimated size of one message.
     pub message_bytes: usize,
     pub size: BlockSize,
+    /// Whether other consumers read the same topic from the log.
+    pub is_shared: bool,
 }
 
 /// Reads a block of at least one message. Blocks the thread.
@@ -84,7 +86,8 @@ pub fn read<S: Storage>(
         && let Some(last) = rows.last()
     {
         send_end(Offset(last.end()));
-        if let Some(extent) = entries.read() {
+        let extent = if request.is_shared { entries.read_cached() } else { entries.read() };
+        if let Some(extent) = extent {
             let runs = runs_of(&extent.with_guard(permit.clone()), &rows, offset);
             if !runs.is_empty() {
                 return Ok(Block { runs, paid: permit });
@@ -196,6 +199,7 @@ pub(crate) mod tests {
             offset: Offset(offset),
             message_bytes: MESSAGE_BYTES,
             size: BlockSize::Whole,
+            is_shared: false,
         }
     }
 

@@ -9,6 +9,7 @@
 //! there. `resolve` chooses between them. `keys` tells a search by key which bodies it need not read. `failures`
 //! remembers the read errors of the disk.
 
+mod backlog_readers;
 pub(crate) mod block;
 mod cache;
 #[cfg(test)]
@@ -32,6 +33,7 @@ use millpond_wal::storage::Storage;
 use millpond_wal::{BodyPosition, LogReader, ReadError, RecordBytes, Row};
 use tokio::sync::{Semaphore, oneshot};
 
+use self::backlog_readers::BacklogReaders;
 use self::block::{Block, BlockRequest};
 pub use self::cache::{Cache, CacheMode};
 use self::failures::{Place, ReadFailures};
@@ -156,6 +158,7 @@ pub struct Bodies<S: Storage> {
     reader: LogReader<S>,
     readers: Arc<Semaphore>,
     failures: ReadFailures,
+    backlog_readers: BacklogReaders,
 }
 
 impl<S: Storage> Clone for Bodies<S> {
@@ -166,6 +169,7 @@ impl<S: Storage> Clone for Bodies<S> {
             reader: self.reader.clone(),
             readers: self.readers.clone(),
             failures: self.failures.clone(),
+            backlog_readers: self.backlog_readers.clone(),
         }
     }
 }
@@ -180,6 +184,7 @@ impl<S: Storage> Bodies<S> {
             reader,
             readers: Arc::new(Semaphore::new(readers)),
             failures: ReadFailures::default(),
+            backlog_readers: BacklogReaders::default(),
         }
     }
 

@@ -18,6 +18,7 @@ use millpond_wal::storage::Storage;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::backlog_readers::BacklogReader;
 use super::block::{self, Block, BlockSize};
 use super::{Bodies, BodyError, Run};
 use crate::resources::memory::{Class, MemoryBudget, Permit, Share};
@@ -55,6 +56,8 @@ pub struct ReadAhead<S: Storage> {
     /// The following blocks, in order.
     pending: Option<mpsc::Receiver<PendingBlock>>,
     speed: Speed,
+    /// Set while the consumer's reads miss the cache.
+    backlog: Option<BacklogReader>,
 }
 
 /// Distinguishes fast consumers from slow ones. A new consumer counts as slow.
@@ -95,18 +98,6 @@ struct ReadStats {
     waits: AtomicUsize,
 }
 
-impl ReadStats {
-    fn request(&self, topic: TopicId, offset: Offset) -> block::BlockRequest {
-        let is_fast = self.waits.load(Ordering::Relaxed) >= WAITS_BEFORE_WHOLE;
-        block::BlockRequest {
-            topic,
-            offset,
-            message_bytes: self.message_bytes.load(Ordering::Relaxed),
-            size: if is_fast { BlockSize::Whole } else { BlockSize::Half },
-        }
-    }
-}
-
 /// The first offset of a block, and the task that reads it.
 type PendingBlock = (Offset, AbortOnDropHandle<Result<Block, BodyError>>);
 
@@ -125,6 +116,7 @@ impl<S: Storage> ReadAhead<S> {
             permit: None,
             pending: None,
             speed: Speed::new(Instant::now()),
+            backlog: None,
         }
     }
 
@@ -160,10 +152,14 @@ impl<S: Storage> ReadAhead<S> {
     ) -> Result<Vec<Run>, BodyError> {
         if let Some(runs) = self.bodies.cached(topic, offset, count, bytes) {
             // The consumer has caught up with the cache, so the read-ahead is no longer needed.
+            self.backlog = None;
             self.release();
             self.topic = topic;
             self.record_read(&runs);
             return Ok(runs);
+        }
+        if self.backlog.as_ref().is_none_or(|reader| reader.topic != topic) {
+            self.backlog = Some(self.bodies.backlog_readers.join(topic));
         }
         // Random access, or too little memory: read exactly what was asked for.
         let is_sequential = topic == self.topic && offset == self.end;
@@ -303,7 +299,7 @@ struct Prefetcher<S: Storage> {
 impl<S: Storage> Prefetcher<S> {
     async fn run(self, mut offset: Offset) {
         while let Ok(slot) = self.blocks.reserve().await {
-            let request = self.stats.request(self.topic, offset);
+            let request = self.request(offset);
             let bytes = request.size.bytes_max() as u64;
             let permit = self.memory.try_acquire_optional(bytes, Class::Outbound, &self.share);
             let Some(permit) = permit.map(Arc::new) else {
@@ -318,6 +314,17 @@ impl<S: Storage> Prefetcher<S> {
                 Ok(end) => offset = end,
                 Err(_) => return,
             }
+        }
+    }
+
+    fn request(&self, offset: Offset) -> block::BlockRequest {
+        let is_fast = self.stats.waits.load(Ordering::Relaxed) >= WAITS_BEFORE_WHOLE;
+        block::BlockRequest {
+            topic: self.topic,
+            offset,
+            message_bytes: self.stats.message_bytes.load(Ordering::Relaxed),
+            size: if is_fast { BlockSize::Whole } else { BlockSize::Half },
+            is_shared: self.bodies.backlog_readers.has_several(self.topic),
         }
     }
 }
@@ -373,6 +380,26 @@ mod tests {
             fast.read(TOPIC, fast.end, 1, 1).await.unwrap();
         }
         assert!(!fast.buffered.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_backlog_is_shared_while_two_consumers_read_its_topic() {
+        let other_topic = TopicId(9);
+        let log = log((0..100).map(|nth| (if nth < 99 { TOPIC } else { other_topic }, 50)));
+        let memory = MemoryBudget::new(&MemoryConfig::default());
+        let bodies = Bodies::new(log.reader(), 0, 1);
+        let consumer = || ReadAhead::new(bodies.clone(), memory.clone(), memory.connection(None));
+        let is_shared = || bodies.backlog_readers.has_several(TOPIC);
+        let mut first = consumer();
+        let mut second = consumer();
+        first.read(TOPIC, Offset(0), 1, 1).await.unwrap();
+        second.read(other_topic, Offset(0), 1, 1).await.unwrap();
+        assert!(!is_shared());
+        second.read(TOPIC, Offset(0), 1, 1).await.unwrap();
+        assert!(is_shared());
+        assert!(next_block(&mut second).await > BlockSize::Half.bytes() / 2);
+        drop(first);
+        assert!(!is_shared());
     }
 
     #[test]

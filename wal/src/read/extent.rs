@@ -1,10 +1,12 @@
-//! Extents: runs of contiguous entries in a sealed segment, fetched with one direct read.
+//! Extents: runs of contiguous entries in a sealed segment, fetched with one read.
 //!
 //! This is the fast path for bulk sequential reads. One disk request returns many records, there are no page faults,
 //! and the bodies share the buffer that they were read into.
 //!
 //! A record is returned only if its entry's header, its table slot and its own checksum agree. Every failure is `None`.
 //! To learn the cause, read that record through [`LogReader::record`].
+
+use std::io;
 
 use bytes::Bytes;
 
@@ -72,12 +74,24 @@ impl<S: Storage> ExtentRead<S> {
         self.locations.last().map_or(LogIndex::NONE, |location| location.index)
     }
 
-    /// Reads the entries. Blocks on the disk.
+    /// Reads the entries with direct I/O. Blocks on the disk.
     pub fn read(self) -> Option<Extent> {
+        self.read_with(<S::File as StorageFile>::read_past_cache_at)
+    }
+
+    /// Reads the entries through the page cache, where other readers then find them. Blocks on the disk.
+    pub fn read_cached(self) -> Option<Extent> {
+        self.read_with(<S::File as StorageFile>::read_at)
+    }
+
+    fn read_with(
+        self,
+        read_at: impl FnOnce(&S::File, u64, &mut [u8]) -> io::Result<usize>,
+    ) -> Option<Extent> {
         let mut buf = self.pool.take_blocks(self.bytes());
         let from = self.locations.first()?.position();
         let file = &self.segment.sealed()?.file;
-        let read = file.read_past_cache_at(from, &mut buf).ok()?;
+        let read = read_at(file, from, &mut buf[..]).ok()?;
         (read == buf.len()).then(|| Extent {
             bytes: buf.freeze(),
             segment: self.segment.uuid,

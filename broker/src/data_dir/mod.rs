@@ -29,7 +29,7 @@ pub(crate) type Store = DirStorage;
 
 /// The maximum size of a log entry: a full group, one more message of the maximum size with its recovery hint, and the
 /// records that dispatching proposes before and after them.
-const ENTRY_BYTES_MAX: usize = crate::shard::GROUP_BYTES_TARGET
+const ENTRY_BYTES_MAX: usize = crate::shard::GROUP_BYTES_MAX
     + millpond_protocol::limits::FRAME_BYTES_MAX
     + (4 << 20)
     + 2 * millpond_queue::PROPOSED_BYTES_MAX;

@@ -61,9 +61,11 @@ use self::respond::Origin;
 pub use self::rounds::commit::CONFIRM_AFTER_US;
 use self::rounds::group::Pending;
 pub use self::rounds::group::{
-    GROUP_BYTES_TARGET, GROUP_OFFSETS_MAX, GROUP_RECORDS_MAX, LEASE_COMMIT_US, PUBLISH_COMMIT_US,
+    GROUP_BYTES_MAX, GROUP_BYTES_TARGET, GROUP_OFFSETS_MAX, GROUP_RECORDS_MAX, LEASE_COMMIT_US,
+    PUBLISH_COMMIT_US,
 };
 pub(crate) use self::rounds::round::Round;
+use self::rounds::scale::GroupScale;
 use self::rounds::work;
 pub(crate) use self::rounds::work::GROUP_WORK_MAX;
 use self::time::clock_steps;
@@ -125,6 +127,7 @@ pub struct Shard<S: Storage, C: Clock> {
     /// The number of offsets that the acks in the open group cover.
     group_offsets: u64,
     group_work: work::GroupWork,
+    group_scale: GroupScale,
     /// The producers to include in the open group's recovery hint, or `None` if the group needs no hint.
     touched: Option<Vec<(TopicId, ProducerKey)>>,
     /// Named producers that the open group opens. The queue does not know them until the group is applied.

@@ -115,9 +115,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Does nothing if a record in the group might invalidate those leases, or if the group has
     /// reached its limit on proposed work.
     pub fn dispatch_before_commit(&mut self, out: &mut Outbox<S>) {
-        if self.is_commit_wanted()
-            && !self.invalidates_leases
-            && !self.group_work.is_full_of_proposals()
+        if self.is_commit_wanted() && !self.invalidates_leases && !self.is_group_full_of_proposals()
         {
             self.dispatch_in_round(out);
         }

@@ -276,7 +276,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     }
                     None => self.push_unawaited(&Record::LetGo { topic, ranges }),
                 }
-                if self.group_work.is_full_of_inputs() {
+                if self.is_group_full_of_inputs() {
                     // A later scan marks the rest.
                     *runs_left = 0;
                 }

@@ -177,6 +177,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             pending: Vec::new(),
             group_offsets: 0,
             group_work: Default::default(),
+            group_scale: Default::default(),
             touched: None,
             opened: std::collections::BTreeSet::new(),
             refused: Vec::new(),

@@ -233,7 +233,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 self.push_identity(level);
             }
             for (topic, ranges) in std::mem::take(&mut self.replica_mut().reclaim_requests) {
-                match self.group_work.is_full_of_inputs() {
+                match self.is_group_full_of_inputs() {
                     true => self.replica_mut().request_reclaim((topic, ranges)),
                     false => self.push_unawaited(&Record::LetGo { topic, ranges }),
                 }
@@ -543,10 +543,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let waiting = self.epoch_mut().and_then(|epoch| epoch.waiting.take());
         let Waiting { group, held } = waiting.expect("a group is in flight");
         self.committed_us = self.timestamper.clock().boottime_us();
-        out.commits.extend(group.map(|figures| CommitStats {
-            sync_us: self.committed_us.saturating_sub(figures.sync_us),
-            ..figures
-        }));
+        if let Some(figures) = group {
+            let sync_us = self.committed_us.saturating_sub(figures.sync_us);
+            self.group_scale.record_commit(figures.bytes, sync_us);
+            out.commits.push(CommitStats { sync_us, ..figures });
+        }
         out.replies.extend(held);
         self.reset_group_flags();
         let appended = Appended { index: entry.id.index, bytes: entry.payload.bytes().clone() };

@@ -59,6 +59,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let after = self.timestamper.clock().boottime_us();
         let sync_us = after.saturating_sub(before);
         out.commits.push(CommitStats { records, bytes, buffer_bytes, sync_us });
+        self.group_scale.record_commit(bytes, sync_us);
         // 3. Reset the per-group state before `apply_group` can set it again.
         self.reset_group_flags();
         self.committed_us = after;
@@ -71,7 +72,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns whether the open group must be committed in this round, regardless of its deadline.
     pub(in crate::shard) fn is_commit_wanted(&self) -> bool {
-        self.awaited || self.is_group_full() || self.group_work.is_full_of_proposals()
+        self.awaited || self.is_group_full() || self.is_group_full_of_proposals()
     }
 
     /// Commits the open group if a client is waiting for it, it is full, or its deadline has passed. Before that, the

@@ -5,13 +5,18 @@ use millpond_protocol::{ProducerKey, Timestamp};
 use millpond_queue::{PublishRecord, Record};
 use millpond_wal::storage::Storage;
 
+use super::scale::SCALE_MAX;
 use crate::host::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::planted::{self, Bug};
 use crate::shard::respond::Origin;
 
-/// The open group is full, and is committed even if more input is waiting, once it has this many bytes.
+/// The open group is full, and is committed even if more input is waiting, once it has this many bytes. Slow syncs raise
+/// the limit (see `scale`).
 pub const GROUP_BYTES_TARGET: usize = 1 << 20;
+/// A group of this size takes no further input, however small. With more, a member of 0.6.0 could refuse its entry.
+pub const GROUP_BYTES_MAX: usize = (4 << 20) + (512 << 10);
+const _: () = assert!(GROUP_BYTES_TARGET * (SCALE_MAX as usize) < GROUP_BYTES_MAX);
 /// The open group is full once it has this many records.
 pub const GROUP_RECORDS_MAX: usize = 8_192;
 /// The open group is full once its acks cover this many offsets. Each offset is looked up even if it is not leased, so
@@ -37,12 +42,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns whether the open group should be committed before more input is added.
     #[must_use]
     pub fn is_group_full(&self) -> bool {
-        self.is_group_at_size_limit() || self.group_work.is_full_of_inputs()
+        self.is_group_at_size_limit() || self.is_group_full_of_inputs()
     }
 
     /// Returns whether the open group is too large even for input that takes no work.
     pub(crate) fn is_group_at_size_limit(&self) -> bool {
-        self.group.bytes() >= GROUP_BYTES_TARGET
+        self.group_capacity_left() == 0
             || self.pending.len() >= GROUP_RECORDS_MAX
             || self.group_offsets >= GROUP_OFFSETS_MAX
     }
@@ -56,7 +61,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns how many more bytes fit in the open group.
     #[must_use]
     pub fn group_capacity_left(&self) -> usize {
-        GROUP_BYTES_TARGET.saturating_sub(self.group.bytes())
+        let target = GROUP_BYTES_TARGET * self.group_scale.factor() as usize;
+        target.saturating_sub(self.group.bytes())
     }
 
     /// Reserves buffer space for `bytes` more, up to the group's remaining capacity plus the batch that overfills it.
@@ -66,7 +72,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Reserves buffer space for a full group. Otherwise the buffer would be reallocated twice as it grows.
     pub(in crate::shard) fn reserve_whole_group(&mut self) {
-        self.reserve_group(GROUP_BYTES_TARGET + BATCH_BYTES_TARGET);
+        self.reserve_group(usize::MAX);
     }
 
     pub(in crate::shard) fn reset_group_flags(&mut self) {

@@ -13,7 +13,7 @@ use crate::shard::{LEASE_COMMIT_US, Shard};
 
 /// The limit on a group's expected work. The group is full once its inputs reach the limit, and is
 /// committed once its proposals do. This many operations take 1 to 3 ms, which is still more than a
-/// sync.
+/// fast sync. Slow syncs raise the limit (see `scale`).
 pub const GROUP_WORK_MAX: u64 = 4_096;
 /// A proposal with at least this much work is assumed to be one step of a longer operation, and is
 /// committed at once.
@@ -27,17 +27,20 @@ pub(in crate::shard) struct GroupWork {
     pub proposed: u64,
 }
 
-impl GroupWork {
-    pub fn is_full_of_inputs(self) -> bool {
-        self.total - self.proposed >= GROUP_WORK_MAX
-    }
-
-    pub fn is_full_of_proposals(self) -> bool {
-        self.proposed >= GROUP_WORK_MAX
-    }
-}
-
 impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Returns whether the work of the open group's inputs has reached its limit.
+    pub(crate) fn is_group_full_of_inputs(&self) -> bool {
+        self.group_work.total - self.group_work.proposed >= self.group_work_max()
+    }
+
+    pub(in crate::shard) fn is_group_full_of_proposals(&self) -> bool {
+        self.group_work.proposed >= self.group_work_max()
+    }
+
+    fn group_work_max(&self) -> u64 {
+        GROUP_WORK_MAX * self.group_scale.factor()
+    }
+
     /// Estimates the work that an input would add to the open group. Returns `None` if that is not known before the
     /// input is handled.
     ///

@@ -495,7 +495,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             for (topic, ranges) in awaited.iter().cloned() {
                 match &mut self.replica {
                     Some(replica) => replica.request_reclaim((topic, ranges)),
-                    None if self.group_work.is_full_of_inputs() => marking.repeat_us = 0,
+                    None if self.is_group_full_of_inputs() => marking.repeat_us = 0,
                     None => self.push_unawaited(&Record::LetGo { topic, ranges }),
                 }
             }

@@ -106,7 +106,7 @@ pub enum ControlMessage<S: Storage> {
 
 impl Envelope {
     /// Returns the approximate size of a publish's record, or 0 for other messages.
-    fn publish_bytes(&self) -> usize {
+    pub(super) fn publish_bytes(&self) -> usize {
         match self {
             Self::Input(Input::Publish { messages, .. })
             | Self::Ask(

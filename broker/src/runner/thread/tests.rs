@@ -140,18 +140,9 @@ fn append(stream: u64, topic: u64, count: u32, delay_ms: u64) -> Envelope {
 
 #[test]
 fn a_cheap_publish_passes_the_costly_ones_of_other_streams_only() {
-    let (mut event_loop, inbox) = event_loop();
-    let mut round = |messages: Vec<Envelope>| {
-        for message in messages {
-            inbox.try_send(message).unwrap();
-        }
-        event_loop.drain_inbox();
-        let mut out = Outbox::default();
-        event_loop.shard.commit_group(&mut out).unwrap();
-        Vec::from_iter(out.replies.iter().map(|(stream, _)| stream.0))
-    };
+    let mut round = rounds_with_a_topic();
     let costly = || append(1, 1, 3_000, 1_000);
-    round(vec![create(1), create(2)]);
+    round(vec![create(2)]);
     round(vec![costly()]);
     let own = append(1, 2, 1, 0);
     let other = append(2, 2, 1, 0);
@@ -160,6 +151,72 @@ fn a_cheap_publish_passes_the_costly_ones_of_other_streams_only() {
     assert_eq!(round(waiting), [1, 2]);
     assert_eq!(round(Vec::new()), [1, 1]);
     assert_eq!(round(Vec::new()), [0, 3]);
+}
+
+/// Returns a publish of one message of this size to the first topic.
+fn append_bytes(stream: u64, bytes: usize) -> Envelope {
+    let mut messages = bytes::BytesMut::new();
+    let message = millpond_protocol::Message::new(vec![0; bytes]);
+    message.encode(millpond_protocol::Sequence(1), &mut messages);
+    Envelope::Input(Input::Append {
+        stream: StreamId(stream),
+        topic: "topic-1".to_owned(),
+        count: 1,
+        messages: messages.freeze(),
+        keep: None,
+    })
+}
+
+/// Returns a function that adds messages to the inbox, commits one group, and returns the streams that got a response.
+fn rounds_with_a_topic() -> impl FnMut(Vec<Envelope>) -> Vec<u64> {
+    let (mut event_loop, inbox) = event_loop();
+    let mut round = move |messages: Vec<Envelope>| {
+        for message in messages {
+            inbox.try_send(message).unwrap();
+        }
+        event_loop.drain_inbox();
+        let mut out = std::mem::take(&mut event_loop.out);
+        event_loop.shard.commit_group(&mut out).unwrap();
+        Vec::from_iter(out.replies.iter().map(|(stream, _)| stream.0))
+    };
+    round(vec![create(1)]);
+    round
+}
+
+#[test]
+fn small_publishes_and_takes_join_the_first_commit_of_an_import() {
+    let mut round = rounds_with_a_topic();
+    let exchange = Exchange {
+        by: Default::default(),
+        settlements: Vec::new(),
+        reports: Vec::new(),
+        unrunnable: Default::default(),
+        wants: Vec::new(),
+        budget: None,
+    };
+    let respond: Respond = Box::new(|_| Output::Done(Box::new(Ok(Done::Nothing))));
+    let take = Question::Exchange(Box::new(exchange), respond);
+    let mut waiting = Vec::from_iter((0..4).map(|_| append_bytes(1, 600 << 10)));
+    waiting.extend([
+        append_bytes(1, 1),
+        Envelope::Unregister(StreamId(9)),
+        append_bytes(2, 1),
+        append_bytes(2, 1),
+        append_bytes(3, 100 << 10),
+        append_bytes(3, 1),
+        Envelope::Ask(StreamId(4), oneshot::channel().0, take),
+    ]);
+    assert_eq!(round(waiting), [4, 1, 1, 2, 2]);
+    assert_eq!(round(Vec::new()), [1, 1, 1]);
+    assert_eq!(round(Vec::new()), [3, 3]);
+}
+
+#[test]
+fn small_publishes_add_only_the_reserve_to_a_full_group() {
+    let mut round = rounds_with_a_topic();
+    let mut waiting = vec![append_bytes(1, 1 << 20)];
+    waiting.extend((2..100).map(|stream| append_bytes(stream, 16 << 10)));
+    assert_eq!(round(waiting), Vec::from_iter(1..=17));
 }
 
 #[test]

@@ -45,7 +45,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.is_group_at_size_limit() || self.is_group_full_of_inputs()
     }
 
-    /// Returns whether the open group is too large even for input that takes no work.
+    /// Returns whether a small input may still join the open group, even if that is full.
+    pub(crate) fn has_room_for_small_input(&self) -> bool {
+        self.group.bytes() < GROUP_BYTES_MAX && self.group_offsets < GROUP_OFFSETS_MAX
+    }
+
+    pub(crate) fn group_bytes(&self) -> usize {
+        self.group.bytes()
+    }
+
+    /// Returns whether the open group is full by its size, whatever its work.
     pub(crate) fn is_group_at_size_limit(&self) -> bool {
         self.group_capacity_left() == 0
             || self.pending.len() >= GROUP_RECORDS_MAX

@@ -8,6 +8,7 @@ use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
 use crate::shard::io::Input;
+use crate::shard::requests::exchange::Exchange;
 use crate::shard::respond::Origin;
 use crate::shard::{LEASE_COMMIT_US, Shard};
 
@@ -57,9 +58,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 let id = self.attached.get(session)?.subscription;
                 Some(self.queue.settle_work(id, acks, items.len() as u64))
             }
+            Input::OpenProducer { .. } | Input::Authenticate { .. } => Some(1),
             Input::Credit { .. } | Input::Renew { .. } | Input::Sent { .. } => Some(0),
             _ => None,
         }
+    }
+
+    /// Estimates the work of an exchange's settlements and reports. Its leases count as proposals.
+    pub(crate) fn exchange_work(&self, exchange: &Exchange) -> u64 {
+        let settled = exchange.settlements.iter().flat_map(|(_, items)| items).map(|(id, ..)| *id);
+        let reported = exchange.reports.iter().map(|(id, ..)| *id);
+        settled.chain(reported).map(|id| self.queue.settle_work(id, &[], 1)).sum()
     }
 
     /// Adds a record that the queue has proposed and that no client is waiting for. If it is a step

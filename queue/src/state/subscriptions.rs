@@ -3,7 +3,7 @@
 //! Invariants: every ID in `task_queues` is in `all`, and `next_id` never falls.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Deref;
+use std::ops::{Deref, Index};
 
 use millpond_protocol::SubscriptionId;
 
@@ -12,13 +12,17 @@ use crate::state::subscription::Subscription;
 /// Dereferences to the map of the subscriptions, for reading. Only the methods here add or remove one.
 #[derive(Debug)]
 pub struct Subscriptions {
-    all: BTreeMap<SubscriptionId, Subscription>,
+    /// Boxed, because ascending IDs leave every node of the tree half empty, and a subscription is large.
+    all: BTreeMap<SubscriptionId, Box<Subscription>>,
     /// The subscriptions that are queues of tasks. Derived from them.
     task_queues: BTreeSet<SubscriptionId>,
     next_id: SubscriptionId,
     fair_from: SubscriptionId,
     /// Counts the changes to subscriptions that have a URL. Volatile.
     push_revision: u64,
+    /// Counts the calls to `get`.
+    #[cfg(test)]
+    pub lookups: std::cell::Cell<u64>,
 }
 
 impl Subscriptions {
@@ -29,16 +33,18 @@ impl Subscriptions {
             next_id: SubscriptionId(1),
             fair_from: SubscriptionId::default(),
             push_revision: 0,
+            #[cfg(test)]
+            lookups: std::cell::Cell::new(0),
         }
     }
 
     pub fn insert(&mut self, sub: Subscription) {
-        self.all.insert(sub.id, sub);
+        self.all.insert(sub.id, Box::new(sub));
     }
 
     pub fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {
         self.task_queues.remove(&id);
-        self.all.remove(&id)
+        self.all.remove(&id).map(|sub| *sub)
     }
 
     /// Ensures that no new subscription gets an ID below `end`.
@@ -63,15 +69,25 @@ impl Subscriptions {
     }
 
     pub fn get_mut(&mut self, id: &SubscriptionId) -> Option<&mut Subscription> {
-        self.all.get_mut(id)
+        self.all.get_mut(id).map(Box::as_mut)
     }
 
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut Subscription> {
-        self.all.values_mut()
+        self.all.values_mut().map(Box::as_mut)
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&SubscriptionId, &mut Subscription)> {
-        self.all.iter_mut()
+        self.all.iter_mut().map(|(id, sub)| (id, &mut **sub))
+    }
+
+    pub fn get(&self, id: &SubscriptionId) -> Option<&Subscription> {
+        #[cfg(test)]
+        self.lookups.set(self.lookups.get() + 1);
+        self.all.get(id).map(Box::as_ref)
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &Subscription> + Clone {
+        self.all.values().map(Box::as_ref)
     }
 
     pub fn next_id(&self) -> SubscriptionId {
@@ -94,9 +110,17 @@ impl Subscriptions {
 }
 
 impl Deref for Subscriptions {
-    type Target = BTreeMap<SubscriptionId, Subscription>;
+    type Target = BTreeMap<SubscriptionId, Box<Subscription>>;
 
     fn deref(&self) -> &Self::Target {
         &self.all
+    }
+}
+
+impl Index<&SubscriptionId> for Subscriptions {
+    type Output = Subscription;
+
+    fn index(&self, id: &SubscriptionId) -> &Subscription {
+        &self.all[id]
     }
 }

@@ -175,15 +175,19 @@ impl Queue {
     /// Proposes to trim finished messages that are older than the retention. Without subscriptions, nothing is
     /// finished.
     fn propose_retention_trim(&mut self, id: TopicId, now: Timestamp, out: &mut Vec<Proposal>) {
-        let Some(topic) = self.topics.get(&id) else {
+        let Some(topic) = self.topics.get(&id).filter(|it| it.config.retention_ms > 0) else {
             return;
         };
-        let (Some(kept), retention @ 1..) = (self.kept(id), topic.config.retention_ms) else {
-            return;
-        };
+        let retention = topic.config.retention_ms;
         let end = topic.index.older_end(now, retention, topic.next);
         let from = topic.trim_proposed.max(topic.first);
-        let first = self.trim_step_end(topic, from..end.min(kept));
+        // `kept` visits every subscription, so ask only if something may be trimmed.
+        let is_held = !topic.subscriptions.is_empty()
+            && (end <= from || topic.is_first_unhandled() || self.is_first_needed(id));
+        let Some(kept) = is_held.then_some(from).or_else(|| self.kept(id)) else {
+            return;
+        };
+        let first = self.trim_step_end(&self.topics[&id], from..end.min(kept));
         let Some(topic) = self.topics.get_mut(&id) else {
             return;
         };

@@ -8,6 +8,7 @@ mod consuming;
 mod dead;
 mod edits;
 mod expiry;
+mod fan_out;
 mod flow;
 mod groups;
 mod idle;

@@ -205,29 +205,12 @@ impl Queue {
         }
     }
 
-    /// Returns whether a subscription needs the topic's first message, in which case nothing can be trimmed.
-    ///
-    /// The subscription found last time is checked first. Otherwise the search runs in reverse order: if a thousand
-    /// subscriptions ack a message in turn, the last one needs it the longest.
-    fn is_first_needed(&mut self, id: TopicId) -> bool {
-        let Some(topic) = self.topics.get_mut(&id) else {
-            return false;
-        };
-        let holds = |id: &SubscriptionId| {
-            let sub = self.subscriptions.get(id);
-            sub.is_some_and(|sub| sub.first_needed(topic) <= topic.first)
-        };
-        if !topic.holder.as_ref().is_some_and(holds) {
-            topic.holder = topic.subscriptions.values().rev().copied().find(holds);
-        }
-        topic.holder.is_some()
-    }
-
     /// Trims the messages that all subscriptions have finished. Messages that are kept for replay
     /// are trimmed only as far as needed for `count` more messages and `bytes` more bytes to fit
     /// the limit.
     pub(crate) fn trim_to_fit(&mut self, id: TopicId, count: u64, bytes: u64) {
-        if !self.is_first_needed(id)
+        if !self.topics.get(&id).is_some_and(Topic::has_nothing_to_release)
+            && !self.is_first_needed(id)
             && let Some(end) = self.finished_end(id, count, bytes)
         {
             self.trim_in_steps(id, end);

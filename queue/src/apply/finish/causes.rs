@@ -138,6 +138,10 @@ impl Queue {
         spent.insert_gaps(&ledger.unhandled(offsets.clone()), offsets.clone());
         spent.remove_all(&self.not_replayed(id, offsets));
         for other in self.subscriptions_of(topic).filter(|other| other.id != id) {
+            // Normally nothing is spent, and a topic may have thousands of subscriptions.
+            if spent.is_empty() {
+                return;
+            }
             spent.remove_all(&other.unfinished(spent.bounds()));
             spent.remove_all(&other.parked);
         }

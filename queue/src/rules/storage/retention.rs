@@ -65,11 +65,7 @@ impl Queue {
     /// Returns the offsets that a trim would remove but for unclaimed messages, as far as they are yet to be scanned.
     pub(crate) fn behind_unclaimed(&self, id: TopicId, now: Timestamp) -> Option<Range<u64>> {
         let topic = self.topics.get(&id)?;
-        let first = topic
-            .ledger
-            .as_ref()?
-            .handled
-            .next_present(topic.next_retained(topic.handled_scanned))?;
+        let first = topic.first_unscanned_handled()?;
         let end = self.needed(id).unwrap_or(topic.next).min(topic.replay_end(now));
         (first < end).then_some(first..end)
     }
@@ -129,6 +125,24 @@ impl Queue {
         Some(kept.min(end.max(topic.replay_end(self.last))))
     }
 
+    /// Returns whether a subscription needs the topic's first message, in which case nothing can be trimmed.
+    ///
+    /// The subscription found last time is checked first. Otherwise the search runs in reverse order: if a thousand
+    /// subscriptions ack a message in turn, the last one needs it the longest.
+    pub(crate) fn is_first_needed(&mut self, id: TopicId) -> bool {
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return false;
+        };
+        let holds = |id: &SubscriptionId| {
+            let sub = self.subscriptions.get(id);
+            sub.is_some_and(|sub| sub.first_needed(topic) <= topic.first)
+        };
+        if !topic.holder.as_ref().is_some_and(holds) {
+            topic.holder = topic.subscriptions.values().rev().copied().find(holds);
+        }
+        topic.holder.is_some()
+    }
+
     /// Returns the earliest offset to keep: the first that a subscription needs, or that is
     /// unhandled. Returns `None` if the topic has no subscriptions.
     pub(crate) fn kept(&self, id: TopicId) -> Option<u64> {
@@ -158,6 +172,23 @@ impl Queue {
             .filter_map(of)
             .min()
             .or(topic.drops_all().then_some(topic.next))
+    }
+}
+
+impl Topic {
+    /// Returns whether its ledger rules out both a trim and a scan behind unclaimed messages. No subscription need be
+    /// visited then.
+    pub(crate) fn has_nothing_to_release(&self) -> bool {
+        self.is_first_unhandled() && self.first_unscanned_handled().is_none()
+    }
+
+    /// Returns whether its ledger keeps the first message, whatever the subscriptions have finished.
+    pub(crate) fn is_first_unhandled(&self) -> bool {
+        self.ledger.as_ref().is_some_and(|ledger| ledger.head.floor <= self.first)
+    }
+
+    fn first_unscanned_handled(&self) -> Option<u64> {
+        self.ledger.as_ref()?.handled.next_present(self.next_retained(self.handled_scanned))
     }
 }
 

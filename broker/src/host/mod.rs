@@ -1,6 +1,7 @@
 //! Access to the machine: the time, system calls, sockets and small files.
 
 pub mod clock;
+pub(crate) mod open_files;
 pub(crate) mod platform;
 pub(crate) mod small_file;
 pub(crate) mod socket_owner;

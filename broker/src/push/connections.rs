@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::process::{Resource, getrlimit};
 use tokio::time::Instant;
 
 use super::uptake::Speed;
+use crate::host::open_files::FileLimit;
 use crate::resources::memory::{MemoryBudget, SessionReservation, Share};
 use crate::service::Context;
 
@@ -51,7 +51,7 @@ struct Used {
 impl ConnectionBudget {
     /// Creates a budget of half of the memory for connections, and an eighth of the file descriptors.
     pub fn new(context: &Context) -> Arc<Self> {
-        let by_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 8;
+        let by_files = FileLimit::of_process().for_pushes();
         let by_memory = context.config.memory.session_bytes() / 2 / CONNECTION_BYTES;
         Self::with_limit(context.memory.clone(), by_files.min(by_memory) as usize)
     }

@@ -1,5 +1,5 @@
-//! Raises the limit on open files. The log keeps one descriptor per segment, and `receive --exec` a few per running
-//! command.
+//! Raises the limit on open files. A broker needs one descriptor per HTTP connection, and `receive --exec` a few per
+//! running command.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -13,7 +13,7 @@ use std::io;
 use super::{Health, Log, ReplayBase, ReplayEnd, ReplayError};
 use crate::error::{LogError, OpenError};
 use crate::format::entry::LogIndex;
-use crate::format::segment::file_name;
+use crate::format::segment::{file_name, parse_file_name};
 use crate::manifest::{Manifest, ReplicaState, SegmentEnd, State};
 use crate::read::catalog::Segment;
 use crate::read::retire::{Pin, Shared};
@@ -57,7 +57,11 @@ impl<S: Storage> Log<S> {
         state.durable = index;
         let pins = self.catalog.read().iter().filter_map(Shared::pin).collect();
         let open = |name: String| {
-            let file = self.storage.open_read(&name)?;
+            let mut file = self.storage.open_read(&name)?;
+            // A pin keeps a segment's file in place, but nothing keeps a snapshot's.
+            if parse_file_name(&name).is_some() {
+                file.allow_closing();
+            }
             file.len().map(|bytes| (file, bytes))
         };
         Ok(Some(Export {

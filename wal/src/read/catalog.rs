@@ -244,6 +244,8 @@ impl<F: StorageFile> SealedBody<F> {
         body.spans = spans?.into();
         // A process can run out of maps. Without one, the segment is read with system calls.
         body.map = body.file.map().unwrap_or(None);
+        // The file is unlinked only after its last reader, unless a copy replaces the whole log.
+        body.file.allow_closing();
         Ok(body)
     }
 

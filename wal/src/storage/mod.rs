@@ -24,7 +24,7 @@ pub(crate) mod staging;
 mod sys;
 
 pub use platform::try_fallocate;
-pub use real::{DataDirError, DirFile, DirStorage, Mapping};
+pub use real::{DataDirError, DirFile, DirStorage, KEPT_FILES_DIVISOR, Mapping};
 pub use staging::Staging;
 pub use sys::Map;
 
@@ -116,6 +116,10 @@ pub trait StorageFile: Send + Sync + 'static {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
+
+    /// Lets the storage close a read-only file between its uses, if too many are open. Once the file has been removed or
+    /// renamed, reads may then fail with `NotFound`. Its maps stay valid.
+    fn allow_closing(&mut self) {}
 
     /// Maps the whole file read-only. Returns `None` if maps are unsupported or disabled.
     fn map(&self) -> io::Result<Option<Map>>;

@@ -199,6 +199,10 @@ impl<F: StorageFile> StorageFile for LenientFile<F> {
         self.file.len()
     }
 
+    fn allow_closing(&mut self) {
+        self.file.allow_closing();
+    }
+
     /// Never maps the file, because a bad sector under a map raises a signal instead of returning an error.
     fn map(&self) -> io::Result<Option<Map>> {
         Ok(None)

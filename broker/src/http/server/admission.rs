@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::{ErrorCode, WireError};
-use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ApiConfig;
+use crate::host::open_files::FileLimit;
 use crate::resources::memory::{Reservation, SessionReservation, Share};
 use crate::service::Context;
 
@@ -58,16 +58,16 @@ pub(super) enum Seat {
 
 impl Admission {
     pub(super) fn new(context: &Context, config: &ApiConfig) -> Self {
-        // The log, the other listeners and QUIC clients get a quarter of the descriptors and an eighth of the memory.
-        let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let by_files = open_files / 4 * 3;
+        let open_files = FileLimit::of_process();
+        let by_files = open_files.for_api();
+        // QUIC clients get an eighth of the memory.
         let by_memory = context.config.memory.session_bytes() / 8 * 7 / CONNECTION_BYTES;
         let guests_max = (by_files.min(by_memory) / 5).clamp(1, GUESTS_MAX);
         let wanted = by_memory.min(config.max_connections as u64);
         let connections_max = wanted.min(by_files.saturating_sub(guests_max));
         if connections_max < wanted {
             tracing::warn!(
-                open_files,
+                open_files = open_files.0,
                 connections_max,
                 "the limit on open files lowers the number of API connections; raise it with `ulimit -n` or LimitNOFILE"
             );

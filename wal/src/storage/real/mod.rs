@@ -8,6 +8,8 @@
 //!   at 256 KiB). If a probe at startup shows that it is not available, write and `fdatasync` are used.
 //! - Errors are never retried. Only an interrupted system call is resumed.
 
+mod descriptor;
+
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::num::NonZeroU64;
@@ -22,6 +24,8 @@ use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use thiserror::Error;
 
+pub use self::descriptor::KEPT_FILES_DIVISOR;
+use self::descriptor::{Descriptor, Opened, Slots};
 use super::platform::{
     advise_random, evict_cached, open_direct, open_direct_to_read, prefetch, try_fallocate,
 };
@@ -68,6 +72,7 @@ struct LockedDir {
     mapping: Mapping,
     /// The number of live memory maps.
     maps: Arc<AtomicUsize>,
+    slots: Slots,
     durable: DurablePath,
     /// Aligned buffers for direct reads into unaligned memory.
     bounce: BufferPool,
@@ -122,6 +127,7 @@ impl DirStorage {
                 _lock: lock,
                 mapping,
                 maps: Arc::default(),
+                slots: Slots::of_process(),
                 durable,
                 bounce,
                 coalescing: BufferPool::new(COALESCING_IDLE_BYTES_MAX),
@@ -144,7 +150,7 @@ impl DirStorage {
             DurablePath::WriteThenSync => None,
         };
         Ok(DirFile {
-            file,
+            file: Descriptor::new(file),
             direct,
             path: path.to_owned(),
             access: Access::ReadWrite,
@@ -176,7 +182,7 @@ impl Storage for DirStorage {
     fn open_read(&self, name: &str) -> io::Result<DirFile> {
         let path = self.path_of(name)?;
         Ok(DirFile {
-            file: File::open(&path)?,
+            file: Descriptor::new(File::open(&path)?),
             direct: None,
             path,
             access: Access::Read,
@@ -241,7 +247,7 @@ impl Storage for DirStorage {
 /// An open file of a [`DirStorage`].
 #[derive(Debug)]
 pub struct DirFile {
-    file: File,
+    file: Descriptor,
     /// The same file opened with `O_DIRECT | O_DSYNC`. It is `None` for read-only files and without direct I/O.
     direct: Option<File>,
     /// The path at which the file was opened.
@@ -259,7 +265,7 @@ enum Access {
 
 impl StorageFile for DirFile {
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(data, offset)
+        self.opened()?.write_all_at(data, offset)
     }
 
     fn write_durable_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -270,14 +276,14 @@ impl StorageFile for DirFile {
                 direct.write_all_at(coalesced.as_deref().unwrap_or(data), offset)
             }
             _ => {
-                self.file.write_all_at(data, offset)?;
-                self.file.sync_data()
+                self.opened()?.write_all_at(data, offset)?;
+                self.opened()?.sync_data()
             }
         }
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        read_full_at(&self.file, offset, buf)
+        read_full_at(&*self.opened()?, offset, buf)
     }
 
     fn read_uncached_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
@@ -288,9 +294,9 @@ impl StorageFile for DirFile {
             Some(direct) => self.read_direct_at(direct, offset, buf),
             None => {
                 if let Some(bytes) = NonZeroU64::new(buf.len() as u64) {
-                    evict_cached(&self.file, offset, bytes)?;
+                    evict_cached(&*self.opened()?, offset, bytes)?;
                 }
-                read_full_at(&self.file, offset, buf)
+                read_full_at(&*self.opened()?, offset, buf)
             }
         }
     }
@@ -305,22 +311,28 @@ impl StorageFile for DirFile {
         };
         let direct = own.as_ref().or(self.direct.as_ref());
         let is_aligned = buf.as_ptr().addr().is_multiple_of(BLOCK_BYTES);
-        let file = direct.filter(|_| is_aligned).unwrap_or(&self.file);
-        read_full_at(file, offset, buf)
+        match direct.filter(|_| is_aligned) {
+            Some(direct) => read_full_at(direct, offset, buf),
+            None => self.read_at(offset, buf),
+        }
     }
 
     fn will_need(&self, range: Range<u64>) {
-        if let Some(bytes) = NonZeroU64::new(range.end.saturating_sub(range.start)) {
-            prefetch(&self.file, range.start, bytes);
+        if let Some(bytes) = NonZeroU64::new(range.end.saturating_sub(range.start))
+            && let Ok(file) = self.opened()
+        {
+            prefetch(&file, range.start, bytes);
         }
     }
 
     fn expect_random_reads(&self) {
-        advise_random(&self.file);
+        if let Ok(file) = self.opened() {
+            advise_random(&file);
+        }
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.opened()?.sync_data()
     }
 
     fn preallocate(&self, bytes: u64) -> io::Result<()> {
@@ -328,23 +340,29 @@ impl StorageFile for DirFile {
         if bytes == 0 || self.has_space_for(bytes)? {
             return Ok(());
         }
-        if try_fallocate(&self.file, bytes)? {
+        if try_fallocate(&*self.opened()?, bytes)? {
             return Ok(());
         }
         self.write_zeros_up_to(bytes)
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.file.set_len(bytes)
+        self.opened()?.set_len(bytes)
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        Ok(self.opened()?.metadata()?.len())
+    }
+
+    fn allow_closing(&mut self) {
+        if self.access == Access::Read {
+            self.file.keep_or_close(&self.dir.slots);
+        }
     }
 
     fn map(&self) -> io::Result<Option<Map>> {
         match (self.dir.mapping, self.access) {
-            (Mapping::On, Access::Read) => Map::of(&self.file, &self.dir.maps),
+            (Mapping::On, Access::Read) => Map::of(&*self.opened()?, &self.dir.maps),
             // A writable file is not sealed, and only sealed files may be mapped.
             (Mapping::Off, _) | (_, Access::ReadWrite) => Ok(None),
         }
@@ -352,6 +370,10 @@ impl StorageFile for DirFile {
 }
 
 impl DirFile {
+    fn opened(&self) -> io::Result<Opened<'_>> {
+        self.file.get(&self.dir.handle, &self.path)
+    }
+
     /// Copies data that spans many small pages into one huge page. Each discontiguous page is a separate part of the
     /// disk request, and a virtual disk can take 6 us for each, which is far longer than the copy.
     ///
@@ -389,7 +411,7 @@ impl DirFile {
 
     /// Returns whether the file is at least `bytes` long and has no holes.
     fn has_space_for(&self, bytes: u64) -> io::Result<bool> {
-        let found = self.file.metadata()?;
+        let found = self.opened()?.metadata()?;
         Ok(found.len() >= bytes && found.blocks() * STAT_BLOCK_BYTES >= found.len())
     }
 
@@ -398,7 +420,7 @@ impl DirFile {
         let mut at = self.len()?;
         while at < bytes {
             let step = (bytes - at).min(ZERO_FILL_BYTES as u64);
-            self.file.write_all_at(&zeros[..step as usize], at)?;
+            self.opened()?.write_all_at(&zeros[..step as usize], at)?;
             at += step;
         }
         Ok(())

@@ -210,3 +210,29 @@ fn preallocation_fills_the_holes_of_a_sparse_file() {
     assert!(file.has_space_for(1 << 20).unwrap());
     assert!(!file.has_space_for(2 << 20).unwrap());
 }
+
+#[test]
+fn files_beyond_the_slots_are_closed_and_reopened_for_each_read() {
+    let (_dir, storage) = temp_storage(Mapping::Off);
+    let dir = Arc::into_inner(storage.dir).unwrap();
+    let storage = DirStorage { dir: Arc::new(LockedDir { slots: Slots::new(1), ..dir }) };
+    let sealed = |name: &str| {
+        storage.create(name).unwrap().write_at(0, name.as_bytes()).unwrap();
+        let mut file = storage.open_read(name).unwrap();
+        file.allow_closing();
+        file
+    };
+    let read = |file: &DirFile| {
+        let mut byte = [0];
+        read_exact_at(file, 0, &mut byte).map(|()| byte[0]).map_err(|error| error.kind())
+    };
+    let kept = sealed("a");
+    let closed = sealed("b");
+    assert!(matches!(closed.file, Descriptor::Closed { .. }));
+    assert_eq!((read(&kept), read(&closed)), (Ok(b'a'), Ok(b'b')));
+
+    storage.rename("a", "b").unwrap();
+    assert_eq!((read(&kept), read(&closed)), (Ok(b'a'), Err(io::ErrorKind::NotFound)));
+    drop(kept);
+    assert!(matches!(sealed("c").file, Descriptor::Open { .. }));
+}

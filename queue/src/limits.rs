@@ -35,6 +35,12 @@ pub const PRODUCER_IDLE_MS: u64 = 7 * 24 * 3_600 * 1_000;
 pub const TOPICS_MAX: usize = 100_000;
 /// Maximum number of subscriptions across all topics.
 pub const SUBSCRIPTIONS_MAX: usize = 100_000;
+/// The memory that is charged for a topic, in bytes. It includes the indexes of a few messages, and its snapshot chunks.
+pub(crate) const TOPIC_MEMORY_BYTES: u64 = 5 << 10;
+/// The same for a subscription, without its dead-letter topic.
+pub(crate) const SUBSCRIPTION_MEMORY_BYTES: u64 = 6 << 10;
+/// The further memory that is charged for a subscription that is a queue of tasks.
+pub(crate) const TASK_QUEUE_MEMORY_BYTES: u64 = 8 << 10;
 /// Maximum number of sessions per subscription.
 pub const SESSIONS_MAX: usize = 10_000;
 /// Maximum number of messages in one take, and of settlements in one request.

@@ -29,6 +29,7 @@ const MEMORY_BYTES_MAX: u64 = 16 << 40;
 /// 1/16              data received by QUIC but not yet read; one connection gets at most 1/4 of what is free
 /// 1/16              data written to QUIC but not yet acknowledged; the same limit applies
 /// half of the rest  connections and streams, at most 7/8 for one token; when it is full, new ones are refused
+///                   topics and subscriptions, at most 3/4 of that same half
 /// half of the rest  incoming and outgoing messages; when it is full, they wait
 /// ```
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -125,6 +126,11 @@ impl MemoryConfig {
     #[must_use]
     pub fn session_bytes(&self) -> u64 {
         self.rest_bytes() / 2
+    }
+
+    /// Returns the part of [`Self::session_bytes`] that topics and subscriptions may take, in bytes.
+    pub(crate) fn queue_bytes(&self) -> u64 {
+        self.session_bytes() / 4 * 3
     }
 
     /// Returns the memory for incoming and outgoing messages, in bytes.

@@ -6,11 +6,9 @@
 use millpond_protocol::call::TokenLimits;
 use tokio::time::timeout;
 
-use super::problems::{self, Code, Problem, Tasks};
+use super::problems::{Code, Problem, Tasks};
 use super::undecided;
-use super::{Health, SCRAPE_TIMEOUT, SHARD_TIMEOUT, Stage, cluster};
-use crate::runner::view::ShardView;
-use crate::shard::admin::status::{StatusScan, StatusSlice};
+use super::{Health, SCRAPE_TIMEOUT, Stage, cluster};
 use crate::status::cluster_state::{AlertKey, OpenAlert};
 use crate::status::finding::{Finding, Kind, Severity, is_critical};
 
@@ -41,7 +39,7 @@ pub(super) struct Alerting {
 }
 
 impl Health {
-    /// Returns the problems that this broker speaks for. It waits a few seconds at most for the shard.
+    /// Returns the problems that this broker speaks for. It waits a few seconds at most for each response of the shard.
     ///
     /// `inherited` are the alerts from before a restart or a failover that it has not seen itself.
     pub(crate) async fn trouble(&self, inherited: Vec<AlertKey>) -> Trouble {
@@ -64,8 +62,7 @@ impl Health {
         trouble.shared = shared;
         // A broker that is not ready may have a stale state, and its trouble holds up every queue.
         if !trouble.own.iter().any(is_critical) {
-            let added = timeout(SCRAPE_TIMEOUT, self.add_queues(&mut trouble, inherited)).await;
-            trouble.is_complete = added == Ok(Some(()));
+            trouble.is_complete = self.add_queues(&mut trouble, inherited).await.is_some();
         }
         trouble.shared.retain(|it| it.severity != Severity::Notice);
         trouble
@@ -129,26 +126,31 @@ impl Health {
     /// if the shard has not responded.
     async fn add_queues(&self, trouble: &mut Trouble, mut inherited: Vec<AlertKey>) -> Option<()> {
         let (shard, _) = self.inner.shard.get()?;
-        let collect: fn(&mut Vec<Finding>, &dyn ShardView, StatusSlice<'_>) =
-            |found, shard, slice| slice.find_unclaimed(shard.engine(), found);
-        let scanned = shard.status(StatusScan::for_metrics(), collect, SHARD_TIMEOUT);
-        let (status, unclaimed) = scanned.await.ok()?;
+        let watched = shard.inspect(|shard| {
+            let now = shard.now();
+            shard.engine().counted_since().map_or(0, |at| now.ms_since(at))
+        });
+        let watched_ms = timeout(SCRAPE_TIMEOUT, watched).await.ok()?.ok()?;
+        let everything = TokenLimits::default();
+        let of_topics = timeout(SCRAPE_TIMEOUT, self.topic_problems(&everything)).await;
+        let mut problems = of_topics.ok()?.ok()?;
         let wanted = match inherited.is_empty() {
             true => Tasks::WithProblems,
             false => Tasks::All,
         };
-        let (rows, tasks) = self.survey(status.subscriptions, wanted).await.ok()?;
-        let of_topics = self.topic_problems(&TokenLimits::default()).await.ok()?;
-        if !inherited.is_empty() {
-            let since = shard.inspect(|shard| shard.engine().counted_since());
-            let watched_ms = since.await.ok()?.map_or(0, |at| status.now.ms_since(at));
-            inherited.retain(|key| undecided::holds(key, watched_ms, &rows, &tasks));
+        let mut scan = self.scan(wanted, SCRAPE_TIMEOUT);
+        let mut still_open = Vec::new();
+        while let Some(page) = scan.next_page().await.ok()? {
+            problems.add_rows(&page.rows);
+            let holds =
+                |key: &mut AlertKey| undecided::holds(key, watched_ms, &page.rows, &page.tasks);
+            still_open.extend(inherited.extract_if(.., holds));
         }
-        let problems = problems::by_urgency(&rows, &of_topics);
-        trouble.queues = problems.into_iter().cloned().collect();
-        trouble.shared.extend(unclaimed);
-        trouble.cut_codes = of_topics.cut_codes;
-        trouble.undecided = inherited;
+        problems.sort();
+        trouble.queues = problems.listed;
+        trouble.shared.extend(scan.unclaimed);
+        trouble.cut_codes = problems.cut_codes;
+        trouble.undecided = still_open;
         Some(())
     }
 }

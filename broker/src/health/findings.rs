@@ -36,6 +36,8 @@ pub(super) struct Observed {
     history_limits: HistoryLimits,
     /// How long the shard's thread has left a query unanswered.
     pub shard_silence: Duration,
+    /// The number of files that the process has open, if the system reports it.
+    pub open_files: Option<usize>,
     pub certificate: Certificate,
     pub tokens: Expiries,
     pub backups: Backups,
@@ -249,7 +251,7 @@ impl Health {
         }
     }
 
-    /// Reads the shard's findings anew.
+    /// Reads the shard's findings anew, and charges its topics and subscriptions to the memory budget.
     async fn ask_shard(&self) -> Result<(), Stopped> {
         let Some((shard, _)) = self.inner.shard.get() else {
             return Ok(());
@@ -257,9 +259,10 @@ impl Health {
         let query = shard.inspect(|shard| {
             let mut findings = shard.findings();
             findings.extend(own::of_clock(shard.now()));
-            (findings, shard.history_limits(), shard.now())
+            (findings, shard.history_limits(), shard.engine().fixed_bytes(), shard.now())
         });
-        let (findings, history_limits, now) = query.await?;
+        let (findings, history_limits, queue_bytes, now) = query.await?;
+        self.memory.charge_queues(queue_bytes);
         let tokens = tokens::check(&shard.tokens().all(), now);
         let mut observed = self.inner.observed.lock();
         observed.tokens = tokens;

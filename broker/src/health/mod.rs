@@ -36,11 +36,12 @@ use self::problems::{Symptoms, Tasks};
 use crate::bodies::Cache;
 use crate::bodies::failures::ReadFailures;
 use crate::config::Config;
+use crate::host::platform::count_open_files;
 use crate::observe::metrics::{self, BrokerMetrics, Sample};
 use crate::resources::disk::{Commits, DiskLevel, DiskMonitor};
 use crate::resources::memory::{MemoryBudget, resident_bytes};
 use crate::runner::thread::{ControlMessage, ShardHandle};
-use crate::shard::admin::status::StatusScan;
+use crate::shard::admin::status::{STATUS_ROWS_MAX, StatusScan};
 use crate::start_error::StartError;
 use crate::status::cluster_state::{MemberHealth, Settings};
 use crate::status::copy_state::CopyState;
@@ -225,11 +226,15 @@ impl Health {
         }
     }
 
-    /// Measures the data directory for the shard's account of the disk. Returns when to do so again.
+    /// Measures the data directory for the shard's account of the disk, and counts the open files. Returns when to do so again.
     async fn read_disk(&self, shard: &ShardHandle<DirStorage>) -> Instant {
         let health = self.clone();
         let read = tokio::task::spawn_blocking(move || {
             let began = Instant::now();
+            // Counting needs a descriptor too. If none is free, the last count stays.
+            if let Some(count) = count_open_files() {
+                health.inner.observed.lock().open_files = Some(count);
+            }
             (health.inner.disk.read(), began.elapsed())
         });
         let Ok((reading, took)) = read.await else {
@@ -254,13 +259,30 @@ impl Health {
         let everything = TokenLimits::default();
         let of_topics = tokio::time::timeout_at(deadline, self.topic_problems(&everything)).await;
         let of_topics = of_topics.ok().and_then(Result::ok).unwrap_or_default();
-        let of_topics = problems::list(&[], &of_topics);
+        let of_topics = problems::list(of_topics);
         samples.extend(of_topics.problems.iter().map(metrics::of_topic_problem));
+        let is_truncated = status.topics.len().max(status.subscriptions.len()) >= STATUS_ROWS_MAX;
         let survey = self.survey(status.subscriptions, Tasks::All);
         let survey = tokio::time::timeout_at(deadline, survey).await;
         let (rows, tasks) = survey.ok().and_then(Result::ok).unwrap_or_default();
-        samples.extend(rows.iter().flat_map(problem_samples));
+        // The subscriptions that have no series of their own still report their problems.
+        let of_all = match is_truncated {
+            true => tokio::time::timeout_at(deadline, self.all_problem_samples()).await.ok(),
+            false => None,
+        };
+        let of_listed = || rows.iter().flat_map(problem_samples).collect();
+        samples.extend(of_all.flatten().unwrap_or_else(of_listed));
         Some((samples, tasks))
+    }
+
+    /// Returns a sample for each problem of every subscription and task, or `None` if the shard does not respond.
+    async fn all_problem_samples(&self) -> Option<Vec<Sample>> {
+        let mut samples = Vec::new();
+        let mut scan = self.scan(Tasks::WithProblems, SHARD_TIMEOUT);
+        while let Some(page) = scan.next_page().await.ok()? {
+            samples.extend(page.rows.iter().flat_map(problem_samples));
+        }
+        Some(samples)
     }
 
     /// Returns the memory use of components that enforce their own limit instead of taking permits.

@@ -7,6 +7,7 @@ use millpond_protocol::call::STALLED_PREFIX;
 
 use super::{Health, Stage};
 use crate::host::clock;
+use crate::host::open_files::FileLimit;
 use crate::host::udp::{self, SOCKET_BUFFER_BYTES};
 use crate::resources::disk::{DiskLevel, IN_MEMORY_WARNING};
 use crate::status::cluster_state::STALL_MIN;
@@ -34,6 +35,7 @@ impl Health {
         let memory = memory.chain(self.memory.window_warnings());
         found.extend(memory.map(|text| Kind::MemoryLow.worded(&text)));
         found.extend(self.connections_low());
+        found.extend(self.open_files_low());
         self.check_certificate(&mut found);
         found.extend(self.inner.observed.lock().tokens.finding.clone());
         self.check_backup(&mut found);
@@ -89,8 +91,19 @@ impl Health {
         };
         Some(Kind::ConnectionsLow.finding(
             &format!("the API's connections are running out: {detail}"),
-            "raise memory.budget_bytes and api.max_connections, or let each worker use one take for all its subscriptions",
+            "raise memory.budget_bytes, api.max_connections and the limit on open files, or let each worker use one take for all its subscriptions",
         ))
+    }
+
+    fn open_files_low(&self) -> Option<Finding> {
+        let open = self.inner.observed.lock().open_files? as u64;
+        let limit = FileLimit::of_process();
+        limit.is_near(open).then(|| {
+            Kind::OpenFilesLow.finding(
+                &format!("the process has {open} files open, and its limit is {}", limit.0),
+                "raise the limit with `ulimit -n` or LimitNOFILE, and restart the broker",
+            )
+        })
     }
 
     fn check_disk(&self, found: &mut Vec<Finding>) {

@@ -27,6 +27,7 @@ pub(crate) mod lanes;
 pub(crate) mod maintain;
 pub mod planted;
 mod propose;
+mod queue_memory;
 pub(crate) mod records;
 pub(crate) mod recovery;
 mod refusals;
@@ -128,6 +129,8 @@ pub struct Shard<S: Storage, C: Clock> {
     group_offsets: u64,
     group_work: work::GroupWork,
     group_scale: GroupScale,
+    /// The memory of the topics and subscriptions that the open group creates.
+    group_queue_bytes: u64,
     /// The producers to include in the open group's recovery hint, or `None` if the group needs no hint.
     touched: Option<Vec<(TopicId, ProducerKey)>>,
     /// Named producers that the open group opens. The queue does not know them until the group is applied.
@@ -179,6 +182,8 @@ pub struct Shard<S: Storage, C: Clock> {
     maintenance: maintain::Maintenance,
     /// The memory budget of the queue's tables.
     table_bytes: u64,
+    /// The memory budget of topics and subscriptions.
+    queue_bytes_max: u64,
     next_drop_report_us: u64,
     history_pressure: history::HistoryPressure,
     save_pressure: requests::saved_values::SavePressure,

@@ -49,6 +49,8 @@ kinds! {
     DiskUnreadable = "disk_unreadable", Warning;
     DiskSlow = "disk_slow", Warning;
     MemoryLow = "memory_low", Warning;
+    TooManyQueues = "too_many_queues", Warning;
+    OpenFilesLow = "open_files_low", Warning;
     ConnectionsLow = "connections_low", Warning;
     ClockWrong = "clock_wrong", Warning;
     ClockStepped = "clock_stepped", Warning;

@@ -9,6 +9,7 @@ mod ack_and_publish;
 mod coalesce;
 mod groups;
 mod keys;
+mod memory;
 mod overshoot;
 pub(crate) mod refusals;
 pub(crate) mod reports;

@@ -9,6 +9,7 @@ mod list;
 mod problem;
 mod remedy;
 mod row;
+mod scan;
 mod streaks;
 mod survey;
 mod topics;
@@ -18,13 +19,13 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
-pub(crate) use self::list::{by_urgency, list};
+pub(crate) use self::list::{ProblemSet, list};
 pub(crate) use self::problem::{Code, Errors, Problem, Subject};
 pub use self::remedy::{RemedyStep, remedy, task_remedy};
 pub(crate) use self::row::Row;
+pub(crate) use self::scan::{Page, Scan};
 use self::streaks::Streaks;
-pub(super) use self::survey::Tasks;
-pub(crate) use self::topics::TopicProblems;
+pub(crate) use self::survey::Tasks;
 use self::waits::WaitingTasks;
 pub(crate) use self::waits::{Release, Waits};
 

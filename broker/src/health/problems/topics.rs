@@ -7,7 +7,7 @@ use millpond_protocol::call::TokenLimits;
 use millpond_protocol::scope::Action;
 use millpond_queue::{DeclaredObject, Queue, SilentSchedule};
 
-use super::{Code, Problem, Subject};
+use super::{Code, Problem, ProblemSet, Subject};
 use crate::health::Health;
 use crate::runner::thread::Stopped;
 use crate::shard::admin::declared::values::{PAUSED, RUNNING};
@@ -15,21 +15,9 @@ use crate::shard::admin::declared::values::{PAUSED, RUNNING};
 /// The number of problems of one kind that are listed. Further ones are only counted.
 const ALIKE_MAX: usize = 100;
 
-#[derive(Default)]
-pub(crate) struct TopicProblems {
-    /// The most urgent comes first.
-    pub listed: Vec<Problem>,
-    /// The number of further ones, and their codes.
-    pub unlisted: u64,
-    pub cut_codes: Vec<Code>,
-}
-
 impl Health {
     /// Returns the problems of the topics and schedules as a token may see them, most urgent first.
-    pub(crate) async fn topic_problems(
-        &self,
-        limits: &TokenLimits,
-    ) -> Result<TopicProblems, Stopped> {
+    pub(crate) async fn topic_problems(&self, limits: &TokenLimits) -> Result<ProblemSet, Stopped> {
         let (shard, _) = self.inner.shard.get().ok_or(Stopped)?;
         let limits = limits.clone();
         let late_after_ms = self.symptoms().late_after_ms();
@@ -41,9 +29,9 @@ impl Health {
     }
 }
 
-impl TopicProblems {
+impl ProblemSet {
     /// Adds all problems of one kind.
-    fn add(
+    fn add_kind(
         &mut self,
         code: Code,
         clause: &str,
@@ -61,22 +49,22 @@ impl TopicProblems {
     }
 }
 
-fn read(queue: &Queue, limits: &TokenLimits, late_after_ms: u64, now: Timestamp) -> TopicProblems {
-    let mut all = TopicProblems::default();
+fn read(queue: &Queue, limits: &TokenLimits, late_after_ms: u64, now: Timestamp) -> ProblemSet {
+    let mut all = ProblemSet::default();
     let refusing = queue.refusing_topics(now);
     let refusing = refusing.filter(|it| limits.covers(Some(it.name)));
-    all.add(
+    all.add_kind(
         Code::SendsRefused,
         "has reached its limit, and refuses sends",
         refusing.map(|it| (subject(it.name, None), it.since)),
     );
-    all.add(
+    all.add_kind(
         Code::ScheduleRefused,
         "is missing, because the limit on schedules has refused it",
         visible(queue.refused_schedules(now), limits),
     );
     let paused = queue.paused_schedules(late_after_ms, now);
-    all.add(
+    all.add_kind(
         Code::SchedulePaused,
         "has been left paused, and drops its occurrences",
         visible(paused.filter(|it| !is_switched_off(queue, it.name)), limits),

@@ -5,6 +5,7 @@
 //! |---|---|---|---|
 //! | messages and frames | until durable or sent | the request waits | [`Permit`] |
 //! | connections and streams | until closed | they are refused | [`Reservation`] |
+//! | topics and subscriptions | until deleted | the shard refuses them | one [`Reservation`] for all |
 //! | QUIC windows | while needed | the window stays small | `WindowReservation` |
 //!
 //! ```text

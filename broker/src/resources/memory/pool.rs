@@ -39,6 +39,11 @@ impl Pool {
         self.0.capacity - self.0.free.load(Ordering::Relaxed)
     }
 
+    /// Returns a reservation of 0 bytes, which can be resized.
+    pub fn empty_reservation(&self) -> Reservation {
+        Reservation { pool: self.clone(), bytes: 0 }
+    }
+
     /// Reserves `bytes`, provided that at least `keep_free` bytes remain afterwards.
     pub fn take(&self, bytes: u64, keep_free: u64) -> Option<Reservation> {
         let taken = self.change(|free| free.checked_sub(bytes).filter(|free| *free >= keep_free));
@@ -56,6 +61,17 @@ impl Reservation {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Changes its size to `bytes`, or grows it as far as the pool allows.
+    pub(super) fn resize(&mut self, bytes: u64) {
+        let held = self.bytes;
+        let mut granted = held;
+        self.pool.change(|free| {
+            granted = bytes.min(free + held);
+            Some(free + held - granted)
+        });
+        self.bytes = granted;
     }
 }
 

@@ -106,6 +106,7 @@ fn finish_opening(
         tracing::warn!(%error, "the log's losses could not be noted for later starts");
     }
     shard.enable_durable_index();
+    shard.limit_queue_memory(config.memory.queue_bytes());
     shard.erase_within(config.erasure.within_ms);
     if config.backup.to.is_some() {
         shard.note_backed_up(LogIndex::NONE);

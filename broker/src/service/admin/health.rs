@@ -9,14 +9,12 @@ use millpond_protocol::call::{
 };
 
 use super::tasks::Handler;
-use crate::health::problems;
-use crate::runner::view::ShardView;
+use crate::health::problems::{self, Tasks};
 use crate::service::Context;
 use crate::service::access::auth::Caller;
 use crate::service::ask::stopped;
 use crate::service::monitoring::stats;
 use crate::shard::admin::properties::properties;
-use crate::shard::admin::status::{StatusScan, StatusSlice};
 use crate::status::finding::{Finding, is_critical};
 
 /// How long a health check waits for one slice of the topics.
@@ -51,12 +49,11 @@ impl Handler for CheckHealth {
 
 impl Handler for ListProblems {
     async fn run(self, context: &Context, caller: &Caller) -> Result<ProblemList, WireError> {
-        let views = super::status(context, caller).await?.subscriptions;
         let limits = caller.limits().cloned().unwrap_or_default();
-        let rows = context.health.survey_for(views, &limits).await;
-        let rows = rows.map_err(|_| stopped())?;
-        let of_topics = context.health.topic_problems(&limits).await;
-        Ok(problems::list(&rows, &of_topics.map_err(|_| stopped())?))
+        let mut all = context.health.topic_problems(&limits).await.map_err(|_| stopped())?;
+        let mut scan = context.health.scan_for(limits, context.push_origins.clone());
+        Box::pin(scan.add_to(&mut all)).await.map_err(|_| stopped())?;
+        Ok(problems::list(all))
     }
 }
 
@@ -68,9 +65,6 @@ impl Handler for ShowStats {
 
 /// Finds the topics with unclaimed messages. This takes a scan of all topics, so the regular checks leave it out.
 async fn unclaimed(context: &Context) -> Vec<Finding> {
-    let collect: fn(&mut Vec<Finding>, &dyn ShardView, StatusSlice<'_>) =
-        |found, shard, slice| slice.find_unclaimed(shard.engine(), found);
-    let scan = StatusScan::for_metrics();
-    let scanned = context.shard.status(scan, collect, SLICE_WAIT).await;
-    scanned.map(|(_, found)| found).unwrap_or_default()
+    let scan = context.health.scan(Tasks::WithProblems, SLICE_WAIT);
+    Box::pin(scan.into_unclaimed()).await.unwrap_or_default()
 }

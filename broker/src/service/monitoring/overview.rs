@@ -1,7 +1,7 @@
 //! Collects the figures that a dashboard polls, with the problems of each subscription. Cancel-safe.
 //!
 //! Each query starts with an ordinary command, which checks the caller's rights and confirms that this broker still
-//! leads. The activity of the subscriptions in its response is then read by id.
+//! leads. The subscriptions and their activity are read after it.
 
 use millpond_protocol::call::{LaneCounts, Ledger};
 use millpond_protocol::control::StatusView;
@@ -9,7 +9,7 @@ use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use millpond_queue::{ConsumerInfo, Orphans, TakerInfo};
 
 use super::stats::Flows;
-use crate::health::problems::{Row, TopicProblems};
+use crate::health::problems::{Page, ProblemSet, Row, Scan};
 use crate::service::Context;
 use crate::service::access::auth::Caller;
 use crate::service::admin::command::{ShowStatus, ShowSubscription, SubscriptionDetails, Target};
@@ -21,14 +21,21 @@ const CONSUMERS_MAX: usize = 100;
 /// The maximum number of deleted subscriptions listed for their dead letters.
 const ORPHANS_MAX: usize = 100;
 
-/// The broker's status, with the subscriptions moved from it to `rows`.
+/// The broker's status, with a scan of all topics and subscriptions.
 pub(crate) struct Overview {
     pub status: StatusView,
-    pub rows: Vec<Row>,
     /// The problems of topics and schedules.
-    pub topic_problems: TopicProblems,
+    pub topic_problems: ProblemSet,
     pub flows: Flows,
     pub orphans: Vec<Orphans>,
+    scan: Scan,
+}
+
+impl Overview {
+    /// Returns the next topics and subscriptions, or `None` after the last.
+    pub async fn next_page(&mut self) -> Result<Option<Page>, WireError> {
+        Box::pin(self.scan.next_page()).await.map_err(|_| stopped())
+    }
 }
 
 /// One subscription with its consumers.
@@ -47,12 +54,10 @@ pub(crate) async fn overview(
     context: &Context,
     caller: &Caller,
 ) -> Result<Reply<Overview>, WireError> {
-    let Reply { value: mut status, effects, permit } =
+    let Reply { value: status, effects, permit } =
         admin::run(context, caller, ShowStatus {}).await?;
-    let views = std::mem::take(&mut status.subscriptions);
     let limits = caller.limits().cloned().unwrap_or_default();
-    let rows = context.health.survey_for(views, &limits).await;
-    let rows = rows.map_err(|_| stopped())?;
+    let scan = context.health.scan_for(limits.clone(), context.push_origins.clone());
     let topic_problems = context.health.topic_problems(&limits).await;
     let topic_problems = topic_problems.map_err(|_| stopped())?;
     let orphans = context.shard.inspect(move |shard| {
@@ -60,7 +65,7 @@ pub(crate) async fn overview(
         visible.take(ORPHANS_MAX).collect::<Vec<_>>()
     });
     let orphans = orphans.await.map_err(|_| stopped())?;
-    let value = Overview { status, rows, topic_problems, flows: context.stats.flows(), orphans };
+    let value = Overview { status, topic_problems, flows: context.stats.flows(), orphans, scan };
     Ok(Reply { value, effects, permit })
 }
 

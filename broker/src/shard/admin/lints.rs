@@ -11,7 +11,7 @@ use millpond_queue::{Queue, StartPosition};
 use crate::status::finding::{Finding, Severity};
 
 /// The maximum number of warnings of one kind that the status lists in full.
-pub(super) const LISTED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 /// How long the messages of a new topic may wait for its first subscription without a warning.
 const FIRST_SUBSCRIPTION_WAIT_US: u64 = 600_000_000;
 /// The number of schedules that one slice of a status checks.
@@ -33,6 +33,21 @@ pub(super) struct Lints {
 struct Warnings {
     listed: Vec<String>,
     more: usize,
+}
+
+/// Adds the topics with unclaimed messages to `found`, which keeps only the first few of each severity.
+pub(crate) fn find_unclaimed(
+    queue: &Queue,
+    topics: &[TopicView],
+    now: Timestamp,
+    found: &mut Vec<Finding>,
+) {
+    for finding in topics.iter().filter_map(|view| unclaimed(queue, view, now)) {
+        let alike = found.iter().filter(|it| it.severity == finding.severity);
+        if alike.count() < LISTED_MAX {
+            found.push(finding);
+        }
+    }
 }
 
 impl Lints {
@@ -119,7 +134,7 @@ fn shared_defaults(subscriptions: &[SubscriptionView]) -> impl Iterator<Item = S
 
 /// Reports a topic with unclaimed messages, which appear in no subscription's backlog. Dead-letter
 /// topics are skipped, because dead letters are counted separately.
-pub(super) fn unclaimed(queue: &Queue, topic: &TopicView, now: Timestamp) -> Option<Finding> {
+fn unclaimed(queue: &Queue, topic: &TopicView, now: Timestamp) -> Option<Finding> {
     if topic.dead_letters.is_some() {
         return None;
     }

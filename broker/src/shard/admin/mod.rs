@@ -14,7 +14,7 @@ pub(crate) mod command;
 pub(super) mod counting;
 pub(crate) mod dead_letters;
 pub(crate) mod declared;
-mod lints;
+pub(crate) mod lints;
 pub(crate) mod messages;
 pub(crate) mod properties;
 pub(crate) mod push;
@@ -229,13 +229,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let name = operator.name.as_str();
         let sqs = || queues::Planner::new(queue, is_disk_full);
         Ok(match mutation {
-            M::CreateTopic(c) => topics::create(queue, c)?.of(c),
+            M::CreateTopic(c) => self.within_memory(topics::create(queue, c)?)?.of(c),
             M::UpdateTopic(c) => topics::update(queue, c, now)?.of(c),
             M::PurgeTopic(c) => topics::purge(queue, &c.name)?.of(c),
             M::DeleteTopic(c) => topics::delete(queue, c)?.of(c),
-            M::CreateSubscription(c) => subscriptions::create(queue, c, &operator.push_origins)?.of(c),
-            M::CreateSubscriptions(c) => subscriptions::create_all(queue, &c.all, &operator.push_origins)?.of(c),
-            M::UpdateSubscription(c) => subscriptions::update(queue, c, &operator.push_origins)?.of(c),
+            M::CreateSubscription(c) => self.within_memory(subscriptions::create(queue, c, &operator.push_origins)?)?.of(c),
+            M::CreateSubscriptions(c) => self.within_memory(subscriptions::create_all(queue, &c.all, &operator.push_origins)?)?.of(c),
+            M::UpdateSubscription(c) => self.within_memory(subscriptions::update(queue, c, &operator.push_origins)?)?.of(c),
             M::PauseSubscription(c) => subscriptions::pause(queue, &c.at)?.of(c),
             M::ResumeSubscription(c) => subscriptions::resume(queue, &c.at)?.of(c),
             M::SeekSubscription(c) => subscriptions::seek(queue, c, now)?.of(c),
@@ -262,7 +262,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::StateTasks(c) => Plan::done(Record::Tasks(Box::new(c.record.clone()))).of(c),
             M::StoreToken(c) => tokens::store(c)?.of(c),
             M::RevokeToken(c) => tokens::revoke(queue, &c.name)?.of(c),
-            M::CreateQueue(c) => sqs()?.create(c).of(c),
+            M::CreateQueue(c) => self.within_memory(sqs()?.create(c))?.of(c),
             M::UpdateQueue(c) => sqs()?.update(c)?.of(c),
             M::ShareFairly(c) => sqs()?.share_fairly(c)?.of(c),
             M::DeleteQueue(c) => sqs()?.delete(&c.at)?.of(c),
@@ -270,6 +270,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::StartMove(c) => sqs()?.start_move(c)?.of(c),
             M::CancelMove(c) => sqs()?.cancel_move(c)?.of(c),
         })
+    }
+
+    /// Refuses a plan that creates more topics or subscriptions than fit the memory budget.
+    fn within_memory<'a, R>(&self, plan: Plan<'a, R>) -> Planned<'a, R> {
+        self.check_queue_memory(plan.before.iter().chain([&plan.record]))?;
+        Ok(plan)
     }
 
     /// Returns the effects of a mutation, or the survey that must be completed first.

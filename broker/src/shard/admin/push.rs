@@ -53,7 +53,7 @@ pub(crate) fn refusal(queue: &Queue, id: SubscriptionId, origins: &Origins) -> O
 }
 
 /// Marks the subscriptions whose URL is forbidden as stalled, unless they are paused anyway.
-pub(super) fn mark_forbidden(queue: &Queue, views: &mut [SubscriptionView], origins: &Origins) {
+pub(crate) fn mark_forbidden(queue: &Queue, views: &mut [SubscriptionView], origins: &Origins) {
     for view in views.iter_mut().filter(|view| !view.paused) {
         if let Some(reason) = refusal(queue, view.id, origins) {
             view.stalled = Some(reason);

@@ -11,7 +11,7 @@ use millpond_protocol::{Timestamp, TopicId};
 use millpond_queue::{Queue, StatsSlice, StatusRows};
 use millpond_wal::storage::Storage;
 
-use super::lints::{self, Lints};
+use super::lints::Lints;
 use super::properties::properties;
 use super::push;
 use crate::host::clock::Clock;
@@ -27,7 +27,7 @@ properties! {
 }
 
 /// Maximum number of topics, and of subscriptions, in a status. A truncated status carries a warning.
-const STATUS_ROWS_MAX: usize = 5_000;
+pub(crate) const STATUS_ROWS_MAX: usize = 5_000;
 /// The number of unenforced settings that the status names.
 const UNENFORCED_NAMED_MAX: usize = 10;
 
@@ -51,19 +51,6 @@ pub(crate) struct StatusSlice<'a> {
     pub is_last: bool,
     /// The time of the views.
     pub now: Timestamp,
-}
-
-impl StatusSlice<'_> {
-    /// Adds the topics with unclaimed messages to `found`, which keeps only the first few of each severity.
-    pub fn find_unclaimed(&self, queue: &Queue, found: &mut Vec<Finding>) {
-        let topics = self.topics.iter();
-        for finding in topics.filter_map(|view| lints::unclaimed(queue, view, self.now)) {
-            let alike = found.iter().filter(|it| it.severity == finding.severity);
-            if alike.count() < lints::LISTED_MAX {
-                found.push(finding);
-            }
-        }
-    }
 }
 
 impl StatusScan {
@@ -202,6 +189,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         found.extend(self.history_finding());
         found.extend(self.copy_room_finding());
         found.extend(self.erasure_finding());
+        found.extend(self.queue_memory_finding());
         if admission.draining {
             let remedy = "start it again once it has exited";
             found.push(Kind::Stopping.finding("the broker is shutting down", remedy));

@@ -176,6 +176,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             timestamper,
             pending: Vec::new(),
             group_offsets: 0,
+            group_queue_bytes: 0,
+            queue_bytes_max: u64::MAX,
             group_work: Default::default(),
             group_scale: Default::default(),
             touched: None,

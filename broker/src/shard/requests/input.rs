@@ -357,6 +357,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     config: create.config.clone(),
                     start,
                 };
+                if let Err(error) = self.check_queue_memory([&record]) {
+                    return out.replies.push((stream, Output::End(error)));
+                }
                 let origin = Origin::CreateForConsumer {
                     stream,
                     open: Box::new(open.clone()),

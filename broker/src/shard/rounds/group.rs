@@ -89,6 +89,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.invalidates_leases = false;
         self.commit_by_us = u64::MAX;
         self.group_offsets = 0;
+        self.group_queue_bytes = 0;
         self.group_work = Default::default();
         self.opened.clear();
         self.group_acks = Default::default();
@@ -169,6 +170,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.pending.push(Pending { origin, kind, stamp });
         let work = self.queue.expected_work(record);
         self.group_work.total += work;
+        self.group_queue_bytes += self.queue.fixed_bytes_of(record);
         self.touch(record);
         self.group_acks.note(record);
         self.queue.expect(record, stamp);

@@ -11,6 +11,7 @@ mod group;
 mod history;
 mod maintenance;
 mod producers;
+mod queue_memory;
 mod resume;
 mod saved_values;
 mod seek;

@@ -13,7 +13,7 @@ const JOB: &str = "The bulk action covers the offsets that exist when it starts.
                    from `from` on are counted. A condition that is null or empty is refused.";
 /// The fields of a bulk action that do not apply to dead letters.
 const OF_MESSAGES: &[&str] = &["state", "at", "delay", "delay_ms", "running"];
-const OVERVIEW: &str = "It covers what the status does: the first 5,000 topics and subscriptions that the token may see.";
+const OVERVIEW: &str = "It covers all topics and subscriptions that the token may see. Of the matching subscriptions, the first 10,000 can be listed.";
 const TASKS: &str = "It covers the queues of tasks whose topics the token may read or consume.";
 /// The conditions that need a subscription.
 const OF_SUBSCRIPTIONS: &[&str] =

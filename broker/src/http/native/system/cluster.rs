@@ -9,15 +9,16 @@ use millpond_protocol::call::{
 use crate::health::problems;
 use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, ok};
-use crate::service::monitoring::overview::{self, Overview};
+use crate::service::monitoring::overview;
 
 pub(crate) async fn status(request: ApiRequest) -> Handled {
     let space = (*request.run(ShowLogSpace {}).await?).clone();
     let mut reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
-    let Overview { status, rows, topic_problems, .. } = &mut reply.value;
-    let problems = problems::list(rows, topic_problems);
-    status.subscriptions = rows.drain(..).map(|row| row.view).collect();
-    ok(&Status::new(status, Some(&space), Some(&problems)))
+    let mut all = std::mem::take(&mut reply.value.topic_problems);
+    while let Some(page) = reply.value.next_page().await? {
+        all.add_rows(&page.rows);
+    }
+    ok(&Status::new(&reply.value.status, Some(&space), Some(&problems::list(all))))
 }
 
 pub(crate) async fn show(request: ApiRequest) -> Handled {

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use millpond_api::json::request::query::{self, Sort};
 use millpond_api::json::{
@@ -22,6 +23,8 @@ use crate::service::monitoring::stats::Flows;
 const ATTENTION_MAX: usize = 20;
 /// The maximum number of a subscription's waiting tasks, and of its tasks' problems.
 const TASKS_LISTED_MAX: usize = 100;
+/// The number of matching subscriptions that a request can page through. Each takes about 1 KiB until it is answered.
+const RANKED_MAX: usize = 10_000;
 
 /// The part of a list that a request asks for.
 struct Window {
@@ -31,30 +34,43 @@ struct Window {
     limit: usize,
 }
 
+/// The first rows in some order, and the number of all.
+struct Ranking {
+    first: Vec<Arc<Row>>,
+    first_max: usize,
+    total: usize,
+}
+
 pub(crate) async fn show(mut request: ApiRequest) -> Handled {
     let query::Overview { window, with_dead, sort } = request.query()?;
     let window = Window::new(window);
     let sort = sort.unwrap_or_default();
-    let reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
-    let Overview { status, rows, topic_problems, flows, orphans } = &reply.value;
-    let topic_problems = problems::list(&[], topic_problems);
-
-    let mut attention: Vec<_> = rows.iter().filter(|row| !row.problems.is_empty()).collect();
-    attention.sort_by_key(|row| (row.problems[0], Reverse(row.view.backlog + row.view.dead)));
-    let is_match = |Row { view, .. }: &&Row| {
+    let mut reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
+    let is_match = |Row { view, .. }: &Row| {
         (view.dead > 0 || !with_dead) && window.matches(&format!("{}/{}", view.topic, view.name))
     };
-    let mut matches: Vec<_> = rows.iter().filter(is_match).collect();
-    matches.sort_by_key(|row| Reverse(sort_key(sort, &row.view)));
+    let mut totals = Totals::default();
+    let mut attention = Ranking::new(ATTENTION_MAX);
+    let mut matches = Ranking::new(window.skip.saturating_add(window.limit).min(RANKED_MAX));
+    while let Some(page) = reply.value.next_page().await? {
+        add_to_totals(&mut totals, &page.topics, &page.rows);
+        let rows = Vec::from_iter(page.rows.into_iter().map(Arc::new));
+        let troubled = rows.iter().filter(|row| !row.problems.is_empty());
+        attention.add(troubled, |row| (row.problems[0], Reverse(row.view.backlog + row.view.dead)));
+        let matching = rows.iter().filter(|row| is_match(row));
+        matches.add(matching, |row| Reverse(sort_key(sort, &row.view)));
+    }
+    let topic_problems = problems::list(std::mem::take(&mut reply.value.topic_problems));
+    let Overview { status, flows, orphans, .. } = &reply.value;
 
     ok(&json::Overview {
         broker: status.into(),
-        totals: totals(&status.topics, rows),
-        attention_total: attention.len(),
-        attention: attention.into_iter().take(ATTENTION_MAX).map(|it| row(it, flows)).collect(),
+        totals,
+        attention_total: attention.total,
+        attention: attention.first.iter().map(|it| row(it, flows)).collect(),
         topic_problems: topic_problems.problems.iter().map(Into::into).collect(),
-        matches: matches.len(),
-        subscriptions: window.of(matches).map(|it| row(it, flows)).collect(),
+        matches: matches.total,
+        subscriptions: matches.first.iter().skip(window.skip).map(|it| row(it, flows)).collect(),
         deleted_with_dead: orphans.iter().map(deleted).collect(),
     })
 }
@@ -62,23 +78,33 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
 pub(crate) async fn topics(mut request: ApiRequest) -> Handled {
     let query::TopicOverview { window, dead_letter_topics } = request.query()?;
     let window = Window::new(window);
-    let reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
-    let mut sums = BTreeMap::<&str, (u64, u64)>::new();
-    for Row { view, .. } in &reply.rows {
-        let (backlog, dead) = sums.entry(&view.topic).or_default();
-        *backlog += view.backlog;
-        *dead += view.dead;
-    }
-    let is_match = |topic: &&TopicView| {
+    let mut reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
+    let is_match = |topic: &TopicView| {
         (dead_letter_topics || topic.dead_letters.is_none()) && window.matches(&topic.name)
     };
-    let matches: Vec<_> = reply.status.topics.iter().filter(is_match).collect();
-    let count = matches.len();
-    let topics = window.of(matches).map(|view| {
-        let (backlog, dead) = sums.get(view.name.as_str()).copied().unwrap_or_default();
-        TopicRow { topic: view.into(), backlog, dead }
+    let mut matches = 0;
+    // Each listed topic, with the backlog and the dead letters of its subscriptions.
+    let mut listed = BTreeMap::<String, (TopicView, u64, u64)>::new();
+    while let Some(page) = reply.value.next_page().await? {
+        for topic in page.topics.into_iter().filter(is_match) {
+            if matches >= window.skip && listed.len() < window.limit {
+                listed.insert(topic.name.clone(), (topic, 0, 0));
+            }
+            matches += 1;
+        }
+        for Row { view, .. } in &page.rows {
+            if let Some((_, backlog, dead)) = listed.get_mut(&view.topic) {
+                *backlog += view.backlog;
+                *dead += view.dead;
+            }
+        }
+    }
+    let topics = listed.values().map(|(view, backlog, dead)| TopicRow {
+        topic: view.into(),
+        backlog: *backlog,
+        dead: *dead,
     });
-    ok(&TopicOverview { matches: count, topics: topics.collect() })
+    ok(&TopicOverview { matches, topics: topics.collect() })
 }
 
 pub(crate) async fn activity(request: ApiRequest) -> Handled {
@@ -113,9 +139,24 @@ impl Window {
     fn matches(&self, name: &str) -> bool {
         name.to_ascii_lowercase().contains(&self.search)
     }
+}
 
-    fn of<T>(&self, all: Vec<T>) -> impl Iterator<Item = T> {
-        all.into_iter().skip(self.skip).take(self.limit)
+impl Ranking {
+    fn new(first_max: usize) -> Self {
+        Self { first: Vec::new(), first_max, total: 0 }
+    }
+
+    /// Adds rows. The lowest keys come first, and rows with equal keys keep their order.
+    fn add<'a, K: Ord>(
+        &mut self,
+        rows: impl Iterator<Item = &'a Arc<Row>>,
+        key: impl Fn(&Row) -> K,
+    ) {
+        let before = self.first.len();
+        self.first.extend(rows.cloned());
+        self.total += self.first.len() - before;
+        self.first.sort_by_key(|row| key(row));
+        self.first.truncate(self.first_max);
     }
 }
 
@@ -129,25 +170,27 @@ fn sort_key(sort: Sort, view: &SubscriptionView) -> u64 {
     }
 }
 
-fn totals(topics: &[TopicView], rows: &[Row]) -> Totals {
-    let ordinary = || topics.iter().filter(|topic| topic.dead_letters.is_none());
-    let sum = |of: fn(&Row) -> u64| rows.iter().map(of).fold(0, u64::saturating_add);
-    Totals {
-        topics: ordinary().count(),
-        subscriptions: rows.len(),
-        published: ordinary().map(|topic| topic.next.0).fold(0, u64::saturating_add),
-        backlog: sum(|row| row.view.backlog),
-        ready: sum(|row| row.view.ready),
-        in_flight: sum(|row| row.view.in_flight),
-        scheduled: sum(|row| row.view.scheduled),
-        dead: sum(|row| row.view.dead),
-        oldest_ready_ms: rows.iter().filter_map(|row| row.view.oldest_ready_ms).max(),
-        counters: Counters {
-            delivered: sum(|row| row.activity.counters.delivered),
-            acked: sum(|row| row.activity.counters.acked),
-            failed: sum(|row| row.activity.counters.failed),
-            dead: sum(|row| row.activity.counters.dead),
-        },
+fn add_to_totals(totals: &mut Totals, topics: &[TopicView], rows: &[Row]) {
+    for topic in topics.iter().filter(|topic| topic.dead_letters.is_none()) {
+        totals.topics += 1;
+        totals.published = totals.published.saturating_add(topic.next.0);
+    }
+    totals.subscriptions += rows.len();
+    for Row { view, activity, .. } in rows {
+        totals.oldest_ready_ms = totals.oldest_ready_ms.max(view.oldest_ready_ms);
+        for (sum, count) in [
+            (&mut totals.backlog, view.backlog),
+            (&mut totals.ready, view.ready),
+            (&mut totals.in_flight, view.in_flight),
+            (&mut totals.scheduled, view.scheduled),
+            (&mut totals.dead, view.dead),
+            (&mut totals.counters.delivered, activity.counters.delivered),
+            (&mut totals.counters.acked, activity.counters.acked),
+            (&mut totals.counters.failed, activity.counters.failed),
+            (&mut totals.counters.dead, activity.counters.dead),
+        ] {
+            *sum = sum.saturating_add(count);
+        }
     }
 }
 

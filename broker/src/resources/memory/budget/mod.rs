@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use millpond_protocol::{ErrorCode, TopicId, WireError};
+use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::bulkheads::Bulkheads;
@@ -20,6 +21,9 @@ pub struct MemoryBudget(Arc<Budget>);
 struct Budget {
     bytes: u64,
     sessions: Pool,
+    /// The part of `sessions` that topics and subscriptions take, and its limit.
+    queues: Mutex<Reservation>,
+    queue_bytes_max: u64,
     receive: Arc<WindowPool>,
     send: Arc<WindowPool>,
     /// The limit on the messages of all clients together.
@@ -88,9 +92,12 @@ impl MemoryBudget {
     /// Creates the budget described by `config`.
     #[must_use]
     pub fn new(config: &MemoryConfig) -> Self {
+        let sessions = Pool::new(config.session_bytes());
         Self(Arc::new(Budget {
             bytes: config.budget_bytes,
-            sessions: Pool::new(config.session_bytes()),
+            queues: Mutex::new(sessions.empty_reservation()),
+            queue_bytes_max: config.queue_bytes(),
+            sessions,
             receive: WindowPool::new(config.receive_bytes()),
             send: WindowPool::new(config.send_bytes()),
             global: Limiter::new(config.message_bytes()),
@@ -160,6 +167,12 @@ impl MemoryBudget {
         Ok((per_token.transpose()?, global))
     }
 
+    /// Takes the memory of all topics and subscriptions from that for connections, as far as it is free. Any excess over
+    /// their share is left out, so that a broker with too many still serves.
+    pub(crate) fn charge_queues(&self, bytes: u64) {
+        self.0.queues.lock().resize(bytes.min(self.0.queue_bytes_max));
+    }
+
     /// Returns whether so little memory for connections is left to this share that no request may wait for messages.
     pub(crate) fn is_crowded(&self, share: &Share) -> bool {
         let mut pools = share.sessions.iter().chain([&self.0.sessions]);
@@ -196,9 +209,11 @@ impl MemoryBudget {
 
     /// Returns each pool's name and reserved bytes.
     #[must_use]
-    pub fn reserved_by_pool(&self) -> [(&'static str, u64); 3] {
+    pub fn reserved_by_pool(&self) -> [(&'static str, u64); 4] {
+        let queues = self.0.queues.lock();
         [
-            ("sessions", self.0.sessions.reserved()),
+            ("sessions", self.0.sessions.reserved() - queues.bytes()),
+            ("queues", queues.bytes()),
             ("quic_receive", self.0.receive.reserved()),
             ("quic_send", self.0.send.reserved()),
         ]

@@ -269,6 +269,25 @@ fn neither_one_token_nor_unauthenticated_clients_can_exhaust_the_session_pool() 
     assert_eq!(budget.reserved_by_pool()[0], ("sessions", 0));
 }
 
+#[test]
+fn queues_take_memory_from_connections_but_never_all_of_it() {
+    let config = MemoryConfig { budget_bytes: 192 << 20 };
+    let budget = MemoryBudget::new(&config);
+    let share = budget.connection(None);
+    let rest = config.session_bytes() - config.queue_bytes();
+    budget.charge_queues(u64::MAX);
+    assert_eq!(budget.reserve_session(rest + 1, &share).unwrap_err(), ErrorCode::Memory);
+    drop(budget.reserve_session(rest, &share).unwrap());
+
+    budget.charge_queues(0);
+    let held = budget.reserve_session(config.session_bytes() - 10, &share).unwrap();
+    budget.charge_queues(100);
+    assert_eq!(budget.reserved_by_pool()[1], ("queues", 10));
+    drop(held);
+    budget.charge_queues(100);
+    assert_eq!(budget.reserved_by_pool()[..2], [("sessions", 0), ("queues", 100)]);
+}
+
 async fn is_pending<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
     tokio::select! {
         biased;

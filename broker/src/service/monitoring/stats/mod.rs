@@ -29,7 +29,7 @@ const RATES_PERIOD_MS: u64 = 60_000;
 pub(crate) struct Statistics {
     hour: Mutex<Series>,
     day: Mutex<Series>,
-    /// The maximum number of rows of each series, and of one collection.
+    /// The maximum number of rows of each series.
     rows_max: usize,
 }
 
@@ -93,8 +93,7 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
     loop {
         let slice = context.shard.inspect(move |shard| shard.collect_stats(from, end));
         let mut slice = slice.await?;
-        let room = context.stats.rows_max - rows.len();
-        rows.extend(slice.rows.into_iter().take(room));
+        rows.append(&mut slice.rows);
         histograms.append(&mut slice.histograms);
         from = slice.next;
         is_first = is_first || slice.is_first;
@@ -104,7 +103,8 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
     }
     if !is_first {
         context.health.symptoms().streaks.lock().update(&rows, end);
-        let rows = rows.into_iter().map(|(source, figures)| {
+        // Only the series are limited. A failing subscription must be noticed, however many others there are.
+        let rows = rows.into_iter().take(context.stats.rows_max).map(|(source, figures)| {
             (source, figures, histograms.remove(&source).unwrap_or_default())
         });
         let rows = rows.collect();

@@ -51,7 +51,7 @@ pub struct DiskUsage {
 }
 
 /// Sums over all topics and subscriptions.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Totals {
     /// Without dead-letter topics.
@@ -69,7 +69,7 @@ pub struct Totals {
 }
 
 /// Events since the broker started. They can restart from zero after a failover.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Counters {
     pub delivered: u64,

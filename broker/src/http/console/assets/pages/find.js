@@ -90,7 +90,7 @@ async function findNames(search, signal) {
     get("overview/topics", query, signal),
   ]);
   setClock(overview.now);
-  const links = [
+  return [
     ...topics.map(
       ({ name }) =>
         () =>
@@ -98,10 +98,6 @@ async function findNames(search, signal) {
     ),
     ...overview.subscriptions.map((sub) => () => subscriptionLink(sub)),
   ];
-  // The broker searches a limited number of names, so an exact one may still exist.
-  const isPartial = overview.remarks.some((remark) => remark.startsWith("only the first"));
-  if (links.length > 0 || !isPartial) return links;
-  return [() => link(href(["topics", ...search.split("/", 2)]), `Open ${search} by its name`)];
 }
 
 /** @type {(visit: Visit, search: string) => Promise<Task[]>} */

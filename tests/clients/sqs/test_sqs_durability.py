@@ -109,6 +109,19 @@ def test_visibility_timeouts_and_receipts_survive_a_failover_behind_a_follower(c
     check_three(queue, *hidden)
 
 
+def test_a_worker_keeps_a_message_whose_timeout_ended_while_the_broker_was_away(broker):
+    queue = Queue(connect(broker), "jobs.fifo", FifoQueue=True, ContentBasedDeduplication=True)
+    queue.send_message(MessageBody="a", MessageGroupId="a")
+    [message] = queue.receive(VisibilityTimeout=3)
+    broker.kill()
+    time.sleep(3)
+    broker.start()
+    assert queue.receive(WaitTimeSeconds=1) == []
+    queue.change_message_visibility(ReceiptHandle=message["ReceiptHandle"], VisibilityTimeout=600)
+    queue.delete_message(ReceiptHandle=message["ReceiptHandle"])
+    assert queue.counts() == (0, 0, 0)
+
+
 def test_a_message_cannot_be_hidden_for_more_than_12_hours_from_its_receive(broker):
     queue = Queue(connect(broker), "jobs")
     queue.send("a")

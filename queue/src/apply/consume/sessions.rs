@@ -36,7 +36,7 @@ use crate::state::volatile::timers::Timer;
 
 impl Queue {
     /// Applies a `Start` record, which resets the volatile state. Every session gets a grace period
-    /// in which to resume, and every native lease gets one in which to be extended. No attempt is
+    /// in which to resume, and every timed lease gets one in which to be extended. No attempt is
     /// charged.
     pub(crate) fn start(&mut self, at: RecordMeta, recovery_epoch: u32) -> Applied {
         self.recovery_epoch = recovery_epoch;

@@ -15,7 +15,6 @@ use millpond_protocol::{Delivery, Offset, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::takes::{Take, Takes};
-use crate::record::LeaseKind;
 
 #[derive(Clone, Debug, Default)]
 pub struct Leases {
@@ -29,7 +28,7 @@ pub struct Leases {
     count: u64,
 }
 
-/// The time in which native leases do not run out, because their holders could not extend them during an outage.
+/// The time in which timed leases do not run out, because their holders could not extend them during an outage.
 #[derive(Copy, Clone, Debug, Default)]
 struct Grace {
     taken_before: Timestamp,
@@ -40,8 +39,7 @@ impl Grace {
     /// Returns when a run of timed leases runs out.
     fn deadline(self, run: &LeaseRun) -> Option<Timestamp> {
         let Term { taken_at, deadline } = run.term?;
-        let is_covered = taken_at < self.taken_before && run.session == LeaseKind::Native.holder();
-        Some(match is_covered {
+        Some(match taken_at < self.taken_before {
             true => deadline.max(self.until),
             false => deadline,
         })
@@ -252,7 +250,7 @@ impl Leases {
         self.take_of(run)?.consumer.as_deref()
     }
 
-    /// Keeps the native leases that were taken before `now` from running out before `until`.
+    /// Keeps the timed leases that were taken before `now` from running out before `until`.
     pub fn grant_grace(&mut self, now: Timestamp, until: Timestamp) {
         self.grace = Grace { taken_before: now, until: until.max(self.grace.until) };
         let key = |run: &LeaseRun| Some((self.grace.deadline(run)?, run.end - 1));

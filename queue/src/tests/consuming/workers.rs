@@ -88,24 +88,25 @@ fn the_last_renewal_gets_the_rest_of_twelve_hours() {
 }
 
 #[test]
-fn a_native_lease_can_be_extended_after_an_outage_and_other_leases_end_on_time() {
+fn a_timed_lease_can_be_extended_after_an_outage_and_later_leases_end_on_time() {
     let outages: [fn(&mut Rig); 2] = [Rig::restart_from_snapshot, |rig| {
         rig.queue.grant_stall_grace(60_000, rig.now);
     }];
     for outage in outages {
-        let (mut rig, sub) = with_messages(Level::NEWEST, 5, 11);
-        let kept = rig.take_leases(sub, Native, 500)[0];
-        rig.take(sub, Visibility, 500);
-        rig.wait(60_000);
-        outage(&mut rig);
-        assert_eq!(rig.take_leases(sub, Native, 500), [lease(10, 2)]);
-        rig.run_for(600);
-        assert_eq!(rig.view(sub).in_flight, 10);
-        assert_eq!(rig.take(sub, Native, 1), []);
-        rig.run_for(SESSION_GRACE_MS - 700);
-        assert_eq!(rig.act(sub, kept, RENEW), Ok(()));
-        rig.run_for(200);
-        assert_eq!(rig.view(sub).in_flight, 1);
+        for (kind, extension) in [(Native, RENEW), (Visibility, Action::Hide { ms: 500 })] {
+            let (mut rig, sub) = with_messages(Level::NEWEST, 5, 11);
+            let kept = rig.take_leases(sub, kind, 500)[0];
+            rig.wait(60_000);
+            outage(&mut rig);
+            assert_eq!(rig.take_leases(sub, Native, 500), [lease(10, 1)]);
+            rig.run_for(600);
+            assert_eq!(rig.view(sub).in_flight, 10);
+            assert_eq!(rig.take(sub, Native, 1), []);
+            rig.run_for(SESSION_GRACE_MS - 700);
+            assert_eq!(rig.act(sub, kept, extension), Ok(()));
+            rig.run_for(200);
+            assert_eq!(rig.view(sub).in_flight, 1);
+        }
     }
 }
 

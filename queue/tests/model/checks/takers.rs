@@ -175,7 +175,7 @@ impl Model {
         let released = record.released.iter().map(|lease| (*lease, false));
         for (lease, is_charged) in failed.chain(released) {
             let (kind, term) = self.timed_lease(id, lease).expect("the lease is current");
-            assert!(term.runs_out_at(kind) <= now, "I12: {lease:?} has {term:?}");
+            assert!(term.runs_out_at() <= now, "I12: {lease:?} has {term:?}");
             let spans_restart = term.taken_at < self.started_at
                 && term.deadline <= self.started_at.plus_ms(SESSION_GRACE_MS);
             let rule = match kind {

@@ -384,15 +384,15 @@ impl Model {
 impl Sub {
     /// Returns the deadlines of the current timed leases.
     pub fn deadlines(&self) -> impl Iterator<Item = Timestamp> {
-        let deadline = |item: &Item| Some(item.term.runs_out_at(LeaseKind::of(item.lease()?.0)?));
-        self.items.iter().filter_map(deadline)
+        let is_timed = |item: &&Item| item.lease().is_some_and(|it| LeaseKind::of(it.0).is_some());
+        self.items.iter().filter(is_timed).map(|item| item.term.runs_out_at())
     }
 }
 
 impl Term {
-    /// Returns the deadline, which for a native lease is not within the grace period after a restart.
-    pub fn runs_out_at(self, kind: LeaseKind) -> Timestamp {
-        match self.restarted_at.filter(|_| kind == LeaseKind::Native) {
+    /// Returns the deadline, which is not within the grace period after a restart.
+    pub fn runs_out_at(self) -> Timestamp {
+        match self.restarted_at {
             Some(at) => self.deadline.max(at.plus_ms(SESSION_GRACE_MS)),
             None => self.deadline,
         }

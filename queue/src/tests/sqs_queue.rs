@@ -31,6 +31,21 @@ impl Rig {
         (self.queue.topic_id(name).unwrap(), sub)
     }
 
+    fn create_ordered(&mut self, name: &str, change: QueueChange) -> (TopicId, SubscriptionId) {
+        let mut rules = Box::<crate::QueueRules>::default();
+        rules.subscription.order_by_key = Some(true);
+        let created = self.sqs_queue(SqsQueueRecord::CreateWithRules {
+            topic: name.into(),
+            subscription: "q".into(),
+            change,
+            rules,
+        });
+        let Ok(Applied::SubscriptionCreated(sub)) = created else {
+            panic!("{created:?}");
+        };
+        (self.queue.topic_id(name).unwrap(), sub)
+    }
+
     fn update(
         &mut self,
         subscription: SubscriptionId,
@@ -68,6 +83,10 @@ fn link(topic: &str) -> QueueChange {
 
 fn label(key: &str, value: Option<String>) -> QueueChange {
     QueueChange { labels: vec![(key.into(), value)], ..QueueChange::default() }
+}
+
+fn keyed(key: &'static str) -> Message {
+    Message { key: key.into(), ..Message::new("x") }
 }
 
 fn messages(count: usize) -> Vec<Message> {
@@ -235,6 +254,39 @@ fn a_move_keeps_its_rate_across_a_restart_and_stops_when_cancelled() {
 }
 
 #[test]
+fn a_move_leaves_an_ordered_key_whose_first_message_is_in_flight() {
+    for (level, expected) in [(Level::Failures, [1, 2]), (Level::NEWEST, [2, 1])] {
+        let mut rig = Rig::at(level);
+        let (topic, from) = rig.create_ordered("from", QueueChange::default());
+        let (destination, to) = rig.create_ordered("to", QueueChange::default());
+        rig.publish_messages(topic, &[keyed("a")]);
+        assert_eq!(rig.take(from, Visibility, 60_000).len(), 1);
+        rig.publish_messages(topic, &[keyed("a"), keyed("b")]);
+        rig.start_move(from, Some(destination), None);
+        rig.run();
+        assert_eq!(rig.backlogs([from, to]), expected);
+    }
+}
+
+#[test]
+fn a_move_that_names_the_ordered_source_returns_a_dead_letter_to_its_place() {
+    for (level, expected) in [(Level::Failures, [1, 2]), (Level::NEWEST, [0, 1])] {
+        let mut rig = Rig::at(level);
+        let (_, dlq) = rig.create("dlq", QueueChange::default());
+        let (topic, sub) = rig.create_ordered("a", link("dlq"));
+        rig.publish_messages(topic, &[keyed("a")]);
+        assert_eq!(rig.fail_all(sub), 1);
+        rig.publish_messages(topic, &[keyed("a")]);
+        rig.start_move(dlq, Some(topic), None);
+        rig.run();
+        let unfinished = &rig.queue.subscriptions[&sub];
+        let first = unfinished.next_unfinished(0);
+        assert_eq!([first, unfinished.next_unfinished(first + 1)], expected);
+        assert_eq!(rig.backlogs([dlq, sub]), [0, 2]);
+    }
+}
+
+#[test]
 fn a_move_without_a_destination_fails_at_a_message_that_has_no_source() {
     let mut rig = Rig::new();
     let (topic, sub) = rig.create("a", QueueChange::default());
@@ -248,17 +300,7 @@ fn a_move_without_a_destination_fails_at_a_message_that_has_no_source() {
 #[test]
 fn the_switch_to_fair_sharing_leaves_an_ordered_queue_as_it_is() {
     let mut rig = Rig::new();
-    let mut rules = Box::<crate::QueueRules>::default();
-    rules.subscription.order_by_key = Some(true);
-    let created = rig.sqs_queue(SqsQueueRecord::CreateWithRules {
-        topic: "ordered".into(),
-        subscription: "q".into(),
-        change: QueueChange::default(),
-        rules,
-    });
-    let Ok(Applied::SubscriptionCreated(ordered)) = created else {
-        panic!("{created:?}");
-    };
+    let (_, ordered) = rig.create_ordered("ordered", QueueChange::default());
     let (_, standard) = rig.create("standard", QueueChange::default());
     for (subscription, expected) in [(ordered, (true, false)), (standard, (false, true))] {
         let change = QueueChange::default();

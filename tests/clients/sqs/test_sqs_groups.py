@@ -130,6 +130,30 @@ def test_a_dead_letter_frees_its_group_and_keeps_its_order_in_the_dead_letter_qu
     assert queue.drain() == ["a1", "a2"]
 
 
+@pytest.mark.parametrize("names_destination", [False, True])
+def test_a_move_task_keeps_the_order_of_a_group(sqs, names_destination):
+    dead = fifo(sqs, "dead.fifo")
+    queue = fifo(sqs, RedrivePolicy={"deadLetterTargetArn": dead.arn, "maxReceiveCount": 1})
+
+    def move():
+        sqs.start_message_move_task(SourceArn=dead.arn, **({"DestinationArn": queue.arn} if names_destination else {}))
+        wait_until(lambda: sqs.list_message_move_tasks(SourceArn=dead.arn)["Results"][0]["Status"] == "COMPLETED")
+
+    for body in ("a1", "a2", "b1"):
+        send(queue, body)
+        assert bodies(queue.receive(VisibilityTimeout=0, WaitTimeSeconds=20)) == [body]
+    wait_until(lambda: dead.counts()[0] == 3)
+    [letter] = dead.receive(MaxNumberOfMessages=1, VisibilityTimeout=600)
+    assert letter["Body"] == "a1"
+    move()
+    assert queue.drain() == ["b1"]
+
+    send(queue, "a3")
+    dead.change_message_visibility(ReceiptHandle=letter["ReceiptHandle"], VisibilityTimeout=0)
+    move()
+    assert queue.drain() == ["a1", "a2", "a3"]
+
+
 def test_the_two_types_of_queue_keep_their_own_attributes_and_parameters(sqs, broker):
     queue, standard = fifo(sqs, DelaySeconds=900), Queue(sqs, "standard")
     assert fifo(sqs, FifoThroughputLimit="perQueue").url == queue.url

@@ -1,7 +1,8 @@
 //! Converts the records of move tasks, which empty an SQS queue into other topics, to bulk actions, and moves each message.
 //!
 //! A message leaves its subscription and arrives at its destination within one record. It keeps its body, and so its
-//! identity. Messages that are leased when the task reaches them stay where they are.
+//! identity. Messages that are leased when the task reaches them stay where they are, and so do the later ones of their
+//! ordered key.
 
 use millpond_protocol::call::Selection;
 use millpond_protocol::control::RedriveTarget;
@@ -128,7 +129,7 @@ impl Queue {
         Applied::Done
     }
 
-    /// Moves one message. Returns false if it is no longer waiting, and an error if it has nowhere to go.
+    /// Moves one message. Returns false if it must stay or is gone, and an error if it has nowhere to go.
     pub(in crate::apply) fn move_one(
         &mut self,
         at: RecordMeta,
@@ -145,7 +146,13 @@ impl Queue {
         if !exists || sub.is_finished(offset) || sub.leases.get(offset).is_some() {
             return Ok(false);
         }
-        let Some(destination) = destination else {
+        let keeps_order = self.has_level(Level::Holds);
+        if keeps_order && sub.has_predecessor(offset) {
+            return Ok(false);
+        }
+        // A copy at the end of the topic would follow the messages of its key that were sent after it.
+        let is_return = |to: &TopicId| keeps_order && self.has_failed_in_order(id, offset, *to);
+        let Some(destination) = destination.filter(|to| !is_return(to)) else {
             if self.dead_letter_at(topic, Offset(offset)).is_none() {
                 return Err(
                     "a message was sent to this queue directly, so it has no source; name a destination",
@@ -195,6 +202,14 @@ impl Queue {
         self.finish(id, offset..offset + 1, Cause::Skipped);
         self.close(id, offset);
         Ok(true)
+    }
+
+    /// Returns whether a message of the queue `id` is a dead letter from the ordered queue of the topic `source`.
+    fn has_failed_in_order(&self, id: SubscriptionId, offset: u64, source: TopicId) -> bool {
+        let sub = &self.subscriptions[&id];
+        let letter = self.dead_letter_at(sub.topic, Offset(offset));
+        let origin = letter.and_then(|letter| self.subscriptions.get(&letter.subscription_id));
+        origin.is_some_and(|it| it.topic == source && it.name == sub.name && it.is_ordered())
     }
 
     pub(in crate::apply) fn cancel_move(&mut self, id: SubscriptionId, task: u64) -> Applied {

@@ -32,6 +32,16 @@ impl Subscription {
         })
     }
 
+    /// Returns whether an ordered key has an unfinished message before this one.
+    pub fn has_predecessor(&self, offset: u64) -> bool {
+        let first_of_key = |lanes: &Lanes| {
+            let key = lanes.members.get(offset)?.lane().key;
+            let row = lanes.keys.get(key).filter(|_| lanes.layout.orders(key))?;
+            row.lanes.first()?.main.first()
+        };
+        self.lanes.as_deref().and_then(first_of_key).is_some_and(|first| first < offset)
+    }
+
     pub fn key_leases_max(&self) -> u32 {
         let extra = u32::from(planted::is(Bug::KeyLimitOffByOne));
         self.rules.max_in_flight_per_key.map_or(u32::MAX, |max| max + extra)

@@ -298,3 +298,18 @@ def test_attributes_follow_native_changes(broker: Broker, sqs: Any) -> None:
     assert now["MessageRetentionPeriod"] == "1209600"
     for attributes in (created, {"RedrivePolicy": now["RedrivePolicy"]}):
         sqs.create_queue(QueueName="jobs", Attributes=attributes)
+
+
+def test_a_dead_letter_queue_needs_no_consumer_until_it_is_sent_a_message(sqs, broker):
+    def problems():
+        return {(one["topic"], one["code"]) for one in Api(broker).ok("GET", "/v1/status")["problems"]}
+
+    dead = Queue(sqs, "dead")
+    queue = Queue(sqs, "jobs", RedrivePolicy={"deadLetterTargetArn": dead.arn, "maxReceiveCount": 1})
+    queue.send("a")
+    assert queue.receive(VisibilityTimeout=0)
+    wait_until(lambda: dead.counts()[0] == 1)
+    assert problems() == {("jobs", "new_dead_letters")}
+    assert Api(broker).ok("GET", "/v1/topics/dead/subscriptions/sqs")["stalled"] is None
+    dead.send("b")
+    wait_until(lambda: ("dead", "no_consumers") in problems())

@@ -180,10 +180,11 @@ impl Row {
         let held: u64 = tasks.iter().filter(|it| it.paused).map(|it| it.ready).sum();
         let is_held = view.paused || (held > 0 && held >= view.ready);
         let is_forbidden = push::is_marked(view);
-        let is_unserved = view.ready > 0 && !activity.is_consumed && !is_held && !is_forbidden;
+        let has_work = view.ready > 0 && !activity.only_stores_dead_letters;
+        let is_unserved = has_work && !activity.is_consumed && !is_held && !is_forbidden;
         let is_stalled = view.stalled.is_some() && (is_blocked || is_forbidden);
         let ages = view.oldest_ready_ms.zip(late_after_ms);
-        let is_late = ages.is_some_and(|(ready_ms, max_ms)| ready_ms > max_ms);
+        let is_late = has_work && ages.is_some_and(|(ready_ms, max_ms)| ready_ms > max_ms);
         let verdicts = [
             (Kind::BreakerOpen, is_open),
             (Kind::Failing, is_failing),

@@ -17,8 +17,8 @@ pub mod schedules;
 mod tests;
 pub mod write;
 
-pub use millpond_api::settings::SQS_SUBSCRIPTION;
 use millpond_api::settings::{Change, Edit, Setting, Settings, SubscriptionSettings};
+pub use millpond_protocol::name::SQS_SUBSCRIPTION;
 use millpond_protocol::name::default_dead_letter;
 use serde_json::Value;
 

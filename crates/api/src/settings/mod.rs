@@ -30,7 +30,7 @@ pub use self::setting::{Setting, Storage};
 pub use self::subscription::SubscriptionSettings;
 pub use self::task::{TASK_SETTINGS, TaskSetting, TaskSettingKind};
 pub use self::topic::TopicSettings;
-pub use self::warnings::{SQS_SUBSCRIPTION, Spelling, stored_warning};
+pub use self::warnings::{Spelling, stored_warning};
 pub use crate::grammar::kind;
 pub use crate::grammar::read::whole_number;
 

@@ -254,7 +254,7 @@ fn an_update_that_narrows_a_filter_warns_and_names_the_way_to_pause_a_task() {
 #[test]
 fn an_update_of_an_sqs_queue_warns_of_its_redrive_policy() {
     let resolved = updated(&SubscriptionSettings::default(), json!({"max_deliveries": 7}));
-    assert!(resolved.sqs_warning("t", SQS_SUBSCRIPTION).is_some());
+    assert!(resolved.sqs_warning("t", "sqs").is_some());
     assert_eq!(resolved.sqs_warning("t", "work"), None);
 }
 

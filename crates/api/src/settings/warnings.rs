@@ -4,6 +4,7 @@
 //! because a later update may complete it. The texts name settings by their flags, and [`Spelling`] rewrites those.
 
 use millpond_parse::duration::format_ms;
+use millpond_protocol::name::SQS_SUBSCRIPTION;
 use millpond_protocol::{
     Backoff, Jitter, OnLimit, SubscriptionConfig, SubscriptionMode, TopicConfig,
 };
@@ -19,8 +20,6 @@ const NAMED_SUBSCRIPTIONS_MAX: usize = 10;
 /// The header in which the libraries name a job's task.
 const TASK_HEADER: &str = "millpond-task";
 
-/// The name of the subscription that makes its topic an SQS queue.
-pub const SQS_SUBSCRIPTION: &str = "sqs";
 const STILL_FAIR: &str = "fair sharing stays on because of the limit per key; remove that with --max-in-flight-per-key 0";
 const FAIR_BY_RATE: &str =
     "fair sharing stays on because of the rate per key; remove that with --rate-per-key none";

@@ -2,6 +2,9 @@
 
 use crate::basics::limits::NAME_BYTES_MAX;
 
+/// The name of the subscription that makes its topic an SQS queue.
+pub const SQS_SUBSCRIPTION: &str = "sqs";
+
 /// The reason a name is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {

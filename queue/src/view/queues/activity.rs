@@ -17,6 +17,8 @@ pub struct Activity {
     pub breaks_by_task: bool,
     /// Whether it has a consumer session, a timed lease, or a take that is waiting or was recent.
     pub is_consumed: bool,
+    /// Whether it is an SQS dead-letter queue that holds nothing but dead letters, and so needs no consumer.
+    pub only_stores_dead_letters: bool,
     /// When a client without a session last took messages.
     pub last_take_at: Option<Timestamp>,
     /// When the newest of its dead letters died. If another subscription has since added one to the same topic, this
@@ -54,6 +56,7 @@ impl Queue {
             breaker: self.breaker_status(id),
             breaks_by_task: sub.breaks_by_task(),
             is_consumed: sub.is_consumed(now),
+            only_stores_dead_letters: self.only_stores_dead_letters(sub),
             last_take_at: sub.dispatch.last_take_at,
             last_dead_at: newest.map(|letter| letter.dead_at),
         })

@@ -3,9 +3,11 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use millpond_protocol::name::SQS_SUBSCRIPTION;
 use millpond_protocol::{SubscriptionId, Timestamp};
 
 use crate::queue::Queue;
+use crate::state::subscription::Subscription;
 use crate::state::subscription::sqs_queue::{Labels, UNENFORCED_PREFIX};
 
 /// An SQS queue's settings and figures.
@@ -59,6 +61,15 @@ impl Queue {
             max_age_ms: sub.config.max_age_ms,
             sources,
         })
+    }
+
+    /// Returns whether a subscription is an SQS dead-letter queue that holds nothing but dead letters. Those need no
+    /// consumer, and are reported as a problem of the queues in which they failed.
+    pub(super) fn only_stores_dead_letters(&self, sub: &Subscription) -> bool {
+        &*sub.name == SQS_SUBSCRIPTION
+            && self.topics.get(&sub.topic).is_some_and(|topic| {
+                !topic.sources.is_empty() && sub.backlog(topic.next) <= topic.dead_letters.len()
+            })
     }
 
     /// Returns the names, in order, of the topics after `after` that start with `prefix` and have this subscription.

@@ -175,7 +175,7 @@ impl Queue {
             return None;
         } else if sub.has_key_outages() {
             "its circuit breaker is open for some keys, so those get only probes"
-        } else if !sub.is_consumed(now) {
+        } else if !sub.is_consumed(now) && !self.only_stores_dead_letters(sub) {
             "it has no consumers"
         } else if self.store.holds_deliveries() {
             TABLES_FULL

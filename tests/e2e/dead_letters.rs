@@ -10,7 +10,7 @@ use millpond_client::{
 use millpond_protocol::frame::FrameType;
 use millpond_protocol::hot::{ConsumerCredit, Credit};
 use millpond_protocol::limits::{
-    DEAD_OFFSETS_MAX, EXTRA_BYTES_MAX, HEADERS_BYTES_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX,
+    DEAD_OFFSETS_MAX, EXTRA_BYTES_MAX, HEADERS_BYTES_ASSURED, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX,
     REASON_BYTES_MAX,
 };
 use tokio::time::sleep;
@@ -479,7 +479,7 @@ async fn the_largest_message_with_the_longest_history_is_delivered_as_a_dead_let
     let mut consumer = failing.open().await.unwrap();
     let mut largest = Message::new(vec![7; PAYLOAD_BYTES_MAX]);
     largest.key = vec![8; KEY_BYTES_MAX].into();
-    let value = vec![9; HEADERS_BYTES_MAX - 7];
+    let value = vec![9; HEADERS_BYTES_ASSURED - 7];
     largest.headers.push(("h".to_owned(), value.into()));
     producer(&client).await.send(largest).await.unwrap();
     for _ in 0..10 {

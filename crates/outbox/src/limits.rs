@@ -16,7 +16,7 @@ pub const TOPIC_IN_FLIGHT_BYTES_TARGET: usize = 1 << 20;
 pub const IN_FLIGHT_BYTES_MAX: usize = 96 << 20;
 /// The memory that a message in flight takes, beside its encoding.
 pub const IN_FLIGHT_OVERHEAD_BYTES: usize = 256;
-/// The JSON text of a row's headers is cut here. Valid headers are shorter, even if every byte is escaped.
+/// The JSON text of a row's headers is cut here. The 64 KiB that the libraries allow fit, even if every byte is escaped.
 pub const HEADERS_CHARS_MAX: usize = 512 << 10;
 /// The maximum length of the text in the column `error`.
 pub const ERROR_CHARS_MAX: usize = 1_000;

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use millpond_parse::duration;
 use millpond_protocol::Message;
-use millpond_protocol::limits::{HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX, PRIORITY_MAX};
+use millpond_protocol::limits::{PAYLOAD_BYTES_MAX, PRIORITY_MAX};
 use millpond_protocol::message::OutboxRow;
 use millpond_protocol::name::check_topic;
 use serde_json::{Map, Value};
@@ -140,7 +140,9 @@ impl Columns<'_> {
 
 fn headers(json: &str) -> Result<Map<String, Value>, String> {
     if json.len() >= HEADERS_CHARS_MAX {
-        return Err(format!("the headers are longer than the limit of {HEADERS_BYTES_MAX} bytes"));
+        return Err(format!(
+            "the headers are longer than the limit of {HEADERS_CHARS_MAX} bytes as JSON"
+        ));
     }
     serde_json::from_str(json)
         .map(Option::unwrap_or_default)

@@ -24,7 +24,7 @@ const SENDS_MARGIN_BYTES = 1024;
 const TOPICS_MAX = 16;
 const KEY_BYTES_MAX = 1024;
 /** Each header counts with 6 bytes more. */
-const [HEADERS_MAX, HEADERS_BYTES_MAX, HEADER_OVERHEAD_BYTES] = [256, 64 << 10, 6];
+const [HEADERS_MAX, HEADERS_BYTES_MAX, HEADER_OVERHEAD_BYTES] = [256, 1088 << 10, 6];
 const RANGES = [
   ["delay", "delay_ms", 0, DELAY_MS_MAX],
   ["ttl", "ttl_ms", 0, WAIT_MS_MAX],
@@ -69,10 +69,10 @@ export function checkIdempotencyKey(key: string | Uint8Array): void {
 }
 
 /** `headers` includes those that the broker makes of the options. */
-export function checkHeaderSizes(headers: readonly Header[]): void {
+export function checkHeaderSizes(headers: readonly Header[], bytesMax = HEADERS_BYTES_MAX): void {
   const bytes = headers.reduce((sum, [name, value]) => sum + HEADER_OVERHEAD_BYTES + sizeOf(name) + sizeOf(value), 0);
-  if (headers.length <= HEADERS_MAX && bytes <= HEADERS_BYTES_MAX) return;
-  const limits = `the limits are ${HEADERS_MAX} headers and ${HEADERS_BYTES_MAX} bytes`;
+  if (headers.length <= HEADERS_MAX && bytes <= bytesMax) return;
+  const limits = `the limits are ${HEADERS_MAX} headers and ${bytesMax} bytes`;
   throw new RangeError(`the message has ${headers.length} headers of ${bytes} bytes in total, but ${limits}`);
 }
 

@@ -33,6 +33,7 @@ export interface OutboxTarget {
   outbox: OutboxClient;
 }
 
+const HEADERS_BYTES_MAX = 64 << 10;
 const NO_COLUMN = ["ttl", "unique", "maxAttempts", "backoffInitial"] as const;
 
 /** The options of a message that the outbox can carry. */
@@ -193,7 +194,7 @@ function checkSizes(headers: Map<string, string>, priority: number | undefined, 
   // The relay adds these two, and they count towards the limits.
   const all = new Map(headers).set("mp-idempotency-key", idempotencyKey);
   if (priority !== undefined) all.set(PRIORITY_HEADER, String(priority));
-  checkHeaderSizes([...all]);
+  checkHeaderSizes([...all], HEADERS_BYTES_MAX);
 }
 
 function textOf(data: Data, name: string): string {

@@ -29,7 +29,7 @@ REFUSED = [
     {"headers": {"MP-tenant": "a"}},
     {"headers": {"mp-priority": "high"}},
     {"headers": {"mp-idempotency-key": "a"}},
-    {"headers": {"note": "x" * 65_500}},
+    {"headers": {"note": "x" * 1_114_100}},
     {"headers": {str(number): "" for number in range(256)}},
 ]
 ACCEPTED = [

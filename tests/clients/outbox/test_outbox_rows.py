@@ -121,7 +121,7 @@ def test_a_row_that_can_never_be_sent_stays_with_its_error_and_blocks_no_other_k
     api, far = create_topics(broker, "orders", max_bytes=200_000, ttl="1h"), datetime.now(UTC) + timedelta(days=400)
     bad = [
         {"headers": {"mp-reserved": "9"}},
-        {"headers": {"long": "x" * 70_000}},
+        {"headers": {"long": "x" * 600_000}},
         {"headers": {f"h{number}": "" for number in range(300)}},
         {"payload": "x" * 300_000},
         {"deliver_at": datetime.now(UTC) + timedelta(hours=2)},

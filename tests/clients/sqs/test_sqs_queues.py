@@ -65,6 +65,7 @@ def test_a_message_arrives_with_its_attributes_group_and_trace(sqs):
 def test_a_bad_batch_entry_fails_alone(sqs):
     queue = Queue(sqs, "jobs")
     large = {"big": {"DataType": "String", "StringValue": "x" * 70_000}}
+    queue.set_queue_attributes(Attributes={"MaximumMessageSize": "65536"})
     entries = {
         "control": {"MessageBody": "\0"},
         "first": {"MessageBody": "first"},
@@ -82,6 +83,38 @@ def test_a_bad_batch_entry_fails_alone(sqs):
     }
     received = {message["Body"]: message["MessageId"] for message in queue.receive()}
     assert received == {entry["Id"]: entry["MessageId"] for entry in result["Successful"]}
+
+
+def test_attributes_may_fill_a_message_and_survive_its_death_and_return(sqs, broker):
+    def filling(size):
+        return {"errors": {"DataType": "String", "StringValue": "x" * (size - len("a" + "errors" + "String"))}}
+
+    dead = Queue(sqs, "dead")
+    queue = Queue(sqs, "jobs", RedrivePolicy={"deadLetterTargetArn": dead.arn, "maxReceiveCount": 1})
+    with refused("InvalidParameterValue", "shorter than"):
+        queue.send_message(MessageBody="a", MessageAttributes=filling((1 << 20) + 1))
+    attributes = filling(1 << 20)
+    queue.send_message(MessageBody="a", MessageAttributes=attributes)
+    broker.kill()
+    broker.start()
+    for source in (queue, dead):
+        [message] = source.receive(MessageAttributeNames=["All"], VisibilityTimeout=0, WaitTimeSeconds=20)
+        assert message["MessageAttributes"] == attributes
+    wait_until(lambda: dead.counts() == (1, 0, 0))
+    [letter] = Api(broker).ok("GET", "/v1/topics/jobs/subscriptions/sqs/dead")
+    assert letter["headers"] == {"errors": attributes["errors"]["StringValue"]}
+    Api(broker).ok("POST", "/v1/topics/jobs/subscriptions/sqs/dead/0/resend", {"payload": "b"})
+    command = 'test -z "$MILLPOND_HEADER_ERRORS" && grep -q b'
+    broker.cli("receive", "jobs", "sqs", "--limit", "1", "--exec", command)
+    assert queue.counts() == (0, 0, 0)
+
+
+def test_a_receive_hides_the_headers_with_which_a_send_is_recognized(sqs, broker):
+    queue = Queue(sqs, "jobs")
+    message = {"payload": "a", "idempotency_key": "k", "headers": {"millpond-send-id": "1", "tenant": "t"}}
+    Api(broker).ok("POST", "/v1/topics/jobs/messages/batch", [message])
+    [received] = queue.receive(MessageAttributeNames=["All"])
+    assert list(received["MessageAttributes"]) == ["tenant"]
 
 
 def test_a_receipt_works_only_on_its_own_queue(sqs):

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use millpond_client::TraceContext;
+use millpond_protocol::limits::HEADERS_BYTES_ASSURED;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use self::capture::Capture;
@@ -203,7 +204,10 @@ const fn cannot_supervise(error: io::Error) -> Failure {
 
 fn environment(input: &CommandInput) -> Vec<(String, OsString)> {
     let mut variables = Vec::with_capacity(input.headers.len() + 5);
-    for (name, value) in &input.headers {
+    // Linux refuses to start a command that has a variable of 128 KiB.
+    let fitting =
+        input.headers.iter().filter(|it| it.0.len() + it.1.len() <= HEADERS_BYTES_ASSURED);
+    for (name, value) in fitting {
         let name = format!("MILLPOND_HEADER_{}", variable(name));
         variables.push((name, os_string(value)));
     }

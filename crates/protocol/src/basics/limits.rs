@@ -6,15 +6,18 @@ use std::time::Duration;
 pub const PAYLOAD_BYTES_MAX: usize = 16 << 20;
 /// Maximum key size, in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Maximum size of a message's header block, in bytes (64 KiB). Counts names, values and their length prefixes.
-pub const HEADERS_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a message's header block, in bytes (1,088 KiB). Counts names, values and their length prefixes. The
+/// attributes of an SQS message may take 1 MiB of it.
+pub const HEADERS_BYTES_MAX: usize = (1 << 20) + HEADERS_BYTES_ASSURED;
+/// Size of the header block that fits beside any key and payload, in bytes (64 KiB).
+pub const HEADERS_BYTES_ASSURED: usize = 64 << 10;
 /// Maximum number of headers on one message.
 pub const HEADERS_MAX: usize = 256;
 /// Size of the fixed part of an encoded message, in bytes.
 pub(crate) const MESSAGE_FIXED_BYTES: usize = 40;
 /// Maximum size of an encoded message, in bytes: fixed part, key, headers and payload.
 pub const MESSAGE_BYTES_MAX: usize =
-    MESSAGE_FIXED_BYTES + KEY_BYTES_MAX + HEADERS_BYTES_MAX + PAYLOAD_BYTES_MAX;
+    MESSAGE_FIXED_BYTES + KEY_BYTES_MAX + HEADERS_BYTES_ASSURED + PAYLOAD_BYTES_MAX;
 /// Maximum size of the headers that the broker adds to a delivery, in bytes (8 KiB).
 pub const EXTRA_BYTES_MAX: usize = 8 << 10;
 /// Maximum body size of a publish frame, in bytes. Fits the largest message plus the frame's fixed fields.

@@ -9,7 +9,7 @@
 
 use std::fmt;
 
-use crate::basics::limits::{HEADERS_BYTES_MAX, HEADERS_MAX};
+use crate::basics::limits::{HEADERS_BYTES_ASSURED, HEADERS_MAX};
 use crate::content::message::MessageBuilder;
 
 /// The name of the header that identifies the trace and the span.
@@ -163,14 +163,14 @@ impl fmt::Display for TraceContext {
 impl MessageBuilder {
     /// Makes the message part of a trace, by adding the `traceparent` and `tracestate` headers.
     ///
-    /// Does nothing if the message has a `traceparent` header already, or if its headers would exceed their limits.
+    /// Does nothing if the message has a `traceparent` header already, or if its headers would exceed 256 or 64 KiB.
     #[must_use]
     pub fn trace_context(mut self, context: &TraceContext) -> Self {
         let mut names = self.headers.iter().map(|(name, _)| name);
         let has_own = names.any(|name| name.eq_ignore_ascii_case(TRACEPARENT));
         let count = self.headers.len() + 1 + usize::from(!context.state.is_empty());
         let bytes = self.headers_bytes() + context.encoded_bytes();
-        if !has_own && count <= HEADERS_MAX && bytes <= HEADERS_BYTES_MAX {
+        if !has_own && count <= HEADERS_MAX && bytes <= HEADERS_BYTES_ASSURED {
             let headers = context.headers().map(|(name, value)| (name, value.into()));
             self.headers.extend(headers);
         }
@@ -245,7 +245,7 @@ mod tests {
     fn a_context_never_replaces_another_or_makes_a_message_invalid() {
         let context = context().with_state("a=1");
         let filled = |bytes| Message::new("x").header("h", vec![0; bytes - LENGTHS_BYTES - 1]);
-        let room = HEADERS_BYTES_MAX - context.encoded_bytes();
+        let room = HEADERS_BYTES_ASSURED - context.encoded_bytes();
         let many = (1..HEADERS_MAX).fold(Message::new("x"), |all, _| all.header("h", ""));
         for (message, added) in [
             (filled(room), 2),

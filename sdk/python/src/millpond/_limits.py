@@ -20,10 +20,11 @@ from ._messages import (
 
 ACK_MESSAGES_MAX = GROUP_MESSAGES_MAX
 VALUE_BYTES_MAX, VALUE_NAMES_MAX, VALUES_BYTES_MAX = 64 << 10, 1_000, 1 << 20
+OUTBOX_HEADERS_BYTES_MAX = 64 << 10
 
 _ACK_TOPICS_MAX = 16
 _KEY_BYTES_MAX = 1_024
-_HEADERS_MAX, _HEADERS_BYTES_MAX, _HEADER_OVERHEAD_BYTES = 256, 64 << 10, 6
+_HEADERS_MAX, _HEADERS_BYTES_MAX, _HEADER_OVERHEAD_BYTES = 256, 1_088 << 10, 6
 _DAY_MS = 86_400_000
 _DELAY_DAYS_MAX = 366
 _DAYS_MAX = {"delay": _DELAY_DAYS_MAX, "ttl": 30, "backoff_initial": 30}
@@ -105,10 +106,10 @@ def refuse_reserved(name: str) -> None:
         raise ValueError(f'the header {name!r} is reserved: names beginning with "mp-" belong to the broker')
 
 
-def check_header_sizes(headers: Mapping[str, bytes]) -> None:
+def check_header_sizes(headers: Mapping[str, bytes], bytes_max: int = _HEADERS_BYTES_MAX) -> None:
     sizes = [_HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value) for name, value in headers.items()]
-    if len(sizes) > _HEADERS_MAX or sum(sizes) > _HEADERS_BYTES_MAX:
+    if len(sizes) > _HEADERS_MAX or sum(sizes) > bytes_max:
         raise ValueError(
             f"the message has {len(sizes)} headers of {sum(sizes)} bytes in total, "
-            f"but the limits are {_HEADERS_MAX} headers and {_HEADERS_BYTES_MAX} bytes"
+            f"but the limits are {_HEADERS_MAX} headers and {bytes_max} bytes"
         )

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from ._coalesce import coalesce_headers
-from ._limits import all_headers, check_header_sizes, check_options, refuse_reserved
+from ._limits import OUTBOX_HEADERS_BYTES_MAX, all_headers, check_header_sizes, check_options, refuse_reserved
 from ._messages import PRIORITY_HEADER, Fields, new_idempotency_key, read_bytes
 
 DEFAULT_TABLE = "millpond_outbox"
@@ -239,7 +239,7 @@ def _row(fields: Fields) -> Fields:
     headers |= {name: _text(value, "coalesce_key") for name, value in coalesce_headers(fields).items()}
     # The relay adds these, and they count towards the limits.
     added = all_headers({"idempotency_key": idempotency_key, "priority": priority})
-    check_header_sizes({name: text.encode() for name, text in headers.items()} | added)
+    check_header_sizes({name: text.encode() for name, text in headers.items()} | added, OUTBOX_HEADERS_BYTES_MAX)
     return {
         "payload": base64.b64encode(read_bytes(fields, "payload")).decode(),
         "key": key or None,

@@ -102,7 +102,7 @@ test("a recorder refuses the same sends as a broker", async (t) => {
     [{ headers: { tenant: "a" } }, { headers: { "mp-tenant": "a" } }],
     [{ headers: { "mp-coalesce-key": "a" } }, { headers: { "mp-idempotency-key": "a" } }],
     [{ headers: headers(255) }, { headers: headers(256) }],
-    [{ headers: { a: "x".repeat(65_469) } }, { headers: { a: "x".repeat(65_470) } }],
+    [{ headers: { a: "x".repeat(1_114_045) } }, { headers: { a: "x".repeat(1_114_046) } }],
   ];
   const group = (/** @type {number} */ queues, /** @type {SendOptions} */ options = {}) => {
     const after = numbers(queues - 1).map(({ n }) => app.queue(`queue-${n}`).task("part").message({}, options));

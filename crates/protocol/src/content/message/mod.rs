@@ -97,7 +97,8 @@ pub enum MessageError {
 pub struct MessageBuilder {
     /// An application-defined key of at most 1 KiB. Default: empty.
     pub key: Bytes,
-    /// Header names and values: at most 256 headers and 64 KiB in total. Names that start with `mp-` are reserved.
+    /// Header names and values: at most 256 headers and 1,088 KiB in total, of which 64 KiB fit beside the largest
+    /// payload. Names that start with `mp-` are reserved.
     pub headers: Vec<(String, Bytes)>,
     /// The message body, at most 16 MiB.
     pub payload: Bytes,
@@ -151,6 +152,10 @@ impl MessageBuilder {
         if bytes > HEADERS_BYTES_MAX || self.headers.len() > HEADERS_MAX {
             let count = self.headers.len();
             return Err(MessageError::HeadersTooLong { bytes, count });
+        }
+        let length = FIXED_BYTES + self.key.len() + bytes + self.payload.len();
+        if length > MESSAGE_BYTES_MAX {
+            return Err(MessageError::TooLong(length));
         }
         let mut check = HeaderCheck::default();
         for (name, value) in &self.headers {
@@ -494,6 +499,19 @@ mod tests {
         let mut out = BytesMut::new();
         message.encode(Sequence(sequence), &mut out);
         out
+    }
+
+    #[test]
+    fn large_headers_take_their_room_from_the_payload() {
+        let message = |payload_bytes: usize, header_bytes: usize| {
+            Message::new(vec![0; payload_bytes]).header("h", vec![0; header_bytes - 7])
+        };
+        let room = MESSAGE_BYTES_MAX - FIXED_BYTES - HEADERS_BYTES_MAX;
+        assert_eq!(message(room, HEADERS_BYTES_MAX).check(), Ok(()));
+        let too_long = MessageError::TooLong(MESSAGE_BYTES_MAX + 1);
+        assert_eq!(message(room + 1, HEADERS_BYTES_MAX).check(), Err(too_long));
+        let refused = message(0, HEADERS_BYTES_MAX + 1).check();
+        assert!(matches!(refused, Err(MessageError::HeadersTooLong { .. })));
     }
 
     #[test]

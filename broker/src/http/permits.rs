@@ -11,6 +11,7 @@ use std::time::Duration;
 use millpond_protocol::{ErrorCode, WireError};
 use parking_lot::Mutex;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use crate::resources::memory::{Class, MemoryBudget, Permit, Share};
 
@@ -28,12 +29,13 @@ struct Held {
     body: Vec<Permit>,
     response: Vec<Permit>,
     is_crowded: bool,
+    end_wait: Option<CancellationToken>,
 }
 
 impl RequestPermits {
     pub(super) fn new(body: Vec<Permit>) -> Self {
         let response = Vec::new();
-        Self(Arc::new(Mutex::new(Held { body, response, is_crowded: false })))
+        Self(Arc::new(Mutex::new(Held { body, response, is_crowded: false, end_wait: None })))
     }
 
     /// Returns a clone, unless the request holds no permit now.
@@ -59,6 +61,15 @@ impl RequestPermits {
 
     pub(super) fn is_crowded(&self) -> bool {
         self.0.lock().is_crowded
+    }
+
+    /// Returns a token that ends this request's wait for messages, and leaves the request to be completed.
+    pub(super) fn allow_ending_wait(&self) -> CancellationToken {
+        self.0.lock().end_wait.get_or_insert_default().clone()
+    }
+
+    pub(super) fn end_wait(&self) -> Option<CancellationToken> {
+        self.0.lock().end_wait.clone()
     }
 
     /// Keeps permits that the service layer has reserved for the response.

@@ -56,9 +56,12 @@ impl Broker {
         let _ = tokio::time::timeout(CLOSE_WAIT, self.context.shard.control(ControlMessage::Drain))
             .await;
         // Consumers that have not settled by the deadline are disconnected, and their leases are released.
-        let _ =
-            tokio::time::timeout(grace, wait_until_settled(&self.endpoint, &self.context.shard))
-                .await;
+        self.context.forwarded_takes.close();
+        let settled = async {
+            wait_until_settled(&self.endpoint, &self.context.shard).await;
+            self.context.forwarded_takes.wait().await;
+        };
+        let _ = tokio::time::timeout(grace, settled).await;
         self.endpoint.close(connection::closing_code(), b"the broker is shutting down");
         let _ = tokio::time::timeout(CLOSE_WAIT, self.endpoint.wait_idle()).await;
         self.context.tasks.close();

@@ -71,6 +71,8 @@ pub struct Context {
     pub cluster: Cluster,
     /// The tasks that serve clients. A graceful shutdown waits for them.
     pub tasks: TaskTracker,
+    /// The takes that this member has passed to its leader. A graceful shutdown relays their responses.
+    pub(crate) forwarded_takes: TaskTracker,
     /// Whether low disk space or memory is slowing producers down.
     pub pressure: watch::Receiver<Pressure>,
     /// Becomes true when a graceful shutdown begins.
@@ -130,6 +132,7 @@ impl Context {
             config,
             cluster: parts.cluster,
             tasks: TaskTracker::new(),
+            forwarded_takes: TaskTracker::new(),
             pressure: parts.pressure,
             draining: parts.draining,
             health,

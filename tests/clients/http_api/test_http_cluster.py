@@ -194,3 +194,33 @@ def test_a_follower_that_shuts_down_ends_its_long_polls_with_no_messages(cluster
         time.sleep(1)
         assert follower.stop() == 0
         assert read_response(poll) == (200, NOTHING_TAKEN)
+
+
+@pytest.mark.parametrize("api", ["native", "sqs"])
+def test_a_follower_that_shuts_down_relays_the_messages_of_its_long_polls(cluster, api):
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    Api(leader).with_billing()
+    Api(leader).ok("PUT", f"{ORDERS}/subscriptions/sqs")
+    body = json.dumps({"QueueUrl": "orders", "WaitTimeSeconds": 20})
+    receive = signed(keys_of(leader), follower.url, body, "ReceiveMessage")
+
+    def poll():
+        if api == "sqs":
+            return fetch(receive).json().get("Messages", [])
+        with start_take(follower) as take:
+            return read_response(take)[1]["messages"]
+
+    path = BILLING if api == "native" else f"{ORDERS}/subscriptions/sqs"
+    with ThreadPoolExecutor(2) as pool:
+        polled = pool.submit(poll)
+        wait_until(lambda: Api(leader).ok("GET", f"{path}/activity")["consumed"])
+        # The follower finds the leader's response together with the signal to stop.
+        follower.process.send_signal(signal.SIGSTOP)
+        Api(leader).publish("x" * 900_000)
+        wait_until(lambda: Api(leader).ok("GET", path)["in_flight"] == 1)
+        leader.process.send_signal(signal.SIGSTOP)
+        follower.process.send_signal(signal.SIGTERM)
+        follower.process.send_signal(signal.SIGCONT)
+        time.sleep(0.4)
+        leader.process.send_signal(signal.SIGCONT)
+        assert len(polled.result()) == 1

@@ -8,8 +8,9 @@
 //!   ForwardedRequest            ──▶
 //!                               ◀──     Reply::SendBody      only for a large body, once its memory is reserved
 //!   the body                    ──▶
+//!   END_WAIT                    ──▶                          only for a take, if the follower begins to shut down
 //!                               ◀──     Reply::Response, or Reply::NotLeader if it did nothing
-//!   one byte                    ──▶                          only for a large body, likewise
+//!   SEND_RESPONSE               ──▶                          only for a large body, once its memory is reserved
 //!                               ◀──     the body
 //! ```
 //!
@@ -17,7 +18,8 @@
 //! end. All tunnels share one flow-control window, which is why a large body is sent only when it will be read.
 //!
 //! The leader never forwards, and cancels the request when the follower drops the tunnel. The follower tries again only
-//! if the leader cannot have acted on the request.
+//! if the leader cannot have acted on the request. A follower that shuts down does not drop a take, because the response
+//! may be on its way with leased messages. A leader of 0.6.0 reads `END_WAIT` as the end of the tunnel.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,7 +36,7 @@ use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::guard::{Api, Sender};
@@ -59,6 +61,11 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 const RETRY_AFTER_MS: u32 = 1_000;
 /// Advises a client to use another member, because a slow CPU or network here delays every forwarded request.
 const SLOW_MEMBER: &str = "millpond-slow-member";
+
+/// The byte that asks for the body of a response.
+const SEND_RESPONSE: u8 = 0;
+/// The byte that asks the leader to end a take's wait, and to respond.
+const END_WAIT: u8 = 1;
 
 type Headers = Vec<(String, Bytes)>;
 
@@ -98,6 +105,8 @@ pub(super) async fn send(
         true => Instant::now(),
         false => Instant::now() + LEADER_WAIT,
     };
+    let leases = leases_messages(&parts, &body);
+    let _tracked = leases.then(|| server.context.forwarded_takes.token());
     let mut may_be_applied = false;
     let mut cut_off = pin!(server.cut_off.notified());
     while !may_be_applied && Instant::now() < deadline && !*server.context.draining.borrow() {
@@ -114,14 +123,25 @@ pub(super) async fn send(
         };
         let attempt = async {
             let mut tunnel = timeout_at(deadline, cluster.open_tunnel(&leader)).await??;
-            let request =
-                Outgoing { parts: &parts, body: &mut body, permits: &permits, share: &share };
+            let request = Outgoing {
+                parts: &parts,
+                body: &mut body,
+                permits: &permits,
+                share: &share,
+                leases,
+            };
             exchange(server, state, &mut tunnel, request, &mut may_be_applied).await
+        };
+        let stopped = async {
+            server.draining().await;
+            if leases {
+                Box::pin(sleep(server.context.config.shutdown_grace())).await;
+            }
         };
         let abandoned = async {
             tokio::select! {
                 () = cluster.leader_replaced(&leader) => {}
-                () = server.draining() => {}
+                () = stopped => {}
             }
             sleep(LAST_RESPONSE_WAIT).await;
         };
@@ -145,7 +165,7 @@ pub(super) async fn send(
     // A worker's take may carry settlements, whose results are unknown here. It gets the error below.
     let is_plain_take = is_take(&parts) && parts.uri.path() != "/v1/take";
     if may_be_applied && is_plain_take && *server.context.draining.borrow() {
-        // A long poll ends as it would on the leader. Dropping its tunnel has cancelled it there.
+        // The leader did not respond in time. Dropping the tunnel has cancelled the long poll there.
         return native::nothing_taken();
     }
     if may_be_applied
@@ -176,6 +196,14 @@ fn is_safe_to_repeat(parts: &Parts) -> bool {
     (Api::of(parts) == Api::Native && native::is_read(parts)) || is_take(parts)
 }
 
+/// Returns whether a request is a take or an SQS receive. A body that is too large for a receive is not decoded.
+fn leases_messages(parts: &Parts, body: &Bytes) -> bool {
+    match Api::of(parts) {
+        Api::Sqs => body.len() <= INLINE_BYTES_MAX && sqs::is_receive(parts, body.clone()),
+        Api::Native | Api::Public => is_take(parts),
+    }
+}
+
 fn is_take(parts: &Parts) -> bool {
     Api::of(parts) == Api::Native
         && parts.method == Method::POST
@@ -188,6 +216,8 @@ struct Outgoing<'a> {
     body: &'a mut Bytes,
     permits: &'a RequestPermits,
     share: &'a Share,
+    /// Whether its response may have leased messages.
+    leases: bool,
 }
 
 /// Sends a request and reads the response. Returns `None` if the other member does not lead.
@@ -195,7 +225,7 @@ async fn exchange(
     server: &ApiServer,
     state: &ApiState,
     tunnel: &mut Tunnel,
-    Outgoing { parts, body, permits, share }: Outgoing<'_>,
+    Outgoing { parts, body, permits, share, leases }: Outgoing<'_>,
     may_be_applied: &mut bool,
 ) -> io::Result<Option<Response<Bytes>>> {
     let head = encode(&ForwardedRequest {
@@ -216,7 +246,11 @@ async fn exchange(
         write(tunnel, body).await?;
     }
     loop {
-        match read_message(tunnel).await? {
+        let reply = match leases && *may_be_applied {
+            true => Box::pin(read_reply_to_take(server, tunnel)).await?,
+            false => read_message(tunnel).await?,
+        };
+        match reply {
             Reply::SendBody => {
                 *may_be_applied = true;
                 write(tunnel, body).await?;
@@ -232,7 +266,7 @@ async fn exchange(
                 permits.release_body();
                 let permit = body::reserve_response(server, body_bytes, share).await;
                 if body_bytes > INLINE_BYTES_MAX {
-                    write(tunnel, &[0]).await?;
+                    write(tunnel, &[SEND_RESPONSE]).await?;
                 }
                 let body = charged(read(tunnel, body_bytes).await?, permit);
                 let response = Response::builder().status(status);
@@ -242,6 +276,19 @@ async fn exchange(
             }
         }
     }
+}
+
+/// Waits for the reply to a take that has been sent. Asks the leader to end the wait when a shutdown begins here.
+async fn read_reply_to_take(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Reply> {
+    let (mut reader, mut writer) = tokio::io::split(tunnel);
+    let mut reply = pin!(read_message(&mut reader));
+    tokio::select! {
+        reply = &mut reply => return reply,
+        () = server.draining() => {}
+    }
+    // This fails if the leader has already responded and closed its end.
+    let _ = writer.write_u8(END_WAIT).await;
+    reply.await
 }
 
 /// Serves the request that another member sends through `tunnel`.
@@ -257,7 +304,8 @@ pub(super) async fn serve(server: Arc<ApiServer>, mut tunnel: Tunnel) {
             body_bytes: body.len(),
         };
         write(&mut tunnel, &encode(&reply)?).await?;
-        if body.len() > INLINE_BYTES_MAX {
+        // `END_WAIT` may have crossed the reply.
+        if body.len() > INLINE_BYTES_MAX && read(&mut tunnel, 1).await?[0] == END_WAIT {
             read(&mut tunnel, 1).await?;
         }
         write(&mut tunnel, &body).await
@@ -324,10 +372,16 @@ async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<R
     }
     drop(forwarded.headers);
     let permits = RequestPermits::new(Vec::from_iter(permit));
+    let end_wait = permits.allow_ending_wait();
+    // The follower sends nothing else now, so anything else is the end of the tunnel: its client has left.
+    let dropped = async {
+        while matches!(tunnel.read_u8().await, Ok(END_WAIT)) {
+            end_wait.cancel();
+        }
+    };
     tokio::select! {
         response = request::dispatch(server, &state, sender, parts, body, permits) => Ok(Some(response)),
-        // The follower sends nothing now, so this is the end of the tunnel: its client has left.
-        _ = tunnel.read_u8() => Err(io::ErrorKind::ConnectionAborted.into()),
+        () = dropped => Err(io::ErrorKind::ConnectionAborted.into()),
     }
 }
 
@@ -355,7 +409,7 @@ fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 /// Waits for a message without a time limit, and reads it.
-async fn read_message<T: DeserializeOwned>(tunnel: &mut Tunnel) -> io::Result<T> {
+async fn read_message<T: DeserializeOwned>(tunnel: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
     let length = tunnel.read_u32_le().await? as usize;
     if length > MESSAGE_BYTES_MAX {
         return Err(io::Error::other("a message is too large"));
@@ -363,7 +417,7 @@ async fn read_message<T: DeserializeOwned>(tunnel: &mut Tunnel) -> io::Result<T>
     postcard::from_bytes(&read(tunnel, length).await?).map_err(io::Error::other)
 }
 
-async fn read(tunnel: &mut Tunnel, length: usize) -> io::Result<Bytes> {
+async fn read(tunnel: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Bytes> {
     let mut bytes = vec![0; length];
     let mut filled = 0;
     while filled < length {

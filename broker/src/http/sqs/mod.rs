@@ -103,6 +103,12 @@ pub(super) fn nothing_received(parts: &Parts, body: Bytes) -> Option<Response> {
     (action == "ReceiveMessage").then(|| Writer::new(protocol, &action).finish(&action))
 }
 
+/// Returns whether a request is a ReceiveMessage.
+pub(super) fn is_receive(parts: &Parts, body: Bytes) -> bool {
+    let decoded = decode(Protocol::of(&parts.headers, &body), parts, body);
+    decoded.is_ok_and(|(action, _)| action == "ReceiveMessage")
+}
+
 /// Returns whether a request receives or settles messages.
 pub(super) fn is_of_consumer(parts: &Parts, body: Bytes) -> bool {
     let decoded = decode(Protocol::of(&parts.headers, &body), parts, body);

@@ -37,6 +37,7 @@ pub(crate) async fn take(mut request: ApiRequest) -> Handled {
         kind: LeaseKind::Native,
         consumer,
         is_crowded: request.permits.is_crowded(),
+        end_wait: request.permits.end_wait(),
     };
     request.permits.release_body();
     let mut taken = service::take(&request.context, &request.caller, take).await?;

@@ -109,6 +109,7 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
         budget: Some(Budget { count: take.count, suspects: take.suspects }),
         sequence: sequence(take.worker, take.sequence, take.received)?,
         is_crowded: request.permits.is_crowded(),
+        end_wait: request.permits.end_wait(),
         memory: request.permits.take_body(),
     })
 }

@@ -69,6 +69,7 @@ impl Call<'_> {
             kind: LeaseKind::Visibility,
             consumer: None,
             is_crowded: self.permits.is_crowded(),
+            end_wait: self.permits.end_wait(),
         };
         let taken = match take::take(self.context, &self.caller, take).await {
             Err(error) if is_interruption(&error) => return Ok(()),

@@ -22,6 +22,7 @@ use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, Timestamp, 
 use millpond_queue::{AttemptFlags, Requester};
 pub use millpond_queue::{LeaseKind, Settlement};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 pub use self::receipt::ReceiptText;
 use self::receipt::Receipts;
@@ -69,6 +70,8 @@ pub struct Take {
     pub consumer: Option<String>,
     /// The broker has no room for another waiting request.
     pub is_crowded: bool,
+    /// Ends the wait early. The response still has the messages that were leased.
+    pub end_wait: Option<CancellationToken>,
 }
 
 /// Settlements and a take, over any number of subscriptions.
@@ -88,6 +91,8 @@ pub struct Request {
     pub sequence: Option<Sequence>,
     /// The broker has no room for another waiting request.
     pub is_crowded: bool,
+    /// Ends the wait early. The response still has the messages that were leased.
+    pub end_wait: Option<CancellationToken>,
     /// Covers the request until the shard has handled it.
     pub memory: Vec<Permit>,
 }
@@ -195,6 +200,7 @@ pub async fn take(context: &Arc<Context>, caller: &Caller, take: Take) -> Result
         consumer: take.consumer,
         wants: vec![Want { target, options, running: 0, choice: None }],
         is_crowded: take.is_crowded,
+        end_wait: take.end_wait,
         ..Request::default()
     };
     let taken = exchange(context, caller, request).await?.taken.pop();
@@ -388,11 +394,20 @@ async fn lease(
         wants: request.wants,
         budget: request.budget,
     };
+    // Only a forwarded take has this token, so only a member of a cluster needs to watch it.
+    let end_wait = request.end_wait;
+    let ended = async move {
+        match end_wait {
+            Some(token) => Box::pin(token.cancelled_owned()).await,
+            None => std::future::pending().await,
+        }
+    };
     let cancelled = turn.cancel.run_until_cancelled(async {
         match context.cluster.take_gate().filter(|_| waits) {
             Some(gate) => tokio::select! {
                 () = reply.closed() => {}
                 () = gate.closing() => {}
+                () = ended => {}
             },
             None => reply.closed().await,
         }

@@ -104,16 +104,25 @@ impl ApiRequest {
         Ok(request)
     }
 
-    /// Takes the body as a JSON object. A blank body has no fields.
+    /// Takes the body as a JSON object. A blank body has no fields, nor has `null`, which generated clients send for one.
     pub(crate) fn object(&mut self) -> Result<Fields, Refusal> {
         self.object_with(Verbatim::Nothing)
     }
 
     pub(crate) fn object_with(&mut self, verbatim: Verbatim) -> Result<Fields, Refusal> {
-        Ok(match body::parse(std::mem::take(&mut self.body), verbatim)? {
-            Some(value) => Fields::of_unread(value, Source::Body)?,
-            None => Fields::new(Map::new(), Source::Body),
-        })
+        let value = body::parse(std::mem::take(&mut self.body), verbatim)?;
+        fields_of(value.filter(|value| !value.is_null()))
+    }
+
+    /// Like [`Self::object`], for a request that does most if it has no fields. It refuses `null`, which may come from a
+    /// variable that was never set.
+    pub(crate) fn narrowing_object(&mut self) -> Result<Fields, Refusal> {
+        let value = body::parse(std::mem::take(&mut self.body), Verbatim::Nothing)?;
+        if value.as_ref().is_some_and(Unread::is_null) {
+            let text = "the body is null; give the fields that narrow the request, or send {} for no limit";
+            return Err(Refusal::malformed(text));
+        }
+        fields_of(value)
     }
 
     /// Takes the body as a request of this type, and refuses unknown fields.
@@ -123,7 +132,7 @@ impl ApiRequest {
 
     /// Like [`Self::read`], for a request that changes the messages which its conditions select.
     pub(crate) fn read_selecting<T: typed::Request>(&mut self) -> Result<T, Refusal> {
-        let fields = self.object()?;
+        let fields = self.narrowing_object()?;
         typed::refuse_empty_conditions(&fields)?;
         if !self.omits_with_null {
             typed::refuse_null_conditions(&fields)?;
@@ -226,6 +235,13 @@ impl ApiRequest {
         let effects = admin::run_at(&self.context, &self.caller, command, position).await?;
         Ok(Change::done(&effects.impact))
     }
+}
+
+fn fields_of(body: Option<Unread>) -> Result<Fields, Refusal> {
+    Ok(match body {
+        Some(value) => Fields::of_unread(value, Source::Body)?,
+        None => Fields::new(Map::new(), Source::Body),
+    })
 }
 
 pub(crate) fn checked_name(

@@ -43,7 +43,8 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
 
 pub(crate) async fn create(mut request: ApiRequest) -> Handled {
     let name = request.url.text("token")?.unwrap_or_default();
-    let given::NewToken { allow, expires_in_ms, publish_rate_per_s } = request.read()?;
+    let given::NewToken { allow, expires_in_ms, publish_rate_per_s } =
+        given::Request::read_all(request.narrowing_object()?)?;
     let create = NewToken { name: name.clone(), allow, expires_in_ms, publish_rate_per_s };
     let token = request.run(create).await?;
     created(SecretToken::new(&name, &token), true)

@@ -92,7 +92,8 @@ impl Unread {
         }
     }
 
-    pub(crate) fn is_null(&self) -> bool {
+    #[must_use]
+    pub fn is_null(&self) -> bool {
         match self {
             Self::Part(part) => part.is_null(),
             Self::Tree(value) => value.is_null(),

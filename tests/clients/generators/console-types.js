@@ -26,7 +26,7 @@ const types = await openapiTS(
     rootTypes: true,
     rootTypesNoSchemaPrefix: true,
     transform(schema) {
-      if (schema.format !== "uint64") return undefined;
+      if (!schema["x-may-exceed-float"]) return undefined;
       const int = ts.factory.createTypeReferenceNode("Int");
       const nothing = ts.factory.createLiteralTypeNode(ts.factory.createNull());
       return schema.type.includes("null") ? ts.factory.createUnionTypeNode([int, nothing]) : int;

@@ -1,9 +1,11 @@
 """Generates clients from the OpenAPI document that a broker serves, and uses that broker through them."""
 
+import collections
 import importlib
 import inspect
 import io
 import json
+import os
 import pkgutil
 import shutil
 import subprocess
@@ -11,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from http_support import Api
+from http_support import BILLING, ORDERS, Api
 
 CLIENTS = Path(__file__).parents[1]
 NAMES = {"topic": "orders", "subscription": "billing", "offset": 0, "token": "worker", "schedule": "report"}
@@ -109,3 +111,55 @@ def test_a_typescript_client_passes_the_type_checker_and_works(broker, project):
     options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2023", "--types", "node"]
     run(project, "tsc", *options, "worker.ts")
     run(project, "node", "worker.js", broker.url)
+
+
+@pytest.mark.skipif("GO_SOAK" not in os.environ, reason="installs and compiles for over a minute; .ci/soak runs it")
+@pytest.mark.timeout(600)
+def test_a_go_client_from_the_defaults_of_openapi_generator_works(broker, project, monkeypatch):
+    tools = CLIENTS.parents[1] / "target/clients/go"
+    jar = tools / "generator/openapi_generator_cli/openapi-generator.jar"
+    run(project, "java", "-jar", jar, "generate", "-i", "openapi.json", "-g", "go", "-o", "millpond")
+    shutil.copy(CLIENTS / "generators/go/main.go", project)
+    # Without modules, Go finds the client's one dependency in Debian's package, and needs no network.
+    monkeypatch.setenv("GO111MODULE", "off")
+    monkeypatch.setenv("GOPATH", "/usr/share/gocode")
+    monkeypatch.setenv("GOCACHE", str(tools / "cache"))
+    monkeypatch.setenv("CGO_ENABLED", "0")
+    run(project, tools / "runtime/bin/go", "run", "main.go", broker.url)
+
+
+def objects_in(value):
+    """Yields every JSON object within a value."""
+    if isinstance(value, dict):
+        yield value
+    if isinstance(value, dict | list):
+        for child in value.values() if isinstance(value, dict) else value:
+            yield from objects_in(child)
+
+
+def test_the_document_suits_the_defaults_of_openapi_generator(broker):
+    """A failure here is usually fixed by an entry in crates/api/src/openapi/portable.rs."""
+    document = Api(broker).ok("GET", "/v1/openapi.json")
+    schemas = document["components"]["schemas"]
+    names = collections.Counter([*schemas, *(f"New{name}" for name in schemas)])
+    for schema in schemas.values():
+        names.update(schema.get("x-enum-varnames") or [word.upper() for word in schema.get("enum", [])])
+    assert [name for name, count in names.items() if count > 1] == [], "Go has one namespace for these"
+
+    integers = [one for one in objects_in(document) if "integer" in str(one.get("type")).split("'")]
+    wide = [one for one in integers if isinstance(one["type"], str | list) and one.get("maximum", 2**64) >= 2**31]
+    assert len(wide) > 100
+    for schema in wide:
+        assert schema.get("format") == "int64" and schema["type"] in ("integer", ["integer", "null"]), schema
+
+
+def test_a_null_body_counts_as_none_unless_that_selects_everything(broker):
+    api = Api(broker)
+    for path in (ORDERS, BILLING):
+        assert api.ok("PUT", path, b"null")["created"]
+    api.publish("a")
+    [message] = api.ok("POST", f"{BILLING}/take", b"null")["messages"]
+    api.settle(message, "reject")
+    for route in ("dead/purge", "dead/redrive", "finished/purge"):
+        assert "is null" in api.refused(400, "POST", f"{BILLING}/{route}", b" null\n")
+    assert api.ok("GET", BILLING)["dead"] == 1

@@ -187,18 +187,30 @@ def test_a_member_without_a_leader_closes_its_connections_but_backpressure_does_
     assert (refused.status_code, refused.headers.get("connection")) == (503, "close")
 
 
-def test_a_follower_that_shuts_down_ends_its_long_polls_with_no_messages(cluster):
+def patient_follower(cluster):
+    """Returns a follower whose shutdown would wait for a long poll to end by itself."""
     follower = cluster.followers()[0]
-    Api(follower).with_billing()
-    with start_take(follower) as poll:
-        time.sleep(1)
+    follower.stop()
+    follower.config.write_text('shutdown_grace_ms = "10m"\n' + follower.config.read_text())
+    follower.start()
+    wait_until(lambda: Api(follower).send("GET", "/v1/topics").ok)
+    return follower
+
+
+def test_a_follower_that_shuts_down_ends_its_long_polls_with_no_messages(cluster):
+    follower = patient_follower(cluster)
+    api = Api(follower).with_billing()
+    with start_take(follower, "1m") as poll:
+        wait_until(lambda: api.ok("GET", f"{BILLING}/activity")["consumed"])
+        began = time.monotonic()
         assert follower.stop() == 0
+        assert time.monotonic() - began < 30
         assert read_response(poll) == (200, NOTHING_TAKEN)
 
 
 @pytest.mark.parametrize("api", ["native", "sqs"])
 def test_a_follower_that_shuts_down_relays_the_messages_of_its_long_polls(cluster, api):
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader, follower = cluster.leader(), patient_follower(cluster)
     Api(leader).with_billing()
     Api(leader).ok("PUT", f"{ORDERS}/subscriptions/sqs")
     body = json.dumps({"QueueUrl": "orders", "WaitTimeSeconds": 20})
@@ -210,17 +222,23 @@ def test_a_follower_that_shuts_down_relays_the_messages_of_its_long_polls(cluste
         with start_take(follower) as take:
             return read_response(take)[1]["messages"]
 
+    def has_stopped_listening():
+        with contextlib.suppress(ConnectionError), connect(follower, b""):
+            return False
+        return True
+
     path = BILLING if api == "native" else f"{ORDERS}/subscriptions/sqs"
-    with ThreadPoolExecutor(2) as pool:
+    with ThreadPoolExecutor(1) as pool:
         polled = pool.submit(poll)
         wait_until(lambda: Api(leader).ok("GET", f"{path}/activity")["consumed"])
-        # The follower finds the leader's response together with the signal to stop.
+        # The follower is frozen until the response is on its way, and again while it shuts down.
         follower.process.send_signal(signal.SIGSTOP)
-        Api(leader).publish("x" * 900_000)
+        Api(leader).ok("POST", f"{ORDERS}/messages", b"x" * (8 << 20))
         wait_until(lambda: Api(leader).ok("GET", path)["in_flight"] == 1)
-        leader.process.send_signal(signal.SIGSTOP)
-        follower.process.send_signal(signal.SIGTERM)
+        follower.process.terminate()
         follower.process.send_signal(signal.SIGCONT)
-        time.sleep(0.4)
-        leader.process.send_signal(signal.SIGCONT)
+        wait_until(has_stopped_listening)
+        follower.process.send_signal(signal.SIGSTOP)
+        time.sleep(0.3)
+        follower.process.send_signal(signal.SIGCONT)
         assert len(polled.result()) == 1

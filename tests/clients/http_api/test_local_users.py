@@ -112,6 +112,7 @@ def test_the_metrics_port_serves_the_machines_own_names(broker):
 def test_null_scopes_make_no_token(broker):
     api = Api(broker)
     assert "is null" in api.refused(400, "PUT", "/v1/tokens/customer", {"allow": None})
+    assert "is null" in api.refused(400, "PUT", "/v1/tokens/customer", b"null")
     api.refused(404, "GET", "/v1/tokens/customer")
 
 

@@ -4,6 +4,7 @@
 //! compile neither this module nor schemars.
 
 mod operation;
+mod portable;
 mod requests;
 mod routes;
 mod settings;
@@ -58,6 +59,7 @@ pub fn document() -> Value {
         },
     });
     join_lines(&mut document);
+    portable::adapt(&mut document);
     document
 }
 

@@ -1,6 +1,6 @@
 //! Creates, lists and revokes API tokens.
 
-use millpond_api::json::request::{self as given, query};
+use millpond_api::json::request::{self as given, Request as _, query};
 use millpond_api::json::{self, Caller, Deleted, SecretToken, SqsKeyPair, Time, Token};
 use millpond_protocol::call::{ListTokens, NewToken, ShowSqsKey};
 use millpond_protocol::{ErrorCode, WireError};
@@ -44,7 +44,7 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
 pub(crate) async fn create(mut request: ApiRequest) -> Handled {
     let name = request.url.text("token")?.unwrap_or_default();
     let given::NewToken { allow, expires_in_ms, publish_rate_per_s } =
-        given::Request::read_all(request.narrowing_object()?)?;
+        given::NewToken::read_all(request.narrowing_object()?)?;
     let create = NewToken { name: name.clone(), allow, expires_in_ms, publish_rate_per_s };
     let token = request.run(create).await?;
     created(SecretToken::new(&name, &token), true)

@@ -493,9 +493,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if clock_us >= marking.repeat_us && tables::check(queue).is_ok() {
             marking.repeat_us = clock_us + SCAN_INTERVAL_US;
             for (topic, ranges) in awaited.iter().cloned() {
+                let is_full = self.is_group_full_of_inputs();
                 match &mut self.replica {
                     Some(replica) => replica.request_reclaim((topic, ranges)),
-                    None if self.is_group_full_of_inputs() => marking.repeat_us = 0,
+                    None if is_full => marking.repeat_us = 0,
                     None => self.push_unawaited(&Record::LetGo { topic, ranges }),
                 }
             }

@@ -3,7 +3,7 @@
 use millpond_protocol::control::LostReason;
 use millpond_protocol::name::check_topic;
 use millpond_protocol::policy::TopicPatch;
-use millpond_protocol::{ErrorCode, SubscriptionId, TopicConfig, TopicId};
+use millpond_protocol::{ErrorCode, TopicConfig, TopicId};
 
 use crate::apply::unknown_topic;
 use crate::effect::{Applied, Effect};

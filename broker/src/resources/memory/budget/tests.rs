@@ -8,6 +8,8 @@ fn budget() -> MemoryBudget {
     MemoryBudget(Arc::new(Budget {
         bytes: mib_to_bytes(128),
         sessions: Pool::new(mib_to_bytes(1)),
+        queues: Mutex::new(Pool::new(0).empty_reservation()),
+        queue_bytes_max: 0,
         receive: WindowPool::new(mib_to_bytes(1)),
         send: WindowPool::new(mib_to_bytes(1)),
         global: Limiter::new(mib_to_bytes(64)),

@@ -105,7 +105,7 @@ func purge(client *api.APIClient) {
 
 func header(name, value string) api.NewHeader {
 	header := api.NewHeader{Name: name}
-	header.SetValue(value)
+	header.SetValue(api.DeclaredScheduleHeadersValue{String: &value})
 	return header
 }
 

@@ -212,7 +212,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} has started without the data in its backups."
+          summary: "{{ $labels.job }} has lost data that its backups may have."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/backups.md#the-volume-is-lost'
 
       - alert: MillpondBackupFailing

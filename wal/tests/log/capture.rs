@@ -4,7 +4,9 @@ use std::io::ErrorKind;
 
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{Storage, StorageFile};
-use millpond_wal::{Capture, ExtendEnd, Log, LogIndex, Payload, Rebuild, set_store_id, verify};
+use millpond_wal::{
+    Capture, ExtendEnd, IndexRange, Log, LogIndex, Payload, Rebuild, set_store_id, verify,
+};
 
 use crate::support::{
     append, cover, expect_record, files, keep, open, pack, place, snapshot, stamp_of, unlink,
@@ -57,6 +59,33 @@ fn finish(Rebuilding { storage, rebuild }: Rebuilding, last: u64) -> Log<SimStor
     let log = open(&storage).0;
     assert_eq!(log.durable(), LogIndex(last));
     log
+}
+
+#[test]
+fn a_capture_names_a_lost_segment_after_the_manifest_has_forgotten_it() {
+    let storage = SimStorage::new(1);
+    let mut log = filled(&storage, 10);
+    cover(&mut log);
+    cover(&mut log);
+    assert_eq!(capture(&log).losses(), []);
+    let segment = log.segments().remove(0);
+    let name = capture(&log)
+        .parts()
+        .iter()
+        .map(|part| &part.file)
+        .find(|file| file.starts_with("seg-"))
+        .cloned();
+    drop(log);
+    storage.remove(&name.unwrap()).unwrap();
+
+    let mut log = open(&storage).0;
+    let lost = [IndexRange { first: segment.first, last: segment.last }];
+    assert_eq!(capture(&log).losses(), lost);
+    log.save_losses().unwrap();
+    assert_eq!(capture(&log).losses(), lost);
+    log.remove_segments(&[segment.id]).unwrap();
+    drop(log);
+    assert_eq!(capture(&open(&storage).0).losses(), lost);
 }
 
 #[test]

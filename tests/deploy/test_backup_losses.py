@@ -235,7 +235,7 @@ def test_after_an_accident_each_job_is_served_or_else_restorable_and_reported(si
         wait_until(lambda: site.is_pruned(before), 120)
         assert not site.finding("data_lost")
     if missing := set(site.sent) - served:
-        remedy = wait_until(lambda: site.finding("data_lost"), 120)["remedy"]
+        remedy = wait_until(lambda: site.finding("data_lost"))["remedy"]
         restore = re.search(r"`millpond (backup restore [^`]*)`", remedy)[1]
         site.broker.data = site.directory / "restored"
         site.broker.cli(*shlex.split(restore.replace("NEW_DIR", str(site.broker.data))))
@@ -252,7 +252,7 @@ def lose_a_segment(site, **options):
     intact = site.numbers()[-1]
     site.find(site.sent[0])[0].unlink()
     site.start(**options)
-    return wait_until(lambda: site.finding("data_lost"), 120), intact
+    return wait_until(lambda: site.finding("data_lost")), intact
 
 
 def test_the_runbook_for_a_lost_part_of_the_log(site):

@@ -54,7 +54,8 @@ pub struct ConsumerParams {
     pub consumer_name: String,
     /// Set for a job session.
     pub worker: Option<Arc<dyn RegisteredWorker>>,
-    pub waits_for_token: bool,
+    /// Set for the consumers of a worker of tasks, including its hooks.
+    pub is_of_task_worker: bool,
     /// Set for a stream subscription.
     pub pulse: Option<Pulse>,
 }
@@ -64,7 +65,16 @@ impl ConsumerParams {
     fn outlasts(&self, error: &Error) -> bool {
         let is_about_token = matches!(error, Error::TokenFile { .. })
             || error.code() == Some(ErrorCode::Unauthorized);
-        self.waits_for_token && is_about_token
+        self.is_of_task_worker && is_about_token
+    }
+
+    /// Returns true if this refusal is for a queue that another store lacks, as after a restore. The worker of tasks is
+    /// about to create it. `store_id` is that of the store which the consumer last used.
+    fn awaits_creation(&self, error: &Error, shared: &Shared, store_id: [u8; 16]) -> bool {
+        let is_missing =
+            matches!(error.code(), Some(ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription));
+        let is_same_store = shared.welcome().is_some_and(|welcome| welcome.store_id == store_id);
+        self.is_of_task_worker && is_missing && !is_same_store
     }
 }
 
@@ -244,6 +254,7 @@ async fn serve(
         };
         session.stream_lost();
         note_disconnection(session, params, &link);
+        let store_id = link.welcome.store_id;
         let epoch = link.welcome.recovery_epoch;
         let mut fate = StreamFate::of(&link, started.elapsed() > RECONNECT_MAX);
         drop(link);
@@ -269,7 +280,7 @@ async fn serve(
             pulse.resumed().await;
         }
         let reopened = tokio::select! {
-            reopened = reopen(shared, session, params) => reopened,
+            reopened = reopen(shared, session, params, store_id) => reopened,
             () = reconnect_abandoned(shared, session) => Err(Error::Closed),
         };
         streams = match reopened {
@@ -315,6 +326,7 @@ async fn reopen(
     shared: &Shared,
     session: &Session,
     params: &ConsumerParams,
+    store_id: [u8; 16],
 ) -> Result<Streams, Error> {
     let mut resume = Some(session.resume());
     let mut backoff = RetryBackoff::default();
@@ -353,6 +365,7 @@ async fn reopen(
             }
             Error::Tls(_) | Error::Version(_) => RECONNECT_MAX,
             _ if params.outlasts(&error) => RECONNECT_MAX,
+            _ if params.awaits_creation(&error, shared, store_id) => backoff.next(random()),
             _ => return Err(error),
         };
         if log.is_due(&error) {

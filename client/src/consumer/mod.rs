@@ -54,7 +54,7 @@ pub struct SubscribeBuilder {
     rules: SubscriptionRules,
     consumer_name: Option<String>,
     worker: Option<Arc<dyn RegisteredWorker>>,
-    waits_for_token: bool,
+    is_of_task_worker: bool,
 }
 
 /// # Consuming
@@ -84,7 +84,7 @@ impl SubscribeBuilder {
             rules: SubscriptionRules::new(),
             consumer_name: None,
             worker: None,
-            waits_for_token: false,
+            is_of_task_worker: false,
         }
     }
 
@@ -144,12 +144,12 @@ impl SubscribeBuilder {
     /// Makes it a job session, which gets only the jobs of this worker's tasks.
     pub(crate) fn for_tasks_of(mut self, worker: Arc<dyn RegisteredWorker>) -> Self {
         self.worker = Some(worker);
-        self.waiting_for_token()
+        self.of_task_worker()
     }
 
-    /// Makes an open consumer keep trying while the broker refuses its token.
-    pub(crate) fn waiting_for_token(mut self) -> Self {
-        self.waits_for_token = true;
+    /// Makes an open consumer keep trying while the broker refuses its token, or another store lacks its subscription.
+    pub(crate) fn of_task_worker(mut self) -> Self {
+        self.is_of_task_worker = true;
         self
     }
 
@@ -219,7 +219,7 @@ impl SubscribeBuilder {
             create: self.create,
             consumer_name: self.consumer_name.unwrap_or_else(|| shared.name.clone()),
             worker: self.worker,
-            waits_for_token: self.waits_for_token,
+            is_of_task_worker: self.is_of_task_worker,
             pulse: (mode == SubscriptionMode::Stream).then(Pulse::start),
         };
         let deadline = shared.io.now() + shared.request_timeout;

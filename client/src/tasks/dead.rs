@@ -106,18 +106,10 @@ impl HookWorker {
         concurrency: usize,
         drain_timeout: Duration,
     ) -> Result<Option<Self>, Error> {
-        let topic = format!("{queue}.{SUBSCRIPTION}.dead");
-        let create = || {
-            client.create_subscription(
-                &topic,
-                HOOK,
-                SubscriptionConfig::default(),
-                StartAt::Earliest,
-            )
-        };
+        let topic = dead_letter_topic(queue);
         let opening = async {
-            queue::unless_present(create).await?;
-            let worker = client.subscribe(&topic, HOOK).waiting_for_token().worker();
+            create_hook_subscription(client, queue).await?;
+            let worker = client.subscribe(&topic, HOOK).of_task_worker().worker();
             worker.concurrency(concurrency).drain_timeout(drain_timeout).open().await
         };
         match opening.await {
@@ -138,6 +130,19 @@ impl HookWorker {
             tracing::error!(topic, %error, "the hook on_dead has stopped");
         }
     }
+}
+
+/// Creates the subscription of a queue's hook if it is missing.
+pub(super) async fn create_hook_subscription(client: &Client, queue: &str) -> Result<(), Error> {
+    let topic = dead_letter_topic(queue);
+    let create = || {
+        client.create_subscription(&topic, HOOK, SubscriptionConfig::default(), StartAt::Earliest)
+    };
+    queue::unless_present(create).await
+}
+
+fn dead_letter_topic(queue: &str) -> String {
+    format!("{queue}.{SUBSCRIPTION}.dead")
 }
 
 async fn run(hook: DeadHook, job: Job) -> Result<Outcome, HandlerError> {

@@ -1,7 +1,7 @@
 //! Programs that cannot use their broker at first, or for a while.
 
 use millpond_client::admin::TokenOptions;
-use millpond_client::{Error, ErrorCode};
+use millpond_client::{Error, ErrorCode, ScheduleSettings};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -100,4 +100,26 @@ async fn a_worker_whose_token_is_revoked_goes_on_once_its_file_has_another() {
         ended = working => panic!("the worker has ended: {ended:?}"),
         () = rotating => {}
     }
+}
+
+#[tokio::test]
+async fn a_running_worker_creates_its_queue_its_hook_and_its_schedule_on_another_store() {
+    let (old, _client) = start().await;
+    let ca = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&ca, old.ca_pem().unwrap()).unwrap();
+    let own = Client::builder().ca_file(ca.path()).connect(&old.url()).await.unwrap();
+    let daily = ScheduleSettings::new().every(DAY);
+    let tasks = Tasks::new(()).handle(add).schedule("sums", &Add { a: 1, b: 2 }, daily);
+    let worker = work(&own, tasks.on_dead("tasks", |_, ()| async { Ok(()) })).await;
+
+    let listen = old.broker().listen_addr();
+    old.shutdown().await.unwrap();
+    let new = EmbeddedBroker::start_with(|config| config.listen = listen).await.unwrap();
+    std::fs::write(&ca, new.ca_pem().unwrap()).unwrap();
+    let client = new.client().await.unwrap();
+    until(async || client.schedule("sums").await.is_ok()).await;
+    assert_eq!(client.subscriptions("tasks.run.dead").await.unwrap().len(), 1);
+    let job = client.send(&Add { a: 2, b: 3 }).await.unwrap();
+    assert_eq!(job.result(TIMEOUT).await.unwrap(), 5);
+    worker.stop().await.unwrap();
 }

@@ -2,7 +2,8 @@
 //
 // The broker decides what changes. A declaration is repeated while its program runs, because that is how the broker
 // tells a rollback from an old worker during a deployment. A worker's declaration includes its registration, so that a
-// queue and its tasks change together.
+// queue and its tasks change together. A repeat that meets another store, as after a restore, starts over as a first
+// declaration.
 
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
@@ -46,12 +47,15 @@ interface ResultJson {
   notices: NoticeJson[];
   complete: boolean;
   repeat_ms: number;
+  /** A broker of 0.6.0 does not name its store. */
+  store_id?: string;
 }
 
 /** Any further topics are declared only by their sends. */
 const TOPICS_MAX = 500;
 const SCHEDULES_MAX = 1000;
 const [RETRY_MS, PROBE_MS] = [5000, 60_000];
+const START_OVER_MS = 500;
 const SENDER_TIMEOUT_MS = 1000;
 const INVALID_POLICY = 47;
 const NAME_RULE = "a name has 1 to 200 letters, digits, '-', '_' and '.'";
@@ -124,6 +128,8 @@ export class Declared {
 /** Sends one declaration again and again, and logs each warning once. */
 export class Declarer {
   dueAt = 0;
+  /** Is called when a response comes from another store than the one before. */
+  onOtherStore: (() => void) | undefined;
   readonly #connection: Connection;
   readonly #warn: Warn;
   readonly #worker: Registrant | undefined;
@@ -137,7 +143,10 @@ export class Declarer {
   /** The topics of the queues of tasks, and those of them whose history has not been looked at. */
   #queues: string[] = [];
   #unchecked: DeclarationJson["topics"] = [];
-  #standby: NonNullable<DeclarationJson["standby"]> = [];
+  /** The standby schedules, and those of them that may not exist yet. */
+  #allStandby: NonNullable<DeclarationJson["standby"]> = [];
+  #standby = this.#allStandby;
+  #storeId: string | undefined;
 
   constructor(connection: Connection, warn: Warn, worker?: Registrant) {
     this.#connection = connection;
@@ -160,7 +169,7 @@ export class Declarer {
         ({ topic }) =>
           `the queue or topic ${JSON.stringify(topic)} and its schedules are not declared, because ${NAME_RULE}`,
       );
-    this.#standby = standby;
+    this.#standby = this.#allStandby = standby;
     this.#body = { ...body, topics: body.topics.map((topic) => ({ ...topic })) };
     this.#queues = body.subscriptions
       .filter(({ subscription, max_attempts }) => subscription === "run" && max_attempts === ATTEMPTS_UNLIMITED)
@@ -171,6 +180,12 @@ export class Declarer {
     this.#isComplete = this.#hasFallenBack = false;
   }
 
+  /** Makes the next declaration a first one, which creates the missing schedules. */
+  startOver(): void {
+    this.#isComplete = false;
+    this.#standby = this.#allStandby;
+  }
+
   /** Makes one attempt, and never rejects. `compare` returns the warnings in case it is refused. */
   async send(timeoutMs: number, compare: () => string[] | Promise<string[]>): Promise<void> {
     const body = this.#body;
@@ -179,6 +194,14 @@ export class Declarer {
       await this.#createStandby(timeoutMs);
       await this.#addHistories(timeoutMs);
       const result = await this.#post({ ...body, repeat: this.#isComplete }, timeoutMs);
+      const former = this.#storeId;
+      this.#storeId = result.store_id ?? former;
+      if (former !== undefined && former !== this.#storeId) {
+        this.startOver();
+        this.dueAt = now() + START_OVER_MS;
+        this.onOtherStore?.();
+        return;
+      }
       this.#isComplete ||= result.complete && body === this.#body;
       this.dueAt = now() + result.repeat_ms;
       this.#invalid = result.notices

@@ -79,6 +79,39 @@ def test_a_deployment_and_a_rollback_change_the_settings_and_the_schedules(appli
         proxy.close()
 
 
+def test_a_running_worker_creates_what_a_restored_broker_lacks(application, broker, proxy, tmp_path):
+    url = f"file://{tmp_path}/backups"
+    broker.cli("backup", "create", "--to", url)
+    api = Api(broker)
+    proxy.faults["declare"] = [repeat_soon] * 100_000
+
+    def schedules():
+        return {one["name"] for one in api.ok("GET", "/v1/schedules")}
+
+    def await_repeats():
+        seen = len(proxy.bodies("declare"))
+        wait_until(lambda: sum(body.get("repeat", False) for body in proxy.bodies("declare")[seen:]) > 3, 60)
+
+    worker = application.work(proxy, 1)
+    await_repeats()
+    declared = schedules()
+    broker.kill()
+    broker.data = tmp_path / "restored"
+    broker.cli("backup", "restore", "--from", url)
+    broker.start()
+    api = Api(broker)
+    wait_until(lambda: schedules() == declared, 60)
+    assert api.ok("GET", BILLING)["config"]["max_attempts"] == 1
+    api.ok("POST", "/v1/schedules/deep-clean/run-now")
+    worker.wait_for("clean", days=30)
+
+    # On the same store, an operator's deletion lasts.
+    await_repeats()
+    api.ok("DELETE", "/v1/schedules/deep-clean")
+    await_repeats()
+    assert schedules() == declared - {"deep-clean"}
+
+
 def test_a_program_that_only_sends_declares_its_topic(application, broker):
     api = Api(broker)
     for version in (1, 2):

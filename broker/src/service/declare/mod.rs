@@ -81,8 +81,10 @@ pub(crate) async fn run(
 ) -> Result<DeclarationResult, WireError> {
     // A member that has lost its leadership must not judge by its own state.
     admin::run(context, caller, Ping {}).await?;
-    let has_level = context.shard.inspect(|shard| shard.engine().has_level(Level::Tasks));
-    let has_level = has_level.await.map_err(|_| stopped())?;
+    let facts = context
+        .shard
+        .inspect(|shard| (shard.engine().has_level(Level::Tasks), shard.log().store_id()));
+    let (has_level, store_id) = facts.await.map_err(|_| stopped())?;
     let rounded: Wishes;
     let mut wishes = &declaration.wishes;
     if !has_level {
@@ -117,7 +119,8 @@ pub(crate) async fn run(
     let run = Run { context, caller, declarer, registrations, unlimited_queues };
     let (mut notices, complete) = run.declare_all(wishes).await;
     notices.extend(run.leftovers(wishes).await?);
-    Ok(DeclarationResult { notices, complete, repeat_ms: REPEAT_MS, digest: None })
+    let store_id = hex::encode(store_id);
+    Ok(DeclarationResult { notices, complete, repeat_ms: REPEAT_MS, store_id, digest: None })
 }
 
 /// Registers a worker, whose policies do not count yet. It leaves out the queues that it cannot consume.

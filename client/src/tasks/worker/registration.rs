@@ -1,7 +1,8 @@
 //! Tells the broker a worker's queues, tasks and schedules, and that the worker is alive.
 //!
 //! The declaration is repeated while the worker runs, because that is how the broker tells a rollback from an old worker
-//! during a deployment. It includes the registration, so that a queue and its tasks change together.
+//! during a deployment. It includes the registration, so that a queue and its tasks change together. Another store,
+//! as after a restore, gets the queues and a first declaration again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,7 +23,9 @@ use crate::consumer::driver::RegisteredWorker;
 use crate::error::Error;
 use crate::log;
 use crate::tasks::calls::{self, ItemError};
+use crate::tasks::dead::create_hook_subscription;
 use crate::tasks::policy::TaskPolicy;
+use crate::tasks::queue::QueueSettings;
 use crate::tasks::registry::{Catalog, without_nulls};
 use crate::tasks::{SUBSCRIPTION, millis, queue, random_name};
 
@@ -46,8 +49,23 @@ pub(super) struct Registration {
     reserved_slots: BTreeMap<&'static str, u32>,
     /// The topics, subscriptions and schedules.
     declaration: Value,
+    needs: Vec<Need>,
+    /// The store on which the worker has started.
+    first_store_id: [u8; 16],
     /// Signalled when the broker may have lost the declaration.
     forgotten: Notify,
+}
+
+/// A part of a queue that the worker creates if it is missing.
+struct Need {
+    queue: String,
+    part: QueuePart,
+}
+
+enum QueuePart {
+    Topic,
+    Subscription(QueueSettings),
+    DeadHook,
 }
 
 /// The state of a series of declarations or heartbeats.
@@ -97,6 +115,15 @@ impl Registration {
         slots: &BTreeMap<&'static str, usize>,
         version: Option<String>,
     ) -> Result<Self, Error> {
+        let first_store_id = store_id(&client).await?;
+        let mut needs = needs_of(catalog);
+        for need in &needs {
+            need.create(&client).await?;
+        }
+        // At the start, each hook creates its own subscription.
+        for queue in catalog.dead_hooks.keys() {
+            needs.push(Need { queue: queue.clone(), part: QueuePart::DeadHook });
+        }
         let mut topics = Vec::new();
         let mut subscriptions = Vec::new();
         let mut queues = Vec::new();
@@ -106,8 +133,6 @@ impl Registration {
                 reserved_slots.insert(queue, (slots[queue] / SLOTS_PER_RESERVED) as u32);
             }
             let settings = catalog.settings_of(queue);
-            queue::create_topic(&client, queue).await?;
-            queue::create_subscription(&client, queue, &settings).await?;
             topics.push(settings.declared_topic(&client, queue).await?);
             subscriptions.push(settings.declared_subscription(queue));
             let attempts = settings.default_attempts();
@@ -118,13 +143,7 @@ impl Registration {
                 "topic": queue, "subscription": SUBSCRIPTION, "slots": slots[queue], "max_attempts": attempts, "tasks": tasks,
             }));
         }
-        // A schedule may send a task that another program runs.
         let schedules = Vec::from_iter(catalog.schedules.values());
-        for queue in BTreeSet::from_iter(schedules.iter().filter_map(|it| it["topic"].as_str())) {
-            if !catalog.handlers.contains_key(queue) {
-                queue::create_topic(&client, queue).await?;
-            }
-        }
         Ok(Self {
             client,
             id: random_name(),
@@ -133,6 +152,8 @@ impl Registration {
             started_at: Instant::now(),
             queues,
             declaration: json!({ "topics": topics, "subscriptions": subscriptions, "schedules": schedules }),
+            needs,
+            first_store_id,
             forgotten: Notify::new(),
         })
     }
@@ -148,8 +169,7 @@ impl Registration {
         let deadline = Instant::now() + self.client.inner.shared.request_timeout;
         let mut backoff = RetryBackoff::default();
         while let Err(error) = self.beat(&mut heartbeats).await {
-            let is_temporary = error.is_retriable() || error == Error::Ambiguous;
-            if !is_temporary || Instant::now() >= deadline {
+            if !is_temporary(&error) || Instant::now() >= deadline {
                 return Err(error);
             }
             sleep(backoff.next(random())).await;
@@ -170,13 +190,15 @@ impl Registration {
 
     async fn repeat(&self, [mut declarations, mut heartbeats]: [Series; 2]) -> Infallible {
         let declaring = async {
+            let mut store_id = self.first_store_id;
             loop {
                 let forgotten = async { tokio::join!(self.forgotten.notified(), sleep(PAUSE_MIN)) };
                 tokio::select! {
                     () = declarations.wait() => {}
                     _ = forgotten => {}
                 }
-                if let Err(error) = self.declare(&mut declarations).await {
+                let declared = Box::pin(self.declare_again(&mut declarations, &mut store_id));
+                if let Err(error) = declared.await {
                     log::defer(
                         move || tracing::debug!(%error, "cannot repeat the worker's declaration"),
                     );
@@ -220,6 +242,26 @@ impl Registration {
         request["stopping"] = true.into();
         let leaving = calls::register(&self.client.inner.shared, request.to_string());
         let _ = timeout(LEAVE_TIMEOUT, leaving).await;
+    }
+
+    /// Repeats the declaration. If the broker's store is not `prepared`, it first creates the queues, and starts over.
+    async fn declare_again(&self, series: &mut Series, prepared: &mut [u8; 16]) -> Result<(), Error> {
+        let current = store_id(&self.client).await?;
+        if current != *prepared {
+            for need in &self.needs {
+                match need.create(&self.client).await {
+                    Ok(()) => {}
+                    Err(error) if is_temporary(&error) => return Err(error),
+                    Err(error) => {
+                        let queue = need.queue.clone();
+                        log::defer(move || tracing::warn!(queue, %error, "cannot create the queue again"));
+                    }
+                }
+            }
+            series.is_complete = false;
+            *prepared = current;
+        }
+        self.declare(series).await.map(drop)
     }
 
     /// Sends the declaration, and returns the notices about invalid settings.
@@ -323,11 +365,51 @@ impl RegisteredWorker for Registration {
     }
 }
 
+impl Need {
+    async fn create(&self, client: &Client) -> Result<(), Error> {
+        match &self.part {
+            QueuePart::Topic => queue::create_topic(client, &self.queue).await,
+            QueuePart::Subscription(settings) => {
+                queue::create_subscription(client, &self.queue, settings).await
+            }
+            QueuePart::DeadHook => create_hook_subscription(client, &self.queue).await,
+        }
+    }
+}
+
 impl Series {
     /// Waits as long as the last response has asked, or briefly after a failure.
     async fn wait(&mut self) {
         sleep(std::mem::take(&mut self.pause).max(PAUSE_MIN)).await;
     }
+}
+
+/// Returns the topics and subscriptions of the handlers and the schedules, in the order of their creation.
+fn needs_of(catalog: &Catalog) -> Vec<Need> {
+    let mut needs = Vec::new();
+    for &queue in catalog.handlers.keys() {
+        let subscription = QueuePart::Subscription(catalog.settings_of(queue));
+        needs.push(Need { queue: queue.to_owned(), part: QueuePart::Topic });
+        needs.push(Need { queue: queue.to_owned(), part: subscription });
+    }
+    // A schedule may send a task that another program runs.
+    let scheduled = catalog.schedules.values().filter_map(|it| it["topic"].as_str());
+    for queue in scheduled.collect::<BTreeSet<_>>() {
+        if !catalog.handlers.contains_key(queue) {
+            needs.push(Need { queue: queue.to_owned(), part: QueuePart::Topic });
+        }
+    }
+    needs
+}
+
+/// Waits for a connection, and returns the ID of the store behind it.
+async fn store_id(client: &Client) -> Result<[u8; 16], Error> {
+    let shared = &client.inner.shared;
+    Ok(shared.link(Instant::now() + shared.request_timeout).await?.welcome.store_id)
+}
+
+fn is_temporary(error: &Error) -> bool {
+    error.is_retriable() || *error == Error::Ambiguous
 }
 
 fn stated_task(name: &str, policy: &TaskPolicy, default_attempts: &Value) -> Value {

@@ -2,7 +2,7 @@
 
 The broker decides what changes. A declaration is repeated while its program runs, because that is how the broker tells
 a rollback from an old worker during a deployment. A worker's declaration includes its registration, so that a queue and
-its tasks change together.
+its tasks change together. A repeat that meets another store, as after a restore, starts over as a first declaration.
 """
 
 import logging
@@ -28,6 +28,7 @@ from ._pages import list_all
 _TOPICS_MAX = 500
 _SCHEDULES_MAX = 1_000
 _RETRY_S, _PROBE_S = 5.0, 10.0
+_START_OVER_S = 0.5
 _INVALID_POLICY = 47
 _NAME_RULE = "a name has 1 to 200 letters, digits, '-', '_' and '.'"
 _LONGEST_INTERVAL = "3650d"
@@ -91,7 +92,9 @@ class Declarer:
         declared: Declared,
         subscriptions: Sequence[SubscriptionSpec],
         worker: Registrant | None = None,
+        needed: Sequence[TopicSpec | SubscriptionSpec] = (),
     ) -> None:
+        """`needed` has what the program created at its start, in that order. Another store gets it too."""
         topics = {spec.topic.name: spec.topic for spec in subscriptions} | declared.topics
         self._transport = transport
         self._route = DeclareRoute(transport)
@@ -106,7 +109,10 @@ class Declarer:
         for name in filterfalse(is_topic_name, topics):
             log.warning("the queue or topic %r and its schedules are not declared, because %s", name, _NAME_RULE)
         queues = {spec.topic.name: f"subscription {spec}" for spec in subscriptions if spec.tasks is not None}
-        self._standby = declared.standby
+        self._standby = self._all_standby = declared.standby
+        self._needed = needed
+        self._uncreated: Sequence[TopicSpec | SubscriptionSpec] = ()
+        self._store_id: str | None = None
         self._queues = set(queues.values())
         self._unchecked = [
             one for one in self._body["topics"] if one["topic"] in queues and not one.keys() & {"history", "retention"}
@@ -120,6 +126,7 @@ class Declarer:
     def send(self, timeout_s: float, compare: Callable[[], Iterable[str]] = tuple) -> None:
         """Makes one attempt, and raises no `Error`. `compare` returns the warnings in case it is refused."""
         self.due_at = now() + _RETRY_S
+        self._create_needed(timeout_s)
         try:
             self._create_standby(timeout_s)
             self._add_histories(timeout_s)
@@ -131,6 +138,11 @@ class Declarer:
                 self._log({f"cannot declare the settings, and will keep trying: {error}": logging.WARNING})
             return
         if not isinstance(response, dict) or "notices" not in response:
+            return
+        # A broker of 0.6.0 does not name its store.
+        former, self._store_id = self._store_id, response.get("store_id", self._store_id)
+        if former not in (None, self._store_id):
+            self._start_over()
             return
         self._is_complete |= response["complete"]
         self.due_at = now() + response["repeat_ms"] / 1000
@@ -163,6 +175,27 @@ class Declarer:
         if self._worker:
             self._worker.declares = False
         return response
+
+    def _start_over(self) -> None:
+        self._is_complete = False
+        self._uncreated = self._needed
+        self._standby = self._all_standby
+        self.due_at = now() + _START_OVER_S
+
+    def _create_needed(self, timeout_s: float) -> None:
+        """Leaves a failure that may pass to the next attempt. A dead-letter topic may await another program."""
+        deadline = now() + timeout_s
+        failed = []
+        for spec in self._uncreated:
+            try:
+                spec.declare(self._transport, deadline)
+                self._is_complete = False
+            except Error as error:
+                if isinstance(error, Refused) and error.code is not None and error.status < 500:
+                    log.warning("cannot create %s again: %s", spec.name if isinstance(spec, TopicSpec) else spec, error)
+                else:
+                    failed.append(spec)
+        self._uncreated = failed
 
     def _create_standby(self, timeout_s: float) -> None:
         """Creates the missing schedules that the declaration will pause, with a timing that cannot fire before that.

@@ -19,6 +19,9 @@ pub struct DeclarationResult {
     pub complete: bool,
     /// The wait before the declaration should be sent again.
     pub repeat_ms: u64,
+    /// Identifies the broker's data. If it changes, as after a restore, create the topics and subscriptions again, and
+    /// declare without `repeat`.
+    pub store_id: String,
     /// Stands for this declaration in later requests with the same token. Absent if the broker has no room for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "String"))]

@@ -7,7 +7,7 @@ from functools import partial
 from .._api_level import check_version
 from .._codec import to_json
 from .._declaration import Declared, Declarer, Registrant
-from .._declare import SubscriptionSpec
+from .._declare import SubscriptionSpec, TopicSpec
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, Transport, log, may_concern_body
 from .._limits import is_topic_name
@@ -38,20 +38,19 @@ def prepare(
     # At startup, a refused handshake means wrong settings. Later it may be a change of certificates, which passes.
     caller = transport.request("GET", "/v1/whoami", deadline=deadline, stop=stop, retry_tls=False, expect="allow")
     check_version(caller.json())
-    specs, problems = [spec.with_task_order(transport, deadline, stop) for spec in specs], []
+    specs = [spec.with_task_order(transport, deadline, stop) for spec in specs]
     needless = [spec for spec in specs if spec.needs_only_topic]
     specs = [spec for spec in specs if spec not in needless]
     for spec in needless:
-        problems += spec.topic.declare(transport, deadline, stop)
         # It may be left from before an upgrade.
         with suppress(Refused):
             transport.request("DELETE", spec.path, deadline=deadline, stop=stop)
-    for spec in sorted(specs, key=lambda spec: spec.topic.holds_dead_letters):
-        problems += spec.declare(transport, deadline, stop)
+    needed: list[TopicSpec | SubscriptionSpec] = [spec.topic for spec in needless]
+    needed += sorted(specs, key=lambda spec: spec.topic.holds_dead_letters)
     unconsumed = {one["topic"] for one in declared.schedules.values()} - {spec.topic.name for spec in specs}
-    for name in sorted(filter(is_topic_name, unconsumed & declared.topics.keys())):
-        problems += declared.topics[name].declare(transport, deadline, stop)
-    declarer = Declarer(transport, declared, specs, worker)
+    needed += [declared.topics[name] for name in sorted(filter(is_topic_name, unconsumed & declared.topics.keys()))]
+    problems = [problem for spec in needed for problem in spec.declare(transport, deadline, stop)]
+    declarer = Declarer(transport, declared, specs, worker, needed)
     declarer.send(RESPONSE_TIMEOUT_S, lambda: problems)
     declarer.check_schedules()
     return declarer

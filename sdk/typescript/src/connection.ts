@@ -254,7 +254,7 @@ export function lacksRoute({ code, status }: MillpondError): boolean {
   return code === undefined || (status < 500 && status !== 401);
 }
 
-export function isTlsRefusal({ cause }: MillpondError): boolean {
+export function isTlsRefusal({ cause }: { cause?: unknown }): boolean {
   return TLS_REFUSED.test(String((cause as { code?: unknown } | undefined)?.code));
 }
 

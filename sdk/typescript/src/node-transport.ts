@@ -2,7 +2,7 @@
 
 import { readFileSync } from "node:fs";
 
-import { checkedToken, Connection } from "./connection.js";
+import { checkedToken, Connection, isTlsRefusal } from "./connection.js";
 import { MillpondError, messageOf } from "./errors.js";
 import { Endpoint } from "./http/endpoint.js";
 import type { HeaderFields } from "./http/headers.js";
@@ -34,7 +34,17 @@ class NodeTransport implements Transport {
   }
 
   send(api: string, path: string, request: HttpRequest): Promise<HttpResponse> {
-    return this.#endpoint(api).lanes.send(path, request);
+    const endpoint = this.#endpoint(api);
+    const { ca } = endpoint;
+    const sent = endpoint.lanes.send(path, request);
+    if (ca === undefined) return sent;
+    return sent.catch((error: Error) => {
+      if (!isTlsRefusal({ cause: error.cause ?? error })) throw error;
+      this.#reloadCertificates(endpoint);
+      if (endpoint.ca === ca) throw error;
+      // Nothing was sent before the handshake failed.
+      return endpoint.lanes.send(path, request);
+    });
   }
 
   token(): string | undefined {
@@ -65,6 +75,17 @@ class NodeTransport implements Transport {
       this.#endpoints.set(api, endpoint);
     }
     return endpoint;
+  }
+
+  /** The file may have gained a new CA since it was read. */
+  #reloadCertificates(endpoint: Endpoint): void {
+    try {
+      const ca = this.#certificates();
+      // An empty text would select the system's roots.
+      if (ca && ca !== endpoint.ca) endpoint.trust(ca);
+    } catch {
+      // The file is being replaced. The next refusal reads it again.
+    }
   }
 
   #certificates(): string | undefined {

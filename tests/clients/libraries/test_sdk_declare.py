@@ -1,6 +1,7 @@
 """Both libraries declare their settings and schedules. test_http_declare.py has the broker's rules."""
 
 import json
+import shutil
 import sys
 
 import millpond
@@ -110,6 +111,23 @@ def test_a_running_worker_creates_what_a_restored_broker_lacks(application, brok
     api.ok("DELETE", "/v1/schedules/deep-clean")
     await_repeats()
     assert schedules() == declared - {"deep-clean"}
+
+
+def test_a_running_worker_follows_its_ca_file_to_a_restored_broker(application, start_broker, tmp_path):
+    broker = start_broker(config='api.tls = "always"')
+    broker.url = f"https://{broker.api}"
+    url, ca = f"file://{tmp_path}/backups", tmp_path / "ca.pem"
+    shutil.copy(broker.data / "tls/ca.pem", ca)
+    worker = application.work(broker, 1, MILLPOND_CA=str(ca))
+    wait_until(lambda: broker.run("schedule", "show", "deep-clean").returncode == 0, 60)
+    broker.cli("backup", "create", "--to", url)
+    broker.kill()
+    broker.data = tmp_path / "restored"
+    broker.cli("backup", "restore", "--from", url)
+    broker.start()
+    shutil.copy(broker.data / "tls/ca.pem", ca)
+    broker.cli("schedule", "run-now", "deep-clean")
+    worker.wait_for("clean", days=30)
 
 
 def test_a_program_that_only_sends_declares_its_topic(application, broker):

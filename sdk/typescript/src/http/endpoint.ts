@@ -19,8 +19,8 @@ export class Endpoint implements Carrier, SocketOwner {
   readonly #url: URL;
   readonly #pathPrefix: string;
   readonly #commonLines: string;
-  readonly #secureContext: tls.SecureContext | undefined;
-  readonly #ca: string | undefined;
+  #secureContext: tls.SecureContext | undefined;
+  #ca: string | undefined;
   readonly #sockets = new Set<KeptSocket>();
   /** The last is used first, so that the others expire after a burst. */
   #idle: KeptSocket[] = [];
@@ -40,6 +40,18 @@ export class Endpoint implements Carrier, SocketOwner {
 
   get isCongested(): boolean {
     return this.#idle.length === 0 && this.#handshakes >= HANDSHAKES_MAX;
+  }
+
+  get ca(): string | undefined {
+    return this.#ca;
+  }
+
+  /** Replaces the certificates for the sockets that are opened from now on. */
+  trust(ca: string): void {
+    this.#secureContext = tls.createSecureContext({ ca });
+    this.#ca = ca;
+    this.#sessions = [];
+    this.#patched.ca = ca;
   }
 
   start(exchange: Exchange): Started {

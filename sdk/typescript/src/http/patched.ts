@@ -22,8 +22,8 @@ const CHANNELS = ["request.created", "request.start", "response.finish"].map((na
 const OWN_SOURCE = /^function request\([^]*return (new |ReflectConstruct\()\w*ClientRequest\b[^}]*\}$/;
 
 export class PatchedClient {
+  ca: string | undefined;
   readonly #url: URL;
-  readonly #ca: string | undefined;
   readonly #headers: HeaderFields;
   readonly #addresses: Addresses;
   readonly #module: typeof http | typeof https;
@@ -37,7 +37,7 @@ export class PatchedClient {
     this.#addresses = addresses;
     this.#headers = headers;
     this.#url = url;
-    this.#ca = ca;
+    this.ca = ca;
     this.#module = url.protocol === "https:" ? https : http;
   }
 
@@ -53,9 +53,9 @@ export class PatchedClient {
   start(path: string, { request, end }: Exchange): Started {
     const [{ method, body, timeoutMs, watch }, { hostname, port }] = [request, urlToHttpOptions(this.#url)];
     if (this.#idle.some((socket) => msSince(this.#uses.get(socket) ?? moment()) >= IDLE_MS)) this.closeIdle();
-    const agent = (this.#agent ??= new this.#module.Agent({ keepAlive: true, timeout: IDLE_MS, ca: this.#ca }));
+    const agent = (this.#agent ??= new this.#module.Agent({ keepAlive: true, timeout: IDLE_MS }));
     const headers = { ...headersOf(request, this.#headers), "content-length": String(Buffer.byteLength(body ?? "")) };
-    const connection = { hostname, port, agent, ...this.#addresses.options(timeoutMs) };
+    const connection = { hostname, port, agent, ca: this.ca, ...this.#addresses.options(timeoutMs) };
     const sent = this.#module.request({ ...connection, method, headers, path, timeout: timeoutMs });
     sent.on("socket", (socket) => socket.connecting && this.#addresses.watch(socket));
     new Promise<HttpResponse>((resolve, reject) => {

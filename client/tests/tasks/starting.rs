@@ -110,7 +110,7 @@ async fn a_running_worker_creates_its_queue_its_hook_and_its_schedule_on_another
     let own = Client::builder().ca_file(ca.path()).connect(&old.url()).await.unwrap();
     let daily = ScheduleSettings::new().every(DAY);
     let tasks = Tasks::new(()).handle(add).schedule("sums", &Add { a: 1, b: 2 }, daily);
-    let worker = work(&own, tasks.on_dead("tasks", |_, ()| async { Ok(()) })).await;
+    let worker = work(&own, tasks.on_dead("tasks", |_, ()| async {})).await;
 
     let listen = old.broker().listen_addr();
     old.shutdown().await.unwrap();

@@ -245,7 +245,11 @@ impl Registration {
     }
 
     /// Repeats the declaration. If the broker's store is not `prepared`, it first creates the queues, and starts over.
-    async fn declare_again(&self, series: &mut Series, prepared: &mut [u8; 16]) -> Result<(), Error> {
+    async fn declare_again(
+        &self,
+        series: &mut Series,
+        prepared: &mut [u8; 16],
+    ) -> Result<(), Error> {
         let current = store_id(&self.client).await?;
         if current != *prepared {
             for need in &self.needs {
@@ -254,7 +258,9 @@ impl Registration {
                     Err(error) if is_temporary(&error) => return Err(error),
                     Err(error) => {
                         let queue = need.queue.clone();
-                        log::defer(move || tracing::warn!(queue, %error, "cannot create the queue again"));
+                        log::defer(
+                            move || tracing::warn!(queue, %error, "cannot create the queue again"),
+                        );
                     }
                 }
             }

@@ -58,7 +58,15 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     units = "millpond.service millpond-worker@billing.service millpond-python@shop.service millpond-outbox@shop.service"
     verify = f"systemd-analyze verify --man=no {units} 2>&1"
     assert "millpond" not in as_root("sh", "-c", verify)
-    as_root("systemctl", "enable", "millpond")
+    as_root("systemctl", "enable", *units.split())
+
+    # The check sees the service's variables, except those that the shell overrides.
+    variables = inside(root, "/etc/default/millpond")
+    variables.write_text('# A comment\nMILLPOND_BROKER_READ_THREADS="7"\n')
+    show = "millpond serve --config /etc/millpond.toml --print-config"
+    assert "read_threads = 7" in as_root("sh", "-c", show)
+    assert "read_threads = 5" in as_root("sh", "-c", f"MILLPOND_BROKER_READ_THREADS=5 {show}")
+    variables.unlink()
 
     # As under ProtectSystem=strict, only the state directory is writable.
     unit = read_unit(root, "millpond.service")
@@ -107,6 +115,6 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     assert [programs.stop(name) for name in ("relay", "worker", "broker")] == [0, 0, 0]
 
     as_root("dpkg", "--purge", "millpond")
-    link = inside(root, "/etc/systemd/system/multi-user.target.wants/millpond.service")
-    assert not any(map(os.path.lexists, [config, link, inside(root, "/usr/bin/millpond")]))
+    links = [inside(root, f"/etc/systemd/system/multi-user.target.wants/{name}") for name in units.split()]
+    assert not any(map(os.path.lexists, [config, *links, inside(root, "/usr/bin/millpond")]))
     assert inside(root, f"{state}/log").is_dir()

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use millpond_net::credentials::{self, chain};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_name};
-use rustls::crypto::{
-    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
-};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme,
 };
+
+use crate::host::crypto::default_provider;
 
 /// A verifier that trusts a set of certificates.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Roots {
     pub fn new(certificates: Option<Vec<CertificateDer<'static>>>) -> Self {
         Self {
             trusted: certificates.map_or_else(credentials::Roots::system, credentials::Roots::new),
-            algorithms: ring::default_provider().signature_verification_algorithms,
+            algorithms: default_provider().signature_verification_algorithms,
         }
     }
 
@@ -37,7 +37,7 @@ impl Roots {
 
     /// Returns the settings for TLS 1.2 and 1.3, which lack only the choice of a client certificate.
     pub fn into_tls(self) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-        ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
             .expect("ring supports the default versions")
             .dangerous()

@@ -32,7 +32,6 @@ use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{self, cipher_suite};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::NoServerSessionStorage;
@@ -40,6 +39,7 @@ use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 
 use crate::config::Config;
+use crate::host::crypto::default_provider;
 use crate::host::small_file::{Readers, read_if_exists, replace};
 use crate::start_error::StartError;
 
@@ -90,7 +90,7 @@ pub(crate) fn api_config(
     wall_us: u64,
 ) -> Result<Arc<rustls::ServerConfig>, StartError> {
     let certificate = server_config(config, wall_us)?.cert_resolver;
-    let mut server = rustls::ServerConfig::builder_with_provider(ring::default_provider().into())
+    let mut server = rustls::ServerConfig::builder_with_provider(default_provider().into())
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(|error| unusable(&directory(&config.data), error))?
         .with_no_client_auth()
@@ -128,20 +128,23 @@ pub(crate) fn authority_fingerprint(config: &Config) -> Option<[u8; 32]> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&pem).ok()?).ok()?;
     let key = &roots.roots.first()?.subject_public_key_info;
-    let hash = ::ring::digest::digest(&::ring::digest::SHA256, key);
+    let hash = ring::digest::digest(&ring::digest::SHA256, key);
     hash.as_ref().try_into().ok()
 }
 
 /// Returns the crypto provider. The server's cipher order decides, and AES-128-GCM comes first because it is the
 /// fastest with hardware support.
+#[allow(deprecated, reason = "later releases of rustls prefer AWS-LC")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
+    use rustls::crypto::ring::cipher_suite;
+
     Arc::new(CryptoProvider {
         cipher_suites: vec![
             cipher_suite::TLS13_AES_128_GCM_SHA256,
             cipher_suite::TLS13_AES_256_GCM_SHA384,
             cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ],
-        ..ring::default_provider()
+        ..default_provider()
     })
 }
 

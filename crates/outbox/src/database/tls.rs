@@ -12,7 +12,8 @@ use millpond_net::credentials::{pem, read_file};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{
-    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature_with_raw_key,
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature,
+    verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
@@ -96,7 +97,7 @@ impl Tls {
     }
 
     pub fn connector(&self) -> Result<MakeRustlsConnect, Error> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(provider());
         let verifier = Verifier {
             roots: self.roots.as_deref().map(read_roots).transpose()?,
             mode: self.mode,
@@ -215,6 +216,11 @@ fn unusable(parameter: &'static str, path: &Path, cause: impl Display) -> Error 
 /// The value of `sslrootcert` that selects the system's root CAs.
 const SYSTEM: &str = "system";
 
+#[allow(deprecated, reason = "later releases of rustls prefer AWS-LC")]
+fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 #[cfg(test)]
 mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
@@ -241,7 +247,7 @@ mod tests {
         let verifier = Verifier {
             roots: root.map(|root| Roots::new(vec![root.clone()])),
             mode,
-            algorithms: ring::default_provider().signature_verification_algorithms,
+            algorithms: provider().signature_verification_algorithms,
         };
         let name = ServerName::try_from("db").unwrap();
         verifier.verify_server_cert(server, &[], &name, &[], UnixTime::now()).is_ok()

@@ -95,11 +95,11 @@ def test_undoing_a_purge_returns_each_unfinished_job_once_with_its_options(broke
     back_up(broker, url)
     time.sleep(1)
 
-    preview = undo(broker, url, "--after", moment, "--dry-run")
+    preview = undo(broker, url, "--after", moment, "--dry-run", "--accept-repeats")
     assert (preview["returned"], preview["tasks"], preview["expired"]) == (6, {"mail": 1}, 1)
     assert backlog(broker) == 1
     # A later run with a wider choice adds only what the first left out.
-    first = undo(broker, url, "--at", moment)
+    first = undo(broker, url, "--at", moment, "--accept-repeats")
     assert (first["returned"], first["sent_later"]) == (3, 4)
     second = undo(broker, url, "--after", moment)
     assert (second["returned"], second["merged"], second["already_returned"]) == (2, 1, 3)
@@ -242,6 +242,33 @@ def test_a_retry_that_is_due_after_its_max_age_does_not_stop_the_others(broker, 
     broker.cli("subscription", "update", "orders", "billing", "--max-age", "1h")
     report = undo(broker, url, "--after", moment)
     assert (report["expired"], payloads(take(broker))) == (1, ["ready"])
+
+
+def test_jobs_that_were_running_at_the_purge_return_only_on_request(broker, url):
+    start(broker)
+    moment = back_up(broker, url)
+    send(broker, "running", "waiting")
+    [running] = take(broker, 1)
+    purge(broker)
+    back_up(broker, url)
+    refusal = undo(broker, url, "--after", moment, code=1)
+    assert "1 job had started" in refusal and running["id"] in refusal and backlog(broker) == 0
+    report = undo(broker, url, "--after", moment, "--skip-running")
+    assert (report["returned"], report["running_ids"]) == (1, [running["id"]])
+    assert undo(broker, url, "--after", moment, "--accept-repeats")["already_returned"] == 1
+    assert undo(broker, url, "--after", moment)["returned"] == 0
+    assert payloads(take(broker)) == ["waiting", "running"]
+
+
+def test_a_restore_names_the_flag_for_an_older_backup_if_the_newest_is_corrupt(broker, url, tmp_path):
+    start(broker)
+    back_up(broker, url)
+    back_up(broker, url)
+    (tmp_path / "backups/backups/000000000002").write_text("corrupt")
+    restore = ["backup", "restore", "--from", url, "--data", str(tmp_path / "restored")]
+    done = broker.run(*restore)
+    assert done.returncode == 4 and "--backup NUMBER" in done.stderr
+    assert broker.cli(*restore, "--backup", "1")["backup"] == 1
 
 
 def test_a_job_does_not_return_unasked_to_a_subscription_that_finished_it(broker, url):

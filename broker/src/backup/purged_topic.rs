@@ -145,6 +145,12 @@ impl PurgedTopic {
         self.state.queue.has_job_state(self.view.id, offset)
     }
 
+    /// Returns whether a consumer held a message. The purge refused its ack, so its work may be done.
+    #[must_use]
+    pub fn was_running(&self, offset: Offset) -> bool {
+        self.state.queue.is_held_by_consumer(self.view.id, offset)
+    }
+
     /// Returns the ID that a message had.
     #[must_use]
     pub fn id_of(&self, offset: Offset) -> String {

@@ -67,6 +67,14 @@ impl Queue {
         }
     }
 
+    /// Returns whether a consumer of any subscription holds a lease of a message.
+    #[must_use]
+    pub fn is_held_by_consumer(&self, id: TopicId, Offset(offset): Offset) -> bool {
+        let topic = self.topics.get(&id).into_iter();
+        let mut subs = topic.flat_map(|topic| self.subscriptions_of(topic));
+        subs.any(|sub| sub.leases.get(offset).is_some())
+    }
+
     /// Returns whether an unfinished message has saved values or a role in a group, which a new message would lack.
     #[must_use]
     pub fn has_job_state(&self, id: TopicId, Offset(offset): Offset) -> bool {

@@ -5,8 +5,8 @@
 //! broker therefore knows how far an earlier run came, and the command keeps no state. A dry run can learn that only by
 //! opening the same producer, which fences a real run. That run therefore opens it again, and continues.
 //!
-//! A copy has neither the saved values nor the group of its original. Jobs that had those are returned only on request, and
-//! through a second producer, because an earlier run may have passed them.
+//! A copy has neither the saved values nor the group of its original. Jobs that had those, or that were running, are
+//! returned only on request, and through a second producer, because an earlier run may have passed them.
 
 mod copy;
 mod evidence;
@@ -56,6 +56,9 @@ pub struct UndoPurgeArgs {
     /// Go ahead even if some jobs may run a second time, and return those that lose their saved values or their group.
     #[arg(long)]
     accept_repeats: bool,
+    /// Leave out the jobs that were running at the purge, which may have finished their work.
+    #[arg(long, conflicts_with = "accept_repeats")]
+    skip_running: bool,
     /// The directory for temporary files [default: $TMPDIR, or the first of /var/tmp, /tmp and --data that is writable].
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
@@ -75,7 +78,7 @@ struct Undo<'a> {
     copier: Copier,
     /// The jobs from this offset on were sent after `--at`.
     end: Offset,
-    /// Of the plain jobs and of those with state, an earlier run has dealt with the ones below this offset.
+    /// Of the plain jobs and of those that need a request, an earlier run has dealt with the ones below this offset.
     starts: [Offset; 2],
 }
 
@@ -153,7 +156,7 @@ async fn undo(args: &UndoPurgeArgs, client: &Client, global: &GlobalArgs) -> Res
     report.check_complete().and(printed)
 }
 
-/// Opens the producer for plain jobs, and the one for jobs with state.
+/// Opens the producer for plain jobs, and the one for jobs that need a request.
 async fn open_producers(client: &Client, topic: &str, id: &str) -> Result<[Producer; 2], Failure> {
     let open = |id: String| reopened_by_caller(client.producer(topic)).id(id).open();
     let plain = open(id.to_owned()).await?;
@@ -174,12 +177,13 @@ impl Undo<'_> {
         let mut index = 0;
         while let Some(offset) = self.purged.next(from)? {
             let has_state = self.purged.has_job_state(offset);
+            let was_running = self.purged.was_running(offset);
             if !self.evidence.may_be_purged(index) {
                 report.not_purged += 1;
             } else if self.purged.is_waiting_follow_up(offset) && offset < self.end {
                 report.waiting_follow_ups += 1;
                 note_id(&mut report.waiting_follow_up_ids, || self.purged.id_of(offset));
-            } else if offset < self.starts[usize::from(has_state)] {
+            } else if offset < self.starts[usize::from(self.needs_request(offset))] {
                 report.already_returned += 1;
             } else if offset >= self.end {
                 report.sent_later += 1;
@@ -191,7 +195,13 @@ impl Undo<'_> {
                         report.with_state += 1;
                         note_id(&mut report.with_state_ids, || self.purged.id_of(offset));
                     }
+                    Some(_) if was_running && !self.args.accept_repeats => {
+                        report.note_running(|| self.purged.id_of(offset));
+                    }
                     Some(message) => {
+                        if was_running {
+                            report.note_running(|| self.purged.id_of(offset));
+                        }
                         report.add(&message);
                         report.started_over += u64::from(has_state);
                         report.finished_elsewhere += u64::from(is_finished_elsewhere);
@@ -214,6 +224,11 @@ impl Undo<'_> {
         Ok(report)
     }
 
+    /// Returns whether a job is returned only with `--accept-repeats`.
+    fn needs_request(&self, offset: Offset) -> bool {
+        self.purged.has_job_state(offset) || self.purged.was_running(offset)
+    }
+
     /// Returns the reasons why jobs may run a second time.
     fn doubts(&self, report: &Report, now: Timestamp) -> Vec<String> {
         let mut doubts = Vec::new();
@@ -222,6 +237,13 @@ impl Undo<'_> {
                 "{} may have finished between the purge and {}, where the backups end or have a gap",
                 counted(report.doubtful, "job"),
                 timestamp::rfc3339(self.purged.time)
+            ));
+        }
+        if report.running > 0 && !self.args.skip_running {
+            doubts.push(format!(
+                "{} had started, and may have finished ({}), which --skip-running would leave out",
+                counted(report.running, "job"),
+                report.named_running()
             ));
         }
         if report.finished_elsewhere > 0 {
@@ -247,6 +269,16 @@ impl Undo<'_> {
             remarks.push(format!(
                 "leaving out {jobs} sent after --at; use --after to return those too"
             ));
+        }
+        if report.running > 0 && self.args.skip_running {
+            let jobs = counted(report.running, "job");
+            remarks
+                .push(format!("leaving out {jobs} that had started ({})", report.named_running()));
+        }
+        if !self.purged.has_purge && report.returned > 0 {
+            remarks.push(
+                "the backups do not reach the purge, so jobs that were running then may be among these".to_owned(),
+            );
         }
         if let count @ 1.. = self.purged.unclaimed() {
             let messages = counted(count, "message");
@@ -323,10 +355,10 @@ impl Undo<'_> {
         let mut last = 0;
         let mut sent = receipts.stored + receipts.merged;
         while let Some(offset) = self.purged.next(from)?.filter(|offset| *offset < self.end) {
-            let has_state = self.purged.has_job_state(offset);
-            let kind = usize::from(has_state);
+            let needs_request = self.needs_request(offset);
+            let kind = usize::from(needs_request);
             if offset >= self.starts[kind]
-                && (self.args.accept_repeats || !has_state)
+                && (self.args.accept_repeats || !needs_request)
                 && self.evidence.may_be_purged(index)
                 && let Some(job) = self.purged.read(offset)?
                 && let Some(message) = self.copier.copy(job)

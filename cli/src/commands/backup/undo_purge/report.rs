@@ -31,6 +31,9 @@ pub struct Report {
     pub expired: u64,
     pub doubtful: u64,
     pub finished_elsewhere: u64,
+    /// The jobs that a consumer held. They are among `returned` only with `--accept-repeats`.
+    pub running: u64,
+    running_ids: Vec<String>,
     pub merged: u64,
     pub already_returned: u64,
     pub not_purged: u64,
@@ -85,6 +88,15 @@ impl Report {
                 *self.tasks.entry(task).or_default() += 1;
             }
         }
+    }
+
+    pub fn note_running(&mut self, id: impl FnOnce() -> String) {
+        self.running += 1;
+        note_id(&mut self.running_ids, id);
+    }
+
+    pub fn named_running(&self) -> String {
+        named(&self.running_ids, self.running)
     }
 
     pub fn question(&self) -> String {

@@ -64,6 +64,9 @@ pub struct Config {
     #[serde(deserialize_with = "values::address_or_off")]
     #[serde(serialize_with = "values::serialize_address_or_off")]
     pub http: Option<SocketAddr>,
+    /// Whether the broker starts without that listener, and logs a warning, if `http` cannot be bound. Default: false.
+    #[serde(skip)]
+    pub is_http_optional: bool,
     /// Whether clients must present an API token. By default all must, except that on a loopback address the broker's own
     /// user, the members of its group and root need none. `false` admits every user of the machine.
     pub require_tokens: Option<bool>,
@@ -117,6 +120,7 @@ impl Default for Config {
             data: PathBuf::from("./millpond-data"),
             listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400),
             http: Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080)),
+            is_http_optional: false,
             require_tokens: None,
             first_token: None,
             shutdown_grace_ms: 1_000,

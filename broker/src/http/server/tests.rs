@@ -63,3 +63,18 @@ async fn a_taken_port_stops_the_broker_unless_the_listener_is_optional() {
     assert_eq!(broker.api_url(), None);
     broker.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_taken_metrics_port_stops_the_broker_unless_that_listener_is_optional() {
+    let directory = TempDir::new().unwrap();
+    let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut builder = builder(&directory, ([127, 0, 0, 1], 0).into());
+    builder.config_mut().http = other.local_addr().ok();
+    let error = builder.clone().start().await.err().unwrap().to_string();
+    assert!(error.contains("already in use"), "{error}");
+
+    builder.config_mut().is_http_optional = true;
+    let broker = builder.start().await.unwrap();
+    assert_eq!(broker.http_addr(), None);
+    broker.shutdown().await.unwrap();
+}

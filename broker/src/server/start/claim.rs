@@ -140,7 +140,13 @@ async fn start_http(
     let Some(address) = config.http else {
         return Ok(None);
     };
-    let listener = http::bind(address).await?;
+    let listener = match http::bind(address).await {
+        Err(error) if config.is_http_optional => {
+            tracing::warn!(%error, "the listener for health checks and metrics is off");
+            return Ok(None);
+        }
+        bound => bound?,
+    };
     let bound =
         listener.local_addr().map_err(|e| StartError::listen(Listener::Http, address, e))?;
     let hosts = http::Hosts::of_broker(config, bound);

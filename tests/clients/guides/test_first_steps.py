@@ -101,10 +101,12 @@ def test_the_tutorials_commands_print_what_it_shows(broker, shell, tmp_path):
 
 def test_the_settings_and_tokens_for_production_run_a_job_and_back_it_up(shell, programs, tmp_path):
     api = free_address()
+    listen = free_address()
     local = {
         "queue.example.com:7480": api,
         '":7480"': f'"{api}"',
-        ":7400": free_address(),
+        "queue.example.com:7400": listen,
+        ":7400": listen,
         ":8080": free_address(),
         "/var/lib/millpond": f"{tmp_path}/data",
         "s3://backups/queue": f"file://{tmp_path}/backups",
@@ -129,6 +131,7 @@ def test_the_settings_and_tokens_for_production_run_a_job_and_back_it_up(shell, 
         f"{work.strip()} &",
         "until [ -e interrupt ]; do sleep 0.1; done; kill $!; wait $!",
         "millpond topic show tasks",
+        "millpond topic create notes && millpond receive notes work --create --exec true --timeout 100ms",
         # On a busy machine, the doctor may find the disk slow.
         f"{doctor} || [ $? = 1 ]",
         verify,

@@ -58,7 +58,8 @@ pub mod internal {
     pub use crate::security::tls;
     pub use crate::server::environment::{Loaded, load_settings, unquote, variable_names};
     pub use crate::server::offline::{
-        cut_log, found_on_damaged, plan_cut, plan_on_damaged, restore, restore_once,
+        add_token_at_restore, cut_log, found_on_damaged, inspect_survivor, plan_cut,
+        plan_on_damaged, restore, restore_once,
     };
     pub use crate::server::runtime::configured_workers;
     pub use crate::server::stop::{Stopped, shut_down};

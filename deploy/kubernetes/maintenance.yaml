@@ -31,7 +31,10 @@ spec:
         capabilities: { drop: [ALL] }
       volumeMounts:
         - { name: data, mountPath: /var/lib/millpond }
+        - { name: secret, mountPath: /var/lib/millpond-secret, readOnly: true }
   volumes:
     - name: data
       # For a recovery, set this to the survivor's claim.
       persistentVolumeClaim: { claimName: data-millpond-0 }
+    - name: secret
+      secret: { secretName: millpond-cluster, defaultMode: 0440, optional: true }

@@ -229,3 +229,9 @@ def test_a_directory_needs_no_hard_links(running, tmp_path):
     assert "refuses both a hard link" in create_despite("linkat:error=EPERM", "renameat2:error=EINVAL").stderr
     assert create_despite("linkat:error=EPERM").returncode == 0
     assert running.cli("backup", "verify", "--from", url)["backups"] == 1
+
+
+def test_a_restore_explains_an_archived_object(running, store, tmp_path):
+    create(running)
+    store.intercept = lambda request: error(403, "InvalidObjectState") if "/data/" in request.key else None
+    assert "the object is archived" in refusal(running, "restore", "--from", URL, "--data", str(tmp_path / "restored"))

@@ -16,6 +16,7 @@ from manual import blocks
 from programs import DEPLOY, query, run, status
 
 MEMBERS = ["millpond-1", "millpond-2", "millpond-3"]
+ADMIN_TOKEN_FILE = "/var/lib/millpond-secret/admin-token"
 
 
 @pytest.fixture
@@ -142,7 +143,7 @@ def test_a_first_seed_that_lost_its_disk_founds_nothing_and_joins_once_it_is_rem
     assert compose.programs.log("millpond-1").count("founded the cluster") == 1
 
 
-def follow(compose, heading):
+def follow(compose, heading, *restore_flags):
     """Runs the manual's commands, with the test's containers in place of `docker compose`."""
     for line in blocks("operate/deploy.md", heading)[0].splitlines():
         match shlex.split(line, comments=True):
@@ -155,6 +156,7 @@ def follow(compose, heading):
             case ["docker", "compose", "run", "--rm", "--entrypoint", "millpond", name, *words]:
                 container = compose.container(name)
                 container.mounts["/backups"] = compose.image.volume("backups", "/var/lib/millpond")
+                words += restore_flags if "restore" in words else []
                 container.run("millpond", *(word.replace("s3://backups/", "file:///backups/") for word in words))
             case ["docker", "compose", "up", "-d"]:
                 compose.start(*MEMBERS)
@@ -184,7 +186,7 @@ def test_the_manual_recovers_from_one_survivor_and_from_a_backup(compose):
     # The secret's volume was lost too, so the backup does not know the new admin token.
     shutil.rmtree(compose.image.volume("secret", ""))
     run(*compose.command("secret"))
-    restored = follow(compose, "Compose: restore a backup")
+    restored = follow(compose, "Compose: restore a backup", "--admin-token-file", ADMIN_TOKEN_FILE)
     messages = compose.cli("peek", "orders")
     assert "order 1" in messages and "order 2" not in messages
     assert len({first, recovered, restored}) == 3

@@ -131,7 +131,8 @@ def test_the_manifests_are_accepted_and_their_pods_form_a_cluster(api, image):
 
     api.kubectl("create", "serviceaccount", "default")
     api.kubectl("apply", "--validate=strict", "--warnings-as-errors", "-f", DEPLOY / "kubernetes/maintenance.yaml")
-    [volume] = api.get("pod", "maintenance")["spec"]["volumes"]
+    volume, secret = api.get("pod", "maintenance")["spec"]["volumes"]
+    assert secret["secret"]["secretName"] == "millpond-cluster"
     claim = spec["volumeClaimTemplates"][0]["metadata"]["name"]
     assert volume["persistentVolumeClaim"]["claimName"] == f"{claim}-millpond-0"
 

@@ -110,7 +110,7 @@ pub use snapshot::{ChunkId, Snapshot, SnapshotDone, SnapshotJob};
 pub use storage::sim;
 pub use verify::{
     DumpItem, Finding, FindingKind, Severity, VerifyReport, dump, has_open_end, is_replica,
-    is_unused, replica_state, salvage_accept_loss, salvage_preview, verify,
+    is_unused, replica_state, salvage_accept_loss, salvage_preview, store_id, verify,
 };
 pub use write::seal::{SealDone, SealJob};
 pub use write::spare::{SpareDone, SpareJob, remove_spares};

@@ -71,6 +71,12 @@ pub enum BackupError {
     LostMessages(String),
     #[error("the backed-up log cannot be opened ({0}); restore an older backup")]
     UnusableLog(String),
+    /// A restore has met a bad object.
+    #[error(
+        "{source}; `millpond backup list` shows the backups, and an older one may not need that object: choose it with \
+         {flag}"
+    )]
+    BadObject { source: Box<BackupError>, flag: &'static str },
     #[error("cannot write the restored log: {0}")]
     Disk(#[from] io::Error),
     #[error(
@@ -85,12 +91,23 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Adds to the error of a restore, if an object is bad, that `flag` chooses another backup.
+    #[must_use]
+    pub fn with_older_backup(self, flag: &'static str) -> Self {
+        match self {
+            Self::Missing { .. } | Self::Truncated { .. } | Self::Corrupt { .. } => {
+                Self::BadObject { source: Box::new(self), flag }
+            }
+            other => other,
+        }
+    }
+
     /// Returns whether stored data is missing or fails its checksum.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::Missing { .. } | Self::Truncated { .. } | Self::Corrupt { .. } => true,
-            Self::LostMessages(_) | Self::UnusableLog(_) => true,
+            Self::LostMessages(_) | Self::UnusableLog(_) | Self::BadObject { .. } => true,
             Self::Source(error) => error.code == ErrorCode::Corrupt,
             _ => false,
         }

@@ -16,9 +16,9 @@
 //! - No backup is deleted while there is a hold, unless an operator accepts the loss.
 //! - Every object carries a checksum, and no byte is used before it has passed.
 //!
-//! A [`Source`] supplies the bytes, from this process or over a connection. Only three modules know the broker:
-//! `continuous` keeps a running one's backup up to date, `restoring` makes a data directory from a backup, and
-//! `purged_topic` reads the messages that a purge has removed.
+//! A [`Source`] supplies the bytes, from this process or over a connection. Only four modules know the broker:
+//! `continuous` keeps a running one's backup up to date, `restoring` makes a data directory from a backup,
+//! `purged_topic` reads the messages that a purge has removed, and `survivor` compares a stopped member with a backup.
 //!
 //! The log's side is `wal/src/log/capture.rs` and `wal/src/rebuild/mod.rs`.
 
@@ -36,6 +36,7 @@ mod record;
 mod refusal;
 mod repository;
 pub(crate) mod restoring;
+pub(crate) mod survivor;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -54,6 +55,7 @@ pub use self::record::Backup;
 pub use self::repository::Repository;
 pub use self::restoring::Restored;
 pub use self::restoring::scratch::verify_backups;
+pub use self::survivor::{RecoverySource, Survivor};
 pub(crate) use self::trial::{Loss, Scratch};
 pub use self::upload::{Created, Source, Trust, Uploader};
 pub use self::verify::Verified;

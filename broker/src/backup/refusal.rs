@@ -97,6 +97,10 @@ fn remedy(request: &Parts, status: StatusCode, headers: &HeaderMap, code: &str) 
     let text = match code {
         _ if TRANSIENT_CODES.contains(&code) => return None,
         "NoSuchBucket" => "create the bucket first",
+        "InvalidObjectState" => {
+            "the object is archived; thaw all objects of the prefix, as with `aws s3api restore-object`, and remove the \
+             rule that archives them"
+        }
         "RequestTimeTooSkewed" => "correct this machine's clock",
         "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" | "InvalidToken" => {
             "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"

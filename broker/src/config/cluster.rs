@@ -27,8 +27,11 @@ pub struct ClusterConfig {
     /// A file with a secret of at least 32 characters. A broker that knows it may join without an invitation.
     pub secret_file: Option<PathBuf>,
     /// A file with the API token that gets full rights when this broker starts on an empty directory, or founds a
-    /// cluster. Default: one is generated.
+    /// cluster on data that has no tokens. Default: one is generated.
     pub first_token_file: Option<PathBuf>,
+    /// The hash of a token that a restore adds with full rights.
+    #[serde(skip)]
+    pub(crate) added_token_hash: Option<[u8; 32]>,
     /// Whether a single broker writes the first token that it generates to `first-token` in its data directory, as the
     /// founder of a cluster does. Default: false.
     #[serde(skip)]
@@ -67,6 +70,7 @@ impl Default for ClusterConfig {
             first_token_file: None,
             saves_first_token: false,
             first_token_hash: None,
+            added_token_hash: None,
             election_timeout_ms: 500,
             catch_up_bytes: 4 << 30,
             copy_rate_bytes: 64 << 20,

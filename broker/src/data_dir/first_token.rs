@@ -68,13 +68,20 @@ pub(crate) fn adopt_chosen(
             adopt(name, hash?, shard)
                 .map_err(|e| StartError::io("write a token to", &config.data, e))?;
         }
-        Some(Ok(hash)) if shard.engine().token_by_hash(&hash).is_none() => tracing::warn!(
-            "the token in {TOKEN_VARIABLE} or `cluster.first_token_file` is not accepted, because it applies only to an \
-             empty data directory; create further tokens with `millpond token new`"
-        ),
+        Some(Ok(hash)) => warn_if_unknown(hash, shard),
         _ => {}
     }
     Ok(())
+}
+
+/// Warns if data that is not new lacks the operator's token. It may have been revoked, so it is not added.
+pub(crate) fn warn_if_unknown(hash: [u8; 32], shard: &Shard<Store, SystemClock>) {
+    if shard.engine().token_by_hash(&hash).is_none() {
+        tracing::warn!(
+            "the token in {TOKEN_VARIABLE} or `cluster.first_token_file` is not accepted, because it applies only to an \
+             empty data directory; create further tokens with `millpond token new`, or restore with --admin-token-file"
+        );
+    }
 }
 
 /// Creates the first token if configured. Fails if tokens are required and none exists.
@@ -101,9 +108,12 @@ pub(crate) fn at_startup(
 
 /// Returns the hash of the token in `cluster.first_token_file`.
 pub(crate) fn load(path: &Path) -> Result<[u8; 32], ConfigError> {
-    let unusable = |problem: &dyn std::fmt::Display| {
-        ConfigError::file("cluster.first_token_file", path, problem)
-    };
+    load_as("cluster.first_token_file", path)
+}
+
+/// Returns the hash of the token in a file. An error names the file's setting as `key`.
+pub(crate) fn load_as(key: &'static str, path: &Path) -> Result<[u8; 32], ConfigError> {
+    let unusable = |problem: &dyn std::fmt::Display| ConfigError::file(key, path, problem);
     let bytes = millpond_net::credentials::read_file(path).map_err(|error| unusable(&error))?;
     let text = millpond_net::credentials::token::from_file(&bytes).unwrap_or_default();
     token::hash(&text)

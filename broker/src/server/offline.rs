@@ -1,11 +1,15 @@
 //! The operations on the data directory of a stopped broker. Each validates the builder's settings, as a start does.
 
+use std::path::Path;
+
 use super::BrokerBuilder;
 use crate::backup::{
-    self, BackupError, Location, LostMessages, Moment, Progress, Repository, Restored, Selected,
+    self, Backup, BackupError, Location, LostMessages, Moment, Progress, Repository, Restored,
+    Selected, Survivor,
 };
 use crate::cluster::{self, Founded, FoundingPlan, Origin};
 use crate::data_dir::cutting::{self, Cut, CutAt};
+use crate::data_dir::first_token;
 use crate::start_error::StartError;
 
 impl BrokerBuilder {
@@ -61,6 +65,14 @@ pub fn plan_on_damaged(builder: BrokerBuilder) -> Result<FoundingPlan, StartErro
     cluster::plan_founding(builder.into_checked()?, Origin::DamagedBroker)
 }
 
+/// Returns the end of a stopped member's log, compared with `backup`, unless there is no choice between the two.
+pub fn inspect_survivor(
+    builder: BrokerBuilder,
+    backup: Option<&Backup>,
+) -> Result<Option<Survivor>, StartError> {
+    backup::survivor::inspect(builder.into_checked()?, backup)
+}
+
 /// Returns the cut that [`cut_log`] would make, and changes nothing.
 pub fn plan_cut(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
     cutting::plan_cut(builder.into_checked()?, at)
@@ -69,6 +81,13 @@ pub fn plan_cut(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
 /// Removes the record `at` and all later ones from the log, after saving them.
 pub fn cut_log(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
     cutting::cut_log(builder.into_checked()?, at)
+}
+
+/// Makes a restore with this builder give full rights to the token in `file`, even if the backup has revoked it.
+pub fn add_token_at_restore(builder: &mut BrokerBuilder, file: &Path) -> Result<(), StartError> {
+    let hash = first_token::load_as("--admin-token-file", file)?;
+    builder.cluster_mut().added_token_hash = Some(hash);
+    Ok(())
 }
 
 /// Restores a backup into the data directory, which must be missing, empty, or left by an unfinished restore.

@@ -7,6 +7,8 @@ pub mod exec;
 pub mod logging;
 pub mod parent;
 pub mod platform;
+pub mod restart;
+pub mod service_environment;
 pub mod signal;
 pub mod trace;
 pub mod user;

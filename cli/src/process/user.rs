@@ -9,13 +9,47 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use millpond_broker::internal::LOG_FOLDER;
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, open, openat, statat};
 use rustix::io::Errno;
+use rustix::process::geteuid;
 
 use super::logging;
+use crate::output::{self, Format};
 
 /// The deepest directory that is entered. Each level holds two descriptors, and a broker's own files need three levels.
 const DEPTH_MAX: usize = 32;
+
+/// When dropped, gives the files that root has written into another user's data directory to that user.
+pub struct OwnerGuard {
+    data: PathBuf,
+    format: Format,
+}
+
+impl OwnerGuard {
+    pub fn new(data: &Path, format: Format) -> Self {
+        Self { data: data.to_owned(), format }
+    }
+}
+
+impl Drop for OwnerGuard {
+    fn drop(&mut self) {
+        // A mistyped path must not change the owners in some other directory.
+        let is_data = self.data.join(LOG_FOLDER).join("manifest").exists();
+        if is_data
+            && geteuid().is_root()
+            && let Ok(found) = fs::metadata(&self.data)
+            && found.uid() != 0
+            && let Err(error) = give_directory(&self.data, (found.uid(), found.gid()))
+        {
+            let text = format!(
+                "cannot give the new files in {} to its owner: {error}; do that with `chown -R` before you start the broker",
+                self.data.display()
+            );
+            output::warn(self.format, text);
+        }
+    }
+}
 
 /// Creates the directory if it is missing, and gives it and everything in it to a user and a group.
 ///

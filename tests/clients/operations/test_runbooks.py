@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import requests
 
-from harness import Broker, Cluster, wait_until
+from harness import Broker, Cluster, free_address, wait_until
 from http_support import BILLING, ORDERS, Api
 
 PAGES = Path(__file__).resolve().parents[3] / "docs/operate"
@@ -184,3 +184,56 @@ def test_the_runbooks_for_a_lost_member_and_a_lost_majority(cluster: Cluster) ->
     survivor.start()
     wait_until(lambda: survivor.run("peek", "orders").returncode == 0)
     assert Api(survivor).take()[0]["payload"] == "a"
+
+
+def test_a_recovery_gives_way_to_a_backup_that_has_more(cluster: Cluster, tmp_path: Path) -> None:
+    url = f"file://{tmp_path}/backups"
+    leader, (behind, other) = cluster.leader(), cluster.followers()
+    api = Api(leader).with_billing()
+    behind.stop()
+    api.publish("only in the backup")
+    leader.cli("backup", "create", "--to", url)
+    leader.kill()
+    other.kill()
+    for member in leader, behind:
+        member.config.write_text(f'{member.config.read_text()}backup.to = "{url}"\n')
+
+    def recover(member: Broker, *flags: str) -> subprocess.CompletedProcess[str]:
+        return member.run("cluster", "recover", "--config", str(member.config), *flags)
+
+    current = recover(leader, "--dry-run")
+    assert current.returncode == 0 and "this member has all of it" in current.stderr, current.stderr
+    unread = recover(behind, "--dry-run", "--backups", f"file://{behind.config}")
+    assert unread.returncode == 0 and "the backups cannot be read" in unread.stderr, unread.stderr
+    refused = recover(behind, "--accept-loss")
+    assert refused.returncode == 1 and f"millpond backup restore --from {url}" in refused.stderr.replace("'", "")
+
+    # Only root can give a directory away.
+    owner = 12_345 if os.geteuid() == 0 else os.geteuid()
+    for path in [behind.data, *behind.data.rglob("*")]:
+        os.chown(path, owner, -1)
+    forced = recover(behind, "--accept-loss", "--ignore-backups")
+    assert forced.returncode == 0 and " ago; backup 1: " in forced.stderr, forced.stderr
+    assert {path.stat().st_uid for path in behind.data.rglob("*")} == {owner}
+
+
+@pytest.mark.parametrize("is_asked_for", [False, True])
+def test_a_restored_cluster_revives_its_revoked_first_token_only_on_request(
+    secured: Broker, tmp_path: Path, is_asked_for: bool
+) -> None:
+    url, file, revoked = f"file://{tmp_path}/backups", tmp_path / "first.token", secured.token
+    file.write_text(f"{revoked}\n")
+    secured.token = secured.cli("token", "new", "second")["token"]
+    secured.cli("token", "revoke", "admin")
+    secured.cli("backup", "create", "--to", url)
+    secured.kill()
+    secured.data, peer, valid = tmp_path / "restored", free_address(), secured.token
+    secured.config.write_text(f'{secured.config.read_text()}cluster.first_token_file = "{file}"\n')
+    secured.cli("backup", "restore", "--from", url, *["--admin-token-file", str(file)] * is_asked_for)
+    addresses = ["--advertise", secured.listen, "--peer-advertise", peer]
+    secured.cli("cluster", "init", "--config", str(secured.config), *addresses)
+    secured.start("--peer-listen", peer)
+    secured.token = valid
+    wait_until(lambda: secured.run("token", "list").returncode == 0)
+    secured.token = revoked
+    assert (secured.run("token", "list").returncode == 0) == is_asked_for

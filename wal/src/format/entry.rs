@@ -103,6 +103,14 @@ pub struct EntryHeader {
 }
 
 impl EntryHeader {
+    /// Returns a digest that is the same on every replica, and differs between logs whose histories have diverged. Only
+    /// an entry with records has one.
+    #[must_use]
+    pub fn fingerprint(&self) -> Option<u64> {
+        let fields = [self.index.0, self.stamp, u64::from(self.payload_crc)].map(u64::to_le_bytes);
+        (self.kind == EntryKind::Normal).then(|| xxhash_rust::xxh3::xxh3_64(fields.as_flattened()))
+    }
+
     /// Returns the header's 96 bytes and their CRC, which the next entry's header repeats.
     pub(crate) fn encode(&self) -> ([u8; HEADER_BYTES], u32) {
         debug_assert!(self.durable < self.index);

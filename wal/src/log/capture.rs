@@ -22,11 +22,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Log, losses};
 use crate::error::{IndexRange, LogError, ReadError};
-use crate::format::entry::{EntryHeader, EntryKind, LogIndex, check_payload};
+use crate::format::entry::{EntryHeader, LogIndex, check_payload};
 use crate::format::segment::{Contents, ENTRIES_START};
 use crate::format::segment_index::EntryLocation;
 use crate::manifest::{Cut, SegmentEnd, State};
@@ -209,10 +209,8 @@ impl<S: Storage> Capture<S> {
             Some(EntryHeader::decode(&block).ok()?.0)
         };
         for index in (index.0.saturating_sub(FINGERPRINT_STEPS_MAX)..=index.0).rev() {
-            let header = header_at(LogIndex(index))?;
-            if header.kind == EntryKind::Normal {
-                let fields = [index, header.stamp, u64::from(header.payload_crc)];
-                return Some(xxh3_64(fields.map(u64::to_le_bytes).as_flattened()));
+            if let Some(fingerprint) = header_at(LogIndex(index))?.fingerprint() {
+                return Some(fingerprint);
             }
         }
         None

@@ -137,6 +137,11 @@ pub fn replica_state<S: Storage>(storage: &S) -> Result<Option<ReplicaState>, Op
     Ok(read_manifest(storage)?.state.replica)
 }
 
+/// Returns the ID of a log. It changes nothing.
+pub fn store_id<S: Storage>(storage: &S) -> Result<[u8; 16], OpenError> {
+    Ok(read_manifest(storage)?.state.store)
+}
+
 /// Returns whether the directory has no log yet, so that opening it would create one. It changes nothing.
 pub fn is_unused<S: Storage>(storage: &S) -> Result<bool, OpenError> {
     let listing = DirListing::list(storage, 0)?;

@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use crate::backup::{Backup, BackupError, Loss, LostMessages, Progress, Repository, Selected};
 use crate::config::Config;
 use crate::data_dir::{
-    LOG_FOLDER, RESTORE_MARKER, Store, lock_storage, restore_marker, shard_options,
+    LOG_FOLDER, RESTORE_MARKER, Store, first_token, lock_storage, restore_marker, shard_options,
 };
 use crate::host::clock::SystemClock;
 use crate::host::small_file::{Readers, replace};
@@ -177,6 +177,9 @@ fn adopt(config: &Config, storage: &Store) -> Result<([u8; 16], usize), BackupEr
         return Err(BackupError::UnusableLog("its entries cannot all be replayed".to_owned()));
     }
     shard.mark_restored().map_err(io::Error::other)?;
+    if let Some(hash) = config.cluster.added_token_hash {
+        first_token::adopt(first_token::DEFAULT_NAME, hash, &mut shard)?;
+    }
     let paused = shard.engine().push_subscriptions().len();
     shard.shut_down(&mut Outbox::default()).map_err(io::Error::other)?;
     millpond_wal::set_store_id(storage, store_id)?;

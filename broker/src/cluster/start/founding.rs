@@ -141,15 +141,16 @@ pub(super) fn found(
     if let Some(hash) = config.cluster.first_token_hash.filter(|_| is_new) {
         first_token::adopt(name, hash, &mut shard).map_err(failed)?;
     }
-    match (origin, &config.cluster.first_token_file) {
-        (Origin::SingleBroker | Origin::DamagedBroker, Some(file)) => {
-            let hash = first_token::load(file)?;
-            first_token::adopt(name, hash, &mut shard).map_err(failed)?;
+    if origin != Origin::Survivor {
+        let chosen = config.cluster.first_token_file.as_deref().map(first_token::load);
+        match chosen.transpose()? {
+            Some(hash) if has_tokens(&shard) => first_token::warn_if_unknown(hash, &shard),
+            Some(hash) => first_token::adopt(name, hash, &mut shard).map_err(failed)?,
+            None => {}
         }
-        (Origin::SingleBroker | Origin::DamagedBroker, None) if wants_token => {
+        if wants_token {
             first_token = first_token::create(name, &mut shard, token_file).map_err(failed)?;
         }
-        _ => {}
     }
 
     // 3. Take the snapshot and save the identity.

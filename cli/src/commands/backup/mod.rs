@@ -14,7 +14,9 @@ use indicatif::ProgressBar;
 use millpond_broker::internal::backup::{
     Backup, BackupError, Keep, Location, Moment, Pruned, Repository, Source, Trust, Uploader,
 };
-use millpond_broker::internal::{LostMessages, restore, verify_backups, versioned_bucket};
+use millpond_broker::internal::{
+    LostMessages, add_token_at_restore, restore, verify_backups, versioned_bucket,
+};
 use millpond_client::{Client, Error};
 use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
@@ -33,6 +35,7 @@ use crate::failure::Failure;
 use crate::global::{GlobalArgs, unless_empty};
 use crate::output::table::Table;
 use crate::output::{self, Column, Format};
+use crate::process::user::OwnerGuard;
 use crate::values::{duration, size, text, timestamp};
 
 /// The variable that holds the default location.
@@ -136,6 +139,9 @@ pub struct RestoreArgs {
     /// The broker's TOML configuration file, for its data directory, memory budget and segment size.
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Also give full rights to the API token in this file, in case you have none of the backup's tokens.
+    #[arg(long, value_name = "FILE")]
+    admin_token_file: Option<PathBuf>,
     /// Restore even if some messages were corrupt on the broker's disk when they were backed up.
     #[arg(long)]
     accept_loss: bool,
@@ -363,17 +369,23 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
             "name the directory to restore into with --data DIR".to_owned(),
         ));
     }
-    let builder = serve::load(args.config.as_deref(), global)?;
+    let mut builder = serve::load(args.config.as_deref(), global)?;
+    if let Some(file) = &args.admin_token_file {
+        add_token_at_restore(&mut builder, file)?;
+    }
     let data = builder.config().data.clone();
+    let _owner = OwnerGuard::new(&data, global.output);
     let repository = args.from.open()?;
     period::announce(&[("at", args.at)], global.output);
     let moment = args.at.map(Moment::At).or(args.backup.map(Moment::Backup));
-    let selected = repository.select(moment.unwrap_or(Moment::Newest)).await?;
+    let advised = |error: BackupError| error.with_older_backup("--backup NUMBER");
+    let selected = repository.select(moment.unwrap_or(Moment::Newest)).await.map_err(advised)?;
     let lost = lost_messages(args.accept_loss);
     let meter = Meter::new(global.output, "restoring and verifying", size::format);
     let restored =
         restore(builder, &repository, &selected, lost, &|done, total| meter.set(done, total))
-            .await?;
+            .await
+            .map_err(advised)?;
     drop(meter);
     for warning in &restored.warnings {
         output::warn(global.output, warning);

@@ -8,11 +8,14 @@ use millpond_broker::internal::{FoundingPlan, LOG_FOLDER, found_on_damaged, plan
 use millpond_broker::{BrokerBuilder, Config, Founded, StartError};
 use serde_json::json;
 
+use super::survivor::ComparisonArgs;
 use crate::args::DryRunArgs;
 use crate::commands::serve::{self, AdvertiseArgs};
 use crate::failure::{ClusterError, Failure};
 use crate::global::GlobalArgs;
 use crate::output::{self, Format};
+use crate::process::service_environment;
+use crate::process::user::OwnerGuard;
 use crate::values::{size, text};
 
 /// Found a cluster on an empty data directory, or on that of a stopped single broker.
@@ -34,7 +37,7 @@ pub struct InitArgs {
 /// Found a new cluster on the data directory of a stopped member, after the majority is lost for good.
 ///
 /// Acknowledged writes that this member had not received are lost, and unacknowledged ones may take effect. The other
-/// members must never run again with their data.
+/// members must never run again with their data. It refuses if the newest backup has more than this member.
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
     #[command(flatten)]
@@ -42,6 +45,8 @@ pub struct RecoverArgs {
     /// Confirm that acknowledged writes may be lost. Without it, nothing is changed.
     #[arg(long)]
     accept_loss: bool,
+    #[command(flatten)]
+    comparison: ComparisonArgs,
 }
 
 #[derive(Debug, Args)]
@@ -67,6 +72,7 @@ pub async fn init(args: InitArgs, global: &GlobalArgs) -> Result<(), Failure> {
         return dry_run(builder, plan, effect, global.output).await;
     }
     let config = builder.config().clone();
+    let _owner = OwnerGuard::new(&config.data, global.output);
     let found = if args.accept_loss { found_on_damaged } else { BrokerBuilder::found_cluster };
     let founded = with_progress(builder, found, global.output).await?;
     let then = "Then add two more members, each with a token of its own:";
@@ -83,10 +89,12 @@ pub async fn recover(args: RecoverArgs, global: &GlobalArgs) -> Result<(), Failu
     // A mistyped path must not leave a new directory behind.
     let path = config.data.join(LOG_FOLDER);
     std::fs::read_dir(&path).map_err(|error| Failure::Read { path, error })?;
+    args.comparison.compare(&builder, global.output).await?;
     if args.member.preview.dry_run {
         let effect = "acknowledged writes that it had not received would be lost";
         return dry_run(builder, BrokerBuilder::plan_recovery, effect, global.output).await;
     }
+    let _owner = OwnerGuard::new(&config.data, global.output);
     let founded = with_progress(builder, BrokerBuilder::recover_cluster, global.output).await?;
     let then = "Receipts from before the recovery are refused, and backups need a new prefix in `backup.to`.\n\
                 Push subscriptions are paused until `millpond subscription resume`.\n\
@@ -146,6 +154,7 @@ async fn on_thread<T: Send + 'static>(
 
 impl MemberArgs {
     fn builder(&self, global: &GlobalArgs) -> Result<BrokerBuilder, Failure> {
+        service_environment::adopt(self.config.as_deref(), global.output)?;
         let mut builder = serve::load(self.config.as_deref(), global)?;
         self.advertise.apply(&mut builder);
         Ok(builder)

@@ -4,6 +4,7 @@ mod dev;
 mod found;
 mod members;
 mod status;
+mod survivor;
 
 use clap::Subcommand;
 

@@ -16,6 +16,7 @@ use crate::args::{DryRunArgs, Kinds};
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
 use crate::output::{self, Format};
+use crate::process::user::OwnerGuard;
 
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
@@ -90,6 +91,7 @@ pub fn run(command: &LogCommand, global: &GlobalArgs) -> Result<(), Failure> {
         LogCommand::Salvage { dir, accept_loss, cut_at, undo_clock_step, preview } => {
             let dir = dir.path(global)?;
             let accepts = *accept_loss && !preview.dry_run;
+            let _owner = accepts.then(|| OwnerGuard::new(dir, format));
             let undo = undo_clock_step.then_some(CutAt::ClockStep);
             match cut_at.map(CutAt::Record).or(undo) {
                 Some(at) if accepts => cut::accept(dir, at, format),

@@ -5,9 +5,9 @@ mod container;
 mod inspect;
 mod restore;
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
@@ -20,8 +20,9 @@ use crate::failure::Failure;
 use crate::global::{GlobalArgs, unless_empty};
 use crate::output::{self, Format};
 use crate::process::logging::{self, LogFormat, log_to_stderr};
+use crate::process::restart::restart;
 use crate::process::signal::Signals;
-use crate::process::{build, parent, platform};
+use crate::process::{build, parent, service_environment};
 
 /// Run the broker.
 ///
@@ -175,6 +176,7 @@ impl ServeArgs {
         let mut builder = loaded.builder;
         let has_api = self.api.is_some() || loaded.from_variables.contains("api.listen");
         let has_listen = self.listen.is_some() || loaded.from_variables.contains("listen");
+        let has_http = loaded.from_variables.contains("http");
         let config = builder.config_mut();
         if let Some(listen) = self.listen {
             config.listen = listen;
@@ -182,7 +184,7 @@ impl ServeArgs {
         match self.http {
             Some(Http::At(address)) => config.http = Some(address),
             Some(Http::Off) => config.http = None,
-            None => {}
+            None => config.is_http_optional = !has_http && self.config.is_none(),
         }
         if self.first_token.is_some() {
             config.first_token.clone_from(&self.first_token);
@@ -280,6 +282,9 @@ fn load_with_warnings(
 
 /// Starts the broker, prints the ready line, and runs until a stop signal or a failure.
 pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    if args.check_config || args.print_config {
+        service_environment::adopt(args.config.as_deref(), global.output)?;
+    }
     args.die_with_parent.map(parent::die_with).transpose()?;
     let mut signals = Signals::listen()?;
     log_to_stderr(args.log_format)?;
@@ -331,7 +336,7 @@ pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
                 tracing::warn!("restarting to fetch an intact copy from another member");
                 // The shard has already stopped, so this only hands over and closes the connections.
                 let _ = broker.shutdown().await;
-                tracing::error!(error = %restart(), "cannot restart; start the broker again");
+                tracing::error!(error = %restart(&BTreeMap::new()), "cannot restart; start the broker again");
             }
             return Err(error.into());
         }
@@ -374,14 +379,6 @@ fn ready_line(broker: &Broker, data: &str, format: Format) -> String {
             )
         }
     }
-}
-
-/// Replaces this process with the same command, which releases all of its ports and files. Returns only on failure.
-fn restart() -> std::io::Error {
-    logging::finish();
-    let mut args = std::env::args_os();
-    let mut command = std::process::Command::new(platform::own_program());
-    command.arg0(args.next().unwrap_or_default()).args(args).exec()
 }
 
 #[cfg(test)]

@@ -48,6 +48,8 @@ impl RestoreFromArgs {
                 tracing::info!(bytes, total, "downloading the backup");
             }
         };
-        Ok(Box::pin(restore_once(builder.clone(), &from, moment, lost, &progress)).await?)
+        let restored =
+            Box::pin(restore_once(builder.clone(), &from, moment, lost, &progress)).await;
+        Ok(restored.map_err(|error| error.with_older_backup("--restore-at TIME"))?)
     }
 }

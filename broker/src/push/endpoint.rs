@@ -2,14 +2,13 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::maybe_done;
 use millpond_protocol::{Jitter, MessageView, Timestamp};
 use millpond_queue::{PushSubscription, backoff_wait_ms};
-use reqwest::header::{CONNECTION, HeaderMap, RETRY_AFTER};
+use reqwest::header::{CONNECTION, HeaderMap, LOCATION, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response, Version};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -21,7 +20,7 @@ use super::reason::{self, Redactor};
 use super::response::{Reply, Verdict, classify_reply};
 use super::signature::Signer;
 use super::{Shared, webhook_id};
-use crate::outbound::push::{Destination, Failure, FailureKind, classify};
+use crate::outbound::push::{Connection, Destination, Failure, FailureKind, classify};
 use crate::outbound::retry_after;
 use crate::runner::push::PushSettings;
 
@@ -43,8 +42,6 @@ pub(super) struct Endpoint {
     signer: Arc<Signer>,
     redactor: Redactor,
     uploads: Uploads,
-    /// Until the first response, no connection can be a reused one.
-    has_responded: AtomicBool,
 }
 
 impl Endpoint {
@@ -58,9 +55,8 @@ impl Endpoint {
         let context = &shared.context;
         let rules = &settings.rules;
         let url = rules.push_url.as_deref().unwrap_or_default();
-        let connections = rules.push_concurrency_or_default() as usize;
         let timeout = Duration::from_millis(rules.push_timeout_or_default_ms());
-        let destination = context.push_origins.destination(url, connections, timeout)?;
+        let destination = context.push_origins.destination(url, timeout)?;
         let labels = push.secret_labels.iter();
         let secrets: Option<Vec<_>> = labels.map(|(_, label)| context.push_secret(label)).collect();
         let secrets =
@@ -74,7 +70,6 @@ impl Endpoint {
             signer: Arc::new(Signer::new(&secrets)),
             redactor,
             uploads: Uploads { stalled: stalls, lingering: watch::Sender::new(0) },
-            has_responded: AtomicBool::new(false),
         })
     }
 
@@ -83,13 +78,14 @@ impl Endpoint {
         *self.uploads.lingering.borrow()
     }
 
-    /// Makes one attempt. Dropping the future ends the request.
-    pub async fn post(&self, parcel: Parcel) -> Verdict {
+    /// Makes one attempt, on the `connection` of an earlier one if there is any. Leaves the connection that it has used
+    /// there. Dropping the future ends the request.
+    pub async fn post(&self, parcel: Parcel, connection: &mut Option<Connection>) -> Verdict {
         let offset = parcel.message.offset;
         let attempt = parcel.message.attempt;
         let (reply, own_initial_ms) = match self.prepare(parcel).await {
             Some((headers, payload, own_initial_ms)) => {
-                (self.send(headers, payload).await, own_initial_ms)
+                (self.send(headers, payload, connection).await, own_initial_ms)
             }
             None => (Reply::Unread, 0),
         };
@@ -137,10 +133,16 @@ impl Endpoint {
         signing.await.ok()
     }
 
-    async fn send(&self, headers: HeaderMap, mut payload: Payload<'_>) -> Reply {
+    async fn send(
+        &self,
+        headers: HeaderMap,
+        mut payload: Payload<'_>,
+        connection: &mut Option<Connection>,
+    ) -> Reply {
         let deadline = Instant::now() + self.timeout();
-        let may_be_reused = self.has_responded.load(Ordering::Relaxed);
-        let request = self.destination.post().headers(headers.clone());
+        let may_be_reused = connection.is_some();
+        let connection = connection.get_or_insert_with(|| self.destination.connection());
+        let request = self.destination.post(connection).headers(headers.clone());
         let is_large = matches!(payload, Payload::Large(_));
         match self.exchange(request, &mut payload, None, deadline).await {
             // A server may close an idle connection just as a request is written to it. It may also respond and close
@@ -150,7 +152,8 @@ impl Endpoint {
             {
                 let left = deadline.saturating_duration_since(Instant::now());
                 let body_delay = is_large.then(|| EARLY_RESPONSE_WAIT.min(left / 4));
-                let request = self.destination.post_on_new_connection().headers(headers);
+                *connection = self.destination.connection();
+                let request = self.destination.post(connection).headers(headers);
                 Box::pin(self.exchange(request, &mut payload, body_delay, deadline)).await
             }
             reply => reply,
@@ -183,7 +186,6 @@ impl Endpoint {
             Ok(Err(error)) => return Reply::Failed(classify(error)),
             Err(_) => return Reply::TimedOut(self.timeout()),
         };
-        self.has_responded.store(true, Ordering::Relaxed);
         let status = response.status();
         let retry_after = response.headers().get(RETRY_AFTER);
         let retry_after =
@@ -195,7 +197,7 @@ impl Endpoint {
                 let _ = timeout_at(deadline, writing.as_mut()).await;
             }
         };
-        let mut start = Vec::new();
+        let mut start = location(&response);
         let reading = timeout(RESPONSE_BODY_WAIT, read_body(&mut response, &mut start));
         let _ = tokio::join!(reading, finish_writing);
         if status.is_success() {
@@ -234,12 +236,21 @@ fn announces_close(response: &Response) -> bool {
         || options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
 }
 
-/// Reads a response's body, so that its connection can be reused. Keeps its start, unless the status is a success.
+/// Returns the start of a redirect's reason, which names its target. It is empty for any other response.
+fn location(response: &Response) -> Vec<u8> {
+    let target = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+    target.map_or_else(Vec::new, |target| {
+        [b"Location: ".as_slice(), target.as_bytes(), b" "].concat()
+    })
+}
+
+/// Reads a response's body, so that its connection can be reused. Appends its start, unless the status is a success.
 async fn read_body(response: &mut Response, start: &mut Vec<u8>) {
     let kept = match response.status().is_success() {
         true => 0,
         false => reason::EXAMINED_BYTES,
     };
+    start.truncate(kept);
     let mut total = 0;
     while total <= RESPONSE_BYTES_MAX
         && let Ok(Some(chunk)) = response.chunk().await

@@ -11,7 +11,7 @@
 //! | `pusher` | the task of one subscription, which decides when to take, send and give back |
 //! | `intake`, `settler` | lease messages and read them; settle and renew leases in batches |
 //! | `control`, `excuses` | set the pace, and find the cause of a failure; tell the queue of it |
-//! | `uptake`, `connections` | limit what one subscription holds, and all together |
+//! | `uptake`, `connections` | limit what one subscription holds; share the connections among all |
 //! | `requests`, `endpoint`, `payload` | track the running requests; make one; write its body |
 //! | `headers`, `webhook_id`, `signature` | build a request |
 //! | `response`, `reason` | turn a response into a settlement |

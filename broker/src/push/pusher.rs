@@ -17,7 +17,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use millpond_protocol::SubscriptionId;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::{PushSubscription, Settlement, TAKE_MESSAGES_MAX};
+use millpond_queue::{Excuse, PushSubscription, Settlement, TAKE_MESSAGES_MAX};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -85,7 +85,7 @@ impl Pusher {
             stalls: watch::Sender::new(0),
             controller: Controller::new(limits, source.id.0.into(), now),
             uptake: Uptake::new(now),
-            connections: Claim::new(Arc::clone(&source.shared.connections), now),
+            connections: Claim::new(Arc::clone(&source.shared.connections)),
             intake: Intake::new(Arc::clone(&source)),
             waiting: VecDeque::new(),
             slowed: (0, None),
@@ -120,6 +120,7 @@ impl Pusher {
             tokio::select! {
                 Some(finished) = self.requests.next() => self.on_finished(finished),
                 arrival = self.intake.next() => self.on_arrival(arrival),
+                () = self.connections.wait_in_line() => {}
                 lost = self.settler.next() => self.on_lost(lost),
                 Some(()) = OptionFuture::from(self.pausing.as_mut()) => self.pausing = None,
                 Ok(()) = self.list.changed() => self.follow_settings(),
@@ -165,6 +166,7 @@ impl Pusher {
         let now = Instant::now();
         let earlier = std::mem::replace(&mut self.settings, settings.cloned());
         self.endpoint = None;
+        self.connections.close_idle();
         self.give_back_unsent();
         let Some(settings) = settings else {
             // A renewal shows whether the subscription is gone too. If it is not, the running requests may finish.
@@ -225,13 +227,14 @@ impl Pusher {
             let running = self.requests.count();
             if running >= self.limit(endpoint)
                 || now < self.controller.next_start()
-                || !self.connections.cover(needed, speed)
+                || !self.connections.cover(needed, speed, now)
             {
                 self.waiting.push_front(parcel);
                 break;
             }
             let ticket = self.controller.start(parcel.lease.offset.0, tenant, running, now);
-            self.requests.start(Arc::clone(endpoint), parcel, ticket);
+            let connection = self.connections.reuse(now);
+            self.requests.start(Arc::clone(endpoint), connection, parcel, ticket);
         }
         for parcel in slowed.into_iter().rev() {
             self.waiting.push_front(parcel);
@@ -283,12 +286,13 @@ impl Pusher {
     }
 
     fn on_finished(&mut self, finished: Finished) {
-        let Finished { lease, endpoint, verdict, ticket, is_retry, ended } = finished;
+        let Finished { lease, endpoint, connection, verdict, ticket, is_retry, ended } = finished;
         let result = verdict.result;
         let now = Instant::now();
-        if !matches!(result, PushResult::Ack | PushResult::Reject | PushResult::Status) {
-            self.connections.release_closed(self.connections_in_use());
-        }
+        let is_open = matches!(result, PushResult::Ack | PushResult::Reject | PushResult::Status);
+        let is_current = self.endpoint.as_ref().is_some_and(|it| Arc::ptr_eq(it, &endpoint));
+        let connection = connection.filter(|_| is_open && is_current);
+        self.connections.put_back(connection, self.connections_in_use(), now);
         // A response from an earlier URL says nothing about the current one.
         let rules = &endpoint.settings.rules;
         let current = self.settings.as_ref().map(|push| &push.subscription.rules);
@@ -318,7 +322,11 @@ impl Pusher {
         match result {
             PushResult::Ack => self.uptake.succeeded(ended - ticket.started, now),
             PushResult::Aborted => self.intake.rest(now + UNREAD_WAIT),
-            PushResult::Gone if self.pausing.is_none() && self.endpoint.is_some() => {
+            PushResult::Gone
+                if excuse != Some(Excuse::Outage)
+                    && self.pausing.is_none()
+                    && self.endpoint.is_some() =>
+            {
                 self.pausing = Some(Box::pin(pause_gone(Arc::clone(&self.source))));
             }
             _ => {}

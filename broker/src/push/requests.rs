@@ -14,10 +14,12 @@ use super::endpoint::Endpoint;
 use super::intake::Parcel;
 use super::response::Verdict;
 use crate::observe::metrics::{BrokerMetrics, PushResult};
+use crate::outbound::push::Connection;
 
 pub(super) struct Finished {
     pub lease: LeaseName,
     pub endpoint: Arc<Endpoint>,
+    pub connection: Option<Connection>,
     pub verdict: Verdict,
     pub ticket: Ticket,
     pub is_retry: bool,
@@ -36,14 +38,28 @@ impl Requests {
     }
 
     /// Starts a request, and ends any that still runs for an earlier lease of the same message.
-    pub fn start(&mut self, endpoint: Arc<Endpoint>, parcel: Parcel, ticket: Ticket) {
+    pub fn start(
+        &mut self,
+        endpoint: Arc<Endpoint>,
+        mut connection: Option<Connection>,
+        parcel: Parcel,
+        ticket: Ticket,
+    ) {
         let lease = parcel.lease;
         let in_flight = self.metrics.push.begin();
         let task = self.tasks.spawn(async move {
             let is_retry = parcel.message.attempt > 1;
-            let verdict = endpoint.post(parcel).await;
+            let verdict = endpoint.post(parcel, &mut connection).await;
             drop(in_flight);
-            Finished { lease, endpoint, verdict, ticket, is_retry, ended: Instant::now() }
+            Finished {
+                lease,
+                endpoint,
+                connection,
+                verdict,
+                ticket,
+                is_retry,
+                ended: Instant::now(),
+            }
         });
         if let Some((_, earlier)) = self.running.insert(lease.offset, (lease, task)) {
             self.end(&earlier);

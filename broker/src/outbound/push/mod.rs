@@ -17,6 +17,7 @@ use std::time::Duration;
 use hyper::HeaderMap;
 use reqwest::{Client, RequestBuilder};
 use rustls::ClientConfig;
+use tokio::time::Instant;
 use url::{Host, Url};
 
 use self::address::Reach;
@@ -65,14 +66,23 @@ pub(crate) enum OriginsError {
     NoRoots(Allowed),
 }
 
-/// One URL, with its own pool of connections. The pool closes when the last clone is dropped.
-#[derive(Clone)]
+/// One URL, and the settings of the connections to it.
 pub(crate) struct Destination {
-    url: Arc<Url>,
+    url: Url,
     /// The origin's headers, which every request has.
     pub headers: HeaderMap,
-    pooled: Client,
-    unpooled: Client,
+    tls: ClientConfig,
+    resolver: Resolver,
+    timeout: Duration,
+}
+
+/// One connection to a destination, for one request at a time. It connects when a request needs that, and closes when it is
+/// dropped.
+///
+/// It is an HTTP client of its own, because a shared pool can neither close a chosen connection nor limit its age.
+pub(crate) struct Connection {
+    client: Client,
+    pub created_at: Instant,
 }
 
 impl Origins {
@@ -104,14 +114,9 @@ impl Origins {
         self.0.reach(&origin).map(drop)
     }
 
-    /// Returns the destination for a URL that passes [`Self::check`]. It keeps at most `connections` idle connections.
-    /// `timeout` is the longest time for which the caller waits for a request.
-    pub fn destination(
-        &self,
-        url: &str,
-        connections: usize,
-        timeout: Duration,
-    ) -> Result<Destination, String> {
+    /// Returns the destination for a URL that passes [`Self::check`]. `timeout` is the longest time for which the caller
+    /// waits for a request.
+    pub fn destination(&self, url: &str, timeout: Duration) -> Result<Destination, String> {
         let (url, origin) = parse(url)?;
         let rules = &self.0;
         let resolver = Resolver::new(rules.reach(&origin)?);
@@ -119,34 +124,26 @@ impl Origins {
         // Only an `http` origin can have neither, and it needs no certificate.
         let trusted = trusted.map_or_else(|| tls(Roots::new(Some(Vec::new()))), Clone::clone);
         let headers = rules.headers.get(&origin).cloned().unwrap_or_default();
-        let client = |idle_max| {
-            let builder = super::builder(trusted.clone(), Route::Direct)
-                .dns_resolver(resolver.clone())
-                // This ends before the request's own timeout, so that the failure shows that nothing was sent.
-                .connect_timeout(CONNECT_TIMEOUT.min(timeout * 9 / 10))
-                .default_headers(headers.clone())
-                .pool_max_idle_per_host(idle_max);
-            // The client's default would end a request whose body is not read for 30 s.
-            super::build(set_send_timeout(builder, timeout + SEND_TIMEOUT_MARGIN))
-        };
-        Ok(Destination {
-            url: Arc::new(url),
-            pooled: client(connections),
-            unpooled: client(0),
-            headers,
-        })
+        Ok(Destination { url, headers, tls: trusted, resolver, timeout })
     }
 }
 
 impl Destination {
-    /// Starts a request that may reuse a connection. It has the origin's headers.
-    pub fn post(&self) -> RequestBuilder {
-        self.pooled.post(Url::clone(&self.url))
+    pub fn connection(&self) -> Connection {
+        let builder = super::builder(self.tls.clone(), Route::Direct)
+            .dns_resolver(self.resolver.clone())
+            // This ends before the request's own timeout, so that the failure shows that nothing was sent.
+            .connect_timeout(CONNECT_TIMEOUT.min(self.timeout * 9 / 10))
+            .default_headers(self.headers.clone())
+            .pool_max_idle_per_host(1);
+        // The client's default would end a request whose body is not read for 30 s.
+        let client = super::build(set_send_timeout(builder, self.timeout + SEND_TIMEOUT_MARGIN));
+        Connection { client, created_at: Instant::now() }
     }
 
-    /// Starts a request on a connection of its own, which closes afterwards.
-    pub fn post_on_new_connection(&self) -> RequestBuilder {
-        self.unpooled.post(Url::clone(&self.url))
+    /// Starts a request on one of this destination's connections. It has the origin's headers.
+    pub fn post(&self, connection: &Connection) -> RequestBuilder {
+        connection.client.post(self.url.clone())
     }
 }
 

@@ -29,7 +29,7 @@ fn assert_refused(origins: &Origins, origin: &str, cause: &str) {
     let error = origins.check(&url).unwrap_err();
     assert!(error.contains(cause), "{origin}: {error}");
     assert!(!error.contains("hunter"), "{error}");
-    assert_eq!(origins.destination(&url, 1, TIMEOUT).err(), Some(error));
+    assert_eq!(origins.destination(&url, TIMEOUT).err(), Some(error));
 }
 
 #[test]
@@ -160,8 +160,8 @@ async fn serve(
 }
 
 async fn post(origins: &Origins, origin: &str) -> Result<u16, Failure> {
-    let destination = origins.destination(&format!("{origin}/hunter"), 1, TIMEOUT).unwrap();
-    let response = destination.post().send().await.map_err(classify)?;
+    let destination = origins.destination(&format!("{origin}/hunter"), TIMEOUT).unwrap();
+    let response = destination.post(&destination.connection()).send().await.map_err(classify)?;
     Ok(response.status().as_u16())
 }
 
@@ -206,13 +206,13 @@ async fn a_ca_and_headers_apply_only_to_their_own_origin() {
 }
 
 #[tokio::test]
-async fn a_request_on_a_new_connection_never_reuses_one() {
+async fn connections_share_no_socket() {
     let server = Server::start(OK, None).await;
     let origin = server.origin("http");
-    let destination = allowing(&[&origin]).destination(&origin, 4, TIMEOUT).unwrap();
-    destination.post().send().await.unwrap();
-    for expected in [2, 3] {
-        destination.post_on_new_connection().send().await.unwrap();
+    let destination = allowing(&[&origin]).destination(&origin, TIMEOUT).unwrap();
+    let connections = [(); 3].map(|()| destination.connection());
+    for (connection, expected) in connections.iter().zip(1..) {
+        destination.post(connection).send().await.unwrap();
         assert_eq!(server.connections.load(Ordering::Relaxed), expected);
     }
 }

@@ -13,7 +13,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_queue::{BREAKER_MS_DEFAULT, Excuse, PROBE_MS_DEFAULT, Settlement};
 
 use super::control::{Decision, Limits, Signal};
-use super::response::Verdict;
+use super::response::{GONE_STATUS, Verdict};
 use crate::observe::metrics::PushResult;
 
 /// The wait of a message during an outage, if the rules do not let that outage open the breaker.
@@ -36,9 +36,12 @@ pub(super) fn choose(
     rules: &SubscriptionRules,
 ) -> Option<Excuse> {
     let is_default = codes(rules) == PUSH_BREAKER_CODES;
+    let is_gone = verdict.result == PushResult::Gone;
     let is_overload = matches!(verdict.signal, Signal::Refused | Signal::TimedOut);
     match decision {
-        _ if verdict.result == PushResult::Gone => Some(Excuse::Gone),
+        // With fair sharing, only the message's tenant may be gone. An outage stops just that key.
+        _ if is_gone && rules.is_fair() && rules.has_breaker() => Some(Excuse::Outage),
+        _ if is_gone => Some(Excuse::Gone),
         Decision::Outage if is_default => Some(Excuse::Outage),
         Decision::Defer(_) | Decision::Outage
             if is_default || (is_overload && !is_listed(verdict, rules)) =>
@@ -65,12 +68,16 @@ pub(super) fn settlement(
         }
         (Some(excuse), Settlement::Nack { code, reason, .. }) => {
             let wait = match decision {
+                // The application has seen the message, so the retry comes no sooner than after a failed attempt.
+                Decision::Defer(wait) if verdict.signal == Signal::Declined => {
+                    Some(wait.max(Duration::from_millis(verdict.retry_ms)))
+                }
                 Decision::Defer(wait) => Some(wait),
                 _ => (excuse == Excuse::Deferred).then_some(OUTAGE_WAIT),
             };
             excuse.nack(code as u16, reason, wait.max(verdict.retry_after).map(whole_ms))
         }
-        (Some(excuse), _) => excuse.nack(0, String::new(), None),
+        (Some(excuse), _) => excuse.nack(GONE_STATUS, format!("HTTP {GONE_STATUS}"), None),
     }
 }
 
@@ -89,7 +96,7 @@ pub(super) fn may_open_breaker(
     failures_in_a_row: u32,
 ) -> bool {
     if !matches!(verdict.settlement, Settlement::Nack { .. }) {
-        return false;
+        return excuse == Some(Excuse::Outage);
     }
     let is_left_to_controller = can_excuse && codes(rules) == PUSH_BREAKER_CODES;
     // With fair sharing, each key has its own count.
@@ -140,6 +147,15 @@ mod tests {
         }
         let none = SubscriptionRules::new();
         assert_eq!(choose(&verdict(504), Decision::Outage, &none), deferred);
+    }
+
+    #[test]
+    fn a_410_stops_only_its_key_if_keys_have_breakers() {
+        let rules = SubscriptionRules::new().breaker_codes(PUSH_BREAKER_CODES);
+        let excuse = |rules| choose(&verdict(410), Decision::Settle, &rules);
+        assert_eq!(excuse(rules.clone()), Some(Excuse::Gone));
+        assert_eq!(excuse(rules.fair(true)), Some(Excuse::Outage));
+        assert_eq!(excuse(SubscriptionRules::new().fair(true)), Some(Excuse::Gone));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::control::Signal;
 use crate::observe::metrics::PushResult;
 use crate::outbound::push::{Failure, FailureKind};
 
+pub(super) const GONE_STATUS: u16 = 410;
 /// The nack codes of failures without a status.
 const DNS_CODE: u32 = 1;
 const CONNECTION_CODE: u32 = 2;
@@ -79,7 +80,7 @@ pub(super) fn classify_reply(
             return failed(PushResult::Timeout, Signal::TimedOut, settlement);
         }
         Reply::Unread => {
-            return Verdict::new(PushResult::Aborted, Signal::Declined, Settlement::GiveBack);
+            return Verdict::new(PushResult::Aborted, Signal::Final, Settlement::GiveBack);
         }
     };
     let code = u32::from(status);
@@ -91,12 +92,12 @@ pub(super) fn classify_reply(
         let kind = RejectKind::Rejected;
         return Verdict::new(
             PushResult::Reject,
-            Signal::Declined,
+            Signal::Final,
             Settlement::Reject { kind, code, reason },
         );
     }
-    if status == 410 {
-        return Verdict::new(PushResult::Gone, Signal::Declined, Settlement::GiveBack);
+    if status == GONE_STATUS {
+        return Verdict::new(PushResult::Gone, Signal::Final, Settlement::GiveBack);
     }
     Verdict {
         settlement: nack(code, reason, retry_after.map(&delay_ms)),

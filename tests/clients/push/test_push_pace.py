@@ -74,6 +74,15 @@ def test_a_connection_that_never_completes_costs_no_attempt(start_broker):
         assert (billing.wait_for_breaker()["code"], billing.show()["dead"]) == (CONNECT, 0)
 
 
+def test_an_outage_with_500_opens_the_breaker_and_kills_no_backlog(hook):
+    billing = hook(max_attempts=2, backoff="2s", breaker_probe="100ms")
+    billing.endpoint.response = respond(500)
+    billing.publish(*"a" * 20)
+    assert billing.wait_for_breaker()["code"] == 500
+    billing.endpoint.response = respond(200)
+    billing.wait_for_acks(20)
+
+
 def test_a_chosen_code_opens_the_breaker_at_once(hook):
     billing = hook(breaker_code=[502], breaker_probe="1h")
     billing.endpoint.response = respond(502)

@@ -77,7 +77,7 @@ def test_another_status_is_a_nack_with_the_start_of_the_body(hook, status):
 
 
 def test_a_failure_keeps_its_status_if_the_body_is_cut_off_or_not_text(hook):
-    billing = hook()
+    billing = hook(breaker_code="none")
     billing.endpoint.first = [unfinished(500, disconnect), respond(500, b"\xff\x00" * 500), respond(500)]
     billing.publish(*"abc")
     assert [billing.wait_for_failure(offset)["code"] for offset in range(3)] == [500] * 3
@@ -110,12 +110,25 @@ def test_410_gives_the_message_back_and_pauses_the_subscription(hook, pusher):
     billing.wait_for_acks()
 
 
+def test_one_tenants_410_stops_only_that_tenant(hook):
+    billing = hook(fair=True, max_attempts=1, breaker_probe="100ms")
+    billing.endpoint.response = lambda handler: respond(410 if handler.headers["millpond-key"] == "a" else 200)(handler)
+    billing.publish({"payload": "gone", "key": "a"})
+    billing.endpoint.wait_for(2)
+    billing.publish(*[{"payload": "good", "key": "b"}] * 5)
+    billing.wait_for_acks(5)
+    assert not billing.show()["paused"]
+    billing.endpoint.response = respond(200)
+    billing.wait_for_acks(6)
+
+
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
 def test_a_redirect_is_a_nack_and_is_not_followed(hook, receiver, status):
     billing, target = hook(), receiver.endpoint()
     billing.endpoint.response = respond(status, headers={"Location": target.url})
     billing.publish("a")
-    assert billing.wait_for_failure()["code"] == status
+    failure = billing.wait_for_failure()
+    assert failure["code"] == status and failure["error"].startswith(f"Location: {receiver.origin}")
     assert target.calls == []
 
 
@@ -211,7 +224,7 @@ def test_a_short_or_invalid_retry_after_leaves_the_backoff(hook, value):
 
 
 def test_jitter_only_lengthens_retry_after(hook):
-    billing = hook(backoff="1m", jitter="full")
+    billing = hook(backoff="1m", jitter="full", breaker_code="none")
     billing.endpoint.response = respond(500, headers={"Retry-After": "3600"})
     billing.publish(*"a" * 20)
     failed = [seconds(billing.wait_for_failure(offset)["at"]) for offset in range(20)]
@@ -239,7 +252,7 @@ def test_an_echo_of_the_url_is_redacted_however_it_is_quoted(pusher, receiver):
         "invalid token Hunter2+x",
     ]
     endpoint.first = [respond(404, echo.encode()) for echo in echoes]
-    billing = Hook(pusher, endpoint)
+    billing = Hook(pusher, endpoint, breaker_code="none")
     for offset in range(len(echoes)):
         billing.publish("a")
         failure = json.dumps(billing.wait_for_failure(offset)).lower()

@@ -13,7 +13,7 @@ from push_support import CONNECT, Held, Hook, allowing, hang, respond
 
 
 def test_each_key_stays_in_order_through_failures(hook):
-    billing = hook(order="key", backoff="10ms")
+    billing = hook(order="key", backoff="10ms", breaker_code="none")
 
     def fail_some(handler):
         offset, attempt = int(handler.headers["millpond-offset"]), int(handler.headers["millpond-attempt"])

@@ -10,6 +10,8 @@
 //! | overload | several refusals among the latest responses, or latency near the timeout | a slower `pace`, a smaller `window` |
 //! | an outage | several messages fail, and none succeeds for some time | the queue's breaker opens |
 //!
+//! A status such as 404 or 500 comes from the application, so it is deferred only while there may be an outage.
+//!
 //! Only a 429 is sure to mean overload. Other failures slow the pace only while that helps (`tentative`), and count for
 //! less against their messages while healthy ones fail too (`flakiness`).
 //!
@@ -38,7 +40,7 @@ use tokio::time::Instant;
 
 use self::flakiness::Flakiness;
 use self::party::{Party, Situation};
-use self::window::Window;
+use self::window::{Circumstances, Window};
 
 /// If at least this many of the last 16 responses are failures, they are a *crowd* and are not
 /// treated as a coincidence.
@@ -117,8 +119,10 @@ pub(super) enum Signal {
     TimedOut,
     /// No connection was made, so the message is not at fault.
     Unreachable,
-    /// Any other status. The endpoint has seen the message, and does not want it.
+    /// Any other status. It counts against its message at once, unless there may be an outage.
     Declined,
+    /// A reject code or 410, or a message that could not be read. The cause is known, so it is no evidence.
+    Final,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -140,7 +144,8 @@ pub(super) struct Ticket {
     /// The requests in flight, including this one.
     concurrency: usize,
     accepted_before: u64,
-    answered_before: u64,
+    /// The number of requests that started before this one.
+    number: u64,
 }
 
 #[derive(Copy, Clone, Debug)]
@@ -165,9 +170,8 @@ pub(super) struct Controller {
     failed_tenants: VecDeque<u64>,
     /// The messages whose last request has failed, by offset.
     suspects: BTreeMap<u64, Suspect>,
+    started: u64,
     accepted: u64,
-    /// The number of requests that have ended before their timeout, with any result.
-    answered: u64,
     flakiness: Flakiness,
     /// The time until which futile retries have used up their share of the endpoint.
     futile_until: Instant,
@@ -198,8 +202,9 @@ struct Suspect {
     /// Whether an outage, a 429 or a failed connection has ever explained one of the message's
     /// failures. If so, the evidence against it never counts as clear.
     was_excused: bool,
-    /// Whether its last failure was a failed connection.
-    was_unreachable: bool,
+    /// The signal of its last failure, and whether that cost an attempt.
+    signal: Signal,
+    was_charged: bool,
 }
 
 impl Controller {
@@ -212,8 +217,8 @@ impl Controller {
             tenants: BTreeMap::new(),
             failed_tenants: VecDeque::new(),
             suspects: BTreeMap::new(),
+            started: 0,
             accepted: 0,
-            answered: 0,
             flakiness: Flakiness::default(),
             futile_until: now,
             futile_retries: 0,
@@ -241,8 +246,9 @@ impl Controller {
             started: now,
             concurrency: others + 1,
             accepted_before: self.accepted,
-            answered_before: self.answered,
+            number: self.started,
         };
+        self.started += 1;
         self.parties_mut(&ticket).for_each(|party| party.start(now));
         if !self.suspects.contains_key(&offset) {
             self.unsuspected_at = now;
@@ -254,7 +260,6 @@ impl Controller {
     pub fn finish(&mut self, mut report: Report, now: Instant) -> Decision {
         let ticket = report.ticket;
         let took = now - report.ticket.started;
-        self.answered += u64::from(took < self.limits.timeout);
         if report.signal == Signal::TimedOut
             && took < GATEWAY_TIMEOUT_MIN.min(self.limits.timeout / 2)
         {
@@ -270,10 +275,12 @@ impl Controller {
             self.learn_from_success(&ticket, known, now);
             return Decision::Settle;
         }
-        if report.signal == Signal::Declined {
+        if matches!(report.signal, Signal::Declined | Signal::Final) {
             let floor = self.window.natural_interval();
             self.parties_mut(&ticket)
                 .for_each(|party| party.tentative.accepted(ticket.started, floor, now));
+        }
+        if report.signal == Signal::Final {
             return Decision::Settle;
         }
         let mut suspect = known.unwrap_or(Suspect {
@@ -287,7 +294,8 @@ impl Controller {
             failing_since: now,
             outages: 0,
             was_excused: false,
-            was_unreachable: false,
+            signal: report.signal,
+            was_charged: false,
         });
         if suspect.failures == 0 {
             suspect.first = ticket;
@@ -303,7 +311,8 @@ impl Controller {
         let decision = self.judge(&report, &mut suspect, now);
         let decision = self.postpone(decision, &report, &suspect, now);
         suspect.accepted = self.accepted;
-        suspect.was_unreachable = report.signal == Signal::Unreachable;
+        suspect.signal = report.signal;
+        suspect.was_charged = matches!(decision, Decision::Settle | Decision::Postpone(_));
         suspect.was_excused |= report.signal.is_blameless();
         if self.suspects.len() >= SUSPECTS_MAX {
             self.suspects.pop_first();
@@ -348,8 +357,15 @@ impl Controller {
                 .for_each(Suspect::excuse);
         }
         let took = now - ticket.started;
-        let answered = self.answered - ticket.answered_before;
-        self.window.accepted(ticket, answered, took, self.limits.timeout);
+        if earlier.is_some_and(|it| it.signal == Signal::TimedOut) {
+            self.window.recovered();
+        }
+        self.window.accepted(
+            ticket,
+            self.accepted - ticket.accepted_before,
+            took,
+            self.limits.timeout,
+        );
         let limits = self.limits;
         let floor = self.window.natural_interval();
         self.parties_mut(ticket).for_each(|party| party.accepted(ticket, &limits, floor, now));
@@ -392,17 +408,10 @@ impl Controller {
             pace.tenant_failed(report.ticket.started, situation.floor, now);
         }
         if report.signal == Signal::TimedOut {
-            self.learn_from_timeout(&report.ticket, now);
-        }
-    }
-
-    fn learn_from_timeout(&mut self, ticket: &Ticket, now: Instant) {
-        let took = now - ticket.started;
-        if took < self.limits.timeout / 2 && self.has_false_alarm(ticket, now) {
-            // These 504s have failed even as probes, so fewer requests would only keep the others waiting behind them.
-            self.window.reset();
-        } else if self.parties(ticket).any(Party::is_crowded) || self.window.is_reduced() {
-            self.window.timed_out(ticket, took);
+            let is_crowded = self.parties(&report.ticket).any(Party::is_crowded);
+            let circumstances =
+                Circumstances { timeout: self.limits.timeout, accepted: self.accepted, is_crowded };
+            self.window.timed_out(&report.ticket, now - report.ticket.started, circumstances);
         }
     }
 
@@ -423,6 +432,9 @@ impl Controller {
         // While an outage may be beginning, no message is blamed.
         if report.signal == Signal::Unreachable || down_since().next().is_some() {
             return deferral;
+        }
+        if report.signal == Signal::Declined {
+            return Decision::Settle;
         }
         if suspect.failures > 1 && self.endpoint.has_overtaken(&suspect.first) {
             self.add_blame(&report.ticket, suspect, now);
@@ -473,7 +485,7 @@ impl Controller {
         suspect: &Suspect,
         now: Instant,
     ) -> Decision {
-        if report.signal.is_blameless() {
+        if report.signal.is_blameless() || report.signal == Signal::Declined {
             return decision;
         }
         if suspect.failures > 1 && self.endpoint.has_overtaken(&suspect.first) {
@@ -534,7 +546,7 @@ impl Controller {
         }
         // A message that has not failed again for so long has left the subscription.
         let is_failing = |other: &&Suspect| {
-            other.blame < BLAME_MAX
+            !other.was_charged
                 && other.outages < OUTAGES_EXCUSED
                 && now < other.failed_at + DEFERRAL_MAX * 2 + self.limits.timeout
         };
@@ -551,7 +563,7 @@ impl Controller {
 
     fn situation(&self, now: Instant) -> Situation {
         let is_flaky = self.flakiness.is_flaky(now);
-        let is_deferred = |it: &&Suspect| it.blame < BLAME_MAX && now < it.failed_at + MEMORY;
+        let is_deferred = |it: &&Suspect| !it.was_charged && now < it.failed_at + MEMORY;
         let mut deferred = self.suspects.values().rev().filter(is_deferred);
         Situation {
             counts_retries: match deferred.nth(BATCH - 1) {

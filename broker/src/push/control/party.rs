@@ -23,13 +23,7 @@ pub(super) struct Party {
     /// The latest start of a request that has succeeded, and the latency of the last success.
     accepted_start: Option<Instant>,
     pub latency: Duration,
-    /// The time of the first failure since the last success, and the number of failures since then
-    /// that suggest an outage.
-    failing: Option<(Instant, u32)>,
-    /// The number of those failures that count towards opening the breaker. Retries do not count in
-    /// a batch or at a flaky endpoint. They may be bad messages with a few unlucky ones among them,
-    /// which probes would take hours to find.
-    unexplained: u32,
+    failing: Option<Failing>,
     /// The latency of the last failure.
     failure_latency: Duration,
     /// The number of *false alarms*, and the time at which the last one ended. Those are the
@@ -37,6 +31,19 @@ pub(super) struct Party {
     /// by one batch of bad messages, which can be worked off only while the breaker is closed.
     false_alarms: (u32, Instant),
     pub heard_at: Instant,
+}
+
+/// The failures that suggest an outage, since the last success of a request that was not older than them.
+#[derive(Copy, Clone)]
+struct Failing {
+    first_start: Instant,
+    /// The time of the first failure, or of a late success.
+    since: Instant,
+    count: u32,
+    /// The number of those failures that count towards opening the breaker. Retries do not count in
+    /// a batch or at a flaky endpoint. They may be bad messages with a few unlucky ones among them,
+    /// which probes would take hours to find.
+    unexplained: u32,
 }
 
 /// The controller's view of the endpoint, in which a party judges a failure.
@@ -59,7 +66,6 @@ impl Party {
             accepted_start: None,
             latency: Duration::ZERO,
             failing: None,
-            unexplained: 0,
             failure_latency: Duration::ZERO,
             false_alarms: (0, now),
             heard_at: now,
@@ -77,7 +83,9 @@ impl Party {
         }
         self.recent <<= 1;
         self.accepted_start = self.accepted_start.max(Some(ticket.started));
-        self.failing = None;
+        // The late success of an earlier request only postpones an outage.
+        let is_late = |failing: &Failing| ticket.started < failing.first_start;
+        self.failing = self.failing.filter(is_late).map(|it| Failing { since: now, ..it });
         self.heard_at = now;
         self.latency = now - ticket.started;
         self.asked.accepted(ticket.started, floor, now);
@@ -102,31 +110,30 @@ impl Party {
         let is_first = suspect.failures == 1;
         let is_overtaken = self.has_overtaken(&suspect.first);
         let is_news = is_first || situation.is_flaky;
-        self.recent = self.recent << 1 | u16::from(is_news || self.asked.is_slowed());
-        // The late success of an earlier request does not end an outage. Messages that started
-        // after that request therefore count towards the outage again.
-        let is_recent = (is_first || suspect.failing_since == now) && !is_overtaken;
+        let is_recent = is_first && !is_overtaken;
         let points_to_outage = match signal {
             Signal::Refused => false,
             Signal::Unreachable => true,
-            _ => is_recent || suspect.was_unreachable,
+            _ => is_recent || suspect.signal == Signal::Unreachable,
         };
         if points_to_outage {
-            let (_, count) = self.failing.get_or_insert((now, 0));
-            if *count == 0 {
-                self.unexplained = 0;
-            }
-            *count = count.saturating_add(1);
+            let begun = Failing { first_start: started, since: now, count: 0, unexplained: 0 };
+            let failing = self.failing.get_or_insert(begun);
+            failing.count = failing.count.saturating_add(1);
             let is_unexplained = is_recent && !suspect.was_excused && !report.is_retry;
-            self.unexplained = self.unexplained.saturating_add(is_unexplained.into());
+            failing.unexplained = failing.unexplained.saturating_add(is_unexplained.into());
         }
-        if let Some((_, count)) = self.failing.filter(|_| situation.counts_retries) {
-            self.unexplained = count;
+        if let Some(failing) = self.failing.as_mut().filter(|_| situation.counts_retries) {
+            failing.unexplained = failing.count;
         }
 
-        // If a bad message keeps getting 503, its `Retry-After` applies only to that message.
-        let may_ask = signal == Signal::Refused
-            || (signal == Signal::Unavailable && (is_news || !is_overtaken));
+        if signal == Signal::Declined {
+            return;
+        }
+        self.recent = self.recent << 1 | u16::from(is_news || self.asked.is_slowed());
+        // If one message keeps being refused while others succeed, its `Retry-After` applies only to that message.
+        let may_ask =
+            matches!(signal, Signal::Refused | Signal::Unavailable) && (is_news || !is_overtaken);
         if let Some(wait) = report.retry_after.filter(|_| may_ask) {
             self.asked.hold(wait, now);
             if signal == Signal::Refused || situation.is_flaky {
@@ -171,7 +178,7 @@ impl Party {
 
     /// Returns when the failures began, if there are enough of them for an outage.
     pub fn down_since(&self, now: Instant) -> Option<Instant> {
-        let (since, count) = self.failing?;
+        let Failing { since, count, .. } = self.failing?;
         (count >= OUTAGE_MESSAGES && now < self.heard_at + MEMORY).then_some(since)
     }
 
@@ -184,7 +191,8 @@ impl Party {
         let wait =
             limits.outage_after * patience + self.failure_latency * (patience - 1) + self.latency;
         let since = self.down_since(now);
-        self.unexplained >= OUTAGE_MESSAGES && since.is_some_and(|since| now >= since + wait)
+        self.failing.is_some_and(|it| it.unexplained >= OUTAGE_MESSAGES)
+            && since.is_some_and(|since| now >= since + wait)
     }
 
     /// Returns whether a request that started after this one has succeeded.

@@ -11,6 +11,7 @@
 
 mod receiver;
 mod senders;
+mod table;
 mod world;
 
 use std::collections::BTreeMap;
@@ -75,13 +76,14 @@ fn run<S: Sender>(receiver: &Receiver, end_s: f64, is_done: impl Fn(&Run) -> boo
             _ if taken.is_empty() => world.next_wakeup_s(),
             _ => Some(now),
         };
+        let concurrency = running.len() + taken.len();
         for message in taken {
             let offset = message.lease.offset.0;
             if let Some(settlement) = sender.start(offset, running.len(), now) {
                 world.settle(message.lease, settlement);
                 continue;
             }
-            let (took_s, fault) = server.call(offset, now);
+            let (took_s, fault) = server.call(offset, now, concurrency);
             running.insert((((now + took_s) * 1e6) as u64, offset), (message, fault));
             run.calls.push(Call {
                 at: now,

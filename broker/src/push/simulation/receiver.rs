@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The requests that a sender makes at once, and the seconds after which it abandons one.
 pub const SLOTS: usize = 16;
 pub const TIMEOUT_S: f64 = 30.0;
+pub const RETRY_AFTER_S: f64 = 60.0;
 /// The latency of a response that a proxy gives by itself.
 const PROMPT_S: f64 = 0.002;
 
@@ -33,6 +34,8 @@ pub enum Keys {
     None,
     /// Order by key, with a key for each message.
     Ordered,
+    /// Order by key, with this many keys.
+    FewOrdered(u64),
     /// Fair sharing among this many keys.
     Fair(u64),
 }
@@ -53,6 +56,8 @@ pub enum Capacity {
     },
     /// Requests queue for this many workers.
     Workers(usize),
+    /// All running requests share one processor, and so slow each other down.
+    Shared,
 }
 
 /// The messages that always fail: `length` adjacent ones in every `period`, from the offset `first` on.
@@ -77,6 +82,8 @@ pub enum Fault {
     Prompt(u16),
     /// This status, after the latency of a success.
     Late(u16),
+    /// This status, at once, with a `Retry-After` of `RETRY_AFTER_S`.
+    RetryAfter(u16),
     Unreachable,
     Hang,
 }
@@ -197,6 +204,7 @@ impl Receiver {
         });
         let limited_s = match self.capacity {
             Capacity::Unlimited => 0.0,
+            Capacity::Shared => self.latency_s,
             Capacity::Rate { per_s, .. } => 1.0 / per_s,
             Capacity::Concurrency { max, .. } | Capacity::Workers(max) => {
                 self.latency_s / max as f64
@@ -239,7 +247,7 @@ impl Receiver {
 
     fn duration_s(&self, fault: Fault) -> f64 {
         match fault {
-            Fault::Prompt(_) | Fault::Unreachable => PROMPT_S,
+            Fault::Prompt(_) | Fault::RetryAfter(_) | Fault::Unreachable => PROMPT_S,
             Fault::Late(_) => self.latency_s,
             Fault::Hang => TIMEOUT_S,
         }
@@ -247,8 +255,9 @@ impl Receiver {
 }
 
 impl Running<'_> {
-    /// Returns how long a request takes that begins at `at`, and its fault unless it succeeds.
-    pub fn call(&mut self, offset: u64, at: f64) -> (f64, Option<Fault>) {
+    /// Returns how long a request takes that begins at `at`, and its fault unless it succeeds. `concurrency` counts
+    /// the requests that are in flight or begin at the same time.
+    pub fn call(&mut self, offset: u64, at: f64, concurrency: usize) -> (f64, Option<Fault>) {
         let receiver = self.receiver;
         self.requests += 1;
         let mut dice = Dice { seed: receiver.seed, rolls: self.requests << 16 };
@@ -265,7 +274,7 @@ impl Running<'_> {
         let faults = [outage.map(|it| it.1), dead.map(|it| it.1), bad.map(|it| it.1)];
         let latency_s = receiver.latency_s * (0.8 + dice.below(400) as f64 / 1_000.0);
         let fault = faults.into_iter().flatten().next();
-        match fault.map_or_else(|| self.admit(at, latency_s), Err) {
+        match fault.map_or_else(|| self.admit(at, latency_s, concurrency), Err) {
             Ok(took_s) => (took_s, None),
             Err(fault @ Fault::Late(_)) => (latency_s, Some(fault)),
             Err(fault) => (receiver.duration_s(fault), Some(fault)),
@@ -273,12 +282,16 @@ impl Running<'_> {
     }
 
     /// Returns the time that a healthy request takes, unless the capacity rules it out.
-    fn admit(&mut self, at: f64, latency_s: f64) -> Result<f64, Fault> {
+    fn admit(&mut self, at: f64, latency_s: f64, concurrency: usize) -> Result<f64, Fault> {
         let busy = &mut self.busy_until;
         busy.retain(|end| *end > at);
         busy.sort_by(|one, other| other.total_cmp(one));
         match self.receiver.capacity {
             Capacity::Unlimited => {}
+            Capacity::Shared => {
+                let took_s = latency_s * concurrency as f64;
+                return (took_s < TIMEOUT_S).then_some(took_s).ok_or(Fault::Hang);
+            }
             Capacity::Rate { per_s, burst, status } => {
                 let empty_at = busy.first().copied().unwrap_or(at);
                 if empty_at - at > burst / per_s {

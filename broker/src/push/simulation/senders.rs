@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::super::control::{Controller, Report, Ticket};
 use super::super::response::{Reply, classify_reply};
-use super::receiver::{Fault, Keys, Receiver, SLOTS, TIMEOUT_S};
+use super::receiver::{Fault, Keys, RETRY_AFTER_S, Receiver, SLOTS, TIMEOUT_S};
 use super::world::World;
 use crate::outbound::push::{Failure, FailureKind};
 use crate::outbound::retry_after;
@@ -59,7 +59,7 @@ impl Sender for Push {
             rules: rules.clone(),
             tenants: match receiver.keys {
                 Keys::Fair(count) => Some(count),
-                Keys::None | Keys::Ordered => None,
+                Keys::None | Keys::Ordered | Keys::FewOrdered(_) => None,
             },
             tickets: BTreeMap::new(),
             zero,
@@ -92,6 +92,10 @@ impl Sender for Push {
         let reply = match fault {
             None => response(200),
             Some(Fault::Prompt(status) | Fault::Late(status)) => response(status),
+            Some(Fault::RetryAfter(status)) => {
+                let retry_after = Some(Duration::from_secs_f64(RETRY_AFTER_S));
+                Reply::Response { status, retry_after, reason: String::new() }
+            }
             Some(Fault::Hang) => Reply::TimedOut(Duration::from_secs_f64(TIMEOUT_S)),
             Some(Fault::Unreachable) => {
                 Reply::Failed(Failure { kind: FailureKind::Connect, text: String::new() })
@@ -105,7 +109,7 @@ impl Sender for Push {
         let report = Report {
             ticket: ticket.expect("the request has started"),
             signal: verdict.signal,
-            retry_after: None,
+            retry_after: verdict.retry_after,
             others: self.tickets.len(),
             is_retry: message.attempt > 1,
         };

@@ -60,7 +60,7 @@ impl World {
         };
         let rules = match receiver.keys {
             Keys::None => rules,
-            Keys::Ordered => rules.order_by_key(true),
+            Keys::Ordered | Keys::FewOrdered(_) => rules.order_by_key(true),
             Keys::Fair(_) => rules.fair(true),
         };
         let create = create.with_rules(Rules::Subscription(rules));
@@ -158,7 +158,7 @@ impl World {
         match self.keys {
             Keys::None => None,
             Keys::Ordered => Some(offset),
-            Keys::Fair(count) => Some(offset % count),
+            Keys::FewOrdered(count) | Keys::Fair(count) => Some(offset % count),
         }
     }
 

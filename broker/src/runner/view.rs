@@ -20,6 +20,7 @@ use crate::status::finding::Finding;
 pub trait ShardView {
     fn engine(&self) -> &Queue;
     fn status_summary(&self, limits: &TokenLimits) -> StatusView;
+    fn store_id(&self) -> [u8; 16];
     fn log_space(&self) -> LogSpace;
     fn erasure_lag_ms(&self) -> (u64, u64);
     fn findings(&self) -> Vec<Finding>;
@@ -55,6 +56,10 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
 
     fn status_summary(&self, limits: &TokenLimits) -> StatusView {
         Shard::status_summary(self, limits)
+    }
+
+    fn store_id(&self) -> [u8; 16] {
+        self.log().store_id()
     }
 
     fn log_space(&self) -> LogSpace {

@@ -81,9 +81,8 @@ pub(crate) async fn run(
 ) -> Result<DeclarationResult, WireError> {
     // A member that has lost its leadership must not judge by its own state.
     admin::run(context, caller, Ping {}).await?;
-    let facts = context
-        .shard
-        .inspect(|shard| (shard.engine().has_level(Level::Tasks), shard.log().store_id()));
+    let facts =
+        context.shard.inspect(|shard| (shard.engine().has_level(Level::Tasks), shard.store_id()));
     let (has_level, store_id) = facts.await.map_err(|_| stopped())?;
     let rounded: Wishes;
     let mut wishes = &declaration.wishes;

@@ -38,9 +38,9 @@ pub const SUBSCRIPTIONS_MAX: usize = 100_000;
 /// The memory that is charged for a topic, in bytes. It includes the indexes of a few messages, and its snapshot chunks.
 pub(crate) const TOPIC_MEMORY_BYTES: u64 = 5 << 10;
 /// The same for a subscription, without its dead-letter topic.
-pub(crate) const SUBSCRIPTION_MEMORY_BYTES: u64 = 6 << 10;
-/// The further memory that is charged for a subscription that is a queue of tasks.
-pub(crate) const TASK_QUEUE_MEMORY_BYTES: u64 = 8 << 10;
+pub(crate) const SUBSCRIPTION_MEMORY_BYTES: u64 = 7 << 10;
+/// The further memory that is charged for a subscription that is a queue of tasks: its lanes, while a few jobs wait.
+pub(crate) const TASK_QUEUE_MEMORY_BYTES: u64 = 20 << 10;
 /// Maximum number of sessions per subscription.
 pub const SESSIONS_MAX: usize = 10_000;
 /// Maximum number of messages in one take, and of settlements in one request.

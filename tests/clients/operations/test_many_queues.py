@@ -23,7 +23,7 @@ def test_a_queue_after_thousands_is_watched_and_stays_served_under_a_smaller_bud
     broker = start_broker(config='memory.budget_bytes = "512MiB"\n')
     topics = tmp_path / "topics.toml"
     topics.write_text("[topics.a]\n" + "".join(f"[topics.a.subscriptions.s{n}]\n" for n in range(OTHERS)))
-    broker.cli("apply", str(topics))
+    broker.cli("apply", "--file", str(topics))
     api = Api(broker).with_billing()
     api.ok("POST", f"{BILLING}/pause")
     api.publish("order")

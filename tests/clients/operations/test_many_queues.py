@@ -5,11 +5,10 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
-import requests
-
 from harness import Broker, wait_until
 from http_support import BILLING, ORDERS, Api, metric
 from push_support import Receiver
+from sqs_support import error_code, fetch, keys_of, signed
 
 Start = Callable[..., Broker]
 
@@ -46,8 +45,8 @@ def test_a_queue_after_thousands_is_watched_and_stays_served_under_a_smaller_bud
     wait_until(lambda: posted() >= {"paused", "too_many_queues"}, 60)
     for path in ("/v1/topics/new", f"{ORDERS}/subscriptions/new"):
         assert "memory.budget_bytes" in api.refused(409, "PUT", path)
-    headers = {"X-Amz-Target": "AmazonSQS.CreateQueue", "Content-Type": "application/x-amz-json-1.0"}
-    assert "OverLimit" in requests.post(broker.url, '{"QueueName": "new"}', headers=headers, timeout=30).text
+    create = signed(keys_of(broker), broker.url, '{"QueueName": "new"}', "CreateQueue")
+    assert error_code(fetch(create)) == (403, "OverLimit")
     api.ok("POST", f"{BILLING}/resume")
     assert len(api.take()) == 1
 

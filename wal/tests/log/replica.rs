@@ -5,6 +5,7 @@ use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{Storage, StorageFile, read_exact_at};
 use millpond_wal::{
     ChunkId, EntryKind, Import, Kept, Log, LogError, LogIndex, Payload, RecordId, ReplayEnd,
+    Severity,
 };
 
 use crate::support::{TOPIC, body, files, pack, reopen, row, unlink};
@@ -17,6 +18,15 @@ fn open(storage: &SimStorage) -> Replica {
 
 fn new_replica(storage: &SimStorage) -> Replica {
     let mut log = open(storage);
+    log.save_replica(LogIndex::NONE, b"own".to_vec()).unwrap();
+    log
+}
+
+/// Returns a new replica whose segments hold seven of the entries that [`append`] writes.
+fn replica_with_larger_segments(storage: &SimStorage) -> Replica {
+    let options = millpond_wal::Options { segment_bytes: 128 << 10, ..crate::support::options() };
+    let mut log = Log::open(storage.clone(), options).unwrap().log;
+    log.replay(|_, _| Ok::<(), ()>(())).unwrap();
     log.save_replica(LogIndex::NONE, b"own".to_vec()).unwrap();
     log
 }
@@ -47,7 +57,7 @@ fn append_together(log: &mut Replica, term: u64, count: usize) -> Result<usize, 
 /// after the segments are sealed. Returns the number of entries that recovery has kept.
 #[track_caller]
 fn recover_and_continue(storage: &SimStorage) -> usize {
-    assert!(millpond_wal::verify(storage).unwrap().is_good());
+    assert_eq!(millpond_wal::verify(storage).unwrap().severity(), Severity::None);
     let (opened, _, end) = reopen(storage).unwrap();
     let mut log = opened.log;
     assert_eq!(end, ReplayEnd::Healthy);
@@ -130,18 +140,18 @@ fn replay_stops_at_the_last_committed_entry_and_no_entry_is_added() {
 #[test]
 fn waiting_entries_share_one_write_up_to_the_end_of_the_segment() {
     let storage = SimStorage::new(1);
-    let mut log = new_replica(&storage);
+    let mut log = replica_with_larger_segments(&storage);
     assert_eq!(append_together(&mut log, 1, 0).unwrap(), 0);
     append(&mut log, 1, 1);
     let calls = storage.calls();
     assert_eq!(append_together(&mut log, 1, 2).unwrap(), 2);
     assert_eq!(storage.calls() - calls, 1);
     assert!(log.needs_commit_marker());
-    let count = append_together(&mut log, 1, 20).unwrap();
-    assert!((2..5).contains(&count), "a segment has no room for {count} entries");
+    assert_eq!(append_together(&mut log, 1, 20).unwrap(), 4);
+    assert_eq!(append_together(&mut log, 1, 20).unwrap(), 7);
     drop(log);
     storage.crash();
-    assert_eq!(recover_and_continue(&storage), 3 + count);
+    assert_eq!(recover_and_continue(&storage), 14);
 }
 
 #[test]
@@ -152,7 +162,7 @@ fn any_subset_of_a_shared_write_is_a_torn_tail_of_which_the_whole_prefix_is_kept
         let blocks = 3 * together;
         for lost in 0..1_u32 << blocks {
             let storage = SimStorage::new(1);
-            let mut log = new_replica(&storage);
+            let mut log = replica_with_larger_segments(&storage);
             append(&mut log, 1, earlier as u64);
             assert_eq!(append_together(&mut log, 1, together).unwrap(), together);
             drop(log);
@@ -173,7 +183,7 @@ fn a_crash_at_any_point_of_shared_writes_keeps_every_finished_one() {
     let mut partly_kept = 0;
     for seed in 0..200 {
         let storage = SimStorage::new(seed);
-        let mut log = new_replica(&storage);
+        let mut log = replica_with_larger_segments(&storage);
         storage.crash_after(seed % 25);
         let mut finished = 0;
         while let Ok(count) = append_together(&mut log, 1, 3) {
@@ -191,12 +201,12 @@ fn a_crash_at_any_point_of_shared_writes_keeps_every_finished_one() {
 #[test]
 fn corruption_in_a_shared_write_is_reported_once_that_is_confirmed() {
     let storage = SimStorage::new(1);
-    let mut log = new_replica(&storage);
+    let mut log = replica_with_larger_segments(&storage);
     assert_eq!(append_together(&mut log, 1, 3).unwrap(), 3);
     log.write_commit_marker().unwrap();
     drop(log);
     storage.corrupt(&files(&storage, "seg-")[0], 20_000, 1).unwrap();
-    assert!(!millpond_wal::verify(&storage).unwrap().is_good());
+    assert_eq!(millpond_wal::verify(&storage).unwrap().severity(), Severity::State);
 }
 
 #[test]

@@ -20,6 +20,8 @@ const TICK_US_MAX: u64 = 30_000;
 const DRAIN_TICK_US: u64 = 200_000;
 /// Maximum number of entries in one request.
 const BATCH_MAX: u64 = 12;
+/// Percentage of the requests with several entries during which the follower may lose power.
+const SHARED_WRITE_RISK_PERCENT: u64 = 10;
 
 /// The state of a member that has won its term and has not yet heard of a later one.
 #[derive(Default)]
@@ -307,6 +309,9 @@ impl World {
             let payload = Payload::parse(payload.bytes().clone());
             Entry { id, payload: payload.expect("the leader's payload is valid") }
         }));
+        if received.len() > 1 && self.rng.percent(SHARED_WRITE_RISK_PERCENT) {
+            self.maybe_lose_power_within(2);
+        }
         let mut stored = 0;
         while stored < received.len() {
             match self.write_entries(shard, &received[stored..])? {

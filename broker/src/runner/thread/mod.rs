@@ -108,7 +108,7 @@ impl Envelope {
     /// Returns the approximate size of a publish's record, or 0 for other messages.
     pub(super) fn publish_bytes(&self) -> usize {
         match self {
-            Self::Input(Input::Publish { messages, .. })
+            Self::Input(Input::Append { messages, .. } | Input::Publish { messages, .. })
             | Self::Ask(
                 ..,
                 Question::Input(Input::Append { messages, .. } | Input::Publish { messages, .. }),

@@ -2,14 +2,17 @@
 
 use millpond_protocol::SessionId;
 use millpond_wal::sim::SimStorage;
+use millpond_wal::{LogIndex, Payload};
 
 use super::*;
 use crate::bodies::Bodies;
 use crate::host::clock::ManualClock;
+use crate::runner::replica::LogWrite;
 use crate::shard::ShardOptions;
 use crate::shard::admin::command::{CreateTopic, Typed};
 use crate::shard::io::Done;
-use crate::shard::member::{Addresses, ClusterId, MemberError, MemberId, MemberState};
+use crate::shard::member::{Addresses, ClusterId, EntryId, MemberError, MemberId, MemberState};
+use crate::shard::replica::Entry;
 use crate::status::finding::Finding;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -231,6 +234,38 @@ fn a_round_ends_even_if_the_inputs_add_no_records() {
     assert!(!event_loop.is_idle(), "the round must end so that commits get a turn");
     event_loop.drain_inbox();
     assert!(event_loop.is_idle());
+}
+
+#[test]
+fn waiting_entries_share_one_sync_across_requests_but_not_across_a_truncation() {
+    let (mut event_loop, inbox) = event_loop();
+    let state = MemberState::new(ClusterId(1), MemberId(1), Addresses::default());
+    event_loop.shard.found_cluster(state).unwrap();
+    let last = event_loop.shard.log().durable().0;
+    let syncs = event_loop.shard.log().stats().syncs;
+    let append = |term, after: std::ops::RangeInclusive<u64>| {
+        let ids = after.map(|nth| EntryId { term, index: LogIndex(last + nth) });
+        LogWrite::Append(ids.map(|id| Entry { id, payload: Payload::blank() }).collect())
+    };
+    let truncation = LogWrite::Truncate(LogIndex(last + 6));
+    let writes =
+        [append(1, 1..=3), append(1, 4..=4), append(1, 5..=6), truncation, append(2, 6..=7)];
+    let (done, finished) = std::sync::mpsc::channel();
+    for (nth, write) in writes.into_iter().enumerate() {
+        let done = done.clone();
+        let request = ReplicaRequest::Write(write, Box::new(move || done.send(nth).unwrap()));
+        event_loop.replica_request(request).unwrap();
+    }
+    // The loop runs one round for this message, and then ends.
+    inbox.send(Envelope::Unregister(StreamId(1))).unwrap();
+    drop(inbox);
+    assert!(event_loop.run().unwrap().is_none());
+
+    assert_eq!(Vec::from_iter(finished.try_iter()), [0, 1, 2, 3, 4]);
+    let log = event_loop.shard.log();
+    assert_eq!(log.stats().syncs - syncs, 2);
+    let terms = (last + 1..=log.durable().0).map(|at| log.reader().entry(LogIndex(at)).unwrap().0);
+    assert_eq!(Vec::from_iter(terms), [1, 1, 1, 1, 1, 2, 2]);
 }
 
 #[test]

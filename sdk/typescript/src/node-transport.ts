@@ -38,8 +38,8 @@ class NodeTransport implements Transport {
     const { ca } = endpoint;
     const sent = endpoint.lanes.send(path, request);
     if (ca === undefined) return sent;
-    return sent.catch((error: Error) => {
-      if (!isTlsRefusal({ cause: error.cause ?? error })) throw error;
+    return sent.catch((error: unknown) => {
+      if (!isTlsRefusal({ cause: (error as Error).cause ?? error })) throw error;
       this.#reloadCertificates(endpoint);
       if (endpoint.ca === ca) throw error;
       // Nothing was sent before the handshake failed.

@@ -161,8 +161,8 @@ def test_unreadable_messages_are_reported_and_wait_while_the_others_are_delivere
     broker.start()
     (faults / "sector").hardlink_to(segment_with(broker, b"BAD-SECTOR"))
 
-    assert receive(broker, "quic", 2) == ["1", "2"]
     assert take_all(broker, "http") == ["1", "2"]
+    assert receive(broker, "quic", 2) == ["1", "2"]
     assert receive(broker, "stream", 1) == ["1"]
     assert broker.run("receive", "t", "stream", "--timeout", "200ms").stdout == ""
     [finding] = diagnosed(broker, "disk_unreadable")

@@ -83,10 +83,6 @@ impl ReadFailures {
         Some(format!("the disk returns read errors for {count} of the stored messages ({cause})"))
     }
 
-    pub fn has_any(&self) -> bool {
-        !self.0.borrow().is_empty()
-    }
-
     /// Waits until there is a failure.
     pub async fn wait_for_any(&self) {
         // This handle is a sender, so the channel stays open.

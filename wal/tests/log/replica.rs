@@ -314,7 +314,9 @@ fn after_a_crash_at_any_point_a_replica_has_its_old_log_or_the_whole_copy() {
         let installed = stage(&sender, &storage).ok().and_then(|import| {
             log.install(import, b"new".to_vec(), |_| false, |base, _| base.chunks).ok()
         });
-        if let Some(chunks) = &installed {
+        // The power may also fail while startup deletes the durable index, which ignores errors.
+        let is_finished = installed.is_some() && storage.list().is_ok();
+        if let Some(chunks) = installed.as_ref().filter(|_| is_finished) {
             assert_eq!(chunks.as_ref().unwrap()[0].1, "12");
             assert_eq!(reader.find(TOPIC, 12).unwrap().unwrap().place.index, LogIndex(12));
         }
@@ -325,7 +327,7 @@ fn after_a_crash_at_any_point_a_replica_has_its_old_log_or_the_whole_copy() {
         assert!(is_copy || installed.is_none());
         assert_terms(&log, if is_copy { &[2; 12] } else { &[1; 7] });
         outcomes[usize::from(is_copy)] += 1;
-        if installed.is_some() {
+        if is_finished {
             break;
         }
     }

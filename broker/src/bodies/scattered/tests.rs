@@ -163,7 +163,7 @@ fn a_second_read_of_a_record_touches_only_one_block() {
     let after = at + 1_024..u64::MAX;
     store.storage.fail_reads(&file, after).unwrap();
     store.check(&[one(200)]).unwrap();
-    assert!(matches!(store.check(&[one(0)]), Err(BodyError::Io(_))));
+    assert!(matches!(store.check(&[one(0)]), Err(BodyError::Unreadable { .. })));
 }
 
 /// Invariant I8, for bytes that change after their record was verified.

@@ -97,15 +97,6 @@ pub struct Request {
     pub memory: Vec<Permit>,
 }
 
-impl Request {
-    /// Returns the take of this request alone, without its wait.
-    fn repeat(&self) -> Self {
-        let mut wants = self.wants.clone();
-        wants.iter_mut().for_each(|want| want.options.wait_ms = 0);
-        Self { consumer: self.consumer.clone(), wants, budget: self.budget, ..Self::default() }
-    }
-}
-
 pub struct Response {
     /// In the order of the request.
     pub settled: Vec<ItemResult>,
@@ -113,6 +104,8 @@ pub struct Response {
     pub taken: Vec<(Target, Result<Taken, WireError>)>,
     /// A queue of tasks does not know the registration that the take names.
     pub is_unregistered: bool,
+    /// A subscription whose take ended early, at a message that the disk cannot read.
+    unreadable_in: Option<Target>,
 }
 
 /// Leases of one subscription.
@@ -196,15 +189,27 @@ pub async fn take(context: &Arc<Context>, caller: &Caller, take: Take) -> Result
         lease_ms: take.lease_ms,
         kind: take.kind,
     };
-    let request = Request {
-        consumer: take.consumer,
+    let mut request = Request {
+        consumer: take.consumer.clone(),
         wants: vec![Want { target, options, running: 0, choice: None }],
         is_crowded: take.is_crowded,
         end_wait: take.end_wait,
         ..Request::default()
     };
-    let taken = exchange(context, caller, request).await?.taken.pop();
-    taken.map_or_else(|| Ok(Taken::default()), |(_, taken)| taken)
+    // An empty result says that no message is ready, so a take that found only unreadable ones is repeated.
+    for _ in 0..REPEATS_MAX {
+        let mut response = exchange(context, caller, request).await?;
+        if let Some((_, taken)) = response.taken.pop() {
+            return taken;
+        }
+        let Some(target) = response.unreadable_in else {
+            break;
+        };
+        let options = TakeOptions { wait_ms: 0, ..options };
+        let wants = vec![Want { target, options, running: 0, choice: None }];
+        request = Request { consumer: take.consumer.clone(), wants, ..Request::default() };
+    }
+    Ok(Taken::default())
 }
 
 /// Settles leases, waits for messages and leases them, all durably. A drain or a planned handover ends the wait
@@ -277,9 +282,7 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
     give_back_all(&context, lost).await;
     // Held until every lease is in the response or has been given back.
     let _pass = pass_gate(&context, &mut request, &turn).await;
-    // A copy for repeats would cost every take some allocations, so it is made only while the disk is known to fail.
-    let repeat = context.bodies.failures().has_any().then(|| Box::new(request.repeat()));
-    let (serving, mut response, mut leased) =
+    let (serving, mut response, leased) =
         match lease(&context, &caller, request, &turn, &mut reply).await {
             Ok(done) => done,
             Err(error) => return drop(reply.send(Err(error))),
@@ -289,11 +292,13 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
         taken = Box::pin(read_all(&context, &caller, &serving, &leased)) => taken,
         () = reply.closed() => Vec::new(),
     };
-    if let Some(repeat) = repeat {
-        let reading = Reading { leased: &mut leased, taken: &mut taken };
-        Box::pin(take_readable(&context, &caller, *repeat, &turn, &mut reply, reading)).await;
-    }
     let (sent, mut unseen) = split_leases(&leased, &taken);
+    let ended_early = taken.iter().find(|(_, it)| it.as_ref().is_ok_and(|it| it.has_set_aside));
+    response.unreadable_in = ended_early.map(|(target, _)| target.clone());
+    if response.unreadable_in.is_some() {
+        // The caller's next take must find the readable messages that this one has left out.
+        give_back_all(&context, std::mem::take(&mut unseen)).await;
+    }
     let is_wanted = turn.end(&sent);
     taken.retain(|(_, taken)| {
         is_wanted && !taken.as_ref().is_ok_and(|taken| taken.messages.is_empty())
@@ -303,40 +308,6 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
         unseen.extend(sent);
     }
     give_back_all(&context, unseen).await;
-}
-
-/// The leases of a take, and the messages that have been read for them.
-struct Reading<'a> {
-    leased: &'a mut PerSubscription<Leased>,
-    taken: &'a mut PerSubscription<Taken>,
-}
-
-/// Repeats a take while unreadable messages leave it empty, because an empty response says that none is ready.
-async fn take_readable(
-    context: &Context,
-    caller: &Caller,
-    request: Request,
-    turn: &Turn<'_>,
-    reply: &mut Reply,
-    Reading { leased, taken }: Reading<'_>,
-) {
-    for _ in 0..REPEATS_MAX {
-        let is_empty =
-            taken.iter().all(|(_, it)| it.as_ref().is_ok_and(|it| it.messages.is_empty()));
-        let has_set_aside = taken.iter().flat_map(|(_, it)| it).any(|it| it.has_set_aside);
-        if !is_empty || !has_set_aside || reply.is_closed() {
-            return;
-        }
-        let (_, unseen) = split_leases(&std::mem::take(leased), &std::mem::take(taken));
-        give_back_all(context, unseen).await;
-        // The response may have the results of settlements, so an error must not replace it.
-        let Ok((serving, _, again)) = lease(context, caller, request.repeat(), turn, reply).await
-        else {
-            return;
-        };
-        *taken = read_all(context, caller, &serving, &again).await;
-        *leased = again;
-    }
 }
 
 /// Keeps a take from leasing messages once a planned handover has begun. It waits for the end of that, unless it has
@@ -418,6 +389,7 @@ async fn lease(
         settled: settlements::in_order(places, &settled, &dead),
         taken: Vec::new(),
         is_unregistered,
+        unreadable_in: None,
     };
     Ok((ask.serving, response, taken))
 }

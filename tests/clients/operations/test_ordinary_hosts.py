@@ -1,7 +1,9 @@
 """A broker on a host with slow syncs or small socket buffers."""
 
+import math
 import re
 import subprocess
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 import requests
@@ -40,21 +42,32 @@ def metrics(broker):
     return requests.get(f"http://{broker.http}/metrics").text
 
 
-def test_a_rust_worker_fills_its_slots_in_fewer_than_three_syncs(start_preloaded):
-    broker = start_preloaded((REPOSITORY / "benches/peers/workers/apps/syncs.c").read_text(), SYNC_US=40_000)
+def total(text, name):
+    return sum(map(float, re.findall(rf"^millpond_{name}\S* (\S+)$", text, re.MULTILINE)))
 
-    def syncs():
-        return int(re.findall(r"^millpond_sync_seconds_count (\d+)", metrics(broker), re.MULTILINE)[0])
 
-    def jobs_per_sync():
-        before = syncs()
-        options = "--only tasks --duration 1500ms --in-flight 64 --clients 8 --concurrency 32"
-        [result] = broker.cli("bench", *options.split())["results"]
-        print(ratio := (result["messages"] + result["warm_up_messages"]) / (syncs() - before))
+def test_a_slot_of_a_rust_worker_gets_a_job_with_every_second_sync(start_preloaded):
+    broker = start_preloaded((REPOSITORY / "benches/peers/workers/apps/syncs.c").read_text(), SYNC_US=100_000)
+    options = "--only tasks --duration 1500ms --in-flight 64 --clients 4 --concurrency 32"
+    ordinary_slots = 28
+
+    def syncs_per_job_of_a_slot():
+        samples = []
+        with ThreadPoolExecutor(1) as pool:
+            bench = pool.submit(broker.cli, "bench", *options.split())
+            while not wait([bench], 0.1).done:
+                text = metrics(broker)
+                samples.append((total(text, "sync_seconds_count"), total(text, "subscription_delivered_total")))
+        [result] = bench.result()["results"]
+        # The worker has a backlog between the warm-up and the last round.
+        busy = [(syncs, jobs) for syncs, jobs in samples if result["warm_up_messages"] < jobs < result["messages"]]
+        if not busy or busy[-1][0] < busy[0][0] + 10:
+            return math.inf
+        print(ratio := ordinary_slots * (busy[-1][0] - busy[0][0]) / (busy[-1][1] - busy[0][1]))
         return ratio
 
     # A busy machine can make the worker miss a commit.
-    wait_until(lambda: jobs_per_sync() > 32 / 3, 90)
+    wait_until(lambda: syncs_per_job_of_a_slot() < 2.5, 90)
 
 
 def test_small_socket_buffers_are_only_a_notice_of_the_doctor(start_preloaded):

@@ -4,8 +4,8 @@ Each topic has one request in flight, which keeps its messages in order. A sende
 attempt itself. A few threads do the rest, one attempt at a time, so a topic that waits for a retry holds up no other.
 Topics that are ready together share a request.
 
-Senders that block have no order among each other, unless their messages have keys. So if the broker is slow or far away,
-a few of them make their attempts beside that request, as long as no other message of the topic is waiting.
+Senders that block have no order among each other, unless their messages have keys. So if the broker is slow or far
+away, a few of them make their attempts beside that request, as long as no other message of the topic is waiting.
 
 Every message has an idempotency key, so a request can always be repeated. Senders wait for their results, which
 limits the queue to one batch for each of them.

@@ -307,6 +307,14 @@ def test_a_backup_with_a_loss_is_served_or_founded_on_only_if_that_is_accepted(s
     served = site.drain()
     assert site.sent[-1] in served and site.sent[0] not in served
 
+    founder.cli("dead-letters", "purge", "orders", "billing", "--all")
+    joiner = cluster.members[1]
+    try:
+        joiner.start("--join", founder.cli("cluster", "invite")["token"])
+        wait_until(lambda: requests.get(f"http://{joiner.http}/ready").ok, 120)
+    finally:
+        joiner.kill()
+
 
 @pytest.mark.parametrize("remedy", ["command", "setting"])
 def test_the_runbook_for_a_full_backup_disk(site, remedy):
@@ -344,3 +352,19 @@ def test_the_runbook_for_a_full_backup_disk(site, remedy):
     finally:
         site.broker.kill()
         subprocess.run(["umount", site.backups], check=True)
+
+
+def test_the_runbook_for_a_lost_volume_after_a_rollback(site):
+    site.start()
+    site.declare()
+    copy_volume(site)
+    site.send(3)
+    site.broker.stop()
+    roll_back(site, None)
+    site.start()
+    wait_until(lambda: site.finding("data_lost"))
+    site.broker.data = site.directory / "restored"
+    site.follow("The volume is lost", "backup restore", DIR=site.broker.data)
+    site.start(to=f"{site.url}-2")
+    assert site.drain() == set(site.sent)
+    assert not site.finding("data_lost")

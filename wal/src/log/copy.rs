@@ -15,7 +15,7 @@ use crate::error::{LogError, OpenError};
 use crate::format::entry::LogIndex;
 use crate::format::segment::{file_name, parse_file_name};
 use crate::manifest::{Manifest, ReplicaState, SegmentEnd, State};
-use crate::read::catalog::Segment;
+use crate::read::catalog::{Body, Segment};
 use crate::read::retire::{Pin, Shared};
 use crate::recover::io_error;
 use crate::snapshot::{ChunkId, ChunkSource};
@@ -32,6 +32,8 @@ pub struct Export<S: Storage> {
     pub description: Vec<u8>,
     /// The files and their lengths, in the order of [`Import::file_names`].
     pub files: Vec<(S::File, u64)>,
+    /// The lost segments whose files are missing. Unless this is empty, `files` lacks them and cannot be sent.
+    pub missing: Vec<String>,
     /// Prevents the segments' files from being shortened if they are reclaimed during the copy.
     _pins: Vec<Pin<Segment<S::File>>>,
 }
@@ -55,7 +57,12 @@ impl<S: Storage> Log<S> {
         );
         state.snapshots = vec![snapshot];
         state.durable = index;
-        let pins = self.catalog.read().iter().filter_map(Shared::pin).collect();
+        let pins: Vec<_> = self.catalog.read().iter().filter_map(Shared::pin).collect();
+        // A member needs its own export to start, even if it has the last copy and that lacks a file.
+        let lost = pins.iter().filter(|segment| matches!(segment.body, Body::Lost { .. }));
+        let mut missing: Vec<_> = lost.map(|segment| segment.name.clone()).collect();
+        let mut names = file_names(&state);
+        missing.retain(|name| self.storage.open_read(name).is_err() && names.remove(name));
         let open = |name: String| {
             let mut file = self.storage.open_read(&name)?;
             // A pin keeps a segment's file in place, but nothing keeps a snapshot's.
@@ -67,7 +74,8 @@ impl<S: Storage> Log<S> {
         Ok(Some(Export {
             index,
             description: postcard::to_stdvec(&state).map_err(io::Error::other)?,
-            files: file_names(&state).into_iter().map(open).collect::<io::Result<_>>()?,
+            files: names.into_iter().map(open).collect::<io::Result<_>>()?,
+            missing,
             _pins: pins,
         }))
     }

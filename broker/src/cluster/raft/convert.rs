@@ -92,6 +92,11 @@ pub fn outgoing_copy(
     let LogCopy::Local(export) = snapshot.snapshot else {
         return Err(io::Error::other("only a member's own snapshot can be sent"));
     };
+    if let Some(name) = export.missing.first() {
+        return Err(io::Error::other(format!(
+            "{name} is missing, so the log cannot be copied until no message in that file is needed"
+        )));
+    }
     let header = CopyHeader {
         last,
         membership,

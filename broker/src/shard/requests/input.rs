@@ -525,7 +525,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.admission.read_only {
             let ranges = self.queue.without_references(topic, first, next);
             // A member that is repaired forgets this again.
-            if let Err(error) = self.log.save_lost_message(topic.0, first.0) {
+            let (body_topic, body) = self.queue.body_of(topic, first);
+            if let Err(error) = self.log.save_lost_message(body_topic.0, body.0) {
                 tracing::error!(%error, "a loss could not be noted, so the backups that have the message may be pruned");
             }
             self.log_corruption(&Record::Damaged { topic, ranges });

@@ -37,7 +37,7 @@ const LAYOUT_BYTES: usize = 2 * size_of::<(Key, Layout)>() + 16;
 /// A topic, and the first offset of a record.
 type Key = (TopicId, Offset);
 
-/// The layouts of the records that scattered reads have visited. Only reader threads use it.
+/// The layouts of the records that scattered reads have visited. Only reader threads wait for its lock.
 pub(super) struct Layouts {
     cache: Arc<Cache>,
     capacity: usize,
@@ -114,6 +114,11 @@ impl Layouts {
             table.bytes -= removed.bytes();
             self.cache.lend(table.bytes);
         }
+    }
+
+    /// Returns whether the record that holds `offset` has a layout. Returns false rather than wait for the lock.
+    pub fn has(&self, topic: TopicId, offset: Offset) -> bool {
+        self.table.try_lock().is_some_and(|mut table| table.holding(topic, offset).is_some())
     }
 
     /// Returns the blocks that hold the front of `span`: the first one, and as many more as fit into `bytes`.

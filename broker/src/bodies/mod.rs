@@ -219,7 +219,8 @@ impl<S: Storage> Bodies<S> {
     /// Reads consecutive messages from `offset` on: up to `count` messages and about `bytes` bytes, but at least one
     /// message. Cancel-safe.
     ///
-    /// A record larger than both `bytes` and [`RECORD_BYTES_FREE`] is not read, and fails with [`BodyError::TooLarge`].
+    /// A record larger than both `bytes` and [`RECORD_BYTES_FREE`] is not read whole. Unless it has a layout, it fails
+    /// with [`BodyError::TooLarge`].
     pub async fn read(
         &self,
         topic: TopicId,
@@ -230,7 +231,7 @@ impl<S: Storage> Bodies<S> {
         if let Some(runs) = self.cache.read(topic, offset, count, bytes) {
             return Ok(runs);
         }
-        if (1..=SPAN_MESSAGES_MAX).contains(&count) {
+        if count > 0 && (count <= SPAN_MESSAGES_MAX || self.layouts.has(topic, offset)) {
             let span = Span { topic, offset, count };
             let runs = self.read_scattered(vec![span], bytes).await?;
             return Ok(runs.into_iter().map(|(_, run)| run).collect());

@@ -166,7 +166,6 @@ fn a_second_read_of_a_record_touches_only_one_block() {
     assert!(matches!(store.check(&[one(0)]), Err(BodyError::Unreadable { .. })));
 }
 
-/// Invariant I8, for bytes that change after their record was verified.
 #[tokio::test]
 async fn a_large_record_is_read_whole_only_once_however_many_messages_were_wanted() {
     let store = Store::with_duplicate(1, CACHE_BYTES, &vec![0; RECORD_BYTES_FREE]);
@@ -177,8 +176,12 @@ async fn a_large_record_is_read_whole_only_once_however_many_messages_were_wante
     store.bodies.read(TOPIC, Offset(0), count, bytes as usize).await.unwrap();
     store.check(&[one(200)]).unwrap();
     assert!(store.block_bytes(200).unwrap() <= 1 << 10);
+    let runs = store.bodies.read(TOPIC, Offset(100), count, 64 << 10).await.unwrap();
+    let expected: Vec<u8> = (100..100 + u64::from(count)).flat_map(message).collect();
+    assert_eq!(runs[0].messages, expected);
 }
 
+/// Invariant I8, for bytes that change after their record was verified.
 #[test]
 fn a_message_that_is_corrupted_after_its_layout_was_made_is_never_served() {
     for offset in [0, 1, 50, 51, 150, BATCH - 1] {

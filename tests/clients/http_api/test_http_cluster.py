@@ -228,15 +228,15 @@ def test_a_follower_that_shuts_down_relays_the_messages_of_its_long_polls(cluste
         return True
 
     path = BILLING if api == "native" else f"{ORDERS}/subscriptions/sqs"
+    Api(leader).ok("POST", f"{path}/pause")
+    Api(leader).ok("POST", f"{ORDERS}/messages", b"x" * (8 << 20))
     with ThreadPoolExecutor(1) as pool:
         polled = pool.submit(poll)
         wait_until(lambda: Api(leader).ok("GET", f"{path}/activity")["consumed"])
-        # The follower is frozen until the response is on its way, and again while it shuts down.
-        follower.process.send_signal(signal.SIGSTOP)
-        Api(leader).ok("POST", f"{ORDERS}/messages", b"x" * (8 << 20))
+        # The follower begins to shut down while the large response is on its way, and is then held up.
+        Api(leader).ok("POST", f"{path}/resume")
         wait_until(lambda: Api(leader).ok("GET", path)["in_flight"] == 1)
         follower.process.terminate()
-        follower.process.send_signal(signal.SIGCONT)
         wait_until(has_stopped_listening)
         follower.process.send_signal(signal.SIGSTOP)
         time.sleep(0.3)

@@ -155,8 +155,8 @@ def test_unreadable_messages_are_reported_and_wait_while_the_others_are_delivere
     broker.start()
     send_around_a_bad_sector(broker)
     for queue in ("quic", "http"):
-        broker.cli("sub", "create", "t", queue, "--from", "earliest", "--max-attempts", "1", "--max-deliveries", "1")
-    broker.cli("sub", "create", "t", "stream", "--from", "earliest", "--mode", "stream")
+        broker.cli("subscription", "create", "t", queue, "--from", "earliest", "--max-attempts", "1", "--max-deliveries", "1")
+    broker.cli("subscription", "create", "t", "stream", "--from", "earliest", "--mode", "stream")
     broker.stop()
     broker.start()
     (faults / "sector").hardlink_to(segment_with(broker, b"BAD-SECTOR"))
@@ -182,7 +182,7 @@ def test_a_leader_that_cannot_read_a_message_hands_over_and_is_repaired(cluster,
     leader = cluster.leader()
     # Without a subscription, the bodies are not cached.
     send_around_a_bad_sector(leader)
-    leader.cli("sub", "create", "t", "s", "--from", "earliest")
+    leader.cli("subscription", "create", "t", "s", "--from", "earliest")
     (faults[leader] / "sector").hardlink_to(segment_with(leader, b"BAD-SECTOR"))
     assert set(receive(leader, "s", 5)) >= {"BAD-SECTOR", "x", "y"}
     wait_until(lambda: "replaced with an intact copy" in leader.log.read_text(), 90)
@@ -217,7 +217,8 @@ def test_a_zeroed_end_of_the_log_is_reported_until_its_loss_is_accepted(broker):
     assert broker.run("log", "verify", str(broker.data)).returncode == 4
     broker.cli("log", "salvage", str(broker.data), "--accept-loss")
     broker.start()
-    assert broker.cli("send", "t", "3")["offset"] > 4
+    sent = requests.post(f"{broker.url}/v1/topics/t/messages", data="3")
+    assert sent.json()["offset"] > 4, "no offset of a lost message is used again"
 
 
 def aged_certificate(directory):
